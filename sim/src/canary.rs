@@ -2,13 +2,14 @@
 //! by what guests are given, or it proves nothing. `C` and `H` number the counterexamples of `sim/model/README.md`.
 
 use raft_meta::{Command, MetaError, MetaState, Outcome, Volume};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use xsan_env::Buf;
 use xsan_env::memory::mix;
 use xsan_types::{
     ClosedMember, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName, SetId, ShardId, VolumeId,
 };
-use xsan_wire::node::NodeError;
+use xsan_wire::node::{NodeError, PutShard};
 
 use crate::link::Seen;
 use crate::mix::Fault;
@@ -44,6 +45,8 @@ pub enum Canary {
     /// P7: a checkpoint counts as registered and is not. What the registered one lists is deleted, the sources of the cleaner
     /// among it.
     FreesEarly,
+    /// P7: the sources of the cleaner go, and no node has their copy.
+    CopyForgotten,
     /// P8: a member confirms reads though it is closed (C17).
     ConfirmLies,
     /// P10: all members show zeroes in the place of some records (H9).
@@ -58,7 +61,7 @@ pub enum Canary {
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 17] = [
+    pub const SEEN: [(Self, u64); 18] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 8),
         (Self::CopyLies, 4),
@@ -67,6 +70,7 @@ impl Canary {
         (Self::SealLies, 2),
         (Self::DeletesListed, 1),
         (Self::FreesEarly, 1),
+        (Self::CopyForgotten, 2),
         (Self::ConfirmLies, 0xe),
         (Self::ReplicaLies, 3),
         (Self::RestartedFlushes, 3),
@@ -98,6 +102,8 @@ pub struct Liar {
     /// The registers, as somebody saw them last.
     seen: OnceLock<Seen>,
     last_shard: Mutex<Option<SegmentName>>,
+    /// What cleaners have written, if that is to be forgotten.
+    copies: Mutex<BTreeSet<SegmentName>>,
 }
 
 /// True for one of `of` places, the same for everybody who asks.
@@ -174,6 +180,29 @@ impl Liar {
     pub(crate) fn drops_shard(&self, shard: ShardId) -> bool {
         *self.last_shard.lock().unwrap_or_else(PoisonError::into_inner) = Some(shard.segment);
         self.canary == Canary::SealLies && is_chosen(shard.segment, u64::from(shard.index.0), 2)
+    }
+
+    fn forgotten(&self) -> MutexGuard<'_, BTreeSet<SegmentName>> {
+        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A copy of the cleaner is data that a serving owner seals, and that no manifest names.
+    pub(crate) fn notes_shard(&self, put: &PutShard) {
+        let segment = put.shard.segment;
+        // Pages and roots of the index begin so (docs/format/index.md).
+        let is_index = || put.data.first().is_some_and(|bytes| bytes.starts_with(b"XI"));
+        let serves = || self.registered(segment.volume).is_some_and(|set| set.generation == segment.generation);
+        if self.canary == Canary::CopyForgotten && put.shard.index.0 == 0 && !is_index() && serves() {
+            self.forgotten().insert(segment);
+        }
+    }
+
+    pub(crate) fn notes_in_manifest(&self, segment: SegmentName) {
+        self.forgotten().remove(&segment);
+    }
+
+    pub(crate) fn has_forgotten(&self, segment: SegmentName) -> bool {
+        self.forgotten().contains(&segment)
     }
 
     pub(crate) fn looks_for<T>(&self, answer: Result<T, NodeError>) -> Result<T, NodeError> {

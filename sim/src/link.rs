@@ -274,6 +274,7 @@ impl NodeApi for NodeLink {
         self.call("devices", |node| node.devices())
     }
     fn create_member(&self, request: CreateMember) -> NodeResult<CreatedMember> {
+        request.manifest.iter().for_each(|sealed| self.liar.notes_in_manifest(sealed.name));
         self.call("create_member", |node| node.create_member(request))
     }
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64> {
@@ -319,6 +320,7 @@ impl NodeApi for NodeLink {
         self.call("read_replica", move |node| node.read_replica(device, volume, set, segment, offset, length))
     }
     fn sealed(&self, member: MemberRef, segment: SealedSegment) -> NodeResult<()> {
+        self.liar.notes_in_manifest(segment.name);
         self.call("sealed", move |node| node.sealed(member, segment))
     }
     fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> NodeResult<()> {
@@ -328,6 +330,7 @@ impl NodeApi for NodeLink {
         self.call("registered", move |node| node.registered(view))
     }
     fn put_shard(&self, request: PutShard) -> NodeResult<()> {
+        self.liar.notes_shard(&request);
         if self.liar.drops_shard(request.shard) {
             return Box::pin(std::future::ready(Ok(())));
         }
@@ -337,6 +340,9 @@ impl NodeApi for NodeLink {
         self.call("hold_shard", move |node| node.hold_shard(request))
     }
     fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
+        if self.liar.has_forgotten(shard.segment) {
+            return Box::pin(std::future::ready(Err(NodeError::NotFound)));
+        }
         let answer = self.call("read_shard", move |node| node.read_shard(device, shard, offset, length));
         let liar = Arc::clone(&self.liar);
         Box::pin(answer.map(move |answer| liar.looks_for(answer)))
