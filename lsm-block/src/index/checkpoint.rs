@@ -14,6 +14,7 @@ use super::origins::Origin;
 use super::overlay::{DeltaCursor, Overlay, TreeCursor};
 use super::pages::{Held, Pages, Roots};
 use super::segments::{NextList, Segments};
+use super::sorted::Sorted;
 use super::writer::{SEGMENT_BYTES, Writer};
 use super::{Index, lookup};
 use std::collections::{BTreeMap, BTreeSet};
@@ -321,7 +322,7 @@ impl Index {
         let stale = self.stale_copies(pages, roots, &frozen, erased).await?;
         let plan = plan(&self.policy, &frozen, trees, upkeep, !victims.is_empty());
         let page_bytes_max = self.policy.page_bytes_max;
-        let cursor = DeltaCursor::new(frozen, &stale);
+        let cursor = DeltaCursor::new(frozen, &stale).await;
         if erased || trees.is_empty() {
             // Nothing below is left: no page of it need be read.
             let mut merger =
@@ -358,7 +359,7 @@ impl Index {
         if frozen.oldest_data.is_none_or(|oldest| oldest > roots.horizon()) {
             return Ok(stale);
         }
-        for (turn, lba) in frozen.sorted().into_iter().enumerate() {
+        for (turn, lba) in Sorted::of(frozen.blocks()).await.enumerate() {
             if turn % ITEMS_PER_TURN == ITEMS_PER_TURN - 1 {
                 yield_now().await;
             }

@@ -297,12 +297,9 @@ impl Delta {
         self.presence.next(lba)
     }
 
-    /// All blocks with data, in order.
-    pub fn sorted(&self) -> Vec<u64> {
-        let mut blocks = Vec::with_capacity(self.len);
-        blocks.extend(self.tables.iter().flat_map(HashTable::iter).map(Slot::lba));
-        blocks.sort_unstable();
-        blocks
+    /// All blocks with data, in any order.
+    pub fn blocks(&self) -> impl Iterator<Item = u64> + Send {
+        self.tables.iter().flat_map(HashTable::iter).map(Slot::lba)
     }
 
     /// Whether zeroed ranges without a gap cover `start..end`.

@@ -30,6 +30,7 @@ mod pages;
 mod pins;
 mod rollback;
 mod segments;
+mod sorted;
 mod unwanted;
 mod writer;
 

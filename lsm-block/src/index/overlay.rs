@@ -6,6 +6,7 @@ use super::delta::Delta;
 use super::entry::{IndexError, Place};
 use super::format::{CRC, Child, GENERATION, LBA, LeafRow, NUMBER, POSITION, Page, PageRef, SEQUENCE, Tree, ZEROES};
 use super::pages::{Pages, Roots};
+use super::sorted::Sorted;
 use futures::future::try_join_all;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -59,19 +60,16 @@ impl Item {
 /// Walks over a frozen delta in order.
 pub(super) struct DeltaCursor {
     delta: Arc<Delta>,
-    blocks: std::iter::Peekable<std::vec::IntoIter<u64>>,
+    blocks: std::iter::Peekable<Sorted>,
     /// Nothing before this block is left.
     from: u64,
 }
 
 impl DeltaCursor {
     /// `stale`: blocks whose entry does not count.
-    pub fn new(delta: Arc<Delta>, stale: &BTreeSet<u64>) -> Self {
-        let mut blocks = delta.sorted();
-        if !stale.is_empty() {
-            blocks.retain(|lba| !stale.contains(lba));
-        }
-        Self { delta, blocks: blocks.into_iter().peekable(), from: 0 }
+    pub async fn new(delta: Arc<Delta>, stale: &BTreeSet<u64>) -> Self {
+        let blocks = Sorted::of(delta.blocks().filter(|lba| !stale.contains(lba))).await;
+        Self { delta, blocks: blocks.peekable(), from: 0 }
     }
 
     fn next(&mut self) -> Option<Item> {
