@@ -33,6 +33,7 @@ mod set_change;
 mod shared;
 mod snapshot;
 mod stall;
+mod streams;
 mod together;
 mod writer;
 

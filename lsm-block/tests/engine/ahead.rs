@@ -1,4 +1,4 @@
-//! What is read ahead of a guest that reads in order is what it would have read.
+//! What is read ahead of a stream is what it would have read.
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE};
@@ -21,7 +21,7 @@ async fn read(volume: &Arc<Volume>, offset: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_guest_that_reads_in_order_finds_the_newest_bytes_though_they_were_read_ahead() {
+fn streams_in_any_direction_find_the_newest_bytes_though_they_were_read_ahead() {
     in_jumping_time(async |env| {
         for seed in 0..20 {
             let mut rig = Rig::new(&env, seed, Scheme::rs(4, 2).unwrap(), true, AckPolicy::Replicated);
@@ -37,20 +37,27 @@ fn a_guest_that_reads_in_order_finds_the_newest_bytes_though_they_were_read_ahea
             }
             volume.checkpoint().await.expect("a checkpoint");
             let mut now = write(0, BLOCK_BYTES, 99).await;
-            for round in 0..3 {
-                for offset in (0..SIZE).step_by(READ_BYTES as usize) {
+            for round in 0..4 {
+                let step = READ_BYTES as usize * if round < 2 { 1 } else { 2 };
+                let mut offsets: Vec<u64> = (0..SIZE).step_by(step).collect();
+                if round % 2 == 1 {
+                    offsets.reverse();
+                }
+                let (before, reads) = (volume.status().counters.ahead_reads, offsets.len() as u64);
+                for offset in offsets {
                     let expected = &now[offset as usize..(offset + READ_BYTES) as usize];
                     assert!(read(&volume, offset).await == expected, "seed {seed}, round {round}, at {offset}");
                     // Often where it was read ahead already.
                     if rig.dice.below(3) == 0 {
                         let blocks = 1 + rig.dice.below(20);
-                        let at = (offset / BLOCK_BYTES + rig.dice.below(100)).min(SIZE / BLOCK_BYTES - blocks);
+                        let near = (offset / BLOCK_BYTES + rig.dice.below(200)).saturating_sub(100);
+                        let at = near.min(SIZE / BLOCK_BYTES - blocks);
                         now = write(at * BLOCK_BYTES, blocks * BLOCK_BYTES, rig.dice.below(250) as u8).await;
                     }
                 }
+                let found = volume.status().counters.ahead_reads - before;
+                assert!(found > reads / 4, "seed {seed}, round {round}: {found} of {reads}");
             }
-            let counters = volume.status().counters;
-            assert!(counters.ahead_reads > counters.reads / 4, "{counters:?}");
             volume.close().await.expect("a clean hand-over");
         }
     });
