@@ -5,6 +5,33 @@
     reason = "a measurement reads the real clock and the real disk"
 )]
 
+pub mod load;
+
+use lsm_block::memory_store::{MemoryRegisters, MemoryStore};
+use lsm_block::{AckPolicy, Tuning, VolumeConfig};
+use std::sync::Arc;
+use xsan_env::{BufPool, OsRuntime};
+use xsan_types::{BLOCK_BYTES, VolumeId};
+
+/// What a new volume of so many blocks is opened with, on the runtime of the caller.
+#[must_use]
+pub fn volume_in_memory(store: &MemoryStore, blocks: u64) -> VolumeConfig {
+    let (registers, id) = (MemoryRegisters::new(), VolumeId(1));
+    registers.create(id, blocks * BLOCK_BYTES);
+    VolumeConfig {
+        id,
+        env: OsRuntime::current(),
+        buffers: BufPool::new(0, 16 << 20),
+        store: Arc::new(store.clone()),
+        registers: Arc::new(registers),
+        cache: Arc::default(),
+        blocks: Arc::default(),
+        memory: Arc::default(),
+        ack: AckPolicy::Replicated,
+        tuning: Tuning::default(),
+    }
+}
+
 /// User and system time of a process so far; 0 if it is gone.
 #[must_use]
 pub fn cpu_seconds(pid: u32) -> f64 {

@@ -15,13 +15,12 @@ use crate::serving::pools::{self, Pools};
 use crate::serving::snapshots;
 use crate::serving::tiers;
 use crate::serving::together::{Here, Part, pin_together};
-use crate::serving::volumes::{Attached, VolumeManager};
+use crate::serving::volumes::{Attached, CacheSizes, VolumeManager};
 use crate::storage::follow::Follower;
 use crate::storage::handle::NodeHandle;
 use crate::storage::{Storage, lock_directory, share_of_space};
 use crate::{Cluster, Done, Events, events};
 use lsm_block::Tuning;
-use lsm_block::index::PageCache;
 use raft_meta::{
     Command, Consensus, FormatError, GroupOptions, MetaState, NodeState, Outcome, PinId, RaftGroup, ReplicaId,
 };
@@ -52,6 +51,8 @@ pub struct DevOptions {
     pub arena_bytes: usize,
     /// Memory for index pages, in bytes.
     pub page_cache_bytes: usize,
+    /// Memory for blocks that guests have read, in bytes.
+    pub block_cache_bytes: u64,
     /// Bounds of volumes.
     pub tuning: Tuning,
 }
@@ -67,6 +68,7 @@ impl DevOptions {
             backend: Backend::Auto,
             arena_bytes: 96 << 20,
             page_cache_bytes: 64 << 20,
+            block_cache_bytes: crate::settings::BLOCK_CACHE_BYTES,
             tuning: Tuning::default(),
         }
     }
@@ -169,9 +171,9 @@ impl DevCluster {
         let buffers = BufPool::new(options.arena_bytes, 64 << 20);
         let driver = IoDriver::start(env, &buffers, options.backend).map_err(ClusterError::io("disk I/O"))?;
         let meta = open_meta(env, &options.dir.join("meta")).await?;
-        let cache = Arc::new(PageCache::new(options.page_cache_bytes));
+        let caches = CacheSizes { page_bytes: options.page_cache_bytes, block_bytes: options.block_cache_bytes };
         let consensus: Arc<dyn Consensus> = Arc::new(meta.clone());
-        let volumes = VolumeManager::new(env.clone(), buffers.clone(), cache, consensus, options.tuning);
+        let volumes = VolumeManager::new(env.clone(), buffers.clone(), caches, consensus, options.tuning);
         let (registry, handles) = (Registry::new(), Arc::<Handles>::default());
         let peers = Arc::<Handles>::clone(&handles) as Arc<dyn Peers>;
         let mut cluster = Self {

@@ -21,14 +21,13 @@ use crate::serving::pools::{self, Pools};
 use crate::serving::snapshots;
 use crate::serving::standby::Grant;
 use crate::serving::together::HeldForOthers;
-use crate::serving::volumes::VolumeManager;
+use crate::serving::volumes::{CacheSizes, VolumeManager};
 use crate::settings::Settings;
 use crate::storage::Storage;
 use crate::storage::devices::{Disks, Probes};
 use crate::storage::follow::Follower;
 use crate::{Cluster, Done, Events, events};
 use lsm_block::Tuning;
-use lsm_block::index::PageCache;
 use raft_meta::detector::Options;
 use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, PinId, RaftGroup, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,6 +120,7 @@ impl Host {
         settings: Settings,
         options: HostOptions,
     ) -> Result<Arc<Self>, ClusterError> {
+        crate::settings::check_block_cache(settings.block_cache_bytes()?)?;
         let parts = Parts::of_machine(env, dir, settings, options).await?;
         Self::run(env, parts, options.page_cache_bytes, options.tuning)
     }
@@ -132,8 +132,8 @@ impl Host {
     pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
         let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
         let consensus: Arc<dyn Consensus> = Arc::new(group.clone());
-        let cache = Arc::new(PageCache::new(page_cache_bytes));
-        let volumes = VolumeManager::new(env.clone(), buffers.clone(), cache, Arc::clone(&consensus), tuning);
+        let caches = CacheSizes { page_bytes: page_cache_bytes, block_bytes: settings.block_cache_bytes()? };
+        let volumes = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&consensus), tuning);
         let (beats, heard) = Beats::new();
         let own: Arc<dyn NodeApi> = Arc::<Node>::clone(&node);
         #[cfg(feature = "canary")]

@@ -385,6 +385,8 @@ fn engine_status(status: &VolumeStatus) -> EngineStatus {
         delta_bytes: status.delta_bytes,
         reads: counters.reads,
         read_bytes: counters.read_bytes,
+        cache_hits: counters.cache_hits,
+        cache_misses: counters.cache_misses,
         writes: counters.writes,
         write_bytes: counters.write_bytes,
         flushes: counters.flushes,

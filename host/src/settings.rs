@@ -5,11 +5,14 @@ use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use xsan_types::{format_bytes, parse_bytes};
 
 /// Port of the nodes, if none is named.
 pub const NODE_PORT: u16 = 7400;
 /// Name of the file in a node's directory.
 pub const FILE: &str = "xsan.toml";
+/// Memory for the block cache, if nothing else is said.
+pub const BLOCK_CACHE_BYTES: u64 = 128 << 20;
 
 /// A host's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +56,9 @@ pub struct Settings {
     /// Threads that serve I/O.
     #[serde(default = "default_workers")]
     pub workers: usize,
+    /// Memory for blocks that guests have read, for example `4GiB`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_cache: Option<String>,
 }
 
 fn default_socket_mode() -> String {
@@ -82,6 +88,7 @@ impl Settings {
             socket_group: None,
             devices: None,
             workers: default_workers(),
+            block_cache: None,
         }
     }
 
@@ -102,6 +109,7 @@ impl Settings {
     pub fn parse(text: &str) -> Result<Self, ClusterError> {
         let settings: Self = toml::from_str(text).map_err(|error| ClusterError::Invalid(error.to_string()))?;
         settings.mode()?;
+        settings.block_cache_bytes()?;
         Ok(settings)
     }
 
@@ -131,6 +139,15 @@ impl Settings {
         mode.ok_or_else(|| ClusterError::Invalid(format!("socket_mode {:?} is no octal mode", self.socket_mode)))
     }
 
+    /// Memory for the block cache.
+    ///
+    /// # Errors
+    /// Not a size.
+    pub fn block_cache_bytes(&self) -> Result<u64, ClusterError> {
+        let Some(text) = &self.block_cache else { return Ok(BLOCK_CACHE_BYTES) };
+        parse_bytes(text).map_err(|error| ClusterError::Invalid(format!("block_cache {text:?}: {error}")))
+    }
+
     /// Whether nobody has said who may use the NBD socket: then QEMU may, as libvirt runs it.
     #[must_use]
     pub fn is_socket_for_qemu(&self) -> bool {
@@ -142,6 +159,27 @@ impl Settings {
     pub fn device_paths(&self, dir: &Path) -> Vec<PathBuf> {
         self.devices.clone().unwrap_or_else(|| vec![dir.join("device.img")])
     }
+}
+
+/// Refuses a block cache that must be a slip. One that is too large would fill for days, until the kernel ends the daemon.
+///
+/// # Errors
+/// What it may be.
+pub fn check_block_cache(bytes: u64) -> Result<(), ClusterError> {
+    const LEAST: u64 = 1 << 20;
+    let most = memory_bytes().map_or(u64::MAX, |memory| BLOCK_CACHE_BYTES.max(memory / 2));
+    if bytes == 0 || (LEAST..=most).contains(&bytes) {
+        return Ok(());
+    }
+    let [bytes, least, most] = [bytes, LEAST, most].map(format_bytes);
+    Err(ClusterError::Invalid(format!(
+        "a block_cache of {bytes} is refused: say 0 for none, or {least} to {most} (half of this machine's memory)"
+    )))
+}
+
+fn memory_bytes() -> Option<u64> {
+    let told = std::fs::read_to_string("/proc/meminfo").ok()?;
+    parse_bytes(told.lines().find_map(|line| line.strip_prefix("MemTotal:"))?).ok()
 }
 
 /// A loss of power leaves the old content or the new one: without its devices a node would be another one.
@@ -180,6 +218,7 @@ mod tests {
             socket_group: None,
             devices: Some(vec!["/dev/sdb".into()]),
             workers: 2,
+            block_cache: Some("1GiB".into()),
         };
         settings.write(&path).expect("written");
         assert_eq!(Settings::read(&path).expect("read"), settings);
@@ -195,6 +234,12 @@ mod tests {
             assert!(error.contains(told) && error.contains(FILE), "{error}");
         }
         std::fs::remove_dir_all(dir).expect("removed");
+    }
+
+    #[test]
+    fn a_block_cache_without_its_unit_or_larger_than_the_machine_is_refused() {
+        let is_taken = [0, 512, BLOCK_CACHE_BYTES, 1 << 50].map(|bytes| check_block_cache(bytes).is_ok());
+        assert_eq!(is_taken, [true, false, true, false]);
     }
 
     fn tempdir() -> PathBuf {

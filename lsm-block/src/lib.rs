@@ -4,6 +4,7 @@
 //! owner's state machine).
 #![forbid(unsafe_code)]
 
+mod block_cache;
 pub mod error;
 pub mod index;
 pub mod memory_store;
@@ -11,6 +12,7 @@ pub mod segment;
 pub mod store;
 pub mod volume;
 
+pub use block_cache::BlockCache;
 pub use error::VolumeError;
 pub use store::{
     Check, Cooling, HeldShard, Holes, NewMember, Registers, RowWriter, SegmentRead, SegmentStore, StoreError,

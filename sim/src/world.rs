@@ -16,7 +16,6 @@ use crate::shape::{Shape, VolumeShape};
 use crate::snapshots::Album;
 use crate::volume::TestVolume;
 use futures::FutureExt;
-use lsm_block::index::PageCache;
 use lsm_block::{AckPolicy, Piece, Volume, VolumeError};
 use raft_meta::{Candidacy, Command, Consensus, MetaState, Name, NodeState, Outcome};
 use std::collections::BTreeMap;
@@ -29,7 +28,7 @@ use xsan_host::peers::Peers;
 use xsan_host::repair::scrub::{self, Scrubber};
 use xsan_host::serving::pools::{self, Pools};
 use xsan_host::serving::snapshots;
-use xsan_host::serving::volumes::Attached;
+use xsan_host::serving::volumes::{Attached, CacheSizes};
 use xsan_host::storage::follow::Follower;
 use xsan_host::storage::probe::{self, DiskProbe};
 use xsan_host::{VolumeManager, keeper};
@@ -598,9 +597,10 @@ impl World {
 
     fn make_gateway(&self, owner: Owner, env: Env) -> Arc<Gateway> {
         let buffers = BufPool::new(0, 8 << 20);
-        let cache = Arc::new(PageCache::new(1 << 20));
+        // A block cache hides what devices have lost. It is there where volumes share blocks and go back to old ones.
+        let caches = CacheSizes { page_bytes: 1 << 20, block_bytes: if self.has_snapshots { 512 << 10 } else { 0 } };
         let (meta, peers) = self.reach(owner);
-        let manager = VolumeManager::new(env.clone(), buffers.clone(), cache, Arc::clone(&meta), self.shape.tuning);
+        let manager = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&meta), self.shape.tuning);
         let of_snapshots = Arc::clone(&meta);
         let served = Arc::new(Pools::new(&env, &Registry::new(), &buffers, &peers, &manager, self.bucket.reach()));
         served.follow(&meta.view()).expect("maps that fit");

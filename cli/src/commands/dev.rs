@@ -48,6 +48,9 @@ pub(super) struct DevArgs {
     /// Threads that serve I/O: 1 if left out.
     #[arg(long)]
     pub workers: Option<usize>,
+    /// Memory of each process for blocks that guests have read: 128MiB if left out, 0 for none.
+    #[arg(long, value_parser = cache_size, value_name = "SIZE")]
+    pub block_cache: Option<u64>,
     /// Mode of the NBD socket, octal: 660 if left out.
     #[arg(long, value_parser = octal)]
     pub socket_mode: Option<u32>,
@@ -63,6 +66,11 @@ pub(super) struct DevArgs {
     /// PEM certificates of those who sign clients: only their clients are let in.
     #[arg(long, requires = "tls_cert", value_name = "FILE")]
     tls_client_ca: Option<PathBuf>,
+}
+
+fn cache_size(text: &str) -> Result<u64, String> {
+    let bytes = size(text)?;
+    xsan_host::settings::check_block_cache(bytes).map(|()| bytes).map_err(|error| error.to_string())
 }
 
 fn octal(text: &str) -> Result<u32, String> {
@@ -88,6 +96,7 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     let mut options = DevOptions::new(&args.dir);
     options.nodes = args.nodes;
     options.device_bytes = args.device_size;
+    options.block_cache_bytes = args.block_cache.unwrap_or(options.block_cache_bytes);
     let tls = tls(&args, &env)?;
     let cluster = Arc::new(DevCluster::open(&env, options).await?);
     let exports = Arc::new(cluster.volumes().clone());

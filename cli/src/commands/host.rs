@@ -260,6 +260,7 @@ impl NewNode {
             socket_group: None,
             devices: Some(devices).filter(|devices| !devices.is_empty()),
             workers: 1,
+            block_cache: None,
         };
         let dir = std::path::absolute(&self.dir).map_err(ClusterError::io("directory"))?;
         let device_bytes = self.device_size;

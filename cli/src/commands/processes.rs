@@ -178,6 +178,9 @@ impl DevArgs {
         let metrics = self.metrics_listen.map(|first| SocketAddr::new(first.ip(), port(first.port())));
         settings.metrics_listen = metrics.or(old.metrics_listen);
         settings.workers = self.workers.unwrap_or(old.workers);
+        if let Some(bytes) = self.block_cache {
+            settings.block_cache = Some(format!("{}KiB", bytes >> 10));
+        }
         if let Some(mode) = self.socket_mode {
             settings.socket_mode = format!("{mode:o}");
         }

@@ -8,7 +8,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 use xsan_env::metrics::Distribution;
 use xsan_env::os;
-use xsan_host::admin::api::{ClusterStatus, VolumeInfo};
+use xsan_host::admin::api::{ClusterStatus, EngineStatus, VolumeInfo};
 use xsan_host::admin::client::Client;
 use xsan_types::format_bytes;
 
@@ -49,6 +49,8 @@ struct Use<'a> {
     state: &'a str,
     /// Its policy held requests back.
     is_held: bool,
+    /// Of the blocks that were looked for in the block cache, those that were found; `None`: none was looked for.
+    cached_percent: Option<u64>,
     reads: Requests,
     writes: Requests,
 }
@@ -119,6 +121,8 @@ fn use_of<'a>(before: &[VolumeInfo], volume: &'a VolumeInfo, time: Duration) -> 
         p99_us: times.percentile(99),
     };
     let (reads, writes) = (latency.reads.since(&old_latency.reads), latency.writes.since(&old_latency.writes));
+    let since = |count: fn(&EngineStatus) -> u64| count(engine).saturating_sub(old_engine.map_or(0, count));
+    let (hits, misses) = (since(|engine| engine.cache_hits), since(|engine| engine.cache_misses));
     let is_held = latency.held > old_latency.held;
     let waits = is_held || volume.state == "waiting" && volume.clients > 0;
     (waits || reads.count() > 0 || writes.count() > 0).then(|| Use {
@@ -127,8 +131,9 @@ fn use_of<'a>(before: &[VolumeInfo], volume: &'a VolumeInfo, time: Duration) -> 
         node: volume.node.as_deref(),
         state: &volume.state,
         is_held,
-        reads: requests(reads, engine.read_bytes.saturating_sub(old_engine.map_or(0, |old| old.read_bytes))),
-        writes: requests(writes, engine.write_bytes.saturating_sub(old_engine.map_or(0, |old| old.write_bytes))),
+        cached_percent: hits.saturating_mul(100).checked_div(hits.saturating_add(misses)),
+        reads: requests(reads, since(|engine| engine.read_bytes)),
+        writes: requests(writes, since(|engine| engine.write_bytes)),
     })
 }
 
@@ -140,18 +145,31 @@ fn print(found: &[Use<'_>], most: usize) {
     if found.is_empty() {
         return output::put("no guest reads or writes");
     }
-    let header =
-        ["volume", "reads/s", "read/s", "mean", "p99", "writes/s", "written/s", "mean", "p99", "state", "served by"];
+    let header = [
+        "volume",
+        "reads/s",
+        "read/s",
+        "mean",
+        "p99",
+        "writes/s",
+        "written/s",
+        "mean",
+        "p99",
+        "cached",
+        "state",
+        "served by",
+    ];
     let row = |one: &Use<'_>| {
         let numbers = [&one.reads, &one.writes].into_iter().flat_map(|requests| {
             let Requests { per_second, bytes_per_second, mean_us, p99_us } = *requests;
             [per_second.to_string(), format_bytes(bytes_per_second), in_words(mean_us), in_words(p99_us)]
         });
         let state = if one.is_held { "at its limit" } else { one.state };
+        let cached = one.cached_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"));
         let place = [state, one.node.unwrap_or("-")].map(str::to_owned);
-        std::iter::once(one.volume.to_owned()).chain(numbers).chain(place).collect()
+        std::iter::once(one.volume.to_owned()).chain(numbers).chain([cached]).chain(place).collect()
     };
-    output::table(&header, &[1, 2, 3, 4, 5, 6, 7, 8], found.iter().take(most).map(row).collect());
+    output::table(&header, &[1, 2, 3, 4, 5, 6, 7, 8, 9], found.iter().take(most).map(row).collect());
     if found.len() > most {
         output::put(&format!("and {} more", found.len() - most));
     }

@@ -125,6 +125,7 @@ fn config(store: MemoryStore, registers: MemoryRegisters) -> VolumeConfig {
         store: Arc::new(store),
         registers: Arc::new(registers),
         cache: Arc::new(PageCache::new(1 << 20)),
+        blocks: Arc::default(),
         memory: Arc::default(),
         ack: AckPolicy::Replicated,
         tuning: Tuning {

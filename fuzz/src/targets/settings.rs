@@ -23,6 +23,7 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
         socket_group: optional(dice, "kvm"),
         devices: (dice.roll(2) == 0).then(|| vec!["/dev/sdb".into(); dice.roll(3)]),
         workers: dice.roll(9),
+        block_cache: optional(dice, "1.5GiB"),
     };
     settings.text().expect("text").into_bytes()
 }

@@ -440,6 +440,12 @@ pub struct EngineStatus {
     pub reads: u64,
     /// Guest bytes read.
     pub read_bytes: u64,
+    /// Blocks that were looked for in the block cache, and found.
+    #[serde(default)]
+    pub cache_hits: u64,
+    /// Those that were not found.
+    #[serde(default)]
+    pub cache_misses: u64,
     /// Guest writes.
     pub writes: u64,
     /// Guest bytes written.

@@ -129,6 +129,9 @@ impl Told {
         add("xsan_volume_read_bytes_total", "Bytes that guests read.", Value::Counter(engine.read_bytes));
         add("xsan_volume_write_bytes_total", "Bytes that guests wrote.", Value::Counter(engine.write_bytes));
         add("xsan_volume_flushes_total", "Flushes that guests asked for.", Value::Counter(engine.flushes));
+        add("xsan_volume_cache_hits_total", "Blocks found in the block cache.", Value::Counter(engine.cache_hits));
+        let help = "Blocks looked for in the block cache, and not found.";
+        add("xsan_volume_cache_misses_total", help, Value::Counter(engine.cache_misses));
     }
 
     fn problems(&mut self, problems: &[Problem]) {

@@ -12,7 +12,9 @@ use crate::serving::snapshots::SnapshotCare;
 use crate::serving::throttle::Throttle;
 use crate::storage::growth::{Growth, Growths};
 use lsm_block::index::PageCache;
-use lsm_block::{AckPolicy, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus};
+use lsm_block::{
+    AckPolicy, BlockCache, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
+};
 use raft_meta::{Consensus, MetaState, OnFull, RegisterClient, Terms};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -139,10 +141,20 @@ impl Attached {
     }
 }
 
+/// Memory for what the volumes of a process have read.
+#[derive(Clone, Copy, Debug)]
+pub struct CacheSizes {
+    /// For pages of their indexes.
+    pub page_bytes: usize,
+    /// For their blocks.
+    pub block_bytes: u64,
+}
+
 struct Inner {
     env: Env,
     buffers: BufPool,
     cache: Arc<PageCache>,
+    blocks: Arc<BlockCache>,
     memory: Arc<SegmentMemory>,
     meta: Arc<dyn Consensus>,
     tuning: Tuning,
@@ -168,12 +180,13 @@ pub struct VolumeManager(Arc<Inner>);
 impl VolumeManager {
     /// No volume is attached yet.
     #[must_use]
-    pub fn new(env: Env, buffers: BufPool, cache: Arc<PageCache>, meta: Arc<dyn Consensus>, tuning: Tuning) -> Self {
+    pub fn new(env: Env, buffers: BufPool, caches: CacheSizes, meta: Arc<dyn Consensus>, tuning: Tuning) -> Self {
         Self(Arc::new(Inner {
             findings: Findings::new(&env, tuning.reconcile_every),
             env,
             buffers,
-            cache,
+            cache: Arc::new(PageCache::new(caches.page_bytes)),
+            blocks: Arc::new(BlockCache::new(caches.block_bytes)),
             memory: Arc::default(),
             meta,
             tuning,
@@ -320,6 +333,7 @@ impl VolumeManager {
             }),
             store,
             cache: Arc::clone(&self.0.cache),
+            blocks: Arc::clone(&self.0.blocks),
             memory: Arc::clone(&self.0.memory),
             ack: ack_of(record),
             tuning: self.0.tuning,

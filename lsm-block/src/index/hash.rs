@@ -16,7 +16,7 @@ pub(super) fn mix(value: u64) -> u64 {
 
 /// Makes hashers that all start the same.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct FixedState;
+pub(crate) struct FixedState;
 
 impl BuildHasher for FixedState {
     type Hasher = FixedHasher;
@@ -26,7 +26,7 @@ impl BuildHasher for FixedState {
 }
 
 /// See [`mix`].
-pub(super) struct FixedHasher(u64);
+pub(crate) struct FixedHasher(u64);
 
 impl Hasher for FixedHasher {
     fn finish(&self) -> u64 {

@@ -22,7 +22,7 @@ mod delta;
 mod entry;
 mod format;
 mod garbage;
-mod hash;
+pub(crate) mod hash;
 mod lookup;
 mod origins;
 mod overlay;

@@ -4,10 +4,10 @@
 //! invalidated: a guest's read looks its blocks up as ever, and finds their bytes here or asks the devices.
 
 use super::memory::Held;
-use super::read::{Run, plan};
+use super::read::{Run, Stored, plan};
 use super::shared::{Shared, count};
 use super::streams::Streams;
-use crate::store::{Check, SegmentRead, SegmentStore};
+use crate::store::{SegmentRead, SegmentStore};
 use futures::FutureExt;
 use futures::future::{Shared as SharedFuture, join_all};
 use std::collections::BTreeMap;
@@ -147,20 +147,12 @@ async fn fetch(shared: &Arc<Shared>, range: BlockRange) -> Vec<(SegmentName, u32
     let runs = shared.open.look(moves, |open| plan(&shared.index, open, &found)).flatten().unwrap_or_default();
     let (mut chunks, mut coming) = (Vec::new(), Vec::new());
     for run in runs {
-        let Run::Stored { segment, segment_bytes, position, crcs, is_cold: false, .. } = run else { continue };
-        let length = crcs.len() * BLOCK_BYTES as usize;
-        let read = shared.store.read(SegmentRead {
-            segment,
-            segment_bytes,
-            offset: u64::from(position) * BLOCK_BYTES,
-            length: length as u32,
-            check: Check::Blocks(crcs.clone()),
-            for_guest: true,
-            may_be_cold: false,
-        });
+        let Run::Stored(run @ Stored { is_cold: false, .. }) = run else { continue };
+        let (segment, position, crcs) = (run.segment, run.position, run.crcs.clone());
+        let read = shared.store.read(SegmentRead { may_be_cold: false, ..run.into_read() });
         let bytes: Coming = async move { read.await.ok() }.boxed().shared();
         let mut held = Held::new(&shared.memory);
-        held.add(length);
+        held.add(crcs.len() * BLOCK_BYTES as usize);
         chunks.push((segment, position));
         coming.push(bytes.clone());
         shared.ahead.lock().chunks.insert((segment, position), Chunk { left: crcs.len(), crcs, bytes, _held: held });

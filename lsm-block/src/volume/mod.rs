@@ -37,6 +37,7 @@ mod streams;
 mod together;
 mod writer;
 
+use crate::BlockCache;
 use crate::error::VolumeError;
 use crate::index::{Index, LBA_MAX, PageCache, Policy, StatusRun, Upkeep};
 use crate::store::{Registers, SegmentStore};
@@ -134,6 +135,8 @@ pub struct VolumeConfig {
     pub registers: Arc<dyn Registers>,
     /// Index pages of all volumes of this gateway.
     pub cache: Arc<PageCache>,
+    /// Blocks that guests of this gateway have read.
+    pub blocks: Arc<BlockCache>,
     /// Bytes of the open segments of all volumes of this gateway.
     pub memory: Arc<SegmentMemory>,
     /// When writes are acknowledged.

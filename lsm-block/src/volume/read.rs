@@ -1,11 +1,11 @@
-//! Reads: index, then open segments' memory or the store, then the confirmation that the set is still this owner's (P8).
+//! Reads: index, then open segments' memory, the cache or the store, then the confirmation that the set is still this owner's (P8).
 
 use super::ahead;
 use super::open::OpenSegment;
 use super::shared::{Piece, ServingSet, Shared, count};
 use crate::error::VolumeError;
 use crate::index::{Found, Index, Place};
-use crate::store::{Check, SegmentRead, SegmentStore, StoreError, StoreResult};
+use crate::store::{Check, SegmentRead, StoreError, StoreResult};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,6 +16,8 @@ use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version};
 
 /// Blocks of one store read at most.
 const READ_BLOCKS_MAX: usize = 1024;
+/// Longer reads pass the cache by: they are seldom repeated, and to copy them would slow them down.
+const CACHED_BLOCKS_MAX: u64 = 16;
 /// Blocks that are looked up at a time when all are.
 const LOOKED_AT_ONCE: u64 = 1 << 16;
 /// How long to wait for nodes to come back before a read is tried again, if no change is reported.
@@ -25,15 +27,33 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) enum Run {
     Hole(u64),
     Memory(Buf),
-    /// `may_be_cold`: see [`SegmentRead`]; `is_cold`: it is known to be.
-    Stored {
-        segment: SegmentName,
-        segment_bytes: u64,
-        position: u32,
-        crcs: Vec<Crc32c>,
-        may_be_cold: bool,
-        is_cold: bool,
-    },
+    Stored(Stored),
+}
+
+/// Blocks that follow each other in a segment on devices, or in the bucket.
+pub(super) struct Stored {
+    pub segment: SegmentName,
+    segment_bytes: u64,
+    pub position: u32,
+    pub crcs: Vec<Crc32c>,
+    /// See [`SegmentRead`].
+    may_be_cold: bool,
+    /// It is known to be.
+    pub is_cold: bool,
+}
+
+impl Stored {
+    pub(super) fn into_read(self) -> SegmentRead {
+        SegmentRead {
+            segment: self.segment,
+            segment_bytes: self.segment_bytes,
+            offset: u64::from(self.position) * BLOCK_BYTES,
+            length: self.crcs.len() as u32 * BLOCK_BYTES as u32,
+            check: Check::Blocks(self.crcs),
+            for_guest: true,
+            may_be_cold: self.may_be_cold,
+        }
+    }
 }
 
 pub(super) async fn read(shared: Arc<Shared>, offset: u64, length: u64) -> Result<Vec<Piece>, VolumeError> {
@@ -82,7 +102,7 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
                     if !cold.is_empty() {
                         shared.note_cold_read();
                     }
-                    let fetched = fetch(&shared.store, Some(shared), runs).await;
+                    let fetched = fetch(runs, |run| read_stored(shared, run, range.count <= CACHED_BLOCKS_MAX)).await;
                     note_lost(shared, &cold, fetched.as_ref().err());
                     fetched.map(Some)
                 }
@@ -112,7 +132,7 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
 
 fn cold_segments(runs: &[Run]) -> Vec<u64> {
     let cold = runs.iter().filter_map(|run| match run {
-        Run::Stored { segment, is_cold: true, .. } => Some(segment.number),
+        Run::Stored(Stored { segment, is_cold: true, .. }) => Some(segment.number),
         _ => None,
     });
     cold.collect()
@@ -176,13 +196,20 @@ pub(super) fn plan(index: &Index, open: &BTreeMap<u64, OpenSegment>, found: &[Fo
 /// `cold`: what the live list says; `None`: it is not listed.
 fn stored(segment: SegmentName, segment_bytes: u64, cold: Option<bool>, place: &Place) -> Run {
     let (may_be_cold, is_cold) = (cold.is_some(), cold == Some(true));
-    Run::Stored { segment, segment_bytes, position: place.position, crcs: vec![place.crc], may_be_cold, is_cold }
+    Run::Stored(Stored {
+        segment,
+        segment_bytes,
+        position: place.position,
+        crcs: vec![place.crc],
+        may_be_cold,
+        is_cold,
+    })
 }
 
 /// Adds a block to the last run if it continues it.
 fn extend(runs: &mut [Run], place: &Place) -> bool {
     match runs.last_mut() {
-        Some(Run::Stored { segment, position, crcs, .. })
+        Some(Run::Stored(Stored { segment, position, crcs, .. }))
             if segment.number == place.number
                 && position.checked_add(crcs.len() as u32) == Some(place.position)
                 && crcs.len() < READ_BLOCKS_MAX =>
@@ -194,33 +221,34 @@ fn extend(runs: &mut [Run], place: &Place) -> bool {
     }
 }
 
-/// `volume`: what was read ahead of its guests is taken from there.
+/// Blocks of a guest's read: those that were read ahead, those of the cache if it `is_small`, else those of the store.
+fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf> {
+    let (segment, position, blocks) = (run.segment, run.position, run.crcs.len() as u64);
+    if let Some(found) = ahead::find(shared, segment, position, &run.crcs) {
+        return Box::pin(found.read(Arc::clone(&shared.store), run.into_read()));
+    }
+    // Whether a bucket has lost a segment is known only by reading it there.
+    if !is_small || run.is_cold {
+        return shared.store.read(run.into_read());
+    }
+    if let Some(bytes) = shared.blocks.get(segment, position, &run.crcs, &shared.buffers) {
+        count(&shared.counters.cache_hits, blocks);
+        return Box::pin(std::future::ready(Ok(bytes)));
+    }
+    count(&shared.counters.cache_misses, blocks);
+    let (cache, read) = (Arc::clone(&shared.blocks), shared.store.read(run.into_read()));
+    Box::pin(async move { read.await.inspect(|bytes| cache.insert(segment, position, bytes)) })
+}
+
+/// The bytes of runs. `read` begins to get those that are stored.
 pub(super) async fn fetch(
-    store: &Arc<dyn SegmentStore>,
-    volume: Option<&Shared>,
     runs: Vec<Run>,
+    read: impl Fn(Stored) -> StoreResult<Buf>,
 ) -> Result<Vec<Piece>, VolumeError> {
-    let start = |run: Run| -> Result<Piece, StoreResult<Buf>> {
-        match run {
-            Run::Hole(blocks) => Ok(Piece::Hole(blocks * BLOCK_BYTES)),
-            Run::Memory(bytes) => Ok(Piece::Data(bytes)),
-            Run::Stored { segment, segment_bytes, position, crcs, may_be_cold, .. } => {
-                let found = volume.and_then(|volume| ahead::find(volume, segment, position, &crcs));
-                let read = SegmentRead {
-                    segment,
-                    segment_bytes,
-                    offset: u64::from(position) * BLOCK_BYTES,
-                    length: crcs.len() as u32 * BLOCK_BYTES as u32,
-                    check: Check::Blocks(crcs),
-                    for_guest: true,
-                    may_be_cold,
-                };
-                Err(match found {
-                    Some(found) => Box::pin(found.read(Arc::clone(store), read)),
-                    None => store.read(read),
-                })
-            }
-        }
+    let start = |run: Run| match run {
+        Run::Hole(blocks) => Ok(Piece::Hole(blocks * BLOCK_BYTES)),
+        Run::Memory(bytes) => Ok(Piece::Data(bytes)),
+        Run::Stored(stored) => Err(read(stored)),
     };
     let mut started: Vec<Result<Piece, StoreResult<Buf>>> = runs.into_iter().map(start).collect();
     if let [Err(_)] = started.as_slice() {

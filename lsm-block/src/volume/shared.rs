@@ -7,6 +7,7 @@ use super::pins::Wanted;
 use super::recover::Recovered;
 use super::together::Gate;
 use super::{AckPolicy, Tuning, VolumeConfig};
+use crate::BlockCache;
 use crate::error::VolumeError;
 use crate::index::{Cold, Elsewhere, Index, Upkeep};
 use crate::store::{Registers, SegmentStore, StoreError};
@@ -193,6 +194,10 @@ counters! {
     read_bytes,
     /// Pieces of them that were read ahead.
     ahead_reads,
+    /// Blocks that were looked for in the block cache, and found.
+    cache_hits,
+    /// Those that were not found.
+    cache_misses,
     /// Guest writes.
     writes,
     /// Guest bytes written.
@@ -316,6 +321,7 @@ pub(super) struct Shared {
     pub store: Arc<dyn SegmentStore>,
     pub registers: Arc<dyn Registers>,
     pub index: Arc<Index>,
+    pub blocks: Arc<BlockCache>,
     pub memory: Arc<SegmentMemory>,
     /// Whether writes are acknowledged only when they are on stable media.
     pub persists: AtomicBool,
@@ -372,6 +378,7 @@ impl Shared {
             buffers: config.buffers,
             registers: config.registers,
             index: Arc::clone(&recovered.index),
+            blocks: config.blocks,
             memory: config.memory,
             persists: AtomicBool::new(config.ack == AckPolicy::Persisted),
             tuning: config.tuning,

@@ -68,7 +68,7 @@ impl Snapshot {
         }
         // Its index lists whatever it refers to.
         let runs = plan(&self.index, &BTreeMap::new(), &found).ok_or(crate::StoreError::NotFound)?;
-        fetch(&self.store, None, runs).await
+        fetch(runs, |run| self.store.read(run.into_read())).await
     }
 
     /// Allocation map in whole blocks, from the block of `offset`.

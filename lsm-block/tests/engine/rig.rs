@@ -196,6 +196,7 @@ impl Rig {
             store: Arc::new(self.store.clone()),
             registers: Arc::new(self.registers.clone()),
             cache: Arc::clone(&self.cache),
+            blocks: Arc::default(),
             memory: Arc::default(),
             ack: self.ack,
             tuning,

@@ -194,7 +194,10 @@ impl Machine {
     }
 
     fn settings(&self) -> Settings {
-        Settings::new(&self.name(), &format!("h{}", self.number), ([127, 0, 0, 1], 7400).into(), &self.address())
+        let settings =
+            Settings::new(&self.name(), &format!("h{}", self.number), ([127, 0, 0, 1], 7400).into(), &self.address());
+        // Small: most reads are to ask the devices.
+        Settings { block_cache: Some("256KiB".into()), ..settings }
     }
 
     /// A guest of this host connects, if its daemon runs.

@@ -78,6 +78,7 @@ impl Cluster {
             buffers: BufPool::new(0, 4 << 20),
             store: Arc::new(self.pool.clone()),
             registers,
+            blocks: Arc::default(),
             memory: Arc::default(),
             cache: Arc::new(PageCache::new(1 << 20)),
             ack: AckPolicy::Replicated,

@@ -13,6 +13,7 @@
 mod absence;
 mod addresses;
 mod backups;
+mod cache;
 mod clients;
 mod cold;
 mod commands;

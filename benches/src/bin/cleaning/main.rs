@@ -4,23 +4,21 @@
 //! Run: `cargo run --release -p xsan-benches --bin cleaning`. Needs 1 GiB of memory and some minutes.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a benchmark makes its own runtime")]
 
-mod load;
 mod oracle;
 
 use futures::future::try_join_all;
-use load::{Load, Writes};
-use lsm_block::memory_store::{MemoryConfig, MemoryRegisters, MemoryStore};
+use lsm_block::memory_store::{MemoryConfig, MemoryStore};
 use lsm_block::{Tuning, Volume, VolumeConfig, VolumeError};
-use std::sync::Arc;
 use std::time::Duration;
-use xsan_env::os::OsRuntime;
-use xsan_env::{Buf, BufPool};
-use xsan_types::{BLOCK_BYTES, VolumeId};
+use xsan_benches::load::{Blocks, Load};
+use xsan_benches::volume_in_memory;
+use xsan_env::Buf;
+use xsan_types::BLOCK_BYTES;
 
 /// Blocks of a segment, and segments that the volume finds room for.
 const SEGMENT_BLOCKS: u64 = 128;
 const SEGMENTS: u64 = 1024;
-/// Writes on their way at a time.
+/// Blocks on their way at a time.
 const DEPTH: usize = 16;
 /// The volume is written so many times until its segments are as they stay, and then so many times while it is measured.
 const WARM: u64 = 4;
@@ -44,27 +42,10 @@ fn main() -> Result<(), VolumeError> {
 /// What the engine writes to segments for a block that a guest writes.
 async fn engine(load: Load, blocks: u64) -> Result<f64, VolumeError> {
     let store = MemoryStore::new(MemoryConfig::default());
-    let registers = MemoryRegisters::new();
-    let id = VolumeId(1);
-    registers.create(id, blocks * BLOCK_BYTES);
     let segment_bytes = SEGMENT_BLOCKS * BLOCK_BYTES;
-    let config = VolumeConfig {
-        id,
-        env: OsRuntime::current(),
-        buffers: BufPool::new(0, 16 << 20),
-        store: Arc::new(store.clone()),
-        registers: Arc::new(registers),
-        cache: Arc::default(),
-        memory: Arc::default(),
-        ack: lsm_block::AckPolicy::Replicated,
-        tuning: Tuning {
-            segment_bytes,
-            clean_after: Duration::ZERO,
-            clean_gain_bytes: segment_bytes,
-            ..Tuning::default()
-        },
-    };
-    let volume = Volume::open(config).await?;
+    let tuning =
+        Tuning { segment_bytes, clean_after: Duration::ZERO, clean_gain_bytes: segment_bytes, ..Tuning::default() };
+    let volume = Volume::open(VolumeConfig { tuning, ..volume_in_memory(&store, blocks) }).await?;
     let all: Vec<u64> = (0..blocks).collect();
     for blocks in all.chunks(DEPTH) {
         write(&volume, blocks).await?;
@@ -73,7 +54,7 @@ async fn engine(load: Load, blocks: u64) -> Result<f64, VolumeError> {
     volume.checkpoint().await?;
     let index = store.used() as u64 - blocks * BLOCK_BYTES;
     store.set_room((SEGMENTS * segment_bytes + index) as usize);
-    let mut writes = Writes::new(load, blocks);
+    let mut writes = Blocks::new(load, blocks);
     overwrite(&volume, &mut writes, blocks * WARM).await?;
     let before = volume.status().counters;
     overwrite(&volume, &mut writes, blocks * MEASURED).await?;
@@ -84,7 +65,7 @@ async fn engine(load: Load, blocks: u64) -> Result<f64, VolumeError> {
     Ok(1.0 + (copied as f64 - replaced as f64) / (blocks * MEASURED) as f64)
 }
 
-async fn overwrite(volume: &Volume, writes: &mut Writes, count: u64) -> Result<(), VolumeError> {
+async fn overwrite(volume: &Volume, writes: &mut Blocks, count: u64) -> Result<(), VolumeError> {
     for _ in 0..count / DEPTH as u64 {
         let blocks: Vec<u64> = writes.by_ref().take(DEPTH).collect();
         write(volume, &blocks).await?;

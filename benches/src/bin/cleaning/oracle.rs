@@ -1,6 +1,6 @@
 //! A cleaner that knows when each block is written next: what dies together stands together. No real one does better.
 
-use super::load::{Load, Writes};
+use xsan_benches::load::{Blocks, Load};
 
 const NEVER: u32 = u32::MAX;
 /// Open segments, by how long a block has to live: each for twice as long as the one before.
@@ -66,7 +66,7 @@ pub fn amplification(load: Load, blocks: u64, segments: u64, segment_blocks: u64
     let fill = 0..blocks as u32;
     let rounds = (super::WARM + super::MEASURED) * blocks;
     let writes: Vec<u32> =
-        fill.chain(Writes::new(load, blocks).take(rounds as usize).map(|block| block as u32)).collect();
+        fill.chain(Blocks::new(load, blocks).take(rounds as usize).map(|block| block as u32)).collect();
     let mut next = vec![NEVER; writes.len()];
     let mut seen = vec![NEVER; blocks as usize];
     for (now, &block) in writes.iter().enumerate().rev() {

@@ -1,6 +1,6 @@
-//! Which block is written next.
+//! Which block is written or read next.
 
-/// How writes are spread over a volume.
+/// How requests are spread over a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
     /// Every block alike.
@@ -10,6 +10,8 @@ pub enum Load {
 }
 
 impl Load {
+    /// For tables.
+    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",
@@ -21,13 +23,15 @@ impl Load {
 const EXPONENT: f64 = 0.99;
 
 /// An endless row of blocks, the same one each time.
-pub struct Writes {
+pub struct Blocks {
     load: Load,
     blocks: u64,
     state: u64,
 }
 
-impl Writes {
+impl Blocks {
+    /// Of a volume of so many blocks.
+    #[must_use]
     pub fn new(load: Load, blocks: u64) -> Self {
         Self { load, blocks, state: 1 }
     }
@@ -59,7 +63,7 @@ fn mix(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-impl Iterator for Writes {
+impl Iterator for Blocks {
     type Item = u64;
 
     fn next(&mut self) -> Option<u64> {
