@@ -10,7 +10,7 @@ use xsan_host::admin::api::{
     ApiError, ClusterStatus, DeviceInfo, LostData, LostRange, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem,
     TokenInfo, VolumeInfo,
 };
-use xsan_host::admin::snapshots::SnapshotInfo;
+use xsan_host::admin::snapshots::{SetSchedule, SnapshotInfo};
 use xsan_host::events::Event;
 use xsan_types::format_bytes;
 
@@ -402,6 +402,12 @@ pub(super) fn volume(volume: &VolumeInfo) {
     line!("stored      {}", known(volume.stored_bytes));
     if volume.snapshots > 0 {
         line!("snapshots   {} ({} only for them)", volume.snapshots, known(volume.snapshot_bytes));
+    }
+    if let Some(SetSchedule { every_seconds, keep, daily, weekly }) = volume.schedule {
+        let every = xsan_host::admin::problems::in_words(every_seconds.into());
+        line!(
+            "schedule    a snapshot every {every}; the newest {keep} are kept, {daily} daily and {weekly} weekly ones"
+        );
     }
     if let Some(cold) = volume.cold_bytes.filter(|bytes| *bytes > 0) {
         line!("cold        {} in the pool's bucket", format_bytes(cold));

@@ -192,8 +192,7 @@ pub(super) async fn flatten(client: &Client, name: &str, output: Output) -> Resu
     let left = volume
         .and_then(|volume| volume.borrowed_bytes)
         .map_or_else(String::new, |left| format!(": {}", format_bytes(left)));
-    let told =
-        format!("volume {name} copies what it reads of others{left}; `xsan volume stat {name}` says how much is left");
+    let told = format!("volume {name} copies what it reads of others{left}; `xsan job list` says how far it is");
     output::done(output, &done, &told);
     Ok(())
 }

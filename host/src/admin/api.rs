@@ -333,6 +333,9 @@ pub struct VolumeInfo {
     /// Other pools in which that is: as safe as they are.
     #[serde(default)]
     pub borrowed_from: Vec<String>,
+    /// It copies that, because somebody asked for it.
+    #[serde(default)]
+    pub flattens: bool,
     /// Its snapshots.
     #[serde(default)]
     pub snapshots: usize,

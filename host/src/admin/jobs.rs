@@ -20,7 +20,7 @@ pub fn all(
     let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
     let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
     let rebuilds = nodes.iter().filter_map(rebuild);
-    let changes = volumes.iter().filter_map(super::homes::job);
+    let changes = volumes.iter().filter_map(super::homes::job).chain(volumes.iter().filter_map(flatten));
     moves.chain(rebuilds).chain(changes).chain(volumes.iter().filter_map(repair)).chain(scrubs).collect()
 }
 
@@ -51,6 +51,19 @@ fn rebuild(node: &NodeStatus) -> Option<JobStatus> {
         subject: format!("node {}", node.name),
         state: "waits".into(),
         reason: Some(format!("begins in {}", in_words(*seconds))),
+        ..JobStatus::default()
+    })
+}
+
+fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
+    let is_held = volume.borrowed_bytes == Some(0) && volume.snapshots > 0;
+    volume.flattens.then(|| JobStatus {
+        job: "flatten".into(),
+        subject: format!("volume {}", volume.name),
+        state: if is_held { "waits" } else { "runs" }.into(),
+        done_bytes: volume.live_bytes.zip(volume.borrowed_bytes).map(|(live, left)| live.saturating_sub(left)),
+        total_bytes: volume.live_bytes,
+        reason: is_held.then(|| "all is copied; its older snapshots still read of others".to_owned()),
         ..JobStatus::default()
     })
 }

@@ -399,6 +399,7 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
                 let pools = view.pools_read_by(volume).into_iter().filter_map(|pool| view.pools.get(&pool));
                 pools.map(|pool| pool.name.to_string()).collect()
             },
+            flattens: view.flattening.contains(&volume.id),
             snapshots: view.snapshots_of(volume.id).count(),
             schedule: view.schedules.get(&volume.id).map(|&Schedule { every_seconds, keep, daily, weekly }| {
                 SetSchedule { every_seconds, keep, daily, weekly }

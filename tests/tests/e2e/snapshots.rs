@@ -259,3 +259,21 @@ async fn a_volume_whose_host_has_forgotten_it_in_a_crash_is_changed_from_any_oth
     hosts.ok(3, &["volume", "resize", "vm2", "--size", "96MiB"]);
     hosts.stop();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flattening_is_a_job_that_says_when_it_waits_for_snapshots() {
+    let cluster = Cluster::started();
+    cluster.create_volume("golden", "64MiB");
+    cluster.guest("golden").await.write(0, &vec![7; 4 << 20], 0).await.expect("a write");
+    cluster.ok(&["snapshot", "create", "golden", "--name", "v1"]);
+    cluster.ok(&["volume", "clone", "golden@v1", "vm1"]);
+    cluster.ok(&["snapshot", "create", "vm1", "--name", "old"]);
+    cluster.ok(&["volume", "flatten", "vm1"]);
+    let job = || cluster.ok(&["job", "list"]).as_array()?.iter().find(|job| job["job"] == "flatten").cloned();
+    eventually(60, "all is copied", || match job() {
+        Some(job) if job["state"] == "waits" && job["done_bytes"] == 4 << 20 => Ok(()),
+        job => Err(format!("{job:?}")),
+    });
+    cluster.ok(&["snapshot", "delete", "vm1@old"]);
+    eventually(90, "the job is over", || job().map_or(Ok(()), |job| Err(job.to_string())));
+}
