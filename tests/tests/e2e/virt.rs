@@ -22,8 +22,9 @@ case $1 in
     if [ "$3" != web1 ]; then echo "error: failed to get domain '$3'" >&2; exit 1; fi
     echo ' Type      Device   Target   Source'; echo '---------------'; cat "$disks" ;;
   attach-device)
-    sed -n "s/.*protocol='nbd' name='\([^']*\)'.*/\1/p; s/.*<target dev='\([^']*\)'.*/\1/p" |
+    tee "${0%/*}/xml" | sed -n "s/.*protocol='nbd' name='\([^']*\)'.*/\1/p; s/.*<target dev='\([^']*\)'.*/\1/p" |
       { read -r name; read -r target; echo " network   disk     $target      $name" >>"$disks"; } ;;
+  dumpxml) cat "${0%/*}/xml" ;;
   detach-disk) sed -i "/ $5 /d" "$disks" ;;
   *) echo "error: unknown command: '$1'" >&2; exit 1 ;;
 esac
@@ -35,7 +36,11 @@ fn with_virsh(cluster: &Cluster) -> PathBuf {
     let program = folder.join("virsh");
     std::fs::write(&program, VIRSH).expect("a program");
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("one that runs");
-    std::fs::write(folder.join("disks"), " file      disk     vda      /srv/system.img\n").expect("its disks");
+    std::fs::write(
+        folder.join("disks"),
+        " file      disk     vda      /srv/system.img\n network   disk     sda      rbd/other\n",
+    )
+    .expect("its disks");
     std::fs::write(folder.join("state"), "shut off\n").expect("it is off");
     std::fs::write(folder.join("events"), "").expect("nothing has happened");
     folder
@@ -69,7 +74,7 @@ fn a_guest_gets_a_volume_as_a_disk_and_gives_it_back() {
     let attached = ask(&["attach", "web1", "data1"]).json();
     let xml = attached["xml"].as_str().expect("what libvirt was given");
     assert!(xml.contains("<reconnect delay='300'/>") && xml.contains("nbd.sock'"), "{xml}");
-    let disk = json!([{ "domain": "web1", "volume": "data1", "target": "vdb", "now": false, "config": true, "state": "shut off" }]);
+    let disk = json!([{ "domain": "web1", "volume": "data1", "target": "vdb", "now": false, "config": true, "state": "shut off", "missing": false }]);
     assert_eq!(ask(&["list"]).json(), disk);
 
     let code = |arguments: &[&str]| ask(arguments).code;
@@ -79,6 +84,9 @@ fn a_guest_gets_a_volume_as_a_disk_and_gives_it_back() {
 
     assert_eq!(ask(&["resize", "web1", "data1", "--size", "128MiB"]).code, 0);
     assert_eq!(cluster.ok(&["volume", "stat", "data1"])["size"], Value::from(128 << 20));
+    cluster.ok(&["volume", "delete", "data1", "--yes"]);
+    let listed = ask(&["list"]).json();
+    assert!(listed[0]["volume"] == "data1" && listed[0]["missing"] == true && listed[1].is_null(), "{listed}");
     assert_eq!((code(&["detach", "web1", "data1"]), code(&["detach", "web1", "data1"])), (0, 4));
     assert_eq!(ask(&["list"]).json(), json!([]));
 }

@@ -133,6 +133,8 @@ struct Attachment {
     config: bool,
     /// What the guest does, as libvirt says it.
     state: String,
+    /// No volume has that name: it was deleted or renamed.
+    missing: bool,
 }
 
 /// A volume that has another size.
@@ -146,7 +148,7 @@ pub(super) async fn run(client: &Client, command: VirtCommand, output: Output) -
         VirtCommand::Attach { which, target, when } => attach(client, &which, target, when, output).await,
         VirtCommand::Detach { which, when } => detach(&which, when, output).await,
         VirtCommand::List => {
-            let found = attachments(&fetch(client).await?.volumes).await?;
+            let found = with_missing(&fetch(client).await?.volumes).await?;
             match output {
                 Output::Json => output::json(&found),
                 Output::Text => list(&found),
@@ -279,21 +281,38 @@ async fn wait_until_let_go(domain: &str, volume: &str) -> Result<(), Failure> {
 
 /// Which guests have which of these volumes.
 async fn attachments(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failure> {
+    Ok(network_disks(volumes).await?.into_iter().filter(|one| !one.missing).collect())
+}
+
+/// The same, and disks whose volume is gone: their guests cannot start.
+async fn with_missing(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failure> {
+    let mut found = Vec::new();
+    for one in network_disks(volumes).await? {
+        // Guests may have network disks of other storage, too.
+        if !one.missing || virsh::own_targets(&one.domain, one.now).await.is_ok_and(|own| own.contains(&one.target)) {
+            found.push(one);
+        }
+    }
+    Ok(found)
+}
+
+/// Those of all guests. One that is none of these volumes is `missing`.
+async fn network_disks(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failure> {
     let mut found = Vec::new();
     for domain in virsh::domains().await? {
         // One that was removed meanwhile has none.
         let Ok((now, later)) = virsh::disks(&domain).await else { continue };
         let state = virsh::state(&domain).await.unwrap_or_default();
         let is_active = !state.starts_with("shut");
-        let mut all: Vec<&Disk> = now.iter().chain(later.iter().filter(|disk| !now.contains(disk))).collect();
-        all.retain(|disk| volumes.iter().any(|volume| disk.is_of(&volume.name)));
-        found.extend(all.into_iter().map(|disk| Attachment {
+        let all = now.iter().chain(later.iter().filter(|disk| !now.contains(disk)));
+        found.extend(all.filter(|disk| disk.is_remote).map(|disk| Attachment {
             domain: domain.clone(),
             volume: disk.source.clone(),
             target: disk.target.clone(),
             now: is_active && now.contains(disk),
             config: later.contains(disk),
             state: state.clone(),
+            missing: !volumes.iter().any(|volume| disk.is_of(&volume.name)),
         }));
     }
     Ok(found)
@@ -301,6 +320,7 @@ async fn attachments(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failure>
 
 fn list(found: &[Attachment]) {
     let when = |one: &Attachment| match (one.now, one.config) {
+        _ if one.missing => "no such volume",
         (true, true) => "yes",
         (true, false) => "until it stops",
         (false, _) => "when it starts",
@@ -310,6 +330,10 @@ fn list(found: &[Attachment]) {
         vec![domain.clone(), state.clone(), target.clone(), volume.clone(), when(one).to_owned()]
     };
     output::table(&["guest", "state", "disk", "volume", "attached"], &[], found.iter().map(row).collect());
+    for Attachment { domain, volume, .. } in found.iter().filter(|one| one.missing) {
+        let next = format!("`xsan volume restore {volume}`, or `xsan virt detach {domain} {volume}`");
+        output::remark(&format!("guest {domain} needs volume {volume}, which was deleted or renamed: {next}"));
+    }
 }
 
 async fn resize(client: &Client, which: &Which, size: u64, output: Output) -> Result<(), Failure> {

@@ -115,6 +115,15 @@ pub(super) async fn disks(domain: &str) -> Result<(Vec<Disk>, Vec<Disk>), Failur
     Ok((listed(&now), listed(&later)))
 }
 
+/// What the definition of a guest calls the disks that `xsan virt` has made. They are known by their serial numbers.
+pub(super) async fn own_targets(domain: &str, is_now: bool) -> Result<Vec<String>, Failure> {
+    let when: &[&str] = if is_now { &[] } else { &["--inactive"] };
+    let xml = ask(&[&["dumpxml", "--domain", domain], when].concat()).await?;
+    // libvirt prints definitions in one form, however they were written.
+    let own = xml.split("<disk ").skip(1).filter(|disk| disk.contains("<serial>xsan-"));
+    Ok(own.filter_map(|disk| Some(disk.split_once("<target dev='")?.1.split_once('\'')?.0.to_owned())).collect())
+}
+
 /// Lines of type, device, target and source. A source may have spaces.
 fn listed(told: &str) -> Vec<Disk> {
     let disk = |line: &str| {
