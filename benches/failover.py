@@ -42,12 +42,12 @@ def say(text):
     print(text, file=sys.stderr, flush=True)
 
 
-def wait_for(condition, what, limit):
+def wait_for(condition, what, limit, every=0.05):
     end = time.monotonic() + limit
     while not condition():
         if time.monotonic() > end:
             raise RuntimeError(f"not within {limit:.0f} s: {what}")
-        time.sleep(0.05)
+        time.sleep(every)
 
 
 class Connection:
