@@ -96,6 +96,17 @@ pub enum Check {
     Whole(Crc32c),
 }
 
+/// Who waits for a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WantedBy {
+    /// A guest. How long these take tells whether background work disturbs.
+    Guest,
+    /// The volume itself, for its index, a seal or a take-over. Guests may wait behind it.
+    Engine,
+    /// Repair, cleaning or cooling. It must not stand in a queue before the others.
+    Background,
+}
+
 /// A read of a sealed segment, or of the full rows of one that is written by rows (P9).
 #[derive(Clone, Debug)]
 pub struct SegmentRead {
@@ -109,8 +120,8 @@ pub struct SegmentRead {
     pub length: u32,
     /// The proof.
     pub check: Check,
-    /// Whether a guest waits for it.
-    pub for_guest: bool,
+    /// Who waits for it.
+    pub wanted_by: WantedBy,
     /// It is a listed segment of data: if devices do not have it, the pool's bucket may (P13). Nothing else is waited for there.
     pub may_be_cold: bool,
 }

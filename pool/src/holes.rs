@@ -9,7 +9,7 @@ use crate::pool::Shared;
 use crate::put::{Claim, put};
 use crate::read::{Reading, ShardRead};
 use futures::future::join_all;
-use lsm_block::store::{Holes, StoreError, Work};
+use lsm_block::store::{Holes, StoreError, WantedBy, Work};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use xsan_env::{Buf, BufMut};
@@ -48,7 +48,8 @@ pub(crate) async fn fill(
             background::turn(Arc::clone(&shared), if is_urgent { Work::UrgentRepair } else { Work::Repair }).await;
         let held = possible.len() as u64 * stripe.shard_bytes() + stripe.k() as u64 * STEP_BYTES;
         let _memory = shared.encode_memory(held).await;
-        let reading = Reading { shared: Arc::clone(&shared), view, segment, offset: 0, for_guest: false };
+        let reading =
+            Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
         let shards = rebuild(&reading, &stripe, &wanted, &possible).await?;
         let puts = possible.into_iter().zip(shards).map(|(index, shard)| {
             let shared = Arc::clone(&shared);
@@ -81,7 +82,7 @@ pub(crate) async fn compute(
     let _turn = background::turn(Arc::clone(&shared), Work::Repair).await;
     let _memory = shared.encode_memory(bytes + stripe.k() as u64 * STEP_BYTES).await;
     let (view, segment) = (shared.view(), shard.segment);
-    let reading = Reading { shared: Arc::clone(&shared), view, segment, offset: 0, for_guest: false };
+    let reading = Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
     let computed = rebuild(&reading, &stripe, &BTreeSet::from([index]), &[index]).await?;
     let Encoded { hash, data } = computed.into_iter().next().ok_or(StoreError::Internal)?;
     Ok((data, hash))

@@ -8,7 +8,7 @@ use crate::pool::Shared;
 use crate::repair;
 use crate::view::View;
 use futures::future::{Either, join_all, select};
-use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult};
+use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::pin;
@@ -32,8 +32,8 @@ pub(crate) struct Reading {
     pub(crate) segment: SegmentName,
     /// First byte in the segment, for errors.
     pub(crate) offset: u64,
-    /// Whether a guest waits for it.
-    pub(crate) for_guest: bool,
+    /// Who waits for it.
+    pub(crate) wanted_by: WantedBy,
 }
 
 /// How the bytes of one unit prove themselves.
@@ -107,7 +107,7 @@ pub(crate) struct ShardRead {
     answer: NodeResult<Buf>,
     bytes: usize,
     started: Option<Moment>,
-    for_guest: bool,
+    wanted_by: WantedBy,
     load: Arc<Load>,
     _inflight: InFlight,
 }
@@ -119,15 +119,20 @@ impl ShardRead {
         let (shared, link) = (&reading.shared, places.first);
         shared.stats.shard_reads.inc();
         shared.stats.shard_read_bytes.add(bytes as u64);
-        let started = link.load.is_sampled().then(|| shared.env.now());
+        // Those wait behind whole shards: their times say nothing of the device.
+        let is_bulk = reading.wanted_by == WantedBy::Background;
+        let started = (!is_bulk && link.load.is_sampled()).then(|| shared.env.now());
         let shard = ShardId { segment: reading.segment, index: ShardIndex(index as u8) };
         // A read has at most a segment's 64 MiB.
-        let answer = places.ask(move |link| link.node.read_shard(link.device, shard, offset, bytes as u32));
+        let answer = places.ask(move |link| match is_bulk {
+            true => link.node.read_shard_in_bulk(link.device, shard, offset, bytes as u32),
+            false => link.node.read_shard(link.device, shard, offset, bytes as u32),
+        });
         Some(Self {
             answer,
             bytes,
             started,
-            for_guest: reading.for_guest,
+            wanted_by: reading.wanted_by,
             load: Arc::clone(&link.load),
             _inflight: InFlight::new(&link.load),
         })
@@ -155,7 +160,7 @@ impl ShardRead {
     fn note_time(&mut self, shared: &Shared) {
         let Some(started) = self.started.take() else { return };
         let took = shared.env.now().since(started);
-        if self.for_guest && self.bytes <= SMALL_BYTES {
+        if self.wanted_by == WantedBy::Guest && self.bytes <= SMALL_BYTES {
             self.load.reads.note(took, shared.background.is_running());
         }
         if self.load.record(took) {
@@ -231,7 +236,8 @@ async fn settle(reading: &Reading, unit: &Unit, attempt: Attempt, have: &[Column
 async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Column]) -> Result<Buf, StoreError> {
     let shared = &*reading.shared;
     let (started, load) = (first.started, Arc::clone(&first.load));
-    let late = Late::new(&load);
+    // Guests do not wait for a device that is called late: each of their reads there becomes k more.
+    let late = (reading.wanted_by != WantedBy::Background).then(|| Late::new(&load));
     // Only so many reads may be hedged: when everything is slow, asking more often makes it slower.
     // But a device that stalls for good earns nothing more for those that wait for it.
     for _ in 0..HEDGE_ROUNDS_MAX {
@@ -286,7 +292,7 @@ pub(crate) fn read(shared: &Arc<Shared>, read: SegmentRead) -> StoreResult<Buf> 
         view: shared.view(),
         segment: read.segment,
         offset: read.offset,
-        for_guest: read.for_guest,
+        wanted_by: read.wanted_by,
     };
     let bytes = (read.length as usize).next_multiple_of(BLOCK);
     // Shards are padded to whole blocks; the geometry ends with the segment.

@@ -36,12 +36,6 @@ impl RemoteNode {
         Self { peer, class: None }
     }
 
-    /// All calls go over the bulk connection: for repair, rebuild and scrub, whose reads must not stand before a guest's.
-    #[must_use]
-    pub fn bulk(peer: Arc<Peer>) -> Self {
-        Self { peer, class: Some(Class::Bulk) }
-    }
-
     /// The peer behind it.
     #[must_use]
     pub fn peer(&self) -> &Arc<Peer> {
@@ -190,6 +184,10 @@ impl NodeApi for RemoteNode {
 
     fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
         self.read(NodeRequest::ReadShard { device, shard, offset, length })
+    }
+
+    fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
+        Self { peer: Arc::clone(&self.peer), class: Some(Class::Bulk) }.read_shard(device, shard, offset, length)
     }
 
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {

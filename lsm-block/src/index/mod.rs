@@ -45,7 +45,7 @@ pub use entry::{
 pub use garbage::PassLimits;
 pub use unwanted::Elsewhere;
 
-use crate::store::{Check, SegmentRead, SegmentStore};
+use crate::store::{Check, SegmentRead, SegmentStore, WantedBy};
 use checkpoint::Built;
 use delta::{Delta, REGION_BLOCKS};
 use format::{LiveRow, Location, PAGE_ALIGN, PageKind, Root};
@@ -186,7 +186,7 @@ impl Index {
             offset: root.root_offset,
             length: root.root_bytes,
             check: Check::Whole(root.root_crc),
-            for_guest: false,
+            wanted_by: WantedBy::Engine,
             may_be_cold: false,
         };
         let bytes = store.read(read).await?;

@@ -4,7 +4,7 @@ use super::cache::{PageCache, PageKey};
 use super::entry::{IndexError, PageError};
 use super::format::{Child, IndexSegment, Location, Page, PageKind, PageRef, Root, Tree};
 use super::origins::Origins;
-use crate::store::{Check, SegmentRead, SegmentStore};
+use crate::store::{Check, SegmentRead, SegmentStore, WantedBy};
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ impl Pages {
             offset,
             length: page.bytes,
             check: Check::Whole(page.crc),
-            for_guest: false,
+            wanted_by: WantedBy::Engine,
             may_be_cold: false,
         };
         // Copied out: the store's buffers are for I/O, and a small page must not hold a large one.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::store::Registers;
+use crate::store::{Registers, WantedBy};
 use futures::FutureExt;
 use xsan_types::{ChangeToken, CheckpointRef, Crc32c, MemberState, RegisterChange, RegisterError, Sequence};
 
@@ -94,7 +94,7 @@ fn a_segment_is_read_from_any_k_devices_and_holes_are_filled() {
         offset: 4096,
         length: 4096,
         check: crc,
-        for_guest: false,
+        wanted_by: WantedBy::Engine,
         may_be_cold: false,
     };
     let good = || read(Check::Blocks(vec![crc32c(&[2; 4096])]));
@@ -145,7 +145,7 @@ fn rows_are_complete_on_all_positions_or_fail() {
         offset: 0,
         length: 4096,
         check: Check::Whole(crc32c(&[9; 4096])),
-        for_guest: false,
+        wanted_by: WantedBy::Engine,
         may_be_cold: false,
     };
     assert!(now(store.read(read)).is_ok(), "k units are enough");

@@ -10,7 +10,7 @@ use super::shared::Shared;
 use super::writer::{Event, Writer};
 use crate::error::VolumeError;
 use crate::index::SegmentRecord;
-use crate::store::{Check, Cooling, SegmentRead, Work};
+use crate::store::{Check, Cooling, SegmentRead, WantedBy, Work};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -220,7 +220,7 @@ async fn read_whole(shared: &Shared, record: &SegmentRecord) -> Result<Vec<Buf>,
             offset,
             length,
             check: Check::Blocks(crcs.to_vec()),
-            for_guest: false,
+            wanted_by: WantedBy::Background,
             may_be_cold: true,
         };
         body.push(shared.store.read(read).await?);

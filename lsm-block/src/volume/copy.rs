@@ -5,7 +5,7 @@ use super::read::confirm;
 use super::shared::Shared;
 use crate::error::VolumeError;
 use crate::index::{Change, Found, Index, IndexError};
-use crate::store::{Check, Holes, SegmentRead, StoreError, StoreResult};
+use crate::store::{Check, Holes, SegmentRead, StoreError, StoreResult, WantedBy};
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -166,7 +166,7 @@ fn read(shared: &Shared, victim: &Victim, from: u32, to: u32) -> StoreResult<Buf
         offset: u64::from(from) * BLOCK_BYTES,
         length: (to - from) * BLOCK_BYTES as u32,
         check: Check::Blocks(victim.crcs[from as usize..to as usize].to_vec()),
-        for_guest: false,
+        wanted_by: WantedBy::Background,
         may_be_cold: true,
     })
 }

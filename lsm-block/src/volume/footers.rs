@@ -4,7 +4,7 @@ use super::shared::Shared;
 use crate::error::VolumeError;
 use crate::index::{Change, Place};
 use crate::segment::{EntryKind, Footer, FooterEntry, FooterError};
-use crate::store::{Check, SegmentRead, SegmentStore};
+use crate::store::{Check, SegmentRead, SegmentStore, WantedBy};
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, BlockRange, Lba, SealedSegment, SegmentName, Version, crc32c};
 
@@ -110,7 +110,7 @@ pub(super) async fn read_footer(
         offset: sealed.footer_offset,
         length: length.ok_or_else(|| wrong(FooterError::Damaged))?,
         check: Check::Whole(sealed.footer_crc),
-        for_guest: false,
+        wanted_by: WantedBy::Engine,
         may_be_cold,
     };
     let bytes = store.read(read).await?;

@@ -5,7 +5,7 @@ use super::open::OpenSegment;
 use super::shared::{Piece, ServingSet, Shared, count};
 use crate::error::VolumeError;
 use crate::index::{Found, Index, Place};
-use crate::store::{Check, SegmentRead, StoreError, StoreResult};
+use crate::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -50,7 +50,7 @@ impl Stored {
             offset: u64::from(self.position) * BLOCK_BYTES,
             length: self.crcs.len() as u32 * BLOCK_BYTES as u32,
             check: Check::Blocks(self.crcs),
-            for_guest: true,
+            wanted_by: WantedBy::Guest,
             may_be_cold: self.may_be_cold,
         }
     }

@@ -7,7 +7,7 @@ use crate::error::VolumeError;
 use crate::index::{Index, LBA_MAX, Upkeep};
 use crate::segment::footer::footer_bytes;
 use crate::segment::{Footer, FooterEntry};
-use crate::store::{Check, Holes, SegmentRead};
+use crate::store::{Check, Holes, SegmentRead, WantedBy};
 use futures::future::{join_all, try_join_all};
 use replay::{Replayed, Source};
 use std::collections::{BTreeMap, BTreeSet};
@@ -392,7 +392,7 @@ impl<'a> Recovery<'a> {
                 offset,
                 length: length as u32,
                 check: Check::Blocks(header.crcs.clone()),
-                for_guest: false,
+                wanted_by: WantedBy::Engine,
                 may_be_cold: false,
             };
             match store.read(read).await {

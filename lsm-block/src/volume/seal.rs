@@ -9,7 +9,7 @@ use super::shared::{Shared, count};
 use super::writer::{Event, Writer, new_name};
 use crate::index::Change;
 use crate::segment::Footer;
-use crate::store::{Check, Holes, RowWriter, SegmentRead, StoreError, StoreResult};
+use crate::store::{Check, Holes, RowWriter, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -213,7 +213,7 @@ impl RowSeal {
             offset: u64::from(position) * BLOCK_BYTES,
             length: crcs.len() as u32 * BLOCK_BYTES as u32,
             check: Check::Blocks(crcs),
-            for_guest: false,
+            wanted_by: WantedBy::Engine,
             may_be_cold: false,
         };
         until_done(&self.shared, self.name, || self.shared.store.read(read.clone())).await

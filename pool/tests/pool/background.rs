@@ -37,3 +37,16 @@ async fn work_that_can_wait_rests_the_longer_the_slower_it_makes_guests() {
     let urgent = cluster.env.timeout(SLOW / 2, cluster.pool.turn(Work::UrgentCleaning)).await;
     assert!(urgent.is_some(), "what guests wait for does not rest");
 }
+
+#[tokio::test]
+async fn repair_reads_in_bulk_and_guests_do_not() {
+    let mut cluster = Cluster::new(Scheme::rs(2, 1).unwrap(), 0);
+    let body = Dice(1).bytes(1 << 20);
+    cluster.take_down(&[2]);
+    let holes = cluster.seal(segment(1), &body).await.unwrap();
+    cluster.bring_up_all();
+    cluster.read_blocks(segment(1), &body, 0, 4096).await.unwrap();
+    cluster.pool.fill_holes(segment(1), 1 << 20, holes).await.unwrap();
+    let state = cluster.nodes[0].state();
+    assert!(state.bulk_reads > 0 && state.reads == state.bulk_reads + 1, "{} of {}", state.bulk_reads, state.reads);
+}

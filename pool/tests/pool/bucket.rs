@@ -1,7 +1,7 @@
 //! Segments that devices do not have any more are read from the pool's bucket (RFC 0018), whatever its server does.
 
 use crate::cluster::{Cluster, Dice, schemes, segment};
-use lsm_block::store::{Check, Cooling, SegmentRead, SegmentStore, StoreError};
+use lsm_block::store::{Check, Cooling, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -80,7 +80,7 @@ async fn read_as(cluster: &Cluster, bytes: &[u8], may_be_cold: bool) -> Result<B
         offset: offset as u64,
         length: wanted.len() as u32,
         check: Check::Whole(crc32c(wanted)),
-        for_guest: true,
+        wanted_by: WantedBy::Guest,
         may_be_cold,
     };
     let found = cluster.pool.read(read).await;

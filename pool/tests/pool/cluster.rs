@@ -1,7 +1,7 @@
 //! A pool over fake nodes, one device and one failure domain each.
 
 use crate::fake::{FakeNode, Shard, Stall};
-use lsm_block::store::{Check, Holes, SegmentRead, SegmentStore, StoreError};
+use lsm_block::store::{Check, Holes, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -185,8 +185,8 @@ impl Cluster {
         check: Check,
     ) -> Result<Buf, StoreError> {
         let (segment_bytes, offset, length) = (body.len() as u64, offset as u64, length as u32);
-        let (segment, for_guest, may_be_cold) = (name, true, false);
-        self.pool.read(SegmentRead { segment, segment_bytes, offset, length, check, for_guest, may_be_cold }).await
+        let (segment, wanted_by, may_be_cold) = (name, WantedBy::Guest, false);
+        self.pool.read(SegmentRead { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold }).await
     }
 
     /// Reads everything and some random ranges, in both ways, and compares.

@@ -53,6 +53,8 @@ pub struct State {
     /// Shards whose block (by number) cannot be read until it is written.
     pub unreadable: BTreeSet<(ShardId, u64)>,
     pub reads: u64,
+    /// Of them those of background work.
+    pub bulk_reads: u64,
     pub repairs: u64,
     pub puts_running: BTreeSet<ShardId>,
     pub deleted: Vec<SegmentName>,
@@ -254,6 +256,11 @@ impl NodeApi for FakeNode {
         assert_eq!(device, self.device);
         assert!(offset.is_multiple_of(4096) && length.is_multiple_of(4096) && length > 0);
         self.call(|stall| stall.reads, |state| state.read(shard, offset, length))
+    }
+
+    fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
+        self.state().bulk_reads += 1;
+        self.read_shard(device, shard, offset, length)
     }
 
     fn repair_shard(&self, _: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {

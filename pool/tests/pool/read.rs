@@ -1,7 +1,7 @@
 //! Whatever was sealed comes back, with up to m devices away; with more, the error says what to do.
 
 use crate::cluster::{Cluster, Dice, aligned, device, schemes, segment, unaligned};
-use lsm_block::store::{Check, SegmentRead, SegmentStore, StoreError};
+use lsm_block::store::{Check, SegmentRead, SegmentStore, StoreError, WantedBy};
 use xsan_types::{Crc32c, Scheme};
 
 const LENGTHS: [usize; 8] = [1, 4096, 5000, 65536, 262_144, 300_000, 1_000_000, 3 << 20];
@@ -145,7 +145,7 @@ async fn a_request_that_makes_no_sense_is_refused() {
         offset,
         length,
         check: Check::Blocks(vec![Crc32c(0); crcs]),
-        for_guest: true,
+        wanted_by: WantedBy::Guest,
         may_be_cold: false,
     };
     for wrong in [

@@ -1,7 +1,7 @@
 //! The same promises on storage nodes as they run, over disks in memory.
 
 use crate::cluster::{Dice, aligned, device, schemes, segment};
-use lsm_block::store::{Check, Holes, SegmentRead, SegmentStore, StoreError};
+use lsm_block::store::{Check, Holes, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,8 +86,8 @@ impl Real {
         let crcs = body[offset..offset + length].chunks(4096).map(crc32c).collect();
         let check = Check::Blocks(crcs);
         let (segment_bytes, offset, length) = (body.len() as u64, offset as u64, length as u32);
-        let (segment, for_guest, may_be_cold) = (name, true, false);
-        self.pool.read(SegmentRead { segment, segment_bytes, offset, length, check, for_guest, may_be_cold }).await
+        let (segment, wanted_by, may_be_cold) = (name, WantedBy::Guest, false);
+        self.pool.read(SegmentRead { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold }).await
     }
 
     async fn check_reads(&self, name: SegmentName, body: &[u8], dice: &mut Dice, why: &str) {

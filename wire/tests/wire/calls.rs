@@ -1,11 +1,10 @@
 //! A remote node answers as a near one.
 
 use crate::support::*;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use xsan_types::{DeviceId, Epoch, FlushRequest, Generation, Incarnation, RegisterView, VolumeId};
 use xsan_wire::node::{CreateMember, HoldShard, NodeApi, NodeError, PutShard, Room};
-use xsan_wire::{Ca, Class, RemoteNode};
+use xsan_wire::{Ca, Class};
 
 const DEVICE: DeviceId = DeviceId(8 << 70);
 const VOLUME: VolumeId = VolumeId(1);
@@ -86,10 +85,6 @@ fn every_call_arrives_as_it_was_made_and_is_answered_as_it_was_answered() {
             assert_eq!(every_call(&far.remote).await, expected);
             assert_eq!(*lock(&far.node.log), *lock(&near.log), "what was asked, in what order, in aligned memory");
             assert_eq!(far.direct.made.load(Ordering::Relaxed), 2, "one connection for guests, one for bulk");
-            lock(&far.node.log).clear();
-            let bulk = RemoteNode::bulk(Arc::clone(&far.peer));
-            assert_eq!(every_call(&bulk).await, expected);
-            assert_eq!(far.direct.made.load(Ordering::Relaxed), 2);
             far.server.stop(PATIENCE).await;
         }
     });
@@ -187,5 +182,17 @@ fn what_no_frame_can_hold_is_refused_and_the_connection_goes_on() {
         assert_eq!(far.remote.delete_segments(names).await, Err(NodeError::Invalid));
         assert_eq!(far.remote.devices().await.map(|devices| devices.len()), Ok(3));
         assert_eq!(far.direct.made.load(Ordering::Relaxed), 1);
+    });
+}
+
+#[test]
+fn reads_of_background_work_do_not_use_the_connection_of_guests() {
+    run(|env| async move {
+        let far = pair(&env);
+        let (device, shard) = (DEVICE, shard(1));
+        let of_guest = far.remote.read_shard(device, shard, 0, 4096).await.expect("a read");
+        assert_eq!(far.direct.made.load(Ordering::Relaxed), 1);
+        assert!(*far.remote.read_shard_in_bulk(device, shard, 0, 4096).await.expect("a read") == *of_guest);
+        assert_eq!(far.direct.made.load(Ordering::Relaxed), 2);
     });
 }
