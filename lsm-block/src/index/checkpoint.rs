@@ -20,7 +20,7 @@ use super::{Index, lookup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xsan_env::yield_now;
-use xsan_types::{BlockRange, CheckpointRef, Lba, SegmentName, Version, VolumeId};
+use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, Lba, SegmentName, Version, VolumeId};
 
 /// When a checkpoint does what. The defaults need no tuning: simulated volumes are too small for them.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +76,8 @@ const QUICK_DIVISOR: u64 = 8;
 const ITEMS_PER_TURN: usize = 1024;
 /// About the bytes of an entry in a tree.
 const ENTRY_BYTES: u64 = 16;
+/// What a zeroed range in a run is taken to cover: the root counts them, and does not say how long they are.
+const ZEROED_RANGE_BYTES: u64 = 256 << 10;
 
 /// A built checkpoint that waits for the register.
 pub(super) struct Built {
@@ -106,6 +108,12 @@ struct Plan {
     into_base: bool,
 }
 
+/// About what zeroed ranges cover. However few entries they are, that counts as live until they are in the base.
+fn zeroed_bytes(delta: &Delta, runs: &[Tree]) -> u64 {
+    let of_run = |run: &Tree| run.entries.saturating_sub(run.blocks).saturating_mul(ZEROED_RANGE_BYTES);
+    runs.iter().map(of_run).fold(delta.zeroed_blocks() * BLOCK_BYTES, u64::saturating_add)
+}
+
 fn plan(policy: &Policy, delta: &Delta, trees: &[Tree], upkeep: Upkeep, clearing: bool) -> Plan {
     let Some((base, runs)) = trees.split_last() else { return Plan { runs: 0, into_base: false } };
     let all = Plan { runs: runs.len(), into_base: true };
@@ -132,6 +140,7 @@ fn plan(policy: &Policy, delta: &Delta, trees: &[Tree], upkeep: Upkeep, clearing
     }
     let divisor = if upkeep == Upkeep::Room { policy.runs_divisor_short } else { policy.runs_divisor };
     if clearing
+        || rewrite <= zeroed_bytes(delta, runs)
         || rewrite <= policy.rewrite_bytes_free
         || rewrite <= policy.rewrite_factor * (delta_bytes + runs_bytes)
         || (delta_bytes + runs_bytes) >= base.page_bytes / divisor

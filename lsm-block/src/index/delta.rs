@@ -168,6 +168,11 @@ impl Delta {
         self.zeroes.len()
     }
 
+    /// Blocks of all zeroed ranges.
+    pub fn zeroed_blocks(&self) -> u64 {
+        self.zeroes.iter().map(|(start, zero)| zero.end - start).sum()
+    }
+
     /// Regions with data.
     pub fn regions(&self) -> u64 {
         self.presence.count()

@@ -192,3 +192,20 @@ fn who_asks_what_is_missing_does_not_hold_up_writes_for_a_look_at_every_segment(
     };
     assert!((0..20).any(|_| is_cheap()));
 }
+
+#[test]
+fn what_is_trimmed_of_a_large_volume_does_not_stay_live_under_a_run() {
+    const LARGE: u64 = 5 * BLOCKS;
+    let mut costs = Costs::new();
+    costs.write(scattered(LARGE));
+    costs.checkpoint();
+    for (round, is_put_off) in [(1, false), (2, true)] {
+        (0..1000).for_each(|at| costs.zero(BlockRange { start: Lba(at * 1000 + round * 100), count: 16 }));
+        if is_put_off {
+            costs.checkpoint_with(Upkeep::Later);
+            assert!(costs.index.upkeep_is_due(), "the next owner makes up for it");
+        }
+        costs.checkpoint();
+        assert_eq!(costs.index.live_blocks(), LARGE - round * 16_000);
+    }
+}
