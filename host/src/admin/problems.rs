@@ -514,7 +514,7 @@ impl Found {
         }
         if !seen.metadata_answers {
             let text = "the metadata does not answer: too few of its voters are up; what is told here may be old";
-            let advice = "bring nodes back: volumes that are served go on, and nothing can be moved or made until then";
+            let advice = "bring nodes back: served volumes go on unless a host of their journal is lost, and nothing can be moved or made until then";
             self.add("METADATA_SILENT", "error", "metadata", text.to_owned(), advice);
         }
     }

@@ -222,7 +222,7 @@ fn rebuilt_bytes(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> (u6
     });
     // Only those in groups that had a position there miss one.
     let missed = (segments * positions(device)).div_ceil(pool.table.positions.len().max(1) as u64);
-    let done = total - (total / missed.max(1)).saturating_mul(left.min(missed)).min(total);
+    let done = total - total.div_ceil(missed.max(1)).saturating_mul(left.min(missed)).min(total);
     (done, total)
 }
 

@@ -103,7 +103,7 @@ fn metadata_ends(facts: &Facts, lost: &BTreeSet<NodeId>) -> Option<String> {
     let left = voters.iter().filter(|node| is_there(node) && !lost.contains(&node.id)).count();
     (left * 2 <= voters.len() && !voters.is_empty()).then(|| {
         format!(
-            "{left} of {} voters of the metadata would be left: volumes that are served would go on, and nothing could be moved or made",
+            "{left} of {} voters of the metadata would be left: served volumes would stop if their journal is on one of the lost nodes, and nothing could be moved or made",
             voters.len()
         )
     })

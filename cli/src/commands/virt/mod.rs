@@ -331,7 +331,8 @@ fn list(found: &[Attachment]) {
     };
     output::table(&["guest", "state", "disk", "volume", "attached"], &[], found.iter().map(row).collect());
     for Attachment { domain, volume, .. } in found.iter().filter(|one| one.missing) {
-        let next = format!("`xsan volume restore {volume}`, or `xsan virt detach {domain} {volume}`");
+        let next =
+            format!("look into `xsan volume trash` and `xsan volume list`, or `xsan virt detach {domain} {volume}`");
         output::remark(&format!("guest {domain} needs volume {volume}, which was deleted or renamed: {next}"));
     }
 }
