@@ -32,6 +32,8 @@ JOBS = {
     "read-1m-qd8": ("read", "1m", 8, []),
     "read-4k-qd1": ("read", "4k", 1, []),
     "read-64k-qd1": ("read", "64k", 1, []),
+    "read-4k-qd1-strided": ("read:60k", "4k", 1, []),
+    "read-4k-qd1-backwards": ("read:-8k", "4k", 1, []),
     "randread-4k-qd1": ("randread", "4k", 1, []),
     "randread-4k-qd32": ("randread", "4k", 32, []),
     "randread-4k-qd128": ("randread", "4k", 128, []),
