@@ -68,7 +68,7 @@ impl DevOptions {
             backend: Backend::Auto,
             arena_bytes: 96 << 20,
             page_cache_bytes: 64 << 20,
-            block_cache_bytes: crate::settings::BLOCK_CACHE_BYTES,
+            block_cache_bytes: 0,
             tuning: Tuning::default(),
         }
     }

@@ -11,8 +11,6 @@ use xsan_types::{format_bytes, parse_bytes};
 pub const NODE_PORT: u16 = 7400;
 /// Name of the file in a node's directory.
 pub const FILE: &str = "xsan.toml";
-/// Memory for the block cache, if nothing else is said.
-pub const BLOCK_CACHE_BYTES: u64 = 128 << 20;
 
 /// A host's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,7 +142,7 @@ impl Settings {
     /// # Errors
     /// Not a size.
     pub fn block_cache_bytes(&self) -> Result<u64, ClusterError> {
-        let Some(text) = &self.block_cache else { return Ok(BLOCK_CACHE_BYTES) };
+        let Some(text) = &self.block_cache else { return Ok(0) };
         parse_bytes(text).map_err(|error| ClusterError::Invalid(format!("block_cache {text:?}: {error}")))
     }
 
@@ -167,7 +165,7 @@ impl Settings {
 /// What it may be.
 pub fn check_block_cache(bytes: u64) -> Result<(), ClusterError> {
     const LEAST: u64 = 1 << 20;
-    let most = memory_bytes().map_or(u64::MAX, |memory| BLOCK_CACHE_BYTES.max(memory / 2));
+    let most = memory_bytes().map_or(u64::MAX, |memory| memory / 2);
     if bytes == 0 || (LEAST..=most).contains(&bytes) {
         return Ok(());
     }
@@ -238,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_block_cache_without_its_unit_or_larger_than_the_machine_is_refused() {
-        let is_taken = [0, 512, BLOCK_CACHE_BYTES, 1 << 50].map(|bytes| check_block_cache(bytes).is_ok());
+        let is_taken = [0, 512, 128 << 20, 1 << 50].map(|bytes| check_block_cache(bytes).is_ok());
         assert_eq!(is_taken, [true, false, true, false]);
     }
 

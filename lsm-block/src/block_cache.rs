@@ -17,7 +17,10 @@ const ENTRY_BYTES: u64 = BLOCK_BYTES + 256;
 const SHARDS: usize = 16;
 
 /// Bounded cache of verified blocks. Memory is taken as it fills.
-pub struct BlockCache(Cache<(SegmentName, u32), Arc<[u8]>, UnitWeighter, FixedState>);
+pub struct BlockCache {
+    blocks: Cache<(SegmentName, u32), Arc<[u8]>, UnitWeighter, FixedState>,
+    blocks_max: u64,
+}
 
 impl Default for BlockCache {
     /// One that keeps nothing.
@@ -35,13 +38,16 @@ impl BlockCache {
         let mut options = OptionsBuilder::new();
         options.shards(SHARDS).weight_capacity(blocks).estimated_items_capacity(blocks as usize);
         let options = options.build().expect("both capacities are given");
-        Self(Cache::with_options(options, UnitWeighter, FixedState, DefaultLifecycle::default()))
+        Self {
+            blocks: Cache::with_options(options, UnitWeighter, FixedState, DefaultLifecycle::default()),
+            blocks_max: blocks,
+        }
     }
 
     /// Most blocks that it holds.
     #[must_use]
     pub fn blocks_max(&self) -> u64 {
-        self.0.capacity()
+        self.blocks_max
     }
 
     /// The blocks with these checksums from `position` on, if all of them are here.
@@ -49,7 +55,7 @@ impl BlockCache {
         let mut bytes = None;
         for (at, crc) in crcs.iter().enumerate() {
             // Verified again (R6): it may have been in memory for months.
-            let block = self.0.get(&(segment, position + at as u32)).filter(|block| crc32c(block) == *crc)?;
+            let block = self.blocks.get(&(segment, position + at as u32)).filter(|block| crc32c(block) == *crc)?;
             bytes.get_or_insert_with(|| buffers.get(crcs.len() * BLOCK))[at * BLOCK..][..BLOCK].copy_from_slice(&block);
         }
         Some(bytes?.freeze())
@@ -57,8 +63,11 @@ impl BlockCache {
 
     /// Keeps copies of blocks: the memory that they came in is for I/O, and may be much larger.
     pub(crate) fn insert(&self, segment: SegmentName, position: u32, bytes: &[u8]) {
+        if self.blocks_max == 0 {
+            return;
+        }
         for (position, block) in (position..).zip(bytes.chunks_exact(BLOCK)) {
-            self.0.insert((segment, position), block.into());
+            self.blocks.insert((segment, position), block.into());
         }
     }
 }
@@ -89,7 +98,7 @@ mod tests {
         assert_eq!((found(0..1000), found(0..1000)), (0, 1000));
         assert_eq!(found(1000..30_000), 0);
         assert_eq!(found(0..1000), 1000);
-        assert!(cache.0.len() as u64 * ENTRY_BYTES <= 8 << 20);
+        assert!(cache.blocks.len() as u64 * ENTRY_BYTES <= 8 << 20);
     }
 
     #[test]

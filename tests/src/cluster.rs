@@ -250,10 +250,6 @@ impl Cluster {
     pub fn command(&self) -> Command {
         let mut command = self.first_program_command();
         command.args(["dev", "--dir"]).arg(self.dir()).args(&self.options).env("NO_COLOR", "1");
-        if self.before.is_none() && !self.options.iter().any(|option| option == "--block-cache") {
-            // What a test reads back must come from the devices: a cache would hide that they have lost it.
-            command.args(["--block-cache", "0"]);
-        }
         command.envs(self.environment.iter().cloned());
         command
     }

@@ -48,7 +48,7 @@ pub(super) struct DevArgs {
     /// Threads that serve I/O: 1 if left out.
     #[arg(long)]
     pub workers: Option<usize>,
-    /// Memory of each process for blocks that guests have read: 128MiB if left out, 0 for none.
+    /// Memory of each process for blocks that guests have read: for example 1GiB. None if left out.
     #[arg(long, value_parser = cache_size, value_name = "SIZE")]
     pub block_cache: Option<u64>,
     /// Mode of the NBD socket, octal: 660 if left out.
