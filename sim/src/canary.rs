@@ -63,11 +63,11 @@ impl Canary {
     /// Those that must be seen, and a seed in which each was.
     pub const SEEN: [(Self, u64); 18] = [
         (Self::AppendLies, 1),
-        (Self::FlushLies, 8),
-        (Self::CopyLies, 4),
-        (Self::ClosedTakes, 0x54),
+        (Self::FlushLies, 3),
+        (Self::CopyLies, 5),
+        (Self::ClosedTakes, 0x64),
         (Self::RefusedIsDone, 1),
-        (Self::SealLies, 2),
+        (Self::SealLies, 1),
         (Self::DeletesListed, 1),
         (Self::FreesEarly, 1),
         (Self::CopyForgotten, 2),
