@@ -13,7 +13,12 @@ async fn clients_see_one_disk_while_hosts_lose_power_or_everything_and_disks_han
     let (rounds, mut operations, began) = (xsan_tests::rounds(2), 0, Instant::now());
     // Another fault first in each run.
     let first = random.below(7);
-    for number in 1..=rounds {
+    let is_enough = |operations| operations > rounds as usize * 100;
+    // On a busy machine clients do little in a round: then there are more.
+    for number in 1..=rounds * 3 {
+        if number > rounds && is_enough(operations) {
+            break;
+        }
         let mut own = random.fork();
         let faults = Fault::of_machines(first + number, &mut own, &hosts);
         println!("round {number}: {faults:?}");
@@ -25,8 +30,8 @@ async fn clients_see_one_disk_while_hosts_lose_power_or_everything_and_disks_han
         println!("round {number}: {took:?}: {report:?}, longest stall {stall:?}, whole in {whole:?}");
         operations += report.writes + report.reads;
     }
-    println!("{rounds} rounds in {:?}: {operations} operations", began.elapsed());
-    assert!(operations > rounds as usize * 100, "clients that do nothing see nothing");
+    println!("{operations} operations in {:?}", began.elapsed());
+    assert!(is_enough(operations), "clients that do nothing see nothing");
     hosts.stop();
 }
 
