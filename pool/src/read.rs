@@ -119,7 +119,7 @@ impl ShardRead {
         let (shared, link) = (&reading.shared, places.first);
         shared.stats.shard_reads.inc();
         shared.stats.shard_read_bytes.add(bytes as u64);
-        // Those wait behind whole shards: their times say nothing of the device.
+        // Background reads wait behind whole shards: their times say nothing of the device.
         let is_bulk = reading.wanted_by == WantedBy::Background;
         let started = (!is_bulk && link.load.is_sampled()).then(|| shared.env.now());
         let shard = ShardId { segment: reading.segment, index: ShardIndex(index as u8) };

@@ -1,4 +1,5 @@
-//! Reads: index, then open segments' memory, the cache or the store, then the confirmation that the set is still this owner's (P8).
+//! Reads: index, then open segments' memory, the cache or the store.
+//! Last comes the confirmation that the set is still this owner's (P8).
 
 use super::ahead;
 use super::open::OpenSegment;
