@@ -1,22 +1,32 @@
-//! Free space of the extent area. Pure. First fit from the lowest address, so that places that were written before are
-//! used again first.
+//! Free space of the extent area. Pure.
+//!
+//! Shards are placed from the lowest address, open replicas from the highest. So the small writes of journals come to the same
+//! places again and again. In a file or on a thin device the first write to a place costs several times as much as the next ones.
 
 use crate::format::{Extent, UNIT};
-use std::collections::BTreeMap;
+use crate::runs::Runs;
 
 /// Most extents of one allocation.
 pub const EXTENTS_MAX: usize = 64;
-/// Most extents that are remembered until they are discarded.
-const GIVEN_BACK_MAX: usize = 64 << 10;
 
-/// Free runs by offset.
-#[derive(Clone, Debug)]
+/// What space is taken for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tenant {
+    /// A shard: it stays.
+    Shard,
+    /// An open replica: it goes when its segment is sealed.
+    Replica,
+}
+
+/// What is free, and what the disk does not know to be.
+#[derive(Clone, Debug, Default)]
 pub struct Allocator {
-    free: BTreeMap<u64, u64>,
-    free_bytes: u64,
-    area: Extent,
-    /// Given back since the last discards; what was taken again since is found out then.
-    given_back: Vec<Extent>,
+    capacity: u64,
+    free: Runs,
+    /// Free since the last [`Allocator::age`]...
+    given_back: Runs,
+    /// ...and since before it: to be discarded.
+    unused: Runs,
     /// Free, and on its way to be discarded.
     discarding_bytes: u64,
 }
@@ -25,104 +35,83 @@ impl Allocator {
     /// Everything in `area` is free.
     #[must_use]
     pub fn new(area: Extent) -> Self {
-        let bytes = area.bytes / UNIT * UNIT;
-        let area = Extent { offset: area.offset, bytes };
-        Self {
-            free: BTreeMap::from([(area.offset, bytes)]),
-            free_bytes: bytes,
-            area,
-            given_back: Vec::new(),
-            discarding_bytes: 0,
-        }
+        let mut new = Self { capacity: area.bytes / UNIT * UNIT, ..Self::default() };
+        new.free.insert(Extent { offset: area.offset, bytes: new.capacity });
+        new
     }
 
     /// Bytes of the area.
     #[must_use]
     pub fn capacity(&self) -> u64 {
-        self.area.bytes
+        self.capacity
     }
 
     /// Free bytes.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {
-        self.free_bytes
+        self.free.bytes()
     }
 
     /// Bytes that are somebody's.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.area.bytes - self.free_bytes - self.discarding_bytes
+        self.capacity - self.free.bytes() - self.discarding_bytes
     }
 
-    /// Sets about `bytes` aside that were given back and are free still, until [`Allocator::end_discard`]. Nothing: none are left.
+    /// What was given back so far is to be discarded, unless it is taken before. `false`: there is nothing.
+    pub fn age(&mut self) -> bool {
+        std::mem::take(&mut self.given_back).iter().for_each(|extent| self.unused.insert(extent));
+        self.unused.bytes() > 0
+    }
+
+    /// Sets up to `bytes` (rounded up to whole units) aside that are to be discarded, until [`Allocator::end_discard`].
     #[must_use]
     pub fn begin_discard(&mut self, bytes: u64) -> Vec<Extent> {
-        let mut chosen: Vec<Extent> = Vec::new();
-        let before = self.free_bytes;
-        while before - self.free_bytes < bytes
-            && let Some(extent) = self.given_back.pop()
-        {
-            if self.claim(extent) {
-                chosen.push(extent);
-            }
-        }
-        self.discarding_bytes += before - self.free_bytes;
+        let chosen = first_bytes(self.unused.iter(), bytes.next_multiple_of(UNIT));
+        chosen.iter().for_each(|extent| self.cut(*extent));
+        self.discarding_bytes += sum(&chosen);
         chosen
     }
 
     /// What was set aside can be taken again.
     pub fn end_discard(&mut self, extents: &[Extent]) {
-        self.discarding_bytes -= extents.iter().map(|extent| extent.bytes).sum::<u64>();
-        self.release(extents);
+        self.discarding_bytes -= sum(extents);
+        extents.iter().for_each(|extent| self.free.insert(*extent));
     }
 
     /// Takes `bytes` (rounded up to whole units), in one run if there is one, in at most [`EXTENTS_MAX`] runs else.
     /// `None`: not so much is free; nothing was taken.
-    pub fn take(&mut self, bytes: u64) -> Option<Vec<Extent>> {
+    pub fn take(&mut self, bytes: u64, tenant: Tenant) -> Option<Vec<Extent>> {
         let bytes = bytes.next_multiple_of(UNIT);
-        if let Some((&offset, _)) = self.free.iter().find(|&(_, &run)| run >= bytes) {
-            self.cut(offset, bytes);
-            return Some(vec![Extent { offset, bytes }]);
-        }
-        if self.free_bytes < bytes {
-            return None;
-        }
-        // Fragmented: the largest runs first.
-        let mut runs: Vec<(u64, u64)> = self.free.iter().map(|(&offset, &run)| (run, offset)).collect();
-        runs.sort_unstable_by(|a, b| b.cmp(a));
-        let mut taken = Vec::new();
-        let mut left = bytes;
-        for (run, offset) in runs.into_iter().take(EXTENTS_MAX) {
-            let here = run.min(left);
-            taken.push(Extent { offset, bytes: here });
-            left -= here;
-            if left == 0 {
-                for extent in &taken {
-                    self.cut(extent.offset, extent.bytes);
-                }
-                return Some(taken);
-            }
-        }
-        None
+        let taken = self.in_one_run(bytes, tenant).map(|extent| vec![extent]).or_else(|| self.in_pieces(bytes))?;
+        taken.iter().for_each(|extent| self.cut(*extent));
+        Some(taken)
+    }
+
+    fn in_one_run(&self, bytes: u64, tenant: Tenant) -> Option<Extent> {
+        let mut fitting = self.free.iter().filter(|run| run.bytes >= bytes);
+        let offset = match tenant {
+            Tenant::Shard => fitting.next()?.offset,
+            Tenant::Replica => fitting.next_back().map(|run| run.offset + run.bytes - bytes)?,
+        };
+        Some(Extent { offset, bytes })
+    }
+
+    /// The largest runs first.
+    fn in_pieces(&self, bytes: u64) -> Option<Vec<Extent>> {
+        let mut runs: Vec<Extent> = self.free.iter().collect();
+        runs.sort_unstable_by_key(|run| std::cmp::Reverse((run.bytes, run.offset)));
+        Some(first_bytes(runs.into_iter().take(EXTENTS_MAX), bytes)).filter(|pieces| sum(pieces) == bytes)
     }
 
     /// Takes exactly this extent; for rebuilding the state at open. `false` if not all of it is free.
     #[must_use]
     pub fn claim(&mut self, extent: Extent) -> bool {
-        let Some((&offset, &run)) = self.free.range(..=extent.offset).next_back() else { return false };
-        let Some(end) = extent.offset.checked_add(extent.bytes) else { return false };
-        if end > offset + run || extent.bytes == 0 {
-            return false;
+        let is_free = extent.bytes > 0 && self.free.contains(extent);
+        if is_free {
+            self.cut(extent);
         }
-        self.free.remove(&offset);
-        if extent.offset > offset {
-            self.free.insert(offset, extent.offset - offset);
-        }
-        if end < offset + run {
-            self.free.insert(end, offset + run - end);
-        }
-        self.free_bytes -= extent.bytes;
-        true
+        is_free
     }
 
     /// Gives extents back.
@@ -130,52 +119,63 @@ impl Allocator {
     /// # Panics
     /// When a part of one is free already: a bug that would give the same place to two tenants.
     pub fn put_back(&mut self, extents: &[Extent]) {
-        if self.given_back.len() > GIVEN_BACK_MAX {
-            // The disk is told of other places, another time.
-            self.given_back.clear();
-        }
-        self.given_back.extend_from_slice(extents);
-        self.release(extents);
-    }
-
-    fn release(&mut self, extents: &[Extent]) {
         for extent in extents {
-            let end = extent.offset + extent.bytes;
-            let before = self.free.range(..extent.offset).next_back().map(|(&offset, &run)| (offset, offset + run));
-            let after = self.free.range(extent.offset..).next().map(|(&offset, &run)| (offset, run));
-            assert!(before.is_none_or(|(_, before_end)| before_end <= extent.offset), "extent {extent:?} freed twice");
-            assert!(after.is_none_or(|(offset, _)| offset >= end), "extent {extent:?} freed twice");
-            let mut merged = *extent;
-            if let Some((offset, before_end)) = before
-                && before_end == extent.offset
-            {
-                self.free.remove(&offset);
-                merged = Extent { offset, bytes: merged.bytes + (before_end - offset) };
-            }
-            if let Some((offset, run)) = after
-                && offset == end
-            {
-                self.free.remove(&offset);
-                merged.bytes += run;
-            }
-            self.free.insert(merged.offset, merged.bytes);
-            self.free_bytes += extent.bytes;
+            self.free.insert(*extent);
+            self.given_back.insert(*extent);
         }
     }
 
-    fn cut(&mut self, offset: u64, bytes: u64) {
-        let run = self.free.remove(&offset).expect("a free run");
-        if run > bytes {
-            self.free.insert(offset + bytes, run - bytes);
+    fn cut(&mut self, extent: Extent) {
+        for runs in [&mut self.free, &mut self.given_back, &mut self.unused] {
+            runs.remove(extent);
         }
-        self.free_bytes -= bytes;
     }
+}
+
+/// The first `bytes` of these runs, or all of them.
+fn first_bytes(runs: impl Iterator<Item = Extent>, mut bytes: u64) -> Vec<Extent> {
+    let piece = |run: Extent| {
+        let here = run.bytes.min(bytes);
+        bytes -= here;
+        (here > 0).then_some(Extent { offset: run.offset, bytes: here })
+    };
+    runs.map_while(piece).collect()
+}
+
+fn sum(extents: &[Extent]) -> u64 {
+    extents.iter().map(|extent| extent.bytes).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_busy_journal_keeps_its_places_and_they_are_not_discarded() {
+        let mut allocator = Allocator::new(Extent { offset: UNIT, bytes: 512 * UNIT });
+        let first = allocator.take(16 * UNIT, Tenant::Replica).unwrap();
+        allocator.put_back(&first);
+        for _ in 0..5 {
+            allocator.age();
+            allocator.take(4 * UNIT, Tenant::Shard).unwrap();
+            assert_eq!(allocator.take(16 * UNIT, Tenant::Replica).unwrap(), first);
+            allocator.put_back(&first);
+            assert_eq!(allocator.begin_discard(99 * UNIT), []);
+        }
+        allocator.age();
+        assert_eq!(allocator.begin_discard(99 * UNIT), first, "it has come to rest");
+    }
+
+    #[test]
+    fn what_is_left_of_a_place_that_was_taken_in_part_is_discarded() {
+        let mut allocator = Allocator::new(Extent { offset: 0, bytes: 512 * UNIT });
+        let shard = allocator.take(16 * UNIT, Tenant::Shard).unwrap();
+        allocator.put_back(&shard);
+        allocator.age();
+        allocator.take(UNIT, Tenant::Shard).unwrap();
+        assert_eq!(allocator.begin_discard(99 * UNIT), [Extent { offset: UNIT, bytes: 15 * UNIT }]);
+    }
 
     proptest! {
         #[test]
@@ -185,7 +185,7 @@ mod tests {
             let mut held: Vec<Vec<Extent>> = Vec::new();
             for (take, units) in steps {
                 if take {
-                    match allocator.take(units * UNIT) {
+                    match allocator.take(units * UNIT, if units % 2 == 0 { Tenant::Shard } else { Tenant::Replica }) {
                         Some(extents) => {
                             prop_assert_eq!(extents.iter().map(|e| e.bytes).sum::<u64>(), units * UNIT);
                             held.push(extents);
@@ -202,6 +202,7 @@ mod tests {
                         });
                         prop_assert!(!aside.iter().any(inside), "only free space is discarded");
                         allocator.end_discard(&aside);
+                        allocator.age();
                     }
                 }
                 let mut all: Vec<Extent> = held.iter().flatten().copied().collect();

@@ -1,6 +1,6 @@
 //! One device of a running node: its disk, log, state, free space and shard index, and what every call is made of.
 
-use crate::allocator::Allocator;
+use crate::allocator::{Allocator, Tenant};
 use crate::counters::{Counters, count, count_time};
 use crate::error::NodeOpenError;
 use crate::finish::spawned;
@@ -257,7 +257,12 @@ impl Device {
     }
 
     /// Space for `bytes`, as far as they may take it.
-    pub(crate) fn take_space(inner: &mut Inner, bytes: u64, room: Room) -> Result<Vec<Extent>, NodeError> {
+    pub(crate) fn take_space(
+        inner: &mut Inner,
+        tenant: Tenant,
+        bytes: u64,
+        room: Room,
+    ) -> Result<Vec<Extent>, NodeError> {
         let kept = match room {
             Room::Free => reserve_bytes(inner.space.capacity()),
             Room::Reserve => 0,
@@ -265,7 +270,7 @@ impl Device {
         if inner.space.free_bytes() < bytes + kept {
             return Err(NodeError::NoSpace);
         }
-        inner.space.take(bytes).ok_or(NodeError::NoSpace)
+        inner.space.take(bytes, tenant).ok_or(NodeError::NoSpace)
     }
 
     /// Space for something that grows from `reserved` to `end` by an append at `offset`.
@@ -274,6 +279,7 @@ impl Device {
     /// gap, though: that may as well be an append that comes late, when what it belongs to was sealed.
     pub(crate) fn grow(
         inner: &mut Inner,
+        tenant: Tenant,
         reserved: u64,
         offset: u64,
         end: u64,
@@ -289,7 +295,7 @@ impl Device {
             Room::Free => GROWTH_BYTES,
             Room::Reserve => 0,
         };
-        Self::take_space(inner, (end - reserved).max(ahead), room)
+        Self::take_space(inner, tenant, (end - reserved).max(ahead), room)
     }
 
     /// Starts writes of `data` (concatenated) over device ranges; the writes run whether or not the future is polled.

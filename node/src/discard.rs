@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Much of what is given back is taken again at once: it is not worth a discard.
-const BEGINS_AFTER: Duration = Duration::from_secs(2);
+/// Much of what is given back is soon taken again. Only what stays free for so long is discarded.
+const UNUSED_FOR: Duration = Duration::from_secs(5);
 /// Between two batches.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Bytes of a batch: this part of the device, but no more than the bound.
@@ -21,15 +21,27 @@ impl Device {
         }
         let (env, device) = (self.env.clone(), Arc::downgrade(self));
         drop(self.env.spawn("discard", async move {
-            env.sleep(BEGINS_AFTER).await;
-            // Not held during the pauses: it may be opened anew.
-            while let Some(device) = device.upgrade()
-                && device.discard_some().await
-            {
-                drop(device);
-                env.sleep(PAUSE).await;
+            // The device is not held during the pauses: it may be opened anew.
+            while device.upgrade().is_some_and(|device| device.begin_round()) {
+                env.sleep(UNUSED_FOR).await;
+                while let Some(device) = device.upgrade()
+                    && device.discard_some().await
+                {
+                    drop(device);
+                    env.sleep(PAUSE).await;
+                }
             }
         }));
+    }
+
+    /// `false`: there is nothing to wait for, and the task ends.
+    fn begin_round(&self) -> bool {
+        let is_writable = self.check_writable().is_ok();
+        let mut inner = self.lock();
+        let goes_on = is_writable && inner.space.age();
+        // Under the lock: whoever gives something back later starts another task.
+        self.discards.store(goes_on, Ordering::Relaxed);
+        goes_on
     }
 
     /// `false`: nothing is left.
@@ -41,15 +53,10 @@ impl Device {
         let extents = {
             let mut inner = self.lock();
             let bytes = (inner.space.capacity() / BATCH_DIVISOR).min(BATCH_BYTES_MAX);
-            let extents = inner.space.begin_discard(bytes);
-            if extents.is_empty() {
-                self.discards.store(false, Ordering::Relaxed);
-                return false;
-            }
-            extents
+            inner.space.begin_discard(bytes)
         };
         // After a loss of power nobody may miss what lay there: first the records that freed it are stable.
-        if self.flush().await.is_err() {
+        if extents.is_empty() || self.flush().await.is_err() {
             return false;
         }
         for extent in &extents {

@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 use xsan_env::Moment;
 
 /// A device is flushed when it was given so much, though nobody asks for it yet.
-const UNFLUSHED_BYTES: u64 = 2 << 20;
+const UNFLUSHED_BYTES: u64 = 4 << 20;
 /// After a flush it is left alone for so many times as long as that took, unless somebody waits for one.
 const RESTS_TIMES: u32 = 4;
 

@@ -1,5 +1,6 @@
 //! Journal members on one device (P3-P6, P10).
 
+use crate::allocator::Tenant;
 use crate::counters::count;
 use crate::device::{Device, Running};
 use crate::finish::{Finish, spawned};
@@ -118,7 +119,7 @@ impl Device {
                 // A repeat of what is there.
                 return Ok(Box::pin(async move { Ok(contiguous) }));
             }
-            let grown = Self::grow(&mut inner, reserved, offset, end, room)?;
+            let grown = Self::grow(&mut inner, Tenant::Replica, reserved, offset, end, room)?;
             let member = self.live(&mut inner, at)?;
             let replica = member.replicas.entry(segment).or_default();
             replica.grow(grown.clone());

@@ -17,6 +17,7 @@ mod log;
 pub mod node;
 pub mod places;
 mod rebuild;
+mod runs;
 pub mod shard_index;
 mod shards;
 pub mod state;

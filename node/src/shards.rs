@@ -1,5 +1,6 @@
 //! Shards and open shards on one device (P6, P7, P9).
 
+use crate::allocator::Tenant;
 use crate::counters::count;
 use crate::device::{Device, Running};
 use crate::finish::{Finish, spawned};
@@ -49,7 +50,7 @@ impl Device {
                 let mut inner = device.lock();
                 inner.allocation += 1;
                 let allocation = inner.allocation;
-                let extents = Self::take_space(&mut inner, HEADER + bytes, request.room)?;
+                let extents = Self::take_space(&mut inner, Tenant::Shard, HEADER + bytes, request.room)?;
                 ShardEntry { bytes, hash: request.hash, extents, allocation }
             };
             let mut pieces = Vec::with_capacity(request.data.len() + 1);
@@ -484,7 +485,7 @@ impl Device {
                 }
             };
             // Appends come in order of rows and may overlap in time.
-            let grown = Self::grow(&mut inner, reserved, offset, HEADER + end, room)?;
+            let grown = Self::grow(&mut inner, Tenant::Shard, reserved, offset, HEADER + end, room)?;
             let fresh = OpenShard {
                 boot: self.boot,
                 incarnation,
