@@ -17,7 +17,8 @@ pub(crate) async fn seal(
     claim: Claim,
 ) -> Result<Holes, StoreError> {
     let body = Body::new(body);
-    let stripe = shared.stripe(body.length())?;
+    let length = body.length();
+    let stripe = shared.stripe(length)?;
     let (k, width) = (stripe.k(), stripe.scheme().width());
     let _turn = match (shared.full.is_everywhere(), claim) {
         (false, _) => None,
@@ -30,7 +31,9 @@ pub(crate) async fn seal(
         // Before the work, not after it: the caller waits for a node and repeats.
         return Err(StoreError::TooFew { found: reachable, needed: k });
     }
-    let shards = encode::encode(&shared, &stripe, &body).await?;
+    // It takes many milliseconds: not on the thread that answers guests.
+    let encoding = Arc::clone(&shared);
+    let shards = shared.env.blocking(move || encode::encode(&encoding, &stripe, &body)).await?;
     let mut puts: FuturesUnordered<_> = (0..width)
         .filter_map(|index| Some((index, encode::shard_of(&shards, index)?.clone())))
         .map(|(index, shard)| {
@@ -55,7 +58,7 @@ pub(crate) async fn seal(
         tracing::warn!(%segment, holes = holes.len(), "sealed with positions missing");
     }
     shared.stats.seals.inc();
-    shared.stats.seal_bytes.add(body.length());
+    shared.stats.seal_bytes.add(length);
     shared.stats.holes.add(holes.len() as u64);
     Ok(Holes(holes))
 }
