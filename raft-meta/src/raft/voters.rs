@@ -2,7 +2,7 @@
 //! whenever nothing is under way, and arrives after finitely many (each step brings the voters nearer to the same goal).
 //!
 //! A node that is only away keeps its vote: it comes back, and moving votes at every restart would be worse than one vote
-//! missing for a while. One that is being emptied, was removed, or has joined again under a new replica loses it: to its
+//! missing for a while. One whose devices were set aside, that is being emptied, was removed, or has joined again under a new replica loses it: to its
 //! successor, in one change, once that has caught up. Until then its vote stands, though perhaps nobody casts it: fewer voters
 //! would outlive fewer losses at the very time when one was just lost. Only the number of hosts that are to stay says how many
 //! vote, not how many of them are well.
@@ -11,6 +11,7 @@ use crate::raft::entry::{ReplicaId, Role, Step};
 use crate::raft::machine::Machine;
 use crate::state::{MetaState, Node, NodeState};
 use std::collections::BTreeSet;
+use xsan_placement::DeviceState;
 use xsan_types::NodeId;
 
 /// Most voters: they outlive two losses at once.
@@ -23,6 +24,8 @@ pub enum Standing {
     Good,
     /// May go on voting, and is not chosen anew: its node is away, or it has not caught up.
     Away,
+    /// Votes until another can: its node is down, and its devices were set aside. It may still come back.
+    Lost,
     /// Must not vote: its node is being emptied.
     Leaving,
     /// Is no member any more: its node is removed, or has a younger replica.
@@ -78,6 +81,7 @@ impl Input {
                 Some(NodeState::Removed) => Standing::Gone,
                 _ if youngest(member.node) != Some(member.since) => Standing::Gone,
                 Some(NodeState::Draining) => Standing::Leaving,
+                Some(NodeState::Down) if is_set_aside(&machine.state, member.node) => Standing::Lost,
                 Some(NodeState::Down | NodeState::Suspect) => Standing::Away,
                 Some(NodeState::Joining | NodeState::Up) => Standing::Good,
             };
@@ -91,6 +95,13 @@ impl Input {
         let awaited = joining.map(|node| domain(&machine.state, node.id, Some(node))).collect();
         Self { leader, members: members.collect(), awaited }
     }
+}
+
+/// Whether nobody waits for a node's devices any more (RFC 0014).
+fn is_set_aside(state: &MetaState, node: NodeId) -> bool {
+    let devices = || state.devices.iter().filter(|(_, device)| device.node == node);
+    devices().any(|(id, _)| state.set_aside.contains(id))
+        && devices().all(|(_, device)| device.state != DeviceState::In)
 }
 
 fn domain(state: &MetaState, id: NodeId, node: Option<&Node>) -> [String; 3] {

@@ -90,6 +90,18 @@ fn a_node_that_is_away_keeps_its_vote_and_gets_none() {
 }
 
 #[test]
+fn a_node_that_was_set_aside_loses_its_vote_if_another_can_take_it() {
+    for (hosts, voters, expected) in [(7, 5, &[1, 3, 4, 5, 6][..]), (5, 5, &[1, 2, 3, 4, 5]), (3, 3, &[1, 2, 3])] {
+        let mut input = cluster(hosts, voters);
+        input.members[1].standing = Standing::Lost;
+        assert_eq!(Vec::from_iter(settle(&mut input)), expected);
+        assert_eq!(input.members.len() as u64, hosts, "it stays a member");
+        input.members[1].standing = Standing::Good;
+        assert_eq!(next_step(&input), None, "no vote moves when it comes back");
+    }
+}
+
+#[test]
 fn a_lost_voter_is_replaced_in_one_step() {
     let mut input = cluster(4, 3);
     input.members[2].standing = Standing::Gone;
@@ -275,12 +287,12 @@ fn check_kept(before: &Input, after: &BTreeSet<u64>) {
 /// All clusters of up to four members with any standing and any votes, leader included: it comes to rest, and rightly.
 #[test]
 fn every_small_cluster_comes_to_rest() {
-    let standings = [Standing::Good, Standing::Away, Standing::Leaving, Standing::Gone];
+    let standings = [Standing::Good, Standing::Away, Standing::Lost, Standing::Leaving, Standing::Gone];
     for count in 1..=4_u32 {
-        for word in 0..8_u32.pow(count) {
+        for word in 0..10_u32.pow(count) {
             let members: Vec<Candidate> = (0..count)
                 .map(|at| {
-                    let digit = word / 8_u32.pow(at) % 8;
+                    let digit = word / 10_u32.pow(at) % 10;
                     let standing = standings[usize::try_from(digit / 2).unwrap()];
                     member(u64::from(at) + 1, "", &format!("h{at}"), standing, digit % 2 == 1)
                 })
