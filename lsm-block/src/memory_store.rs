@@ -84,6 +84,7 @@ struct Inner {
     /// Bytes of sealed segments from which on there is no room for new data.
     room: watch::Sender<usize>,
     shortages: watch::Sender<u64>,
+    coolings: watch::Sender<u64>,
     faults: Mutex<Faults>,
 }
 
@@ -132,6 +133,7 @@ impl MemoryStore {
             changes: watch::Sender::new(0),
             room: watch::Sender::new(usize::MAX),
             shortages: watch::Sender::new(0),
+            coolings: watch::Sender::new(0),
             faults: Mutex::default(),
         }))
     }
@@ -571,6 +573,10 @@ impl SegmentStore for MemoryStore {
                 Ok(())
             }),
         )
+    }
+
+    fn coolings(&self) -> watch::Receiver<u64> {
+        self.0.coolings.subscribe()
     }
 
     fn cooling(&self) -> Cooling {

@@ -290,9 +290,19 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Frees segments, also in the bucket; late, repeated or lost is all the same (P7).
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()>;
 
+    /// Whether background work rests between its turns, because guests were slowed.
+    fn gives_way(&self) -> bool {
+        false
+    }
+
     /// What becomes of segments that nobody touches.
     fn cooling(&self) -> Cooling {
         Cooling::Never
+    }
+
+    /// Counts up whenever that is set anew.
+    fn coolings(&self) -> tokio::sync::watch::Receiver<u64> {
+        tokio::sync::watch::channel(0).1
     }
 
     /// Stores a whole segment in the pool's bucket, reads it back and compares.

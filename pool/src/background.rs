@@ -103,6 +103,11 @@ impl Background {
         self.running.load(Ordering::Relaxed) > 0
     }
 
+    /// Whether work rests between its turns.
+    pub(crate) fn gives_way(&self) -> bool {
+        self.pace().share < 1.0
+    }
+
     /// Until when work of this kind rests.
     fn rests_until(&self, work: Work) -> Moment {
         match work {
@@ -134,7 +139,7 @@ pub(crate) async fn turn(shared: Arc<Shared>, work: Work) -> Turn {
         Work::Scrub => &background.scrubs,
         Work::Cooling => &background.coolings,
     };
-    let is_alone = work == Work::Repair && background.pace().share < 1.0;
+    let is_alone = work == Work::Repair && background.gives_way();
     let permits = Arc::clone(turns).acquire_many_owned(if is_alone { REPAIRS } else { 1 });
     let permit = permits.await.expect("the turns are never closed");
     while let rest = background.rests_until(work).since(shared.env.now())

@@ -6,18 +6,14 @@ use xsan_env::Registry;
 use xsan_types::{PoolId, Scheme};
 
 /// What owners of volumes are told. The pools of a process share it: a volume may have data in several.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct News {
     /// Counts up whenever a node or device comes or goes, or data has another place.
     pub(crate) changes: watch::Sender<u64>,
     /// The same whenever new data finds no place any more.
     pub(crate) shortages: watch::Sender<u64>,
-}
-
-impl Default for News {
-    fn default() -> Self {
-        Self { changes: watch::Sender::new(0), shortages: watch::Sender::new(0) }
-    }
+    /// The same whenever a pool is told anew what becomes of cold segments.
+    pub(crate) coolings: watch::Sender<u64>,
 }
 
 /// What a pool is and how much it may use.

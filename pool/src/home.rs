@@ -194,6 +194,14 @@ impl SegmentStore for HomeStore {
         all(self.by_pool(segments).map(|(pool, names)| pool.delete(names)).collect())
     }
 
+    fn gives_way(&self) -> bool {
+        self.at_home().gives_way()
+    }
+
+    fn coolings(&self) -> watch::Receiver<u64> {
+        self.at_home().coolings()
+    }
+
     fn cooling(&self) -> Cooling {
         self.at_home().cooling()
     }

@@ -137,7 +137,7 @@ impl Pool {
     /// What becomes of segments that nobody touches, and the bucket where they lie then. One that is given up is still asked.
     pub fn set_cooling(&self, cooling: Cooling, bucket: Option<Arc<dyn Bucket>>) {
         self.shared.cold.set(cooling, bucket);
-        self.shared.tell_changes();
+        self.shared.config.news.coolings.send_modify(|count| *count += 1);
     }
 
     /// What is wrong with the bucket.
@@ -382,6 +382,14 @@ impl SegmentStore for Pool {
         let deleted = members::delete(&self.shared.view(), &segments);
         bucket::delete(&self.shared, segments);
         deleted
+    }
+
+    fn gives_way(&self) -> bool {
+        self.shared.background.gives_way()
+    }
+
+    fn coolings(&self) -> watch::Receiver<u64> {
+        self.shared.config.news.coolings.subscribe()
     }
 
     fn cooling(&self) -> Cooling {

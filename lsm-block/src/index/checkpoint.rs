@@ -76,8 +76,6 @@ const QUICK_DIVISOR: u64 = 8;
 const ITEMS_PER_TURN: usize = 1024;
 /// About the bytes of an entry in a tree.
 const ENTRY_BYTES: u64 = 16;
-/// What a zeroed range in a run is taken to cover: the root counts them, and does not say how long they are.
-const ZEROED_RANGE_BYTES: u64 = 256 << 10;
 
 /// A built checkpoint that waits for the register.
 pub(super) struct Built {
@@ -92,6 +90,8 @@ pub(super) struct Next {
     pub border: u64,
     pub horizon: Version,
     pub trees: Vec<Tree>,
+    /// See [`Roots::zeroed_blocks`].
+    pub zeroed_blocks: u64,
     pub list: NextList,
     /// Bytes of live pages by index segment; `None`: as they are.
     pub alive: Option<BTreeMap<u64, u64>>,
@@ -108,13 +108,8 @@ struct Plan {
     into_base: bool,
 }
 
-/// About what zeroed ranges cover. However few entries they are, that counts as live until they are in the base.
-fn zeroed_bytes(delta: &Delta, runs: &[Tree]) -> u64 {
-    let of_run = |run: &Tree| run.entries.saturating_sub(run.blocks).saturating_mul(ZEROED_RANGE_BYTES);
-    runs.iter().map(of_run).fold(delta.zeroed_blocks() * BLOCK_BYTES, u64::saturating_add)
-}
-
-fn plan(policy: &Policy, delta: &Delta, trees: &[Tree], upkeep: Upkeep, clearing: bool) -> Plan {
+fn plan(policy: &Policy, delta: &Delta, roots: &Roots, upkeep: Upkeep, clearing: bool) -> Plan {
+    let trees = &roots.root.trees;
     let Some((base, runs)) = trees.split_last() else { return Plan { runs: 0, into_base: false } };
     let all = Plan { runs: runs.len(), into_base: true };
     if upkeep == Upkeep::All {
@@ -139,8 +134,10 @@ fn plan(policy: &Policy, delta: &Delta, trees: &[Tree], upkeep: Upkeep, clearing
         };
     }
     let divisor = if upkeep == Upkeep::Room { policy.runs_divisor_short } else { policy.runs_divisor };
+    // However few entries they are, what zeroed ranges cover counts as live until they are in the base.
+    let zeroed_blocks = roots.zeroed_blocks.saturating_add(delta.zeroed_blocks());
     if clearing
-        || rewrite <= zeroed_bytes(delta, runs)
+        || rewrite / BLOCK_BYTES <= zeroed_blocks
         || rewrite <= policy.rewrite_bytes_free
         || rewrite <= policy.rewrite_factor * (delta_bytes + runs_bytes)
         || (delta_bytes + runs_bytes) >= base.page_bytes / divisor
@@ -207,8 +204,16 @@ impl Index {
     pub(crate) fn upkeep_is_due(&self) -> bool {
         let roots = Arc::clone(&self.state().roots);
         let clearing = !victims(&self.policy, &roots.segments).is_empty();
-        let plan = plan(&self.policy, &Delta::new(roots.horizon()), &roots.root.trees, Upkeep::Due, clearing);
+        let plan = plan(&self.policy, &Delta::new(roots.horizon()), &roots, Upkeep::Due, clearing);
         clearing || plan.runs > 0
+    }
+
+    /// Whether a checkpoint that is made for room would merge runs though nothing is new.
+    pub(crate) fn runs_hide_room(&self) -> bool {
+        let roots = Arc::clone(&self.state().roots);
+        let plan = plan(&self.policy, &Delta::new(roots.horizon()), &roots, Upkeep::Room, false);
+        // A merge that failed must not keep the cleaner from its work.
+        plan.into_base && plan.runs > 0 && !self.state().reads_less
     }
 
     pub(super) async fn build(
@@ -244,7 +249,8 @@ impl Index {
             *freed.entry(at.segment.number).or_default() += u64::from(at.root_bytes).next_multiple_of(4096);
         }
         let horizon = frozen.newest.max(roots.horizon());
-        let next = Next { border, horizon, trees: new.trees, list, alive: None, freed };
+        let zeroed_blocks = roots.zeroed_blocks.saturating_add(frozen.zeroed_blocks());
+        let next = Next { border, horizon, trees: new.trees, zeroed_blocks, list, alive: None, freed };
         self.finish_build(&roots, next, &victims, writer).await
     }
 
@@ -262,7 +268,7 @@ impl Index {
         victims: &BTreeSet<u64>,
         mut writer: Writer<'_>,
     ) -> Result<(Built, CheckpointRef), IndexError> {
-        let Next { border, horizon, trees, list, alive, mut freed } = next;
+        let Next { border, horizon, trees, zeroed_blocks, list, alive, mut freed } = next;
         let live = write_live_list(roots, &list, victims, &mut writer, &mut freed).await?;
         let mut segments = self.state().segments.index.clone();
         if let Some(alive) = alive {
@@ -285,7 +291,9 @@ impl Index {
         let (root, at) = write_root(root, writer).await?;
         self.check_border(border)?;
         let dead = dead.into_iter().map(|one| one.name).collect();
-        Ok((Built { roots: Arc::new(Roots::new(Some(at), root)), list, dead }, at))
+        let mut roots = Roots::new(Some(at), root);
+        roots.zeroed_blocks = roots.zeroed_blocks.min(zeroed_blocks);
+        Ok((Built { roots: Arc::new(roots), list, dead }, at))
     }
 
     /// Other volumes of which something is still listed.
@@ -329,7 +337,7 @@ impl Index {
         let trees = &roots.root.trees;
         let erased = !trees.is_empty() && trees.iter().all(|tree| frozen.zeroes_cover(tree.first, tree.end));
         let stale = self.stale_copies(pages, roots, &frozen, erased).await?;
-        let plan = plan(&self.policy, &frozen, trees, upkeep, !victims.is_empty());
+        let plan = plan(&self.policy, &frozen, roots, upkeep, !victims.is_empty());
         let page_bytes_max = self.policy.page_bytes_max;
         let cursor = DeltaCursor::new(frozen, &stale).await;
         if erased || trees.is_empty() {

@@ -18,12 +18,15 @@ pub(super) struct Roots {
     pub at: Option<CheckpointRef>,
     pub root: Root,
     pub segments: BTreeMap<u64, IndexSegment>,
+    /// The most that zeroed ranges in its runs cover. A root does not say how long they are: only who made them knows.
+    pub zeroed_blocks: u64,
 }
 
 impl Roots {
     pub fn new(at: Option<CheckpointRef>, root: Root) -> Self {
         let segments = root.segments.iter().map(|one| (one.name.number, *one)).collect();
-        Self { at, root, segments }
+        let has_zeroes = root.trees.iter().rev().skip(1).any(|run| run.entries > run.blocks);
+        Self { at, root, segments, zeroed_blocks: if has_zeroes { u64::MAX } else { 0 } }
     }
 
     pub fn horizon(&self) -> Version {

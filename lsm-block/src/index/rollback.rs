@@ -33,6 +33,7 @@ impl Index {
             border,
             horizon: frozen.newest.max(roots.horizon()),
             trees: past_roots.root.trees.clone(),
+            zeroed_blocks: past_roots.zeroed_blocks,
             list: self.next_list(border, &counts)?,
             alive: Some(alive_pages(past.all_tree_bytes(&past_roots), &roots)),
             freed: BTreeMap::new(),

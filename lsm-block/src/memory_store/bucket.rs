@@ -62,7 +62,8 @@ impl State {
 impl MemoryStore {
     /// From now on the store has a bucket, or is to give it up.
     pub fn set_cooling(&self, cooling: Cooling) {
-        self.change(|state| state.bucket.cooling = cooling);
+        self.state().bucket.cooling = cooling;
+        self.0.coolings.send_modify(|count| *count += 1);
     }
 
     /// The bucket's server does not answer, or does so again.

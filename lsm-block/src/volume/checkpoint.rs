@@ -324,7 +324,7 @@ impl Writer {
         self.note_trimmed(0);
         if !names.is_empty() {
             self.want.freed = self.shared.env.now();
-            self.shared.note_refusal(None);
+            self.want.was_refused = false;
         }
         self.note_border(border);
         self.delete_behind_reads(names);

@@ -157,13 +157,7 @@ impl Writer {
 
     /// Others of the pool may need what is dead here.
     pub(super) fn watch_shortages(&mut self) {
-        let mut shortages = self.shared.store.shortages();
-        self.events.push(Box::pin(async move {
-            match shortages.changed().await {
-                Ok(()) => Event::Shortage,
-                Err(_) => Event::Nothing,
-            }
-        }));
+        self.watch(self.shared.store.shortages(), Event::Shortage);
     }
 
     /// Much may have been written since the pool was asked whether it needs room.
@@ -232,10 +226,12 @@ impl Writer {
         cleaning.need = need;
         let much = ASKS_SEGMENTS * self.shared.tuning.segment_bytes;
         cleaning.asks_at = self.written_bytes + much;
-        if need.part > 0.0 && (is_trimmed || written >= much.max(stored / PASS_DIVISOR)) {
+        let is_outdated = is_trimmed || written >= much.max(stored / PASS_DIVISOR);
+        if need.part > 0.0 && (is_outdated || index.runs_hide_room()) {
             // Much is dead that is not counted yet.
             cleaning.stage = Stage::Resting;
             cleaning.making_room = Some(self.shared.store.make_room());
+            self.checkpoint.makes_room();
             return self.checkpoint_within(Duration::ZERO);
         }
         cleaning.emptied.retain(|&number| index.segment(number).is_some());

@@ -48,6 +48,19 @@ pub(super) struct CoolingDown {
 }
 
 impl Writer {
+    pub(super) fn watch_coolings(&mut self) {
+        self.watch(self.shared.store.coolings(), Event::CoolingSet);
+    }
+
+    /// The pool may have a bucket now, or another one. Its devices hold what they held.
+    pub(super) fn cooling_set(&mut self) {
+        self.watch_coolings();
+        self.try_unreadable_again();
+        self.ask_bucket();
+        self.look_for_garbage();
+        self.look_for_cold();
+    }
+
     /// Whoever only looks after the volume waits for it.
     fn tell_what_is_left(&self) {
         let index = &self.shared.index;

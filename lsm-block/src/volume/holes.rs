@@ -4,12 +4,42 @@ use super::writer::{Event, Writer};
 use crate::store::{Holes, StoreError};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use xsan_env::Moment;
 use xsan_types::ShardIndex;
 
 /// Pause between two looks at segments that miss positions.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// Segments whose positions are filled at a time.
 const AT_ONCE: usize = 4;
+
+/// After so long without a filled position the rate is measured anew.
+const RATE_ENDS_AFTER: Duration = Duration::from_secs(30);
+
+/// How fast positions are filled. Pure: time is told.
+#[derive(Default)]
+pub(super) struct FillRate {
+    /// When the first and the last segment of a series were done.
+    series: Option<(Moment, Moment)>,
+    /// Of the segments behind the first.
+    bytes: u64,
+}
+
+impl FillRate {
+    fn began(&self, now: Moment) -> Option<Moment> {
+        self.series.filter(|(_, last)| now.since(*last) < RATE_ENDS_AFTER).map(|(first, _)| first)
+    }
+
+    fn note(&mut self, now: Moment, bytes: u64) {
+        let began = self.began(now);
+        self.bytes = began.map_or(0, |_| self.bytes + bytes);
+        self.series = Some((began.unwrap_or(now), now));
+    }
+
+    /// Bytes of segments a second; 0: not known.
+    pub(super) fn at(&self, now: Moment) -> u64 {
+        self.began(now).and_then(|began| self.bytes.checked_div(now.since(began).as_secs())).unwrap_or(0)
+    }
+}
 
 /// How far a look at all of them is.
 #[derive(Default)]
@@ -68,10 +98,28 @@ impl Writer {
         }
         if let (Ok(holes), Some(record)) = (filled, self.shared.index.segment(number)) {
             tracing::debug!(volume = %self.shared.id, number, missing = holes.0.len(), "positions of a segment were filled");
+            if holes.0.len() < asked.len() {
+                self.shared.fill_rate.lock().expect("rate lock").note(self.shared.env.now(), record.sealed.bytes);
+            }
             // Others may have been found missing meanwhile.
             let missing = record.holes.into_iter().filter(|hole| !asked.contains(hole) || holes.0.contains(hole));
             self.shared.index.set_holes(number, missing.collect());
         }
         self.fill_next_holes();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_of_a_repair_is_not_that_of_the_one_before() {
+        let at = |seconds| Moment(0).after(Duration::from_secs(seconds));
+        let mut rate = FillRate::default();
+        (0..=10).for_each(|second| rate.note(at(second), 1000));
+        assert_eq!([10, 20, 60].map(|second| rate.at(at(second))), [1000, 500, 0]);
+        (100..=110).for_each(|second| rate.note(at(second), 70));
+        assert_eq!(rate.at(at(110)), 70);
     }
 }

@@ -319,6 +319,7 @@ pub(super) async fn lost(shared: &Arc<Shared>) -> Result<Vec<Range<u64>>, Volume
 pub(super) async fn confirm(shared: &Arc<Shared>) -> Result<(), VolumeError> {
     let deadline = shared.env.now().after(shared.tuning.io_timeout);
     let mut sets = shared.set.subscribe();
+    let mut waiting = None;
     loop {
         if shared.health.borrow().is_final() {
             return Err(shared.final_error());
@@ -333,8 +334,9 @@ pub(super) async fn confirm(shared: &Arc<Shared>) -> Result<(), VolumeError> {
             return Err(VolumeError::TimedOut);
         }
         // (Looked at again behind the answers.)
-        if paused || !ask_members(shared, &set, now).await {
-            shared.env.timeout(RETRY_AFTER, sets.changed()).await;
+        let needs_set = paused || !ask_members(shared, &set, now).await;
+        if needs_set && shared.env.timeout(RETRY_AFTER, sets.changed()).await.is_none() {
+            waiting.get_or_insert_with(|| shared.read_waits("a host of its journal does not answer"));
         }
     }
 }

@@ -91,7 +91,7 @@ impl Writer {
     }
 
     /// Deletes get lost there as well. A bucket is asked once: it comes and goes with nobody, and each answer is paid for.
-    fn ask_bucket(&mut self) {
+    pub(super) fn ask_bucket(&mut self) {
         let is_used = self.shared.store.cooling() != Cooling::Never;
         if is_used && !std::mem::replace(&mut self.reconcile.has_asked_bucket, true) {
             let names = self.shared.store.list_cold(self.shared.id);

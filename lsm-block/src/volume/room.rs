@@ -2,6 +2,7 @@
 //! checkpoints, changes of the size, the end. A checkpoint is made for the sake of who waits, because it frees what is dead.
 
 use super::batch::Queued;
+use super::shared::NoRoom;
 use super::writer::{Event, Writer};
 use crate::error::VolumeError;
 use std::collections::VecDeque;
@@ -24,6 +25,8 @@ const TRIMMED_FOR_ROOM: Duration = Duration::from_millis(200);
 pub(super) struct Want {
     pub writes: VecDeque<Queued>,
     is_looking: bool,
+    /// One was refused, and nothing was freed since.
+    pub was_refused: bool,
     /// When segments were freed last.
     pub freed: Moment,
     /// Bytes trimmed since the last checkpoint began.
@@ -50,7 +53,8 @@ impl Writer {
     pub(super) fn looked_for_room(&mut self, found: bool) {
         self.want.is_looking = false;
         if found {
-            self.shared.note_refusal(None);
+            self.want.was_refused = false;
+            self.shared.note_no_room(None);
             // Ahead of what came since.
             let mut writes = std::mem::take(&mut self.want.writes);
             writes.append(&mut self.backlog);
@@ -62,7 +66,7 @@ impl Writer {
             || self.cleaning.is_running()
             || now.since(self.want.freed) < WAITS_FOR
             || self.shared.store.makes_room();
-        let limit = match (is_freeing, self.shared.was_refused()) {
+        let limit = match (is_freeing, self.want.was_refused) {
             (true, _) => self.shared.tuning.io_timeout,
             (false, true) => WAITS_FOR,
             (false, false) => FIRST_WAITS_FOR,
@@ -72,13 +76,15 @@ impl Writer {
 
     /// Refuses writes that have waited for room for so long.
     pub(super) fn refuse_late_writes(&mut self, now: Moment, limit: Duration) {
+        if self.want.writes.is_empty() {
+            return;
+        }
         let waits = |queued: &Queued| now.since(queued.request.done().since) < limit;
         let (kept, late): (VecDeque<Queued>, VecDeque<Queued>) =
             std::mem::take(&mut self.want.writes).into_iter().partition(waits);
         self.want.writes = kept;
-        if !late.is_empty() {
-            self.shared.note_refusal(Some(now));
-        }
+        self.want.was_refused |= !late.is_empty();
+        self.shared.note_no_room(Some(NoRoom { at: now, is_refused: self.want.was_refused }));
         late.into_iter().for_each(|queued| queued.request.into_done().send(Err(VolumeError::NoSpace)));
     }
 

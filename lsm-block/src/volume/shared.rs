@@ -1,6 +1,7 @@
 //! State that a volume's writer and its readers share. Every lock is held for a few instructions, never across an await.
 
 use super::ahead::Ahead;
+use super::holes::FillRate;
 use super::memory::SegmentMemory;
 use super::open::OpenSegments;
 use super::pins::Wanted;
@@ -24,8 +25,10 @@ use xsan_types::{
 
 /// Pause between two lines of the log that say the same.
 const TELL_AGAIN_AFTER: Duration = Duration::from_secs(60);
-/// How long a refused write counts as somebody who waits: a guest that still wants it tries again.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+/// Why writes wait that were not refused yet.
+const ROOM_IS_MADE: &str = "its pool is full, and is being searched for garbage";
+/// How long a write that found no room counts as somebody who waits: a guest that still wants it tries again.
+const NO_ROOM_FOR: Duration = Duration::from_secs(10);
 
 /// Who waits for the outcome of a request, and since when.
 pub(super) struct Done {
@@ -275,6 +278,10 @@ pub struct VolumeStatus {
     pub segments_with_holes: usize,
     /// Of them those that cannot be read any more: too little is left, whoever comes back.
     pub segments_lost: usize,
+    /// Bytes of segments a second whose missing positions are filled; 0: not known.
+    pub repair_rate: u64,
+    /// Repair rests between its turns, because guests were slowed.
+    pub repair_gives_way: bool,
     /// The volume was opened, or nodes have changed, and what they hold has not been compared with what they should hold since: positions
     /// may be missing that are not counted.
     pub unchecked: bool,
@@ -287,6 +294,13 @@ pub struct VolumeStatus {
     pub delta_bytes: usize,
     /// What it did.
     pub counters: VolumeCounters,
+}
+
+/// The last time that a write found no room.
+#[derive(Clone, Copy)]
+pub(super) struct NoRoom {
+    pub at: Moment,
+    pub is_refused: bool,
 }
 
 /// Reads that wait for nodes to return.
@@ -351,8 +365,10 @@ pub(super) struct Shared {
     cold_read: AtomicBool,
     /// When it was last said that a seal waits, in nanoseconds; 0: never.
     told: AtomicU64,
-    /// When a write was refused for want of room, in nanoseconds; 0: there has been room since.
-    refused: AtomicU64,
+    /// `None`: there has been room since.
+    no_room: Mutex<Option<NoRoom>>,
+    /// See [`VolumeStatus::repair_rate`].
+    pub fill_rate: Mutex<FillRate>,
     /// See [`VolumeStatus::unchecked`].
     pub unchecked: AtomicBool,
     /// See [`VolumeStatus::is_flat`].
@@ -399,7 +415,8 @@ impl Shared {
             keeps_warm: AtomicBool::new(false),
             cooling_bytes: AtomicU64::new(0),
             told: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
+            no_room: Mutex::default(),
+            fill_rate: Mutex::default(),
             // The owner before may have known of missing positions and told nobody.
             unchecked: AtomicBool::new(!is_empty),
             is_flat: watch::Sender::new(!recovered.index.has_origins()),
@@ -495,10 +512,10 @@ impl Shared {
     }
 
     /// A read cannot be answered for now: the status says so until the result is dropped.
-    pub(super) fn read_waits(self: &Arc<Self>, error: &VolumeError) -> ReadWaits {
+    pub(super) fn read_waits(self: &Arc<Self>, why: impl std::fmt::Display) -> ReadWaits {
         let mut waiting = self.waiting_reads.lock().expect("waiting reads lock");
         if waiting.count == 0 {
-            (waiting.since, waiting.reason) = (self.env.now(), error.to_string());
+            (waiting.since, waiting.reason) = (self.env.now(), why.to_string());
         }
         waiting.count += 1;
         ReadWaits(Arc::clone(self))
@@ -511,22 +528,22 @@ impl Shared {
         self.told.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |told| is_due(told).then_some(now.0)).is_ok()
     }
 
-    /// A write was refused for want of room, or there is room again.
-    pub(super) fn note_refusal(&self, at: Option<Moment>) {
-        self.refused.store(at.map_or(0, |at| at.0), Ordering::Relaxed);
-    }
-
-    /// Whether a write was refused for want of room, and there was none since.
-    pub(super) fn was_refused(&self) -> bool {
-        self.refused.load(Ordering::Relaxed) > 0
+    /// A write has found no room, or there is room again.
+    pub(super) fn note_no_room(&self, found: Option<NoRoom>) {
+        *self.no_room.lock().expect("room lock") = found;
     }
 
     fn health_now(&self) -> Health {
         let health = self.health.borrow().clone();
-        let refused = self.refused.load(Ordering::Relaxed);
-        let is_recent = refused > 0 && self.env.now().since(Moment(refused)) < REFUSED_FOR;
-        if health == Health::Serving && is_recent && self.store.is_full() {
-            return Health::Waiting { since: Moment(refused), reason: StoreError::NoSpace.to_string() };
+        let no_room = *self.no_room.lock().expect("room lock");
+        if let Some(NoRoom { at, is_refused }) = no_room
+            && health == Health::Serving
+            && self.env.now().since(at) < NO_ROOM_FOR
+            && self.store.is_full()
+        {
+            // Only a refusal has the trash emptied: the cleaner may still make room.
+            let reason = if is_refused { StoreError::NoSpace.to_string() } else { ROOM_IS_MADE.to_owned() };
+            return Health::Waiting { since: at, reason };
         }
         let waiting = self.waiting_reads.lock().expect("waiting reads lock");
         if health != Health::Serving || waiting.count == 0 {
@@ -606,6 +623,8 @@ impl Shared {
                 let lost = self.lost.lock().expect("lost lock");
                 lost.iter().filter(|number| self.index.segment(**number).is_some()).count()
             },
+            repair_rate: self.fill_rate.lock().expect("rate lock").at(self.env.now()),
+            repair_gives_way: self.store.gives_way(),
             unchecked,
             checked_epoch,
             open_segments,

@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufMut, Moment};
 use xsan_types::{
@@ -94,6 +94,8 @@ pub(super) enum Event {
     LookForGarbage,
     /// The pool has no room for new data any more.
     Shortage,
+    /// The pool was told anew what becomes of cold segments.
+    CoolingSet,
     /// Time to see whether something is cold.
     LookForCold,
     /// The pool's bucket has a segment, or not.
@@ -221,6 +223,7 @@ impl Writer {
         self.watch_nodes();
         self.follow_home();
         self.watch_shortages();
+        self.watch_coolings();
         self.look_after_holes();
         self.look_after_upkeep();
         self.clean_later();
@@ -357,6 +360,7 @@ impl Writer {
                 self.watch_shortages();
                 self.look_for_garbage();
             }
+            Event::CoolingSet => self.cooling_set(),
             Event::LookForCold => self.look_for_cold_again(),
             Event::Stored { number, result } => self.stored(number, result),
             Event::NamesInBucket(names) => self.names_in_bucket(names),
@@ -580,14 +584,13 @@ impl Writer {
         }
     }
 
+    /// Has `event` come when the store has such news.
+    pub(super) fn watch(&mut self, mut news: watch::Receiver<u64>, event: Event) {
+        self.events.push(Box::pin(async move { if news.changed().await.is_ok() { event } else { Event::Nothing } }));
+    }
+
     fn watch_nodes(&mut self) {
-        let mut changes = self.shared.store.changes();
-        self.events.push(Box::pin(async move {
-            match changes.changed().await {
-                Ok(()) => Event::NodesChanged,
-                Err(_) => Event::Nothing,
-            }
-        }));
+        self.watch(self.shared.store.changes(), Event::NodesChanged);
     }
 
     fn fail_everything(&mut self) {

@@ -95,3 +95,13 @@ fn a_bucket_that_is_given_up_is_needed_by_nobody_in_the_end() {
         assert!(rig.read_all(&volume).await == image);
     });
 }
+
+#[test]
+fn a_new_setting_for_cold_segments_raises_no_doubt_of_what_devices_hold() {
+    in_jumping_time(async |env| {
+        let (rig, volume, _) = cold_volume(&env).await;
+        rig.store.set_cooling(Cooling::After(AFTER * 2));
+        env.sleep(Duration::from_millis(1)).await;
+        assert!(!volume.status().unchecked);
+    });
+}

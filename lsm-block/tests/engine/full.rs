@@ -140,3 +140,15 @@ fn large_trims_give_their_room_back_soon_though_nobody_writes() {
         assert!(after < before / 10, "{before} bytes before the trims, {after} after them");
     });
 }
+
+#[test]
+fn a_write_that_waits_for_room_shows_before_it_is_refused() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env);
+        let volume = rig.open().await;
+        rig.store.set_room(0);
+        let mut waits = Box::pin(write(&volume, 0, 8));
+        assert!(env.timeout(Duration::from_secs(3), &mut waits).await.is_none(), "it waits for room");
+        assert!(matches!(&volume.status().health, Health::Waiting { reason, .. } if reason.contains("is full")));
+    });
+}

@@ -200,3 +200,17 @@ fn a_volume_whose_reads_wait_says_so() {
         rig.until(&volume, |status| status.health == Health::Serving).await;
     });
 }
+
+#[test]
+fn a_read_that_waits_for_the_next_journal_set_shows() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env);
+        let volume = rig.open().await;
+        env.sleep(Duration::from_secs(60)).await;
+        rig.registers.set_down(true);
+        rig.store.stop(volume.status().members[0].device);
+        let mut waits = Box::pin(volume.read(0, 4096));
+        assert!(env.timeout(Duration::from_millis(1500), &mut waits).await.is_none(), "it waits");
+        assert!(matches!(volume.status().health, Health::Waiting { .. }), "{:?}", volume.status());
+    });
+}

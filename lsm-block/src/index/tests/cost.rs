@@ -209,3 +209,19 @@ fn what_is_trimmed_of_a_large_volume_does_not_stay_live_under_a_run() {
         assert_eq!(costs.index.live_blocks(), LARGE - round * 16_000);
     }
 }
+
+#[test]
+fn one_long_trim_does_not_stay_under_a_run_and_a_short_one_costs_no_merge() {
+    const LARGE: u64 = 5 * BLOCKS;
+    let mut costs = Costs::new();
+    costs.write(scattered(LARGE));
+    costs.checkpoint();
+    for (count, is_due) in [(16, false), (LARGE / 2, true)] {
+        costs.write((0..2000).map(|at| at * (LARGE / 2000)));
+        costs.zero(BlockRange { start: Lba(0), count });
+        costs.checkpoint_with(Upkeep::Later);
+        assert_eq!(costs.index.upkeep_is_due(), is_due, "{count} blocks");
+    }
+    costs.checkpoint();
+    assert_eq!(costs.index.live_blocks(), LARGE / 2);
+}
