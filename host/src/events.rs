@@ -26,7 +26,7 @@ pub struct Event {
     /// When this process learned of it, milliseconds since 1970.
     pub at_millis: u64,
     /// What kind, for programs: `node_state`, `node_joined`, `node_removed`, `node_renamed`, `pool_made`, `pool_removed`, `volume_made`,
-    /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`, `volume_restored`, `redundancy_lost`, `redundancy_back`,
+    /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`, `volume_restored`, `volume_moved`, `volume_flattened`, `redundancy_lost`, `redundancy_back`,
     /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `pool_set`, `volume_set`,
     /// `rebuild_began`, `rebuild_ended`, `device_taken_in`, `maintenance`, `job`.
     pub kind: String,
@@ -174,6 +174,7 @@ fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
     jobs(before, now, &mut told);
     pools(before, now, &mut told);
     volumes(before, now, &mut told);
+    clones(before, now, &mut told);
     told
 }
 
@@ -262,7 +263,8 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         };
         if volume.is_deleted() {
             if !old.is_deleted() {
-                told.push(("volume_removed", name.clone(), format!("volume {name} was removed")));
+                let from = if before.is_trashed(volume.id) { " from the trash" } else { "" };
+                told.push(("volume_removed", name.clone(), format!("volume {name} was removed{from}")));
             }
             continue;
         }
@@ -312,6 +314,13 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
             };
             told.push(("volume_served", name, text));
         }
+    }
+}
+
+fn clones(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    let ended = before.flattening.difference(&now.flattening).filter_map(|id| now.volume(*id));
+    for name in ended.filter(|volume| !now.is_clone(volume.id)).map(|volume| volume.name.to_string()) {
+        told.push(("volume_flattened", name.clone(), format!("volume {name} reads of no other volume any more")));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Failure, Output, fetch, output, policy};
 use serde::Serialize;
-use xsan_host::admin::api::VolumeInfo;
+use xsan_host::admin::api::{PoolStatus, VolumeInfo};
 use xsan_host::admin::client::Client;
 use xsan_host::admin::policies::PolicyTerms;
 use xsan_host::admin::problems::in_words;
@@ -43,7 +43,7 @@ struct Compliance<'a> {
 }
 
 /// What is not as it should be, the worst first.
-fn judge(volume: &VolumeInfo, terms: Option<&PolicyTerms>) -> (State, Option<String>) {
+fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTerms>) -> (State, Option<String>) {
     let because = |state, why: String| (state, Some(why));
     let lacks = volume.lacks.join(", ");
     match volume.redundancy.as_str() {
@@ -56,6 +56,9 @@ fn judge(volume: &VolumeInfo, terms: Option<&PolicyTerms>) -> (State, Option<Str
             );
         }
         _ => {}
+    }
+    if let Some(pool) = pool.filter(|pool| pool.worst_down > 0 && volume.redundancy != "empty") {
+        return because(State::NotCompliant, format!("a host of pool {} is away: see `xsan health`", pool.name));
     }
     if let Some(told) = &volume.pool_move {
         let from = told.from.join(", ");
@@ -90,7 +93,8 @@ pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> 
             pool: policy.terms.pool.clone().filter(|_| !policy.pools.contains(&volume.pool)),
             ..policy.terms.clone()
         });
-        let (state, reason) = judge(volume, own.as_ref());
+        let pool = status.pools.iter().find(|pool| pool.name == volume.pool);
+        let (state, reason) = judge(volume, pool, own.as_ref());
         let moves = volume.pool_move.as_ref();
         Compliance {
             volume: &volume.name,

@@ -230,7 +230,7 @@ fn survives(pool: &PoolStatus) -> String {
     match pool.survives {
         Some(count) if count == pool.tolerates => format!("{count} {domain}(s)"),
         Some(count) => format!("{count} {domain}(s) now, {} when whole", pool.tolerates),
-        None => format!("{} {domain}(s) if all is found", pool.tolerates),
+        None => format!("{} {domain}(s) if all is found", pool.tolerates.saturating_sub(pool.worst_down)),
     }
 }
 
@@ -450,7 +450,7 @@ pub(super) fn volume(volume: &VolumeInfo) {
     let Some(engine) = &volume.engine else { return };
     line!("journal     {} of {} members", engine.members, engine.members_wanted);
     line!(
-        "segments    {} sealed ({} not on all hosts), {} open",
+        "segments    {} sealed ({} with parts to be rebuilt), {} open",
         engine.segments,
         engine.segments_with_holes,
         engine.open_segments

@@ -81,6 +81,9 @@ pub struct MoveStatus {
     /// The device is away: what it held is rebuilt from others, and bytes are about.
     #[serde(default)]
     pub is_rebuilt: bool,
+    /// It is slower than it could be, for guests' sake.
+    #[serde(default)]
+    pub gives_way: bool,
 }
 
 /// Work of the cluster beside serving guests. `None`: not known, or there is no such thing.
@@ -429,12 +432,21 @@ pub struct EngineStatus {
     /// Of them those that cannot be read any more.
     #[serde(default)]
     pub segments_lost: usize,
+    /// Bytes of segments a second whose missing positions are filled; 0: not known.
+    #[serde(default)]
+    pub repair_rate: u64,
+    /// Repair rests between its turns, because guests were slowed.
+    #[serde(default)]
+    pub repair_gives_way: bool,
     /// It was taken over, or nodes have changed, and what they hold is being compared with what they should hold.
     #[serde(default)]
     pub unchecked: bool,
     /// Version of the newest map under which every shard was looked for.
     #[serde(default)]
     pub checked_epoch: u64,
+    /// Why nothing is copied at the moment out of other volumes or pools.
+    #[serde(default)]
+    pub copy_waits_for: Option<String>,
     /// Segments open or being sealed.
     pub open_segments: usize,
     /// Memory of unregistered index entries.

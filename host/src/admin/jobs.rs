@@ -39,7 +39,7 @@ fn moving(told: &MoveStatus) -> JobStatus {
         total_bytes: Some(told.total_bytes).filter(|bytes| *bytes > 0),
         rate: Some(told.rate).filter(|rate| *rate > 0),
         eta_seconds: told.eta_seconds,
-        reason: told.waits_for.clone(),
+        reason: told.waits_for.clone().or_else(|| told.gives_way.then(|| "it gives way to guests".to_owned())),
     }
 }
 
@@ -57,13 +57,17 @@ fn rebuild(node: &NodeStatus) -> Option<JobStatus> {
 
 fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
     let is_held = volume.borrowed_bytes == Some(0) && volume.snapshots > 0;
+    let reason = match is_held {
+        true => Some("all is copied; its older snapshots still read of others".to_owned()),
+        false => volume.engine.as_ref().and_then(|engine| engine.copy_waits_for.clone()),
+    };
     volume.flattens.then(|| JobStatus {
         job: "flatten".into(),
         subject: format!("volume {}", volume.name),
-        state: if is_held { "waits" } else { "runs" }.into(),
+        state: if reason.is_some() { "waits" } else { "runs" }.into(),
         done_bytes: volume.live_bytes.zip(volume.borrowed_bytes).map(|(live, left)| live.saturating_sub(left)),
         total_bytes: volume.live_bytes,
-        reason: is_held.then(|| "all is copied; its older snapshots still read of others".to_owned()),
+        reason,
         ..JobStatus::default()
     })
 }

@@ -1,8 +1,8 @@
 //! The truth about a cluster, computed from its parts when asked; nothing here is echoed from what was believed before.
 
 use super::api::{
-    AddressInfo, ClusterStatus, DeviceInfo, DeviceIo, MoveStatus, NodeStatus, PoolRoom, PoolStatus, ProcessCounters,
-    VolumeInfo,
+    AddressInfo, ClusterStatus, DeviceInfo, DeviceIo, EngineStatus, MoveStatus, NodeStatus, PoolRoom, PoolStatus,
+    ProcessCounters, VolumeInfo,
 };
 use super::homes::pool_move;
 use super::jobs;
@@ -167,12 +167,11 @@ fn move_statuses(facts: &Facts) -> Vec<MoveStatus> {
             let node = view.devices.get(&device).map(|record| record.node);
             let of_it = |carry: &&CarryReport| carry.pool == pool.id && carry.device == device;
             let carry = facts.reports().flat_map(|report| &report.carries).find(of_it).cloned().unwrap_or_default();
-            let is_away = facts.nodes.iter().any(|facts| Some(facts.id) == node && facts.report.is_none());
-            let (done_bytes, total_bytes) = match is_away {
-                true => rebuilt_bytes(facts, pool, device),
-                false => (carry.done_bytes, carry.total_bytes),
+            let is_away = is_away(facts, device);
+            let ((done_bytes, total_bytes), rate) = match is_away {
+                true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
+                false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
             };
-            let rate = (carry.done_bytes * 1000).checked_div(carry.running_millis).unwrap_or(0);
             // What was brought quickly before says nothing of how long it waits.
             let rate = if carry.waits_for.is_some() { 0 } else { rate };
             found.push(MoveStatus {
@@ -185,6 +184,7 @@ fn move_statuses(facts: &Facts) -> Vec<MoveStatus> {
                 eta_seconds: total_bytes.saturating_sub(done_bytes).checked_div(rate),
                 waits_for: carry.waits_for,
                 is_rebuilt: is_away,
+                gives_way: is_away && repairing(facts, pool).any(|engine| engine.repair_gives_way),
             });
         }
     }
@@ -201,9 +201,32 @@ fn move_statuses(facts: &Facts) -> Vec<MoveStatus> {
             eta_seconds: None,
             waits_for: Some(format!("the journal of volume {} is still there", volume.name)),
             is_rebuilt: false,
+            gives_way: false,
         }));
     }
     found
+}
+
+/// Of the volumes of a pool that have an owner.
+fn engines<'a>(facts: &'a Facts, pool: &'a raft_meta::Pool) -> impl Iterator<Item = &'a EngineStatus> {
+    let is_own = |id| facts.view.volume(id).is_some_and(|volume| volume.pool == pool.id);
+    facts.reports().flat_map(|report| &report.volumes).filter(move |(id, _)| is_own(**id)).map(|(_, told)| &told.engine)
+}
+
+fn repairing<'a>(facts: &'a Facts, pool: &'a raft_meta::Pool) -> impl Iterator<Item = &'a EngineStatus> {
+    engines(facts, pool).filter(|engine| engine.segments_with_holes > 0)
+}
+
+/// Bytes a second that are rebuilt for each device of a pool that is away: they go on side by side.
+fn rebuild_rate(facts: &Facts, pool: &raft_meta::Pool) -> u64 {
+    let devices = facts.view.devices_to_empty(pool).into_iter().filter(|device| is_away(facts, *device)).count();
+    repairing(facts, pool).map(|engine| engine.repair_rate).sum::<u64>() / (pool.scheme.k() * devices.max(1)) as u64
+}
+
+/// Whether nobody can carry what a device holds.
+fn is_away(facts: &Facts, device: DeviceId) -> bool {
+    let node = facts.view.devices.get(&device).map(|record| record.node);
+    facts.is_missing(device) || facts.nodes.iter().any(|facts| Some(facts.id) == node && facts.report.is_none())
 }
 
 /// How much of what a device held that is away the others have, and how much that is, about: data is spread evenly.
@@ -213,10 +236,7 @@ fn rebuilt_bytes(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> (u6
     let told = facts.reports().flat_map(|report| &report.devices).map(|told| (told.used, positions(told.id)));
     let (bytes, places) = told.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     let total = (positions(device) * bytes).checked_div(places).unwrap_or(0);
-    let own = facts.reports().flat_map(|report| &report.volumes);
-    let own = own.filter(|(id, _)| facts.view.volume(**id).is_some_and(|volume| volume.pool == pool.id));
-    let (segments, left) = own.fold((0, 0), |(segments, left), (_, volume)| {
-        let engine = &volume.engine;
+    let (segments, left) = engines(facts, pool).fold((0, 0), |(segments, left), engine| {
         let left_here = if engine.unchecked { engine.segments } else { engine.segments_with_holes };
         (segments + engine.segments as u64, left + left_here as u64)
     });

@@ -332,6 +332,11 @@ impl Pages<'_> {
 }
 
 impl CarryReport {
+    /// Bytes a second; 0: not known.
+    pub(crate) fn rate(&self) -> u64 {
+        self.done_bytes.saturating_mul(1000).checked_div(self.running_millis).unwrap_or(0)
+    }
+
     fn of(pool: PoolId, device: DeviceId) -> Self {
         Self { pool, device, ..Self::default() }
     }

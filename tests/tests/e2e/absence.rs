@@ -9,6 +9,29 @@ fn node(hosts: &Hosts, name: &str) -> Value {
     hosts.ok(1, &["node", "show", name])
 }
 
+#[test]
+fn the_vote_of_a_lost_host_goes_to_another_when_its_rebuild_begins() {
+    let mut hosts = Hosts::started(4);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
+    hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "1s"]);
+    let role = |hosts: &Hosts, number| node(hosts, &format!("n{number}"))["metadata"].clone();
+    let voters = || (2..=4).filter(|number| role(&hosts, *number) != "learner").collect::<Vec<_>>();
+    eventually(60, "three vote", || if voters().len() == 2 { Ok(()) } else { Err(format!("{:?}", voters())) });
+    let [first, second] = voters()[..] else { panic!("votes stay where they are") };
+    hosts.kill(first);
+    eventually(90, "its vote has moved", || match role(&hosts, first) {
+        told if told == "learner" => Ok(()),
+        told => Err(told.to_string()),
+    });
+    // Agreed behind the end of the change.
+    hosts.ok(1, &["volume", "rename", "vm1", "vm2"]);
+    hosts.kill(second);
+    eventually(60, "a majority answers", || match hosts.run(1, &["pool", "set", "default", "--rebuild-after", "9s"]) {
+        told if told.code == 0 => Ok(()),
+        told => Err(told.stderr),
+    });
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_again() {
     let mut random = Random::of_test();
@@ -35,6 +58,8 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
         let mut guest = hosts.connect(1, volume).await.expect("the volume is served");
         read_all_back(&mut guest, ledger, "without three hosts, of which one was replaced by the others").await;
     }
+    let compliance = hosts.ok(1, &["compliance"]);
+    assert!([0, 1].iter().all(|at| compliance[at]["state"] == "not_compliant"), "{compliance}");
     eventually(60, "it is told why these two are not rebuilt", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("more than one node is away") => Ok(()),
         told => Err(told),

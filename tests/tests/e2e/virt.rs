@@ -74,7 +74,7 @@ fn a_guest_gets_a_volume_as_a_disk_and_gives_it_back() {
     let attached = ask(&["attach", "web1", "data1"]).json();
     let xml = attached["xml"].as_str().expect("what libvirt was given");
     assert!(xml.contains("<reconnect delay='300'/>") && xml.contains("nbd.sock'"), "{xml}");
-    let disk = json!([{ "domain": "web1", "volume": "data1", "target": "vdb", "now": false, "config": true, "state": "shut off", "missing": false }]);
+    let disk = json!([{ "domain": "web1", "volume": "data1", "target": "vdb", "now": false, "config": true, "state": "shut off", "missing": false, "replaced": false }]);
     assert_eq!(ask(&["list"]).json(), disk);
 
     let code = |arguments: &[&str]| ask(arguments).code;
@@ -87,6 +87,8 @@ fn a_guest_gets_a_volume_as_a_disk_and_gives_it_back() {
     cluster.ok(&["volume", "delete", "data1", "--yes"]);
     let listed = ask(&["list"]).json();
     assert!(listed[0]["volume"] == "data1" && listed[0]["missing"] == true && listed[1].is_null(), "{listed}");
+    cluster.create_volume("data1", "64MiB");
+    assert_eq!(ask(&["list"]).json()[0]["replaced"], true);
     assert_eq!((code(&["detach", "web1", "data1"]), code(&["detach", "web1", "data1"])), (0, 4));
     assert_eq!(ask(&["list"]).json(), json!([]));
 }

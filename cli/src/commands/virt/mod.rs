@@ -135,6 +135,8 @@ struct Attachment {
     state: String,
     /// No volume has that name: it was deleted or renamed.
     missing: bool,
+    /// The volume that has the name now is not the one that was attached.
+    replaced: bool,
 }
 
 /// A volume that has another size.
@@ -287,9 +289,12 @@ async fn attachments(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failure>
 /// The same, and disks whose volume is gone: their guests cannot start.
 async fn with_missing(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failure> {
     let mut found = Vec::new();
-    for one in network_disks(volumes).await? {
+    for mut one in network_disks(volumes).await? {
+        let made_for = virsh::own_targets(&one.domain, one.now).await.ok().and_then(|mut own| own.remove(&one.target));
+        let named = volumes.iter().find(|volume| volume.name == one.volume);
+        one.replaced = named.zip(made_for).is_some_and(|(volume, id)| volume.id != id);
         // Guests may have network disks of other storage, too.
-        if !one.missing || virsh::own_targets(&one.domain, one.now).await.is_ok_and(|own| own.contains(&one.target)) {
+        if !one.missing || made_for.is_some() {
             found.push(one);
         }
     }
@@ -313,6 +318,7 @@ async fn network_disks(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failur
             config: later.contains(disk),
             state: state.clone(),
             missing: !volumes.iter().any(|volume| disk.is_of(&volume.name)),
+            replaced: false,
         }));
     }
     Ok(found)
@@ -321,6 +327,7 @@ async fn network_disks(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failur
 fn list(found: &[Attachment]) {
     let when = |one: &Attachment| match (one.now, one.config) {
         _ if one.missing => "no such volume",
+        _ if one.replaced => "another volume has the name now",
         (true, true) => "yes",
         (true, false) => "until it stops",
         (false, _) => "when it starts",

@@ -1,6 +1,7 @@
 //! libvirt, asked through `virsh`. It comes with every libvirt, whatever the version, and knows where the daemon is.
 
 use crate::commands::{Failure, refused};
+use std::collections::BTreeMap;
 use std::process::Stdio;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
@@ -115,13 +116,16 @@ pub(super) async fn disks(domain: &str) -> Result<(Vec<Disk>, Vec<Disk>), Failur
     Ok((listed(&now), listed(&later)))
 }
 
-/// What the definition of a guest calls the disks that `xsan virt` has made. They are known by their serial numbers.
-pub(super) async fn own_targets(domain: &str, is_now: bool) -> Result<Vec<String>, Failure> {
+/// What the definition of a guest calls the disks that `xsan virt` has made, and the volumes that their serial numbers name.
+pub(super) async fn own_targets(domain: &str, is_now: bool) -> Result<BTreeMap<String, u64>, Failure> {
     let when: &[&str] = if is_now { &[] } else { &["--inactive"] };
     let xml = ask(&[&["dumpxml", "--domain", domain], when].concat()).await?;
     // libvirt prints definitions in one form, however they were written.
-    let own = xml.split("<disk ").skip(1).filter(|disk| disk.contains("<serial>xsan-"));
-    Ok(own.filter_map(|disk| Some(disk.split_once("<target dev='")?.1.split_once('\'')?.0.to_owned())).collect())
+    let own = |disk: &str| {
+        let between = |from, to| Some(disk.split_once(from)?.1.split_once(to)?.0);
+        Some((between("<target dev='", '\'')?.to_owned(), between("<serial>xsan-", '<')?.parse().ok()?))
+    };
+    Ok(xml.split("<disk ").skip(1).filter_map(own).collect())
 }
 
 /// Lines of type, device, target and source. A source may have spaces.
