@@ -75,21 +75,21 @@ fn what_is_freed_is_discarded_and_nothing_else() {
     run(|env| async move {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
-        for number in 1..5 {
+        for number in 1..6 {
             node.put_shard(shard(number)).await.unwrap();
         }
-        node.delete_segments(vec![segment(2), segment(3)]).await.unwrap();
+        node.delete_segments(vec![segment(2), segment(4)]).await.unwrap();
         let used = node.devices().await.unwrap()[0].used;
         while bench.disk.counters().discards < 2 {
             assert_eq!(node.devices().await.unwrap()[0].used, used, "what is being discarded is free");
             env.sleep(Duration::from_millis(200)).await;
         }
-        for number in [1, 4] {
+        for number in [1, 3, 5] {
             let kept = shard(number);
             node.verify_shard(DEVICE, kept.shard).await.expect("its neighbours are whole");
         }
-        node.put_shard(shard(3)).await.expect("its place is free");
-        node.verify_shard(DEVICE, shard(3).shard).await.unwrap();
+        node.put_shard(shard(4)).await.expect("its place is free");
+        node.verify_shard(DEVICE, shard(4).shard).await.unwrap();
     });
 }
 

@@ -4,7 +4,6 @@ use crate::cluster::{Cluster, Dice, device, schemes, segment};
 use crate::fake::{CAPACITY, Stall};
 use lsm_block::store::{Holes, SegmentStore, StoreError};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use xsan_types::{Epoch, Scheme, ShardIndex};
 use xsan_wire::node::NodeError;
@@ -155,23 +154,23 @@ async fn memory_bounds_how_many_segments_are_sealed_at_once() {
     assert_eq!(cluster.seal(segment(7), &Dice(7).bytes(5 << 20)).await, Ok(Holes::default()));
 }
 
-#[tokio::test]
-async fn other_tasks_run_while_a_segment_is_encoded() {
+#[test]
+fn a_segment_is_not_encoded_by_the_thread_that_answers_guests() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
     for scheme in [rs42(), Scheme::replica(3).unwrap()] {
-        let cluster = Cluster::new(scheme, 0);
-        let turns = Arc::new(AtomicU64::new(0));
-        let count = Arc::clone(&turns);
-        // One thread: this task gets a turn only when the seal yields.
-        let counter = cluster.env.spawn("counter", async move {
-            loop {
-                count.fetch_add(1, Ordering::Relaxed);
+        runtime.block_on(async {
+            let cluster = Cluster::new(scheme, 0);
+            // The only other thread is kept busy.
+            let (release, held) = std::sync::mpsc::channel::<()>();
+            drop(tokio::task::spawn_blocking(move || held.recv()));
+            let mut seal = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&Dice(8).bytes(1 << 20))]);
+            for _ in 0..1000 {
                 xsan_env::yield_now().await;
             }
+            assert!(futures::FutureExt::now_or_never(&mut seal).is_none(), "{scheme}");
+            drop(release);
+            assert_eq!(seal.await, Ok(Holes::default()));
         });
-        cluster.seal(segment(1), &Dice(8).bytes(8 << 20)).await.unwrap();
-        counter.abort();
-        let turns = turns.load(Ordering::Relaxed);
-        assert!(turns >= 32, "{scheme}: {turns} turns in 8 MiB");
     }
 }
 

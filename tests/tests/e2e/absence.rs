@@ -11,13 +11,13 @@ fn node(hosts: &Hosts, name: &str) -> Value {
 
 #[test]
 fn the_vote_of_a_lost_host_goes_to_another_when_its_rebuild_begins() {
-    let mut hosts = Hosts::started(4);
+    let mut hosts = Hosts::started(7);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
     hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "1s"]);
     let role = |hosts: &Hosts, number| node(hosts, &format!("n{number}"))["metadata"].clone();
-    let voters = || (2..=4).filter(|number| role(&hosts, *number) != "learner").collect::<Vec<_>>();
-    eventually(60, "three vote", || if voters().len() == 2 { Ok(()) } else { Err(format!("{:?}", voters())) });
-    let [first, second] = voters()[..] else { panic!("votes stay where they are") };
+    let voters = || (2..=7).filter(|number| role(&hosts, *number) != "learner").collect::<Vec<_>>();
+    eventually(60, "five vote", || if voters().len() == 4 { Ok(()) } else { Err(format!("{:?}", voters())) });
+    let [first, second, third, _] = voters()[..] else { panic!("votes stay where they are") };
     hosts.kill(first);
     eventually(90, "its vote has moved", || match role(&hosts, first) {
         told if told == "learner" => Ok(()),
@@ -26,6 +26,7 @@ fn the_vote_of_a_lost_host_goes_to_another_when_its_rebuild_begins() {
     // Agreed behind the end of the change.
     hosts.ok(1, &["volume", "rename", "vm1", "vm2"]);
     hosts.kill(second);
+    hosts.kill(third);
     eventually(60, "a majority answers", || match hosts.run(1, &["pool", "set", "default", "--rebuild-after", "9s"]) {
         told if told.code == 0 => Ok(()),
         told => Err(told.stderr),
