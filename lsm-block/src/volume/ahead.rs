@@ -125,8 +125,13 @@ pub(super) fn follow(shared: &Arc<Shared>, range: BlockRange) {
         }
         streams.read_ahead(shared.size() / BLOCK_BYTES)
     };
-    if !wanted.is_empty() {
-        drop(shared.env.spawn("read-ahead", fetch_and_keep(Arc::clone(shared), wanted)));
+    if wanted.is_empty() {
+        return;
+    }
+    // Begun here: the guest's next reads may have their turn before a new task, and would fetch the same blocks.
+    let mut fetching = fetch_and_keep(Arc::clone(shared), wanted).boxed();
+    if (&mut fetching).now_or_never().is_none() {
+        drop(shared.env.spawn("read-ahead", fetching));
     }
 }
 

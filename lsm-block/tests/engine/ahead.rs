@@ -62,3 +62,18 @@ fn streams_in_any_direction_find_the_newest_bytes_though_they_were_read_ahead() 
         }
     });
 }
+
+#[test]
+fn reads_that_come_together_find_what_the_first_ones_began_to_read_ahead() {
+    in_jumping_time(async |env| {
+        let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+        let volume = rig.open().await;
+        volume.write(0, Buf::copied(&vec![1; 1 << 20]), false).await.expect("a write");
+        volume.checkpoint().await.expect("a checkpoint");
+        // Its index is in memory then.
+        read(&volume, 0).await;
+        futures::future::join_all((1..7).map(|number| read(&volume, number * READ_BYTES))).await;
+        let found = volume.status().counters.ahead_reads;
+        assert!(found >= 4, "{found}: the third read makes a stream");
+    });
+}
