@@ -185,10 +185,10 @@ class Cluster:
     # Where the node lies whose gateway serves.
     serving = ""
 
-    def __init__(self, program, scratch):
+    def __init__(self, program, scratch, *more):
         self.program, self.dir = program, scratch / type(self).__name__.lower()
         self.log = open(scratch / f"{self.dir.name}.log", "w", encoding="utf-8")
-        self.server = subprocess.Popen([program, "dev", *self.options, "--dir", str(self.dir)], stdin=subprocess.DEVNULL,
+        self.server = subprocess.Popen([program, "dev", *self.options, *more, "--dir", str(self.dir)], stdin=subprocess.DEVNULL,
                                        stdout=self.log, stderr=self.log)
         self.pools = set()
 

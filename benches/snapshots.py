@@ -41,6 +41,11 @@ class Snapshots(threading.Thread):
         self.join()
 
 
+def allocate(cluster, size):
+    for device in (path for path in cluster.dir.rglob("*") if path.stat().st_size == size):
+        run("fallocate", "--length", str(size), device)
+
+
 def load(cluster, seconds):
     """Writes for so long: how many a second, and the longest time that one of them took."""
     uri = f"--uri=nbd+unix:///{VOLUME}?socket={cluster.socket()}"
@@ -90,11 +95,16 @@ def main():
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--seconds", type=int, default=10, help="of each run")
     parser.add_argument("--many", type=int, default=1000)
+    parser.add_argument("--allocated-mib", type=int,
+                        help="devices of this size, allocated before: in memory the kernel takes longer to find pages than any snapshot")
     options = parser.parse_args()
     scratch = options.dir / "xsan-snapshots"
     scratch.mkdir(parents=True)
-    cluster = Cluster(options.program, scratch)
+    size = ["--device-size", f"{options.allocated_mib}MiB"] if options.allocated_mib else []
+    cluster = Cluster(options.program, scratch, *size)
     try:
+        if options.allocated_mib:
+            allocate(cluster, options.allocated_mib << 20)
         cluster.xsan("volume", "create", VOLUME, "--size", "1TiB")
         load(cluster, options.seconds)
         results = in_turns(cluster, options)

@@ -24,10 +24,6 @@ NOISE = os.urandom(8 * MIB)
 REST_SECONDS = 60
 
 
-class Small(Cluster):
-    options = ["--device-size", "256MiB"]
-
-
 @contextlib.contextmanager
 def mounted(cluster, scratch):
     export, files, pid = scratch / "export", scratch / "files", scratch / "pid"
@@ -94,7 +90,7 @@ def main():
     options = parser.parse_args()
     scratch = options.dir / "xsan-trimming"
     scratch.mkdir(parents=True)
-    cluster = Small(options.program, scratch)
+    cluster = Cluster(options.program, scratch, "--device-size", "256MiB")
     try:
         measure(cluster, scratch, options.times)
     finally:
