@@ -23,6 +23,7 @@ from failover import BLOCK, GIB, VOLUME, Cluster, Connection, percentile, say, w
 MIB = 1 << 20
 K, WIDTH = 4, 6
 REBUILD_SECONDS = 15
+NOISE = os.urandom(BLOCK - 8)
 
 
 class Guest(threading.Thread):
@@ -54,10 +55,15 @@ class Guest(threading.Thread):
         return taken
 
 
+def content(offset):
+    """The 4 MiB that belong there: each block says where."""
+    return b"".join(at.to_bytes(8, "big") + NOISE for at in range(offset, offset + 4 * MIB, BLOCK))
+
+
 def fill(cluster, size):
     connection, began = Connection(cluster.dir / cluster.serving / "nbd.sock", 120), time.monotonic()
     for offset in range(0, size, 4 * MIB):
-        connection.write(offset, os.urandom(4 * MIB))
+        connection.write(offset, content(offset))
     connection.flush()
     connection.close()
     say(f"{size / GIB:g} GiB written in {time.monotonic() - began:.0f} s")
@@ -153,6 +159,56 @@ def measure(cluster, scratch, size, alone, rate):
     return {"held_bytes": held, "seconds": took, "floor_seconds": floor, "quiet_ms": quiet, "away_ms": away, "meanwhile_ms": meanwhile}
 
 
+def holes(cluster):
+    """Segments that are known to miss parts."""
+    engine = cluster.status()["volumes"][0]["engine"]
+    return engine and engine["segments_with_holes"]
+
+
+def is_back(cluster, node):
+    try:
+        cluster.xsan(node, "node", "list")
+        cluster.xsan(cluster.serving, "volume", "attach", VOLUME)
+        return True
+    except RuntimeError:
+        return False
+
+
+def shards(cluster, survivors):
+    """How many they have; 0 unless all of them answer."""
+    nodes = [node for node in cluster.status()["nodes"] if node["name"] in survivors]
+    return sum(node["shards"] for node in nodes) if all(node["answers"] for node in nodes) else 0
+
+
+def progress(cluster):
+    jobs = [job for job in cluster.status()["jobs"] if job["job"] == "rebuild"]
+    return "; ".join("{done_bytes} of {total_bytes} bytes, {eta_seconds} s left".format(**job) for job in jobs)
+
+
+def rebuild_under_kills(cluster, size, kills):
+    """Kills the survivors in turn while they rebuild. Afterwards the volume has to be right without two more of them."""
+    *survivors, lost = cluster.nodes
+    cluster.kill(lost)
+    wait_for(lambda: rebuild_of(cluster, lost) == "runs" and holes(cluster), "the rebuild begins", 120)
+    before = shards(cluster, survivors)
+    for number in range(kills):
+        node = survivors[number % len(survivors)]
+        wait_for(lambda: shards(cluster, survivors) > before, "more is rebuilt (if all is: take more --gib)", 120, every=0.2)
+        before = max(before, shards(cluster, survivors))
+        say(f"{number + 1:>3}: {node} is killed at {before} shards; {progress(cluster)}")
+        cluster.kill(node)
+        cluster.start(node)
+        wait_for(lambda: is_back(cluster, node), f"{node} is back", 120)
+    wait_for(lambda: rebuild_of(cluster, lost) == "done" and holes(cluster) == 0, "the rebuild ends", 3600, every=1)
+    for node in survivors[-2:]:
+        cluster.kill(node)
+    connection = Connection(cluster.dir / cluster.serving / "nbd.sock", 120)
+    for offset in range(0, size, 4 * MIB):
+        if connection.read(offset, 4 * MIB) != content(offset):
+            sys.exit(f"wrong bytes at {offset}")
+    print(f"rebuilt through {kills} kills; every byte is right without two more nodes")
+
+
 def report(found, gib, rate):
     held, took, floor = found["held_bytes"], found["seconds"], found["floor_seconds"]
     disks = f"{rate // MIB} MiB/s of the disk for each node" if rate else "all devices on one disk"
@@ -175,6 +231,7 @@ def main():
     parser.add_argument("--xsan", help="the xsan program (default: the release build)")
     parser.add_argument("--gib", type=int, default=10, help="data in the volume")
     parser.add_argument("--alone", action="store_true", help="without a guest")
+    parser.add_argument("--kills", type=int, default=0, help="time nothing: kill so many processes meanwhile, and compare all data")
     parser.add_argument("--disk-mib", type=int, default=0,
                         help="MiB a second that each node may read, and write, as if it had a disk of its own (needs root and the blkio controller of cgroup v1)")
     parser.add_argument("--out", type=Path, help="write PATH.md and PATH.json")
@@ -193,6 +250,9 @@ def main():
         cluster.xsan("n1", "volume", "attach", VOLUME)
         fill(cluster, size)
         wait_for(cluster.is_whole, "the volume is whole", 120)
+        if arguments.kills:
+            rebuild_under_kills(cluster, size, arguments.kills)
+            return
         disks = OwnDisks(cluster, scratch, rate) if rate else None
         found = measure(cluster, scratch, size, arguments.alone, rate)
         text = report(found, arguments.gib, rate)
