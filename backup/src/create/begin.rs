@@ -41,7 +41,7 @@ pub async fn begin(repository: &Repository, bytes: u64, new: NewBackup) -> Resul
         name: new.name,
         snapshot: new.snapshot,
         bytes,
-        made_at: repository.env.wall_millis(),
+        made_at: new.made_at.unwrap_or_else(|| repository.env.wall_millis()),
         base: new.base,
         sent_bytes: 0,
     };

@@ -27,6 +27,8 @@ pub struct NewBackup {
     pub name: String,
     /// Identity of the snapshot: whatever has the same one must have the same content, for ever. A name that people give is none.
     pub snapshot: String,
+    /// When it was made, in milliseconds since 1970; `None`: just now.
+    pub made_at: Option<u64>,
     /// The backup that the source names the changes since; without one, the source names all data.
     pub base: Option<BackupId>,
 }

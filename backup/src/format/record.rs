@@ -37,7 +37,7 @@ pub struct Backup {
     pub snapshot: String,
     /// Size of the volume.
     pub bytes: u64,
-    /// When it was begun, in milliseconds since 1970; for people.
+    /// When its snapshot was made, in milliseconds since 1970; for people.
     pub made_at: u64,
     /// The backup that it needed only the difference to.
     pub base: Option<BackupId>,

@@ -155,7 +155,14 @@ pub fn quiet() -> OnProgress {
 }
 
 pub fn new_backup(snapshot: u64, base: Option<BackupId>) -> NewBackup {
-    NewBackup { cluster: ClusterId(7), volume: VolumeId(1), name: "vm1".into(), snapshot: format!("s{snapshot}"), base }
+    NewBackup {
+        cluster: ClusterId(7),
+        volume: VolumeId(1),
+        name: "vm1".into(),
+        snapshot: format!("s{snapshot}"),
+        made_at: None,
+        base,
+    }
 }
 
 /// A backup with what it must give back.

@@ -94,11 +94,13 @@ async fn a_backup_that_was_killed_is_gone_on_with() {
     killed.kill().expect("it runs");
     killed.wait().expect("it ends");
     assert_eq!(cluster.ok(&["backup", "list", &place]).as_array().map(Vec::len), Some(0), "it was not complete");
+    let instant = cluster.ok(&["snapshot", "list", "vm1"])[0]["created_millis"].as_u64().expect("its snapshot");
 
     guest.write(0, &vec![1; MIB], 0).await.expect("a write");
     cluster.ok(&["backup", "create", "vm1", "--to", &place]);
     let listed = cluster.ok(&["backup", "list", &place]);
     assert_eq!(listed.as_array().map(Vec::len), Some(2), "{listed}");
+    assert_eq!(listed[0]["made_at_millis"], instant, "it has the date of its data");
     assert!(listed[0]["sent_bytes"].as_u64() < Some(384 << 20), "what was sent is not sent again: {listed}");
     assert!(listed[1]["sent_bytes"].as_u64() < Some(2 << 20), "{listed}");
     cluster.ok(&["backup", "restore", listed[0]["id"].as_str().expect("an id"), "vm2", "--from", &place]);

@@ -117,6 +117,7 @@ impl Run<'_> {
                 volume: VolumeId(self.volume.id),
                 name: self.volume.name.clone(),
                 snapshot: snapshot.id.clone(),
+                made_at: Some(snapshot.created_millis),
                 base: base_id,
             };
             let (progress, on_progress) = progress();

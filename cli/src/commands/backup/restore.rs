@@ -55,7 +55,8 @@ impl xsan_backup::Target for Pieces {
 pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
     let (repository, list) = read(&args.place, &args.key).await?;
     let backup = find(&list, &args.backup, &args.place)?;
-    let made = make(client, &args.volume, backup.bytes, args.pool.clone(), "choose another name").await?;
+    let if_taken = "choose another name; if an interrupted restore has left it, it is not complete: delete it";
+    let made = make(client, &args.volume, backup.bytes, args.pool.clone(), if_taken).await?;
     let restoring = async {
         look_for_room(client, &repository, backup, &made, &args).await?;
         fill(&repository, backup, &made, &args).await
