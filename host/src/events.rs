@@ -105,7 +105,7 @@ impl Watch {
             unchecked += usize::from(condition == Condition::Unchecked);
         }
         if lacking > 0 && !self.lacking {
-            let text = format!("{lacking} volumes have less redundancy than they should: see `xsan health`");
+            let text = format!("{lacking} volume(s) have less redundancy than they should: see `xsan health`");
             news.push(("redundancy_lost".into(), "volumes".into(), text));
             self.lacking = true;
         } else if lacking + unchecked == 0 && all_there(view, known) && std::mem::take(&mut self.lacking) {
@@ -241,6 +241,14 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         if before.on_full(pool.id) != now.on_full(pool.id) {
             let text = format!("pool {name}: on full: {}", now.on_full(pool.id));
             told.push(("pool_set", name.clone(), text));
+        }
+        if before.tiers.get(&pool.id) != now.tiers.get(&pool.id) {
+            let cold = match now.tiers.get(&pool.id) {
+                None => "stays on its hosts".to_owned(),
+                Some(tier) if tier.cold_after_seconds == 0 => format!("comes back from {}", tier.place),
+                Some(tier) => format!("goes to {} after {} s", tier.place, tier.cold_after_seconds),
+            };
+            told.push(("pool_set", name.clone(), format!("pool {name}: cold data {cold}")));
         }
         if before.rebuild_after(pool.id) != now.rebuild_after(pool.id) {
             let time = now.rebuild_after(pool.id);

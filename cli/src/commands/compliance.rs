@@ -50,10 +50,7 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
         "lost" => return because(State::NotCompliant, "a part of it is lost: `xsan volume lost NAME`".to_owned()),
         "waiting" => return because(State::NotCompliant, format!("it cannot be served until {lacks} is back")),
         "lacking" => {
-            return because(
-                State::NotCompliant,
-                format!("{lacks} lacks parts of it: they are filled in when it is back"),
-            );
+            return because(State::NotCompliant, format!("parts of it are missing without {lacks}: see `xsan health`"));
         }
         _ => {}
     }

@@ -331,7 +331,7 @@ fn volume_state(volume: &VolumeInfo) -> String {
         "unchecked" if state == "idle" && volume.reason.is_some() => "without a server".to_owned(),
         "unchecked" => format!("{state}, being checked"),
         "mending" => format!("{state}, being mended"),
-        "lacking" => format!("{state}, waits for {}", volume.lacks.join(", ")),
+        "lacking" => format!("{state}, without {}", volume.lacks.join(", ")),
         _ => state.to_owned(),
     }
 }

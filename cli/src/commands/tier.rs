@@ -62,7 +62,7 @@ fn in_text(tier: &TierInfo) -> String {
         lines.push(format!("  nothing there is needed: xsan pool set {pool} --no-tier has the pool forget it"));
     }
     lines.push(format!(
-        "  asked since hosts were started: {} writes ({}), {} reads ({}), {} lists, {} deletes",
+        "  asked since it was set, or hosts were started: {} writes ({}), {} reads ({}), {} lists, {} deletes",
         requests.puts,
         format_bytes(requests.put_bytes),
         requests.gets,

@@ -2,7 +2,9 @@
 
 use super::api::{JobStatus, MoveStatus, NodeStatus, Rebuild, VolumeInfo};
 use super::problems::in_words;
+use super::tiers::TierInfo;
 use raft_meta::Job;
+use xsan_types::format_bytes;
 
 /// What runs, waits or is paused. `paused`: those that somebody has paused.
 #[must_use]
@@ -10,17 +12,19 @@ pub fn all(
     moves: &[MoveStatus],
     nodes: &[NodeStatus],
     volumes: &[VolumeInfo],
+    tiers: &[TierInfo],
     paused: impl Fn(Job) -> bool,
 ) -> Vec<JobStatus> {
     let pause = |job: JobStatus, of: Job| match paused(of) {
         true => JobStatus { state: "paused".into(), reason: Some(format!("`xsan job resume {of}`")), ..job },
         false => job,
     };
+    let rebuilds = nodes.iter().filter_map(|node| rebuild(node, moves));
     // A rebuild that runs goes on: data is less safe until it is done.
     let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
     let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
-    let rebuilds = nodes.iter().filter_map(rebuild);
     let changes = volumes.iter().filter_map(super::homes::job).chain(volumes.iter().filter_map(flatten));
+    let changes = changes.chain(tiers.iter().filter_map(recall));
     moves.chain(rebuilds).chain(changes).chain(volumes.iter().filter_map(repair)).chain(scrubs).collect()
 }
 
@@ -44,13 +48,17 @@ fn moving(told: &MoveStatus) -> JobStatus {
 }
 
 /// One that has not begun.
-fn rebuild(node: &NodeStatus) -> Option<JobStatus> {
-    let Some(Rebuild::Waits { seconds }) = &node.rebuild else { return None };
+fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
+    let reason = match node.rebuild.as_ref()? {
+        Rebuild::Waits { seconds } => format!("begins in {}", in_words(*seconds)),
+        Rebuild::Runs if moves.is_empty() => "new places for its data are not chosen yet".to_owned(),
+        _ => return None,
+    };
     Some(JobStatus {
         job: "rebuild".into(),
         subject: format!("node {}", node.name),
         state: "waits".into(),
-        reason: Some(format!("begins in {}", in_words(*seconds))),
+        reason: Some(reason),
         ..JobStatus::default()
     })
 }
@@ -68,6 +76,17 @@ fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
         done_bytes: volume.live_bytes.zip(volume.borrowed_bytes).map(|(live, left)| live.saturating_sub(left)),
         total_bytes: volume.live_bytes,
         reason,
+        ..JobStatus::default()
+    })
+}
+
+/// Of a pool that gives its bucket up.
+fn recall(tier: &TierInfo) -> Option<JobStatus> {
+    (tier.cold_after_seconds == 0 && tier.live_bytes > 0).then(|| JobStatus {
+        job: "recall".into(),
+        subject: format!("pool {}", tier.pool),
+        state: if tier.troubles.is_empty() { "runs" } else { "waits" }.into(),
+        reason: Some(format!("{} are still in {}", format_bytes(tier.live_bytes), tier.place)),
         ..JobStatus::default()
     })
 }
@@ -98,4 +117,28 @@ fn scrub(node: &NodeStatus) -> Option<JobStatus> {
             .and_then(|rate| report.total_bytes.saturating_sub(report.done_bytes).checked_div(rate)),
         reason: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cold_data_that_comes_back_is_a_job_until_all_is_here() {
+        let jobs = |cold_after_seconds, live_bytes| {
+            let tier = TierInfo {
+                pool: "p".into(),
+                place: "s3://b".into(),
+                cold_after_seconds,
+                bytes: live_bytes,
+                live_bytes,
+                unknown: Vec::new(),
+                recall_reads: 0,
+                requests: xsan_tier::Requests::default(),
+                troubles: Vec::new(),
+            };
+            all(&[], &[], &[], &[tier], |_| false).len()
+        };
+        assert_eq!([jobs(60, 4096), jobs(0, 4096), jobs(0, 0)], [0, 1, 0]);
+    }
 }

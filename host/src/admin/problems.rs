@@ -415,11 +415,11 @@ impl Found {
                 "mending" => {
                     let lack = if lacks.len() > 1 { "lack" } else { "lacks" };
                     let text = format!("{who}: {on} {lack} parts of the data, which are being filled in now");
-                    let advice = "nothing: guests go on; until it is done, another lost host may cost data";
+                    let advice = "nothing: guests go on; until it is done, fewer hosts may be lost (`xsan pool list`)";
                     self.warn("POSITIONS_MISSING", subject, text, advice);
                 }
                 "lacking" => {
-                    let text = format!("{who}: what was written without {on} has less redundancy until all are back");
+                    let text = format!("{who}: the data has less redundancy without {on}");
                     let lost = lacks.first().map_or("LOST", String::as_str);
                     let advice = format!(
                         "start {on} again, or give a place to another host: `xsan node join TOKEN --replace --name {lost}`"
@@ -506,6 +506,11 @@ impl Found {
             let advice = match (lacks_room, waits_for_nodes) {
                 (true, _) => &more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
                 (false, true) => "bring nodes back: requests go on by themselves",
+                (false, false)
+                    if seen.tiers.iter().any(|tier| tier.pool == volume.pool && !tier.troubles.is_empty()) =>
+                {
+                    "see `xsan tier status`: requests go on when its place answers"
+                }
                 (false, false) => {
                     "nothing: requests go on by themselves; if they do not, see the log of the node that serves it"
                 }

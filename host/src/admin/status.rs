@@ -44,6 +44,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
         .flat_map(|report| &report.kept_out)
         .filter_map(|kept_out| Some((view.volume(kept_out.volume)?.name.as_str(), kept_out)))
         .collect();
+    let tiers = super::tiers::infos(&facts);
     let problems = problems::all(&Seen {
         nodes: &nodes,
         pools: &pools,
@@ -51,7 +52,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
         volumes: &volumes,
         moves: &moves,
         paused: &paused,
-        tiers: &super::tiers::infos(&facts),
+        tiers: &tiers,
         kept_out: &kept_out,
         metadata_answers: facts.metadata_answers,
         now_millis: cluster.env().wall_millis(),
@@ -74,7 +75,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
         version: env!("CARGO_PKG_VERSION").to_owned(),
         nbd: nbd.to_vec(),
         counters: counters(&facts),
-        jobs: jobs::all(&moves, &nodes, &volumes, |job| view.is_paused(job)),
+        jobs: jobs::all(&moves, &nodes, &volumes, &tiers, |job| view.is_paused(job)),
         moves,
         nodes,
         pools,
@@ -237,7 +238,9 @@ fn rebuilt_bytes(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> (u6
     let (bytes, places) = told.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     let total = (positions(device) * bytes).checked_div(places).unwrap_or(0);
     let (segments, left) = engines(facts, pool).fold((0, 0), |(segments, left), engine| {
-        let left_here = if engine.unchecked { engine.segments } else { engine.segments_with_holes };
+        // While devices are asked anew, what was found missing before still counts.
+        let left_here =
+            if engine.unchecked && engine.repair_rate == 0 { engine.segments } else { engine.segments_with_holes };
         (segments + engine.segments as u64, left + left_here as u64)
     });
     // Only those in groups that had a position there miss one.

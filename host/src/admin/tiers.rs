@@ -40,7 +40,7 @@ pub struct TierInfo {
     pub unknown: Vec<String>,
     /// Reads that it takes to bring all of it back.
     pub recall_reads: u64,
-    /// What hosts have asked for since they were started.
+    /// What hosts have asked for since they were started, or since it was set.
     pub requests: Requests,
     /// Hosts that do not get on with it.
     pub troubles: Vec<TierTrouble>,

@@ -77,7 +77,7 @@ fn pool_ends(pool: &Pool, volumes: &[&Volume], known: &Known<'_>, devices: &BTre
     let (name, tolerates, count) = (&pool.name, pool.scheme.tolerates(), volumes.len());
     if count > 0 && missing > tolerates {
         return vec![format!(
-            "pool {name}: {missing} parts of some data would be missing, and it does without {tolerates}: guests of {count} volume(s) would \
+            "pool {name}: up to {missing} parts of some data would be missing, and it does without {tolerates}: guests of {count} volume(s) would \
              wait, and lose data if the nodes never return"
         )];
     }
