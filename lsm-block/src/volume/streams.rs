@@ -13,6 +13,8 @@ const STEP_MAX: i64 = 4096;
 /// How far ahead of a guest is read at first. It doubles with each read, so many times.
 const AHEAD_BLOCKS: i64 = 64;
 const DOUBLINGS_MAX: u32 = 3;
+/// Blocks of one call, unless the guest reads more at a time. Larger buffers are not pooled, and fresh pages cost CPU time.
+const PIECE_BLOCKS: i64 = 256;
 /// Reads ahead of a stream with gaps: each is a call of its own.
 const SPARSE_READS_MAX: i64 = 32;
 /// A block that was read ahead in vain costs as much as so many useful ones bring.
@@ -67,12 +69,14 @@ impl Stream {
         let Self { start, count, step, .. } = *self;
         if self.has_gaps() {
             let starts = (from / count + 1..=to / count).map(|read| start + read * step);
-            starts.map(|start| (start, start + count)).collect()
-        } else if self.is_forwards() {
-            vec![(start + count + from, start + count + to)]
-        } else {
-            vec![(start - to, start - from)]
+            return starts.map(|start| (start, start + count)).collect();
         }
+        let most = (PIECE_BLOCKS / count).max(1) * count;
+        let piece = |near: i64| match (self.is_forwards(), to.min(near + most)) {
+            (true, far) => (start + count + near, start + count + far),
+            (false, far) => (start - far, start - near),
+        };
+        (from..to).step_by(most.unsigned_abs() as usize).map(piece).collect()
     }
 }
 
@@ -164,6 +168,14 @@ mod tests {
             }
             found as u64 == count
         }
+    }
+
+    #[test]
+    fn large_reads_are_read_ahead_one_by_one() {
+        let (mut streams, read) =
+            (Streams::default(), |number: u64| BlockRange::between(number * 256, number * 256 + 256));
+        (0..3).for_each(|number| streams.follow(read(number)));
+        assert_eq!(streams.read_ahead(1 << 20), [read(3), read(4)]);
     }
 
     #[test]
