@@ -26,7 +26,8 @@ pub struct Event {
     /// When this process learned of it, milliseconds since 1970.
     pub at_millis: u64,
     /// What kind, for programs: `node_state`, `node_joined`, `node_removed`, `node_renamed`, `pool_made`, `pool_removed`, `volume_made`,
-    /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`, `volume_restored`, `volume_moved`, `volume_flattened`, `redundancy_lost`, `redundancy_back`,
+    /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`,
+    /// `volume_restored`, `volume_moved`, `volume_flattened`, `redundancy_lost`, `redundancy_back`,
     /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `pool_set`, `volume_set`,
     /// `rebuild_began`, `rebuild_ended`, `device_taken_in`, `maintenance`, `job`.
     pub kind: String,

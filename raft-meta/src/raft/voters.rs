@@ -2,8 +2,9 @@
 //! whenever nothing is under way, and arrives after finitely many (each step brings the voters nearer to the same goal).
 //!
 //! A node that is only away keeps its vote: it comes back, and moving votes at every restart would be worse than one vote
-//! missing for a while. One whose devices were set aside, that is being emptied, was removed, or has joined again under a new replica loses it: to its
-//! successor, in one change, once that has caught up. Until then its vote stands, though perhaps nobody casts it: fewer voters
+//! missing for a while. A node loses its vote when its devices were set aside, when it is being emptied or was removed,
+//! and when it has joined again under a new replica. The vote goes to its successor, in one change, once that has caught up.
+//! Until then its vote stands, though perhaps nobody casts it: fewer voters
 //! would outlive fewer losses at the very time when one was just lost. Only the number of hosts that are to stay says how many
 //! vote, not how many of them are well.
 
