@@ -43,7 +43,7 @@ async fn two_lost_nodes_cost_nothing() {
     assert_eq!(outlook["survives"], true, "{outlook}");
     let three = cluster.run(&["what-if", "--lose", "n1,n2,n3"]);
     assert_eq!((three.code, &three.json()["survives"]), (3, &false.into()), "{}", three.stdout);
-    assert!(three.stdout.contains("pool default: 3 parts"), "{}", three.stdout);
+    assert!(three.stdout.contains("pool default: up to 3 parts"), "{}", three.stdout);
     assert!(three.json()["no_rebuild"].as_str().is_some_and(|why| why.contains("does not fit")), "{}", three.stdout);
 
     stop(&cluster, &["n2", "n5"]);
