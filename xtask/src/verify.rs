@@ -154,8 +154,11 @@ pub(crate) fn cargo_command(root: &Path, arguments: &[&str]) -> Command {
     // The cargo that started this program, not the first one in PATH.
     let mut command = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
     command.args(arguments).current_dir(root).stdin(Stdio::null());
-    // It names this program's directory. `ring` would be built again for it, and all that needs it.
-    command.env_remove("CARGO_MANIFEST_DIR");
+    // Cargo describes this program in them. `ring` watches them: it would be built again, and all that needs it.
+    let is_of_package = |name: &str| name.starts_with("CARGO_MANIFEST_") || name.starts_with("CARGO_PKG_");
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_of_package)) {
+        command.env_remove(name);
+    }
     command
 }
 
