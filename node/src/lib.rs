@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod allocator;
+mod announced;
 pub mod counters;
 pub mod device;
 mod discard;

@@ -155,7 +155,7 @@ impl State {
         let last = end.div_ceil(self.row_bytes());
         let says_so = |at: &Position| {
             let device = self.device(at.device);
-            device.up && !at.lost && device.incarnation == at.incarnation && at.rows > 0 && at.rows < last
+            device.up && !at.lost && device.incarnation == at.incarnation && at.rows < last
         };
         self.rows.get(&segment).is_some_and(|rows| rows.positions.iter().any(says_so))
     }

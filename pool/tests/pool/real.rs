@@ -215,6 +215,29 @@ async fn a_restarted_node_ends_a_segment_of_rows() {
     real.check_reads(segment(1), &body[..2 * UNIT], &mut Dice(5), "after the restart").await;
 }
 
+/// What a successor asks when the host that wrote the rows is dead (P9).
+#[tokio::test]
+async fn a_position_that_never_had_the_first_row_says_so_as_long_as_its_process_runs() {
+    let mut real = Real::new(Scheme::rs(2, 1).unwrap()).await;
+    let row = 2 * UNIT as u64;
+    assert!(!real.pool.lacks_rows(segment(1), row).await, "nobody has heard of it");
+    let _unused = real.pool.open_rows(segment(1)).await.unwrap();
+    assert!(real.pool.lacks_rows(segment(1), row).await);
+    assert_eq!(real.nodes[0].devices().await.unwrap()[0].used, 0, "an announcement takes no room");
+
+    let writer = real.pool.open_rows(segment(2)).await.unwrap();
+    writer.append(0, vec![aligned(&Dice(4).bytes(2 * UNIT))]).await.unwrap();
+    assert!(!real.pool.lacks_rows(segment(2), row).await);
+    real.pool.delete(vec![segment(2)]).await.unwrap();
+    assert!(!real.pool.lacks_rows(segment(2), row).await, "they had it");
+
+    for number in 0..3 {
+        real.kill(number, false).await;
+        real.restart(number).await;
+    }
+    assert!(!real.pool.lacks_rows(segment(1), row).await, "new processes cannot know");
+}
+
 #[tokio::test]
 async fn holes_on_real_nodes_are_filled_from_verified_shards() {
     let mut dice = Dice(6);
