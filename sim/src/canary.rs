@@ -13,6 +13,7 @@ use xsan_wire::node::{NodeError, PutShard};
 
 use crate::link::Seen;
 use crate::mix::Fault;
+use crate::shape::Shape;
 
 /// Which rule is broken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,19 +64,19 @@ impl Canary {
     /// Those that must be seen, and a seed in which each was.
     pub const SEEN: [(Self, u64); 18] = [
         (Self::AppendLies, 1),
-        (Self::FlushLies, 3),
-        (Self::CopyLies, 5),
-        (Self::ClosedTakes, 0x64),
+        (Self::FlushLies, 5),
+        (Self::CopyLies, 4),
+        (Self::ClosedTakes, 7),
         (Self::RefusedIsDone, 1),
         (Self::SealLies, 1),
         (Self::DeletesListed, 1),
         (Self::FreesEarly, 1),
         (Self::CopyForgotten, 2),
-        (Self::ConfirmLies, 0xe),
+        (Self::ConfirmLies, 1),
         (Self::ReplicaLies, 3),
         (Self::RestartedFlushes, 3),
         (Self::FlushedIsWhole, 7),
-        (Self::LostIsEmpty, 7),
+        (Self::LostIsEmpty, 1),
         (Self::AwayIsAbsent, 1),
         (Self::RebuiltLies, 0x37),
         (Self::PinsForgotten, 3),
@@ -87,10 +88,16 @@ impl Canary {
     pub fn ordeal(self) -> Option<Fault> {
         match self {
             Self::RestartedFlushes => Some(Fault::LateFlush),
-            Self::RefusedIsDone | Self::ConfirmLies => Some(Fault::SecondGateway),
+            Self::RefusedIsDone | Self::ConfirmLies | Self::ClosedTakes => Some(Fault::SecondGateway),
             Self::FlushedIsWhole | Self::LostIsEmpty | Self::AwayIsAbsent => Some(Fault::OneMember),
             _ => None,
         }
+    }
+
+    /// Whether the rule matters in such a cluster at all.
+    #[must_use]
+    pub fn matters_in(self, shape: &Shape) -> bool {
+        self != Self::RebuiltLies || shape.rebuild_after.is_some()
     }
 }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
 use xsan_types::{
@@ -55,7 +55,7 @@ impl Weather {
 /// What does not come through between a caller and a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// Nothing that the caller says.
+    /// Nothing that the caller says, nor what is on its way.
     Requests,
     /// Nothing that it is told: it does not know what was done.
     Answers,
@@ -163,7 +163,7 @@ impl Way {
         }
         let give_up = !matches!(fate, Fate::Fine | Fate::Slow);
         if !matches!(fate, Fate::LostRequest) {
-            let env = callee.clone();
+            let (env, way) = (callee.clone(), Arc::clone(self));
             let (arrived, next) = oneshot::channel::<()>();
             let mut before = None;
             if !matches!(fate, Fate::Late) {
@@ -175,6 +175,9 @@ impl Way {
                     // Requests arrive in order. The wait ends with an error: the request before has arrived, or died
                     // with its process.
                     let _ = before.await;
+                }
+                if way.cuts().get(&caller) == Some(&Cut::Requests) {
+                    return;
                 }
                 let running = call();
                 drop(arrived);
@@ -205,20 +208,27 @@ pub struct NodeLink {
     way: Arc<Way>,
     liar: Arc<Liar>,
     behind: Arc<Mutex<Behind>>,
+    first_rows: Arc<Notify>,
 }
 
 impl NodeLink {
     /// As the world itself reaches it. Nothing is behind it yet.
     #[must_use]
     pub fn new(way: Way, liar: &Arc<Liar>) -> Self {
-        Self { caller: WORLD, way: Arc::new(way), liar: Arc::clone(liar), behind: Arc::default() }
+        let (behind, first_rows) = (Arc::default(), Arc::default());
+        Self { caller: WORLD, way: Arc::new(way), liar: Arc::clone(liar), behind, first_rows }
     }
 
     /// The same node as another process reaches it.
     #[must_use]
     pub fn from(&self, caller: Owner) -> Self {
         let (way, liar, behind) = (Arc::clone(&self.way), Arc::clone(&self.liar), Arc::clone(&self.behind));
-        Self { caller, way, liar, behind }
+        Self { caller, way, liar, behind, first_rows: Arc::clone(&self.first_rows) }
+    }
+
+    /// Completes when the first rows of a segment are on their way to it.
+    pub async fn first_rows_are_sent(&self) {
+        self.first_rows.notified().await;
     }
 
     /// A process is cut off from it until [`NodeLink::join_again`].
@@ -380,6 +390,9 @@ impl NodeApi for NodeLink {
         data: Vec<Buf>,
         room: Room,
     ) -> NodeResult<u64> {
+        if offset == 0 && !data.is_empty() {
+            self.first_rows.notify_waiters();
+        }
         self.call("append_shard", move |node| node.append_shard(device, incarnation, shard, offset, data, room))
     }
     fn finish_shard(

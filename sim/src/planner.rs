@@ -22,6 +22,8 @@ use xsan_placement::DeviceState;
 const HEAL_MAX: Duration = Duration::from_secs(120);
 /// Time after which volumes must be served again whose host has died.
 const SERVED_MAX: Duration = Duration::from_secs(10);
+/// How long the serving host is left alive for guests to begin a segment of rows.
+const FIRST_ROWS_WAIT: Duration = Duration::from_secs(2);
 /// Time after which nothing of handed over volumes may be left but their shards.
 const ACCOUNT_MAX: Duration = Duration::from_secs(20);
 /// What the last check reads at once.
@@ -497,6 +499,7 @@ impl Planner {
         let lost = self.dice.between(1, self.world.shape.tolerates() as u64);
         let first = self.draw_host();
         let lost: Vec<usize> = (0..lost as usize).map(|at| (first + at) % self.world.hosts.len()).collect();
+        self.lose_last_requests().await;
         self.world.executor.note(|| format!("the serving host dies, and so do {lost:?}"));
         self.stop_gateways();
         for &host in &lost {
@@ -511,6 +514,19 @@ impl Planner {
         }
         self.start_nodes().await;
         self.becomes_whole("after hosts were away for long").await
+    }
+
+    /// A host that dies takes with it what it has not sent yet: one other host never hears its last requests.
+    /// Often they are the first rows of a segment. That host has nothing of the segment then (P9).
+    async fn lose_last_requests(&mut self) {
+        let host = self.draw_host();
+        let link = &self.world.hosts[host].link;
+        if self.dice.chance(500) {
+            self.world.env.timeout(FIRST_ROWS_WAIT, link.first_rows_are_sent()).await;
+        }
+        for gateway in self.world.gateways() {
+            link.cut(gateway.owner, Cut::Requests);
+        }
     }
 
     /// Whether all volumes are served in time, and were read as a whole; the run fails if not.

@@ -5,6 +5,7 @@ use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Limits};
 use crate::homes;
 use crate::planner::Planner;
+use crate::shape::Shape;
 use crate::snapshots;
 use crate::world::World;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -95,7 +96,8 @@ impl Failure {
 #[must_use]
 pub fn first_seen(canary: Canary, seeds: impl IntoIterator<Item = u64>) -> Option<Box<Failure>> {
     let options = Options { faults: 8, canary, ..Options::default() };
-    seeds.into_iter().find_map(|seed| simulate(seed, options).err().filter(|failure| failure.is_of_data()))
+    let mut seeds = seeds.into_iter().filter(|seed| canary.matters_in(&Shape::draw(&mut Dice::new(*seed))));
+    seeds.find_map(|seed| simulate(seed, options).err().filter(|failure| failure.is_of_data()))
 }
 
 const LIMITS: Limits = Limits { polls: 60_000_000, time: Duration::from_secs(1_000) };
