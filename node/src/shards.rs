@@ -370,6 +370,7 @@ impl Device {
         {
             let mut inner = self.lock();
             inner.closed_below.insert(volume, xsan_types::Generation(u64::MAX));
+            inner.announced.forget(volume);
             for ((of, _), member) in &mut inner.state.members {
                 member.closed |= *of == volume;
             }
