@@ -51,10 +51,13 @@ pub struct Turns {
 }
 
 /// A volume that needs somebody.
+#[derive(Clone, Copy)]
 struct Turn {
     due: Moment,
     pause: Duration,
     seen: Seen,
+    /// The generation that it has after its last turn, at most.
+    left_at: Option<Generation>,
 }
 
 /// What the metadata says of who has a volume. If it says something else by the time of its turn, somebody has come.
@@ -78,7 +81,12 @@ impl Turns {
         let is_changed = std::mem::replace(&mut self.epoch, epoch) != epoch;
         let soon = now.after(IDLE_FOR);
         for (id, &seen) in needy {
-            let turn = self.waiting.entry(*id).or_insert(Turn { due: soon, pause: AGAIN_AFTER, seen });
+            let first = Turn { due: soon, pause: AGAIN_AFTER, seen, left_at: None };
+            let turn = self.waiting.entry(*id).or_insert(first);
+            // Somebody else has had it since: what it needs now is not what was tried in vain.
+            if turn.left_at.is_some_and(|left_at| seen.generation > left_at) && !self.running.contains(id) {
+                *turn = first;
+            }
             turn.seen = seen;
             if is_changed {
                 turn.due = turn.due.min(soon);
@@ -88,9 +96,10 @@ impl Turns {
 
     /// The volume that is to be looked after next, if one may be now.
     pub fn next(&mut self, now: Moment) -> Option<(VolumeId, Seen)> {
-        let due = self.waiting.iter().filter(|(id, turn)| turn.due <= now && !self.running.contains(id));
+        let due = self.waiting.iter_mut().filter(|(id, turn)| turn.due <= now && !self.running.contains(id));
         let (&id, turn) = due.min_by_key(|(_, turn)| turn.due).filter(|_| self.running.len() < AT_ONCE)?;
         self.running.insert(id);
+        turn.left_at = Some(turn.seen.generation.next());
         Some((id, turn.seen))
     }
 
@@ -357,6 +366,21 @@ mod tests {
         assert_eq!(due, [5, 35, 95, 215, 455]);
         turns.learn(at(600), Epoch(2), &needy);
         assert_eq!(turns.next(at(605)), Some((VolumeId(1), Seen::default())));
+    }
+
+    /// Found by a simulated cluster: a volume that often had new needs waited ever longer for its turn.
+    #[test]
+    fn a_volume_that_somebody_else_has_had_meanwhile_is_not_kept_waiting() {
+        let needy =
+            |generation| BTreeMap::from([(VolumeId(1), Seen { server: None, generation: Generation(generation) })]);
+        let mut turns = Turns::default();
+        turns.learn(at(0), Epoch(1), &needy(3));
+        let (id, _) = turns.next(at(5)).expect("its turn");
+        turns.ended(at(5), id, false);
+        turns.learn(at(6), Epoch(1), &needy(4));
+        assert_eq!(turns.next_due(), Some(at(35)), "that was its own take-over");
+        turns.learn(at(7), Epoch(1), &needy(5));
+        assert_eq!(turns.next_due(), Some(at(12)));
     }
 
     #[test]
