@@ -458,6 +458,30 @@ impl Device {
         Ok(())
     }
 
+    /// See [`crate::Node::mend_log`].
+    pub(crate) fn mend_log(self: &Arc<Self>) -> NodeResult<bool> {
+        let (device, running) = (Arc::clone(self), Running::new(self));
+        spawned(&self.env, async move {
+            let _running = running;
+            let (epoch, is_on_disk) = {
+                let log = device.log.lock().await;
+                (log.epoch(), log.is_on_disk(&device.env))
+            };
+            if is_on_disk.await {
+                return Ok(false);
+            }
+            let mut log = device.log.lock().await;
+            device.check_writable()?;
+            // Else it has gone over to the other half while it was read.
+            let is_damaged = log.epoch() == epoch;
+            if is_damaged {
+                count(&device.counters.corrupt_found, 1);
+                device.flip(&mut log).await?;
+            }
+            Ok(is_damaged)
+        })
+    }
+
     /// Makes everything that completed before this call stable.
     pub(crate) async fn flush(&self) -> Result<(), NodeError> {
         self.check_writable()?;

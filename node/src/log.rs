@@ -4,7 +4,7 @@ use crate::error::NodeOpenError;
 use crate::format::{Frame, LogRecord, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
 use std::io;
 use std::sync::Arc;
-use xsan_env::{BufPool, Disk};
+use xsan_env::{BufPool, Disk, Env};
 
 /// Bytes of one frame of a snapshot at most, about.
 const SNAPSHOT_RECORDS: usize = 256;
@@ -26,6 +26,35 @@ pub(crate) struct Replay {
     pub(crate) records: Vec<LogRecord>,
 }
 
+/// The frames at the beginning of a half that follow each other.
+struct Frames {
+    records: Vec<LogRecord>,
+    /// The byte behind them.
+    position: usize,
+    /// How many they are.
+    sequence: u64,
+}
+
+impl Frames {
+    fn read(image: &[u8], superblock: &Superblock) -> Result<Self, NodeOpenError> {
+        let mut found = Self { records: Vec::new(), position: 0, sequence: 0 };
+        while found.position < image.len() {
+            match Frame::decode(&image[found.position..], superblock.device, superblock.log_epoch, superblock.sector) {
+                Ok((frame, length)) if frame.sequence == found.sequence => {
+                    found.records.extend(frame.records);
+                    found.position += length;
+                    found.sequence += 1;
+                }
+                Err(Unreadable::Version(version)) => {
+                    return Err(NodeOpenError::Version { device: superblock.device, version });
+                }
+                _ => break,
+            }
+        }
+        Ok(found)
+    }
+}
+
 impl Log {
     /// Reads the active half back.
     pub(crate) async fn open(
@@ -37,21 +66,7 @@ impl Log {
         let half = superblock.half_offset(superblock.active_half);
         let io = |source| NodeOpenError::Io { device: superblock.device, source };
         let image = disk.read(half, buffers.get(bytes as usize)).await.map_err(io)?;
-        let mut records = Vec::new();
-        let (mut position, mut sequence) = (0usize, 0u64);
-        while position < image.len() {
-            match Frame::decode(&image[position..], superblock.device, superblock.log_epoch, superblock.sector) {
-                Ok((frame, length)) if frame.sequence == sequence => {
-                    records.extend(frame.records);
-                    position += length;
-                    sequence += 1;
-                }
-                Err(Unreadable::Version(version)) => {
-                    return Err(NodeOpenError::Version { device: superblock.device, version });
-                }
-                _ => break,
-            }
-        }
+        let Frames { records, position, sequence } = Frames::read(&image, &superblock)?;
         // A later frame that says this one was flushed: not a torn tail but damage.
         let sector = superblock.sector as usize;
         for at in (position..image.len()).step_by(sector) {
@@ -79,6 +94,26 @@ impl Log {
     /// Frames written so far.
     pub(crate) fn sequence(&self) -> u64 {
         self.sequence
+    }
+
+    /// Whether the disk still has what was written so far: both superblocks and every frame. The log may go on meanwhile.
+    pub(crate) fn is_on_disk(&self, env: &Env) -> impl Future<Output = bool> + use<> {
+        let (env, disk, buffers) = (env.clone(), Arc::clone(&self.disk), self.buffers.clone());
+        let Self { superblock, position, sequence, .. } = *self;
+        async move {
+            let block = superblock.encode();
+            for offset in SUPERBLOCK_OFFSETS {
+                if !disk.read(offset, buffers.get(block.len())).await.is_ok_and(|found| *found == *block) {
+                    return false;
+                }
+            }
+            if position == 0 {
+                return true;
+            }
+            let half = superblock.half_offset(superblock.active_half);
+            let Ok(image) = disk.read(half, buffers.get(position as usize)).await else { return false };
+            env.behind(move || Frames::read(&image, &superblock).is_ok_and(|found| found.sequence == sequence)).await
+        }
     }
 
     /// Writes records as one frame. `false`: the half is full, the caller flips first.

@@ -215,6 +215,15 @@ impl Node {
         self.on(device, |device| device.free_misplaced(shards, epoch))
     }
 
+    /// Reads what the next start of a device needs, its superblocks and its log. What is damaged is written anew from memory.
+    /// Answers whether something was.
+    ///
+    /// # Errors
+    /// Not a device of this node, or one that takes no writes.
+    pub fn mend_log(&self, device: DeviceId) -> NodeResult<bool> {
+        self.on(device, |device| device.mend_log())
+    }
+
     /// What it did since it was opened.
     #[must_use]
     pub fn counters(&self) -> NodeCounters {

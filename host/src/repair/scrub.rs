@@ -173,6 +173,7 @@ impl Scrubber {
         devices.sort_unstable();
         for device in devices {
             let after = from.filter(|(last, _)| *last == device).map(|(_, shard)| shard);
+            self.read_log(device).await;
             self.read_device(device, after, &mut pace).await;
         }
         self.is_hurried.store(false, Ordering::Relaxed);
@@ -185,6 +186,15 @@ impl Scrubber {
             report.damage.retain(|damage| damage.left.is_none() || damage.at_millis >= began);
         }
         tracing::info!(bytes = report.done_bytes, unread = report.unread, "the shards of this node were read");
+    }
+
+    /// Nobody else reads it before the next start. With a damaged one the whole device would be lost then.
+    async fn read_log(&self, device: DeviceId) {
+        if self.node.mend_log(device).await == Ok(true) {
+            let told = format!("a superblock or the log of device {device} was damaged, and was written anew");
+            tracing::warn!("{told}");
+            (self.tell)(vec![("damage_found".into(), device.to_string(), told)]);
+        }
     }
 
     async fn read_device(&self, device: DeviceId, after: Option<ShardId>, pace: &mut Pace) {
