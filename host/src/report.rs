@@ -137,6 +137,9 @@ pub struct NodeReport {
     pub away: BTreeMap<DeviceId, u64>,
 }
 
+/// Cleaning leaves garbage of this part of the live data.
+const GARBAGE_LEFT: u64 = 32;
+
 /// What a volume takes, in guests' bytes: without parity and copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Space {
@@ -147,6 +150,9 @@ pub struct Space {
     /// Of that, what only snapshots need.
     #[serde(default)]
     pub held_bytes: u64,
+    /// Garbage that cleaning cannot give back before snapshots go.
+    #[serde(default)]
+    pub pinned_garbage_bytes: u64,
     /// Live data that is stored with another volume: the volume is a clone.
     #[serde(default)]
     pub borrowed_bytes: u64,
@@ -178,6 +184,13 @@ impl Space {
         let stored = self.stored_bytes + self.borrowed_bytes + self.cold_live_bytes;
         stored.saturating_sub(self.live_bytes).saturating_sub(self.held_bytes)
     }
+
+    /// What of that cleaning gives back.
+    #[must_use]
+    pub fn cleanable_bytes(&self) -> u64 {
+        // A little stays in segments that are nearly all alive.
+        self.garbage_bytes().saturating_sub(self.pinned_garbage_bytes.max(self.live_bytes / GARBAGE_LEFT))
+    }
 }
 
 impl std::iter::Sum for Space {
@@ -186,6 +199,7 @@ impl std::iter::Sum for Space {
             live_bytes: sum.live_bytes + one.live_bytes,
             stored_bytes: sum.stored_bytes + one.stored_bytes,
             held_bytes: sum.held_bytes + one.held_bytes,
+            pinned_garbage_bytes: sum.pinned_garbage_bytes + one.pinned_garbage_bytes,
             borrowed_bytes: sum.borrowed_bytes + one.borrowed_bytes,
             cold_bytes: sum.cold_bytes + one.cold_bytes,
             cold_live_bytes: sum.cold_live_bytes + one.cold_live_bytes,
@@ -363,6 +377,7 @@ pub fn space(status: &VolumeStatus) -> Space {
         live_bytes,
         stored_bytes,
         held_bytes,
+        pinned_garbage_bytes: status.pinned_garbage_bytes,
         borrowed_bytes,
         cold_bytes: cold.bytes,
         cold_live_bytes: cold.live_bytes,

@@ -221,6 +221,11 @@ impl MemoryStore {
         self.state().lose_position(index);
     }
 
+    /// Its shards are there again, as when a disk that was put aside comes back.
+    pub fn find_position(&self, index: ShardIndex) {
+        self.change(|state| state.segments.values_mut().for_each(|sealed| _ = sealed.shards.insert(index)));
+    }
+
     /// How often holes were to be filled.
     #[must_use]
     pub fn fills(&self) -> u64 {
@@ -242,7 +247,7 @@ impl MemoryStore {
         state.segments.values().filter(|sealed| !sealed.shards.is_empty()).map(|sealed| sealed.body.len()).sum()
     }
 
-    /// Flips a bit of every copy of a sealed segment.
+    /// Flips a bit of every copy of a sealed segment, that in the bucket included.
     ///
     /// # Panics
     /// When there is no such segment or byte.
@@ -252,6 +257,7 @@ impl MemoryStore {
         let mut body = sealed.body.to_vec();
         body[offset as usize] ^= 1;
         sealed.body = Buf::copied(&body);
+        state.bucket.replace(segment, &body);
     }
 
     /// Names of all segments of a volume with at least one shard somewhere.

@@ -50,7 +50,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// For people.
 fn lost_part(attached: &Attached, status: &VolumeStatus) -> String {
     let (name, lost, all) = (attached.name(), status.segments_lost, status.segments);
-    format!("volume {name} has lost {lost} of {all} segments of its data: reading them fails, the rest can be read")
+    format!("volume {name} has lost data in {lost} of its {all} segments: reading that fails, the rest can be read")
 }
 
 impl Findings {

@@ -8,9 +8,6 @@ use std::collections::BTreeMap;
 use xsan_types::DeviceId;
 use xsan_wire::node::room_bytes;
 
-/// Cleaning leaves garbage of this part of the live data.
-const GARBAGE_LEFT: u64 = 32;
-
 /// Of one pool, as if no other one lay on its devices. Bytes are guests' bytes, without parity and copies, where nothing else is said.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
@@ -53,9 +50,7 @@ impl Room {
         };
         let (usable_bytes, volumes) = (fits(true), known.pool_space(pool));
         let keeps_garbage = pool.scheme.tolerates() < 2 && !all_answer;
-        // A little of it stays in segments that are nearly all alive.
-        let cleaned = volumes.map_or(0, |space| space.garbage_bytes().saturating_sub(space.live_bytes / GARBAGE_LEFT));
-        let cleaned = if keeps_garbage { 0 } else { cleaned };
+        let cleaned = volumes.filter(|_| !keeps_garbage).map_or(0, |space| space.cleanable_bytes());
         Self {
             raw_bytes,
             reserved_bytes: raw_bytes - fillable,
@@ -163,6 +158,13 @@ mod tests {
         assert_about(room.usable_bytes, 198);
         assert_about(room.free_bytes, 118);
         assert!(room.all_answer);
+    }
+
+    #[test]
+    fn garbage_that_snapshots_keep_is_no_room() {
+        let space = Space { live_bytes: 32 * GIB, stored_bytes: 42 * GIB, ..Space::default() };
+        assert_eq!(space.cleanable_bytes(), 9 * GIB);
+        assert_eq!(Space { pinned_garbage_bytes: 8 * GIB, ..space }.cleanable_bytes(), 2 * GIB);
     }
 
     #[test]

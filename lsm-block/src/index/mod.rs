@@ -95,6 +95,8 @@ struct State {
     segments: Segments,
     /// Whatever they need stays listed.
     pins: Pins,
+    /// See [`Index::pinned_garbage_bytes`]; counted when pins or the live list change.
+    pinned_garbage_bytes: u64,
     /// Nothing of other volumes is to be left.
     flattens: bool,
     /// Checkpoints read no more than they must.
@@ -113,6 +115,7 @@ impl State {
             roots: Arc::new(roots),
             segments,
             pins: Pins::default(),
+            pinned_garbage_bytes: 0,
             flattens: false,
             reads_less: false,
             built: None,
@@ -435,6 +438,12 @@ impl Index {
         self.state().segments.held_bytes()
     }
 
+    /// Dead bytes of segments that are alive in part, and that pins need.
+    #[must_use]
+    pub fn pinned_garbage_bytes(&self) -> u64 {
+        self.state().pinned_garbage_bytes
+    }
+
     /// What pins hold, as the last checkpoint says.
     #[must_use]
     pub fn held(&self) -> Held {
@@ -444,7 +453,9 @@ impl Index {
 
     /// Whatever these checkpoints need stays listed from the next one on.
     pub fn set_pins(&self, pins: &[CheckpointRef]) {
-        self.state().pins = Pins::new(pins.iter().map(|pin| pin.segment.number));
+        let mut state = self.state();
+        state.pins = Pins::new(pins.iter().map(|pin| pin.segment.number));
+        state.pinned_garbage_bytes = state.segments.pinned_garbage_bytes(&state.pins);
     }
 
     /// Whether segments of other volumes are listed: the index is a clone's.
@@ -541,6 +552,7 @@ impl Index {
         let Built { roots, list, dead } = state.built.take().expect("a checkpoint is built before it is installed");
         let border = roots.root.border;
         state.segments.install(&list, roots.segments.clone());
+        state.pinned_garbage_bytes = state.segments.pinned_garbage_bytes(&state.pins);
         let mut gone = list.dropped;
         gone.extend(dead);
         // Names of builds that came to nothing can go once they are decided.

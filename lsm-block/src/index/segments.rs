@@ -249,6 +249,13 @@ impl Segments {
         self.sums.held_bytes
     }
 
+    /// Dead bytes of those that are alive in part, and older than a pin.
+    pub fn pinned_garbage_bytes(&self, pins: &Pins) -> u64 {
+        let older = self.lines.iter().take_while(|line| line.number <= pins.newest());
+        let shared = older.filter(|line| line.live > 0 && !line.is_cold && self.origins.is_own(line.number));
+        shared.map(|line| line.bytes.saturating_sub(line.live.saturating_mul(BLOCK_BYTES))).fold(0, u64::saturating_add)
+    }
+
     /// Bytes that cleaning could give back.
     pub fn garbage_bytes(&self) -> u64 {
         let Sums { bytes, held_bytes, own_live, cold_live, .. } = self.sums;

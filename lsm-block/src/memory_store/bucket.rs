@@ -32,6 +32,11 @@ impl Bucket {
         self.answers().map(|()| self.objects.keys().copied().collect())
     }
 
+    /// Other bytes for an object, if there is one.
+    pub(super) fn replace(&mut self, name: SegmentName, body: &[u8]) {
+        self.objects.entry(name).and_modify(|object| *object = Buf::copied(body));
+    }
+
     pub(super) fn delete(&mut self, name: SegmentName) {
         // Else it is found when the volume is opened the next time.
         if !self.is_away {

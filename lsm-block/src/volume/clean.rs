@@ -344,7 +344,13 @@ impl Writer {
                 self.shared.index.apply(&copy.changes);
             }
             Ok(Some(_)) => return self.give_up_pass("positions of a copy are missing"),
-            Err(error) => return self.give_up_pass(&error.to_string()),
+            Err(error) => {
+                if let VolumeError::Store(StoreError::Corrupt { segment, .. }) = &error {
+                    // Else every pass would choose it again.
+                    self.cleaning.unreadable.insert(segment.number);
+                }
+                return self.give_up_pass(&error.to_string());
+            }
         }
         self.copy_next();
     }

@@ -24,6 +24,7 @@ const LOOKUPS_PER_TURN: usize = 256;
 /// A segment that is cleaned.
 pub(super) struct Victim {
     sealed: SealedSegment,
+    is_cold: bool,
     /// Of all its blocks, dead ones too.
     crcs: Vec<Crc32c>,
 }
@@ -57,7 +58,7 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey,
             Err(VolumeError::Store(away @ StoreError::Bucket { .. })) => return Err(away.into()),
             Err(_) => {
                 if record.is_cold {
-                    shared.lost.lock().expect("lost lock").insert(number);
+                    shared.losses.lacks_footer(number);
                 }
                 survey.unreadable.push(number);
                 continue;
@@ -65,7 +66,7 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey,
         };
         let blocks = changes_of(&footer).into_iter().filter_map(Moving::of);
         survey.survivors.extend(alive(&shared.index, blocks.collect()).await?);
-        survey.victims.insert(number, Victim { sealed: record.sealed, crcs: footer.crcs });
+        survey.victims.insert(number, Victim { sealed: record.sealed, is_cold: record.is_cold, crcs: footer.crcs });
     }
     survey.survivors.sort_unstable_by_key(|block| std::cmp::Reverse((block.version, block.lba)));
     Ok(survey)
@@ -160,7 +161,7 @@ async fn gather(
 }
 
 fn read(shared: &Shared, victim: &Victim, from: u32, to: u32) -> StoreResult<Buf> {
-    shared.store.read(SegmentRead {
+    let read = shared.store.read(SegmentRead {
         segment: victim.sealed.name,
         segment_bytes: victim.sealed.bytes,
         offset: u64::from(from) * BLOCK_BYTES,
@@ -168,5 +169,6 @@ fn read(shared: &Shared, victim: &Victim, from: u32, to: u32) -> StoreResult<Buf
         check: Check::Blocks(victim.crcs[from as usize..to as usize].to_vec()),
         wanted_by: WantedBy::Background,
         may_be_cold: true,
-    })
+    });
+    if victim.is_cold { shared.losses.watch(victim.sealed.name.number, from..to, read) } else { read }
 }

@@ -9,6 +9,8 @@ use xsan_types::ShardIndex;
 
 /// Pause between two looks at segments that miss positions.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// The same for those that are lost: each try reads and hashes all that is left of them.
+const RETRY_LOST_AFTER: Duration = Duration::from_secs(30);
 /// Segments whose positions are filled at a time.
 const AT_ONCE: usize = 4;
 
@@ -48,20 +50,33 @@ pub(super) struct HoleFilling {
     filling: BTreeSet<u64>,
     /// Segments up to this number were looked at in this pass.
     after: u64,
+    /// This pass leaves lost segments out.
+    skips_lost: bool,
+    /// When the last one began that did not.
+    tried_lost: Moment,
     timer: bool,
 }
 
 impl Writer {
     /// Fills holes, a few segments at a time, from the first on.
     pub(super) fn look_after_holes(&mut self) {
-        self.holes.after = 0;
-        self.fill_next_holes();
+        self.holes.tried_lost = self.shared.env.now();
+        self.begin_filling(false);
     }
 
     /// The pause is over.
     pub(super) fn look_after_holes_again(&mut self) {
         self.holes.timer = false;
-        self.look_after_holes();
+        if self.shared.env.now().since(self.holes.tried_lost) < RETRY_LOST_AFTER {
+            self.begin_filling(true);
+        } else {
+            self.look_after_holes();
+        }
+    }
+
+    fn begin_filling(&mut self, skips_lost: bool) {
+        (self.holes.after, self.holes.skips_lost) = (0, skips_lost);
+        self.fill_next_holes();
     }
 
     pub(super) fn fill_next_holes(&mut self) {
@@ -69,7 +84,7 @@ impl Writer {
             let Some(record) = self.shared.index.next_segment_with_holes(self.holes.after) else { break };
             let (name, number) = (record.sealed.name, record.sealed.name.number);
             self.holes.after = number;
-            if !self.holes.filling.insert(number) {
+            if (self.holes.skips_lost && self.shared.losses.has(number)) || !self.holes.filling.insert(number) {
                 continue;
             }
             let fill = self.shared.store.fill_holes(name, record.sealed.bytes, Holes(record.holes.clone()));
@@ -89,11 +104,12 @@ impl Writer {
 
     pub(super) fn holes_filled(&mut self, number: u64, asked: &[ShardIndex], filled: Result<Holes, StoreError>) {
         self.holes.filling.remove(&number);
-        // Its shards may have been freed meanwhile.
-        let is_cold = self.shared.index.segment(number).is_some_and(|record| record.is_cold);
-        if is_cold || !matches!(filled, Err(StoreError::Corrupt { .. })) {
-            self.shared.lost.lock().expect("lost lock").remove(&number);
-        } else if self.shared.lost.lock().expect("lost lock").insert(number) {
+        // Meanwhile its shards may have been freed, or the missing ones found.
+        let misses =
+            self.shared.index.segment(number).is_some_and(|record| !record.is_cold && !record.holes.is_empty());
+        if !misses || !matches!(filled, Err(StoreError::Corrupt { .. })) {
+            self.shared.losses.has_shards(number);
+        } else if self.shared.losses.lacks_shards(number) {
             tracing::error!(volume = %self.shared.id, number, "too little is left of a segment: its data is lost");
         }
         if let (Ok(holes), Some(record)) = (filled, self.shared.index.segment(number)) {

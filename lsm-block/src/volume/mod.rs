@@ -17,6 +17,7 @@ mod graves;
 mod holes;
 mod home;
 mod journal;
+mod losses;
 mod memory;
 mod open;
 mod pins;
@@ -276,7 +277,7 @@ impl Volume {
         })
     }
 
-    /// Which bytes are lost for good, in order: as many devices have lost their part of them as it takes. Reading them fails.
+    /// Which bytes lie in segments of which too little is left, in order. Reading some or all of them fails.
     /// What misses parts and is still looked at is not among them.
     pub fn lost(&self) -> Outcome<Vec<Range<u64>>> {
         let shared = Arc::clone(&self.shared);

@@ -99,13 +99,7 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
             }
             match shared.open.look(moves, |open| plan(&shared.index, open, &found)).flatten() {
                 Some(runs) => {
-                    let cold = cold_segments(&runs);
-                    if !cold.is_empty() {
-                        shared.note_cold_read();
-                    }
-                    let fetched = fetch(runs, |run| read_stored(shared, run, range.count <= CACHED_BLOCKS_MAX)).await;
-                    note_lost(shared, &cold, fetched.as_ref().err());
-                    fetched.map(Some)
+                    fetch(runs, |run| read_stored(shared, run, range.count <= CACHED_BLOCKS_MAX)).await.map(Some)
                 }
                 None => Ok(None),
             }
@@ -128,29 +122,6 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
             }
             Err(error) => return Err(error),
         }
-    }
-}
-
-fn cold_segments(runs: &[Run]) -> Vec<u64> {
-    let cold = runs.iter().filter_map(|run| match run {
-        Run::Stored(Stored { segment, is_cold: true, .. }) => Some(segment.number),
-        _ => None,
-    });
-    cold.collect()
-}
-
-/// Nobody looks after objects as repair does after shards: who reads them finds what is lost, or there again.
-fn note_lost(shared: &Shared, cold: &[u64], error: Option<&VolumeError>) {
-    if cold.is_empty() {
-        return;
-    }
-    let mut lost = shared.lost.lock().expect("lost lock");
-    match error {
-        None => lost.retain(|number| !cold.contains(number)),
-        Some(VolumeError::Store(StoreError::Corrupt { segment, .. })) if cold.contains(&segment.number) => {
-            lost.insert(segment.number);
-        }
-        Some(_) => {}
     }
 }
 
@@ -225,11 +196,16 @@ fn extend(runs: &mut [Run], place: &Place) -> bool {
 /// Blocks of a guest's read: those that were read ahead, those of the cache if it `is_small`, else those of the store.
 fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf> {
     let (segment, position, blocks) = (run.segment, run.position, run.crcs.len() as u64);
+    // Whether a bucket has lost a segment is known only by reading it there.
+    if run.is_cold {
+        shared.note_cold_read();
+        let wanted = position..position.saturating_add(blocks as u32);
+        return shared.losses.watch(segment.number, wanted, shared.store.read(run.into_read()));
+    }
     if let Some(found) = ahead::find(shared, segment, position, &run.crcs) {
         return Box::pin(found.read(Arc::clone(&shared.store), run.into_read()));
     }
-    // Whether a bucket has lost a segment is known only by reading it there.
-    if !is_small || run.is_cold {
+    if !is_small {
         return shared.store.read(run.into_read());
     }
     if let Some(bytes) = shared.blocks.get(segment, position, &run.crcs, &shared.buffers) {
@@ -290,7 +266,7 @@ pub(super) fn trim(pieces: Vec<Piece>, mut skip: u64, mut length: u64) -> Vec<Pi
 
 /// Which bytes lie in segments of which too little is left.
 pub(super) async fn lost(shared: &Arc<Shared>) -> Result<Vec<Range<u64>>, VolumeError> {
-    let segments = shared.lost.lock().expect("lost lock").clone();
+    let segments = shared.losses.numbers();
     let mut lost: Vec<Range<u64>> = Vec::new();
     let end = if segments.is_empty() { 0 } else { shared.size() / BLOCK_BYTES };
     let (mut at, mut found) = (0, Vec::new());
@@ -299,7 +275,7 @@ pub(super) async fn lost(shared: &Arc<Shared>) -> Result<Vec<Range<u64>>, Volume
         found.clear();
         shared.index.lookup(range, &mut found).await?;
         for (block, found) in (at..).zip(&found) {
-            if !matches!(found, Found::Data { place, .. } if segments.contains(&place.number)) {
+            if !matches!(found, Found::Data { place, .. } if segments.binary_search(&place.number).is_ok()) {
                 continue;
             }
             let (start, end) = (block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);

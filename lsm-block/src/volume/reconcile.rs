@@ -209,6 +209,9 @@ impl Writer {
                 let name = record.sealed.name;
                 tracing::warn!(volume = %self.shared.id, segment = %name, ?missing, known = ?record.holes, "positions are missing");
                 found |= !missing.is_empty();
+                if missing.is_empty() {
+                    self.shared.losses.has_shards(number);
+                }
                 self.shared.index.set_holes(number, missing);
             }
         }

@@ -2,6 +2,7 @@
 
 use super::ahead::Ahead;
 use super::holes::FillRate;
+use super::losses::Losses;
 use super::memory::SegmentMemory;
 use super::open::OpenSegments;
 use super::pins::Wanted;
@@ -256,6 +257,8 @@ pub struct VolumeStatus {
     pub stored_bytes: u64,
     /// Of them what only snapshots need.
     pub held_bytes: u64,
+    /// Garbage in segments that both snapshots and the volume need: cleaning gives nothing back there.
+    pub pinned_garbage_bytes: u64,
     /// What the pool's bucket has of it, and devices have not: no part of the two before.
     pub cold: Cold,
     /// What is left while segments go to the bucket, or come back from there; 0: none do.
@@ -381,8 +384,7 @@ pub(super) struct Shared {
     pub checked_epoch: AtomicU64,
     /// The map under which devices were asked last what they hold, and those that did not say all.
     pub asked: Mutex<(Epoch, BTreeSet<DeviceId>)>,
-    /// Segments of which too little is left to fill what is missing.
-    pub lost: Mutex<BTreeSet<u64>>,
+    pub losses: Losses,
 }
 
 impl Shared {
@@ -425,7 +427,7 @@ impl Shared {
             // Of nothing nothing is missing.
             checked_epoch: AtomicU64::new(if is_empty { config.store.map_epoch().0 } else { 0 }),
             asked: Mutex::default(),
-            lost: Mutex::default(),
+            losses: Losses::default(),
             store: config.store,
         })
     }
@@ -608,6 +610,7 @@ impl Shared {
             live_bytes: self.live_bytes(),
             stored_bytes: self.index.stored_bytes() + open_bytes,
             held_bytes: self.index.held_bytes(),
+            pinned_garbage_bytes: self.index.pinned_garbage_bytes(),
             cold: self.index.cold(),
             cooling_bytes: self.cooling_bytes.load(Ordering::Relaxed),
             borrowed_bytes: self.index.borrowed_bytes().0,
@@ -619,10 +622,7 @@ impl Shared {
             segments: self.index.segment_count(),
             segments_with_holes: self.index.hole_count(),
             // One that was freed since is no loss.
-            segments_lost: {
-                let lost = self.lost.lock().expect("lost lock");
-                lost.iter().filter(|number| self.index.segment(**number).is_some()).count()
-            },
+            segments_lost: self.losses.numbers().into_iter().filter(|one| self.index.segment(*one).is_some()).count(),
             repair_rate: self.fill_rate.lock().expect("rate lock").at(self.env.now()),
             repair_gives_way: self.store.gives_way(),
             unchecked,

@@ -46,6 +46,22 @@ async fn reads(rig: &Rig, volume: &std::sync::Arc<Volume>, stamps: &[u8]) {
 }
 
 #[test]
+fn garbage_is_known_to_stay_where_a_snapshot_needs_its_segment() {
+    in_jumping_time(async |env| {
+        let volume = rig(&env).open_tuned(tuning()).await;
+        fill(&volume).await;
+        assert_eq!(volume.status().pinned_garbage_bytes, 0);
+        volume.pin().await.expect("a snapshot");
+        for block in (0..BLOCKS).step_by(2) {
+            volume.trim(block * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a trim");
+        }
+        volume.count_live().await.expect("a checkpoint");
+        let pinned = volume.status().pinned_garbage_bytes;
+        assert!((SIZE / 2..SIZE * 6 / 10).contains(&pinned), "{pinned} of {SIZE} bytes");
+    });
+}
+
+#[test]
 fn a_volume_that_is_overwritten_at_random_never_fills_a_pool_that_is_a_quarter_larger() {
     in_jumping_time(async |env| {
         let rig = rig(&env);

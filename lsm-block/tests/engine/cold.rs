@@ -105,3 +105,26 @@ fn a_new_setting_for_cold_segments_raises_no_doubt_of_what_devices_hold() {
         assert!(!volume.status().unchecked);
     });
 }
+
+#[test]
+fn a_damaged_object_is_called_lost_until_the_damaged_block_is_read_and_all_others_come_back() {
+    in_jumping_time(async |env| {
+        let (rig, volume, _) = cold_volume(&env).await;
+        let (first, block) = (rig.store.objects()[0], BLOCK_BYTES);
+        rig.store.damage(first, 2 * block);
+        assert!(volume.read(0, 4 * block).await.is_err());
+        for good in [0, 3, 1, 4] {
+            volume.read(good * block, block).await.expect("a neighbour");
+        }
+        assert_eq!(volume.status().segments_lost, 1);
+
+        rig.store.set_cooling(Cooling::Back);
+        env.sleep(Duration::from_secs(600)).await;
+        assert_eq!((rig.store.objects(), volume.status().segments_lost), (vec![first], 1));
+
+        // The bit is flipped back.
+        rig.store.damage(first, 2 * block);
+        rig.read_all(&volume).await;
+        assert_eq!(volume.status().segments_lost, 0);
+    });
+}

@@ -12,6 +12,7 @@ mod clock;
 mod cold;
 mod contradictions;
 mod full;
+mod lost;
 mod memory;
 mod moving;
 mod rig;

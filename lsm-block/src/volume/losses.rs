@@ -1,0 +1,82 @@
+//! Segments that cannot be read, whoever comes back. People restore from backups on this word, so it must end when the data is back,
+//! and not before.
+
+use crate::store::{StoreError, StoreResult};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use xsan_env::Buf;
+
+/// What shows that a segment is back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Loss {
+    /// Too few shards are left. Repair finds that out, and finds it mended.
+    Shards,
+    /// The bucket does not give these blocks; none: not even the footer. Nobody looks after objects but who reads them.
+    Blocks(Range<u32>),
+}
+
+/// Those of one volume, by number. Clones are the same.
+#[derive(Clone, Default)]
+pub(super) struct Losses(Arc<Mutex<BTreeMap<u64, Loss>>>);
+
+impl Losses {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Loss>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// In order. Some may have been freed since.
+    pub(super) fn numbers(&self) -> Vec<u64> {
+        self.lock().keys().copied().collect()
+    }
+
+    pub(super) fn has(&self, number: u64) -> bool {
+        self.lock().contains_key(&number)
+    }
+
+    /// What a segment misses cannot be computed. Answers whether that is news.
+    pub(super) fn lacks_shards(&self, number: u64) -> bool {
+        self.lock().insert(number, Loss::Shards).is_none()
+    }
+
+    /// It can be, or nothing is missing.
+    pub(super) fn has_shards(&self, number: u64) {
+        let mut losses = self.lock();
+        if losses.get(&number) == Some(&Loss::Shards) {
+            losses.remove(&number);
+        }
+    }
+
+    /// The footer of a cold segment cannot be read.
+    pub(super) fn lacks_footer(&self, number: u64) {
+        self.lock().entry(number).or_insert(Loss::Blocks(0..0));
+    }
+
+    /// Notes how a read of blocks of a cold segment ends.
+    pub(super) fn watch(&self, number: u64, blocks: Range<u32>, read: StoreResult<Buf>) -> StoreResult<Buf> {
+        let losses = self.clone();
+        Box::pin(async move {
+            let bytes = read.await;
+            match &bytes {
+                Ok(_) => losses.were_read(number, &blocks),
+                Err(StoreError::Corrupt { .. }) => drop(losses.lock().insert(number, Loss::Blocks(blocks))),
+                Err(_) => {}
+            }
+            bytes
+        })
+    }
+
+    /// Good blocks say nothing of their neighbours.
+    fn were_read(&self, number: u64, read: &Range<u32>) {
+        let mut losses = self.lock();
+        let Some(Loss::Blocks(failed)) = losses.get_mut(&number) else { return };
+        if read.contains(&failed.start) {
+            failed.start = read.end;
+        } else if read.start < failed.end && failed.end <= read.end {
+            failed.end = read.start;
+        }
+        if failed.start >= failed.end {
+            losses.remove(&number);
+        }
+    }
+}
