@@ -362,7 +362,7 @@ impl ClusterError {
                 format!("if none of them is needed: `xsan volume delete {name} --with-snapshots`")
             }
             Self::HasClones { name, clones } => format!(
-                "have them copy it first: `xsan volume flatten {}`; without --now it waits in the trash until then: `xsan volume delete {name}`",
+                "have them copy it first: `xsan volume flatten {}`; without --now it waits in the trash until then: `xsan volume delete {name} --with-snapshots`",
                 clones.first().map_or("NAME", String::as_str)
             ),
             Self::RollbackInUse { .. } => "shut its guest down first; nothing was changed".into(),

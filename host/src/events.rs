@@ -1,7 +1,7 @@
 //! What happened in the cluster, told from one state of the metadata to the next.
 
 use crate::keeper::Reports;
-use crate::repair::condition::{Condition, Known};
+use crate::repair::condition::{Condition, Fault, Known};
 use crate::report::is_full;
 use raft_meta::{Consensus, Job, MetaState};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ pub struct Event {
     /// What kind, for programs: `node_state`, `node_joined`, `node_removed`, `node_renamed`, `pool_made`, `pool_removed`, `volume_made`,
     /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`,
     /// `volume_restored`, `volume_moved`, `volume_flattened`, `redundancy_lost`, `redundancy_back`,
-    /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `pool_set`, `volume_set`,
+    /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `data_lost`, `pool_set`, `volume_set`,
     /// `rebuild_began`, `rebuild_ended`, `device_taken_in`, `maintenance`, `job`.
     pub kind: String,
     /// The node, pool or volume.
@@ -93,6 +93,8 @@ pub struct Watch {
     full: BTreeSet<DeviceId>,
     /// Volumes whose writes found no room.
     refused: BTreeSet<VolumeId>,
+    /// Volumes that have lost data.
+    lost: BTreeSet<VolumeId>,
 }
 
 impl Watch {
@@ -113,6 +115,7 @@ impl Watch {
             let text = "all volumes are whole again".to_owned();
             news.push(("redundancy_back".into(), "volumes".into(), text));
         }
+        self.look_for_losses(view, known, &mut news);
         self.look_for_refusals(view, reports, &mut news);
         for device in reports.all().flat_map(|report| &report.devices) {
             let node = view.devices.get(&device.id).and_then(|record| view.node(record.node));
@@ -134,6 +137,17 @@ impl Watch {
 }
 
 impl Watch {
+    fn look_for_losses(&mut self, view: &MetaState, known: &Known<'_>, news: &mut News) {
+        let before = std::mem::take(&mut self.lost);
+        for volume in view.volumes.values().filter(|volume| !volume.is_deleted()) {
+            let Condition::Closed(Fault { is_lost: true, why }) = known.condition(volume) else { continue };
+            self.lost.insert(volume.id);
+            if !before.contains(&volume.id) {
+                news.push(("data_lost".into(), volume.name.to_string(), why));
+            }
+        }
+    }
+
     fn look_for_refusals(&mut self, view: &MetaState, reports: &Reports, news: &mut News) {
         let no_room = lsm_block::StoreError::NoSpace.to_string();
         let served = reports.all().flat_map(|report| &report.volumes);

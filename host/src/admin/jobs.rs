@@ -24,7 +24,7 @@ pub fn all(
     let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
     let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
     let changes = volumes.iter().filter_map(super::homes::job).chain(volumes.iter().filter_map(flatten));
-    let changes = changes.chain(tiers.iter().filter_map(recall));
+    let changes = changes.chain(tiers.iter().filter_map(|tier| recall(tier, volumes)));
     moves.chain(rebuilds).chain(changes).chain(volumes.iter().filter_map(repair)).chain(scrubs).collect()
 }
 
@@ -81,12 +81,15 @@ fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
 }
 
 /// Of a pool that gives its bucket up.
-fn recall(tier: &TierInfo) -> Option<JobStatus> {
+fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
+    let mut cold = volumes.iter().filter(|volume| volume.pool == tier.pool && volume.cold_bytes > Some(0)).peekable();
+    let is_stuck = cold.peek().is_some() && cold.all(|volume| volume.redundancy == "lost");
+    let why = if is_stuck { "; a part of that is lost: see `xsan health`" } else { "" };
     (tier.cold_after_seconds == 0 && tier.live_bytes > 0).then(|| JobStatus {
         job: "recall".into(),
         subject: format!("pool {}", tier.pool),
-        state: if tier.troubles.is_empty() { "runs" } else { "waits" }.into(),
-        reason: Some(format!("{} are still in {}", format_bytes(tier.live_bytes), tier.place)),
+        state: if tier.troubles.is_empty() && !is_stuck { "runs" } else { "waits" }.into(),
+        reason: Some(format!("{} are still in {}{why}", format_bytes(tier.live_bytes), tier.place)),
         ..JobStatus::default()
     })
 }

@@ -101,7 +101,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.tiers(seen.tiers);
     found.late_snapshots(seen.volumes);
     found.addresses(seen.volumes);
-    found.redundancy(seen.volumes);
+    found.redundancy(seen.volumes, seen.nodes);
     found.moves(seen);
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);
@@ -126,6 +126,19 @@ fn has_full_device(node: &NodeStatus) -> bool {
 fn more_space<'a>(pools: impl IntoIterator<Item = &'a Filling<'a>>) -> String {
     let has_trash = pools.into_iter().any(|pool| pool.has_trash);
     format!("{MORE_SPACE}{}", if has_trash { TRASH } else { "" })
+}
+
+/// What helps where data lacks its parts on these nodes.
+fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> String {
+    let away = nodes.iter().filter(|node| !serves(node) && lacks.contains(&node.name));
+    let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
+    match away.first() {
+        Some(first) => format!(
+            "start {} again, or give a place to another host: `xsan node join TOKEN --replace --name {first}`",
+            away.join(", ")
+        ),
+        None => "bring the missing disk back, or replace it: `xsan device list` names it".to_owned(),
+    }
 }
 
 /// `v1, v2, v3 and 9 more`.
@@ -393,7 +406,7 @@ impl Found {
     }
 
     /// Many volumes have the same trouble at once: it is told once for each set of nodes.
-    fn redundancy(&mut self, volumes: &[VolumeInfo]) {
+    fn redundancy(&mut self, volumes: &[VolumeInfo], nodes: &[NodeStatus]) {
         let mut groups: BTreeMap<(&str, &[String]), Vec<&VolumeInfo>> = BTreeMap::new();
         for volume in volumes {
             groups.entry((&volume.redundancy, &volume.lacks)).or_default().push(volume);
@@ -420,11 +433,7 @@ impl Found {
                 }
                 "lacking" => {
                     let text = format!("{who}: the data has less redundancy without {on}");
-                    let lost = lacks.first().map_or("LOST", String::as_str);
-                    let advice = format!(
-                        "start {on} again, or give a place to another host: `xsan node join TOKEN --replace --name {lost}`"
-                    );
-                    self.warn("POSITIONS_MISSING", subject, text, advice);
+                    self.warn("POSITIONS_MISSING", subject, text, bring_back(lacks, nodes));
                 }
                 _ => {}
             }

@@ -173,8 +173,10 @@ fn move_statuses(facts: &Facts) -> Vec<MoveStatus> {
                 true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
                 false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
             };
+            let is_stuck = is_away && only_losses_are_left(facts, pool);
+            let waits_for = carry.waits_for.or_else(|| is_stuck.then(|| "too little is left of the rest".to_owned()));
             // What was brought quickly before says nothing of how long it waits.
-            let rate = if carry.waits_for.is_some() { 0 } else { rate };
+            let rate = if waits_for.is_some() { 0 } else { rate };
             found.push(MoveStatus {
                 pool: pool.name.to_string(),
                 device: device.to_string(),
@@ -183,7 +185,7 @@ fn move_statuses(facts: &Facts) -> Vec<MoveStatus> {
                 total_bytes,
                 rate,
                 eta_seconds: total_bytes.saturating_sub(done_bytes).checked_div(rate),
-                waits_for: carry.waits_for,
+                waits_for,
                 is_rebuilt: is_away,
                 gives_way: is_away && repairing(facts, pool).any(|engine| engine.repair_gives_way),
             });
@@ -216,6 +218,12 @@ fn engines<'a>(facts: &'a Facts, pool: &'a raft_meta::Pool) -> impl Iterator<Ite
 
 fn repairing<'a>(facts: &'a Facts, pool: &'a raft_meta::Pool) -> impl Iterator<Item = &'a EngineStatus> {
     engines(facts, pool).filter(|engine| engine.segments_with_holes > 0)
+}
+
+/// Whether there is something to repair, and none of it can be.
+fn only_losses_are_left(facts: &Facts, pool: &raft_meta::Pool) -> bool {
+    let mut engines = repairing(facts, pool).peekable();
+    engines.peek().is_some() && engines.all(|engine| engine.segments_lost >= engine.segments_with_holes)
 }
 
 /// Bytes a second that are rebuilt for each device of a pool that is away: they go on side by side.
@@ -301,7 +309,9 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
         let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
         let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
         let tolerates = pool.scheme.tolerates();
-        let worst = most_of_a_group(pool, &lacking);
+        // Of a volume that is lost, or cannot be served, too much is missing already.
+        let is_spent = with_leaving.iter().any(|volume| matches!(volume.redundancy.as_str(), "lost" | "waiting"));
+        let worst = if is_spent { tolerates } else { most_of_a_group(pool, &lacking) };
         let is_known = with_leaving.iter().all(|volume| volume.redundancy != "unchecked");
         let names = away.iter().filter(|node| view.devices_of(node.id).any(|one| pool.table.holds(one.id)));
         let names: Vec<&str> = names.filter_map(|node| Some(view.node(node.id)?.name.as_str())).collect();
@@ -354,22 +364,31 @@ pub fn unix_uri(name: &str, socket: &std::path::Path) -> String {
     format!("nbd+unix:///{name}?socket={}", socket.display())
 }
 
-/// A volume's redundancy in a word, and the nodes that lack parts of it.
-fn redundancy(facts: &Facts, known: &Known<'_>, condition: &Condition) -> (&'static str, Vec<String>) {
-    let Condition::Lacks(devices) = condition else {
-        let told = match condition {
-            Condition::Blank => "empty",
-            Condition::Unchecked => "unchecked",
-            Condition::Closed(fault) if fault.is_lost => "lost",
-            Condition::Closed(_) => "waiting",
-            _ => "whole",
-        };
-        return (told, Vec::new());
+/// A volume's redundancy in a word, and the nodes that lack parts of it. `away`: devices of its pool that nobody can read.
+fn redundancy(
+    facts: &Facts,
+    known: &Known<'_>,
+    condition: &Condition,
+    away: &BTreeSet<DeviceId>,
+) -> (&'static str, Vec<String>) {
+    let is_mending = |lacks: &BTreeSet<DeviceId>| lacks.is_empty() || lacks.iter().any(|one| known.is_present(*one));
+    let (told, devices) = match condition {
+        Condition::Blank => ("empty", BTreeSet::new()),
+        Condition::Unchecked => ("unchecked", BTreeSet::new()),
+        Condition::Closed(fault) => (if fault.is_lost { "lost" } else { "waiting" }, BTreeSet::new()),
+        Condition::Whole if away.is_empty() => ("whole", BTreeSet::new()),
+        Condition::Whole => ("lacking", away.clone()),
+        Condition::Lacks(lacks) if is_mending(lacks) => ("mending", lacks.clone()),
+        Condition::Lacks(lacks) => ("lacking", lacks | away),
     };
     let node = |device: &DeviceId| facts.view.node(facts.view.devices.get(device)?.node);
     let nodes: BTreeSet<String> = devices.iter().filter_map(node).map(|node| node.name.to_string()).collect();
-    let is_mending = devices.is_empty() || devices.iter().any(|device| known.is_present(*device));
-    (if is_mending { "mending" } else { "lacking" }, nodes.into_iter().collect())
+    (told, nodes.into_iter().collect())
+}
+
+/// Devices that have a position in a pool, and that nobody can read.
+fn away_of(facts: &Facts, pool: &raft_meta::Pool) -> BTreeSet<DeviceId> {
+    facts.view.devices.keys().copied().filter(|device| is_away(facts, *device) && pool.table.holds(*device)).collect()
 }
 
 fn closed_because(condition: &Condition) -> Option<String> {
@@ -394,13 +413,15 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
 fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<VolumeInfo> {
     let view = &facts.view;
     let socket = facts.dir.join("nbd.sock");
+    let away: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, away_of(facts, pool))).collect();
     let info = |volume: &raft_meta::Volume| {
         let name = volume.name.as_str().to_owned();
         // What is only looked after is nobody's.
         let told = facts.volume(volume.id).filter(|told| !told.in_care);
         let condition = known.condition(volume);
         let space = known.space(volume);
-        let (redundancy, lacks) = redundancy(facts, known, &condition);
+        let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).flatten().copied().collect();
+        let (redundancy, lacks) = redundancy(facts, known, &condition, &away);
         let server = facts.nodes.iter().find(|node| {
             node.report
                 .as_ref()
