@@ -7,7 +7,7 @@ use crate::error::NodeOpenError;
 use crate::finish::spawned;
 use crate::flush::{FlushGate, Unflushed};
 use crate::format::{Extent, LogRecord, SHARD_HEADER_BYTES, ShardEntry, Superblock, UNIT, Unreadable};
-use crate::log::{Log, read_superblock};
+use crate::log::{Log, Newest, read_superblock};
 use crate::node::DeviceHandle;
 use crate::places::Places;
 use crate::shard_index::{IndexResult, ShardIndex};
@@ -129,8 +129,8 @@ impl Device {
     ) -> Result<Arc<Self>, NodeOpenError> {
         let DeviceHandle { disk, index } = handle;
         let unknown = |source| NodeOpenError::Io { device: DeviceId(0), source };
-        let superblock = match read_superblock(&disk, &buffers).await.map_err(unknown)? {
-            Ok(superblock) => superblock,
+        let Newest { block: superblock, offset } = match read_superblock(&disk, &buffers).await.map_err(unknown)? {
+            Ok(newest) => newest,
             Err(Unreadable::Absent) => return Err(NodeOpenError::NotFormatted),
             Err(Unreadable::Version(version)) => {
                 return Err(NodeOpenError::Version { device: DeviceId(0), version });
@@ -143,7 +143,7 @@ impl Device {
         }
         // A disk may have grown. That is written down with the log's next half, below.
         let superblock = Superblock { bytes: superblock.bytes.max(disk.geometry().bytes), ..superblock };
-        let replay = Log::open(Arc::clone(&disk), buffers.clone(), superblock).await?;
+        let replay = Log::open(Arc::clone(&disk), buffers.clone(), Newest { block: superblock, offset }).await?;
         let index: Arc<dyn ShardIndex> = Arc::from(index);
         let mut state = State::default();
         let mut changes = Vec::new();
@@ -476,6 +476,7 @@ impl Device {
             let is_damaged = log.epoch() == epoch;
             if is_damaged {
                 count(&device.counters.corrupt_found, 1);
+                log.find_good_copy().await;
                 device.flip(&mut log).await?;
             }
             Ok(is_damaged)

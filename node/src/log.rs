@@ -9,11 +9,21 @@ use xsan_env::{BufPool, Disk, Env};
 /// Bytes of one frame of a snapshot at most, about.
 const SNAPSHOT_RECORDS: usize = 256;
 
+/// The newest readable superblock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Newest {
+    pub(crate) block: Superblock,
+    /// Where it was read; the later place if both have it.
+    pub(crate) offset: u64,
+}
+
 /// Writes frames; owned behind an async mutex, one writer at a time.
 pub(crate) struct Log {
     disk: Arc<dyn Disk>,
     buffers: BufPool,
     pub(crate) superblock: Superblock,
+    /// A copy that has it. The other one may be damaged, or older.
+    good_copy: u64,
     /// Next byte in the half.
     position: u64,
     /// Next frame.
@@ -57,11 +67,8 @@ impl Frames {
 
 impl Log {
     /// Reads the active half back.
-    pub(crate) async fn open(
-        disk: Arc<dyn Disk>,
-        buffers: BufPool,
-        superblock: Superblock,
-    ) -> Result<Replay, NodeOpenError> {
+    pub(crate) async fn open(disk: Arc<dyn Disk>, buffers: BufPool, newest: Newest) -> Result<Replay, NodeOpenError> {
+        let Newest { block: superblock, offset: good_copy } = newest;
         let bytes = superblock.log_half_bytes;
         let half = superblock.half_offset(superblock.active_half);
         let io = |source| NodeOpenError::Io { device: superblock.device, source };
@@ -77,13 +84,13 @@ impl Log {
                 return Err(NodeOpenError::LogDamaged { device: superblock.device, offset: half + position as u64 });
             }
         }
-        let log = Self { disk, buffers, superblock, position: position as u64, sequence };
+        let log = Self { disk, buffers, superblock, good_copy, position: position as u64, sequence };
         Ok(Replay { log, records })
     }
 
     /// A log of a new device, not written yet.
     pub(crate) fn fresh(disk: Arc<dyn Disk>, buffers: BufPool, superblock: Superblock) -> Self {
-        Self { disk, buffers, superblock, position: 0, sequence: 0 }
+        Self { disk, buffers, superblock, good_copy: SUPERBLOCK_OFFSETS[1], position: 0, sequence: 0 }
     }
 
     /// Grows with every half begun.
@@ -116,6 +123,13 @@ impl Log {
         }
     }
 
+    /// Learns which superblock is left after damage, if one is.
+    pub(crate) async fn find_good_copy(&mut self) {
+        if let Ok(Ok(newest)) = read_superblock(&self.disk, &self.buffers).await {
+            self.good_copy = newest.offset;
+        }
+    }
+
     /// Writes records as one frame. `false`: the half is full, the caller flips first.
     pub(crate) async fn append(&mut self, records: Vec<LogRecord>, flushed: u64) -> io::Result<bool> {
         let sb = &self.superblock;
@@ -142,28 +156,32 @@ impl Log {
             }
         }
         self.disk.flush().await?;
-        write_superblocks(&self.disk, &self.buffers, &next).await?;
+        write_superblocks(&self.disk, &self.buffers, &next, self.good_copy).await?;
         *self = fresh;
         Ok(())
     }
 }
 
-/// Writes both copies, each flushed before the next: one is whole at any moment.
-pub(crate) async fn write_superblocks(disk: &Arc<dyn Disk>, buffers: &BufPool, block: &Superblock) -> io::Result<()> {
-    for offset in SUPERBLOCK_OFFSETS {
+/// Writes both copies, the one at `good_copy` when the other is flushed: one is whole at any moment.
+pub(crate) async fn write_superblocks(
+    disk: &Arc<dyn Disk>,
+    buffers: &BufPool,
+    block: &Superblock,
+    good_copy: u64,
+) -> io::Result<()> {
+    let mut offsets = SUPERBLOCK_OFFSETS;
+    offsets.sort_by_key(|offset| *offset == good_copy);
+    for offset in offsets {
         disk.write(offset, buffers.copy_of(&block.encode())).await?;
         disk.flush().await?;
     }
     Ok(())
 }
 
-/// The newest readable superblock.
-pub(crate) async fn read_superblock(
-    disk: &Arc<dyn Disk>,
-    buffers: &BufPool,
-) -> io::Result<Result<Superblock, Unreadable>> {
+/// Reads both copies.
+pub(crate) async fn read_superblock(disk: &Arc<dyn Disk>, buffers: &BufPool) -> io::Result<Result<Newest, Unreadable>> {
     let bytes = disk.geometry().bytes;
-    let mut best: Result<Superblock, Unreadable> = Err(Unreadable::Absent);
+    let mut best: Result<Newest, Unreadable> = Err(Unreadable::Absent);
     for offset in SUPERBLOCK_OFFSETS {
         if offset + 4096 > bytes {
             continue;
@@ -176,8 +194,8 @@ pub(crate) async fn read_superblock(
         match Superblock::decode(&image) {
             Ok(block) if !block.is_sound(bytes) => best = best.or(Err(Unreadable::Damaged)),
             Ok(block) => match &best {
-                Ok(known) if known.log_epoch >= block.log_epoch => {}
-                _ => best = Ok(block),
+                Ok(known) if known.block.log_epoch >= block.log_epoch && known.block != block => {}
+                _ => best = Ok(Newest { block, offset }),
             },
             Err(why) => {
                 if best == Err(Unreadable::Absent) {

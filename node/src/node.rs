@@ -3,7 +3,7 @@
 use crate::counters::NodeCounters;
 use crate::device::Device;
 use crate::error::NodeOpenError;
-use crate::format::{DEVICE_BYTES_MIN, LOG_OFFSET, Superblock, Unreadable};
+use crate::format::{DEVICE_BYTES_MIN, LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
 use crate::log::{read_superblock, write_superblocks};
 use crate::places::Assignment;
 use crate::shard_index::ShardIndex;
@@ -98,7 +98,7 @@ impl Node {
         for offset in (LOG_OFFSET..block.area_offset()).step_by(zeroes.len()) {
             disk.write(offset, zeroes.clone()).await.map_err(io)?;
         }
-        write_superblocks(disk, &buffers, &block).await.map_err(io)
+        write_superblocks(disk, &buffers, &block, SUPERBLOCK_OFFSETS[1]).await.map_err(io)
     }
 
     /// Whether a disk can be formatted: it is large enough, and no device yet. Changes nothing.
@@ -113,7 +113,7 @@ impl Node {
         let io = |source| NodeOpenError::Io { device: DeviceId(0), source };
         match read_superblock(disk, &BufPool::new(0, 0)).await.map_err(io)? {
             Err(Unreadable::Absent) => Ok(()),
-            Ok(block) => Err(NodeOpenError::Formatted(block.device)),
+            Ok(newest) => Err(NodeOpenError::Formatted(newest.block.device)),
             Err(Unreadable::Version(version)) => Err(NodeOpenError::Version { device: DeviceId(0), version }),
             Err(Unreadable::Damaged) => Err(NodeOpenError::SuperblockDamaged),
         }
@@ -173,9 +173,9 @@ impl Node {
     /// # Errors
     /// The disk's.
     pub async fn identify(disk: &Arc<dyn Disk>) -> std::io::Result<Option<(DeviceIdentity, bool)>> {
-        let block = read_superblock(disk, &BufPool::new(0, 0)).await?;
-        Ok(block.ok().map(|block| {
-            let Superblock { cluster, node, device, log_epoch, .. } = block;
+        let newest = read_superblock(disk, &BufPool::new(0, 0)).await?;
+        Ok(newest.ok().map(|newest| {
+            let Superblock { cluster, node, device, log_epoch, .. } = newest.block;
             (DeviceIdentity { cluster, node, device }, log_epoch == 1)
         }))
     }

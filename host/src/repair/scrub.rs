@@ -190,10 +190,14 @@ impl Scrubber {
 
     /// Nobody else reads it before the next start. With a damaged one the whole device would be lost then.
     async fn read_log(&self, device: DeviceId) {
-        if self.node.mend_log(device).await == Ok(true) {
-            let told = format!("a superblock or the log of device {device} was damaged, and was written anew");
-            tracing::warn!("{told}");
-            (self.tell)(vec![("damage_found".into(), device.to_string(), told)]);
+        match self.node.mend_log(device).await {
+            Ok(false) => {}
+            Ok(true) => {
+                let told = format!("a superblock or the log of device {device} was damaged, and was written anew");
+                tracing::warn!("{told}");
+                (self.tell)(vec![("damage_found".into(), device.to_string(), told)]);
+            }
+            Err(_) => self.report_mut().unread += 1,
         }
     }
 

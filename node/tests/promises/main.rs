@@ -75,9 +75,13 @@ impl Bench {
     }
 
     async fn open(&self, env: &Env) -> Arc<Node> {
+        self.try_open(env).await.expect("the device opens")
+    }
+
+    async fn try_open(&self, env: &Env) -> Result<Arc<Node>, xsan_node::NodeOpenError> {
         let handle = DeviceHandle { disk: self.disk.open(), index: Box::new(self.index.clone()) };
         let config = NodeConfig::new(ClusterId(1), NodeId(1), BufPool::new(0, 1 << 20));
-        Node::open(env, config, vec![handle]).await.expect("the device opens")
+        Node::open(env, config, vec![handle]).await
     }
 }
 

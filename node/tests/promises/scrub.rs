@@ -1,12 +1,13 @@
 //! What a device needs for its next start is mended while the node still has it in memory.
 
-use crate::{Bench, DEVICE, bytes, run, segment};
+use crate::{Bench, DEVICE, EIO, bytes, run, segment};
+use xsan_env::memory::{Fault, Keep, Operation};
 use xsan_node::format::{LOG_OFFSET, SUPERBLOCK_OFFSETS};
 use xsan_types::{ShardId, ShardIndex};
 use xsan_wire::node::{NodeApi, Room};
 
 #[test]
-fn a_device_whose_superblocks_or_log_have_rotted_opens_again_after_a_scrub() {
+fn a_device_whose_superblocks_or_log_have_rotted_opens_again_when_they_are_mended() {
     // The first frame of either half, each 1 MiB long.
     let halves = [LOG_OFFSET, LOG_OFFSET + (1 << 20)];
     for places in [&SUPERBLOCK_OFFSETS[..], &SUPERBLOCK_OFFSETS[1..], &halves[..]] {
@@ -24,5 +25,30 @@ fn a_device_whose_superblocks_or_log_have_rotted_opens_again_after_a_scrub() {
             let node = bench.open(&env).await;
             assert!(node.shard_info(DEVICE, shard).await.unwrap().open, "only the log tells of it");
         });
+    }
+}
+
+#[test]
+fn a_torn_write_never_meets_the_only_good_superblock() {
+    for (damaged, nth) in SUPERBLOCK_OFFSETS.into_iter().flat_map(|at| (1..=4).map(move |nth| (at, nth))) {
+        for is_at_start in [false, true] {
+            run(|env| async move {
+                let bench = Bench::new(&env, 64 << 20).await;
+                let node = bench.open(&env).await;
+                bench.disk.flip_bit(damaged + 20, 0);
+                bench.disk.fault_nth(Operation::Write, nth, Fault::Torn { kept: 512, errno: EIO });
+                if is_at_start {
+                    node.kill().await;
+                    drop(bench.try_open(&env).await);
+                } else {
+                    drop(node.mend_log(DEVICE).await);
+                    node.kill().await;
+                }
+                bench.disk.power_off(Keep::All);
+                bench.disk.heal();
+                let opened = bench.try_open(&env).await;
+                assert!(opened.is_ok(), "copy at {damaged}, write {nth}, at the start: {is_at_start}");
+            });
+        }
     }
 }

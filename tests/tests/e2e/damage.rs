@@ -228,6 +228,10 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
             Damage::flip(&device, written.area..DEVICE_BYTES, 500, &mut random);
         }
         written.cluster.start();
+        // Without both superblocks the next start would refuse the device.
+        for superblock in [0, 64 << 10] {
+            Damage::flip(&written.cluster.device(nodes[0]), superblock..superblock + 4096, 1, &mut random);
+        }
         written.cluster.ok(&["scrub", "start"]);
         eventually(60, "all damage is mended", || {
             let told = written.cluster.ok(&["scrub", "report"]);
@@ -238,7 +242,8 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
             });
             if is_done { Ok(()) } else { Err(told.to_string()) }
         });
-        assert!(written.cluster.run(&["events"]).stdout.contains("was mended"));
+        let events = written.cluster.run(&["events"]).stdout;
+        assert!(events.contains("was mended") && events.contains("a superblock or the log"), "{events}");
         written.cluster.stop();
     }
     written.cluster.start();
