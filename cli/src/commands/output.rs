@@ -391,8 +391,8 @@ pub(super) fn lost(name: &str, lost: &LostData) {
     let row = |range: &LostRange| vec![range.offset.to_string(), range.bytes.to_string(), format_bytes(range.bytes)];
     table(&["OFFSET", "BYTES", "SIZE"], &[0, 1, 2], ranges.iter().map(row).collect());
     line!(
-        "reading some or all of these bytes fails, the rest of volume {name} is served; what can still be read is right, and what is \
-         written there anew can be read again"
+        "reading some or all of these bytes fails, the rest of volume {name} is served; what can still be read is right; the loss \
+         ends when all of them are written anew"
     );
 }
 

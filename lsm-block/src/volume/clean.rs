@@ -235,6 +235,9 @@ impl Writer {
             return self.checkpoint_within(Duration::ZERO);
         }
         cleaning.emptied.retain(|&number| index.segment(number).is_some());
+        // A guest may have read an object that was put back.
+        let is_cold = |number| index.segment(number).is_some_and(|record| record.is_cold);
+        cleaning.unreadable.retain(|&number| !is_cold(number) || self.shared.losses.has(number));
         let skipped = cleaning.emptied.union(&cleaning.unreadable).copied().collect();
         let garbage = index.garbage_bytes();
         let is_untidy = garbage as f64 > stored as f64 * GARBAGE_PART_QUIET;

@@ -161,6 +161,7 @@ impl Writer {
             Ok(()) => {
                 self.cooling.pause = Duration::ZERO;
                 self.shared.index.note_cold(number);
+                self.shared.losses.has_shards(number);
                 self.cooling.stored.insert(number);
                 if self.cooling.stored.len() >= FREED_AT_ONCE {
                     self.checkpoint_within(Duration::ZERO);

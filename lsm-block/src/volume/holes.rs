@@ -107,9 +107,10 @@ impl Writer {
         // Meanwhile its shards may have been freed, or the missing ones found.
         let misses =
             self.shared.index.segment(number).is_some_and(|record| !record.is_cold && !record.holes.is_empty());
-        if !misses || !matches!(filled, Err(StoreError::Corrupt { .. })) {
+        // Other answers say nothing: a host is away, or no device takes what is missing.
+        if !misses || filled.as_ref().is_ok_and(|left| left.0.len() < asked.len()) {
             self.shared.losses.has_shards(number);
-        } else if self.shared.losses.lacks_shards(number) {
+        } else if matches!(filled, Err(StoreError::Corrupt { .. })) && self.shared.losses.lacks_shards(number) {
             tracing::error!(volume = %self.shared.id, number, "too little is left of a segment: its data is lost");
         }
         if let (Ok(holes), Some(record)) = (filled, self.shared.index.segment(number)) {

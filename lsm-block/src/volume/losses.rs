@@ -39,7 +39,7 @@ impl Losses {
         self.lock().insert(number, Loss::Shards).is_none()
     }
 
-    /// It can be, or nothing is missing.
+    /// It can be, or shards were found, or none is needed any more.
     pub(super) fn has_shards(&self, number: u64) {
         let mut losses = self.lock();
         if losses.get(&number) == Some(&Loss::Shards) {

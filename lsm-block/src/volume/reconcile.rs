@@ -209,7 +209,8 @@ impl Writer {
                 let name = record.sealed.name;
                 tracing::warn!(volume = %self.shared.id, segment = %name, ?missing, known = ?record.holes, "positions are missing");
                 found |= !missing.is_empty();
-                if missing.is_empty() {
+                if record.holes.iter().any(|hole| !missing.contains(hole)) {
+                    // If it is lost all the same, the next fill says so.
                     self.shared.losses.has_shards(number);
                 }
                 self.shared.index.set_holes(number, missing);

@@ -126,5 +126,7 @@ fn a_damaged_object_is_called_lost_until_the_damaged_block_is_read_and_all_other
         rig.store.damage(first, 2 * block);
         rig.read_all(&volume).await;
         assert_eq!(volume.status().segments_lost, 0);
+        env.sleep(Duration::from_secs(600)).await;
+        assert_eq!(rig.store.objects(), []);
     });
 }
