@@ -3,6 +3,7 @@
 use super::api::{JobStatus, MoveStatus, NodeStatus, Rebuild, VolumeInfo};
 use super::problems::in_words;
 use super::tiers::TierInfo;
+use lsm_block::segment::SEGMENT_BYTES;
 use raft_meta::Job;
 use xsan_types::format_bytes;
 
@@ -83,7 +84,8 @@ fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
 /// Of a pool that gives its bucket up.
 fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
     let mut cold = volumes.iter().filter(|volume| volume.pool == tier.pool && volume.cold_bytes > Some(0)).peekable();
-    let is_stuck = cold.peek().is_some() && cold.all(|volume| volume.redundancy == "lost");
+    let lost_bytes = |volume: &VolumeInfo| Some(volume.engine.as_ref()?.segments_lost as u64 * SEGMENT_BYTES);
+    let is_stuck = cold.peek().is_some() && cold.all(|volume| volume.cold_bytes <= lost_bytes(volume));
     let why = if is_stuck { "; a part of that is lost: see `xsan health`" } else { "" };
     (tier.cold_after_seconds == 0 && tier.live_bytes > 0).then(|| JobStatus {
         job: "recall".into(),

@@ -37,7 +37,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
     let pools = pool_statuses(&facts, &known, &volumes, &rooms);
     let filling: Vec<Filling<'_>> =
         view.pools.values().zip(&rooms).map(|(pool, room)| filling(&facts, pool, room)).collect();
-    let moves = move_statuses(&facts);
+    let moves = move_statuses(&facts, &known);
     let paused: Vec<Job> = [Job::Moves, Job::Scrub].into_iter().filter(|job| facts.view.is_paused(*job)).collect();
     let kept_out: Vec<(&str, &KeptOut)> = facts
         .reports()
@@ -159,11 +159,12 @@ fn device_state(facts: &Facts, id: DeviceId) -> String {
 }
 
 /// What moves, from where, how far it is.
-fn move_statuses(facts: &Facts) -> Vec<MoveStatus> {
+fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus> {
     let view = &facts.view;
     let mut found = Vec::new();
     let name_of = |node: NodeId| view.node(node).map_or_else(String::new, |node| node.name.to_string());
     for pool in view.pools.values() {
+        let is_stuck = only_losses_are_left(facts, known, pool);
         for device in view.devices_to_empty(pool) {
             let node = view.devices.get(&device).map(|record| record.node);
             let of_it = |carry: &&CarryReport| carry.pool == pool.id && carry.device == device;
@@ -173,8 +174,8 @@ fn move_statuses(facts: &Facts) -> Vec<MoveStatus> {
                 true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
                 false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
             };
-            let is_stuck = is_away && only_losses_are_left(facts, pool);
-            let waits_for = carry.waits_for.or_else(|| is_stuck.then(|| "too little is left of the rest".to_owned()));
+            let stuck = (is_away && is_stuck).then(|| "too little is left of the rest".to_owned());
+            let waits_for = carry.waits_for.or(stuck);
             // What was brought quickly before says nothing of how long it waits.
             let rate = if waits_for.is_some() { 0 } else { rate };
             found.push(MoveStatus {
@@ -220,10 +221,20 @@ fn repairing<'a>(facts: &'a Facts, pool: &'a raft_meta::Pool) -> impl Iterator<I
     engines(facts, pool).filter(|engine| engine.segments_with_holes > 0)
 }
 
-/// Whether there is something to repair, and none of it can be.
-fn only_losses_are_left(facts: &Facts, pool: &raft_meta::Pool) -> bool {
-    let mut engines = repairing(facts, pool).peekable();
-    engines.peek().is_some() && engines.all(|engine| engine.segments_lost >= engine.segments_with_holes)
+/// Whether a volume has lost so many shards that repair cannot help. (A loss in a bucket leaves no position missing.)
+fn has_too_few_shards(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume) -> bool {
+    let is_lost = matches!(known.condition(volume), Condition::Closed(fault) if fault.is_lost);
+    let has_cold = known.space(volume).is_some_and(|space| space.cold_bytes > 0);
+    is_lost && facts.volume(volume.id).map_or(!has_cold, |told| told.engine.segments_with_holes > 0)
+}
+
+/// Whether there is something to repair in a pool, and none of it can be.
+fn only_losses_are_left(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool) -> bool {
+    let (lost, others): (Vec<_>, Vec<_>) =
+        facts.view.volumes_in(pool.id).partition(|volume| has_too_few_shards(facts, known, volume));
+    !lost.is_empty()
+        && others.iter().all(|volume| matches!(known.condition(volume), Condition::Blank | Condition::Whole))
+        && repairing(facts, pool).all(|engine| engine.segments_lost >= engine.segments_with_holes)
 }
 
 /// Bytes a second that are rebuilt for each device of a pool that is away: they go on side by side.
@@ -300,7 +311,7 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
     let status = |(pool, room): (&raft_meta::Pool, &Room)| {
         let own = view.volumes_in(pool.id);
         // Who lacks anything counts as lost until it has it.
-        let lacking = lacking(known, own, &lost);
+        let lacking = lacking(known, own, &(&lost | &away_of(facts, pool)));
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let leaves = |volume: &&VolumeInfo| {
             volume.pool_move.as_ref().is_some_and(|told| told.from.iter().any(|from| from == pool.name.as_str()))
@@ -309,8 +320,7 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
         let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
         let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
         let tolerates = pool.scheme.tolerates();
-        // Of a volume that is lost, or cannot be served, too much is missing already.
-        let is_spent = with_leaving.iter().any(|volume| matches!(volume.redundancy.as_str(), "lost" | "waiting"));
+        let is_spent = view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume));
         let worst = if is_spent { tolerates } else { most_of_a_group(pool, &lacking) };
         let is_known = with_leaving.iter().all(|volume| volume.redundancy != "unchecked");
         let names = away.iter().filter(|node| view.devices_of(node.id).any(|one| pool.table.holds(one.id)));
@@ -348,9 +358,10 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
 fn pool_state(away: &[&str], volumes: &[&VolumeInfo], leaving: usize) -> String {
     let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
     let of_all = |some: usize, what: &str| format!("{some} of {} volumes {what}", volumes.len());
-    match (count("lost"), away, count("mending") + count("lacking"), count("unchecked")) {
+    match (count("lost"), away, count("mending"), count("unchecked")) {
         (lost @ 1.., ..) => of_all(lost, "lost"),
         (_, [_, ..], ..) => format!("without {}", away.join(", ")),
+        (_, _, 0, _) if count("lacking") > 0 => "without a disk".to_owned(),
         (_, _, some @ 1.., _) => of_all(some, "being mended"),
         (_, _, _, some @ 1..) => of_all(some, "being checked"),
         _ if leaving > 0 => format!("whole; {leaving} volume(s) move out"),

@@ -57,10 +57,10 @@ pub fn outlook(facts: &Facts, lost: &BTreeSet<NodeId>) -> Outlook {
                 pool.name
             ));
         }
-        // Nobody says what such a volume lacks.
-        let closed = volumes.iter().filter(|volume| matches!(known.condition(volume), Condition::Closed(_)));
-        unknown
-            .extend(closed.map(|volume| format!("volume {} lacks too much already: see `xsan health`", volume.name)));
+        let is_lost = |volume: &Volume| matches!(known.condition(volume), Condition::Closed(fault) if fault.is_lost);
+        if volumes.iter().any(|volume| is_lost(volume) && !view.is_trashed(volume.id)) {
+            fatal.push(format!("pool {}: data is lost already: see `xsan health`", pool.name));
+        }
         let is_unchecked = volumes.iter().any(|volume| known.condition(volume) == Condition::Unchecked);
         if is_unchecked || pool.next.is_some() {
             let what = if is_unchecked { "its volumes are being checked" } else { "its data moves" };
