@@ -596,6 +596,11 @@ impl Shared {
         self.index.live_blocks().saturating_mul(BLOCK_BYTES).min(self.size())
     }
 
+    /// One that was freed since is no loss.
+    pub(super) fn segments_lost(&self) -> usize {
+        self.losses.numbers().into_iter().filter(|one| self.index.segment(*one).is_some()).count()
+    }
+
     pub(super) fn status(&self) -> VolumeStatus {
         let set = Arc::clone(&self.set.borrow());
         let (open_segments, open_bytes) = self.open.size();
@@ -621,8 +626,7 @@ impl Shared {
             members_wanted: self.store.set_size(),
             segments: self.index.segment_count(),
             segments_with_holes: self.index.hole_count(),
-            // One that was freed since is no loss.
-            segments_lost: self.losses.numbers().into_iter().filter(|one| self.index.segment(*one).is_some()).count(),
+            segments_lost: self.segments_lost(),
             repair_rate: self.fill_rate.lock().expect("rate lock").at(self.env.now()),
             repair_gives_way: self.store.gives_way(),
             unchecked,

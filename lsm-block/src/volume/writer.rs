@@ -576,8 +576,9 @@ impl Writer {
         if written == self.next_batch && self.in_flight.is_empty() {
             self.rotate_rows();
             self.rotate();
-            if self.bytes_since_checkpoint() >= WORTH_BYTES {
-                // Other volumes may need the room of what is dead here.
+            // Other volumes may need the room of what is dead here. What was lost may have been written anew.
+            let may_end_loss = self.shared.segments_lost() > 0 && self.shared.index.delta_bytes() > 0;
+            if self.bytes_since_checkpoint() >= WORTH_BYTES || may_end_loss {
                 self.begin_checkpoint();
             }
             self.clean_in_quiet();

@@ -130,3 +130,21 @@ fn a_damaged_object_is_called_lost_until_the_damaged_block_is_read_and_all_other
         assert_eq!(rig.store.objects(), []);
     });
 }
+
+#[test]
+fn a_loss_ends_soon_after_its_bytes_are_written_anew() {
+    in_jumping_time(async |env| {
+        let (rig, volume, _) = cold_volume(&env).await;
+        rig.store.damage(rig.store.objects()[0], 0);
+        assert!(volume.read(0, BLOCK_BYTES).await.is_err());
+        env.sleep(Duration::from_secs(600)).await;
+        let lost = volume.lost().await.expect("the index");
+        assert!(!lost.is_empty());
+        for range in lost {
+            let bytes = vec![7; (range.end - range.start) as usize];
+            volume.write(range.start, Buf::copied(&bytes), false).await.expect("a write");
+        }
+        env.sleep(Duration::from_secs(60)).await;
+        assert_eq!(volume.status().segments_lost, 0);
+    });
+}
