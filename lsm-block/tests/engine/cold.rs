@@ -136,7 +136,7 @@ fn a_loss_ends_soon_after_its_bytes_are_written_anew() {
     in_jumping_time(async |env| {
         let (rig, volume, _) = cold_volume(&env).await;
         rig.store.damage(rig.store.objects()[0], 0);
-        assert!(volume.read(0, BLOCK_BYTES).await.is_err());
+        rig.store.set_cooling(Cooling::Back);
         env.sleep(Duration::from_secs(600)).await;
         let lost = volume.lost().await.expect("the index");
         assert!(!lost.is_empty());

@@ -35,6 +35,8 @@ fn what_is_lost_is_seldom_tried_again_and_not_called_lost_when_it_is_back() {
         let tries = (rig.store.fills() - before) / lost;
         assert!((1..=3).contains(&tries), "each was tried {tries} times in a minute");
 
+        // With so many away nothing can be filled: it is the devices' word that counts.
+        rig.store.devices().into_iter().step_by(2).for_each(|device| rig.store.stop(device));
         positions.into_iter().for_each(|index| rig.store.find_position(index));
         env.sleep(MINUTE).await;
         assert_eq!(volume.status().segments_lost, 0);
