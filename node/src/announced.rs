@@ -1,7 +1,8 @@
 //! Shards that an owner has announced and not begun (P9).
 //!
-//! That a shard is not here proves nothing: the disk may be new, or its host may have lost power. Of an announced one this process
-//! knows that nothing of it was ever answered for. In memory only: whoever forgets one makes a taker wait, and nothing is lost.
+//! That a shard is not here proves nothing: the disk may be new, or its host may have lost power.
+//! If it was announced, this process knows that it never stored any of it.
+//! The list is in memory only. A forgotten shard makes a taker wait, and nothing is lost.
 
 use std::collections::{BTreeMap, VecDeque};
 use xsan_types::{ShardId, VolumeId};
@@ -9,7 +10,8 @@ use xsan_types::{ShardId, VolumeId};
 /// An owner may never use what it announces. The oldest are forgotten.
 const OF_VOLUME_MAX: usize = 256;
 
-/// By volume, oldest first. When a host dies, the owners of other volumes announce much in vain: that must not push out what it left.
+/// By volume, oldest first. When a host dies, other volumes announce much in vain.
+/// That must not push out what the dead host announced.
 #[derive(Default)]
 pub(crate) struct Announced(BTreeMap<VolumeId, VecDeque<ShardId>>);
 

@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(turns.next(at(605)), Some((VolumeId(1), Seen::default())));
     }
 
-    /// Found by a simulated cluster: a volume that often had new needs waited ever longer for its turn.
+    /// The pause grows for one need that cannot be met, not for new ones.
     #[test]
     fn a_volume_that_somebody_else_has_had_meanwhile_is_not_kept_waiting() {
         let needy =

@@ -1,5 +1,5 @@
-//! Segments that cannot be read, whoever comes back. People restore from backups on this word, so it must end when the data is back,
-//! and not before.
+//! Segments that cannot be read, whoever comes back.
+//! People restore from backups when a segment is listed here. So it must be listed until its data is back, and no longer.
 
 use crate::store::{StoreError, StoreResult};
 use std::collections::BTreeMap;
@@ -12,11 +12,12 @@ use xsan_env::Buf;
 enum Loss {
     /// Too few shards are left. Repair finds that out, and finds it mended.
     Shards,
-    /// The bucket does not give these blocks; none: not even the footer. Nobody looks after objects but who reads them.
+    /// The bucket does not give these blocks. An empty range stands for the footer.
+    /// Only reads find that out: nothing else checks objects.
     Blocks(Range<u32>),
 }
 
-/// Those of one volume, by number. Clones are the same.
+/// Those of one volume, by number. Copies of this value share one list.
 #[derive(Clone, Default)]
 pub(super) struct Losses(Arc<Mutex<BTreeMap<u64, Loss>>>);
 
@@ -39,7 +40,7 @@ impl Losses {
         self.lock().insert(number, Loss::Shards).is_none()
     }
 
-    /// It can be, or shards were found, or none is needed any more.
+    /// A segment was repaired, its shards were found, or it needs none any more.
     pub(super) fn has_shards(&self, number: u64) {
         let mut losses = self.lock();
         if losses.get(&number) == Some(&Loss::Shards) {
