@@ -114,10 +114,17 @@ impl Turns {
     }
 
     /// When the next one is due that waits.
-    #[must_use]
-    pub fn next_due(&self) -> Option<Moment> {
+    fn next_due(&self) -> Option<Moment> {
         let waiting = self.waiting.iter().filter(|(id, _)| !self.running.contains(id));
         waiting.map(|(_, turn)| turn.due).min()
+    }
+
+    /// How soon it has to be looked again; `None`: no volume needs anybody.
+    /// A turn that runs counts: if it fails, the metadata does not change.
+    #[must_use]
+    pub fn next_look(&self, now: Moment) -> Option<Duration> {
+        let due = self.next_due().map(|due| due.since(now).clamp(LOOK_AFTER, LOOK_EVERY));
+        due.or((!self.running.is_empty()).then_some(LOOK_EVERY))
     }
 }
 
@@ -181,7 +188,7 @@ pub async fn run(keeper: Arc<dyn Keeper>) {
             let work = work(Arc::clone(&keeper), Arc::clone(&turns), turn, leader);
             drop(keeper.env().spawn("care", work));
         }
-        let due = lock(&turns).next_due().map(|due| due.since(now).clamp(LOOK_AFTER, LOOK_EVERY));
+        let due = lock(&turns).next_look(now);
         let pause = due.unwrap_or(if look_soon { LOOK_EVERY } else { LOOK_RARELY });
         if keeper.env().timeout(pause, applied.changed()).await.is_some() {
             keeper.env().sleep(LOOK_AFTER).await;
@@ -366,6 +373,17 @@ mod tests {
         assert_eq!(due, [5, 35, 95, 215, 455]);
         turns.learn(at(600), Epoch(2), &needy);
         assert_eq!(turns.next(at(605)), Some((VolumeId(1), Seen::default())));
+    }
+
+    #[test]
+    fn a_turn_that_fails_is_noticed_though_nothing_else_happens() {
+        let mut turns = Turns::default();
+        turns.learn(at(0), Epoch(1), &BTreeMap::from([(VolumeId(1), Seen::default())]));
+        let (id, _) = turns.next(at(5)).expect("its turn");
+        assert_eq!(turns.next_look(at(5)), Some(LOOK_EVERY));
+        turns.ended(at(6), id, true);
+        turns.learn(at(15), Epoch(1), &BTreeMap::new());
+        assert_eq!(turns.next_look(at(15)), None, "nothing polls when all is whole");
     }
 
     /// The pause grows for one need that cannot be met, not for new ones.

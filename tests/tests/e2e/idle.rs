@@ -172,11 +172,11 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
         let health = hosts.run(1, &["health"]).stdout;
         if health.contains("VOLUME_LOST") && health.contains("vm1") { Ok(()) } else { Err(health) }
     });
-    eventually(30, "the pool and what-if say the same", || {
-        let pools = hosts.ok(1, &["pool", "list"]);
+    eventually(30, "events, the pool and what-if say the same", || {
+        let (events, pools) = (hosts.run(1, &["events"]).stdout, hosts.ok(1, &["pool", "list"]));
         let outlook = hosts.run(1, &["what-if", "--lose", "n1"]).stdout;
-        let agree = pools[0]["survives"] == 0 && outlook.contains("lost already");
-        if agree { Ok(()) } else { Err(format!("{pools}{outlook}")) }
+        let agree = events.contains("data_lost") && pools[0]["survives"] == 0 && outlook.contains("lost already");
+        if agree { Ok(()) } else { Err(format!("{events}{pools}{outlook}")) }
     });
     let refused = hosts.connect(2, "vm1").await.map(drop).expect_err("too little is left").to_string();
     assert!(refused.contains("vm1 is lost"), "a client is told: {refused}");
