@@ -253,6 +253,10 @@ impl Export for StandbyExport {
         }
     }
 
+    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.0.here.get()?.turn(bytes)
+    }
+
     fn info(&self) -> ExportInfo {
         self.0.here.get().map_or_else(|| self.0.info.clone(), VolumeExport::info)
     }

@@ -62,6 +62,22 @@ async fn a_guest_that_migrates_reads_what_its_source_wrote_and_moves_its_disk_wi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guest_that_has_migrated_is_held_to_the_policy_of_its_volume() {
+    let hosts = cluster();
+    hosts.ok(1, &["policy", "create", "slow", "--max-iops", "10"]);
+    hosts.ok(1, &["volume", "set", "vm1", "--policy", "slow"]);
+    let _source = open(&hosts, 1).await;
+    hosts.ok(2, &["volume", "attach", "vm1", "--standby"]);
+    let mut target = open(&hosts, 2).await;
+    target.write(0, &[1; 4096], 0).await.expect("the first write");
+    let began = std::time::Instant::now();
+    for _ in 0..20 {
+        target.write(0, &[2; 4096], 0).await.expect("a write");
+    }
+    assert!(began.elapsed() > Duration::from_millis(1800), "20 writes at 10 a second: {:?}", began.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guests_that_share_a_disk_and_migrate_together_all_write_to_it() {
     let hosts = cluster();
     hosts.ok(1, &["volume", "set-shared", "vm1"]);
