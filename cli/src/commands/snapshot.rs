@@ -73,6 +73,9 @@ What a guest has not written to its disk yet is not in it. With the guest agent 
         /// Which.
         #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
         which: Which,
+        /// Do not ask.
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Give a volume the content that it had then. What it has now is kept as another snapshot. Its guest must be off.
     Rollback {
@@ -136,7 +139,8 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
                 Output::Text => output::snapshots(&snapshots),
             }
         }
-        SnapshotCommand::Delete { which } => {
+        SnapshotCommand::Delete { which, yes } => {
+            confirm(yes, &format!("Delete snapshot {which} for good?"))?;
             let done: Done = client.call(Method::DELETE, &which.path(""), &Done {}).await?;
             output::done(output, &done, &format!("snapshot {which} deleted"));
         }

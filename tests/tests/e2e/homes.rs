@@ -99,7 +99,7 @@ async fn a_volume_that_nobody_uses_moves_as_well() {
     });
     let refused = cluster.run(&["pool", "delete", "default"]);
     assert!(refused.code != 0 && refused.stderr.contains("vm1"), "{refused:?}");
-    cluster.ok(&["snapshot", "delete", "vm1@before"]);
+    cluster.ok(&["snapshot", "delete", "vm1@before", "--yes"]);
     wait_until_moved(&cluster, "copies");
     let mut guest = cluster.guest("vm1").await;
     read_all_back(&mut guest, &ledger, "in its new pool").await;

@@ -108,7 +108,7 @@ async fn a_guest_keeps_its_volume_while_snapshots_come_and_go() {
         while began.elapsed() < Duration::from_secs(8) {
             hosts.ok(2, &["snapshot", "create", "vm1", "--name", "short"]);
             guest.write(0, &[1; 4096], 0).await.expect("it is served here");
-            hosts.ok(3, &["snapshot", "delete", "vm1@short"]);
+            hosts.ok(3, &["snapshot", "delete", "vm1@short", "--yes"]);
         }
     }
     hosts.stop();
@@ -139,7 +139,7 @@ async fn what_only_a_snapshot_needs_is_free_when_it_is_deleted() {
     let used = cluster.used_bytes();
     let refused = cluster.run(&["volume", "delete", "vm1", "--yes"]);
     assert!(refused.code == INVALID && refused.stderr.contains("--with-snapshots"), "{refused:?}");
-    cluster.ok(&["snapshot", "delete", "vm1@old"]);
+    cluster.ok(&["snapshot", "delete", "vm1@old", "--yes"]);
     eventually(60, "its room is free", || match cluster.used_bytes() {
         now if now + 150 * MIB <= used => Ok(()),
         now => Err(format!("{now} of {used} bytes are used")),
@@ -274,6 +274,6 @@ async fn flattening_is_a_job_that_says_when_it_waits_for_snapshots() {
         Some(job) if job["state"] == "waits" && job["done_bytes"] == 4 << 20 => Ok(()),
         job => Err(format!("{job:?}")),
     });
-    cluster.ok(&["snapshot", "delete", "vm1@old"]);
+    cluster.ok(&["snapshot", "delete", "vm1@old", "--yes"]);
     eventually(90, "the job is over", || job().map_or(Ok(()), |job| Err(job.to_string())));
 }
