@@ -427,6 +427,9 @@ impl ClusterError {
             Self::Meta(MetaError::PolicyInUse) => {
                 "see who has it with `xsan policy show NAME`, and take it away: `xsan volume set VOLUME --no-policy`, `xsan pool set POOL --no-policy`".into()
             }
+            Self::Meta(MetaError::Overbooked { .. }) => {
+                "say what the cluster can keep: `xsan policy reservable --measure`, or a number instead; or reserve less: `xsan policy list`".into()
+            }
             Self::Meta(MetaError::PoolOfPolicy) => {
                 "give the policy another pool, or none: `xsan policy list`, `xsan policy set NAME --pool none`".into()
             }

@@ -175,6 +175,10 @@ impl Host {
             _lock: parts.lock,
         });
         host.volumes.findings().load(&host.dir);
+        let me = Arc::downgrade(&host);
+        host.volumes
+            .shares()
+            .tell_by(move |pressure| me.upgrade().iter().for_each(|host| host.send_pressure(pressure)));
         host.watch_all(&parts.opened);
         host.learn(&host.view());
         host.pools.follow(&host.view())?;

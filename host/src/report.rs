@@ -269,6 +269,9 @@ pub struct VolumeReport {
     /// How long its guests waited.
     #[serde(default)]
     pub latency_us: GuestLatency,
+    /// It has lately got less than its policy reserves.
+    #[serde(default)]
+    pub reservation_missed: bool,
     /// How far it is if it moves to another pool.
     #[serde(default)]
     pub home_move: Option<HomeMove>,
@@ -324,10 +327,11 @@ impl NodeReport {
             self.counters.guest_write_bytes += status.counters.write_bytes;
             let attached = volumes.serving(id);
             let in_care = attached.as_ref().is_some_and(|attached| attached.is_in_care());
-            let latency_us = attached.as_ref().map(|attached| attached.latency.told()).unwrap_or_default();
+            let latency_us = attached.as_ref().map(|one| one.latency.told(&one.share)).unwrap_or_default();
+            let reservation_missed = attached.as_ref().is_some_and(|attached| attached.share.is_missed());
             let home_move = attached.and_then(|attached| attached.home_move(volumes.now()));
             let report = volume_report(&status, clients(id));
-            self.volumes.insert(id, VolumeReport { in_care, latency_us, home_move, ..report });
+            self.volumes.insert(id, VolumeReport { in_care, latency_us, reservation_missed, home_move, ..report });
         }
         self.findings = volumes.all_findings();
         self.growths = volumes.growths_told();
@@ -365,6 +369,7 @@ fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
         space: Some(space(status)),
         engine: engine_status(status),
         latency_us: GuestLatency::default(),
+        reservation_missed: false,
         home_move: None,
     }
 }

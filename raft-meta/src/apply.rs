@@ -20,7 +20,10 @@ impl MetaState {
     /// # Errors
     /// Why it was refused; the state is unchanged then.
     pub fn apply(&mut self, command: &Command) -> Result<Outcome, MetaError> {
-        let outcome = self.change(command)?;
+        let outcome = match self.may_overbook(command) {
+            true => self.unless_overbooked(|state| state.change(command))?,
+            false => self.change(command)?,
+        };
         self.version = self.version.max(command.version());
         Ok(outcome)
     }
@@ -41,7 +44,9 @@ impl MetaState {
             Command::PlaceEmptied { pool, map_epoch, device } => self.place_emptied(*pool, *map_epoch, *device),
             Command::RemoveDevice { device } => self.remove_device(*device),
             Command::LoseDevice { device } => self.lose_device(*device),
-            Command::CreateVolume { name, pool, size, ack } => self.create_volume(name, *pool, *size, *ack),
+            Command::CreateVolume { name, pool, size, ack } => {
+                self.create_volume(name, *pool, *size, *ack).map(Outcome::Volume)
+            }
             Command::RenameVolume { volume, name } => self.rename_volume(*volume, name),
             Command::SetVolumePolicy { volume, ack } => {
                 self.open_volume(*volume)?.ack = *ack;
@@ -282,13 +287,13 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    fn create_volume(
+    pub(crate) fn create_volume(
         &mut self,
         name: &Name,
         pool: PoolId,
         size: u64,
         ack: Option<AckPolicy>,
-    ) -> Result<Outcome, MetaError> {
+    ) -> Result<VolumeId, MetaError> {
         if self.volume_names.contains_key(name) {
             return Err(MetaError::NameTaken);
         }
@@ -297,7 +302,7 @@ impl MetaState {
             return Err(MetaError::VolumeBytes(size));
         }
         let (ack, register) = (ack.unwrap_or(default), VolumeRegister::new(size));
-        self.new_volume(|id| Volume { id, name: name.clone(), pool, ack, register }).map(Outcome::Volume)
+        self.new_volume(|id| Volume { id, name: name.clone(), pool, ack, register })
     }
 
     /// Under the next id. Its name is free.

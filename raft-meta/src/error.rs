@@ -59,6 +59,14 @@ pub enum MetaError {
     /// A pool or a volume has the policy.
     #[error("a pool or a volume has the policy")]
     PolicyInUse,
+    /// More would be reserved than the cluster can keep.
+    #[error("{reserved} reads and writes a second would be reserved, and {reservable} may be")]
+    Overbooked {
+        /// For all volumes together.
+        reserved: u64,
+        /// See [`crate::MetaState::reservable_iops`].
+        reservable: u64,
+    },
     /// The pool is moving already (P11): finish or cancel that first.
     #[error("the pool is moving already")]
     Moving,
@@ -163,6 +171,7 @@ impl MetaError {
             | Self::DeviceInUse(_)
             | Self::PoolInUse(_)
             | Self::PolicyInUse
+            | Self::Overbooked { .. }
             | Self::PoolOfPolicy
             | Self::Moving
             | Self::NotMoving

@@ -24,7 +24,7 @@ pub const COMMAND_VERSION: u16 = 1;
 /// Newest version of the log file.
 pub const LOG_VERSION: u16 = 1;
 /// Newest version of a snapshot. [`MetaState::version`] says which one a state is written in.
-pub const SNAPSHOT_VERSION: u16 = 12;
+pub const SNAPSHOT_VERSION: u16 = 13;
 /// What hosts know that do not say what they know (RFC 0011): nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
@@ -43,6 +43,8 @@ pub const TRASH_SINCE: u16 = 10;
 pub const POLICIES_SINCE: u16 = 11;
 /// The version that brought volumes that change their pool.
 pub const HOMES_SINCE: u16 = 12;
+/// The version that brought reservations.
+pub const RESERVATIONS_SINCE: u16 = 13;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;
@@ -315,16 +317,17 @@ pub fn encode_snapshot(state: &MetaState, last_index: u64) -> Vec<u8> {
 /// Appends the state, in the version that it says.
 pub(crate) fn put_state(bytes: Vec<u8>, state: &MetaState) -> Vec<u8> {
     let mut bytes = postcard::to_extend(state, bytes).expect("every state can be encoded");
-    // What a version does not have is empty in such a state, and an empty collection is one byte.
+    // What a version does not have is empty in such a state, and an empty collection or a 0 is one byte.
     let missing = match state.version() {
-        ..SHARED_SINCE => 18,
-        SHARED_SINCE..LIMITS_SINCE => 17,
-        LIMITS_SINCE..ABSENCE_SINCE => 15,
-        ABSENCE_SINCE..REDIRECT_SINCE => 11,
-        REDIRECT_SINCE..SNAPSHOTS_SINCE => 10,
-        SNAPSHOTS_SINCE..TRASH_SINCE => 6,
-        TRASH_SINCE..POLICIES_SINCE => 4,
-        POLICIES_SINCE..HOMES_SINCE => 1,
+        ..SHARED_SINCE => 19,
+        SHARED_SINCE..LIMITS_SINCE => 18,
+        LIMITS_SINCE..ABSENCE_SINCE => 16,
+        ABSENCE_SINCE..REDIRECT_SINCE => 12,
+        REDIRECT_SINCE..SNAPSHOTS_SINCE => 11,
+        SNAPSHOTS_SINCE..TRASH_SINCE => 7,
+        TRASH_SINCE..POLICIES_SINCE => 5,
+        POLICIES_SINCE..HOMES_SINCE => 2,
+        HOMES_SINCE..RESERVATIONS_SINCE => 1,
         _ => 0,
     };
     bytes.truncate(bytes.len() - missing);
@@ -336,7 +339,8 @@ pub(crate) fn put_state(bytes: Vec<u8>, state: &MetaState) -> Vec<u8> {
 /// Version 1 ends before the hosts, version 2 before what moves have emptied, version 3 before addresses and lost
 /// devices, version 4 before shared volumes, version 5 before limits, version 6 before absences, version 7 before moves
 /// that are redirected, version 8 before snapshots, version 9 before the trash and buckets,
-/// version 10 before policies, version 11 before volumes that change their pool: nothing was known of any.
+/// version 10 before policies, version 11 before volumes that change their pool, version 12 before reservations:
+/// nothing was known of any.
 pub(crate) fn decode_state(payload: &[u8], version: u16) -> Option<MetaState> {
     let mut whole = std::borrow::Cow::Borrowed(payload);
     if version < 2 {
@@ -379,6 +383,9 @@ pub(crate) fn decode_state(payload: &[u8], version: u16) -> Option<MetaState> {
     }
     if version < HOMES_SINCE {
         whole = postcard::to_extend(&BTreeMap::<VolumeId, Leaving>::new(), whole.into_owned()).ok()?.into();
+    }
+    if version < RESERVATIONS_SINCE {
+        whole = postcard::to_extend(&0_u64, whole.into_owned()).ok()?.into();
     }
     let (mut state, rest): (MetaState, &[u8]) = postcard::take_from_bytes(&whole).ok()?;
     state.version = version.max(SNAPSHOT_VERSION_UNTOLD);

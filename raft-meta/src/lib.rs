@@ -27,6 +27,7 @@ pub mod name;
 pub mod policies;
 pub mod raft;
 pub mod register;
+mod reservations;
 pub mod single;
 pub mod snapshots;
 pub mod state;

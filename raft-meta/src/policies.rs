@@ -2,7 +2,7 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::{HOMES_SINCE, POLICIES_SINCE};
+use crate::format::{HOMES_SINCE, POLICIES_SINCE, RESERVATIONS_SINCE};
 use crate::homes::HomeCommand;
 use crate::name::Name;
 use crate::state::{AckPolicy, MetaState};
@@ -24,6 +24,8 @@ pub enum Term {
     Pool,
     /// When writes are acknowledged: 0 when they are replicated, 1 when they are persisted.
     Ack,
+    /// Reads and writes a second that are reserved for each volume.
+    MinIops,
 }
 
 impl Term {
@@ -32,6 +34,7 @@ impl Term {
         match self {
             Self::MaxIops | Self::MaxBandwidth | Self::Burst => POLICIES_SINCE,
             Self::Pool | Self::Ack => HOMES_SINCE,
+            Self::MinIops => RESERVATIONS_SINCE,
         }
     }
 }
@@ -86,16 +89,36 @@ pub enum PolicyCommand {
         /// `None`: that of its pool again.
         policy: Option<Name>,
     },
+    /// Says how much may be reserved, for all volumes together. It may be less than is: hosts can be lost.
+    SetReservable {
+        /// Reads and writes a second.
+        iops: u64,
+    },
+    /// As [`Command::CreateVolume`], with a policy of its own: what its pool's policy reserves does not count for it.
+    CreateVolume {
+        /// Its name.
+        name: Name,
+        /// Its pool.
+        pool: PoolId,
+        /// Bytes.
+        size: u64,
+        /// `None`: as its pool says.
+        ack: Option<AckPolicy>,
+        /// Which.
+        policy: Name,
+    },
 }
 
 impl PolicyCommand {
     /// See [`Command::version`].
     pub(crate) fn version(&self) -> u16 {
-        let terms = match self {
-            Self::Create { terms, .. } | Self::Change { terms, .. } => Some(terms),
-            _ => None,
-        };
-        terms.into_iter().flat_map(BTreeMap::keys).map(|term| term.version()).fold(POLICIES_SINCE, u16::max)
+        match self {
+            Self::Create { terms, .. } | Self::Change { terms, .. } => {
+                terms.keys().map(|term| term.version()).fold(POLICIES_SINCE, u16::max)
+            }
+            Self::SetReservable { .. } | Self::CreateVolume { .. } => RESERVATIONS_SINCE,
+            Self::Delete { .. } | Self::OfPool { .. } | Self::OfVolume { .. } => POLICIES_SINCE,
+        }
     }
 }
 
@@ -195,6 +218,13 @@ impl MetaState {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
                 self.policies.known(policy.as_ref())?;
                 set(&mut self.policies.of_volumes, *volume, policy.as_ref());
+            }
+            PolicyCommand::SetReservable { iops } => self.reservable_iops = *iops,
+            PolicyCommand::CreateVolume { name, pool, size, ack, policy } => {
+                self.policies.known(Some(policy))?;
+                let volume = self.create_volume(name, *pool, *size, *ack)?;
+                self.policies.of_volumes.insert(volume, policy.clone());
+                return Ok(Outcome::Volume(volume));
             }
         }
         Ok(Outcome::Done)

@@ -248,6 +248,8 @@ pub struct MetaState {
     pub policies: Policies,
     /// Volumes that may have data in pools that are not their own any more.
     pub leaving: BTreeMap<VolumeId, Leaving>,
+    /// Reads and writes a second that may be reserved, for all volumes together.
+    pub reservable_iops: u64,
     /// See [`Self::version`]. A snapshot says it in its header.
     #[serde(skip)]
     pub(crate) version: u16,
@@ -290,6 +292,7 @@ impl MetaState {
             tiers: BTreeMap::new(),
             policies: Policies::default(),
             leaving: BTreeMap::new(),
+            reservable_iops: 0,
             version: SNAPSHOT_VERSION_UNTOLD,
         }
     }

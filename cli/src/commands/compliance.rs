@@ -57,6 +57,9 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     if let Some(pool) = pool.filter(|pool| pool.worst_down > 0 && volume.redundancy != "empty") {
         return because(State::NotCompliant, format!("a host of pool {} is away: see `xsan health`", pool.name));
     }
+    if volume.reservation_missed {
+        return because(State::NotCompliant, format!("it gets less than is reserved: `xsan explain {}`", volume.name));
+    }
     if let Some(told) = &volume.pool_move {
         let from = told.from.join(", ");
         return match &told.waits_for {

@@ -44,6 +44,8 @@ struct Explained {
     gateway_us: u64,
     /// For which its policy held each request back, and which is no part of the others.
     held_us: u64,
+    /// The same for which it gave way to reservations.
+    gave_way_us: u64,
     devices: Vec<Device>,
     /// In words, the most important first.
     findings: Vec<String>,
@@ -122,6 +124,7 @@ fn of_volume(before: Option<&VolumeInfo>, now: &VolumeInfo) -> Explained {
         flush_us,
         gateway_us: write_us.saturating_sub(queue_us + journal_us + flush_us),
         held_us: mean(latency.held.saturating_sub(old_latency.held), reads.count() + writes.count()),
+        gave_way_us: mean(latency.gave_way.saturating_sub(old_latency.gave_way), reads.count() + writes.count()),
         ..Explained::default()
     }
 }
@@ -166,6 +169,16 @@ fn findings(found: &Explained, volume: &VolumeInfo) -> Vec<String> {
         let policy = volume.policy.as_deref().unwrap_or("its policy");
         told.push(format!("its guests wait for policy {policy} most: `xsan policy show {policy}`"));
     }
+    told.extend(match (volume.reserved_iops, volume.reservation_missed, found.gave_way_us > 0) {
+        (Some(iops), true, _) => Some(format!("it has lately got less than the {iops} a second that are reserved")),
+        (Some(iops), false, true) => {
+            Some(format!("beyond the {iops} a second that are reserved it gives way like all"))
+        }
+        (None, _, true) => {
+            Some("its guests give way, so that others get what is reserved: `xsan policy list`".to_owned())
+        }
+        _ => None,
+    });
     let parts = [
         (found.queue_us, "writes wait for others of this volume: guests ask for more at once than the journal takes"),
         (found.journal_us, "writes wait for the journal: for the disks below and the network between them"),
@@ -198,6 +211,9 @@ fn print(found: &Explained) {
     line("the rest, in the gateway", found.gateway_us);
     if found.held_us > 0 {
         output::put(&format!("each was held back by its policy for {} before", in_words(found.held_us)));
+    }
+    if found.gave_way_us > 0 {
+        output::put(&format!("each gave way to reservations for {} before", in_words(found.gave_way_us)));
     }
     let row = |device: &Device| {
         let times = [device.read_us, device.write_us, device.flush_us].map(in_words);

@@ -15,6 +15,7 @@ mod moves;
 mod output;
 mod policy;
 mod processes;
+mod reservable;
 mod serve;
 mod service;
 mod snapshot;

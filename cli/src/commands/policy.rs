@@ -1,6 +1,7 @@
 //! `xsan policy …`, and what `xsan pool set` and `xsan volume set` say about policies.
 
 use super::arguments::{name, seconds, size};
+use super::reservable::{self, ReservableArgs};
 use super::{Failure, Output, erasure_scheme, failure_domain, output};
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -16,7 +17,7 @@ use xsan_types::{Scheme, format_bytes};
 pub(super) enum PolicyCommand {
     /// Make a policy. Volumes are held to it once they or their pool have it.
     #[command(after_help = "Examples:
-  xsan policy create gold --max-iops 20000 --max-bandwidth 500MiB --burst 60s
+  xsan policy create gold --min-iops 2000 --max-iops 20000 --max-bandwidth 500MiB --burst 60s
   xsan policy create safe --ec 4+2 --failure-domain rack --ack persisted
   xsan volume set vm1 --policy gold                this volume
   xsan pool set default --policy gold              all volumes of the pool that have none of their own")]
@@ -52,6 +53,12 @@ pub(super) enum PolicyCommand {
         #[arg(value_parser = name)]
         name: String,
     },
+    /// Show or set how many reads and writes a second policies may reserve, for all volumes together.
+    #[command(after_help = "Examples:
+  xsan policy reservable                           how many may be, and how many are
+  xsan policy reservable --measure                 before the first reservation, and when hosts have come or gone
+  xsan policy reservable 50000                     if you know better")]
+    Reservable(ReservableArgs),
 }
 
 #[derive(Clone, Debug, Args)]
@@ -73,6 +80,9 @@ pub(super) struct TermArgs {
     /// once), or `none`.
     #[arg(long, value_parser = ["replicated", "persisted", "none"])]
     ack: Option<String>,
+    /// Reads and writes a second that each volume gets whatever others do; or `none`. See `xsan policy reservable`.
+    #[arg(long, value_name = "NUMBER", value_parser = number_or_none)]
+    min_iops: Option<u64>,
     /// Most reads and writes a second, of all clients together; or `none`.
     #[arg(long, value_name = "NUMBER", value_parser = number_or_none)]
     max_iops: Option<u64>,
@@ -96,7 +106,7 @@ fn or_none(text: &str, parse: impl FnOnce(&str) -> Result<u64, String>) -> Resul
 
 fn number_or_none(text: &str) -> Result<u64, String> {
     or_none(text, |text| {
-        text.parse().ok().filter(|number| *number > 0).ok_or_else(|| "say a number from 10 on".to_owned())
+        text.parse().ok().filter(|number| *number > 0).ok_or_else(|| "say a number above 0".to_owned())
     })
 }
 
@@ -110,6 +120,10 @@ fn seconds_or_none(text: &str) -> Result<u64, String> {
 
 impl TermArgs {
     async fn terms(self, client: &Client) -> Result<PolicyTerms, Failure> {
+        if self.min_iops.is_some_and(|least| least != NONE) {
+            // A host of an older release would leave it out without a word. It refuses this question.
+            reservable::fetch(client).await?;
+        }
         let copies = self.replicas.map(Scheme::replica).transpose();
         let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
         let pool = match (scheme, self.failure_domain) {
@@ -118,6 +132,7 @@ impl TermArgs {
             (None, None) => self.pool,
         };
         Ok(PolicyTerms {
+            min_iops: self.min_iops,
             max_iops: self.max_iops,
             max_bandwidth: self.max_bandwidth,
             burst_seconds: self.burst,
@@ -172,6 +187,7 @@ pub(super) async fn run(client: &Client, command: PolicyCommand, output: Output)
             let done: Done = client.call(Method::DELETE, &format!("/v1/policies/{name}"), &Done {}).await?;
             output::done(output, &done, &format!("policy {name} deleted"));
         }
+        PolicyCommand::Reservable(args) => reservable::run(client, args, output).await?,
     }
     Ok(())
 }
@@ -186,12 +202,13 @@ async fn find(client: &Client, name: &str) -> Result<PolicyInfo, Failure> {
 }
 
 fn in_text(terms: &PolicyTerms) -> String {
+    let reserved = terms.min_iops.map(|least| format!("reserves {least} reads and writes a second for each volume"));
     let iops = terms.max_iops.map(|most| format!("at most {most} reads and writes a second"));
     let bytes = terms.max_bandwidth.map(|most| format!("at most {} a second", format_bytes(most)));
     let burst = terms.burst_seconds.map(|time| format!("{} of it can be saved up", in_words(time)));
     let pool = terms.pool.as_ref().map(|pool| format!("in pool {pool}"));
     let ack = terms.ack.as_ref().map(|ack| format!("writes are acknowledged when they are {ack}"));
-    let told: Vec<String> = pool.into_iter().chain(iops).chain(bytes).chain(burst).chain(ack).collect();
+    let told: Vec<String> = [pool, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
     if told.is_empty() { "nothing".to_owned() } else { told.join(", ") }
 }
 
@@ -201,11 +218,12 @@ fn list(policies: &[PolicyInfo]) {
     }
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let row = |policy: &PolicyInfo| {
-        let PolicyTerms { max_iops, max_bandwidth, burst_seconds, pool, ack } = policy.terms.clone();
+        let PolicyTerms { min_iops, max_iops, max_bandwidth, burst_seconds, pool, ack } = policy.terms.clone();
         vec![
             policy.name.clone(),
             or_none(pool),
             or_none(ack),
+            or_none(min_iops.map(|least| least.to_string())),
             or_none(max_iops.map(|most| most.to_string())),
             or_none(max_bandwidth.map(|most| format!("{}/s", format_bytes(most)))),
             or_none(burst_seconds.map(in_words)),
@@ -213,8 +231,8 @@ fn list(policies: &[PolicyInfo]) {
             policy.volumes.len().to_string(),
         ]
     };
-    let header = ["POLICY", "POOL", "ACK", "MAX IOPS", "MAX BANDWIDTH", "BURST", "OF POOLS", "VOLUMES"];
-    output::table(&header, &[3, 4, 5, 7], policies.iter().map(row).collect());
+    let header = ["POLICY", "POOL", "ACK", "MIN IOPS", "MAX IOPS", "MAX BANDWIDTH", "BURST", "OF POOLS", "VOLUMES"];
+    output::table(&header, &[3, 4, 5, 6, 8], policies.iter().map(row).collect());
 }
 
 fn show(policy: &PolicyInfo) {

@@ -49,6 +49,8 @@ struct Use<'a> {
     state: &'a str,
     /// Its policy held requests back.
     is_held: bool,
+    /// Its requests waited, so that others get what is reserved for them.
+    gives_way: bool,
     /// Of the blocks that were looked for in the block cache, those that were found; `None`: none was looked for.
     cached_percent: Option<u64>,
     reads: Requests,
@@ -123,14 +125,15 @@ fn use_of<'a>(before: &[VolumeInfo], volume: &'a VolumeInfo, time: Duration) -> 
     let (reads, writes) = (latency.reads.since(&old_latency.reads), latency.writes.since(&old_latency.writes));
     let since = |count: fn(&EngineStatus) -> u64| count(engine).saturating_sub(old_engine.map_or(0, count));
     let (hits, misses) = (since(|engine| engine.cache_hits), since(|engine| engine.cache_misses));
-    let is_held = latency.held > old_latency.held;
-    let waits = is_held || volume.state == "waiting" && volume.clients > 0;
+    let (is_held, gives_way) = (latency.held > old_latency.held, latency.gave_way > old_latency.gave_way);
+    let waits = is_held || gives_way || volume.state == "waiting" && volume.clients > 0;
     (waits || reads.count() > 0 || writes.count() > 0).then(|| Use {
         volume: &volume.name,
         pool: &volume.pool,
         node: volume.node.as_deref(),
         state: &volume.state,
         is_held,
+        gives_way,
         cached_percent: hits.saturating_mul(100).checked_div(hits.saturating_add(misses)),
         reads: requests(reads, since(|engine| engine.read_bytes)),
         writes: requests(writes, since(|engine| engine.write_bytes)),
@@ -164,7 +167,11 @@ fn print(found: &[Use<'_>], most: usize) {
             let Requests { per_second, bytes_per_second, mean_us, p99_us } = *requests;
             [per_second.to_string(), format_bytes(bytes_per_second), in_words(mean_us), in_words(p99_us)]
         });
-        let state = if one.is_held { "at its limit" } else { one.state };
+        let state = match (one.gives_way, one.is_held) {
+            (true, _) => "gives way",
+            (false, true) => "at its limit",
+            (false, false) => one.state,
+        };
         let cached = one.cached_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"));
         let place = [state, one.node.unwrap_or("-")].map(str::to_owned);
         std::iter::once(one.volume.to_owned()).chain(numbers).chain([cached]).chain(place).collect()

@@ -104,6 +104,7 @@ pub(super) async fn restore(
         .as_ref()
         .map_or_else(String::new, |address| format!("; its service address {address} is another volume's by now"));
     output::done(output, &restored, &format!("volume {} is back{address}", restored.name));
+    super::reservable::warn_if_overbooked(client).await;
     Ok(())
 }
 

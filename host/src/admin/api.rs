@@ -386,6 +386,12 @@ pub struct VolumeInfo {
     /// How long its guests waited since it is served there; `None`: nobody serves it.
     #[serde(default)]
     pub latency_us: Option<GuestLatency>,
+    /// Reads and writes a second that its policy reserves for it.
+    #[serde(default)]
+    pub reserved_iops: Option<u64>,
+    /// It has lately got less than its policy reserves, though all others gave way.
+    #[serde(default)]
+    pub reservation_missed: bool,
 }
 
 /// How long guests waited for what was answered. The time for which a policy held requests back is not in it.
@@ -399,6 +405,8 @@ pub struct GuestLatency {
     /// For how long its policy held requests back, each counted by itself: no part of the times above.
     #[serde(default)]
     pub held: u64,
+    /// The same for how long they gave way to reservations.
+    pub gave_way: u64,
 }
 
 /// A volume's service address.

@@ -72,6 +72,13 @@ async fn text(cluster: &dyn Cluster) -> String {
         if leads {
             told.room(&status);
             told.jobs(&status.jobs);
+            told.gauge(
+                "xsan_reservable_iops",
+                &[],
+                "Reads and writes a second that may be reserved.",
+                view.reservable_iops,
+            );
+            told.gauge("xsan_reserved_iops", &[], "Reads and writes a second that are reserved.", view.reserved_iops());
         }
     }
     render(&told.0)
@@ -125,6 +132,8 @@ impl Told {
         add("xsan_volume_write_duration_seconds", help, Value::Histogram(writes));
         let help = "Whole seconds for which a policy held requests back, each counted by itself.";
         add("xsan_volume_held_seconds_total", help, Value::Counter(told.latency_us.held / 1_000_000));
+        let help = "Whole seconds for which requests gave way to reservations, each counted by itself.";
+        add("xsan_volume_gave_way_seconds_total", help, Value::Counter(told.latency_us.gave_way / 1_000_000));
         let engine = &told.engine;
         add("xsan_volume_read_bytes_total", "Bytes that guests read.", Value::Counter(engine.read_bytes));
         add("xsan_volume_write_bytes_total", "Bytes that guests wrote.", Value::Counter(engine.write_bytes));

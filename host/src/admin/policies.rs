@@ -9,11 +9,13 @@ use axum::routing::{get, patch, post};
 use axum::{Json, Router};
 use raft_meta::{AckPolicy, MetaError, MetaState, Name, PolicyCommand, Term, Terms};
 use serde::{Deserialize, Serialize};
-use xsan_types::{PoolId, format_bytes};
+use xsan_types::{BLOCK_BYTES, PoolId, format_bytes};
 
 /// Less would keep clients waiting for so long that they seem to be gone.
 const IOPS_MIN: u64 = 10;
 const BANDWIDTH_MIN: u64 = 1 << 20;
+/// More than any cluster does, and far from where sums overflow.
+const RESERVABLE_MAX: u64 = 1_000_000_000;
 const BURST_SECONDS_MAX: u64 = 3600;
 
 /// What takes a term away that is no number.
@@ -23,6 +25,8 @@ pub const NO_TERM: &str = "none";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicyTerms {
+    /// Reads and writes a second that are reserved for each volume.
+    pub min_iops: Option<u64>,
     /// Most reads and writes a second.
     pub max_iops: Option<u64>,
     /// Most bytes a second that are read and written.
@@ -66,10 +70,33 @@ pub struct PolicyInfo {
     pub volumes: Vec<String>,
 }
 
+/// Reads and writes a second, for all volumes together (RFC 0022).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reservable {
+    /// So many may be reserved.
+    pub iops: u64,
+    /// So many are.
+    pub reserved_iops: u64,
+}
+
+impl Reservable {
+    pub(super) fn of(view: &MetaState) -> Self {
+        Self { iops: view.reservable_iops, reserved_iops: view.reserved_iops() }
+    }
+}
+
+/// Says how many reads and writes a second may be reserved.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct SetReservable {
+    /// For all volumes together.
+    pub iops: u64,
+}
+
 pub(super) fn routes() -> Router<Admin> {
     Router::new()
         .route("/v1/policies", get(list).post(create))
         .route("/v1/policies/{name}", patch(change).delete(delete))
+        .route("/v1/reservable", get(reservable).post(set_reservable))
         .route("/v1/pools/{name}/policy", post(set_of_pool))
         .route("/v1/volumes/{name}/policy", post(set_of_volume))
 }
@@ -82,6 +109,7 @@ impl PolicyTerms {
         Self {
             pool: pool.map(|pool| pool.name.to_string()),
             ack: ack.map(|ack| ack.to_string()),
+            min_iops: number(Term::MinIops),
             max_iops: number(Term::MaxIops),
             max_bandwidth: number(Term::MaxBandwidth),
             burst_seconds: number(Term::Burst),
@@ -111,6 +139,7 @@ impl PolicyTerms {
             }
         }
         let changes = [
+            (Term::MinIops, self.min_iops),
             (Term::MaxIops, self.max_iops),
             (Term::MaxBandwidth, self.max_bandwidth),
             (Term::Burst, self.burst_seconds),
@@ -121,6 +150,15 @@ impl PolicyTerms {
                 Some(0) => drop(terms.remove(&term)),
                 Some(number) => drop(terms.insert(term, number)),
             }
+        }
+        let blocks = terms.get(&Term::MaxBandwidth).map(|bytes| bytes / BLOCK_BYTES);
+        let most = terms.get(&Term::MaxIops).copied().into_iter().chain(blocks).min();
+        if let (Some(&least), Some(most)) = (terms.get(&Term::MinIops), most)
+            && least > most
+        {
+            return refuse(format!(
+                "{least} reads and writes a second cannot be reserved where the limits allow {most}"
+            ));
         }
         if !terms.contains_key(&Term::MaxIops) && !terms.contains_key(&Term::MaxBandwidth) {
             if self.burst_seconds.is_some_and(|seconds| seconds > 0) {
@@ -196,6 +234,18 @@ async fn change(
 
 async fn delete(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<Done> {
     admin.cluster.propose(PolicyCommand::Delete { name: parse(&name)? }.into()).await?;
+    Ok(Json(Done {}))
+}
+
+async fn reservable(State(admin): State<Admin>) -> Answer<Reservable> {
+    Ok(Json(Reservable::of(&admin.cluster.view())))
+}
+
+async fn set_reservable(State(admin): State<Admin>, Json(request): Json<SetReservable>) -> Answer<Done> {
+    if request.iops > RESERVABLE_MAX {
+        return Err(ClusterError::Invalid(format!("{RESERVABLE_MAX} may be reservable at most")).into());
+    }
+    admin.cluster.propose(PolicyCommand::SetReservable { iops: request.iops }.into()).await?;
     Ok(Json(Done {}))
 }
 

@@ -1,6 +1,7 @@
 //! What is not as it should be: what happened, what it means for guests, what to do.
 
 use super::api::{MoveStatus, NodeStatus, PoolStatus, Problem, Rebuild, VolumeInfo};
+use super::policies::Reservable;
 use super::tiers::TierInfo;
 use crate::report::is_full;
 use crate::serving::export::KeptOut;
@@ -28,6 +29,8 @@ pub struct Seen<'a> {
     pub tiers: &'a [TierInfo],
     /// Clients that are kept from writing, by the name of their volume.
     pub kept_out: &'a [(&'a str, &'a KeptOut)],
+    /// What is reserved, and what may be.
+    pub reservable: Reservable,
     /// Else all of this may be old.
     pub metadata_answers: bool,
     /// The time, since 1970.
@@ -98,6 +101,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     }
     found.nearly_full(seen.filling);
     found.quotas(seen.volumes);
+    found.reservations(seen.volumes, seen.reservable);
     found.tiers(seen.tiers);
     found.late_snapshots(seen.volumes);
     found.addresses(seen.volumes);
@@ -383,6 +387,23 @@ impl Found {
                 let advice = format!("trim inside its guest, or give it more: `xsan volume set {name} --quota SIZE`");
                 self.warn("QUOTA_REACHED", name, text, advice);
             }
+        }
+    }
+
+    fn reservations(&mut self, volumes: &[VolumeInfo], Reservable { iops, reserved_iops }: Reservable) {
+        // A volume came back from the trash, or less can be kept than before.
+        if reserved_iops > iops {
+            let text = format!("{reserved_iops} reads and writes a second are reserved, and only {iops} can be kept");
+            let advice =
+                "reserve less: `xsan policy list`; or say that more can be kept: `xsan policy reservable --help`";
+            self.warn("OVERBOOKED", "policies", text, advice);
+        }
+        let missed: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.reservation_missed).collect();
+        if let Some(VolumeInfo { name, .. }) = missed.first() {
+            let text =
+                format!("{}: fewer reads and writes than are reserved, though all others gave way", these(&missed));
+            let advice = format!("`xsan explain {name}` tells why; if it stays so, reserve less: `xsan policy list`");
+            self.warn("RESERVATION_MISSED", subject(&missed), text, advice);
         }
     }
 

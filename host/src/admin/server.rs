@@ -23,7 +23,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::Job;
-use raft_meta::format::{LIMITS_SINCE, SHARED_SINCE};
+use raft_meta::format::{LIMITS_SINCE, RESERVATIONS_SINCE, SHARED_SINCE};
 use raft_meta::{
     AddressCommand, Command, MetaError, MetaState, Name, NodeState, OnFull, Outcome, PolicyCommand, ServiceAddress,
 };
@@ -272,7 +272,7 @@ async fn create_volume(State(admin): State<Admin>, Json(request): Json<CreateVol
         // Before a volume is made for it.
         admin.cluster.check_all_know(SHARED_SINCE).await?;
     }
-    let policy = request.policy.as_deref().map(|policy| super::policies::find(&view, policy)).transpose()?;
+    let mut policy = request.policy.as_deref().map(|policy| super::policies::find(&view, policy)).transpose()?;
     let quota = request.quota_bytes.map(quota_bytes).transpose()?;
     if quota.is_some() {
         admin.cluster.check_all_know(LIMITS_SINCE).await?;
@@ -282,8 +282,12 @@ async fn create_volume(State(admin): State<Admin>, Json(request): Json<CreateVol
         admin.cluster.check_address(request.name.clone(), place.clone()).await?;
         refuse_taken(&admin, place)?;
     }
-    let made = admin.cluster.propose(Command::CreateVolume { name, pool: pool.id, size, ack }).await?;
-    let Outcome::Volume(volume) = made else {
+    // Where nothing was ever reserved, hosts may not know the one command for both.
+    let create = match policy.take_if(|_| view.version() >= RESERVATIONS_SINCE) {
+        Some(policy) => PolicyCommand::CreateVolume { name, pool: pool.id, size, ack, policy }.into(),
+        None => Command::CreateVolume { name, pool: pool.id, size, ack },
+    };
+    let Outcome::Volume(volume) = admin.cluster.propose(create).await? else {
         return Err(ClusterError::Invalid("the metadata answered another command".into()).into());
     };
     if let Some(place) = place {

@@ -54,6 +54,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
         paused: &paused,
         tiers: &tiers,
         kept_out: &kept_out,
+        reservable: super::policies::Reservable::of(view),
         metadata_answers: facts.metadata_answers,
         now_millis: cluster.env().wall_millis(),
     });
@@ -485,6 +486,8 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
             address: address_info(facts, volume),
             engine: told.map(|told| told.engine.clone()),
             latency_us: told.map(|told| told.latency_us.clone()),
+            reserved_iops: view.reservation(volume.id),
+            reservation_missed: told.is_some_and(|told| told.reservation_missed),
             name,
         }
     };

@@ -12,6 +12,7 @@ use crate::host::Host;
 use crate::moves::maps::answers;
 use crate::report::NodeReport;
 use crate::serving::export::LostParts;
+use crate::serving::shares::Pressure;
 use crate::serving::standby::Read;
 use raft_meta::ReplicaId;
 use raft_meta::detector::Options;
@@ -39,6 +40,7 @@ const LOST: u16 = 12;
 const PIN: u16 = 13;
 const HELD: u16 = 14;
 const HOLD: u16 = 15;
+const PRESSURE: u16 = 16;
 
 /// Asks the owner of a volume to write a checkpoint, before it is asked to let the volume go.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -221,6 +223,7 @@ impl Service for MembershipService {
                 }
             }
             NEWS => Cluster::events(&*host).add(host.env().wall_millis(), decode::<News>(body).unwrap_or_default()),
+            PRESSURE => host.volumes().shares().hear(from.node, decode(body).unwrap_or_default()),
             // Of a newer release.
             _ => {}
         }
@@ -331,11 +334,21 @@ impl Host {
 
     /// Tells the other nodes what has happened. Lost, as messages may be, it is missing among their events.
     pub fn send_news(&self, news: &News) {
-        let Ok(body) = serde_json::to_vec(news) else { return };
+        if !news.is_empty() {
+            self.send_to_others(NEWS, news);
+        }
+    }
+
+    /// Has the volumes of the other nodes give way.
+    pub fn send_pressure(&self, pressure: Pressure) {
+        self.send_to_others(PRESSURE, &pressure);
+    }
+
+    fn send_to_others(&self, operation: u16, body: &impl Serialize) {
+        let Ok(body) = serde_json::to_vec(body) else { return };
         let view = self.view();
-        let others = view.nodes.values().filter(|node| answers(node.state) && node.id != self.node_id());
-        for node in others.filter(|_| !news.is_empty()) {
-            let _ = self.links().peer(node.id).send(Class::Control, ServiceId::MEMBERSHIP, NEWS, &body);
+        for node in view.nodes.values().filter(|node| answers(node.state) && node.id != self.node_id()) {
+            let _ = self.links().peer(node.id).send(Class::Control, ServiceId::MEMBERSHIP, operation, &body);
         }
     }
 

@@ -226,7 +226,14 @@ impl Export for VolumeExport {
     }
 
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
-        throttle::turn(&self.attached, bytes)
+        let Some(within_limits) = throttle::turn(&self.attached, bytes) else { return self.attached.share.turn(bytes) };
+        let share = Arc::clone(&self.attached.share);
+        Some(Box::pin(async move {
+            within_limits.await;
+            if let Some(turn) = share.turn(bytes) {
+                turn.await;
+            }
+        }))
     }
 
     fn info(&self) -> ExportInfo {
@@ -235,8 +242,9 @@ impl Export for VolumeExport {
 
     fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>> {
         let pieces = self.attached.volume.read(offset, u64::from(length));
-        let attached = Arc::clone(&self.attached);
+        let (attached, under_way) = (Arc::clone(&self.attached), self.attached.share.begin(length.into()));
         Box::pin(async move {
+            let _under_way = under_way;
             match attached.latency.of_read(pieces).await {
                 Ok(pieces) => Ok(pieces
                     .into_iter()
@@ -255,7 +263,9 @@ impl Export for VolumeExport {
 
     fn write(&self, offset: u64, data: Buf, fua: bool) -> Outcome<()> {
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
+        let under_way = attached.share.begin(data.len() as u64);
         let write = async move {
+            let _under_way = under_way;
             attached.latency.of_write(limits::write(Arc::clone(&attached), offset, data, fua, client_left)).await
         };
         self.told("write", Box::pin(write))

@@ -1,7 +1,8 @@
 //! How long guests wait for a volume: from when their request is taken to the answer.
-//! One that a policy holds back is not taken yet.
+//! One that a policy holds back, or that gives way, is not taken yet.
 
 use crate::admin::api::GuestLatency;
+use crate::serving::shares::Share;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use xsan_env::{Env, Histogram};
@@ -50,10 +51,10 @@ impl Latency {
         self.held.fetch_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// What was counted.
+    /// What was counted, here and by the volume's share.
     #[must_use]
-    pub fn told(&self) -> GuestLatency {
-        let held = self.held.load(Ordering::Relaxed);
-        GuestLatency { reads: self.reads.snapshot(), writes: self.writes.snapshot(), held }
+    pub fn told(&self, share: &Share) -> GuestLatency {
+        let (held, gave_way) = (self.held.load(Ordering::Relaxed), share.gave_way());
+        GuestLatency { reads: self.reads.snapshot(), writes: self.writes.snapshot(), held, gave_way }
     }
 }

@@ -9,6 +9,7 @@ pub mod limits;
 pub mod pools;
 mod registers;
 pub mod schedule;
+pub mod shares;
 pub mod snapshots;
 pub mod standby;
 pub mod throttle;

@@ -4,6 +4,7 @@ use crate::error::ClusterError;
 use crate::host::Host;
 use crate::membership::{Pin, Pinned};
 use crate::serving::schedule::{due_in, outdated};
+use crate::serving::shares::Share;
 use crate::serving::volumes::{Attached, VolumeManager};
 use crate::snapshots::name_of_time;
 use lsm_block::{Piece, VolumeError};
@@ -323,8 +324,8 @@ impl VolumeManager {
             tracing::warn!(snapshot = name, %error, "cannot be read");
             OpenError::Unavailable(error.to_string())
         })?;
-        let (volumes, other) = (self.clone(), Arc::default());
-        Ok(Arc::new(SnapshotExport { key, info, snapshot, volumes, volume, other }))
+        let (volumes, other, share) = (self.clone(), Arc::default(), self.shares().share());
+        Ok(Arc::new(SnapshotExport { key, info, snapshot, volumes, volume, other, share }))
     }
 
     /// Whether two snapshots of a volume hold the same.
@@ -359,6 +360,7 @@ struct SnapshotExport {
     volume: VolumeId,
     /// The one that it is compared with, and its number.
     other: Arc<OnceCell<(usize, Arc<lsm_block::Snapshot>)>>,
+    share: Arc<Share>,
 }
 
 type Outcome<T> = BoxFuture<'static, Result<T, ExportError>>;
@@ -381,9 +383,14 @@ impl Export for SnapshotExport {
         self.info.clone()
     }
 
+    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.share.turn(bytes)
+    }
+
     fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>> {
-        let pieces = self.snapshot.read(offset, u64::from(length));
+        let (pieces, under_way) = (self.snapshot.read(offset, u64::from(length)), self.share.begin(length.into()));
         Box::pin(async move {
+            let _under_way = under_way;
             let pieces = pieces.await.map_err(|error| error_of(&error))?;
             let piece = |piece| match piece {
                 Piece::Data(data) => ReadPiece::Data(data),

@@ -8,6 +8,7 @@ use crate::serving::homes::{self, HomeCare};
 use crate::serving::latency::Latency;
 use crate::serving::limits::{Limits, Waiting};
 use crate::serving::registers::{MetaRegisters, follow_home};
+use crate::serving::shares::{Reservation, Share, Shares};
 use crate::serving::snapshots::SnapshotCare;
 use crate::serving::throttle::Throttle;
 use crate::storage::growth::{Growth, Growths};
@@ -60,6 +61,7 @@ pub struct Attached {
     pub(crate) limits: Limits,
     pub(crate) latency: Latency,
     pub(super) throttle: Throttle,
+    pub(crate) share: Arc<Share>,
     name: RwLock<String>,
     /// Nanoseconds on the clock of its process.
     kept_until: AtomicU64,
@@ -171,6 +173,7 @@ struct Inner {
     findings: Findings,
     growths: Growths,
     waiting: Arc<Waiting>,
+    shares: Arc<Shares>,
 }
 
 /// Volumes of this process; cheap to clone.
@@ -183,6 +186,7 @@ impl VolumeManager {
     pub fn new(env: Env, buffers: BufPool, caches: CacheSizes, meta: Arc<dyn Consensus>, tuning: Tuning) -> Self {
         Self(Arc::new(Inner {
             findings: Findings::new(&env, tuning.reconcile_every),
+            shares: Shares::new(&env),
             env,
             buffers,
             cache: Arc::new(PageCache::new(caches.page_bytes)),
@@ -217,6 +221,12 @@ impl VolumeManager {
     #[must_use]
     pub fn findings(&self) -> &Findings {
         &self.0.findings
+    }
+
+    /// How much its volumes give way to reservations.
+    #[must_use]
+    pub fn shares(&self) -> &Arc<Shares> {
+        &self.0.shares
     }
 
     /// How full pools were, as far as this process has looked.
@@ -301,6 +311,7 @@ impl VolumeManager {
             limits: Limits::new(&self.0.env, &self.0.waiting),
             latency: Latency::new(&self.0.env),
             throttle: Throttle::default(),
+            share: self.0.shares.share(),
             name: RwLock::new(name.to_owned()),
             kept_until: AtomicU64::new(0),
             moved: AtomicBool::new(false),
@@ -380,7 +391,7 @@ impl VolumeManager {
         error
     }
 
-    /// Has volumes go to the pools that the metadata names, and acknowledge writes as it says.
+    /// Has volumes go to the pools that the metadata names, and acknowledge writes and have reservations as it says.
     pub fn follow(&self, view: &MetaState) {
         let served: Vec<_> = self.0.attached.lock().expect("attached lock").values().cloned().collect();
         served.iter().for_each(|attached| self.follow_one(attached, view));
@@ -391,6 +402,7 @@ impl VolumeManager {
         let is_old = view.epoch.0 < attached.store.home().change;
         let Some(record) = view.volume(attached.id).filter(|_| !is_old) else { return };
         attached.volume.set_ack(ack_of(record));
+        attached.share.reserve(Reservation::of(view, attached.id));
         if !follow_home(&attached.store, &self.0.pools, view, attached.id) {
             return;
         }

@@ -481,6 +481,41 @@ fn a_snapshot_of_version_12_is_read_and_still_written_alike() {
     assert_eq!((pools(VOLUME), pools(VolumeId(2))), (vec![PoolId(3), PoolId(1), PoolId(2)], vec![PoolId(2)]));
 }
 
+fn reservation_commands() -> Vec<Command> {
+    let ack = Some(AckPolicy::Persisted);
+    let commands = [
+        PolicyCommand::SetReservable { iops: 30_000 },
+        PolicyCommand::Create { name: name("gold"), terms: [(Term::MinIops, 2000)].into() },
+        PolicyCommand::OfVolume { volume: VOLUME, policy: Some(name("gold")) },
+        PolicyCommand::CreateVolume { name: name("vm2"), pool: PoolId(1), size: 4096, ack, policy: name("gold") },
+    ];
+    commands.map(Command::Policy).into()
+}
+
+fn snapshot_with_reservations() -> Vec<u8> {
+    let commands = [whole_cluster(), reservation_commands()].concat();
+    format::encode_snapshot(&state_after(&commands), commands.len() as u64)
+}
+
+#[test]
+fn a_snapshot_of_version_13_is_read_and_still_written_alike() {
+    let bytes = golden("snapshot-v13.bin", snapshot_with_reservations);
+    let (state, _) = format::decode_snapshot(&bytes).unwrap();
+    assert!(bytes == snapshot_with_reservations(), "the layout of version 13 has changed: make it version 14");
+    assert_eq!((state.version(), state.reservable_iops, state.reservation(VOLUME)), (13, 30_000, Some(2000)));
+}
+
+#[test]
+fn commands_about_reservations_are_read_and_still_written_alike() {
+    let written = || reservation_commands().iter().map(format::encode_command).collect::<Vec<_>>();
+    let bytes = golden("reservation-commands-v1.bin", || format::encode_frame(1, &written()));
+    let frame = format::frame_at(&bytes, 0).unwrap();
+    let read: Vec<Command> =
+        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
+    assert_eq!(read, reservation_commands());
+    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+}
+
 #[test]
 fn commands_about_homes_are_read_and_still_written_alike() {
     let commands = || home_commands().into_iter().map(Command::Home).collect::<Vec<_>>();
@@ -696,10 +731,10 @@ fn files_of_a_newer_release_are_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(format::decode_log(&bytes), Err(FormatError::Version { file: "meta.log", found: 2, newest: 1 })));
     let mut bytes = snapshot();
-    bytes[8] = 13;
+    bytes[8] = 14;
     let error = format::decode_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 13, newest: 12 }));
-    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 13"));
+    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 14, newest: 13 }));
+    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 14"));
     // A newer command in a log of this version: shown as unreadable, refused when opened.
     let mut newer = format::encode_command(&create_volume("x"));
     newer[0] = 7;

@@ -72,3 +72,51 @@ fn a_policy_stays_as_long_as_a_volume_has_it_that_is_not_in_the_trash() {
     ask(&mut state, TrashCommand::Restore { volume: OTHER, name: name("vm2") }).expect("back");
     assert_eq!(iops(&state, OTHER), None);
 }
+
+fn reserve(iops: u64) -> PolicyCommand {
+    PolicyCommand::Change { name: name("gold"), terms: [(Term::MinIops, iops)].into() }
+}
+
+#[test]
+fn no_more_is_reserved_than_may_be_whatever_the_command() {
+    let mut state = state_after(&served_volumes());
+    let overbooked = |reserved, reservable| Err(MetaError::Overbooked { reserved, reservable });
+    ask(&mut state, create("gold", 100)).expect("made");
+    ask(&mut state, reserve(1000)).expect("nobody has it");
+    assert_eq!(ask(&mut state, give(VOLUME, Some("gold"))), overbooked(1000, 0));
+    ask(&mut state, PolicyCommand::SetReservable { iops: 1500 }).expect("set");
+    ask(&mut state, give(VOLUME, Some("gold"))).expect("set");
+    ask(&mut state, PolicyCommand::OfPool { pool: PoolId(2), policy: Some(name("gold")) }).expect("it is empty");
+    let before = state.clone();
+    let refused: [Command; 4] = [
+        give(OTHER, Some("gold")).into(),
+        reserve(2000).into(),
+        HomeCommand::Change { volume: OTHER, pool: PoolId(2) }.into(),
+        Command::CreateVolume { name: name("vm3"), pool: PoolId(2), size: 4096, ack: None },
+    ];
+    for command in refused {
+        assert_eq!(state.apply(&command), overbooked(2000, 1500), "{command:?}");
+    }
+    let with =
+        |policy| PolicyCommand::CreateVolume { name: name("vm3"), pool: PoolId(2), size: 4096, ack: None, policy };
+    assert_eq!(ask(&mut state, with(name("gold"))), overbooked(2000, 1500));
+    assert_eq!(state, before);
+
+    ask(&mut state, PolicyCommand::SetReservable { iops: 999 }).expect("hosts may be lost");
+    ask(&mut state, create("slow", 10)).expect("made");
+    ask(&mut state, with(name("slow"))).expect("its own policy reserves nothing");
+}
+
+#[test]
+fn a_volume_comes_back_from_the_trash_though_its_reservation_was_given_to_another() {
+    let mut state = state_after(&[whole_cluster(), vec![create_volume("vm2")]].concat());
+    let commands = [create("gold", 100), reserve(1000), PolicyCommand::SetReservable { iops: 1000 }];
+    for command in commands.into_iter().chain([give(OTHER, Some("gold"))]) {
+        ask(&mut state, command).expect("set");
+    }
+    ask(&mut state, TrashCommand::Put { volume: OTHER, now_millis: 0, seconds: 60 }).expect("in the trash");
+    ask(&mut state, give(VOLUME, Some("gold"))).expect("it is free");
+    ask(&mut state, TrashCommand::Restore { volume: OTHER, name: name("vm2") }).expect("back");
+    ask(&mut state, reserve(600)).expect("less is never refused");
+    assert_eq!(state.reserved_iops(), 1200);
+}

@@ -352,6 +352,21 @@ fn a_snapshot_of_version_12_is_read_and_still_written_alike() {
     assert!(bytes == written(), "the layout of version 12 has changed: make it version 13");
 }
 
+/// The same with something that may be reserved.
+fn machine_with_reservable() -> Machine {
+    let mut machine = machine_with_leaving();
+    Arc::make_mut(&mut machine.state).apply(&PolicyCommand::SetReservable { iops: 30_000 }.into()).unwrap();
+    machine
+}
+
+#[test]
+fn a_snapshot_of_version_13_is_read_and_still_written_alike() {
+    let written = || encode_raft_snapshot(&machine_with_reservable());
+    let bytes = golden("raft-snapshot-v13.bin", written);
+    assert_eq!(decode_raft_snapshot(&bytes).unwrap(), machine_with_reservable());
+    assert!(bytes == written(), "the layout of version 13 has changed: make it version 14");
+}
+
 #[test]
 fn messages_of_version_1_are_read_and_still_written_alike() {
     let bytes = golden("raft-messages-v1.bin", message_file);
@@ -418,9 +433,9 @@ fn what_a_newer_release_wrote_is_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(decode_raft_log(&bytes), Err(FormatError::Version { file: "raft.log", found: 2, newest: 1 })));
     let mut bytes = encode_raft_snapshot(&machine());
-    bytes[8] = 13;
+    bytes[8] = 14;
     let error = decode_raft_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 13, newest: 12 }));
+    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 14, newest: 13 }));
     let mut bytes = encode(&messages()[0]);
     bytes[0] = 9;
     assert_eq!(decode(&bytes), Err(MessageError::Version { found: 9 }));

@@ -1,8 +1,10 @@
 //! Volumes are held to their policies, and others do not notice.
 
 use std::time::{Duration, Instant};
+use xsan_gateway::client::Request;
+use xsan_gateway::nbd::proto::command;
 use xsan_tests::cluster::Guest;
-use xsan_tests::{Cluster, eventually, within};
+use xsan_tests::{Cluster, Hosts, eventually, within};
 
 const SLOW_IOPS: u64 = 20;
 
@@ -54,4 +56,76 @@ async fn all_clients_of_a_volume_together_do_no_more_than_its_policy_allows() {
     cluster.ok(&["pool", "set", "default", "--no-policy"]);
     cluster.ok(&["volume", "set", "vm1", "--no-policy"]);
     cluster.ok(&["policy", "delete", "slow"]);
+}
+
+#[test]
+fn no_more_is_reserved_than_the_cluster_was_measured_to_keep() {
+    let cluster = Cluster::started();
+    cluster.ok(&["policy", "create", "gold", "--min-iops", "10"]);
+    let create = ["volume", "create", "vm1", "--size", "1GiB", "--policy", "gold"];
+    let refused = cluster.run(&create);
+    assert!(refused.code == 2 && refused.stderr.contains("xsan policy reservable --measure"), "{refused:?}");
+
+    // The pool's policy neither limits the measurement, nor has it refused.
+    cluster.ok(&["policy", "create", "slow", "--min-iops", "10", "--max-iops", "10"]);
+    cluster.ok(&["pool", "set", "default", "--policy", "slow"]);
+    let reservable = cluster.ok(&["policy", "reservable", "--measure"])["iops"].as_u64().expect("a number");
+    assert!(reservable > 10, "{reservable}");
+    let count = |kind| cluster.ok(&[kind, "list"]).as_array().expect("a list").len();
+    assert_eq!((count("volume"), count("policy")), (0, 2), "nothing is left of the refusal and the measurement");
+
+    cluster.ok(&create);
+    assert_eq!(cluster.ok(&["policy", "reservable"])["reserved_iops"], 10);
+    assert_eq!(cluster.run(&["policy", "set", "gold", "--min-iops", &(reservable + 1).to_string()]).code, 2);
+    assert_eq!(cluster.run(&["policy", "set", "slow", "--min-iops", "11"]).code, 2, "more than its limit");
+
+    // Less can be kept than before.
+    let lowered = cluster.run(&["policy", "reservable", "5"]);
+    assert!(lowered.code == 0 && lowered.stderr.contains("only 5 can be kept"), "{lowered:?}");
+    assert!(cluster.run(&["health"]).stdout.contains("OVERBOOKED"));
+}
+
+/// Keeps so many reads under way.
+async fn flood(mut guest: Guest, bytes: u64, depth: usize) {
+    guest.write(0, &vec![7; bytes as usize], 0).await.expect("a write");
+    let read = Request { command: command::READ, length: bytes, ..Request::default() };
+    for sent in 1.. {
+        guest.send(read).await.expect("sent");
+        if sent >= depth {
+            guest.wait_any().await.expect("an answer").1.succeeded().expect("a read");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn guests_of_other_hosts_give_way_to_a_reservation_and_one_that_cannot_be_kept_is_told() {
+    let hosts = Hosts::started(3);
+    hosts.ok(1, &["policy", "reservable", "1000000"]);
+    hosts.ok(1, &["policy", "create", "gold", "--min-iops", "1000000"]);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "1GiB", "--policy", "gold"]);
+    hosts.ok(1, &["volume", "create", "vm2", "--size", "1GiB"]);
+    let other = tokio::spawn(flood(hosts.connect(2, "vm2").await.expect("served"), 4096, 8));
+    let gave_way = || hosts.ok(2, &["volume", "stat", "vm2"])["latency_us"]["gave_way"].as_u64().expect("served");
+    assert_eq!(gave_way(), 0);
+
+    // It is owed 16 GiB a second.
+    let reserved = tokio::spawn(flood(hosts.connect(1, "vm1").await.expect("served"), 2 << 20, 16));
+    eventually(60, "the reservation is called missed", || {
+        let health = hosts.run(3, &["health"]).stdout;
+        if health.contains("RESERVATION_MISSED") && health.contains("vm1") { Ok(()) } else { Err(health) }
+    });
+    assert!(gave_way() > 0);
+    assert_eq!(hosts.ok(3, &["compliance"])[0]["state"], "not_compliant");
+
+    hosts.ok(1, &["policy", "set", "gold", "--min-iops", "none"]);
+    eventually(30, "nobody gives way any more", || {
+        let used = hosts.ok(3, &["top"]);
+        let is_free = |volume: &serde_json::Value| volume["gives_way"] == false;
+        let volumes = used.as_array().expect("volumes");
+        if volumes.len() == 2 && volumes.iter().all(is_free) { Ok(()) } else { Err(used.to_string()) }
+    });
+    for guest in [other, reserved] {
+        guest.abort();
+        assert!(guest.await.is_err_and(|error| error.is_cancelled()), "no request has failed");
+    }
 }
