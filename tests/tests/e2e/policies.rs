@@ -1,8 +1,6 @@
 //! Volumes are held to their policies, and others do not notice.
 
 use std::time::{Duration, Instant};
-use xsan_gateway::client::Request;
-use xsan_gateway::nbd::proto::command;
 use xsan_tests::cluster::Guest;
 use xsan_tests::{Cluster, Hosts, eventually, within};
 
@@ -85,14 +83,13 @@ fn no_more_is_reserved_than_the_cluster_was_measured_to_keep() {
     assert!(cluster.run(&["health"]).stdout.contains("OVERBOOKED"));
 }
 
-/// Keeps so many reads under way.
-async fn flood(mut guest: Guest, bytes: u64, depth: usize) {
-    guest.write(0, &vec![7; bytes as usize], 0).await.expect("a write");
-    let read = Request { command: command::READ, length: bytes, ..Request::default() };
+/// Keeps so many writes under way.
+async fn flood(mut guest: Guest, bytes: usize, depth: usize) {
+    let data = vec![7; bytes];
     for sent in 1.. {
-        guest.send(read).await.expect("sent");
+        guest.send(guest.write_request(0, &data, 0)).await.expect("sent");
         if sent >= depth {
-            guest.wait_any().await.expect("an answer").1.succeeded().expect("a read");
+            guest.wait_any().await.expect("an answer").1.succeeded().expect("a write");
         }
     }
 }
@@ -100,16 +97,17 @@ async fn flood(mut guest: Guest, bytes: u64, depth: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn guests_of_other_hosts_give_way_to_a_reservation_and_one_that_cannot_be_kept_is_told() {
     let hosts = Hosts::started(3);
+    hosts.ok(1, &["pool", "set", "default", "--on-full", "wait"]);
     hosts.ok(1, &["policy", "reservable", "1000000"]);
     hosts.ok(1, &["policy", "create", "gold", "--min-iops", "1000000"]);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "1GiB", "--policy", "gold"]);
     hosts.ok(1, &["volume", "create", "vm2", "--size", "1GiB"]);
-    let other = tokio::spawn(flood(hosts.connect(2, "vm2").await.expect("served"), 4096, 8));
+    let other = tokio::spawn(flood(hosts.connect(2, "vm2").await.expect("served"), 4096, 4));
     let gave_way = || hosts.ok(2, &["volume", "stat", "vm2"])["latency_us"]["gave_way"].as_u64().expect("served");
     assert_eq!(gave_way(), 0);
 
     // It is owed 16 GiB a second.
-    let reserved = tokio::spawn(flood(hosts.connect(1, "vm1").await.expect("served"), 2 << 20, 16));
+    let reserved = tokio::spawn(flood(hosts.connect(1, "vm1").await.expect("served"), 1 << 20, 32));
     eventually(60, "the reservation is called missed", || {
         let health = hosts.run(3, &["health"]).stdout;
         if health.contains("RESERVATION_MISSED") && health.contains("vm1") { Ok(()) } else { Err(health) }
@@ -117,7 +115,7 @@ async fn guests_of_other_hosts_give_way_to_a_reservation_and_one_that_cannot_be_
     assert!(gave_way() > 0);
     assert_eq!(hosts.ok(3, &["compliance"])[0]["state"], "not_compliant");
 
-    hosts.ok(1, &["policy", "set", "gold", "--min-iops", "none"]);
+    hosts.ok(1, &["policy", "set", "gold", "--min-iops", "none", "--max-iops", "10"]);
     eventually(30, "nobody gives way any more", || {
         let used = hosts.ok(3, &["top"]);
         let is_free = |volume: &serde_json::Value| volume["gives_way"] == false;
