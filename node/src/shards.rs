@@ -7,6 +7,7 @@ use crate::finish::{Finish, spawned};
 use crate::format::{Extent, LogRecord, SHARD_HEADER_BYTES, ShardEntry};
 use crate::places::Put;
 use crate::state::{Growing, OpenShard, map_range};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{Epoch, Incarnation, SEGMENT_BYTES_MAX, SegmentName, ShardId, VolumeId};
@@ -19,6 +20,8 @@ const VERIFY_BYTES: u64 = 1 << 20;
 const HEADER: u64 = SHARD_HEADER_BYTES as u64;
 
 type Calls<T> = Result<T, NodeError>;
+/// Entries of the index. A request may name a shard twice, and its space is freed once.
+type Found = BTreeMap<ShardId, ShardEntry>;
 
 impl Device {
     pub(crate) fn put_shard(self: &Arc<Self>, request: PutShard) -> NodeResult<()> {
@@ -106,6 +109,7 @@ impl Device {
         };
         self.flush().await?;
         self.give_back(&replaced);
+        self.give_back(&committed.freed);
         let _tenancy = self.tenancy.lock().await;
         if !self.is_unindexed(&committed) {
             // Freed or replaced meanwhile, and its space given back.
@@ -262,7 +266,7 @@ impl Device {
             let asked = segments.clone();
             let found = device
                 .index_call(move || {
-                    let mut found = Vec::new();
+                    let mut found = Found::new();
                     for segment in asked {
                         found.extend(index.of_segment(segment)?);
                     }
@@ -285,8 +289,8 @@ impl Device {
     /// Takes entries out of the index and frees their space; the caller holds the tenancy and found them under it. The log
     /// record stands before the space can be given to somebody else: log frames are written in order, and a later flush
     /// covers the earlier ones.
-    async fn drop_entries(self: &Arc<Self>, found: Vec<(ShardId, ShardEntry)>) -> Calls<()> {
-        let shards: Vec<ShardId> = found.iter().map(|(shard, _)| *shard).collect();
+    async fn drop_entries(self: &Arc<Self>, found: Found) -> Calls<()> {
+        let shards: Vec<ShardId> = found.keys().copied().collect();
         let index = Arc::clone(&self.index);
         let removed = shards.clone();
         self.index_call(move || index.remove(&removed)).await?;
@@ -294,7 +298,7 @@ impl Device {
             let mut inner = self.lock();
             Self::forget(&mut inner, &shards);
             inner.shards = inner.shards.saturating_sub(found.len() as u64);
-            for (_, entry) in &found {
+            for entry in found.values() {
                 inner.space.put_back(&entry.extents);
             }
         }
@@ -344,7 +348,7 @@ impl Device {
             let asked = shards.clone();
             let found = device
                 .index_call(move || {
-                    let mut found = Vec::new();
+                    let mut found = Found::new();
                     for shard in asked {
                         found.extend(index.get(shard)?.map(|entry| (shard, entry)));
                     }
@@ -399,7 +403,7 @@ impl Device {
         self.give_back(&self.withdraw_puts(&committed, |put| put.segment.volume == volume));
         self.give_back(&committed.freed);
         while !page.is_empty() {
-            self.drop_entries(page).await?;
+            self.drop_entries(page.into_iter().collect()).await?;
             let index = Arc::clone(&self.index);
             page = self.index_call(move || index.volume_page(volume, None, 1024)).await?;
         }

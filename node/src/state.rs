@@ -166,9 +166,10 @@ impl State {
                 (freed.unwrap_or_default(), None)
             }
             LogRecord::ShardPut { shard, entry } => {
-                // Finished in place: its space is the sealed shard's now.
-                self.open_shards.remove(&shard);
-                (Vec::new(), Some(IndexChange::Put(shard, entry)))
+                // An open shard that is being finished leaves its space to the sealed one. An idle one is replaced.
+                // Space with a write under way is given to nobody until the device is opened again.
+                let replaced = self.open_shards.remove(&shard).filter(|open| open.in_flight == 0);
+                (replaced.map(|open| open.space.extents).unwrap_or_default(), Some(IndexChange::Put(shard, entry)))
             }
             LogRecord::SegmentsFreed { segments } => {
                 let freed = self.free_open_shards(|shard| segments.contains(&shard.segment));

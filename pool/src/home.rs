@@ -6,7 +6,7 @@ use lsm_block::store::{
     Cooling, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult,
     Turn, Work,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
 use tokio::sync::watch;
 use xsan_env::Buf;
@@ -220,7 +220,8 @@ impl SegmentStore for HomeStore {
         let lists: Vec<_> = pools.map(|pool| pool.list_cold(volume)).collect();
         Box::pin(async move {
             let lists: Vec<Vec<SegmentName>> = futures::future::try_join_all(lists).await?;
-            Ok(lists.into_iter().flatten().collect())
+            // Pools may share a bucket.
+            Ok(BTreeSet::from_iter(lists.into_iter().flatten()).into_iter().collect())
         })
     }
 

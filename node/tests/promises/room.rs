@@ -184,3 +184,34 @@ fn a_deleted_volume_gives_all_its_space_back_at_once() {
         assert_eq!(node.devices().await.unwrap()[0].used, 0, "also after a restart");
     });
 }
+
+#[test]
+fn what_a_request_names_twice_is_freed_once() {
+    run(|env| async move {
+        let bench = Bench::new(&env, 64 << 20).await;
+        let node = bench.open(&env).await;
+        node.put_shard(shard(1)).await.unwrap();
+        let used = node.devices().await.unwrap()[0].used;
+        node.put_shard(shard(2)).await.unwrap();
+        node.put_shard(shard(3)).await.unwrap();
+        node.delete_segments(vec![segment(2), segment(9), segment(2)]).await.unwrap();
+        node.free_misplaced(DEVICE, vec![shard(3).shard; 2], shard(3).epoch).await.unwrap();
+        let left = node.devices().await.unwrap()[0];
+        assert_eq!((left.used, left.shards), (used, 1));
+    });
+}
+
+/// A position whose rows could not be finished is a hole, and is filled with a whole shard.
+#[test]
+fn an_open_shard_that_is_replaced_gives_its_space_back() {
+    run(|env| async move {
+        let bench = Bench::new(&env, 64 << 20).await;
+        let node = bench.open(&env).await;
+        let incarnation = node.devices().await.unwrap()[0].incarnation;
+        node.append_shard(DEVICE, incarnation, shard(1).shard, 0, vec![bytes(3, 65536)], Room::Free).await.unwrap();
+        node.put_shard(shard(1)).await.unwrap();
+        node.verify_shard(DEVICE, shard(1).shard).await.unwrap();
+        node.delete_segments(vec![segment(1)]).await.unwrap();
+        assert_eq!(node.devices().await.unwrap()[0].used, 0);
+    });
+}
