@@ -147,7 +147,10 @@ pub struct Space {
     pub live_bytes: u64,
     /// What is stored of it, dead blocks and the index included.
     pub stored_bytes: u64,
-    /// Of that, what only snapshots need.
+    /// By so much live data takes less of it, because it is compressed.
+    #[serde(default)]
+    pub saved_bytes: u64,
+    /// Of what is stored, what only snapshots need.
     #[serde(default)]
     pub held_bytes: u64,
     /// Garbage that cleaning cannot give back before snapshots go.
@@ -181,7 +184,7 @@ impl Space {
     /// What is stored, not live, and needed by no snapshot.
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
-        let stored = self.stored_bytes + self.borrowed_bytes + self.cold_live_bytes;
+        let stored = self.stored_bytes + self.saved_bytes + self.borrowed_bytes + self.cold_live_bytes;
         stored.saturating_sub(self.live_bytes).saturating_sub(self.held_bytes)
     }
 
@@ -189,7 +192,9 @@ impl Space {
     #[must_use]
     pub fn cleanable_bytes(&self) -> u64 {
         // A little stays in segments that are nearly all alive.
-        self.garbage_bytes().saturating_sub(self.pinned_garbage_bytes.max(self.live_bytes / GARBAGE_LEFT))
+        self.garbage_bytes().saturating_sub(
+            self.pinned_garbage_bytes.max(self.live_bytes.saturating_sub(self.saved_bytes) / GARBAGE_LEFT),
+        )
     }
 }
 
@@ -198,6 +203,7 @@ impl std::iter::Sum for Space {
         spaces.fold(Self::default(), |sum, one| Self {
             live_bytes: sum.live_bytes + one.live_bytes,
             stored_bytes: sum.stored_bytes + one.stored_bytes,
+            saved_bytes: sum.saved_bytes + one.saved_bytes,
             held_bytes: sum.held_bytes + one.held_bytes,
             pinned_garbage_bytes: sum.pinned_garbage_bytes + one.pinned_garbage_bytes,
             borrowed_bytes: sum.borrowed_bytes + one.borrowed_bytes,
@@ -381,6 +387,7 @@ pub fn space(status: &VolumeStatus) -> Space {
     Space {
         live_bytes,
         stored_bytes,
+        saved_bytes: status.saved_bytes,
         held_bytes,
         pinned_garbage_bytes: status.pinned_garbage_bytes,
         borrowed_bytes,

@@ -5,9 +5,9 @@ use std::time::Duration;
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{
-    ChangeToken, ClosedMember, Crc32c, DeviceId, Epoch, ErrorKind, FlushRequest, Generation, Incarnation, MemberRef,
-    PgId, PoolId, Register, RegisterChange, RegisterError, RegisterView, SealedSegment, SegmentName, SetId, ShardId,
-    ShardIndex, VolumeId,
+    BLOCK_BYTES, ChangeToken, ClosedMember, Crc32c, DeviceId, Epoch, ErrorKind, FlushRequest, Generation, Incarnation,
+    MemberRef, PgId, PoolId, Register, RegisterChange, RegisterError, RegisterView, SealedSegment, SegmentName, SetId,
+    ShardId, ShardIndex, VolumeId, crc32c,
 };
 
 /// Result of a store call.
@@ -94,6 +94,17 @@ pub enum Check {
     Blocks(Vec<Crc32c>),
     /// One CRC-32C over the whole range.
     Whole(Crc32c),
+}
+
+impl Check {
+    /// Whether these are the bytes that it proves.
+    #[must_use]
+    pub fn holds(&self, bytes: &[u8]) -> bool {
+        match self {
+            Self::Whole(crc) => crc32c(bytes) == *crc,
+            Self::Blocks(crcs) => bytes.chunks(BLOCK_BYTES as usize).map(crc32c).eq(crcs.iter().copied()),
+        }
+    }
 }
 
 /// Who waits for a read.

@@ -1,14 +1,14 @@
 //! The pool's bucket (RFC 0018): where segments lie as a whole that devices need not have.
 
 use crate::pool::Shared;
-use crate::read::{self, BLOCK};
-use lsm_block::store::{Check, Cooling, SegmentRead, StoreError, StoreResult};
+use crate::read;
+use lsm_block::store::{Cooling, SegmentRead, StoreError, StoreResult};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Moment};
-use xsan_types::{SegmentName, VolumeId, crc32c};
+use xsan_types::{SegmentName, VolumeId};
 
 /// How often something is read that turns out to be wrong.
 const TRIES: usize = 3;
@@ -161,7 +161,7 @@ async fn from_bucket(
             // Nobody has it: whoever comes back, it is lost.
             None if error == StoreError::NotFound => break,
             None => return Err(error),
-            Some(bytes) if bytes.len() == read.length as usize && holds(&read.check, &bytes) => {
+            Some(bytes) if bytes.len() == read.length as usize && read.check.holds(&bytes) => {
                 shared.stats.cold_reads.inc();
                 shared.stats.cold_read_bytes.add(bytes.len() as u64);
                 return Ok(bytes);
@@ -170,13 +170,6 @@ async fn from_bucket(
         }
     }
     Err(StoreError::Corrupt { segment: read.segment, offset: read.offset })
-}
-
-fn holds(check: &Check, bytes: &[u8]) -> bool {
-    match check {
-        Check::Whole(crc) => crc32c(bytes) == *crc,
-        Check::Blocks(crcs) => bytes.chunks(BLOCK).map(crc32c).eq(crcs.iter().copied()),
-    }
 }
 
 /// Segments that nothing needs any more; best effort.

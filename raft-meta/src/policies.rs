@@ -2,7 +2,7 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::{HOMES_SINCE, POLICIES_SINCE, RESERVATIONS_SINCE};
+use crate::format::{COMPRESSION_SINCE, HOMES_SINCE, POLICIES_SINCE, RESERVATIONS_SINCE};
 use crate::homes::HomeCommand;
 use crate::name::Name;
 use crate::state::{AckPolicy, MetaState};
@@ -26,6 +26,8 @@ pub enum Term {
     Ack,
     /// Reads and writes a second that are reserved for each volume.
     MinIops,
+    /// Segments are compressed: 1 for LZ4.
+    Compress,
 }
 
 impl Term {
@@ -35,6 +37,7 @@ impl Term {
             Self::MaxIops | Self::MaxBandwidth | Self::Burst => POLICIES_SINCE,
             Self::Pool | Self::Ack => HOMES_SINCE,
             Self::MinIops => RESERVATIONS_SINCE,
+            Self::Compress => COMPRESSION_SINCE,
         }
     }
 }
@@ -151,6 +154,12 @@ impl MetaState {
     pub fn pool_of_policy(&self, volume: VolumeId) -> Option<PoolId> {
         let terms = self.policies.named.get(self.policies.of_volumes.get(&volume)?)?;
         Some(PoolId(u32::try_from(*terms.get(&Term::Pool)?).ok()?))
+    }
+
+    /// Whether its policy has a volume's segments compressed.
+    #[must_use]
+    pub fn compresses(&self, volume: VolumeId) -> bool {
+        self.policy_of(volume).is_some_and(|(_, terms)| terms.contains_key(&Term::Compress))
     }
 
     /// What has to be done so that all volumes are as their policies say.

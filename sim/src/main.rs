@@ -28,6 +28,7 @@ xsan-sim: a cluster in one thread from one seed
   --idle           only seeds with idle volumes
   --snapshots      with snapshots and clones
   --homes          with volumes that change their pool
+  --compress       with compression that is switched on and off
   --daemons        whole daemons instead: who joins, who serves, and where guests find their volumes
   --keep-going     do not stop at the first failure
   --canaries       break each rule on purpose, and tell in which of N seeds a guest loses data by it
@@ -85,6 +86,7 @@ fn parse() -> Result<Arguments, String> {
             "--faults" => arguments.options.faults = number(words.next())?,
             "--beyond" => arguments.options.beyond = true,
             "--snapshots" => arguments.options.snapshots = true,
+            "--compress" => arguments.options.compress = true,
             "--homes" => arguments.options.homes = true,
             "--trace" => arguments.options.print = true,
             "--logs" => arguments.logs = true,
@@ -189,12 +191,13 @@ fn main() -> ExitCode {
             Err(failure) => {
                 failures += 1;
                 println!(
-                    "FAILED {failure}\n  again: xsan-sim --seed {seed:#x} --faults {}{}{}{}{} --trace",
+                    "FAILED {failure}\n  again: xsan-sim --seed {seed:#x} --faults {}{}{}{}{}{} --trace",
                     least_faults(run, seed, arguments.options),
                     if arguments.daemons { " --daemons" } else { "" },
                     if arguments.options.beyond { " --beyond" } else { "" },
                     if arguments.options.snapshots { " --snapshots" } else { "" },
-                    if arguments.options.homes { " --homes" } else { "" }
+                    if arguments.options.homes { " --homes" } else { "" },
+                    if arguments.options.compress { " --compress" } else { "" }
                 );
                 if !arguments.keep_going {
                     break;

@@ -338,8 +338,12 @@ fn put_sector(bytes: &mut Vec<u8>, offset: u64, stamp: u64) {
     bytes.extend_from_slice(&stamp.to_le_bytes());
     bytes.extend_from_slice(&offset.to_le_bytes());
     let mut word = mix(stamp ^ mix(offset));
-    for _ in 2..SECTOR / 8 {
-        word = word.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23) ^ stamp;
+    // Most writes shrink when they are compressed, each by its own measure.
+    let noisy_words = mix(stamp) % (SECTOR / 8 * 5 / 4);
+    for at in 2..SECTOR / 8 {
+        if at < noisy_words {
+            word = word.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23) ^ stamp;
+        }
         bytes.extend_from_slice(&word.to_le_bytes());
     }
 }

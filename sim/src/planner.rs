@@ -583,8 +583,9 @@ impl Planner {
     async fn check(&self, volume: &TestVolume) {
         let served = self.world.newest_gateway().and_then(|gateway| gateway.volume(volume.id));
         let Some(attached) = served else { return };
-        let copied = attached.volume.status().counters.copied_blocks;
-        self.world.tally.copied.fetch_add(copied, Ordering::Relaxed);
+        let status = attached.volume.status();
+        self.world.tally.copied.fetch_add(status.counters.copied_blocks, Ordering::Relaxed);
+        self.world.tally.saved.fetch_add(status.saved_bytes, Ordering::Relaxed);
         let bytes = attached.volume.size();
         for offset in (0..bytes).step_by(PIECE_BYTES as usize) {
             let ticket = volume.model().reading(offset);

@@ -2,6 +2,7 @@
 
 use crate::bucket;
 use crate::canary::Canary;
+use crate::compression;
 use crate::executor::{Dice, Executor, Limits};
 use crate::homes;
 use crate::planner::Planner;
@@ -26,6 +27,8 @@ pub struct Options {
     pub snapshots: bool,
     /// Make two pools at least, and have volumes go from one to the other.
     pub homes: bool,
+    /// Switch compression on and off.
+    pub compress: bool,
     /// Tell the story on standard error as it happens.
     pub print: bool,
 }
@@ -40,7 +43,15 @@ impl Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { faults: 12, canary: Canary::Off, beyond: false, snapshots: false, homes: false, print: false }
+        Self {
+            faults: 12,
+            canary: Canary::Off,
+            beyond: false,
+            snapshots: false,
+            homes: false,
+            compress: false,
+            print: false,
+        }
     }
 }
 
@@ -65,6 +76,8 @@ pub struct Report {
     pub takeovers: u64,
     /// Blocks copied by cleaners, as far as the last owners know.
     pub copied: u64,
+    /// Bytes that compression saved when volumes were checked.
+    pub saved: u64,
 }
 
 /// A run that broke a promise or did not end.
@@ -157,6 +170,10 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     if options.homes {
         drop(world.env.spawn("homes", homes::run(Arc::clone(&world), dice.clone())));
     }
+    if options.compress {
+        let dice = Dice::new(!seed);
+        drop(world.env.spawn("compression", compression::run(Arc::clone(&world), dice)));
+    }
     planner.run(options.faults).await;
     planner.finish().await;
     let of = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
@@ -168,6 +185,7 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         errors: of(&world.tally.errors),
         takeovers: of(&world.tally.takeovers),
         copied: of(&world.tally.copied),
+        saved: of(&world.tally.saved),
         ..Report::default()
     }
 }

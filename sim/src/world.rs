@@ -128,6 +128,8 @@ pub struct Tally {
     pub faults: AtomicU64,
     /// Blocks that the last owners had copied to clean segments when their volumes were read at the end.
     pub copied: AtomicU64,
+    /// Bytes that compression saved.
+    pub saved: AtomicU64,
 }
 
 impl Tally {

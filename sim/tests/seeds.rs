@@ -2,8 +2,15 @@
 
 use xsan_sim::{Canary, Options, first_seen, simulate, simulate_daemons};
 
-const SMALL: Options =
-    Options { faults: 4, canary: Canary::Off, beyond: false, snapshots: false, homes: false, print: false };
+const SMALL: Options = Options {
+    faults: 4,
+    canary: Canary::Off,
+    beyond: false,
+    snapshots: false,
+    homes: false,
+    compress: false,
+    print: false,
+};
 
 #[test]
 fn the_same_seed_twice_gives_the_same_trace() {
@@ -48,6 +55,15 @@ fn snapshots_and_clones_hold_whatever_happens() {
             panic!("{failure}\nagain: cargo xtask sim --snapshots --seed {seed:#x} --faults 4 --trace");
         }
     }
+}
+
+#[test]
+fn compressed_data_holds_whatever_happens() {
+    let run = |seed| match simulate(seed, Options { compress: true, snapshots: true, ..SMALL }) {
+        Ok(report) => report.saved,
+        Err(failure) => panic!("{failure}\nagain: cargo xtask sim --compress --snapshots --seed {seed:#x} --faults 4"),
+    };
+    assert!((400..406).map(run).sum::<u64>() > 0, "nothing was compressed");
 }
 
 #[test]

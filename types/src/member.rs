@@ -42,11 +42,11 @@ pub struct MemberRef {
 pub struct SealedSegment {
     /// The name.
     pub name: SegmentName,
-    /// Logical bytes: blocks, then the footer.
+    /// Bytes before redundancy: blocks, then the footer; or the pages that hold both, if it is compressed.
     pub bytes: u64,
-    /// Where the footer (the block list) starts: a multiple of 4096. The blocks lie dense before it.
+    /// Where the footer (the block list) starts, before any compression: a multiple of 4096. The blocks lie dense before it.
     pub footer_offset: u64,
-    /// CRC-32C of the footer's bytes (`footer_offset..bytes`).
+    /// CRC-32C of the footer's bytes.
     pub footer_crc: Crc32c,
     /// Positions whose devices were away at the seal, a bit per shard index: a taker goes on filling them.
     pub holes: u64,
@@ -57,6 +57,12 @@ impl SealedSegment {
     #[must_use]
     pub fn missing(&self) -> Vec<ShardIndex> {
         (0..64).filter(|index| self.holes >> index & 1 == 1).map(ShardIndex).collect()
+    }
+
+    /// Only a compressed segment is shorter than its blocks.
+    #[must_use]
+    pub fn is_compressed(&self) -> bool {
+        self.bytes < self.footer_offset
     }
 
     /// Data blocks before the footer.

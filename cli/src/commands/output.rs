@@ -291,6 +291,9 @@ pub(super) fn pool(pool: &PoolStatus) {
     line!("reserved   {}", known(room.reserved_bytes));
     line!("usable     {}", known(room.usable_bytes));
     line!("live       {}", known(room.live_bytes));
+    if let Some(bytes) = room.saved_bytes.filter(|bytes| *bytes > 0) {
+        line!("saved      {} of it, by compression", format_bytes(bytes));
+    }
     line!("garbage    {}", known(room.garbage_bytes));
     line!("snapshots  {}", known(room.snapshot_bytes));
     if let Some(bytes) = room.cold_bytes.filter(|bytes| *bytes > 0) {
@@ -401,6 +404,9 @@ pub(super) fn volume(volume: &VolumeInfo) {
     line!("size        {} ({} bytes)", format_bytes(volume.size), volume.size);
     line!("live        {}", known(volume.live_bytes));
     line!("stored      {}", known(volume.stored_bytes));
+    if let Some(bytes) = volume.saved_bytes.filter(|bytes| *bytes > 0) {
+        line!("saved       {} of what is live, by compression", format_bytes(bytes));
+    }
     if volume.snapshots > 0 {
         line!("snapshots   {} ({} only for them)", volume.snapshots, known(volume.snapshot_bytes));
     }

@@ -19,6 +19,7 @@ pub(super) enum PolicyCommand {
     #[command(after_help = "Examples:
   xsan policy create gold --min-iops 2000 --max-iops 20000 --max-bandwidth 500MiB --burst 60s
   xsan policy create safe --ec 4+2 --failure-domain rack --ack persisted
+  xsan policy create small --compress
   xsan volume set vm1 --policy gold                this volume
   xsan pool set default --policy gold              all volumes of the pool that have none of their own")]
     Create {
@@ -80,6 +81,12 @@ pub(super) struct TermArgs {
     /// once), or `none`.
     #[arg(long, value_parser = ["replicated", "persisted", "none"])]
     ack: Option<String>,
+    /// Compress what is written from now on. Data that does not shrink is stored as it is.
+    #[arg(long)]
+    compress: bool,
+    /// Do not compress any more. What is compressed stays so until it is written again.
+    #[arg(long, conflicts_with = "compress")]
+    no_compress: bool,
     /// Reads and writes a second that each volume gets whatever others do; or `none`. See `xsan policy reservable`.
     #[arg(long, value_name = "NUMBER", value_parser = number_or_none)]
     min_iops: Option<u64>,
@@ -138,6 +145,7 @@ impl TermArgs {
             burst_seconds: self.burst,
             pool,
             ack: self.ack,
+            compress: (self.compress || self.no_compress).then_some(self.compress),
         })
     }
 }
@@ -208,7 +216,8 @@ fn in_text(terms: &PolicyTerms) -> String {
     let burst = terms.burst_seconds.map(|time| format!("{} of it can be saved up", in_words(time)));
     let pool = terms.pool.as_ref().map(|pool| format!("in pool {pool}"));
     let ack = terms.ack.as_ref().map(|ack| format!("writes are acknowledged when they are {ack}"));
-    let told: Vec<String> = [pool, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
+    let compress = (terms.compress == Some(true)).then(|| "new data is compressed".to_owned());
+    let told: Vec<String> = [pool, compress, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
     if told.is_empty() { "nothing".to_owned() } else { told.join(", ") }
 }
 
@@ -218,11 +227,13 @@ fn list(policies: &[PolicyInfo]) {
     }
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let row = |policy: &PolicyInfo| {
-        let PolicyTerms { min_iops, max_iops, max_bandwidth, burst_seconds, pool, ack } = policy.terms.clone();
+        let PolicyTerms { min_iops, max_iops, max_bandwidth, burst_seconds, pool, ack, compress } =
+            policy.terms.clone();
         vec![
             policy.name.clone(),
             or_none(pool),
             or_none(ack),
+            or_none(compress.filter(|compress| *compress).map(|_| "yes".to_owned())),
             or_none(min_iops.map(|least| least.to_string())),
             or_none(max_iops.map(|most| most.to_string())),
             or_none(max_bandwidth.map(|most| format!("{}/s", format_bytes(most)))),
@@ -231,8 +242,9 @@ fn list(policies: &[PolicyInfo]) {
             policy.volumes.len().to_string(),
         ]
     };
-    let header = ["POLICY", "POOL", "ACK", "MIN IOPS", "MAX IOPS", "MAX BANDWIDTH", "BURST", "OF POOLS", "VOLUMES"];
-    output::table(&header, &[3, 4, 5, 6, 8], policies.iter().map(row).collect());
+    let header =
+        ["POLICY", "POOL", "ACK", "COMPRESS", "MIN IOPS", "MAX IOPS", "MAX BANDWIDTH", "BURST", "OF POOLS", "VOLUMES"];
+    output::table(&header, &[4, 5, 6, 7, 9], policies.iter().map(row).collect());
 }
 
 fn show(policy: &PolicyInfo) {

@@ -2,6 +2,7 @@
 #![allow(clippy::ptr_arg, reason = "a repair may make its input longer, and all of them have one type")]
 
 pub mod admin_api;
+pub mod compressed;
 pub mod device;
 pub mod footer;
 pub mod identity;
@@ -48,6 +49,7 @@ pub const ALL: &[Target] = &[
     shard_header::TARGET,
     record::TARGET,
     footer::TARGET,
+    compressed::TARGET,
     recovery::TARGET,
     index::TARGET,
     settings::TARGET,

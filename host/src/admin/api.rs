@@ -288,6 +288,8 @@ pub struct PoolRoom {
     pub usable_bytes: Option<u64>,
     /// What guests have written and not discarded, at most; not known if that of a volume is not.
     pub live_bytes: Option<u64>,
+    /// By so much that takes less, because it is compressed.
+    pub saved_bytes: Option<u64>,
     /// What is stored, not live, and needed by no snapshot.
     pub garbage_bytes: Option<u64>,
     /// What only snapshots need.
@@ -324,7 +326,10 @@ pub struct VolumeInfo {
     /// What is stored of it, without parity and copies; `None`: not known.
     #[serde(default)]
     pub stored_bytes: Option<u64>,
-    /// Of that, what only snapshots need; `None`: not known.
+    /// By so much live data takes less of it, because it is compressed; `None`: not known.
+    #[serde(default)]
+    pub saved_bytes: Option<u64>,
+    /// Of what is stored, what only snapshots need; `None`: not known.
     #[serde(default)]
     pub snapshot_bytes: Option<u64>,
     /// Live data that lies in the pool's bucket; `None`: not known.

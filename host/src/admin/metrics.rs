@@ -166,6 +166,7 @@ impl Told {
             gauge("xsan_volume_live_bytes", help, volume.live_bytes);
             let help = "What is stored of a volume, without parity and copies.";
             gauge("xsan_volume_stored_bytes", help, volume.stored_bytes);
+            gauge("xsan_volume_saved_bytes", "What compression saves of a volume's live data.", volume.saved_bytes);
             gauge("xsan_volume_quota_bytes", "Most that may be live of a volume.", volume.quota_bytes);
         }
         for pool in &status.pools {

@@ -21,7 +21,7 @@ const BURST_SECONDS_MAX: u64 = 3600;
 /// What takes a term away that is no number.
 pub const NO_TERM: &str = "none";
 
-/// What a policy says. In a request: `None` changes nothing, 0 or `none` takes a term away.
+/// What a policy says. In a request: `None` changes nothing, 0, `false` or `none` takes a term away.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicyTerms {
@@ -37,6 +37,8 @@ pub struct PolicyTerms {
     pub pool: Option<String>,
     /// When writes are acknowledged: `replicated` or `persisted`.
     pub ack: Option<String>,
+    /// Whether what is written from now on is compressed.
+    pub compress: Option<bool>,
 }
 
 /// Makes a policy.
@@ -109,6 +111,7 @@ impl PolicyTerms {
         Self {
             pool: pool.map(|pool| pool.name.to_string()),
             ack: ack.map(|ack| ack.to_string()),
+            compress: terms.contains_key(&Term::Compress).then_some(true),
             min_iops: number(Term::MinIops),
             max_iops: number(Term::MaxIops),
             max_bandwidth: number(Term::MaxBandwidth),
@@ -143,6 +146,7 @@ impl PolicyTerms {
             (Term::MaxIops, self.max_iops),
             (Term::MaxBandwidth, self.max_bandwidth),
             (Term::Burst, self.burst_seconds),
+            (Term::Compress, self.compress.map(u64::from)),
         ];
         for (term, number) in changes {
             match number {

@@ -293,6 +293,7 @@ fn pool_room(room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> 
         usable_bytes: Some(room.usable_bytes),
         // What clones share is there once.
         live_bytes: room.volumes.map(|space| space.live_bytes.saturating_sub(space.borrowed_bytes)),
+        saved_bytes: room.volumes.map(|space| space.saved_bytes),
         garbage_bytes: room.volumes.map(|space| space.garbage_bytes()),
         snapshot_bytes: room.volumes.map(|space| space.held_bytes),
         cold_bytes: room.volumes.map(|space| space.cold_live_bytes),
@@ -448,6 +449,7 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
             size: told.map_or(volume.register().size, |told| told.size),
             live_bytes: space.map(|space| space.live_bytes),
             stored_bytes: space.map(|space| space.stored_bytes),
+            saved_bytes: space.map(|space| space.saved_bytes),
             snapshot_bytes: space.map(|space| space.held_bytes),
             cold_bytes: space.map(|space| space.cold_live_bytes),
             borrowed_bytes: space.filter(|_| view.is_clone(volume.id)).map(|space| space.borrowed_bytes),

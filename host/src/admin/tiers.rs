@@ -73,6 +73,8 @@ pub(super) fn infos(facts: &Facts) -> Vec<TierInfo> {
     let info = |pool: &raft_meta::Pool| {
         let tier = facts.view.tiers.get(&pool.id)?;
         let Held { bytes, live_bytes, unknown } = Held::of(&facts.view, &known, pool);
+        // Compressed data comes back compressed.
+        let live_bytes = live_bytes.min(bytes);
         let told: Vec<&TierReport> = facts.reports().filter_map(|report| report.tiers.get(&pool.id)).collect();
         Some(TierInfo {
             pool: pool.name.to_string(),

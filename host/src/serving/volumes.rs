@@ -391,7 +391,7 @@ impl VolumeManager {
         error
     }
 
-    /// Has volumes go to the pools that the metadata names, and acknowledge writes and have reservations as it says.
+    /// Has volumes go to the pools that the metadata names, and acknowledge writes, compress and have reservations as it says.
     pub fn follow(&self, view: &MetaState) {
         let served: Vec<_> = self.0.attached.lock().expect("attached lock").values().cloned().collect();
         served.iter().for_each(|attached| self.follow_one(attached, view));
@@ -402,6 +402,7 @@ impl VolumeManager {
         let is_old = view.epoch.0 < attached.store.home().change;
         let Some(record) = view.volume(attached.id).filter(|_| !is_old) else { return };
         attached.volume.set_ack(ack_of(record));
+        attached.volume.set_compression(view.compresses(attached.id));
         attached.share.reserve(Reservation::of(view, attached.id));
         if !follow_home(&attached.store, &self.0.pools, view, attached.id) {
             return;

@@ -6,6 +6,7 @@
 
 use super::format::{Location, Page};
 use super::hash::FixedState;
+use crate::BlockCache;
 use hashbrown::HashMap;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -104,6 +105,8 @@ impl Shard {
 pub struct PageCache {
     shards: [Mutex<Shard>; SHARDS],
     bytes_max: usize,
+    /// Tables of compressed segments: they tell where blocks lie, as pages do.
+    pub(crate) tables: BlockCache,
     hits: AtomicU64,
     misses: AtomicU64,
 }
@@ -116,11 +119,13 @@ impl Default for PageCache {
 }
 
 impl PageCache {
-    /// A cache of at most `bytes_max` bytes.
+    /// A cache of at most `bytes_max` bytes, and a quarter more once compressed segments are read.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let shards = std::array::from_fn(|_| Mutex::default());
-        Self { shards, bytes_max, hits: AtomicU64::new(0), misses: AtomicU64::new(0) }
+        // A block takes 4 bytes of a table, and about 16 of a page.
+        let tables = BlockCache::new(bytes_max as u64 / 4);
+        Self { shards, bytes_max, tables, hits: AtomicU64::new(0), misses: AtomicU64::new(0) }
     }
 
     /// The bound.

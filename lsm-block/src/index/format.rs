@@ -368,7 +368,8 @@ impl Page {
             let [number, _, pool, group, bytes, footer, crc, ..] = self.live_row(row);
             let sound = before < Some(number)
                 && [pool, group, crc].into_iter().all(|value| value <= u64::from(u32::MAX))
-                && footer <= bytes;
+                // A compressed segment is shorter than its blocks.
+                && footer <= bytes.max(SEGMENT_BYTES_MAX);
             before = Some(number);
             sound
         })

@@ -30,26 +30,28 @@ pub(super) fn victims(
     limits: PassLimits,
 ) -> Vec<u64> {
     let is_candidate = |line: &&Line| line.number < border && line.live > 0 && !skipped.contains(&line.number);
-    let mut found: Vec<(f64, u64, u64, u64)> = lines
+    let stored = |line: &Line| line.bytes.max(SEGMENT_BYTES_MIN);
+    let mut found: Vec<(f64, &Line)> = lines
         .iter()
         .filter(is_candidate)
         .filter_map(|line| {
-            let (live, stored) = (line.live.saturating_mul(BLOCK_BYTES), line.bytes.max(SEGMENT_BYTES_MIN));
-            let part = live as f64 / stored as f64;
+            let part = line.live_share(stored(line)) as f64 / stored(line) as f64;
             let part_max = if line.number <= newest_pin { limits.pinned_part_max } else { limits.live_part_max };
-            (part <= part_max).then(|| (score(part, border - line.number), line.number, live, stored))
+            (part <= part_max).then(|| (score(part, border - line.number), line))
         })
         .collect();
-    found.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-    let (mut copied, mut freed) = (0_u64, 0_u64);
+    found.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then(a.1.number.cmp(&b.1.number)));
+    let (mut plain, mut copied, mut freed) = (0_u64, 0_u64, 0_u64);
     let mut chosen = Vec::new();
-    for (_, number, live, stored) in found {
-        if copied.saturating_add(live) > limits.copied_bytes_max {
+    for (_, line) in found {
+        // The limit counts plain bytes: nobody knows how well the survivors shrink.
+        plain = plain.saturating_add(line.live.saturating_mul(BLOCK_BYTES));
+        if plain > limits.copied_bytes_max {
             break;
         }
-        copied += live;
-        freed = freed.saturating_add(stored);
-        chosen.push(number);
+        copied += line.live_share(stored(line));
+        freed = freed.saturating_add(stored(line));
+        chosen.push(line.number);
     }
     let gain = freed.saturating_sub(copied.max(SEGMENT_BYTES_MIN));
     if gain >= limits.gain_bytes_min.max(1) { chosen } else { Vec::new() }

@@ -57,9 +57,7 @@ use pins::Pins;
 use segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
-use xsan_types::{
-    BLOCK_BYTES, BlockRange, CheckpointRef, PgId, PoolId, SealedSegment, SegmentName, ShardIndex, VolumeId,
-};
+use xsan_types::{BlockRange, CheckpointRef, PgId, PoolId, SealedSegment, SegmentName, ShardIndex, VolumeId};
 
 /// Pages of the live list read at once when a checkpoint is opened.
 const LIVE_PAGES_AHEAD: usize = 16;
@@ -425,11 +423,18 @@ impl Index {
         self.state().segments.stored_bytes()
     }
 
+    /// By so much live data takes less of them, because it is compressed.
+    #[must_use]
+    pub fn saved_bytes(&self) -> u64 {
+        let state = self.state();
+        state.segments.saved_bytes(state.newer_blocks())
+    }
+
     /// Bytes that cleaning could give back.
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let state = self.state();
-        state.segments.garbage_bytes().saturating_sub(state.newer_blocks() * BLOCK_BYTES)
+        state.segments.garbage_bytes(state.newer_blocks())
     }
 
     /// Bytes of segments that pins alone need, before redundancy.

@@ -43,6 +43,32 @@ pub(super) struct Line {
     pub fresh: bool,
 }
 
+impl Line {
+    /// The share of live blocks in the room that the segment has `taken`. They never take more than without compression.
+    pub fn live_share(&self, taken: u64) -> u64 {
+        let plain = self.live.saturating_mul(BLOCK_BYTES);
+        match self.bytes < self.footer_offset {
+            true => plain.min(plain.saturating_mul(taken) / self.footer_offset),
+            false => plain,
+        }
+    }
+}
+
+/// What compression saves of so many plain bytes.
+#[derive(Clone, Copy, Default)]
+struct Saved {
+    bytes: u64,
+    of_bytes: u64,
+}
+
+impl Saved {
+    /// All blocks of a segment count.
+    fn add(&mut self, line: &Line) {
+        self.bytes = self.bytes.saturating_add(line.footer_offset.saturating_sub(line.bytes));
+        self.of_bytes = self.of_bytes.saturating_add(line.footer_offset);
+    }
+}
+
 /// Positions that listed segments miss. They are asked for all the time, so they are counted and not looked for.
 #[derive(Default)]
 struct Missing {
@@ -93,6 +119,10 @@ struct Sums {
     cold_live: u64,
     /// …and the bytes of their segments, which are no part of `bytes`.
     cold_bytes: u64,
+    /// What compression saves of the live blocks in `bytes`.
+    saved_bytes: u64,
+    /// The same of segments whose live blocks no checkpoint has counted.
+    fresh: Saved,
     elsewhere: Elsewhere,
 }
 
@@ -200,6 +230,12 @@ impl Segments {
                 add(&mut sums.held_bytes, if held > 0 { bytes } else { 0 });
             }
         }
+        for line in self.lines.iter().filter(|line| !line.is_cold && self.origins.is_own(line.number)) {
+            add(&mut sums.saved_bytes, line.live.saturating_mul(BLOCK_BYTES) - line.live_share(line.bytes));
+            if line.fresh {
+                sums.fresh.add(line);
+            }
+        }
         sums.elsewhere = self.count_elsewhere();
         self.sums = sums;
     }
@@ -253,14 +289,24 @@ impl Segments {
     pub fn pinned_garbage_bytes(&self, pins: &Pins) -> u64 {
         let older = self.lines.iter().take_while(|line| line.number <= pins.newest());
         let shared = older.filter(|line| line.live > 0 && !line.is_cold && self.origins.is_own(line.number));
-        shared.map(|line| line.bytes.saturating_sub(line.live.saturating_mul(BLOCK_BYTES))).fold(0, u64::saturating_add)
+        shared.map(|line| line.bytes.saturating_sub(line.live_share(line.bytes))).fold(0, u64::saturating_add)
     }
 
-    /// Bytes that cleaning could give back.
-    pub fn garbage_bytes(&self) -> u64 {
+    /// Bytes that cleaning could give back, if so many blocks are alive that the last checkpoint has not counted.
+    pub fn garbage_bytes(&self, newer_blocks: u64) -> u64 {
         let Sums { bytes, held_bytes, own_live, cold_live, .. } = self.sums;
-        let live = own_live.saturating_sub(cold_live).saturating_mul(BLOCK_BYTES);
-        bytes.saturating_sub(held_bytes).saturating_sub(live)
+        let live = own_live.saturating_sub(cold_live).saturating_add(newer_blocks).saturating_mul(BLOCK_BYTES);
+        bytes.saturating_add(self.saved_bytes(newer_blocks)).saturating_sub(held_bytes).saturating_sub(live)
+    }
+
+    /// By so much live data takes less of [`Segments::stored_bytes`], because it is compressed.
+    /// `newer_blocks` count as those of fresh segments do on average.
+    pub fn saved_bytes(&self, newer_blocks: u64) -> u64 {
+        let Saved { bytes, of_bytes } = self.sums.fresh;
+        let newer = newer_blocks.saturating_mul(BLOCK_BYTES).min(of_bytes);
+        self.sums
+            .saved_bytes
+            .saturating_add((u128::from(newer) * u128::from(bytes) / u128::from(of_bytes.max(1))) as u64)
     }
 
     /// Bytes of the volume's own segments in the pool's bucket, and of the live data in them.
@@ -382,6 +428,7 @@ impl Segments {
         };
         self.lines.insert(at, line);
         self.sums.bytes = self.sums.bytes.saturating_add(line.bytes);
+        self.sums.fresh.add(&line);
         self.sums.elsewhere.segments += u64::from(self.is_elsewhere(name.number, name.pg));
         self.missing.set(name.number, name.pg, mask_of(holes));
     }

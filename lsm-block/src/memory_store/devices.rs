@@ -344,7 +344,7 @@ impl State {
         let (bytes, _) =
             *self.sealed_names.get(&name).unwrap_or_else(|| panic!("{name} is called sealed without shards"));
         assert_eq!(bytes, segment.bytes, "{name} has another length");
-        if let Some(sealed) = self.segments.get(&name) {
+        if let Some(sealed) = self.segments.get(&name).filter(|_| !segment.is_compressed()) {
             let footer = &sealed.body[segment.footer_offset as usize..];
             assert_eq!(crc32c(footer), segment.footer_crc, "{name} has another footer");
         }

@@ -1,7 +1,8 @@
-//! Bytes of a volume's log: journal records of open segments and footers of sealed ones. Specified in
+//! Bytes of a volume's log: journal records of open segments, footers of sealed ones, and their compression. Specified in
 //! `docs/format/segment.md`.
 
 pub mod codec;
+pub mod compressed;
 pub mod footer;
 pub mod record;
 

@@ -3,11 +3,11 @@
 //! What was read ahead is known by its place in a segment, and by its checksums. A place never holds anything else, so nothing is
 //! invalidated: a guest's read looks its blocks up as ever, and finds their bytes here or asks the devices.
 
+use super::compression::Decompressor;
 use super::memory::Held;
 use super::read::{Run, Stored, plan};
 use super::shared::{Shared, count};
 use super::streams::Streams;
-use crate::store::{SegmentRead, SegmentStore};
 use futures::FutureExt;
 use futures::future::{Shared as SharedFuture, join_all};
 use std::collections::BTreeMap;
@@ -60,10 +60,10 @@ pub(super) struct Found {
 
 impl Found {
     /// Its bytes, or those that the store has.
-    pub(super) async fn read(self, store: Arc<dyn SegmentStore>, read: SegmentRead) -> Result<Buf, crate::StoreError> {
+    pub(super) async fn read(self, decompressor: Arc<Decompressor>, run: Stored) -> Result<Buf, crate::StoreError> {
         match self.bytes.await {
             Some(bytes) => Ok(bytes.slice(self.from..self.from + self.length)),
-            None => store.read(read).await,
+            None => run.read(&decompressor).await,
         }
     }
 }
@@ -152,9 +152,10 @@ async fn fetch(shared: &Arc<Shared>, range: BlockRange) -> Vec<(SegmentName, u32
     let runs = shared.open.look(moves, |open| plan(&shared.index, open, &found)).flatten().unwrap_or_default();
     let (mut chunks, mut coming) = (Vec::new(), Vec::new());
     for run in runs {
-        let Run::Stored(run @ Stored { is_cold: false, .. }) = run else { continue };
+        let Run::Stored(mut run @ Stored { is_cold: false, .. }) = run else { continue };
         let (segment, position, crcs) = (run.segment, run.position, run.crcs.clone());
-        let read = shared.store.read(SegmentRead { may_be_cold: false, ..run.into_read() });
+        run.may_be_cold = false;
+        let read = run.read(&shared.decompressor);
         let bytes: Coming = async move { read.await.ok() }.boxed().shared();
         let mut held = Held::new(&shared.memory);
         held.add(crcs.len() * BLOCK_BYTES as usize);

@@ -7,6 +7,7 @@ use super::open::RecordMemory;
 use super::shared::{Done, Request, count};
 use super::writer::{Event, Writer};
 use crate::index::{Change, Found, Place};
+use crate::segment::compressed::shrinks;
 use crate::segment::footer::footer_bytes;
 use crate::segment::record::header_bytes;
 use crate::segment::{Entry, EntryKind, FooterEntry, RecordBuilder, RowsRef};
@@ -21,6 +22,8 @@ const INLINE_BLOCKS_MAX: usize = 240;
 pub(super) const ROWS_BLOCKS_MAX: usize = 2048;
 /// A write of fewer blocks than a unit never goes by rows.
 const LARGE_BLOCKS: usize = (UNIT_BYTES / BLOCK_BYTES) as usize;
+/// One block in so many of a large write is tried, to see whether it shrinks.
+const TRIED_EVERY: usize = 127;
 /// Entries of one record.
 const ENTRIES_MAX: usize = 1024;
 /// Memory of an open segment grows in chunks of this size.
@@ -213,12 +216,10 @@ impl Writer {
                     self.backlog.push_front(Request::Write { offset, data, fua, done }.into());
                     return false;
                 }
-                let blocks = self.room(parts, &data).min(data.len() / BLOCK);
-                let part = data.slice(..blocks * BLOCK);
-                data = data.slice(blocks * BLOCK..);
-                offset += part.len() as u64;
-                count(&self.shared.counters.write_bytes, part.len() as u64);
-                self.push_part(parts, lba, blocks as u64, Content::Blocks(part));
+                let taken = self.push_blocks(parts, lba, &data);
+                data = data.slice(taken..);
+                offset += taken as u64;
+                count(&self.shared.counters.write_bytes, taken as u64);
             }
         }
         count(&self.shared.counters.writes, 1);
@@ -278,31 +279,37 @@ impl Writer {
         true
     }
 
-    fn push_part(&mut self, parts: &mut Parts, lba: Lba, count: u64, content: Content) {
+    fn next_part(&mut self, lba: Lba, count: u64, content: Content) -> Part {
         self.sequence = self.sequence.next();
-        let part = Part { lba, count, content, sequence: self.sequence };
-        let large = match &part.content {
-            Content::Blocks(data) => count as usize >= LARGE_BLOCKS && data.is_aligned(BLOCK) && self.rows_ready(),
-            Content::Zeroes => false,
-        };
-        if large {
-            parts.large_blocks += count as usize;
-            parts.large.push(part);
-        } else {
-            if matches!(part.content, Content::Blocks(_)) {
-                parts.inline_blocks += count as usize;
-            }
-            parts.inline.push(part);
-        }
+        Part { lba, count, content, sequence: self.sequence }
     }
 
-    /// Blocks of `data` that this batch still takes (at least one).
-    fn room(&mut self, parts: &Parts, data: &Buf) -> usize {
-        if data.len() / BLOCK >= LARGE_BLOCKS && data.is_aligned(BLOCK) && self.rows_ready() {
-            ROWS_BLOCKS_MAX - parts.large_blocks
-        } else {
-            INLINE_BLOCKS_MAX - parts.inline_blocks
+    fn push_part(&mut self, parts: &mut Parts, lba: Lba, count: u64, content: Content) {
+        if matches!(content, Content::Blocks(_)) {
+            parts.inline_blocks += count as usize;
         }
+        parts.inline.push(self.next_part(lba, count, content));
+    }
+
+    /// Takes as many whole blocks of `data` as this batch has room for, at least one. Answers their bytes.
+    fn push_blocks(&mut self, parts: &mut Parts, lba: Lba, data: &Buf) -> usize {
+        let by_rows = self.may_go_by_rows(data);
+        let room = if by_rows { ROWS_BLOCKS_MAX - parts.large_blocks } else { INLINE_BLOCKS_MAX - parts.inline_blocks };
+        let blocks = room.min(data.len() / BLOCK);
+        let content = Content::Blocks(data.slice(..blocks * BLOCK));
+        if by_rows && blocks >= LARGE_BLOCKS {
+            parts.large_blocks += blocks;
+            parts.large.push(self.next_part(lba, blocks as u64, content));
+        } else {
+            self.push_part(parts, lba, blocks as u64, content);
+        }
+        blocks * BLOCK
+    }
+
+    fn may_go_by_rows(&mut self, data: &Buf) -> bool {
+        // Rows are stored as they come: only what goes through the journal is compressed at its seal.
+        let is_to_shrink = || self.shared.compresses() && shrinks(data.chunks_exact(BLOCK).step_by(TRIED_EVERY));
+        data.len() / BLOCK >= LARGE_BLOCKS && data.is_aligned(BLOCK) && !is_to_shrink() && self.rows_ready()
     }
 
     /// The newest content of a block: in this batch, in flight, or in the index (H11).

@@ -10,6 +10,7 @@ use super::shared::Shared;
 use super::writer::{Event, Writer};
 use crate::error::VolumeError;
 use crate::index::SegmentRecord;
+use crate::segment::compressed::page_crc;
 use crate::store::{Check, Cooling, SegmentRead, WantedBy, Work};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use xsan_env::{Buf, Moment};
-use xsan_types::{BLOCK_BYTES, ErrorKind, SegmentName};
+use xsan_types::{BLOCK_BYTES, Crc32c, ErrorKind, SEGMENT_BYTES_MAX, SealedSegment, SegmentName};
 
 /// Blocks of one read.
 const READ_BLOCKS: usize = 256;
@@ -219,18 +220,35 @@ async fn store(shared: &Arc<Shared>, record: &SegmentRecord) -> Result<(), Volum
     confirm(shared).await?;
     // The name is not deleted meanwhile (R5).
     let _reading = shared.read_token();
-    let body = read_whole(shared, record).await?;
+    let body = read_whole(shared, &record.sealed).await?;
     Ok(shared.store.store_cold(record.sealed.name, body).await?)
 }
 
-async fn read_whole(shared: &Shared, record: &SegmentRecord) -> Result<Vec<Buf>, VolumeError> {
-    let (footer, footer_bytes) = read_footer(&*shared.store, &record.sealed, true).await?;
+async fn read_whole(shared: &Shared, sealed: &SealedSegment) -> Result<Vec<Buf>, VolumeError> {
+    if sealed.is_compressed() {
+        let pages = 0..(sealed.bytes.min(SEGMENT_BYTES_MAX) / BLOCK_BYTES) as u32;
+        let crcs: Vec<Crc32c> = pages.map(|number| page_crc(sealed.name, number)).collect();
+        return read_from_start(shared, sealed, &crcs).await;
+    }
+    let (footer, footer_bytes) = read_footer(&shared.decompressor, sealed, true).await?;
+    let mut body = read_from_start(shared, sealed, &footer.crcs).await?;
+    // The last row may not be full.
+    let gap = sealed.footer_offset.saturating_sub(footer.crcs.len() as u64 * BLOCK_BYTES) as usize;
+    if gap > 0 {
+        body.push(shared.buffers.get_zeroed(gap).freeze());
+    }
+    body.push(footer_bytes);
+    Ok(body)
+}
+
+/// The first bytes of a segment as they are stored: 4096 for each checksum.
+async fn read_from_start(shared: &Shared, sealed: &SealedSegment, crcs: &[Crc32c]) -> Result<Vec<Buf>, VolumeError> {
     let (mut body, mut offset) = (Vec::new(), 0);
-    for crcs in footer.crcs.chunks(READ_BLOCKS) {
+    for crcs in crcs.chunks(READ_BLOCKS) {
         let length = crcs.len() as u32 * BLOCK_BYTES as u32;
         let read = SegmentRead {
-            segment: record.sealed.name,
-            segment_bytes: record.sealed.bytes,
+            segment: sealed.name,
+            segment_bytes: sealed.bytes,
             offset,
             length,
             check: Check::Blocks(crcs.to_vec()),
@@ -240,11 +258,5 @@ async fn read_whole(shared: &Shared, record: &SegmentRecord) -> Result<Vec<Buf>,
         body.push(shared.store.read(read).await?);
         offset += u64::from(length);
     }
-    // The last row may not be full.
-    let gap = record.sealed.footer_offset.saturating_sub(offset) as usize;
-    if gap > 0 {
-        body.push(shared.buffers.get_zeroed(gap).freeze());
-    }
-    body.push(footer_bytes);
     Ok(body)
 }

@@ -1,10 +1,12 @@
 //! The work of cleaning (RFC 0013) that needs no state: to look what is alive in victims, and to write it elsewhere.
 
+use super::compression::compress;
 use super::footers::{Moving, changes_of, describe_moved, encode_footer, read_footer};
 use super::read::confirm;
 use super::shared::Shared;
 use crate::error::VolumeError;
 use crate::index::{Change, Found, Index, IndexError};
+use crate::segment::compressed::Saving;
 use crate::store::{Check, Holes, SegmentRead, StoreError, StoreResult, WantedBy};
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
@@ -52,7 +54,7 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey,
         // What is listed under this token is not deleted while it is held (R5).
         let _reading = shared.read_token();
         let Some(record) = shared.index.segment(number) else { continue };
-        let footer = match read_footer(&*shared.store, &record.sealed, true).await {
+        let footer = match read_footer(&shared.decompressor, &record.sealed, true).await {
             Ok((footer, _)) => footer,
             // It will be readable again.
             Err(VolumeError::Store(away @ StoreError::Bucket { .. })) => return Err(away.into()),
@@ -119,6 +121,12 @@ pub(super) async fn copy(
     let (footer, changes) = describe_moved(name, &blocks);
     let (tail, sealed) = encode_footer(shared, &footer);
     body.push(tail);
+    let (sealed, body) = match blocks.iter().any(|block| victims[&block.place.number].sealed.is_compressed()) {
+        // What is compressed stays so: else a copy could take more room than its sources give back.
+        true => compress(shared, Saving::Any, sealed, body).await,
+        false if shared.compresses() => compress(shared, Saving::Eighth, sealed, body).await,
+        false => (sealed, body),
+    };
     let holes = shared.store.seal_if_room(name, body).await?;
     Ok(Some(Copy { sealed, holes, changes }))
 }
@@ -161,7 +169,7 @@ async fn gather(
 }
 
 fn read(shared: &Shared, victim: &Victim, from: u32, to: u32) -> StoreResult<Buf> {
-    let read = shared.store.read(SegmentRead {
+    let read = SegmentRead {
         segment: victim.sealed.name,
         segment_bytes: victim.sealed.bytes,
         offset: u64::from(from) * BLOCK_BYTES,
@@ -169,6 +177,7 @@ fn read(shared: &Shared, victim: &Victim, from: u32, to: u32) -> StoreResult<Buf
         check: Check::Blocks(victim.crcs[from as usize..to as usize].to_vec()),
         wanted_by: WantedBy::Background,
         may_be_cold: true,
-    });
+    };
+    let read = shared.decompressor.read(read, victim.sealed.is_compressed());
     if victim.is_cold { shared.losses.watch(victim.sealed.name.number, from..to, read) } else { read }
 }

@@ -1,10 +1,12 @@
 //! What sealed segments say of themselves: their footers, read back, written, and turned into changes of the index.
 
+use super::compression::Decompressor;
 use super::shared::Shared;
 use crate::error::VolumeError;
 use crate::index::{Change, Place};
 use crate::segment::{EntryKind, Footer, FooterEntry, FooterError};
-use crate::store::{Check, SegmentRead, SegmentStore, WantedBy};
+use crate::store::{Check, SegmentRead, WantedBy};
+use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, BlockRange, Lba, SealedSegment, SegmentName, Version, crc32c};
 
@@ -98,22 +100,25 @@ pub(super) fn sealed_line(footer: &Footer, bytes: &[u8]) -> SealedSegment {
 
 /// Reads the footer of a sealed segment, and as it stands there. Nothing is waited for.
 pub(super) async fn read_footer(
-    store: &dyn SegmentStore,
+    decompressor: &Arc<Decompressor>,
     sealed: &SealedSegment,
     may_be_cold: bool,
 ) -> Result<(Footer, Buf), VolumeError> {
     let wrong = |error| VolumeError::Footer { segment: sealed.name, error };
-    let length = sealed.bytes.checked_sub(sealed.footer_offset).and_then(|length| u32::try_from(length).ok());
+    let length = u32::try_from(sealed.bytes.saturating_sub(sealed.footer_offset));
     let read = SegmentRead {
         segment: sealed.name,
         segment_bytes: sealed.bytes,
         offset: sealed.footer_offset,
-        length: length.ok_or_else(|| wrong(FooterError::Damaged))?,
+        length: length.map_err(|_| wrong(FooterError::Damaged))?,
         check: Check::Whole(sealed.footer_crc),
         wanted_by: WantedBy::Engine,
         may_be_cold,
     };
-    let bytes = store.read(read).await?;
+    let bytes = match sealed.is_compressed() {
+        true => decompressor.read_rest(&read).await?,
+        false => decompressor.read(read, false).await?,
+    };
     let footer = Footer::decode(&bytes, sealed.name).map_err(wrong)?;
     // The blocks that it tells of lie before it: nobody reads beyond the segment because of it.
     let lies_behind = footer.crcs.len() as u64 * BLOCK_BYTES <= sealed.footer_offset;

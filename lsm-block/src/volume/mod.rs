@@ -8,6 +8,7 @@ mod ahead;
 mod batch;
 mod checkpoint;
 mod clean;
+mod compression;
 mod cooling;
 mod copy;
 mod fetch;
@@ -362,6 +363,11 @@ impl Volume {
     /// Changes when writes are acknowledged: it counts for all that come from now on.
     pub fn set_ack(&self, ack: AckPolicy) {
         self.shared.persists.store(ack == AckPolicy::Persisted, Ordering::Relaxed);
+    }
+
+    /// Whether segments are compressed from now on. Those that are sealed stay as they are.
+    pub fn set_compression(&self, compresses: bool) {
+        self.shared.compresses.store(compresses, Ordering::Relaxed);
     }
 
     /// Completes when all of the volume is in its home pool, and no read needs another one.

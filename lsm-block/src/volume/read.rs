@@ -2,10 +2,11 @@
 //! Last comes the confirmation that the set is still this owner's (P8).
 
 use super::ahead;
+use super::compression::Decompressor;
 use super::open::OpenSegment;
 use super::shared::{Piece, ServingSet, Shared, count};
 use crate::error::VolumeError;
-use crate::index::{Found, Index, Place};
+use crate::index::{Found, Index, Place, SegmentRecord};
 use crate::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
@@ -37,15 +38,23 @@ pub(super) struct Stored {
     segment_bytes: u64,
     pub position: u32,
     pub crcs: Vec<Crc32c>,
+    is_compressed: bool,
     /// See [`SegmentRead`].
-    may_be_cold: bool,
+    pub may_be_cold: bool,
     /// It is known to be.
     pub is_cold: bool,
 }
 
 impl Stored {
-    pub(super) fn into_read(self) -> SegmentRead {
-        SegmentRead {
+    /// One block of a plain segment on devices.
+    fn of(segment: SegmentName, segment_bytes: u64, place: &Place) -> Self {
+        let (position, crcs) = (place.position, vec![place.crc]);
+        Self { segment, segment_bytes, position, crcs, is_compressed: false, may_be_cold: false, is_cold: false }
+    }
+
+    /// Begins to read them for a guest.
+    pub(super) fn read(self, decompressor: &Arc<Decompressor>) -> StoreResult<Buf> {
+        let read = SegmentRead {
             segment: self.segment,
             segment_bytes: self.segment_bytes,
             offset: u64::from(self.position) * BLOCK_BYTES,
@@ -53,7 +62,8 @@ impl Stored {
             check: Check::Blocks(self.crcs),
             wanted_by: WantedBy::Guest,
             may_be_cold: self.may_be_cold,
-        }
+        };
+        decompressor.read(read, self.is_compressed)
     }
 }
 
@@ -154,28 +164,16 @@ pub(super) fn plan(index: &Index, open: &BTreeMap<u64, OpenSegment>, found: &[Fo
         }
         let run = match open.get(&place.number) {
             Some(segment @ OpenSegment::Journal { .. }) => Run::Memory(segment.block(place.position)?),
-            Some(OpenSegment::Rows { name, segment_bytes }) => stored(*name, *segment_bytes, None, place),
+            Some(OpenSegment::Rows { name, segment_bytes }) => Run::Stored(Stored::of(*name, *segment_bytes, place)),
             None => {
-                let record = index.segment_to_read(place.number)?;
-                stored(record.sealed.name, record.sealed.bytes, Some(record.is_cold), place)
+                let SegmentRecord { sealed, is_cold, .. } = index.segment_to_read(place.number)?;
+                let run = Stored::of(sealed.name, sealed.bytes, place);
+                Run::Stored(Stored { is_compressed: sealed.is_compressed(), may_be_cold: true, is_cold, ..run })
             }
         };
         runs.push(run);
     }
     Some(runs)
-}
-
-/// `cold`: what the live list says; `None`: it is not listed.
-fn stored(segment: SegmentName, segment_bytes: u64, cold: Option<bool>, place: &Place) -> Run {
-    let (may_be_cold, is_cold) = (cold.is_some(), cold == Some(true));
-    Run::Stored(Stored {
-        segment,
-        segment_bytes,
-        position: place.position,
-        crcs: vec![place.crc],
-        may_be_cold,
-        is_cold,
-    })
 }
 
 /// Adds a block to the last run if it continues it.
@@ -200,20 +198,20 @@ fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf>
     if run.is_cold {
         shared.note_cold_read();
         let wanted = position..position.saturating_add(blocks as u32);
-        return shared.losses.watch(segment.number, wanted, shared.store.read(run.into_read()));
+        return shared.losses.watch(segment.number, wanted, run.read(&shared.decompressor));
     }
     if let Some(found) = ahead::find(shared, segment, position, &run.crcs) {
-        return Box::pin(found.read(Arc::clone(&shared.store), run.into_read()));
+        return Box::pin(found.read(Arc::clone(&shared.decompressor), run));
     }
     if !is_small {
-        return shared.store.read(run.into_read());
+        return run.read(&shared.decompressor);
     }
     if let Some(bytes) = shared.blocks.get(segment, position, &run.crcs, &shared.buffers) {
         count(&shared.counters.cache_hits, blocks);
         return Box::pin(std::future::ready(Ok(bytes)));
     }
     count(&shared.counters.cache_misses, blocks);
-    let (cache, read) = (Arc::clone(&shared.blocks), shared.store.read(run.into_read()));
+    let (cache, read) = (Arc::clone(&shared.blocks), run.read(&shared.decompressor));
     Box::pin(async move { read.await.inspect(|bytes| cache.insert(segment, position, bytes)) })
 }
 

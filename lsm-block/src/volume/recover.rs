@@ -1,5 +1,6 @@
 //! Take-over and recovery (P10). Runs at every open: there is no other way to become the owner.
 
+use super::compression::Decompressor;
 use super::footers::{self, changes_of, sealed_line};
 use super::shared::{Member, ServingSet};
 use super::{VolumeConfig, replay};
@@ -334,8 +335,9 @@ impl<'a> Recovery<'a> {
     }
 
     async fn read_footer(&self, sealed: &SealedSegment) -> Result<Footer, VolumeError> {
+        let decompressor = Decompressor::new(self.config);
         loop {
-            match footers::read_footer(&*self.config.store, sealed, false).await {
+            match footers::read_footer(&decompressor, sealed, false).await {
                 // Fewer than k shards: wait, never skip (C11).
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
                 result => return result.map(|(footer, _)| footer),

@@ -1,6 +1,7 @@
 //! Sealing (P6): from an open segment's memory to shards on every position, and the holes that are filled when a position
 //! returns.
 
+use super::compression::compress;
 use super::footers::{Moving, changes_of, describe_moved, encode_footer, footer_of, newest_of_each};
 use super::journal::Stage;
 use super::memory::Held;
@@ -9,6 +10,7 @@ use super::shared::{Shared, count};
 use super::writer::{Event, Writer, new_name};
 use crate::index::Change;
 use crate::segment::Footer;
+use crate::segment::compressed::Saving;
 use crate::store::{Check, Holes, RowWriter, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +46,11 @@ impl Writer {
             let shared = Arc::clone(&self.shared);
             self.spawn_seal(number, async move {
                 let Body { pieces, sealed, changes } = sealed_body(&shared, footer, records);
+                let (sealed, pieces) = if shared.compresses() {
+                    compress(&shared, Saving::Eighth, sealed, pieces).await
+                } else {
+                    (sealed, pieces)
+                };
                 match seal_until_done(&shared, sealed.name, &pieces).await {
                     Some(holes) => Event::ShardsWritten { number, sealed, holes, changes },
                     None => Event::Nothing,

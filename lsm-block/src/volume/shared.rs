@@ -1,6 +1,7 @@
 //! State that a volume's writer and its readers share. Every lock is held for a few instructions, never across an await.
 
 use super::ahead::Ahead;
+use super::compression::Decompressor;
 use super::holes::FillRate;
 use super::losses::Losses;
 use super::memory::SegmentMemory;
@@ -238,6 +239,8 @@ counters! {
     copied_blocks,
     /// Blocks that were written again before their segment was sealed: they were never written to it.
     replaced_blocks,
+    /// Segments that were compressed, when they were sealed or by the cleaner.
+    compressed_segments,
 }
 
 /// A volume's state for people.
@@ -255,6 +258,8 @@ pub struct VolumeStatus {
     pub live_bytes: u64,
     /// Bytes of its segments, before redundancy.
     pub stored_bytes: u64,
+    /// By so much live data takes less of them, because it is compressed. About: blocks of a segment count alike.
+    pub saved_bytes: u64,
     /// Of them what only snapshots need.
     pub held_bytes: u64,
     /// Garbage in segments that both snapshots and the volume need: cleaning gives nothing back there.
@@ -342,6 +347,9 @@ pub(super) struct Shared {
     pub memory: Arc<SegmentMemory>,
     /// Whether writes are acknowledged only when they are on stable media.
     pub persists: AtomicBool,
+    /// See [`super::Volume::set_compression`].
+    pub compresses: AtomicBool,
+    pub decompressor: Arc<Decompressor>,
     pub tuning: Tuning,
     pub generation: Generation,
     pub counters: Counters,
@@ -391,6 +399,8 @@ impl Shared {
     pub(super) fn new(config: VolumeConfig, recovered: &Recovered) -> Arc<Self> {
         let is_empty = recovered.index.segment_count() == 0;
         Arc::new(Self {
+            compresses: AtomicBool::new(false),
+            decompressor: Decompressor::new(&config),
             id: config.id,
             env: config.env,
             buffers: config.buffers,
@@ -434,6 +444,10 @@ impl Shared {
 
     pub(super) fn size(&self) -> u64 {
         self.size.load(Ordering::Acquire)
+    }
+
+    pub(super) fn compresses(&self) -> bool {
+        self.compresses.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_size(&self, size: u64) {
@@ -596,6 +610,12 @@ impl Shared {
         self.index.live_blocks().saturating_mul(BLOCK_BYTES).min(self.size())
     }
 
+    /// See [`VolumeStatus::saved_bytes`]. Where the index counts more than the volume can hold, it counts too much of this as well.
+    fn saved_bytes(&self) -> u64 {
+        let counted = self.index.live_blocks().saturating_mul(BLOCK_BYTES).max(1);
+        (u128::from(self.index.saved_bytes()) * u128::from(self.live_bytes()) / u128::from(counted)) as u64
+    }
+
     /// One that was freed since is no loss.
     pub(super) fn segments_lost(&self) -> usize {
         self.losses.numbers().into_iter().filter(|one| self.index.segment(*one).is_some()).count()
@@ -614,6 +634,7 @@ impl Shared {
             size: self.size(),
             live_bytes: self.live_bytes(),
             stored_bytes: self.index.stored_bytes() + open_bytes,
+            saved_bytes: self.saved_bytes(),
             held_bytes: self.index.held_bytes(),
             pinned_garbage_bytes: self.index.pinned_garbage_bytes(),
             cold: self.index.cold(),

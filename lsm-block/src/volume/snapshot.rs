@@ -1,6 +1,7 @@
 //! A pinned checkpoint as its readers see it. It never changes, so nobody is asked whether it is still valid. When the
 //! pin is gone reads fail; other bytes are never returned, because names are not used again.
 
+use super::compression::Decompressor;
 use super::read::{fetch, plan, trim, waits, waits_for_long};
 use super::shared::Piece;
 use super::{Outcome, Tuning, VolumeConfig};
@@ -20,6 +21,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub struct Snapshot {
     env: Env,
     store: Arc<dyn SegmentStore>,
+    decompressor: Arc<Decompressor>,
     index: Index,
     size: u64,
     tuning: Tuning,
@@ -31,11 +33,12 @@ impl Snapshot {
     /// # Errors
     /// It cannot be read: it is gone, or too few nodes answer for `io_timeout`.
     pub async fn open(config: VolumeConfig, pinned: CheckpointRef, size: u64) -> Result<Arc<Self>, VolumeError> {
+        let decompressor = Decompressor::new(&config);
         let VolumeConfig { env, store, cache, tuning, .. } = config;
         let volume = pinned.segment.volume;
         let open = || Index::open(volume, Arc::clone(&store), Arc::clone(&cache), pinned);
         let index = patiently(&env, &*store, tuning, || async { Ok(open().await?) }).await?;
-        Ok(Arc::new(Self { env, store, index, size, tuning }))
+        Ok(Arc::new(Self { env, store, decompressor, index, size, tuning }))
     }
 
     /// Bytes.
@@ -68,7 +71,7 @@ impl Snapshot {
         }
         // Its index lists whatever it refers to.
         let runs = plan(&self.index, &BTreeMap::new(), &found).ok_or(crate::StoreError::NotFound)?;
-        fetch(runs, |run| self.store.read(run.into_read())).await
+        fetch(runs, |run| run.read(&self.decompressor)).await
     }
 
     /// Allocation map in whole blocks, from the block of `offset`.

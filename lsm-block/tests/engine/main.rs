@@ -10,6 +10,7 @@ mod cache;
 mod clean;
 mod clock;
 mod cold;
+mod compression;
 mod contradictions;
 mod full;
 mod lost;

@@ -505,6 +505,20 @@ fn a_snapshot_of_version_13_is_read_and_still_written_alike() {
     assert_eq!((state.version(), state.reservable_iops, state.reservation(VOLUME)), (13, 30_000, Some(2000)));
 }
 
+fn snapshot_with_compression() -> Vec<u8> {
+    let compress = PolicyCommand::Change { name: name("gold"), terms: [(Term::Compress, 1)].into() };
+    let commands = [whole_cluster(), reservation_commands(), vec![compress.into()]].concat();
+    format::encode_snapshot(&state_after(&commands), commands.len() as u64)
+}
+
+#[test]
+fn a_snapshot_of_version_14_is_read_and_still_written_alike() {
+    let bytes = golden("snapshot-v14.bin", snapshot_with_compression);
+    let (state, _) = format::decode_snapshot(&bytes).unwrap();
+    assert!(bytes == snapshot_with_compression(), "the layout of version 14 has changed: make it version 15");
+    assert_eq!((state.version(), state.compresses(VOLUME)), (14, true));
+}
+
 #[test]
 fn commands_about_reservations_are_read_and_still_written_alike() {
     let written = || reservation_commands().iter().map(format::encode_command).collect::<Vec<_>>();
@@ -731,10 +745,10 @@ fn files_of_a_newer_release_are_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(format::decode_log(&bytes), Err(FormatError::Version { file: "meta.log", found: 2, newest: 1 })));
     let mut bytes = snapshot();
-    bytes[8] = 14;
+    bytes[8] = 15;
     let error = format::decode_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 14, newest: 13 }));
-    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 14"));
+    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 15, newest: 14 }));
+    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 15"));
     // A newer command in a log of this version: shown as unreadable, refused when opened.
     let mut newer = format::encode_command(&create_volume("x"));
     newer[0] = 7;

@@ -367,6 +367,22 @@ fn a_snapshot_of_version_13_is_read_and_still_written_alike() {
     assert!(bytes == written(), "the layout of version 13 has changed: make it version 14");
 }
 
+/// The same with a policy that compresses.
+fn machine_with_compression() -> Machine {
+    let mut machine = machine_with_reservable();
+    let create = PolicyCommand::Create { name: "small".parse().unwrap(), terms: [(Term::Compress, 1)].into() };
+    Arc::make_mut(&mut machine.state).apply(&create.into()).unwrap();
+    machine
+}
+
+#[test]
+fn a_snapshot_of_version_14_is_read_and_still_written_alike() {
+    let written = || encode_raft_snapshot(&machine_with_compression());
+    let bytes = golden("raft-snapshot-v14.bin", written);
+    assert_eq!(decode_raft_snapshot(&bytes).unwrap(), machine_with_compression());
+    assert!(bytes == written(), "the layout of version 14 has changed: make it version 15");
+}
+
 #[test]
 fn messages_of_version_1_are_read_and_still_written_alike() {
     let bytes = golden("raft-messages-v1.bin", message_file);
@@ -433,9 +449,9 @@ fn what_a_newer_release_wrote_is_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(decode_raft_log(&bytes), Err(FormatError::Version { file: "raft.log", found: 2, newest: 1 })));
     let mut bytes = encode_raft_snapshot(&machine());
-    bytes[8] = 14;
+    bytes[8] = 15;
     let error = decode_raft_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 14, newest: 13 }));
+    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 15, newest: 14 }));
     let mut bytes = encode(&messages()[0]);
     bytes[0] = 9;
     assert_eq!(decode(&bytes), Err(MessageError::Version { found: 9 }));

@@ -127,3 +127,37 @@ async fn guests_of_other_hosts_give_way_to_a_reservation_and_one_that_cannot_be_
         assert!(guest.await.is_err_and(|error| error.is_cancelled()), "no request has failed");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_policy_has_data_compressed_and_all_of_it_is_read_after_a_crash_and_the_loss_of_two_nodes() {
+    const MIB: u64 = 1 << 20;
+    let text = |mib: u64| {
+        let lines = (0..).flat_map(move |line| format!("line {line} of part {mib}: nothing to report\n").into_bytes());
+        lines.take(MIB as usize).collect::<Vec<u8>>()
+    };
+    let mut cluster = Cluster::started();
+    assert_eq!(cluster.ok(&["policy", "create", "small", "--compress"])["compress"], true);
+    cluster.ok(&["volume", "create", "vm1", "--size", "1GiB", "--policy", "small"]);
+    let mut guest = cluster.guest("vm1").await;
+    for mib in 0..40 {
+        guest.write(mib * MIB, &text(mib), 0).await.expect("a write");
+    }
+    eventually(30, "sealed segments are compressed", || {
+        let told = [cluster.ok(&["volume", "stat", "vm1"]), cluster.ok(&["pool", "stat", "default"])];
+        if told.iter().all(|of| of["saved_bytes"].as_u64() > Some(20 * MIB)) {
+            Ok(())
+        } else {
+            Err(format!("{told:?}"))
+        }
+    });
+    assert!(cluster.ok(&["policy", "set", "small", "--no-compress"])["compress"].is_null());
+
+    drop(guest);
+    cluster.kill();
+    cluster.start();
+    let mut guest = cluster.guest("vm1").await;
+    ["n2", "n5"].into_iter().for_each(|node| drop(cluster.ok(&["node", "stop", node])));
+    for mib in 0..40 {
+        assert!(guest.read(mib * MIB, MIB).await.expect("a read") == text(mib), "MiB {mib}");
+    }
+}
