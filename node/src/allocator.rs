@@ -142,7 +142,8 @@ fn first_bytes(runs: impl Iterator<Item = Extent>, mut bytes: u64) -> Vec<Extent
     runs.map_while(piece).collect()
 }
 
-fn sum(extents: &[Extent]) -> u64 {
+/// Their bytes.
+pub(crate) fn sum(extents: &[Extent]) -> u64 {
     extents.iter().map(|extent| extent.bytes).sum()
 }
 

@@ -1,6 +1,6 @@
 //! One device of a running node: its disk, log, state, free space and shard index, and what every call is made of.
 
-use crate::allocator::{Allocator, Tenant};
+use crate::allocator::{Allocator, Tenant, sum};
 use crate::announced::Announced;
 use crate::counters::{Counters, count, count_time};
 use crate::error::NodeOpenError;
@@ -10,8 +10,11 @@ use crate::format::{Extent, LogRecord, SHARD_HEADER_BYTES, ShardEntry, Superbloc
 use crate::log::{Log, Newest, read_superblock};
 use crate::node::DeviceHandle;
 use crate::places::Places;
+use crate::scheduler::{Class, GuestRequest, SLICE_BYTES, Scheduler};
 use crate::shard_index::{IndexResult, ShardIndex};
 use crate::state::{IndexChange, State, map_range};
+use futures::stream::FuturesUnordered;
+use futures::{TryFutureExt, TryStreamExt};
 use hashbrown::HashMap;
 use std::collections::BTreeMap;
 use std::hash::BuildHasherDefault;
@@ -103,6 +106,7 @@ pub(crate) struct Device {
     pub(crate) disk: Arc<dyn Disk>,
     /// The disk is being told what is free.
     pub(crate) discards: AtomicBool,
+    scheduler: Arc<Scheduler>,
     inner: Mutex<Inner>,
     log: AsyncMutex<Log>,
     gate: FlushGate,
@@ -212,6 +216,7 @@ impl Device {
             tenancy: AsyncMutex::new(()),
             disk,
             discards: AtomicBool::new(false),
+            scheduler: Scheduler::new(),
             inner: Mutex::new(inner),
             log: AsyncMutex::new(log),
             gate: FlushGate::default(),
@@ -311,7 +316,22 @@ impl Device {
         ranges: &[Extent],
         data: Vec<Buf>,
     ) -> impl Future<Output = Result<(), NodeError>> + Send + use<> {
-        let total: u64 = ranges.iter().map(|range| range.bytes).sum();
+        self.write_as(self.scheduler.guest_begins(sum(ranges)), ranges, data)
+    }
+
+    /// The same for a slice of background work, when its turn has come.
+    pub(crate) async fn write_slice(self: &Arc<Self>, ranges: &[Extent], data: Vec<Buf>) -> Result<(), NodeError> {
+        let _slot = self.scheduler.slot(Class::Put, sum(ranges)).await;
+        self.write_as(None, ranges, data).await
+    }
+
+    fn write_as(
+        self: &Arc<Self>,
+        guest: Option<GuestRequest>,
+        ranges: &[Extent],
+        data: Vec<Buf>,
+    ) -> impl Future<Output = Result<(), NodeError>> + Send + use<> {
+        let total = sum(ranges);
         count(&self.counters.device_writes, ranges.len() as u64);
         count(&self.counters.device_write_bytes, total);
         self.flush_in_time(total);
@@ -355,6 +375,7 @@ impl Device {
                 }
             }
             count_time(&device.counters.device_write_micros, began, device.env.now(), requests);
+            device.scheduler.guest_ends(guest);
             if outcome.is_ok() && device.lacks_room.load(Ordering::Relaxed) {
                 device.lacks_room.store(false, Ordering::Relaxed);
             }
@@ -528,18 +549,44 @@ impl Device {
         }
     }
 
-    /// Raw bytes over device ranges.
+    /// Raw bytes over device ranges, for a guest.
     pub(crate) async fn read_ranges(&self, ranges: &[Extent]) -> Result<Buf, NodeError> {
+        self.read_as(self.scheduler.guest_begins(sum(ranges)), ranges).await
+    }
+
+    /// The same for background work: in slices, each when its turn has come.
+    pub(crate) async fn read_in_slices(&self, class: Class, ranges: &[Extent]) -> Result<Buf, NodeError> {
+        let total = sum(ranges);
+        let slice = |from: u64| async move {
+            let ranges = map_range(ranges, from, (total - from).min(SLICE_BYTES)).ok_or(NodeError::Invalid)?;
+            let _slot = self.scheduler.slot(class, sum(&ranges)).await;
+            self.read_as(None, &ranges).await
+        };
+        if total <= SLICE_BYTES {
+            return slice(0).await;
+        }
+        // Not in order: a slice that has got its slot is polled whatever the others do.
+        let numbered = |from: u64| slice(from).map_ok(move |bytes| (from as usize, bytes));
+        let mut slices: FuturesUnordered<_> = (0..total).step_by(SLICE_BYTES as usize).map(numbered).collect();
+        let mut whole = self.buffers.get(total as usize);
+        while let Some((from, bytes)) = slices.try_next().await? {
+            whole[from..from + bytes.len()].copy_from_slice(&bytes);
+        }
+        Ok(whole.freeze())
+    }
+
+    async fn read_as(&self, guest: Option<GuestRequest>, ranges: &[Extent]) -> Result<Buf, NodeError> {
         let began = self.env.now();
         let read = self.read_untimed(ranges).await;
         count_time(&self.counters.device_read_micros, began, self.env.now(), ranges.len());
+        self.scheduler.guest_ends(guest);
         read
     }
 
     async fn read_untimed(&self, ranges: &[Extent]) -> Result<Buf, NodeError> {
         self.check_alive()?;
         count(&self.counters.device_reads, ranges.len() as u64);
-        let total: u64 = ranges.iter().map(|range| range.bytes).sum();
+        let total = sum(ranges);
         count(&self.counters.device_read_bytes, total);
         let failed = |error: std::io::Error| {
             tracing::warn!(device = %self.id, %error, "a read failed");

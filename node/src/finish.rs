@@ -1,6 +1,7 @@
 //! Calls that run to their end even if nobody waits: a device write under way must be accounted for before its place can
 //! be given to somebody else.
 
+use futures::future::{Either, select};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use xsan_env::Env;
@@ -31,6 +32,24 @@ pub(crate) fn spawned<T: Send + 'static>(
     }));
     // Without an outcome the world is ending.
     Box::pin(async move { outcome.await.unwrap_or(Err(NodeError::Unavailable)) })
+}
+
+/// The same for a call that only reads: it ends when nobody waits for it any more.
+pub(crate) fn spawned_while_wanted<T: Send + 'static>(
+    env: &Env,
+    call: impl Future<Output = Result<T, NodeError>> + Send + 'static,
+) -> BoxFuture<'static, Result<T, NodeError>> {
+    let (wanted, given_up) = tokio::sync::oneshot::channel::<()>();
+    let outcome = spawned(env, async move {
+        match select(given_up, std::pin::pin!(call)).await {
+            Either::Left(_) => Err(NodeError::Unavailable),
+            Either::Right((outcome, _)) => outcome,
+        }
+    });
+    Box::pin(async move {
+        let _wanted = wanted;
+        outcome.await
+    })
 }
 
 impl<T: Send + 'static> Future for Finish<T> {

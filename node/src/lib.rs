@@ -19,6 +19,7 @@ pub mod node;
 pub mod places;
 mod rebuild;
 mod runs;
+mod scheduler;
 pub mod shard_index;
 mod shards;
 pub mod state;

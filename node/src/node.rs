@@ -371,6 +371,10 @@ impl NodeApi for Node {
         self.on(device, |device| device.read_shard(shard, offset, length))
     }
 
+    fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
+        self.on(device, |device| device.read_shard_in_bulk(shard, offset, length))
+    }
+
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
         self.on(device, |device| device.repair_shard(shard, offset, data))
     }

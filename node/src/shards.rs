@@ -3,9 +3,10 @@
 use crate::allocator::Tenant;
 use crate::counters::count;
 use crate::device::{Device, Running};
-use crate::finish::{Finish, spawned};
+use crate::finish::{Finish, spawned, spawned_while_wanted};
 use crate::format::{Extent, LogRecord, SHARD_HEADER_BYTES, ShardEntry};
 use crate::places::Put;
+use crate::scheduler::{Class, SLICE_BYTES};
 use crate::state::{Growing, OpenShard, map_range};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +14,6 @@ use xsan_env::Buf;
 use xsan_types::{Epoch, Incarnation, SEGMENT_BYTES_MAX, SegmentName, ShardId, VolumeId};
 use xsan_wire::node::{HoldShard, NodeError, NodeResult, PutShard, Room, ShardInfo};
 
-/// Bytes of a shard written at a time.
-const WRITE_BYTES: u64 = 512 << 10;
-/// Bytes hashed at once by a verification.
-const VERIFY_BYTES: u64 = 1 << 20;
 const HEADER: u64 = SHARD_HEADER_BYTES as u64;
 
 type Calls<T> = Result<T, NodeError>;
@@ -39,7 +36,7 @@ impl Device {
             if let Some(known) = device.locate(request.shard).await?
                 && known.hash == request.hash
                 && known.bytes == bytes
-                && device.is_whole(&known).await?
+                && device.is_whole(Class::Read, &known).await?
             {
                 // The call that put it may still be waiting for its flush.
                 device.flush().await?;
@@ -76,17 +73,17 @@ impl Device {
     async fn write_in_slices(self: &Arc<Self>, extents: &[Extent], data: Vec<Buf>) -> Calls<()> {
         let (mut offset, mut slice, mut bytes) = (0, Vec::new(), 0);
         let cut = |piece: Buf| {
-            let starts = (0..piece.len()).step_by(WRITE_BYTES as usize);
-            starts.map(move |from| piece.slice(from..piece.len().min(from + WRITE_BYTES as usize)))
+            let starts = (0..piece.len()).step_by(SLICE_BYTES as usize);
+            starts.map(move |from| piece.slice(from..piece.len().min(from + SLICE_BYTES as usize)))
         };
         let mut rest = data.into_iter().flat_map(cut).peekable();
         while let Some(piece) = rest.next() {
             bytes += piece.len() as u64;
             slice.push(piece);
             let next = rest.peek().map(|next| next.len() as u64);
-            if next.is_none_or(|next| bytes + next > WRITE_BYTES) {
+            if next.is_none_or(|next| bytes + next > SLICE_BYTES) {
                 let ranges = map_range(extents, offset, bytes).ok_or(NodeError::Invalid)?;
-                self.start_write(&ranges, std::mem::take(&mut slice)).await?;
+                self.write_slice(&ranges, std::mem::take(&mut slice)).await?;
                 offset += std::mem::take(&mut bytes);
             }
         }
@@ -140,26 +137,30 @@ impl Device {
     pub(crate) fn read_shard(self: &Arc<Self>, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
         count(&self.counters.shard_reads, 1);
         let device = Arc::clone(self);
-        Box::pin(async move {
-            device.check_alive()?;
-            let open = {
-                let inner = device.lock();
-                inner.state.open_shards.get(&shard).map(|open| open.space.extents.clone())
-            };
-            let ranges = match open {
-                Some(extents) => {
-                    if !offset.is_multiple_of(4096) || !length.is_multiple_of(4096) {
-                        return Err(NodeError::Invalid);
-                    }
-                    map_range(&extents, HEADER + offset, length.into()).ok_or(NodeError::NotFound)?
-                }
-                None => {
-                    let entry = device.locate(shard).await?.ok_or_else(|| device.absent(shard))?;
-                    Self::shard_ranges(&entry, offset, length.into())?
-                }
-            };
-            device.read_ranges(&ranges).await
+        Box::pin(async move { device.read_ranges(&device.find_ranges(shard, offset, length).await?).await })
+    }
+
+    pub(crate) fn read_shard_in_bulk(self: &Arc<Self>, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
+        count(&self.counters.shard_reads, 1);
+        let device = Arc::clone(self);
+        // As a task: a caller that does not poll for a while must not keep a slot.
+        spawned_while_wanted(&self.env, async move {
+            device.read_in_slices(Class::Read, &device.find_ranges(shard, offset, length).await?).await
         })
+    }
+
+    /// Where bytes of a shard lie, open or not.
+    async fn find_ranges(&self, shard: ShardId, offset: u64, length: u32) -> Calls<Vec<Extent>> {
+        self.check_alive()?;
+        let open = self.lock().state.open_shards.get(&shard).map(|open| open.space.extents.clone());
+        let Some(extents) = open else {
+            let entry = self.locate(shard).await?.ok_or_else(|| self.absent(shard))?;
+            return Self::shard_ranges(&entry, offset, length.into());
+        };
+        if !offset.is_multiple_of(4096) || !length.is_multiple_of(4096) {
+            return Err(NodeError::Invalid);
+        }
+        map_range(&extents, HEADER.saturating_add(offset), length.into()).ok_or(NodeError::NotFound)
     }
 
     pub(crate) fn repair_shard(self: &Arc<Self>, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
@@ -211,9 +212,9 @@ impl Device {
 
     pub(crate) fn verify_shard(self: &Arc<Self>, shard: ShardId) -> NodeResult<()> {
         let device = Arc::clone(self);
-        Box::pin(async move {
+        spawned_while_wanted(&self.env, async move {
             let entry = device.locate(shard).await?.ok_or(NodeError::NotFound)?;
-            if device.is_whole(&entry).await? {
+            if device.is_whole(Class::Scrub, &entry).await? {
                 return Ok(());
             }
             count(&device.counters.corrupt_found, 1);
@@ -222,13 +223,13 @@ impl Device {
     }
 
     /// Whether a shard's bytes can be read and have its hash.
-    async fn is_whole(&self, entry: &ShardEntry) -> Calls<bool> {
+    async fn is_whole(&self, class: Class, entry: &ShardEntry) -> Calls<bool> {
         let mut hasher = blake3::Hasher::new();
         let mut offset = 0;
         while offset < entry.bytes {
-            let bytes = (entry.bytes - offset).min(VERIFY_BYTES);
+            let bytes = (entry.bytes - offset).min(SLICE_BYTES);
             let ranges = Self::shard_ranges(entry, offset, bytes)?;
-            let read = match self.read_ranges(&ranges).await {
+            let read = match self.read_in_slices(class, &ranges).await {
                 Ok(read) => read,
                 Err(NodeError::Corrupt) => return Ok(false),
                 Err(error) => return Err(error),
@@ -317,7 +318,7 @@ impl Device {
             let known = device.locate(request.shard).await?.ok_or(NodeError::NotFound)?;
             // The asker may free the only other copy: a shard that was found by its header after a loss of power may never have
             // been whole, and bits rot.
-            if known.hash != request.hash || !device.is_whole(&known).await? {
+            if known.hash != request.hash || !device.is_whole(Class::Read, &known).await? {
                 return Err(NodeError::NotFound);
             }
             // What is being freed now is gone when this is answered.

@@ -277,6 +277,18 @@ impl NodeLink {
         });
         Box::pin(async move { answer.await.unwrap_or(Err(NodeError::Unavailable)) })
     }
+
+    fn read(
+        &self,
+        shard: ShardId,
+        read: impl FnOnce(&dyn NodeApi) -> NodeResult<Buf> + Send + 'static,
+    ) -> NodeResult<Buf> {
+        if self.liar.has_forgotten(shard.segment) {
+            return Box::pin(std::future::ready(Err(NodeError::NotFound)));
+        }
+        let liar = Arc::clone(&self.liar);
+        Box::pin(self.call("read_shard", read).map(move |answer| liar.looks_for(answer)))
+    }
 }
 
 impl NodeApi for NodeLink {
@@ -350,12 +362,10 @@ impl NodeApi for NodeLink {
         self.call("hold_shard", move |node| node.hold_shard(request))
     }
     fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
-        if self.liar.has_forgotten(shard.segment) {
-            return Box::pin(std::future::ready(Err(NodeError::NotFound)));
-        }
-        let answer = self.call("read_shard", move |node| node.read_shard(device, shard, offset, length));
-        let liar = Arc::clone(&self.liar);
-        Box::pin(answer.map(move |answer| liar.looks_for(answer)))
+        self.read(shard, move |node| node.read_shard(device, shard, offset, length))
+    }
+    fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
+        self.read(shard, move |node| node.read_shard_in_bulk(device, shard, offset, length))
     }
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
         self.call("repair_shard", move |node| node.repair_shard(device, shard, offset, data))

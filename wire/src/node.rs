@@ -284,7 +284,7 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Raw bytes of a shard, open or not: offset and length are multiples of 4096 inside it. Unverified: the caller checks.
     fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf>;
 
-    /// The same for background work. Where a connection lies in between, it is not the one of guests.
+    /// The same for background work: it has its turns on the device, and not the connection of guests.
     fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
         self.read_shard(device, shard, offset, length)
     }

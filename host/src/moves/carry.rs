@@ -260,7 +260,7 @@ impl Carrying<'_> {
             Err(error) => return Err(away(&error)),
         }
         let length = u32::try_from(bytes).map_err(|_| "a shard is too long")?;
-        let data = match node.read_shard(self.device, shard, 0, length).await {
+        let data = match node.read_shard_in_bulk(self.device, shard, 0, length).await {
             Ok(data) => data,
             Err(NodeError::NotFound | NodeError::StaleEpoch { .. }) => return Ok(Brought::Gone),
             Err(NodeError::Corrupt) => return Ok(Brought::Damaged),

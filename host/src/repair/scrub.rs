@@ -254,7 +254,7 @@ impl Scrubber {
         let mut offset = 0;
         for piece in pieces {
             let length = u32::try_from(piece.len()).unwrap_or(u32::MAX);
-            let known = self.node.read_shard(device, info.shard, offset, length).await;
+            let known = self.node.read_shard_in_bulk(device, info.shard, offset, length).await;
             if known.as_deref() != Ok(&*piece) {
                 let written = self.node.repair_shard(device, info.shard, offset, piece).await;
                 written.map_err(|error| error.to_string())?;

@@ -117,6 +117,9 @@ impl NodeApi for NodeHandle {
     fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
         self.call(|node| node.read_shard(device, shard, offset, length))
     }
+    fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
+        self.call(|node| node.read_shard_in_bulk(device, shard, offset, length))
+    }
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
         self.call(|node| node.repair_shard(device, shard, offset, data))
     }

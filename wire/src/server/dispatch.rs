@@ -2,6 +2,7 @@
 
 use crate::codec::{Reader, WireVersion, Writer};
 use crate::frame::{Frame, Header, Kind, Output};
+use crate::handshake::Class;
 use crate::message::{NodeAnswer, NodeRequest, put_error};
 use crate::node::{CreatedMember, DeviceStatus, NodeApi, NodeError, NodeResult, ShardInfo};
 use crate::payload::Payload;
@@ -70,7 +71,7 @@ pub(super) fn begin(services: &Services, peer: &PeerInfo, frame: Frame<'_>, pool
             tracing::warn!(node = %peer.node, operation, %error, "a request makes no sense");
             Status::Malformed
         })?;
-        return Ok(call(&**node, request.ok_or(Status::NotOffered)?));
+        return Ok(call(&**node, peer.class, request.ok_or(Status::NotOffered)?));
     }
     let service = services.others.get(&service).ok_or(Status::NotOffered)?;
     if frame.payload.bytes() > 0 {
@@ -88,7 +89,7 @@ pub(super) fn message(services: &Services, peer: &PeerInfo, frame: &Frame<'_>) {
     }
 }
 
-fn call(node: &dyn NodeApi, request: NodeRequest) -> Running {
+fn call(node: &dyn NodeApi, class: Class, request: NodeRequest) -> Running {
     use NodeRequest as Ask;
     match request {
         Ask::Devices => Running::Devices(node.devices()),
@@ -106,6 +107,9 @@ fn call(node: &dyn NodeApi, request: NodeRequest) -> Running {
         Ask::TrimManifest { member, border, undecided } => Running::Done(node.trim_manifest(member, border, undecided)),
         Ask::Registered(view) => Running::Done(node.registered(view)),
         Ask::PutShard(request) => Running::Done(node.put_shard(request)),
+        Ask::ReadShard { device, shard, offset, length } if class == Class::Bulk => {
+            Running::Bytes(node.read_shard_in_bulk(device, shard, offset, length))
+        }
         Ask::ReadShard { device, shard, offset, length } => {
             Running::Bytes(node.read_shard(device, shard, offset, length))
         }

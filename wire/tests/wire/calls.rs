@@ -186,13 +186,15 @@ fn what_no_frame_can_hold_is_refused_and_the_connection_goes_on() {
 }
 
 #[test]
-fn reads_of_background_work_do_not_use_the_connection_of_guests() {
+fn reads_of_background_work_have_a_connection_of_their_own_and_the_node_knows_them() {
     run(|env| async move {
         let far = pair(&env);
         let (device, shard) = (DEVICE, shard(1));
         let of_guest = far.remote.read_shard(device, shard, 0, 4096).await.expect("a read");
         assert_eq!(far.direct.made.load(Ordering::Relaxed), 1);
         assert!(*far.remote.read_shard_in_bulk(device, shard, 0, 4096).await.expect("a read") == *of_guest);
+        let in_bulk: Vec<bool> = lock(&far.node.log).iter().map(|call| call.contains("in_bulk")).collect();
+        assert_eq!(in_bulk, [false, true]);
         assert_eq!(far.direct.made.load(Ordering::Relaxed), 2);
     });
 }

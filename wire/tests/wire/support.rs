@@ -324,6 +324,9 @@ impl NodeApi for Recorder {
     fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
         self.answer(format!("read_shard {device} {shard} {offset} {length}"), pattern(length as usize))
     }
+    fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
+        self.answer(format!("read_shard_in_bulk {device} {shard} {offset} {length}"), pattern(length as usize))
+    }
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
         self.answer(format!("repair {device} {shard} {offset} {}", seen(&[data])), ())
     }
