@@ -17,10 +17,10 @@ DATA = {"noise": ["--refill_buffers"], "half zeroes": ["--buffer_compress_percen
 JOBS = {
     "write 1 MiB": ["--rw=write", "--bs=1m", "--iodepth=8"],
     "read 1 MiB": ["--rw=read", "--bs=1m", "--iodepth=8"],
-    "read 4 KiB": ["--rw=randread", "--bs=4k", "--iodepth=32", "--io_size=256M"],
-    "write 4 KiB": ["--rw=randwrite", "--bs=4k", "--iodepth=32", "--io_size=256M"],
+    "read 4 KiB": ["--rw=randread", "--bs=4k", "--iodepth=32", "--io_size=128M"],
+    "write 4 KiB": ["--rw=randwrite", "--bs=4k", "--iodepth=32", "--io_size=128M"],
 }
-SIZE = "1G"
+SIZE = "512M"
 
 
 def measure(cluster, policy, data):
@@ -28,7 +28,7 @@ def measure(cluster, policy, data):
     cluster.xsan("volume", "create", "bench", "--size", f"{SIZE}iB", "--policy", policy)
     got = {}
     for name, job in JOBS.items():
-        uri = f"--uri=nbd+unix:///bench?socket={cluster.dir / 'nbd.sock'}"
+        uri = f"--uri=nbd+unix:///bench?socket={cluster.socket()}"
         output = run("fio", "--output-format=json", "--name=job", "--ioengine=nbd", uri, f"--size={SIZE}", *job, *data, timeout=600)
         told = json.loads(output[output.index("{"):])["jobs"][0]
         got[name] = (told["read"]["bw"] + told["write"]["bw"]) / 1024

@@ -272,13 +272,26 @@ pub(super) fn pool_list(pools: &[PoolStatus]) {
         let mut row = vec![name, scheme, survives(pool), state, pool.volumes.to_string(), committed(pool)];
         let room = &pool.room;
         row.extend(
-            [room.raw_bytes, room.usable_bytes, room.live_bytes, room.garbage_bytes, room.free_bytes].map(known),
+            [room.raw_bytes, room.usable_bytes, room.live_bytes, room.saved_bytes, room.garbage_bytes, room.free_bytes]
+                .map(known),
         );
         row
     };
-    let header =
-        ["pool", "scheme", "survives", "state", "volumes", "committed", "raw", "usable", "live", "garbage", "free"];
-    table(&header, &[4, 5, 6, 7, 8, 9, 10], pools.iter().map(row).collect());
+    let header = [
+        "pool",
+        "scheme",
+        "survives",
+        "state",
+        "volumes",
+        "committed",
+        "raw",
+        "usable",
+        "live",
+        "saved",
+        "garbage",
+        "free",
+    ];
+    table(&header, &[4, 5, 6, 7, 8, 9, 10, 11], pools.iter().map(row).collect());
 }
 
 pub(super) fn pool(pool: &PoolStatus) {

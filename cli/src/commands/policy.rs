@@ -6,7 +6,7 @@ use super::{Failure, Output, erasure_scheme, failure_domain, output};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use raft_meta::OnFull;
-use xsan_host::admin::api::{CreatePool, CreatedPool, Done, PoolStatus};
+use xsan_host::admin::api::{CreatePool, CreatedPool, Done, PoolStatus, VolumeInfo};
 use xsan_host::admin::client::Client;
 use xsan_host::admin::policies::{CreatePolicy, PolicyInfo, PolicyTerms, SetPolicy};
 use xsan_host::admin::problems::in_words;
@@ -202,6 +202,12 @@ pub(super) async fn run(client: &Client, command: PolicyCommand, output: Output)
 
 pub(super) async fn fetch(client: &Client) -> Result<Vec<PolicyInfo>, Failure> {
     Ok(client.call(Method::GET, "/v1/policies", &Done {}).await?)
+}
+
+/// Whether a volume's policy is known to compress.
+pub(super) async fn compresses(client: &Client, volume: &VolumeInfo) -> bool {
+    let Some(name) = &volume.policy else { return false };
+    find(client, name).await.is_ok_and(|policy| policy.terms.compress == Some(true))
 }
 
 async fn find(client: &Client, name: &str) -> Result<PolicyInfo, Failure> {

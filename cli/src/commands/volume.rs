@@ -389,8 +389,9 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
     let room = pool.and_then(|pool| pool.room.usable_bytes);
     if let Some(room) = room.filter(|room| volume.size > *room) {
         let (size, room) = (format_bytes(volume.size), format_bytes(room));
-        let text =
-            format!("warning: {size} will never fit: pool {} holds {room} in all, for all its volumes", volume.pool);
+        let fit =
+            if super::policy::compresses(client, &volume).await { "fit only if they shrink" } else { "will never fit" };
+        let text = format!("warning: {size} {fit}: pool {} holds {room} in all, for all its volumes", volume.pool);
         output::remark(&text);
     }
     Ok(volume)

@@ -128,6 +128,20 @@ async fn guests_of_other_hosts_give_way_to_a_reservation_and_one_that_cannot_be_
     }
 }
 
+#[test]
+fn what_fits_only_when_it_is_compressed_is_imported_and_restored() {
+    let mut cluster = Cluster::new(&["--device-size", "64MiB"]);
+    cluster.start();
+    let [image, place] = ["image", "backups"].map(|name| cluster.dir().with_file_name(name).display().to_string());
+    std::fs::write(&image, "nothing to report\n".repeat(12 << 20)).expect("an image");
+    cluster.ok(&["policy", "create", "small", "--compress"]);
+    assert_eq!(cluster.ok(&["volume", "import", &image, "vm1", "--policy", "small"])["policy"], "small");
+    cluster.ok(&["backup", "create", "vm1", "--to", &place]);
+    let restore = ["backup", "restore", "vm1", "vm2", "--from", &place];
+    assert!(cluster.run(&restore).stderr.contains("--policy NAME"));
+    assert_eq!(cluster.ok(&[&restore[..], &["--policy", "small"]].concat())["policy"], "small");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_policy_has_data_compressed_and_all_of_it_is_read_after_a_crash_and_the_loss_of_two_nodes() {
     const MIB: u64 = 1 << 20;

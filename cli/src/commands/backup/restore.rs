@@ -4,8 +4,10 @@ use super::list::{Told, find, read};
 use super::place::{KeyArgs, failure, place};
 use super::progress;
 use crate::commands::arguments::name;
-use crate::commands::image::{Piece, Target, make, of_volume, open, too_little_room, undo, unless_interrupted};
-use crate::commands::{Failure, Output, output, refused, volume};
+use crate::commands::image::{
+    NewVolume, Piece, Target, make, of_volume, open, too_little_room, undo, unless_interrupted, warn_of_full_pool,
+};
+use crate::commands::{Failure, Output, output, policy, refused, volume};
 use clap::Args;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -29,9 +31,8 @@ pub(in crate::commands) struct RestoreArgs {
     /// Where it is: `s3://BUCKET/PREFIX`, or a directory.
     #[arg(long = "from", value_parser = place, value_name = "PLACE")]
     place: Place,
-    /// The new volume's pool; the default pool if left out.
-    #[arg(long)]
-    pool: Option<String>,
+    #[command(flatten)]
+    new: NewVolume,
     /// Leave out what is damaged: it reads as zeroes then.
     #[arg(long)]
     skip_damaged: bool,
@@ -56,7 +57,7 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) 
     let (repository, list) = read(&args.place, &args.key).await?;
     let backup = find(&list, &args.backup, &args.place)?;
     let if_taken = "choose another name; if an interrupted restore has left it, it is not complete: delete it";
-    let made = make(client, &args.volume, backup.bytes, args.pool.clone(), if_taken).await?;
+    let made = make(client, &args.volume, backup.bytes, args.new.clone(), if_taken).await?;
     let restoring = async {
         look_for_room(client, &repository, backup, &made, &args).await?;
         fill(&repository, backup, &made, &args).await
@@ -88,7 +89,12 @@ async fn look_for_room(
     let Some(free) = too_little_room(client, volume, data).await else { return Ok(()) };
     let (data, free, pool) = (format_bytes(data), format_bytes(free), &volume.pool);
     let text = format!("the backup has {data} of data, and pool {pool} has room for {free}");
-    let next = "make room (`xsan pool list`, `xsan volume list`), or choose another pool: --pool NAME";
+    if policy::compresses(client, volume).await {
+        // Nobody knows before how much it shrinks.
+        warn_of_full_pool(client, volume, &text).await;
+        return Ok(());
+    }
+    let next = "make room (`xsan pool list`, `xsan volume list`), choose another pool (--pool NAME), or a policy that compresses (--policy NAME)";
     Err(refused("no_space", text, next))
 }
 

@@ -7,7 +7,7 @@ use super::source::{Source, mapped};
 use super::target::Target;
 use super::{look_at, of_image, of_volume, open, unless_interrupted};
 use crate::commands::arguments::{name, size};
-use crate::commands::{Failure, Output, fetch, output, refused, volume};
+use crate::commands::{Failure, Output, fetch, output, policy, refused, volume};
 use clap::Args;
 use hyper::Method;
 use std::ops::Range;
@@ -30,11 +30,10 @@ pub(in crate::commands) struct ImportArgs {
     /// Its size, if it is to be larger than the image. Needed for what comes from a pipe.
     #[arg(long, value_parser = size)]
     size: Option<u64>,
-    /// Its pool; the default pool if left out.
-    #[arg(long)]
-    pool: Option<String>,
+    #[command(flatten)]
+    new: NewVolume,
     /// Fill a volume that is there, and empty: one that was made with a quota, an address or the like.
-    #[arg(long, conflicts_with_all = ["size", "pool"])]
+    #[arg(long, conflicts_with_all = ["size", "pool", "policy"])]
     existing: bool,
     /// The image's format, if it is not what the file looks like.
     #[arg(long, value_enum)]
@@ -43,6 +42,17 @@ pub(in crate::commands) struct ImportArgs {
     /// people who may read any file of this host.
     #[arg(long)]
     pub(super) trusted: bool,
+}
+
+/// What is said of a volume that is made to be filled.
+#[derive(Clone, Debug, Args)]
+pub(in crate::commands) struct NewVolume {
+    /// The new volume's pool; the default pool if left out.
+    #[arg(long)]
+    pool: Option<String>,
+    /// Its policy, for example one that compresses; that of its pool if left out.
+    #[arg(long, value_parser = name)]
+    policy: Option<String>,
 }
 
 /// If somebody else writes to the volume by now, that is not waited for.
@@ -80,7 +90,7 @@ async fn create(client: &Client, args: &ImportArgs, image: &Image) -> Result<Vol
         }
     };
     let if_taken = "choose another name; to fill that one, if it is empty: --existing";
-    make(client, &args.volume, size, args.pool.clone(), if_taken).await
+    make(client, &args.volume, size, args.new.clone(), if_taken).await
 }
 
 /// Makes a volume that is to be filled. `if_taken`: what to do when there is one of that name.
@@ -88,7 +98,7 @@ pub(in crate::commands) async fn make(
     client: &Client,
     name: &str,
     size: u64,
-    pool: Option<String>,
+    NewVolume { pool, policy }: NewVolume,
     if_taken: &str,
 ) -> Result<VolumeInfo, Failure> {
     let request = CreateVolume {
@@ -99,7 +109,7 @@ pub(in crate::commands) async fn make(
         address: None,
         shared: false,
         quota_bytes: None,
-        policy: None,
+        policy,
     };
     let made: Result<Done, _> = client.call(Method::POST, "/v1/volumes", &request).await;
     match made {
@@ -147,8 +157,14 @@ async fn warn_of_little_room(client: &Client, volume: &VolumeInfo, ranges: &[Ran
     if let Some(free) = too_little_room(client, volume, data).await {
         let (data, free, pool) = (format_bytes(data), format_bytes(free), &volume.pool);
         let text = format!("the image has up to {data} of data, and pool {pool} has room for {free}");
-        output::remark(&format!("warning: {text}: once it is full, none of its guests can write"));
+        warn_of_full_pool(client, volume, &text).await;
     }
+}
+
+/// `lack` says how much room there is for how much data.
+pub(in crate::commands) async fn warn_of_full_pool(client: &Client, volume: &VolumeInfo, lack: &str) {
+    let hope = if policy::compresses(client, volume).await { "; it fits only if it shrinks enough" } else { "" };
+    output::remark(&format!("warning: {lack}{hope}: once the pool is full, none of its guests can write"));
 }
 
 async fn fill(

@@ -15,7 +15,7 @@ mod target;
 
 pub(super) use self::copy::{Disk, Piece};
 pub(super) use self::export::{ExportArgs, export};
-pub(super) use self::import::{ImportArgs, import, make, too_little_room, undo};
+pub(super) use self::import::{ImportArgs, NewVolume, import, make, too_little_room, undo, warn_of_full_pool};
 pub(super) use self::progress::Progress;
 pub(super) use self::target::Target;
 
