@@ -78,7 +78,7 @@ impl Canary {
         (Self::FlushedIsWhole, 7),
         (Self::LostIsEmpty, 1),
         (Self::AwayIsAbsent, 1),
-        (Self::RebuiltLies, 0x37),
+        (Self::RebuiltLies, 0x62),
         (Self::PinsForgotten, 3),
         (Self::BucketForgets, 3),
     ];

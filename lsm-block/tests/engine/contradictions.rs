@@ -4,7 +4,7 @@ use crate::rig::{Rig, VOLUME};
 use lsm_block::segment::{EntryKind, Footer, FooterEntry};
 use lsm_block::store::{Registers, SegmentStore};
 use lsm_block::volume::SIZE_MAX;
-use lsm_block::{AckPolicy, Volume, VolumeError};
+use lsm_block::{AckPolicy, StoreError, Volume, VolumeError};
 use xsan_env::Buf;
 use xsan_env::os::OsRuntime;
 use xsan_types::{
@@ -46,9 +46,11 @@ async fn take_over(blocks: u32, line: impl Fn(SealedSegment) -> SealedSegment) -
 #[tokio::test]
 async fn a_segment_that_tells_of_blocks_it_does_not_have_is_refused() {
     take_over(1, |line| line).await.expect("a sound segment is taken over");
-    let refused = |result| assert!(matches!(result, Err(VolumeError::Footer { .. })), "{result:?}");
-    refused(take_over(2, |line| line).await);
-    refused(take_over(1, |line| SealedSegment { footer_offset: 12288, ..line }).await);
+    let result = take_over(2, |line| line).await;
+    assert!(matches!(result, Err(VolumeError::Footer { .. })), "{result:?}");
+    // Such a line is that of a compressed segment, and this one has no pages.
+    let result = take_over(1, |line| SealedSegment { footer_offset: 12288, ..line }).await;
+    assert!(matches!(result, Err(VolumeError::Store(StoreError::Corrupt { .. }))), "{result:?}");
 }
 
 #[tokio::test]

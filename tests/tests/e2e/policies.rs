@@ -134,6 +134,7 @@ fn what_fits_only_when_it_is_compressed_is_imported_and_restored() {
     cluster.start();
     let [image, place] = ["image", "backups"].map(|name| cluster.dir().with_file_name(name).display().to_string());
     std::fs::write(&image, "nothing to report\n".repeat(12 << 20)).expect("an image");
+    std::fs::create_dir(&place).expect("a place for backups");
     cluster.ok(&["policy", "create", "small", "--compress"]);
     assert_eq!(cluster.ok(&["volume", "import", &image, "vm1", "--policy", "small"])["policy"], "small");
     cluster.ok(&["backup", "create", "vm1", "--to", &place]);
