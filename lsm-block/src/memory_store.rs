@@ -93,6 +93,7 @@ struct Faults {
     calls: u64,
     planned: BTreeMap<u64, Fault>,
     stalled: Vec<oneshot::Sender<()>>,
+    is_silent: bool,
 }
 
 /// What a call does to the state, and the device it is for.
@@ -300,6 +301,11 @@ impl MemoryStore {
         faults.planned.insert(at, fault);
     }
 
+    /// While it is silent every call is refused, and nobody is told of a change: as when nodes are restarted at once.
+    pub fn set_silent(&self, is_silent: bool) {
+        self.0.faults.lock().expect("faults lock").is_silent = is_silent;
+    }
+
     /// Faults that have not happened yet.
     #[must_use]
     pub fn planned_faults(&self) -> usize {
@@ -343,7 +349,7 @@ impl MemoryStore {
             let mut faults = self.0.faults.lock().expect("faults lock");
             faults.calls += 1;
             let at = faults.calls - 1;
-            faults.planned.remove(&at)
+            faults.planned.remove(&at).or(faults.is_silent.then_some(Fault::Refuse))
         };
         let no_answer = match device {
             Some(device) => StoreError::Unavailable { device },

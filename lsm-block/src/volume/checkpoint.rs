@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use xsan_env::Moment;
-use xsan_types::{CheckpointRef, RegisterChange, SegmentName};
+use xsan_types::{CheckpointRef, ErrorKind, RegisterChange, SegmentName};
 
 /// Pause after a checkpoint that failed; doubles with every further failure.
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(100);
@@ -256,6 +256,7 @@ impl Writer {
             Err(error) => {
                 // It may have met a page that is lost: the next one reads no more than it must.
                 self.shared.index.read_less(true);
+                self.cleaning.has_met_silence |= error.kind() == ErrorKind::Unavailable;
                 self.checkpoint_failed(&error);
             }
         }

@@ -42,7 +42,7 @@ const ROOM_DIVISOR: u64 = 3;
 const COPY_TIME_MAX: Duration = Duration::from_secs(5);
 /// The same of what comes from a bucket.
 const BRING_TIME_MAX: Duration = Duration::from_secs(30);
-/// After a pass that met trouble, where room is short.
+/// After a pass that met trouble. It doubles with each further one, unless room is short.
 const TROUBLE_PAUSE: Duration = Duration::from_secs(2);
 /// What a pass has emptied goes with a checkpoint after this time, if none comes sooner.
 const FREED_WITHIN: Duration = Duration::from_secs(5);
@@ -81,6 +81,10 @@ pub(super) struct Cleaning {
     making_room: Option<Turn>,
     /// Segments that cannot be read: left alone until nodes come or go.
     unreadable: BTreeSet<u64>,
+    /// Something was unreadable because devices did not answer. Nobody tells of a node that is restarted at once.
+    pub has_met_silence: bool,
+    /// The last pause after trouble. Zero since a pass was done.
+    pause: Duration,
     /// No pass begins before, unless room is short.
     begins_at: Moment,
     /// The last pass met trouble or gave nothing back: the next one begins then.
@@ -188,6 +192,7 @@ impl Writer {
     /// Nodes have come or gone: what could not be read may be readable now.
     pub(super) fn try_unreadable_again(&mut self) {
         self.cleaning.unreadable.clear();
+        self.cleaning.has_met_silence = false;
         self.cleaning.fetch_failed = false;
         self.shared.index.read_less(false);
     }
@@ -265,13 +270,7 @@ impl Writer {
         };
         if victims.is_empty() {
             tracing::debug!(volume = %self.shared.id, ?need, ?limits, "nothing is worth cleaning");
-            self.cleaning.stage = Stage::Resting;
-            let returns = self.shared.store.cooling() == Cooling::Back && self.shared.index.cold().live_bytes > 0;
-            if returns || self.shared.index.has_unwanted() {
-                // There was no room for it, or a node is away. Nobody says when that is over.
-                self.look_for_garbage_after(self.shared.tuning.clean_after);
-            }
-            return;
+            return self.find_nothing();
         }
         tracing::debug!(volume = %self.shared.id, victims = victims.len(), need = need.part, "cleaning");
         if need.part > 0.0 {
@@ -279,6 +278,25 @@ impl Writer {
         }
         let shared = Arc::clone(&self.shared);
         self.spawn_step(async move { Step::Surveyed(copy::survey(&shared, victims).await) });
+    }
+
+    /// There are no victims now.
+    fn find_nothing(&mut self) {
+        self.cleaning.stage = Stage::Resting;
+        if self.cleaning.has_met_silence && self.may_copy() {
+            self.try_unreadable_again();
+        }
+        let returns = self.shared.store.cooling() == Cooling::Back && self.shared.index.cold().live_bytes > 0;
+        if returns || self.shared.index.has_unwanted() {
+            // There was no room for it, or a node is away. Nobody says when that is over.
+            let pause = self.next_pause();
+            self.look_for_garbage_after(pause);
+        }
+    }
+
+    fn next_pause(&mut self) -> Duration {
+        self.cleaning.pause = (self.cleaning.pause * 2).max(TROUBLE_PAUSE).min(self.shared.tuning.clean_after);
+        self.cleaning.pause
     }
 
     /// Steps that burn CPU run in tasks of their own.
@@ -295,7 +313,12 @@ impl Writer {
         for number in &survey.unreadable {
             tracing::warn!(volume = %self.shared.id, number, "a segment cannot be read and is not cleaned");
         }
+        self.cleaning.has_met_silence |= survey.has_met_silence;
+        let has_read_nothing = survey.victims.is_empty() && !survey.unreadable.is_empty();
         self.cleaning.unreadable.extend(survey.unreadable);
+        if has_read_nothing {
+            return self.give_up_pass("no victim can be read");
+        }
         self.cleaning.victims = Arc::new(survey.victims);
         self.cleaning.survivors = survey.survivors;
         self.copy_next();
@@ -399,7 +422,8 @@ impl Writer {
         self.cleaning.fetch_failed = self.cleaning.brings_here;
         let is_short = self.cleaning.need.part > 0.0;
         self.end_pass(false);
-        self.rest(if is_short { TROUBLE_PAUSE } else { self.shared.tuning.clean_after });
+        let pause = if is_short { TROUBLE_PAUSE } else { self.next_pause() };
+        self.rest(pause);
     }
 
     /// No pass begins for so long; then it is looked whether one is worth it.
@@ -420,6 +444,7 @@ impl Writer {
             return;
         }
         if is_done {
+            self.cleaning.pause = Duration::ZERO;
             self.cleaning.emptied.extend(victims.keys());
             let emptied: u64 = victims.values().map(Victim::bytes).sum();
             if emptied <= copied_bytes && !self.cleaning.brings_here {

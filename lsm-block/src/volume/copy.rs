@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_env::{Buf, yield_now};
-use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, SealedSegment, SegmentName};
+use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, ErrorKind, SealedSegment, SegmentName};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// Live blocks that lie so near to each other are read at once, with the dead ones between them: another call costs more.
@@ -45,6 +45,8 @@ pub(super) struct Survey {
     pub survivors: Vec<Moving>,
     /// Victims that cannot be read.
     pub unreadable: Vec<u64>,
+    /// One of them because devices did not answer.
+    pub has_met_silence: bool,
 }
 
 /// Looks what is alive in segments.
@@ -58,7 +60,8 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey,
             Ok((footer, _)) => footer,
             // It will be readable again.
             Err(VolumeError::Store(away @ StoreError::Bucket { .. })) => return Err(away.into()),
-            Err(_) => {
+            Err(error) => {
+                survey.has_met_silence |= error.kind() == ErrorKind::Unavailable;
                 if record.is_cold {
                     shared.losses.lacks_footer(number);
                 }

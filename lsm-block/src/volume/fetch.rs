@@ -28,10 +28,13 @@ impl Writer {
         skipped: &BTreeSet<u64>,
         bytes_max: u64,
     ) -> Fetch {
+        let why = match (need.part > 0.0, self.may_copy()) {
+            (true, _) => "its pool has too little room",
+            (false, false) => "hosts are away",
+            (false, true) => "a part could not be read or written, and is tried again",
+        };
         let next = self.next_fetch(need, emptied, skipped, bytes_max);
         let waits = matches!(next, Fetch::Nothing) && self.shared.index.has_unwanted();
-        let why =
-            if need.part > 0.0 { "its pool has too little room" } else { "hosts are away, or a part cannot be read" };
         *self.shared.fetch_waits.lock().expect("fetch lock") = waits.then_some(why);
         next
     }

@@ -90,7 +90,7 @@ pub struct Tuning {
     pub reconcile_after: Duration,
     /// How often they are asked though nothing has happened. A shard that has vanished is noticed in no other way.
     pub reconcile_every: Duration,
-    /// No cleaning for so long after the start, and after a pass that met trouble (RFC 0013).
+    /// No cleaning for so long after the start, and at most so long after a pass that met trouble (RFC 0013).
     pub clean_after: Duration,
     /// A pass of the cleaner gives back so much at least.
     pub clean_gain_bytes: u64,

@@ -5,12 +5,16 @@
 //! (those of the segment that holds the root, when its writer ended) are found that way, and are filled.
 //!
 //! Runs once after the start and once after nodes have come back, again behind the next checkpoint if some names were not
-//! decided yet, and every week. Bounds: one page of names at a time, and 16 bytes a listed segment.
+//! decided yet, again after a pause if a device did not answer, and every week.
+//! Bounds: one page of names at a time, and 16 bytes a listed segment.
 
+use super::Tuning;
 use super::writer::{Event, Writer};
 use crate::store::{Cooling, HeldShard, StoreError};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+use xsan_env::Moment;
 use xsan_types::{DeviceId, Epoch, SegmentName, ShardId, ShardIndex};
 
 /// How far it is.
@@ -20,8 +24,12 @@ pub(super) struct Reconcile {
     is_running: bool,
     /// Asked for while it ran.
     again: bool,
-    /// The time until the next regular one runs.
-    timer: bool,
+    /// When the next one begins though nothing happens.
+    due: Option<Moment>,
+    /// A device that is up has not answered this one.
+    has_met_silence: bool,
+    /// Waited since the last one, if that met silence. Else zero.
+    pause: Duration,
     /// Devices not asked yet, the present one first, and the last name it told.
     devices: VecDeque<DeviceId>,
     after: Option<ShardId>,
@@ -52,18 +60,27 @@ impl Writer {
         }));
     }
 
-    /// It has been long since devices were asked.
-    pub(super) fn reconcile_regularly(&mut self) {
-        self.reconcile.timer = false;
-        self.reconcile_later();
+    /// A timer has run out. An earlier one may have taken its place.
+    pub(super) fn reconcile_if_due(&mut self, due: Moment) {
+        if self.reconcile.due.take_if(|next| *next == due).is_some() {
+            self.reconcile_later();
+        }
     }
 
-    fn set_timer(&mut self) {
-        if !std::mem::replace(&mut self.reconcile.timer, true) {
-            let sleep = self.shared.env.sleep(self.shared.tuning.reconcile_every);
+    /// A node that is restarted at once is never called down: nobody tells when it answers again.
+    fn ask_again_later(&mut self) {
+        let &Tuning { reconcile_after, reconcile_every, .. } = &self.shared.tuning;
+        let reconcile = &mut self.reconcile;
+        let doubled = (reconcile.pause * 2).max(reconcile_after).min(reconcile_every);
+        reconcile.pause = if reconcile.has_met_silence { doubled } else { Duration::ZERO };
+        let pause = if reconcile.has_met_silence { doubled } else { reconcile_every };
+        let due = self.shared.env.now().after(pause);
+        if reconcile.due.is_none_or(|next| due < next) {
+            reconcile.due = Some(due);
+            let sleep = self.shared.env.sleep(pause);
             self.events.push(Box::pin(async move {
                 sleep.await;
-                Event::ReconcileRegularly
+                Event::ReconcileDue(due)
             }));
         }
     }
@@ -80,6 +97,7 @@ impl Writer {
         self.reconcile.devices = self.shared.store.devices().into();
         self.reconcile.after = None;
         self.reconcile.undecided = false;
+        self.reconcile.has_met_silence = false;
         // What is sealed from here on may be told in part, and says nothing.
         let listed = self.shared.index.segments();
         // Those of other volumes are for their owners. Cold ones are in the bucket.
@@ -119,7 +137,7 @@ impl Writer {
                 self.reconcile_later();
             } else {
                 self.shared.unchecked.store(false, Ordering::Release);
-                self.set_timer();
+                self.ask_again_later();
             }
             return;
         };
@@ -131,7 +149,7 @@ impl Writer {
     pub(super) fn names_told(&mut self, page: Result<Vec<HeldShard>, StoreError>) {
         let asked = self.reconcile.devices.front().copied().unwrap_or_default();
         let told_all = page.as_ref().is_ok_and(Vec::is_empty);
-        // A device that does not answer is asked when it comes back.
+        self.reconcile.has_met_silence |= page.is_err();
         let page = page.unwrap_or_default();
         self.reconcile.after = page.last().map(|last| last.shard);
         if page.is_empty() && self.reconcile.devices.pop_front().is_some() && told_all {

@@ -81,7 +81,7 @@ pub(super) enum Event {
     /// Time to ask devices what they hold.
     Reconcile,
     /// They are asked though nothing has happened.
-    ReconcileRegularly,
+    ReconcileDue(Moment),
     /// What a device holds.
     Names(Result<Vec<HeldShard>, StoreError>),
     /// Time to see whether the set can have more members.
@@ -344,7 +344,7 @@ impl Writer {
             Event::Looked { found } => self.looked_for_room(found),
             Event::Confirmed { set, sent, results } => self.confirmed(set, sent, results),
             Event::Reconcile => self.begin_reconcile(),
-            Event::ReconcileRegularly => self.reconcile_regularly(),
+            Event::ReconcileDue(due) => self.reconcile_if_due(due),
             Event::Names(page) => self.names_told(page),
             Event::GrowAgain => {
                 self.grow_set_again();

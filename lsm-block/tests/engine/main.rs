@@ -17,6 +17,7 @@ mod lost;
 mod memory;
 mod moving;
 mod rig;
+mod silence;
 mod slow_register;
 mod snapshots;
 mod stall;
