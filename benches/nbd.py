@@ -7,6 +7,7 @@ Needs only the standard library, fio with the nbd engine, qemu-nbd, and a releas
 """
 
 import argparse
+import contextlib
 import json
 import mmap
 import os
@@ -366,6 +367,26 @@ class Disk:
             say("  the disk has not come to rest: the next figure is too low")
 
 
+@contextlib.contextmanager
+def slowed(folder, megabytes):
+    """This process, and all that it starts, write so many MB a second to the disk of `folder` together. `None`: as fast as it goes."""
+    if megabytes is None:
+        yield
+        return
+    groups, place = Path("/sys/fs/cgroup/blkio"), os.stat(folder).st_dev
+    own = next(line.split(":")[2] for line in Path("/proc/self/cgroup").read_text().splitlines() if ":blkio:" in line)
+    before = groups / own.lstrip("/")
+    group = before / f"xsan-nbd-{os.getpid()}"
+    group.mkdir()
+    try:
+        (group / "blkio.throttle.write_bps_device").write_text(f"{os.major(place)}:{os.minor(place)} {megabytes * 1_000_000}\n")
+        (group / "cgroup.procs").write_text(str(os.getpid()))
+        yield
+    finally:
+        (before / "cgroup.procs").write_text(str(os.getpid()))
+        group.rmdir()
+
+
 class Bench:
     """All samples of a run."""
 
@@ -486,7 +507,8 @@ def goals(bench):
          bench.ratio(write, "xsan-ec42-persisted", BASE_SYNCED), ">=", 0.5),
         ("4k random write qd1 fsync=1, EC 4+2, of qemu-nbd directsync",
          bench.ratio("randwrite-4k-qd1-fsync", "xsan-ec42", BASE_SYNCED), ">=", 0.5),
-        ("device bytes per user byte, 4k random write qd32", bench.median(write, "xsan-ec42", device), "<=", 4.7),
+        ("device bytes per user byte, 4k random write qd32", bench.median(write, "xsan-ec42", device), "<=", 2.0),
+        ("device bytes per user byte, 64k random write qd16", bench.median("randwrite-64k-qd16", "xsan-ec42", device), "<=", 1.7),
         ("device bytes per user byte, 4k random write qd1", bench.median("randwrite-4k-qd1", "xsan-ec42", device), "<=", 5.2),
         ("device bytes per user byte, 1M write qd8", bench.median("write-1m-qd8", "xsan-ec42", device), "<=", 1.6),
         ("bytes read from devices, all write jobs", reads, "<=", 0),
@@ -560,6 +582,8 @@ def parse():
     parser.add_argument("--jobs", help="only jobs whose name contains one of these words (comma)")
     parser.add_argument("--targets", help="only these targets (comma): xsan-ec42,xsan-rep3,xsan-ec42-persisted,"
                                           "xsan-ec42-processes (only if named),qemu-raw,qemu-dsync,disk")
+    parser.add_argument("--disk-mb", type=int,
+                        help="MB a second that the disk takes (needs root and the blkio controller of cgroup v1)")
     parser.add_argument("--out", type=Path, help="write PATH.md and PATH.json (default: only print the Markdown)")
     return parser.parse_args()
 
@@ -582,8 +606,14 @@ def make_targets(arguments, scratch, cluster, processes):
 
 
 def main():
-    global SIZE, USED
     arguments = parse()
+    arguments.dir.mkdir(parents=True, exist_ok=True)
+    with slowed(arguments.dir, arguments.disk_mb):
+        return measure_all(arguments)
+
+
+def measure_all(arguments):
+    global SIZE, USED
     SIZE, USED = arguments.size_gib * GIB, int(arguments.used_gib * GIB)
     seconds, rounds = arguments.seconds or (3 if arguments.quick else 7), arguments.rounds or (1 if arguments.quick else 3)
     for program in ("fio", "qemu-nbd"):
@@ -594,7 +624,6 @@ def main():
         sys.exit(f"{program} is not there: cargo build --release --bin xsan, or --xsan PROGRAM")
     jobs = [job for job in JOBS if not arguments.jobs or any(word in job for word in arguments.jobs.split(","))]
 
-    arguments.dir.mkdir(parents=True, exist_ok=True)
     scratch = arguments.dir.resolve() / "nbd-bench"
     shutil.rmtree(scratch, ignore_errors=True)
     # The volumes of a read phase at the same time (1.5x, 3x and the raw file), and what a job of 1M writes adds.

@@ -32,7 +32,8 @@ use xsan_env::os_disk::{Backend, IoDriver};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Directory, Env, Registry};
 use xsan_gateway::server::Server as Gateway;
-use xsan_node::{DeviceIdentity, Node};
+use xsan_node::format::DEVICE_BYTES_MIN;
+use xsan_node::{DeviceIdentity, Node, NodeOpenError};
 use xsan_types::{CheckpointRef, ClusterId, DeviceId, NodeId, Scheme, VolumeId};
 use xsan_wire::node::{DeviceStatus, NodeApi};
 
@@ -438,6 +439,11 @@ impl DevCluster {
         };
         if !(1..=NODES_MAX).contains(&wanted) {
             return Err(ClusterError::Invalid(format!("a development cluster has 1 to {NODES_MAX} nodes")));
+        }
+        // Before a node is entered for it. Devices that are there only grow.
+        if let Some(bytes) = self.options.device_bytes.filter(|&bytes| bytes < DEVICE_BYTES_MIN && known.len() < wanted)
+        {
+            return Err(ClusterError::Invalid(NodeOpenError::TooSmall { bytes, min: DEVICE_BYTES_MIN }.to_string()));
         }
         if wanted == 1 {
             tracing::warn!("one node: a lost disk loses everything");

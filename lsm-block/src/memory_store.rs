@@ -13,6 +13,7 @@ mod rows;
 
 pub use registers::{MemoryRegisters, RegisterFault};
 
+use crate::segment::Band;
 use crate::store::{
     Check, Cooling, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError,
     StoreResult, Turn, Work,
@@ -430,8 +431,8 @@ impl SegmentStore for MemoryStore {
         (0..state.groups()).any(|index| state.positions_up(index) == state.scheme.width())
     }
 
-    fn lacks_rows(&self, segment: SegmentName, end: u64) -> BoxFuture<'static, bool> {
-        let answer = self.call(None, Box::new(move |state| Ok(state.lacks_rows(segment, end))));
+    fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
+        let answer = self.call(None, Box::new(move |state| Ok(state.lacks_band(segment, band))));
         Box::pin(async move { answer.await.unwrap_or(false) })
     }
 

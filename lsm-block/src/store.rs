@@ -1,5 +1,6 @@
 //! What a volume needs from the layer below: journal members and segments. `lsm-block` owns the trait, `pool` implements it.
 
+use crate::segment::Band;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Buf;
@@ -215,9 +216,9 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Whether rows (P9) may be opened now: there is a placement group whose positions are all up.
     fn rows_possible(&self) -> bool;
 
-    /// Whether one of a row segment's positions says for sure that it never completed the rows up to byte `end` of the segment: then no
-    /// write with them was acknowledged (P9). Not so if nobody who answers can tell.
-    fn lacks_rows(&self, segment: SegmentName, end: u64) -> BoxFuture<'static, bool>;
+    /// Whether one of a row segment's positions says for sure that it never completed a band: then no
+    /// write in it was acknowledged (P9). Not so if nobody who answers can tell.
+    fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool>;
 
     /// Devices for a new journal set: f+1 in different failure domains, fewer while domains are down (never fewer than 2, 1 only by
     /// explicit policy or scheme), none of `avoid`. Spread by volume.
@@ -374,16 +375,16 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn changes(&self) -> tokio::sync::watch::Receiver<u64>;
 }
 
-/// A segment that is written by whole stripe rows straight to its k+m extents (P9).
+/// A segment that is written band by band straight to its k+m extents (P9).
 pub trait RowWriter: Send + Sync + 'static {
-    /// Writes rows from `first_row`: `data` concatenated is a whole number of rows (k x 64 KiB each), pieces aligned to
-    /// 4096 in memory and length. Complete when all k+m positions have them. Calls come in order of rows and may overlap.
-    fn append(&self, first_row: u64, data: Vec<Buf>) -> StoreResult<()>;
+    /// Writes the band that follows the last one; `data` concatenated is its blocks. Complete when all k+m positions have
+    /// it. Calls may overlap.
+    fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()>;
 
     /// Devices, incarnations and contiguous lengths to name in a FLUSH: everything whose append has completed.
     fn flush_requests(&self) -> Vec<FlushRequest>;
 
-    /// Appends the footer behind the rows and turns the extents into flushed shards.
+    /// Appends the footer behind the last row, which must be whole, and turns the extents into flushed shards.
     fn finish(&self, footer: Buf) -> StoreResult<()>;
 }
 

@@ -173,6 +173,9 @@ pub struct ShardEntry {
     pub allocation: u64,
 }
 
+/// So many extents fit a shard's header, wherever they lie.
+pub const SHARD_EXTENTS_MAX: usize = 300;
+
 impl ShardEntry {
     /// The header that makes the shard explain itself (the index can be rebuilt from headers).
     #[must_use]

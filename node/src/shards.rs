@@ -4,7 +4,7 @@ use crate::allocator::Tenant;
 use crate::counters::count;
 use crate::device::{Device, Running};
 use crate::finish::{Finish, spawned, spawned_while_wanted};
-use crate::format::{Extent, LogRecord, SHARD_HEADER_BYTES, ShardEntry};
+use crate::format::{Extent, LogRecord, SHARD_EXTENTS_MAX, SHARD_HEADER_BYTES, ShardEntry, UNIT};
 use crate::places::Put;
 use crate::scheduler::{Class, SLICE_BYTES};
 use crate::state::{Growing, OpenShard, map_range};
@@ -629,16 +629,25 @@ impl Device {
         bytes: u64,
         hash: [u8; 32],
     ) -> Calls<()> {
+        let (taken, reserved) = ((HEADER + bytes).next_multiple_of(UNIT), space.reserved());
+        let extents = map_range(&space.extents, 0, taken).ok_or(NodeError::Invalid)?;
+        let unused = map_range(&space.extents, taken, reserved - taken).ok_or(NodeError::Invalid)?;
+        if extents.len() > SHARD_EXTENTS_MAX {
+            // It grew by little and little, in the reserve. Its owner writes it elsewhere in one piece.
+            return Err(NodeError::NoSpace);
+        }
         let allocation = {
             let mut inner = self.lock();
             inner.allocation += 1;
             inner.allocation
         };
-        let entry = ShardEntry { bytes, hash, extents: space.extents, allocation };
+        let entry = ShardEntry { bytes, hash, extents, allocation };
         let header = self.buffers.copy_of(&entry.header(self.id, shard));
         let ranges = map_range(&entry.extents, 0, HEADER).ok_or(NodeError::Invalid)?;
         self.start_write(&ranges, vec![header]).await?;
-        // The record takes the extents over from the open shard.
-        self.enter_shard(shard, entry).await
+        // The record takes the extents over from the open shard. Once it is stable nothing claims what was reserved beyond them.
+        self.enter_shard(shard, entry).await?;
+        self.give_back(&unused);
+        Ok(())
     }
 }

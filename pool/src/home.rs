@@ -2,6 +2,7 @@
 //! Every pool knows all devices, so what concerns devices alone is asked of the home.
 
 use crate::pool::Pool;
+use lsm_block::segment::Band;
 use lsm_block::store::{
     Cooling, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult,
     Turn, Work,
@@ -104,8 +105,8 @@ impl SegmentStore for HomeStore {
         self.at_home().rows_possible()
     }
 
-    fn lacks_rows(&self, segment: SegmentName, end: u64) -> BoxFuture<'static, bool> {
-        self.of(segment.pg).lacks_rows(segment, end)
+    fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
+        self.of(segment.pg).lacks_band(segment, band)
     }
 
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {

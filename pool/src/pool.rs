@@ -11,6 +11,7 @@ use crate::stats::{PoolStats, Stats};
 use crate::view::{PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
 use futures::future::join_all;
+use lsm_block::segment::Band;
 use lsm_block::store::{
     Cooling, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult,
     Turn, Work,
@@ -25,7 +26,7 @@ use xsan_env::{Buf, BufPool, Env};
 use xsan_erasure::{Codec, Stripe};
 use xsan_types::{
     ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView, SEGMENT_BYTES_MAX,
-    Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, UNIT_BYTES, VolumeId,
+    Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
 /// Unit of the memory budget of seals.
@@ -263,8 +264,8 @@ impl SegmentStore for Pool {
         self.shared.view().best_up == self.shared.scheme().width()
     }
 
-    fn lacks_rows(&self, segment: SegmentName, end: u64) -> BoxFuture<'static, bool> {
-        let shard_bytes = end.div_ceil(UNIT_BYTES * self.shared.scheme().k() as u64) * UNIT_BYTES;
+    fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
+        let shard_bytes = band.shard_bytes().end;
         let view = self.shared.view();
         let infos = (0..self.shared.scheme().width()).filter_map(|index| {
             let shard = ShardId { segment, index: ShardIndex(index as u8) };

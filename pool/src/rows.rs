@@ -1,4 +1,4 @@
-//! Segments written by whole stripe rows straight to k + m extents (P9).
+//! Segments written band by band straight to k + m extents (P9).
 //!
 //! Owner: one [`Rows`] per segment. Calls queue jobs in their order; one task at a time works the queue: parity, appends to
 //! all positions, then, while the devices write, the hashes. The task ends when there is nothing to do and is started again
@@ -14,15 +14,15 @@ use crate::task::Pacer;
 use crate::view::Link;
 use futures::future::{FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
+use lsm_block::segment::Band;
 use lsm_block::store::{RowWriter, StoreError, StoreResult};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, oneshot, watch};
 use xsan_env::{Buf, BufMut};
-use xsan_erasure::{Row, Stripe};
 use xsan_types::{
     BLOCK_BYTES, DeviceId, FlushRequest, Incarnation, SEGMENT_BYTES_MAX, Scheme, SegmentName, ShardId, ShardIndex,
-    UNIT_BYTES,
 };
 use xsan_wire::node::{NodeError, Room};
 
@@ -50,8 +50,8 @@ struct Inner {
 
 struct State {
     queue: VecDeque<Job>,
-    /// Rows taken so far.
-    rows: u64,
+    /// The band that was taken last.
+    last: Band,
     /// Bytes of every shard that all positions have, without a gap, and whose callers know.
     complete: u64,
     failed: Option<StoreError>,
@@ -68,13 +68,12 @@ enum FinishState {
 }
 
 enum Job {
-    Append { rows: u64, data: Vec<Buf>, done: Done },
-    Finish { footer: Buf, done: Done },
+    Append { band: Band, data: Vec<Buf>, done: Done },
+    Finish { last: Band, footer: Buf, done: Done },
 }
 
 /// What the task carries along.
 struct Work {
-    rows: u64,
     running: FuturesUnordered<futures::future::BoxFuture<'static, (usize, Result<u64, NodeError>)>>,
     /// Per position.
     contiguous: Vec<u64>,
@@ -121,7 +120,7 @@ pub(crate) fn open(shared: &Arc<Shared>, segment: SegmentName) -> StoreResult<Ar
         let positions = join_all(announced).await.into_iter().collect::<Result<_, _>>()?;
         let state = State {
             queue: VecDeque::new(),
-            rows: 0,
+            last: Band::new(shared.scheme().k(), 0..0),
             complete: 0,
             failed: None,
             finish: FinishState::Open,
@@ -136,7 +135,6 @@ impl Work {
     fn new(scheme: Scheme) -> Self {
         let width = scheme.width();
         Self {
-            rows: 0,
             running: FuturesUnordered::new(),
             contiguous: vec![0; width],
             hashers: vec![blake3::Hasher::new(); if scheme.is_replica() { 1 } else { width }],
@@ -153,28 +151,24 @@ impl Work {
 }
 
 impl RowWriter for Rows {
-    fn append(&self, first_row: u64, data: Vec<Buf>) -> StoreResult<()> {
+    fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()> {
         let inner = &self.0;
         let bytes: u64 = data.iter().map(|piece| piece.len() as u64).sum();
-        let rows = bytes / inner.row_bytes();
-        let is_aligned = data.iter().all(|piece| piece.is_aligned(BLOCK_BYTES as usize));
         let (done, answer) = oneshot::channel();
         let mut state = inner.state();
-        let fits = (state.rows + rows).saturating_mul(inner.row_bytes()) <= SEGMENT_BYTES_MAX;
         if let Some(error) = &state.failed {
             return refuse(error.clone());
         }
-        if rows == 0
-            || !bytes.is_multiple_of(inner.row_bytes())
-            || !is_aligned
-            || !fits
-            || first_row != state.rows
+        if bytes == 0
+            || bytes != u64::from(band.blocks()) * BLOCK_BYTES
+            || band.segment_bytes() > SEGMENT_BYTES_MAX
+            || band != state.last.next(band.shard_blocks().len() as u32)
             || state.finish != FinishState::Open
         {
             return refuse(StoreError::Internal);
         }
-        state.rows += rows;
-        inner.start(state, Job::Append { rows, data, done });
+        state.last = band;
+        inner.start(state, Job::Append { band, data, done });
         wait_for(answer)
     }
 
@@ -204,12 +198,17 @@ impl RowWriter for Rows {
         if let Some(error) = &state.failed {
             return refuse(error.clone());
         }
-        let bytes = state.rows * inner.row_bytes() + footer.len() as u64;
-        if state.finish != FinishState::Open || bytes == 0 || bytes > SEGMENT_BYTES_MAX {
+        let last = state.last;
+        let bytes = last.segment_bytes() + footer.len() as u64;
+        if state.finish != FinishState::Open
+            || last.rest_of_row().blocks() > 0
+            || bytes == 0
+            || bytes > SEGMENT_BYTES_MAX
+        {
             return refuse(StoreError::Internal);
         }
         state.finish = FinishState::Asked;
-        inner.start(state, Job::Finish { footer, done });
+        inner.start(state, Job::Finish { last, footer, done });
         wait_for(answer)
     }
 }
@@ -226,10 +225,6 @@ fn wait_for(answer: oneshot::Receiver<Result<(), StoreError>>) -> StoreResult<()
 impl Inner {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn row_bytes(&self) -> u64 {
-        UNIT_BYTES * self.shared.scheme().k() as u64
     }
 
     fn shard(&self, index: usize) -> ShardId {
@@ -336,40 +331,38 @@ fn all_up(inner: &Inner) -> Result<(), StoreError> {
 }
 
 async fn start_job(inner: &Arc<Inner>, work: &mut Work, job: Job, pacer: &mut Pacer) -> Result<(), StoreError> {
-    let first = work.rows;
     match job {
-        Job::Append { rows, data, done } => {
-            let segment_bytes = rows * inner.row_bytes();
-            work.rows += rows;
-            let shard_bytes = work.rows * UNIT_BYTES;
+        Job::Append { band, data, done } => {
+            let segment_bytes = u64::from(band.blocks()) * BLOCK_BYTES;
             // Before the work: if it fails, the caller is among those who are told.
-            work.waiting.push_back(Waiting { shard_bytes, segment_bytes, done });
-            write_rows(inner, work, first, (first + rows) * inner.row_bytes(), data, pacer).await
+            work.waiting.push_back(Waiting { shard_bytes: band.shard_bytes().end, segment_bytes, done });
+            write(inner, work, band, data, pacer).await
         }
-        Job::Finish { footer, done } => {
-            let end = first * inner.row_bytes() + footer.len() as u64;
-            work.finish = Some((inner.shared.stripe(end)?.shard_bytes(), done));
-            write_rows(inner, work, first, end, vec![footer], pacer).await
+        Job::Finish { last, footer, done } => {
+            let shard_bytes = inner.shared.stripe(last.segment_bytes() + footer.len() as u64)?.shard_bytes();
+            work.finish = Some((shard_bytes, done));
+            // The last row of a segment is only as high as its bytes need: they lie in it as in a band.
+            let height = (shard_bytes - last.shard_bytes().end) / BLOCK_BYTES;
+            write(inner, work, last.next(height as u32), vec![footer], pacer).await
         }
     }
 }
 
-/// Encodes the rows of `data`, which is the segment from row `first` to byte `end`, and starts one append per position.
-async fn write_rows(
+/// Encodes a band and starts one append per position. Zeroes follow where `data` ends.
+async fn write(
     inner: &Arc<Inner>,
     work: &mut Work,
-    first: u64,
-    end: u64,
+    band: Band,
     data: Vec<Buf>,
     pacer: &mut Pacer,
 ) -> Result<(), StoreError> {
     let shared = &*inner.shared;
-    let stripe = shared.stripe(end)?;
     let body = Body::new(data);
-    let width = stripe.scheme().width();
-    let mut shards: Vec<Vec<Buf>> = vec![Vec::new(); width];
-    for row in &rows_from(&stripe, first) {
-        let units = encode_units(inner, &stripe, &body, row, first, pacer).await?;
+    let mut shards: Vec<Vec<Buf>> = vec![Vec::new(); inner.positions.len()];
+    let mut start = 0;
+    for part in band.by_row() {
+        let units = encode_units(shared, &body, start, part, pacer).await?;
+        start += u64::from(part.blocks()) * BLOCK_BYTES;
         for (index, pieces) in units.into_iter().enumerate() {
             for piece in pieces.iter().filter(|_| index < work.hashers.len()) {
                 work.to_hash_bytes += piece.len();
@@ -378,15 +371,11 @@ async fn write_rows(
             shards.get_mut(index).ok_or(StoreError::Internal)?.extend(pieces);
         }
     }
-    let offset = first * UNIT_BYTES;
-    for ((index, position), pieces) in inner.positions.iter().enumerate().zip(shards) {
-        let bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
-        if bytes == 0 {
-            continue;
-        }
-        shared.stats.shard_write_bytes.add(bytes);
+    let Range { start: offset, end } = band.shard_bytes();
+    for ((index, position), pieces) in inner.positions.iter().enumerate().zip(shards).filter(|_| end > offset) {
+        shared.stats.shard_write_bytes.add(end - offset);
         let (incarnation, shard) = (position.incarnation, inner.shard(index));
-        let answer = insist(&inner.shared, &position.link, bytes, move |link, room| {
+        let answer = insist(&inner.shared, &position.link, end - offset, move |link, room| {
             link.node.append_shard(link.device, incarnation, shard, offset, pieces.clone(), room)
         });
         work.running.push(Box::pin(answer.map(move |answer| (index, answer))));
@@ -394,44 +383,29 @@ async fn write_rows(
     Ok(())
 }
 
-/// The rows from number `first` on. The whole of a replica is one row to its stripe; it is written in units like any other.
-fn rows_from(stripe: &Stripe, first: u64) -> Vec<Row> {
-    if !stripe.scheme().is_replica() {
-        return (first..stripe.row_count()).map_while(|number| stripe.row(number)).collect();
-    }
-    let end = stripe.shard_bytes();
-    let row = |number: u64| {
-        let offset = number * UNIT_BYTES;
-        Row { number, segment_offset: offset, shard_offset: offset, unit: UNIT_BYTES.min(end - offset) }
-    };
-    (first..end.div_ceil(UNIT_BYTES)).map(row).collect()
-}
-
-/// The k + m units of a row; data units are the caller's memory wherever it is aligned.
+/// What the k + m shards have of a band that lies in one row, and at `start` of `body`. Data is the caller's memory wherever it
+/// is aligned.
 async fn encode_units(
-    inner: &Inner,
-    stripe: &Stripe,
+    shared: &Shared,
     body: &Body,
-    row: &Row,
-    first: u64,
+    start: u64,
+    band: Band,
     pacer: &mut Pacer,
 ) -> Result<Vec<Vec<Buf>>, StoreError> {
-    let shared = &*inner.shared;
-    let unit = row.unit as usize;
-    let start = row.segment_offset - first * inner.row_bytes();
-    let mut units = Vec::with_capacity(stripe.scheme().width());
-    for shard in 0..stripe.k() as u64 {
-        let (pieces, copied) = body.unit(&shared.bufs, start + shard * row.unit, unit);
+    let (scheme, unit) = (shared.scheme(), band.shard_blocks().len() * BLOCK_BYTES as usize);
+    let mut units = Vec::with_capacity(scheme.width());
+    for shard in 0..scheme.k() {
+        let (pieces, copied) = body.unit(&shared.bufs, start + (shard * unit) as u64, unit);
         units.push(pieces);
         pacer.spend(copied).await;
     }
-    if stripe.scheme().is_replica() {
-        return Ok(vec![units.concat(); stripe.scheme().width()]);
+    if scheme.is_replica() {
+        return Ok(vec![units.concat(); scheme.width()]);
     }
-    let mut parity: Vec<BufMut> = (0..stripe.m()).map(|_| shared.bufs.get(unit)).collect();
+    let mut parity: Vec<BufMut> = (scheme.k()..scheme.width()).map(|_| shared.bufs.get(unit)).collect();
     encode_row(&shared.codec, &units, &mut parity)?;
     units.extend(parity.into_iter().map(|shard| vec![shard.freeze()]));
-    pacer.spend(stripe.k() * unit).await;
+    pacer.spend(scheme.k() * unit).await;
     Ok(units)
 }
 

@@ -58,6 +58,7 @@ impl MetaState {
             Command::SetTier { pool, tier } => self.set_tier(*pool, tier.as_ref()),
             Command::Policy(command) => self.change_policies(command),
             Command::Home(command) => self.change_home(command),
+            Command::AllowBands => Ok(Outcome::Done),
             Command::SetRebuildAfter { pool, seconds } => self.set_rebuild_after(*pool, *seconds),
             Command::SetAside { devices, epoch } => self.set_aside(devices, *epoch),
             Command::SetMaintenance { node, seconds } => self.set_maintenance(*node, *seconds),

@@ -3,8 +3,8 @@
 use crate::absence::Job;
 use crate::addresses::AddressCommand;
 use crate::format::{
-    ABSENCE_SINCE, HOMES_SINCE, LIMITS_SINCE, REDIRECT_SINCE, SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE,
-    TRASH_SINCE,
+    ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, REDIRECT_SINCE, SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD,
+    SNAPSHOTS_SINCE, TRASH_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
@@ -306,6 +306,8 @@ pub enum Command {
     Policy(PolicyCommand),
     /// Volumes that change their pool (RFC 0020).
     Home(HomeCommand),
+    /// Volumes may write bands (RFC 0025). It changes nothing but the version of the state.
+    AllowBands,
 }
 
 impl Command {
@@ -328,6 +330,7 @@ impl Command {
             Self::Trash(_) | Self::SetTier { .. } => TRASH_SINCE,
             Self::Policy(command) => command.version(),
             Self::Home(_) => HOMES_SINCE,
+            Self::AllowBands => BANDS_SINCE,
             _ => SNAPSHOT_VERSION_UNTOLD,
         }
     }

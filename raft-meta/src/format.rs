@@ -24,7 +24,7 @@ pub const COMMAND_VERSION: u16 = 1;
 /// Newest version of the log file.
 pub const LOG_VERSION: u16 = 1;
 /// Newest version of a snapshot. [`MetaState::version`] says which one a state is written in.
-pub const SNAPSHOT_VERSION: u16 = 14;
+pub const SNAPSHOT_VERSION: u16 = 15;
 /// What hosts know that do not say what they know (RFC 0011): nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
@@ -47,6 +47,8 @@ pub const HOMES_SINCE: u16 = 12;
 pub const RESERVATIONS_SINCE: u16 = 13;
 /// The version that brought compression. Hosts that know it read compressed segments.
 pub const COMPRESSION_SINCE: u16 = 14;
+/// The version that brought bands. Hosts that know it read records and footers of version 2.
+pub const BANDS_SINCE: u16 = 15;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

@@ -128,6 +128,9 @@ impl Guest {
             for _ in 0..at_once {
                 self.ask(&mut client).await?;
             }
+            if !self.reads_only && self.dice.chance(60) {
+                self.write_back(&mut client).await?;
+            }
             // A guest on the network loses its connection now and then, and its gateway does not know.
             if self.is_remote() && self.dice.chance(10) {
                 return Err(ClientError::Io(std::io::ErrorKind::ConnectionReset.into()));
@@ -157,6 +160,15 @@ impl Guest {
         self.send(client, asked).await
     }
 
+    /// Many small writes of whole blocks at once, as of a page cache: they are gathered (RFC 0025).
+    async fn write_back(&mut self, client: &mut Client<Stream>) -> Result<(), ClientError> {
+        for _ in 0..self.dice.between(4, 16) {
+            let asked = self.draw(Change::Write, BLOCK_BYTES, 4);
+            self.send(client, asked).await?;
+        }
+        Ok(())
+    }
+
     fn draw_reading(&mut self) -> Reading {
         let (offset, length) = self.place(SECTOR, 256);
         let ticket = Some(self.volume.model().reading(offset));
@@ -172,6 +184,10 @@ impl Guest {
             17..=18 => (Change::Zero, BLOCK_BYTES, 100),
             _ => (Change::Trim, SECTOR, 400),
         };
+        self.draw(change, unit, most)
+    }
+
+    fn draw(&mut self, change: Change, unit: u64, most: u64) -> Asked {
         let (offset, length) = self.place(unit, most);
         let fua = self.dice.chance(100);
         // A trim rounds inward to whole blocks.

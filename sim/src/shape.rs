@@ -89,6 +89,7 @@ impl Shape {
             tuning: Tuning {
                 segment_bytes: 1 << 20,
                 batches_in_flight: dice.between(1, 4) as usize,
+                way_turn: millis(dice.clone().between(1, 200)),
                 seals_in_flight: dice.between(1, 3) as usize,
                 io_timeout: Duration::from_secs(30),
                 read_window: millis(dice.between(5, 300)),

@@ -740,6 +740,7 @@ async fn make_pools(meta: &dyn Consensus, shape: &Shape) -> Vec<PoolId> {
         }
         pools.push(pool);
     }
+    meta.propose(Command::AllowBands).await.expect("all know bands");
     // The device's figures are asked for once, so that a node that does not answer them is seen at once.
     assert!(meta.read_barrier().now_or_never().is_none_or(|done| done.is_ok()), "the metadata answers");
     pools

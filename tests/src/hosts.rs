@@ -91,6 +91,20 @@ impl Hosts {
     /// # Panics
     /// A command failed.
     pub fn in_network_with(nodes: usize, others: usize, scheme: &str) -> Result<Self, String> {
+        let hosts = Self::in_network_without_pool(nodes, others)?;
+        hosts.ok(1, &["pool", "create", "--ec", scheme]);
+        hosts.wait_until_whole(1, UP_SECONDS);
+        Ok(hosts)
+    }
+
+    /// The same before a pool is made.
+    ///
+    /// # Errors
+    /// Namespaces cannot be made here.
+    ///
+    /// # Panics
+    /// A command failed.
+    pub fn in_network_without_pool(nodes: usize, others: usize) -> Result<Self, String> {
         let network = Network::new(nodes + others)?;
         let mut hosts = Self {
             cluster: Cluster::new(&["--processes"]),
@@ -108,8 +122,6 @@ impl Hosts {
             hosts.restart(node);
             hosts.wait_until_up(1, node);
         }
-        hosts.ok(1, &["pool", "create", "--ec", scheme]);
-        hosts.wait_until_whole(1, UP_SECONDS);
         Ok(hosts)
     }
 

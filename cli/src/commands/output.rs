@@ -439,7 +439,7 @@ pub(super) fn volume(volume: &VolumeInfo) {
         line!("quota       {} of live data", format_bytes(quota));
     }
     if let Some(policy) = &volume.policy {
-        line!("policy      {policy}");
+        line!("policy      {policy}{}", if volume.compress { " (what is written is compressed)" } else { "" });
     }
     line!("pool        {}", volume.pool);
     if let Some(told) = &volume.pool_move {
@@ -468,7 +468,8 @@ pub(super) fn volume(volume: &VolumeInfo) {
         }
     }
     let Some(engine) = &volume.engine else { return };
-    line!("journal     {} of {} members", engine.members, engine.members_wanted);
+    // A set that was made for another pool may have more.
+    line!("journal     {} of {} members", engine.members, engine.members_wanted.max(engine.members));
     line!(
         "segments    {} sealed ({} with parts to be rebuilt), {} open",
         engine.segments,

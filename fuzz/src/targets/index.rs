@@ -7,6 +7,7 @@ use crate::crc::{seal, u32_at};
 use crate::streams::block_on;
 use crate::{Dice, Outcome, Target, shape_of};
 use lsm_block::index::{Change, Found, Index, IndexError, PageCache, Place, Upkeep};
+use lsm_block::segment::Band;
 use lsm_block::store::{Home, Need, Turn, Work};
 use lsm_block::{Holes, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult};
 use std::collections::BTreeMap;
@@ -199,7 +200,7 @@ impl SegmentStore for Shelf {
     fn need(&self) -> BoxFuture<'static, Need> {
         Box::pin(ready(Need::default()))
     }
-    fn lacks_rows(&self, _: SegmentName, _: u64) -> BoxFuture<'static, bool> {
+    fn lacks_band(&self, _: SegmentName, _: Band) -> BoxFuture<'static, bool> {
         Box::pin(ready(false))
     }
 

@@ -29,7 +29,7 @@ pub fn entries(dice: &mut Dice) -> (Vec<Entry>, usize) {
 
 fn sample(dice: &mut Dice) -> Vec<u8> {
     let (entries, blocks) = entries(dice);
-    let rows = RowsRef { number: dice.number(), pg: SEGMENT.pg, first_block: 64 };
+    let rows = RowsRef { number: dice.number(), pg: SEGMENT.pg, first_block: 64, is_whole_rows: dice.roll(2) == 0 };
     let rows = (dice.roll(4) == 0).then_some(rows);
     let mut bytes = vec![0; header_bytes(entries.len(), blocks, rows.is_some(), 512)];
     let crcs = vec![Crc32c(dice.roll(9) as u32); blocks];

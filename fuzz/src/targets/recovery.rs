@@ -41,7 +41,8 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
         let (entries, blocks) = entries(dice);
         let offset = bytes.len();
         // The rows of a large write that never came to be (P9).
-        let rows = (dice.roll(8) == 0).then_some(RowsRef { number: 2, pg: SEGMENT.pg, first_block: 0 });
+        let rows =
+            (dice.roll(8) == 0).then_some(RowsRef { number: 2, pg: SEGMENT.pg, first_block: 0, is_whole_rows: false });
         let header = header_bytes(entries.len(), blocks, rows.is_some(), SECTOR as u32);
         bytes.resize(offset + header, 0);
         let crcs = vec![crc32c(&[0x5a; BLOCK]); blocks];

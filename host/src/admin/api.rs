@@ -391,6 +391,9 @@ pub struct VolumeInfo {
     /// How long its guests waited since it is served there; `None`: nobody serves it.
     #[serde(default)]
     pub latency_us: Option<GuestLatency>,
+    /// Its policy has what is written compressed.
+    #[serde(default)]
+    pub compress: bool,
     /// Reads and writes a second that its policy reserves for it.
     #[serde(default)]
     pub reserved_iops: Option<u64>,

@@ -488,6 +488,7 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
             address: address_info(facts, volume),
             engine: told.map(|told| told.engine.clone()),
             latency_us: told.map(|told| told.latency_us.clone()),
+            compress: view.compresses(volume.id),
             reserved_iops: view.reservation(volume.id),
             reservation_missed: told.is_some_and(|told| told.reservation_missed),
             name,

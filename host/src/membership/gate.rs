@@ -3,31 +3,40 @@
 
 use crate::error::ClusterError;
 use crate::host::Host;
-use raft_meta::format::REDIRECT_SINCE;
-use raft_meta::{Command, NodeState};
+use raft_meta::format::{BANDS_SINCE, REDIRECT_SINCE};
+use raft_meta::{Command, MetaState, NodeState};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often a leader looks whether all hosts know what heals the cluster.
+/// How often a leader looks whether all hosts know what is used unasked.
 const ASK_EVERY: Duration = Duration::from_secs(60);
 /// So often in a row, before it is used unasked: until then a host can go back to the older release.
 const ASKED_MIN: u32 = 10;
 
 /// Has the commands that heal the cluster used once while all hosts are there. When they are needed a host is gone, and
-/// whether it knows them can be asked no more.
+/// whether it knows them can be asked no more. Bands are allowed in the same way.
 pub async fn open_early(host: Arc<Host>) {
+    let redirect = |view: &MetaState| view.pools.keys().next().map(|&pool| Command::RedirectMove { pool });
+    futures::join!(open(&host, REDIRECT_SINCE, redirect), open(&host, BANDS_SINCE, |_| Some(Command::AllowBands)));
+}
+
+/// Proposes a command of `version` when all hosts have known that for a while.
+async fn open(host: &Host, version: u16, command: fn(&MetaState) -> Option<Command>) {
     let (mut status, own) = (host.group().status(), host.group().replica());
     let mut asked = 0;
-    while host.view().version() < REDIRECT_SINCE {
+    while host.view().version() < version {
         if status.wait_for(|status| status.leader == Some(own)).await.is_err() {
             return;
         }
         host.env().sleep(ASK_EVERY).await;
-        asked = if host.check_all_know(REDIRECT_SINCE).await.is_ok() { asked + 1 } else { 0 };
-        let pool = host.view().pools.keys().next().copied();
-        if let Some(pool) = pool.filter(|_| asked >= ASKED_MIN) {
-            let used = host.propose(Command::RedirectMove { pool }).await;
-            tracing::info!(?used, "all hosts know how moves are redirected: none can go back to an older release");
+        asked = if host.check_all_know(version).await.is_ok() { asked + 1 } else { 0 };
+        if let Some(command) = command(&host.view()).filter(|_| asked >= ASKED_MIN) {
+            let used = host.propose(command).await;
+            tracing::info!(
+                version,
+                ?used,
+                "all hosts know this version of the metadata: none can go back to an older one"
+            );
         }
     }
 }

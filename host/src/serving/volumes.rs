@@ -16,6 +16,7 @@ use lsm_block::index::PageCache;
 use lsm_block::{
     AckPolicy, BlockCache, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
 };
+use raft_meta::format::BANDS_SINCE;
 use raft_meta::{Consensus, MetaState, OnFull, RegisterClient, Terms};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -403,6 +404,9 @@ impl VolumeManager {
         let Some(record) = view.volume(attached.id).filter(|_| !is_old) else { return };
         attached.volume.set_ack(ack_of(record));
         attached.volume.set_compression(view.compresses(attached.id));
+        if view.version() >= BANDS_SINCE {
+            attached.volume.allow_bands();
+        }
         attached.share.reserve(Reservation::of(view, attached.id));
         if !follow_home(&attached.store, &self.0.pools, view, attached.id) {
             return;

@@ -2,38 +2,44 @@
 
 use super::MemoryStore;
 use super::devices::State;
+use crate::segment::Band;
+use crate::segment::band::UNIT_BLOCKS;
 use crate::store::{HeldShard, RowWriter, SegmentRead, StoreError, StoreResult};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use xsan_env::Buf;
-use xsan_types::{DeviceId, FlushRequest, Incarnation, SegmentName, ShardId, ShardIndex, UNIT_BYTES, VolumeId};
+use xsan_types::{
+    BLOCK_BYTES, DeviceId, FlushRequest, Incarnation, SegmentName, ShardId, ShardIndex, UNIT_BYTES, VolumeId,
+};
 
-/// One position: rows it has from 0 on, and how many of them are flushed. `None`: lost.
+const BLOCK: usize = BLOCK_BYTES as usize;
+
+/// One position: blocks it has from 0 on, and how many of them are flushed.
 struct Position {
     device: DeviceId,
     incarnation: Incarnation,
-    rows: u64,
-    flushed: u64,
+    blocks: u32,
+    flushed: u32,
     lost: bool,
 }
 
 /// An open row segment.
 pub(super) struct RowSegment {
     positions: Vec<Position>,
-    /// Rows whose append has taken effect, by first row.
-    parts: BTreeMap<u64, Buf>,
+    /// Bands whose append has taken effect, by their first block in a shard.
+    parts: BTreeMap<u32, (Band, Buf)>,
 }
 
 impl RowSegment {
     pub(super) fn flush(&mut self, device: DeviceId) {
         for position in self.positions.iter_mut().filter(|position| position.device == device) {
-            position.flushed = position.rows;
+            position.flushed = position.blocks;
         }
     }
 
     pub(super) fn power_loss(&mut self, device: DeviceId) {
         for position in self.positions.iter_mut().filter(|position| position.device == device) {
-            position.rows = position.flushed;
+            position.blocks = position.flushed;
         }
     }
 
@@ -43,14 +49,25 @@ impl RowSegment {
         }
     }
 
-    /// Rows from 0 on that have taken effect.
-    fn contiguous(&self, row_bytes: u64) -> u64 {
+    /// The bytes at these positions of the segment.
+    fn bytes(&self, positions: std::ops::Range<u32>) -> Vec<u8> {
+        let mut bytes = vec![0; positions.len() * BLOCK];
+        for (band, data) in self.parts.values() {
+            for (position, block) in band.positions().zip(data.chunks(BLOCK)).filter(|(at, _)| positions.contains(at)) {
+                bytes[(position - positions.start) as usize * BLOCK..][..BLOCK].copy_from_slice(block);
+            }
+        }
+        bytes
+    }
+
+    /// Blocks of a shard from 0 on that have taken effect.
+    fn contiguous(&self) -> u32 {
         let mut reached = 0;
-        for (&first, data) in &self.parts {
+        for (&first, (band, _)) in &self.parts {
             if first != reached {
                 break;
             }
-            reached += data.len() as u64 / row_bytes;
+            reached = band.shard_blocks().end;
         }
         reached
     }
@@ -65,7 +82,7 @@ impl State {
     pub(super) fn open_shards(&self, device: DeviceId, volume: VolumeId) -> Vec<HeldShard> {
         let of_volume = self.rows.iter().filter(|(segment, _)| segment.volume == volume);
         let of_device = of_volume.flat_map(|(&segment, rows)| {
-            let here = (0..).zip(&rows.positions).filter(|(_, at)| at.device == device && !at.lost && at.rows > 0);
+            let here = (0..).zip(&rows.positions).filter(|(_, at)| at.device == device && !at.lost && at.blocks > 0);
             here.map(move |(index, _)| HeldShard { shard: ShardId { segment, index: ShardIndex(index) }, open: true })
         });
         of_device.collect()
@@ -83,7 +100,7 @@ impl State {
             .map(|device| Position {
                 device,
                 incarnation: self.device(device).incarnation,
-                rows: 0,
+                blocks: 0,
                 flushed: 0,
                 lost: false,
             })
@@ -106,8 +123,7 @@ impl State {
         }))
     }
 
-    fn append_rows(&mut self, segment: SegmentName, first_row: u64, data: Buf) -> Result<(), StoreError> {
-        let row_bytes = self.row_bytes();
+    fn append_rows(&mut self, segment: SegmentName, band: Band, data: Buf) -> Result<(), StoreError> {
         let failed = self.failed_position(segment)?;
         let live: Vec<bool> = {
             let rows = &self.rows[&segment];
@@ -118,11 +134,11 @@ impl State {
             live.collect()
         };
         let rows = self.rows.get_mut(&segment).ok_or(StoreError::NotFound)?;
-        rows.parts.insert(first_row, data);
-        let reached = rows.contiguous(row_bytes);
+        rows.parts.insert(band.shard_blocks().start, (band, data));
+        let reached = rows.contiguous();
         for (position, live) in rows.positions.iter_mut().zip(live) {
             if live {
-                position.rows = reached;
+                position.blocks = reached;
             }
         }
         failed.map_or(Ok(()), Err)
@@ -134,28 +150,25 @@ impl State {
         let rows = &self.rows[&read.segment];
         let end = read.offset + u64::from(read.length);
         assert!(end <= read.segment_bytes, "a read beyond the rows of {}", read.segment);
-        let last = end.div_ceil(row_bytes);
         let needed = self.scheme.k();
+        let positions = (read.offset / BLOCK_BYTES) as u32..(end / BLOCK_BYTES) as u32;
+        let in_shard = |position: u32| position / UNIT_BLOCKS / needed as u32 * UNIT_BLOCKS + position % UNIT_BLOCKS;
+        let last = positions.clone().map(in_shard).max();
         let up = || rows.positions.iter().filter(|at| self.device(at.device).up);
-        let found = up().filter(|at| !at.lost && at.rows >= last).count();
+        let found = up().filter(|at| !at.lost && Some(at.blocks) > last).count();
         if found < needed {
             // As the pool: it cannot know what a silent device has. Without any, the rows are as good as never written.
             let is_known = up().count() == rows.positions.len();
             return Err(if is_known { StoreError::NotFound } else { StoreError::TooFew { found, needed } });
         }
-        let mut body = Vec::new();
-        for part in rows.parts.values() {
-            body.extend_from_slice(part);
-        }
-        Ok(Buf::copied(&body[read.offset as usize..end as usize]))
+        Ok(Buf::copied(&rows.bytes(positions)))
     }
 
-    /// Whether a device that is up, and has been since it was opened there, has fewer rows.
-    pub(super) fn lacks_rows(&self, segment: SegmentName, end: u64) -> bool {
-        let last = end.div_ceil(self.row_bytes());
+    /// Whether a device that is up, and has been since it was opened there, ends before the band does.
+    pub(super) fn lacks_band(&self, segment: SegmentName, band: Band) -> bool {
         let says_so = |at: &Position| {
             let device = self.device(at.device);
-            device.up && !at.lost && device.incarnation == at.incarnation && at.rows < last
+            device.up && !at.lost && device.incarnation == at.incarnation && at.blocks < band.shard_blocks().end
         };
         self.rows.get(&segment).is_some_and(|rows| rows.positions.iter().any(says_so))
     }
@@ -169,24 +182,21 @@ impl State {
         };
         let position = &rows.positions[usize::from(shard.index.0)];
         assert_eq!(position.device, device, "{shard} lies elsewhere");
-        let have = position.rows * UNIT_BYTES;
+        let have = u64::from(position.blocks) * BLOCK_BYTES;
         assert!(have >= length, "flush of {length} bytes of {shard}, of which {have} are complete");
     }
 
-    fn finish_rows(&mut self, segment: SegmentName, rows_written: u64, footer: &Buf) -> Result<(), StoreError> {
+    fn finish_rows(&mut self, segment: SegmentName, blocks: u32, footer: &Buf) -> Result<(), StoreError> {
         if self.sealed_names.contains_key(&segment) {
             return Ok(());
         }
         if let Some(error) = self.failed_position(segment)? {
             return Err(error);
         }
-        let row_bytes = self.row_bytes();
         let rows = self.rows.remove(&segment).ok_or(StoreError::NotFound)?;
-        assert_eq!(rows.contiguous(row_bytes), rows_written, "{segment} is finished before its rows are complete");
-        let mut body = Vec::new();
-        for part in rows.parts.values() {
-            body.extend_from_slice(part);
-        }
+        assert_eq!(rows.contiguous(), blocks, "{segment} is finished before its rows are complete");
+        assert!(blocks.is_multiple_of(UNIT_BLOCKS), "the last row of {segment} is not whole");
+        let mut body = rows.bytes(0..blocks * self.scheme.k() as u32);
         body.extend_from_slice(footer);
         self.enter(segment, Buf::copied(&body));
         let all: Vec<_> = super::shard_indexes(self.scheme.width()).collect();
@@ -200,8 +210,8 @@ impl State {
 pub(super) struct MemoryRows {
     store: MemoryStore,
     segment: SegmentName,
-    /// The next row to be named by a call.
-    next: Mutex<u64>,
+    /// Blocks of a shard that calls have named.
+    next: Mutex<u32>,
 }
 
 impl MemoryRows {
@@ -211,17 +221,16 @@ impl MemoryRows {
 }
 
 impl RowWriter for MemoryRows {
-    fn append(&self, first_row: u64, data: Vec<Buf>) -> StoreResult<()> {
-        let row_bytes = self.store.state().row_bytes();
+    fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()> {
         let data = super::concat(&data);
-        assert!(!data.is_empty() && (data.len() as u64).is_multiple_of(row_bytes), "whole rows");
+        assert!(!data.is_empty() && data.len() == band.blocks() as usize * BLOCK, "all blocks of the band");
         {
             let mut next = self.next.lock().expect("rows lock");
-            assert_eq!(first_row, *next, "rows come in order");
-            *next += data.len() as u64 / row_bytes;
+            assert_eq!(band.shard_blocks().start, *next, "bands come in order");
+            *next = band.shard_blocks().end;
         }
         let segment = self.segment;
-        self.store.call(None, Box::new(move |state| state.append_rows(segment, first_row, data)))
+        self.store.call(None, Box::new(move |state| state.append_rows(segment, band, data)))
     }
 
     fn flush_requests(&self) -> Vec<FlushRequest> {
@@ -234,14 +243,14 @@ impl RowWriter for MemoryRows {
                 incarnation: position.incarnation,
                 member: None,
                 replicas: Vec::new(),
-                shards: vec![(ShardId { segment: self.segment, index }, position.rows * UNIT_BYTES)],
+                shards: vec![(ShardId { segment: self.segment, index }, u64::from(position.blocks) * BLOCK_BYTES)],
             })
             .collect()
     }
 
     fn finish(&self, footer: Buf) -> StoreResult<()> {
-        let rows = *self.next.lock().expect("rows lock");
+        let blocks = *self.next.lock().expect("rows lock");
         let segment = self.segment;
-        self.store.call(None, Box::new(move |state| state.finish_rows(segment, rows, &footer)))
+        self.store.call(None, Box::new(move |state| state.finish_rows(segment, blocks, &footer)))
     }
 }

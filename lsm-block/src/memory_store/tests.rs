@@ -131,14 +131,14 @@ fn rows_are_complete_on_all_positions_or_fail() {
     assert!(store.rows_possible());
     let rows = now(store.open_rows(name(1))).unwrap();
     let row = || vec![Buf::copied(&vec![9; 4 * UNIT as usize])];
-    now(rows.append(0, row())).unwrap();
+    now(rows.append(Band::new(4, 0..16), row())).unwrap();
     assert_eq!(rows.flush_requests().len(), 6);
     for request in rows.flush_requests() {
         now(store.flush(request)).unwrap();
     }
     store.stop(DeviceId(3));
     assert!(!store.rows_possible());
-    assert_eq!(now(rows.append(1, row())), Err(StoreError::Unavailable { device: DeviceId(3) }));
+    assert_eq!(now(rows.append(Band::new(4, 16..32), row())), Err(StoreError::Unavailable { device: DeviceId(3) }));
     let read = SegmentRead {
         segment: name(1),
         segment_bytes: 4 * UNIT,

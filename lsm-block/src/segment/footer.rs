@@ -9,15 +9,17 @@ use xsan_types::{BLOCK_BYTES, Crc32c, Generation, Lba, SegmentName, Sequence, Ve
 
 /// First bytes of a footer: "XFTR".
 pub const FOOTER_MAGIC: u32 = u32::from_le_bytes(*b"XFTR");
-/// The version written.
+/// The version written, unless a footer needs the next one.
 pub const FOOTER_VERSION: u16 = 1;
+/// The version of a footer that tells of unused positions.
+pub const FOOTER_VERSION_UNUSED: u16 = 2;
 const FIXED_BYTES: usize = 64;
 const ENTRY_BYTES: usize = 32;
 const CRC_BYTES: usize = 4;
 /// Last bytes of the footer: length of the footer and the magic again, so that it can be found from the segment's end.
 const TRAILER_BYTES: usize = 12;
 
-/// A run of blocks, or of zeroes, in the order of the log. Versions are those of the guest writes, kept by re-seal and cleaning (P1).
+/// A run of blocks, of zeroes, or of unused positions. Versions are those of the guest writes, kept by re-seal and cleaning (P1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FooterEntry {
     /// What.
@@ -35,9 +37,9 @@ pub struct FooterEntry {
 pub struct Footer {
     /// The segment it belongs to.
     pub segment: SegmentName,
-    /// Its entries, in order; data entries lie dense from position 0.
+    /// Its entries, in order; those of data and of unused positions lie dense from position 0.
     pub entries: Vec<FooterEntry>,
-    /// One per data block.
+    /// One per position.
     pub crcs: Vec<Crc32c>,
 }
 
@@ -66,17 +68,15 @@ impl Footer {
         let length = footer_bytes(self.entries.len(), self.crcs.len());
         let mut out = Vec::with_capacity(length);
         out.extend_from_slice(&FOOTER_MAGIC.to_le_bytes());
-        out.extend_from_slice(&FOOTER_VERSION.to_le_bytes());
+        let has_unused = self.entries.iter().any(|entry| entry.kind == EntryKind::Unused);
+        out.extend_from_slice(&if has_unused { FOOTER_VERSION_UNUSED } else { FOOTER_VERSION }.to_le_bytes());
         out.extend_from_slice(&0u16.to_le_bytes());
         out.extend_from_slice(&self.segment.to_bytes());
         out.extend_from_slice(&(self.entries.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.crcs.len() as u32).to_le_bytes());
         out.resize(FIXED_BYTES, 0);
         for entry in &self.entries {
-            let kind: u64 = match entry.kind {
-                EntryKind::Data => 1,
-                EntryKind::Zero => 2,
-            };
+            let kind = u64::from(entry.kind.code());
             assert!(entry.lba.0 < 1 << 56, "volumes have fewer than 2^56 blocks");
             out.extend_from_slice(&(entry.lba.0 | kind << 56).to_le_bytes());
             out.extend_from_slice(&entry.count.to_le_bytes());
@@ -100,7 +100,7 @@ impl Footer {
     /// [`FooterError`].
     pub fn decode(bytes: &[u8], segment: SegmentName) -> Result<Self, FooterError> {
         let (version, footer) = Self::fields(bytes).ok_or(FooterError::Damaged)?;
-        if version != FOOTER_VERSION {
+        if version != FOOTER_VERSION && version != FOOTER_VERSION_UNUSED {
             return Err(FooterError::Version(version));
         }
         if footer.segment == segment { Ok(footer) } else { Err(FooterError::Damaged) }
@@ -126,6 +126,7 @@ impl Footer {
             return None;
         }
         let version = reader.u16()?;
+        let knows_unused = version != FOOTER_VERSION;
         reader.u16()?;
         let segment = SegmentName::from_bytes(&reader.array::<SEGMENT_NAME_BYTES>()?);
         let entry_count = reader.u32()? as usize;
@@ -145,9 +146,10 @@ impl Footer {
             let kind = match head >> 56 {
                 1 => EntryKind::Data,
                 2 => EntryKind::Zero,
+                3 if knows_unused => EntryKind::Unused,
                 _ => return None,
             };
-            if kind == EntryKind::Data {
+            if kind != EntryKind::Zero {
                 blocks = blocks.checked_add(count)?;
             }
             entries.push(FooterEntry { kind, lba: Lba(lba), count, version });
@@ -192,6 +194,18 @@ mod tests {
         assert_eq!(crc32c(&bytes[..bytes.len() - 4]), Crc32c(GOLDEN));
     }
     const GOLDEN: u32 = 1_652_534_328;
+
+    #[test]
+    fn unused_positions_are_told_in_version_2_whose_bytes_stay_as_they_are() {
+        let mut footer = sample();
+        footer
+            .entries
+            .insert(0, FooterEntry { kind: EntryKind::Unused, lba: Lba(0), count: 1, version: Version::default() });
+        footer.crcs.insert(0, Crc32c(10));
+        let bytes = footer.encode();
+        assert_eq!((&bytes[4..6], crc32c(&bytes[..bytes.len() - 4])), (&[2, 0][..], Crc32c(4_036_948_840)));
+        assert_eq!(Footer::decode(&bytes, footer.segment), Ok(footer));
+    }
 
     #[test]
     fn a_footer_that_names_blocks_beyond_any_volume_is_damaged() {

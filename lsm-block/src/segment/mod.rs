@@ -1,11 +1,13 @@
 //! Bytes of a volume's log: journal records of open segments, footers of sealed ones, and their compression. Specified in
 //! `docs/format/segment.md`.
 
+pub mod band;
 pub mod codec;
 pub mod compressed;
 pub mod footer;
 pub mod record;
 
+pub use band::Band;
 pub use footer::{Footer, FooterEntry, FooterError};
 pub use record::{Entry, EntryKind, RecordBuilder, RecordError, RecordHeader, RowsRef};
 

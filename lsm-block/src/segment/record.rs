@@ -1,8 +1,8 @@
 //! A journal record: one batch of guest writes as it lies in the open replicas (docs/format/segment.md, "Record").
 //!
 //! A record is a header of whole sectors followed by its data blocks. The header names the segment and the offset it lies
-//! at and carries a CRC per block, so a stale, torn or misdirected record is a mismatch (H8). The data of a large write may
-//! lie in stripe rows of another segment instead (P9, [`RowsRef`]).
+//! at and carries a CRC per block, so a stale, torn or misdirected record is a mismatch (H8). The data may
+//! lie in a band of a row segment instead (P9, [`RowsRef`]).
 
 use super::codec::Reader;
 use crate::index::{LBA_MAX, NUMBER_MAX};
@@ -11,8 +11,10 @@ use xsan_types::{BLOCK_BYTES, Crc32c, Lba, PgId, PoolId, SegmentName, Sequence, 
 
 /// First bytes of a record header: "XREC".
 pub const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"XREC");
-/// The version written.
+/// The version written, unless a record needs the next one.
 pub const RECORD_VERSION: u16 = 1;
+/// The version of a record whose band is not whole rows.
+pub const RECORD_VERSION_BANDS: u16 = 2;
 /// Flag: the blocks lie in rows of another segment; a [`RowsRef`] follows the fixed part.
 pub const FLAG_ROWS: u16 = 1;
 
@@ -33,6 +35,19 @@ pub enum EntryKind {
     Data,
     /// `count` blocks read as zeroes from here on (write-zeroes or trim).
     Zero,
+    /// In footers only: `count` positions hold nothing of the volume. They fill the last row of a row segment.
+    Unused,
+}
+
+impl EntryKind {
+    /// How it is stored.
+    pub(super) fn code(self) -> u8 {
+        match self {
+            Self::Data => 1,
+            Self::Zero => 2,
+            Self::Unused => 3,
+        }
+    }
 }
 
 /// One guest write (or a part of one) in a record.
@@ -48,7 +63,7 @@ pub struct Entry {
     pub sequence: Sequence,
 }
 
-/// Where the blocks of a large write lie.
+/// Where the blocks of a record lie that has none itself: in a [`Band`](super::Band).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowsRef {
     /// Number of the row segment; volume and generation are the record's.
@@ -57,6 +72,8 @@ pub struct RowsRef {
     pub pg: PgId,
     /// Block ordinal of the record's first block in it.
     pub first_block: u32,
+    /// Else an older release must not read the record: it would look for the blocks in other places.
+    pub is_whole_rows: bool,
 }
 
 /// A verified header.
@@ -122,7 +139,7 @@ impl RecordHeader {
         let length = Self::peek_header_bytes(bytes).ok_or(RecordError::Absent)?;
         let bytes = bytes.get(..length).ok_or(RecordError::Absent)?;
         let (version, header) = Self::fields(bytes).ok_or(RecordError::Absent)?;
-        if version != RECORD_VERSION {
+        if version != RECORD_VERSION && version != RECORD_VERSION_BANDS {
             return Err(RecordError::Version(version));
         }
         if header.segment != segment || header.offset != offset {
@@ -161,6 +178,7 @@ impl RecordHeader {
                 number: reader.u64().filter(|number| *number <= NUMBER_MAX)?,
                 pg: PgId { pool: PoolId(reader.u32()?), index: reader.u32()? },
                 first_block: reader.u32()?,
+                is_whole_rows: version == RECORD_VERSION,
             };
             reader.take(ROWS_BYTES - 20)?;
             Some(rows)
@@ -218,7 +236,8 @@ impl RecordBuilder {
         let base = entries.iter().map(|entry| entry.sequence.0).min().unwrap_or(0);
         out.fill(0);
         put(out, 0, &RECORD_MAGIC.to_le_bytes());
-        put(out, 4, &RECORD_VERSION.to_le_bytes());
+        let is_known_to_all = self.rows.is_none_or(|rows| rows.is_whole_rows);
+        put(out, 4, &if is_known_to_all { RECORD_VERSION } else { RECORD_VERSION_BANDS }.to_le_bytes());
         put(out, 6, &if self.rows.is_some() { FLAG_ROWS } else { 0 }.to_le_bytes());
         put(out, 8, &length.to_le_bytes());
         put(out, 12, &(entries.len() as u32).to_le_bytes());
@@ -238,10 +257,7 @@ impl RecordBuilder {
         for entry in entries {
             let delta = u32::try_from(entry.sequence.0 - base).expect("sequences of a record lie close");
             assert!(delta < 1 << 24, "sequences of a record lie close");
-            let kind = match entry.kind {
-                EntryKind::Data => 1,
-                EntryKind::Zero => 2,
-            };
+            let kind = u32::from(entry.kind.code());
             put(out, at, &entry.lba.0.to_le_bytes());
             put(out, at + 8, &entry.count.to_le_bytes());
             put(out, at + 12, &(delta << 8 | kind).to_le_bytes());
@@ -276,6 +292,10 @@ mod tests {
     }
 
     fn sample() -> (Vec<Entry>, Vec<Crc32c>, Vec<u8>) {
+        sample_of(true)
+    }
+
+    fn sample_of(is_whole_rows: bool) -> (Vec<Entry>, Vec<Crc32c>, Vec<u8>) {
         let entries = vec![
             Entry { kind: EntryKind::Data, lba: Lba(10), count: 2, sequence: Sequence(100) },
             Entry { kind: EntryKind::Zero, lba: Lba(1 << 40), count: u32::MAX, sequence: Sequence(101) },
@@ -283,7 +303,7 @@ mod tests {
         ];
         let crcs = vec![Crc32c(1), Crc32c(2), Crc32c(3)];
         let mut out = vec![0xee; header_bytes(entries.len(), crcs.len(), true, 512)];
-        let rows = RowsRef { number: 43, pg: PgId { pool: PoolId(1), index: 6 }, first_block: 64 };
+        let rows = RowsRef { number: 43, pg: PgId { pool: PoolId(1), index: 6 }, first_block: 64, is_whole_rows };
         RecordBuilder { segment: name(), offset: 8192, first_block: 9, rows: Some(rows) }
             .encode(&entries, &crcs, &mut out);
         (entries, crcs, out)
@@ -314,6 +334,13 @@ mod tests {
         assert_eq!(crc32c(&bytes), Crc32c(GOLDEN));
     }
     const GOLDEN: u32 = 2_582_558_365;
+
+    #[test]
+    fn a_band_that_is_not_whole_rows_is_named_in_version_2_whose_bytes_stay_as_they_are() {
+        let (_, _, bytes) = sample_of(false);
+        assert_eq!((&bytes[4..6], crc32c(&bytes)), (&[2, 0][..], Crc32c(3_164_802_776)));
+        assert!(!RecordHeader::parse(&bytes, name(), 8192).unwrap().rows.unwrap().is_whole_rows);
+    }
 
     #[test]
     fn a_header_that_names_blocks_beyond_any_volume_is_no_record() {

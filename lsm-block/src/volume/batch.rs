@@ -1,5 +1,5 @@
 //! From guest requests to records: peels waiting requests into block-aligned parts, merges partial blocks, and lays the
-//! parts out in the open segment (and, for large writes, in rows).
+//! parts out in the open segment (and in bands of a row segment).
 
 use super::journal::{Batch, RowsPart, Segment};
 use super::memory::{Held, SMALL_SEGMENT_BYTES};
@@ -7,25 +7,26 @@ use super::open::RecordMemory;
 use super::shared::{Done, Request, count};
 use super::writer::{Event, Writer};
 use crate::index::{Change, Found, Place};
+use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::compressed::shrinks;
 use crate::segment::footer::footer_bytes;
 use crate::segment::record::header_bytes;
-use crate::segment::{Entry, EntryKind, FooterEntry, RecordBuilder, RowsRef};
+use crate::segment::{Band, Entry, EntryKind, FooterEntry, RecordBuilder, RowsRef};
 use std::sync::Arc;
-use xsan_env::{Buf, BufMut};
-use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Sequence, UNIT_BYTES, Version, crc32c};
+use xsan_env::{Buf, BufMut, BufPool};
+use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Sequence, Version, crc32c};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// Inline blocks of one record: with its header it fits a 1 MiB chunk.
 const INLINE_BLOCKS_MAX: usize = 240;
 /// Blocks of one rows record.
 pub(super) const ROWS_BLOCKS_MAX: usize = 2048;
-/// A write of fewer blocks than a unit never goes by rows.
-const LARGE_BLOCKS: usize = (UNIT_BYTES / BLOCK_BYTES) as usize;
+/// A write of fewer blocks than a unit goes to a row segment only if it was gathered with others.
+const LARGE_BLOCKS: usize = UNIT_BLOCKS as usize;
 /// One block in so many of a large write is tried, to see whether it shrinks.
 const TRIED_EVERY: usize = 127;
 /// Entries of one record.
-const ENTRIES_MAX: usize = 1024;
+pub(super) const ENTRIES_MAX: usize = 1024;
 /// Memory of an open segment grows in chunks of this size.
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -107,20 +108,40 @@ impl Part {
 struct Parts {
     inline: Vec<Part>,
     inline_blocks: usize,
-    large: Vec<Part>,
-    large_blocks: usize,
+    /// What may go to a row segment.
+    direct: Vec<Part>,
+    direct_blocks: usize,
+    /// The requests were gathered for a band.
+    is_gathered: bool,
     requests: Vec<(Done, bool)>,
 }
 
 impl Parts {
     fn full(&self) -> bool {
         self.inline_blocks >= INLINE_BLOCKS_MAX
-            || self.large_blocks >= ROWS_BLOCKS_MAX
-            || self.inline.len() + self.large.len() >= ENTRIES_MAX
+            || self.direct_blocks >= ROWS_BLOCKS_MAX
+            || self.inline.len() + self.direct.len() >= ENTRIES_MAX
     }
 
     fn is_empty(&self) -> bool {
-        self.inline.is_empty() && self.large.is_empty()
+        self.inline.is_empty() && self.direct.is_empty()
+    }
+
+    /// Takes the first `blocks` blocks out of what may go to a row segment.
+    fn take_direct(&mut self, mut blocks: usize) -> Vec<Part> {
+        self.direct_blocks -= blocks;
+        let mut taken = Vec::with_capacity(self.direct.len());
+        for part in std::mem::take(&mut self.direct) {
+            if part.count as usize <= blocks {
+                blocks -= part.count as usize;
+                taken.push(part);
+            } else {
+                let (head, tail) = part.split(std::mem::take(&mut blocks));
+                taken.extend(head);
+                self.direct.extend(tail);
+            }
+        }
+        taken
     }
 }
 
@@ -134,9 +155,13 @@ enum Old {
 impl Writer {
     /// Builds and sends one batch of what waits; `false` if nothing could be built.
     pub(super) fn build_batch(&mut self) -> bool {
-        let mut parts = Parts::default();
-        while !parts.full() {
+        let band = self.next_band();
+        let mut parts = Parts { is_gathered: band.is_some(), ..Parts::default() };
+        let mut requests = band.unwrap_or(usize::MAX);
+        // Requests that are refused make no band: the next ones are looked at.
+        while !parts.full() && (requests > 0 || parts.is_empty()) {
             let Some(queued) = self.backlog.pop_front() else { break };
+            requests = requests.saturating_sub(1);
             if !self.peel(queued, &mut parts) {
                 break;
             }
@@ -293,13 +318,14 @@ impl Writer {
 
     /// Takes as many whole blocks of `data` as this batch has room for, at least one. Answers their bytes.
     fn push_blocks(&mut self, parts: &mut Parts, lba: Lba, data: &Buf) -> usize {
-        let by_rows = self.may_go_by_rows(data);
-        let room = if by_rows { ROWS_BLOCKS_MAX - parts.large_blocks } else { INLINE_BLOCKS_MAX - parts.inline_blocks };
+        let by_rows = parts.is_gathered || self.may_go_by_rows(data);
+        let room =
+            if by_rows { ROWS_BLOCKS_MAX - parts.direct_blocks } else { INLINE_BLOCKS_MAX - parts.inline_blocks };
         let blocks = room.min(data.len() / BLOCK);
         let content = Content::Blocks(data.slice(..blocks * BLOCK));
-        if by_rows && blocks >= LARGE_BLOCKS {
-            parts.large_blocks += blocks;
-            parts.large.push(self.next_part(lba, blocks as u64, content));
+        if parts.is_gathered || (by_rows && blocks >= LARGE_BLOCKS) {
+            parts.direct_blocks += blocks;
+            parts.direct.push(self.next_part(lba, blocks as u64, content));
         } else {
             self.push_part(parts, lba, blocks as u64, content);
         }
@@ -315,7 +341,7 @@ impl Writer {
     /// The newest content of a block: in this batch, in flight, or in the index (H11).
     fn old_content(&self, lba: Lba, base: Option<Base>, parts: &Parts) -> Old {
         let newest =
-            parts.inline.iter().chain(&parts.large).filter(|part| part.contains(lba)).max_by_key(|p| p.sequence);
+            parts.inline.iter().chain(&parts.direct).filter(|part| part.contains(lba)).max_by_key(|p| p.sequence);
         if let Some(part) = newest {
             return Old::Known(match &part.content {
                 Content::Zeroes => None,
@@ -402,15 +428,17 @@ impl Writer {
     fn send(&mut self, mut parts: Parts) {
         let others = self.in_flight.len();
         let mut requests = std::mem::take(&mut parts.requests);
-        while let Some(rows) = self.take_rows(&mut parts) {
+        while let Some(band) = self.band_for(&parts) {
+            let is_kept = !fill_rows(&parts.direct, band.k());
+            let taken = parts.take_direct(band.blocks() as usize);
             let requests = if parts.is_empty() { std::mem::take(&mut requests) } else { Vec::new() };
-            self.send_rows(rows, requests);
+            self.send_band(band, taken, is_kept, requests);
             if self.rows_room() == 0 {
                 self.next_rows();
             }
         }
-        // What fills no row. Inline records are small: cut it. (A batch limit bounds the whole.)
-        parts.inline.extend(parts.large.into_iter().flat_map(|part| part.cut(INLINE_BLOCKS_MAX)));
+        // What fills no band. Inline records are small: cut it. (A batch limit bounds the whole.)
+        parts.inline.extend(parts.direct.into_iter().flat_map(|part| part.cut(INLINE_BLOCKS_MAX)));
         if !parts.inline.is_empty() {
             self.send_inline(&parts.inline, requests);
         }
@@ -425,53 +453,49 @@ impl Writer {
         }
     }
 
-    /// Moves as many whole rows out of the large parts as the open row segment takes. `None` if that is not even one.
-    fn take_rows(&mut self, parts: &mut Parts) -> Option<Vec<Part>> {
-        let row_blocks = self.row_blocks();
-        let rows = parts.large_blocks.checked_div(row_blocks)?.min(self.rows_room() as usize);
-        if rows == 0 {
-            return None;
-        }
-        let mut wanted = rows * row_blocks;
-        parts.large_blocks -= wanted;
-        let mut taken = Vec::new();
-        for part in std::mem::take(&mut parts.large) {
-            let (head, tail) = part.split(wanted);
-            wanted -= head.as_ref().map_or(0, |part| part.count as usize);
-            taken.extend(head);
-            parts.large.extend(tail);
-        }
-        Some(taken)
+    /// The band that the open row segment takes of the parts. `None`: they fill none.
+    fn band_for(&self, parts: &Parts) -> Option<Band> {
+        let last = self.last_band()?;
+        let (k, start) = (last.k(), last.shard_blocks().end);
+        let end = start + parts.direct_blocks.min(self.rows_room()) as u32 / k;
+        // A stream of large writes stays in step with the rows: it is read back in large pieces.
+        let end = match parts.is_gathered && !fill_rows(&parts.direct, k) {
+            true => end,
+            false if parts.direct_blocks < (k * UNIT_BLOCKS) as usize => start,
+            false => end - end % UNIT_BLOCKS,
+        };
+        (end > start).then(|| last.next(end - start))
     }
 
-    fn send_rows(&mut self, parts: Vec<Part>, requests: Vec<(Done, bool)>) {
+    /// `is_kept`: its blocks stay in memory until the seal, as those of the journal do.
+    fn send_band(&mut self, band: Band, parts: Vec<Part>, is_kept: bool, requests: Vec<(Done, bool)>) {
         let number = self.rows.expect("rows were ready");
-        let row_blocks = self.row_blocks();
         let rows = self.row_segments.get_mut(&number).expect("the open row segment");
         let (name, writer) = (rows.name, Arc::clone(&rows.writer));
-        let first_block = rows.crcs.len() as u32;
-        let first_row = rows.rows;
-        let generation = self.shared.generation;
-        let (entries, crcs, changes) = describe(&parts, generation, name.number, first_block);
-        rows.entries.extend(footer_entries(&entries, generation));
-        rows.crcs.extend_from_slice(&crcs);
+        let (entries, crcs, changes) = describe(&parts, self.shared.generation, number, band.positions());
         rows.pending += 1;
-        rows.rows += (crcs.len() / row_blocks) as u64;
-        self.publish_rows(number);
-        let pieces: Vec<Buf> = parts
+        rows.last = band;
+        rows.held.add(if is_kept { crcs.len() * BLOCK } else { 0 });
+        let mut pieces: Vec<Buf> = parts
             .into_iter()
             .map(|part| match part.content {
                 Content::Blocks(data) => data,
                 Content::Zeroes => unreachable!("rows are data"),
             })
             .collect();
+        let kept = is_kept.then(|| self.keep(&pieces));
+        if let Some(kept) = &kept {
+            pieces = vec![kept.clone()];
+        }
+        self.shared.open.push_band(number, band, kept);
         count(&self.shared.counters.row_bytes, crcs.len() as u64 * BLOCK_BYTES);
         self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
-        let append = writer.append(first_row, pieces.clone());
+        let append = writer.append(band, pieces.clone());
         let id = self.next_batch;
         self.events.push(Box::pin(async move { Event::RowsWritten { batch: id, result: append.await } }));
-        let reference = RowsRef { number: name.number, pg: name.pg, first_block };
-        let part = RowsPart { number: name.number, first_block, pieces, written: None };
+        let reference =
+            RowsRef { number, pg: name.pg, first_block: band.first_block(), is_whole_rows: band.is_whole_rows() };
+        let part = RowsPart { number, band, pieces, written: None };
         self.append_record(&entries, &crcs, Some(reference), &[], changes, requests, Some(part));
     }
 
@@ -501,7 +525,7 @@ impl Writer {
         self.ensure_open(parts.len(), blocks);
         let segment = self.current_segment();
         let (number, first_block) = (segment.name.number, segment.blocks);
-        let (entries, crcs, changes) = describe(parts, self.shared.generation, number, first_block);
+        let (entries, crcs, changes) = describe(parts, self.shared.generation, number, first_block..);
         let data: Vec<&Buf> = parts
             .iter()
             .filter_map(|part| match &part.content {
@@ -530,15 +554,11 @@ impl Writer {
         }
         let header = header_bytes(entries.len(), crcs.len(), rows.is_some(), self.sector);
         let inline: usize = data.iter().map(|data| data.len()).sum();
-        let mut memory = self.carve(header + inline);
+        let mut memory = carve(&mut self.chunk, &self.shared.buffers, header + inline);
         let segment = self.segments.get_mut(&self.current.expect("a segment is open")).expect("current segment");
         let builder = RecordBuilder { segment: segment.name, offset: segment.end, first_block: segment.blocks, rows };
         builder.encode(entries, crcs, &mut memory[..header]);
-        let mut at = header;
-        for data in data {
-            memory[at..at + data.len()].copy_from_slice(data);
-            at += data.len();
-        }
+        copy_together(data.iter().copied(), &mut memory[header..]);
         let bytes = memory.freeze();
         let offset = segment.end;
         let record =
@@ -653,21 +673,40 @@ impl Writer {
         &self.segments[&self.current.expect("a segment is open")]
     }
 
-    /// Memory for a record, from the current chunk.
-    fn carve(&mut self, bytes: usize) -> BufMut {
-        if self.chunk.as_ref().is_none_or(|chunk| chunk.len() < bytes) {
-            self.chunk = Some(self.shared.buffers.get(CHUNK_BYTES.max(bytes)));
-        }
-        self.chunk.as_mut().expect("a chunk").split_to(bytes)
+    /// One copy of a band's blocks: a guest's buffers may be parts of much larger ones.
+    fn keep(&mut self, pieces: &[Buf]) -> Buf {
+        let mut memory =
+            carve(&mut self.rows_chunk, &self.shared.buffers, pieces.iter().map(|piece| piece.len()).sum());
+        copy_together(pieces, &mut memory);
+        memory.freeze()
     }
 }
 
-/// Entries, block checksums and index changes of parts whose blocks lie dense from `first_block` of segment `number`.
+/// Whether one of the parts has a row's blocks by itself.
+fn fill_rows(parts: &[Part], k: u32) -> bool {
+    parts.iter().any(|part| part.count >= u64::from(k * UNIT_BLOCKS))
+}
+
+/// Memory from the current chunk, or from a new one.
+fn carve(chunk: &mut Option<BufMut>, buffers: &BufPool, bytes: usize) -> BufMut {
+    chunk.take_if(|chunk| chunk.len() < bytes);
+    chunk.get_or_insert_with(|| buffers.get(CHUNK_BYTES.max(bytes))).split_to(bytes)
+}
+
+fn copy_together<'a>(pieces: impl IntoIterator<Item = &'a Buf>, into: &mut [u8]) {
+    let mut at = 0;
+    for piece in pieces {
+        into[at..at + piece.len()].copy_from_slice(piece);
+        at += piece.len();
+    }
+}
+
+/// Entries, block checksums and index changes of parts whose blocks lie at `positions` of segment `number`.
 fn describe(
     parts: &[Part],
     generation: xsan_types::Generation,
     number: u64,
-    first_block: u32,
+    mut positions: impl Iterator<Item = u32>,
 ) -> (Vec<Entry>, Vec<Crc32c>, Vec<Change>) {
     let mut crcs = Vec::new();
     let mut changes = Vec::with_capacity(parts.len());
@@ -681,7 +720,7 @@ fn describe(
             Content::Blocks(data) => {
                 for (i, block) in data.chunks(BLOCK).enumerate() {
                     let crc = crc32c(block);
-                    let position = first_block + crcs.len() as u32;
+                    let position = positions.next().expect("a position for each block");
                     crcs.push(crc);
                     let lba = Lba(part.lba.0 + i as u64);
                     changes.push(Change::Data { lba, version, place: Place { number, position, crc } });

@@ -283,11 +283,12 @@ impl Writer {
     /// There are no victims now.
     fn find_nothing(&mut self) {
         self.cleaning.stage = Stage::Resting;
-        if self.cleaning.has_met_silence && self.may_copy() {
+        let tries_again = self.cleaning.has_met_silence && self.may_copy();
+        if tries_again {
             self.try_unreadable_again();
         }
         let returns = self.shared.store.cooling() == Cooling::Back && self.shared.index.cold().live_bytes > 0;
-        if returns || self.shared.index.has_unwanted() {
+        if tries_again || returns || self.shared.index.has_unwanted() {
             // There was no room for it, or a node is away. Nobody says when that is over.
             let pause = self.next_pause();
             self.look_for_garbage_after(pause);

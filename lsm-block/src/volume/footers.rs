@@ -30,16 +30,40 @@ impl Moving {
 
 /// The footer of segment `name` that will hold these blocks in this order, versions kept, and what it changes in the index.
 pub(super) fn describe_moved(name: SegmentName, blocks: &[Moving]) -> (Footer, Vec<Change>) {
-    let mut entries: Vec<FooterEntry> = Vec::new();
-    for block in blocks {
-        match entries.last_mut() {
-            Some(last) if last.version == block.version && last.lba.0 + last.count == block.lba.0 => last.count += 1,
-            _ => entries.push(FooterEntry { kind: EntryKind::Data, lba: block.lba, count: 1, version: block.version }),
-        }
-    }
-    let footer = Footer { segment: name, entries, crcs: blocks.iter().map(|block| block.place.crc).collect() };
+    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(blocks.len()) };
+    blocks.iter().for_each(|block| push_block(&mut footer, block));
     let changes = changes_of(&footer);
     (footer, changes)
+}
+
+/// The footer of a row segment of so many `positions`. The blocks stay where they are, and come in that order. Zeroes lie between them.
+pub(super) fn describe_rows(name: SegmentName, blocks: &[Moving], positions: u32) -> Footer {
+    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(positions as usize) };
+    for block in blocks {
+        leave_unused(&mut footer, block.place.position);
+        push_block(&mut footer, block);
+    }
+    leave_unused(&mut footer, positions);
+    footer
+}
+
+fn push_block(footer: &mut Footer, &Moving { lba, version, place }: &Moving) {
+    let goes_on =
+        |last: &FooterEntry| (last.kind, last.version, last.lba.0 + last.count) == (EntryKind::Data, version, lba.0);
+    match footer.entries.last_mut() {
+        Some(last) if goes_on(last) => last.count += 1,
+        _ => footer.entries.push(FooterEntry { kind: EntryKind::Data, lba, count: 1, version }),
+    }
+    footer.crcs.push(place.crc);
+}
+
+/// Positions before `end` that the footer does not tell of yet hold zeroes.
+fn leave_unused(footer: &mut Footer, end: u32) {
+    let count = u64::from(end) - footer.crcs.len() as u64;
+    if count > 0 {
+        footer.entries.push(FooterEntry { kind: EntryKind::Unused, lba: Lba(0), count, version: Version::default() });
+        footer.crcs.resize(end as usize, crc32c(&[0; BLOCK_BYTES as usize]));
+    }
 }
 
 /// For each block of a segment whether it is the newest of its place in the volume that the segment has.
@@ -137,6 +161,7 @@ pub(super) fn changes_of(footer: &Footer) -> Vec<Change> {
                 let range = BlockRange { start: entry.lba, count: entry.count };
                 changes.push(Change::Zero { range, version, number });
             }
+            EntryKind::Unused => position += entry.count as u32,
             EntryKind::Data => {
                 for i in 0..entry.count {
                     // The decoder checked that the counts add up to the checksums.

@@ -4,7 +4,7 @@ use super::memory::Held;
 use super::open::RecordMemory;
 use super::shared::Done;
 use crate::index::Change;
-use crate::segment::FooterEntry;
+use crate::segment::{Band, FooterEntry};
 use crate::store::{Holes, RowWriter};
 use std::sync::Arc;
 use xsan_env::{Buf, Moment};
@@ -90,13 +90,12 @@ impl Segment {
 pub(super) struct RowSegment {
     pub name: SegmentName,
     pub writer: Arc<dyn RowWriter>,
-    /// Of a row, as its pool has them.
-    pub row_bytes: u64,
-    pub rows: u64,
-    pub entries: Vec<FooterEntry>,
-    pub crcs: Vec<Crc32c>,
-    /// Changes that are acknowledged: what must be written elsewhere if this segment fails.
+    /// What was sent last. Empty, and at the beginning, until something was.
+    pub last: Band,
+    /// Changes that are acknowledged: what its footer will tell, or what must be written elsewhere if this segment fails.
     pub acknowledged: Vec<Change>,
+    /// Its bands of small writes. Devices that lose power may forget them, and the owner must not.
+    pub held: Held,
     /// Acknowledged since the last flush round began.
     pub dirty: bool,
     pub pending: usize,
@@ -106,11 +105,6 @@ pub(super) struct RowSegment {
 }
 
 impl RowSegment {
-    /// Of all its rows.
-    pub(super) fn bytes(&self) -> u64 {
-        self.rows * self.row_bytes
-    }
-
     /// Whether a flush round has something to do for it.
     pub(super) fn wants_flush(&self) -> bool {
         self.dirty && !self.failed && !matches!(self.stage, Stage::Manifest { .. })
@@ -130,8 +124,8 @@ impl RowSegment {
 pub(super) struct RowsPart {
     /// The row segment.
     pub number: u64,
-    /// First block in it.
-    pub first_block: u32,
+    /// Where in it.
+    pub band: Band,
     /// The blocks, concatenated; kept until acknowledged so that they can be written elsewhere.
     pub pieces: Vec<Buf>,
     /// Since when all k+m positions have them.
@@ -139,9 +133,9 @@ pub(super) struct RowsPart {
 }
 
 impl RowsPart {
-    /// The block at dense ordinal `position` of the row segment.
+    /// The block at `position` of the row segment.
     pub(super) fn block(&self, position: u32) -> Option<Buf> {
-        let mut skip = position.checked_sub(self.first_block)? as usize * BLOCK_BYTES as usize;
+        let mut skip = self.band.ordinal(position)? as usize * BLOCK_BYTES as usize;
         for piece in &self.pieces {
             if skip < piece.len() {
                 return Some(piece.slice(skip..skip + BLOCK_BYTES as usize));
@@ -167,4 +161,10 @@ pub(super) struct Batch {
     pub sent: Moment,
     /// The next batch was built with this one.
     pub more: bool,
+}
+
+impl Batch {
+    pub(super) fn is_band(&self) -> bool {
+        self.rows.is_some()
+    }
 }

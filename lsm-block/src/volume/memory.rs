@@ -57,6 +57,10 @@ impl Held {
         Self { memory: Arc::clone(memory), bytes: 0 }
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(super) fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.memory.bytes.fetch_add(bytes, Ordering::Relaxed);

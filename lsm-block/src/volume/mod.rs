@@ -14,6 +14,7 @@ mod copy;
 mod fetch;
 mod flush;
 mod footers;
+mod gather;
 mod graves;
 mod holes;
 mod home;
@@ -37,6 +38,7 @@ mod snapshot;
 mod stall;
 mod streams;
 mod together;
+mod ways;
 mod writer;
 
 use crate::BlockCache;
@@ -77,6 +79,8 @@ pub struct Tuning {
     pub segment_bytes: u64,
     /// Appends in flight before the next batch waits (and grows).
     pub batches_in_flight: usize,
+    /// For so long bands or the journal are tried, to see which is faster (RFC 0025).
+    pub way_turn: Duration,
     /// Segments being sealed before writes wait.
     pub seals_in_flight: usize,
     /// How long I/O waits for nodes to return.
@@ -107,6 +111,7 @@ impl Default for Tuning {
         Self {
             segment_bytes: crate::segment::SEGMENT_BYTES,
             batches_in_flight: 3,
+            way_turn: Duration::from_millis(200),
             seals_in_flight: 2,
             io_timeout: Duration::from_secs(60),
             read_window: Duration::from_millis(500),
@@ -368,6 +373,11 @@ impl Volume {
     /// Whether segments are compressed from now on. Those that are sealed stay as they are.
     pub fn set_compression(&self, compresses: bool) {
         self.shared.compresses.store(compresses, Ordering::Relaxed);
+    }
+
+    /// Small writes may go as bands from now on (RFC 0025). Every host that may take the volume over must know them.
+    pub fn allow_bands(&self) {
+        self.shared.bands.store(true, Ordering::Relaxed);
     }
 
     /// Completes when all of the volume is in its home pool, and no read needs another one.

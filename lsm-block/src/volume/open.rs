@@ -1,11 +1,14 @@
 //! Segments that are not sealed yet, as readers see them.
 
 use crate::index::Place;
+use crate::segment::Band;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, SegmentName};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
 
 /// One record of an open segment in memory.
 #[derive(Clone)]
@@ -23,8 +26,8 @@ pub(super) struct RecordMemory {
 pub(super) enum OpenSegment {
     /// In memory, by record.
     Journal { records: Vec<RecordMemory> },
-    /// On the devices, in rows (P9).
-    Rows { name: SegmentName, segment_bytes: u64 },
+    /// On the devices, in rows (P9). Bands of small writes are `kept` in memory as well, in their order.
+    Rows { name: SegmentName, segment_bytes: u64, kept: Vec<(Band, Buf)> },
 }
 
 impl OpenSegment {
@@ -38,11 +41,18 @@ impl OpenSegment {
 
     /// The memory of a block, if it is held there.
     pub(super) fn block(&self, position: u32) -> Option<Buf> {
-        let Self::Journal { records } = self else { return None };
-        let record = &records[records.partition_point(|record| record.first_block <= position).checked_sub(1)?];
-        let start = record.header_bytes as usize + (position - record.first_block) as usize * BLOCK_BYTES as usize;
-        (start + BLOCK_BYTES as usize <= record.bytes.len())
-            .then(|| record.bytes.slice(start..start + BLOCK_BYTES as usize))
+        let (bytes, start) = match self {
+            Self::Journal { records } => {
+                let record =
+                    &records[records.partition_point(|record| record.first_block <= position).checked_sub(1)?];
+                (&record.bytes, record.header_bytes as usize + (position - record.first_block) as usize * BLOCK)
+            }
+            Self::Rows { kept, .. } => {
+                let (band, bytes) = kept.get(kept.partition_point(|(band, _)| band.ends_before(position)))?;
+                (bytes, band.ordinal(position)? as usize * BLOCK)
+            }
+        };
+        (start + BLOCK <= bytes.len()).then(|| bytes.slice(start..start + BLOCK))
     }
 }
 
@@ -66,6 +76,14 @@ impl OpenSegments {
     pub(super) fn push_record(&self, number: u64, record: RecordMemory) {
         if let Some(OpenSegment::Journal { records }) = self.segments().get_mut(&number) {
             records.push(record);
+        }
+    }
+
+    /// A row segment reaches to the end of this band now. `bytes`: its blocks, if they stay in memory.
+    pub(super) fn push_band(&self, number: u64, band: Band, bytes: Option<Buf>) {
+        if let Some(OpenSegment::Rows { segment_bytes, kept, .. }) = self.segments().get_mut(&number) {
+            *segment_bytes = band.segment_bytes();
+            kept.extend(bytes.map(|bytes| (band, bytes)));
         }
     }
 

@@ -164,7 +164,10 @@ pub(super) fn plan(index: &Index, open: &BTreeMap<u64, OpenSegment>, found: &[Fo
         }
         let run = match open.get(&place.number) {
             Some(segment @ OpenSegment::Journal { .. }) => Run::Memory(segment.block(place.position)?),
-            Some(OpenSegment::Rows { name, segment_bytes }) => Run::Stored(Stored::of(*name, *segment_bytes, place)),
+            Some(segment @ OpenSegment::Rows { name, segment_bytes, .. }) => match segment.block(place.position) {
+                Some(bytes) => Run::Memory(bytes),
+                None => Run::Stored(Stored::of(*name, *segment_bytes, place)),
+            },
             None => {
                 let SegmentRecord { sealed, is_cold, .. } = index.segment_to_read(place.number)?;
                 let run = Stored::of(sealed.name, sealed.bytes, place);

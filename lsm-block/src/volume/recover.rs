@@ -7,7 +7,7 @@ use super::{VolumeConfig, replay};
 use crate::error::VolumeError;
 use crate::index::{Index, LBA_MAX, Upkeep};
 use crate::segment::footer::footer_bytes;
-use crate::segment::{Footer, FooterEntry};
+use crate::segment::{Band, Footer, FooterEntry, RecordHeader, RowsRef};
 use crate::store::{Check, Holes, SegmentRead, WantedBy};
 use futures::future::{join_all, try_join_all};
 use replay::{Replayed, Source};
@@ -356,14 +356,13 @@ impl<'a> Recovery<'a> {
         loop {
             let Some(Replayed { header, data }) = scan.next().await? else { return Ok(()) };
             let data = match header.rows {
-                None => data,
+                None => vec![data],
                 // The row segment is sealed: its footer told it already.
                 Some(rows) if listed.contains_key(&rows.number) => continue,
                 Some(rows) => {
                     self.largest_number = self.largest_number.max(rows.number);
-                    match self.read_rows(name, &header, rows).await? {
+                    match self.read_band(&header, rows).await? {
                         Some(data) => data,
-                        // Its rows cannot be decoded: the record counts as absent (P9).
                         None => continue,
                     }
                 }
@@ -376,34 +375,31 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    async fn read_rows(
-        &self,
-        record: SegmentName,
-        header: &crate::segment::RecordHeader,
-        rows: crate::segment::RowsRef,
-    ) -> Result<Option<Buf>, VolumeError> {
-        let row_bytes = self.config.store.data_shards(rows.pg) as u64 * xsan_types::UNIT_BYTES;
-        let offset = u64::from(rows.first_block) * BLOCK_BYTES;
-        let length = header.crcs.len() as u64 * BLOCK_BYTES;
-        let segment = SegmentName { number: rows.number, pg: rows.pg, ..record };
+    /// The blocks of a record that lie in a band. `None`: not all of them can be decoded, and the record counts as absent (P9).
+    async fn read_band(&self, header: &RecordHeader, rows: RowsRef) -> Result<Option<Vec<Buf>>, VolumeError> {
         let store = &self.config.store;
+        let band = Band::at(store.data_shards(rows.pg), rows.first_block, header.crcs.len() as u32)
+            .ok_or(VolumeError::ReplicaDamaged { segment: header.segment, offset: header.offset })?;
+        let segment = SegmentName { number: rows.number, pg: rows.pg, ..header.segment };
         loop {
-            let read = SegmentRead {
-                segment,
-                segment_bytes: (offset + length).next_multiple_of(row_bytes),
-                offset,
-                length: length as u32,
-                check: Check::Blocks(header.crcs.clone()),
-                wanted_by: WantedBy::Engine,
-                may_be_cold: false,
+            let mut crcs = header.crcs.iter().copied();
+            let read = |run: std::ops::Range<u32>| {
+                store.read(SegmentRead {
+                    segment,
+                    segment_bytes: band.segment_bytes(),
+                    offset: u64::from(run.start) * BLOCK_BYTES,
+                    length: run.len() as u32 * BLOCK_BYTES as u32,
+                    check: Check::Blocks(crcs.by_ref().take(run.len()).collect()),
+                    wanted_by: WantedBy::Engine,
+                    may_be_cold: false,
+                })
             };
-            match store.read(read).await {
-                Ok(bytes) => return Ok(Some(bytes)),
+            let reads: Vec<_> = band.runs().into_iter().map(read).collect();
+            match try_join_all(reads).await {
+                Ok(pieces) => return Ok(Some(pieces)),
                 // The writes that a dead host was in the middle of are not waited for until it returns.
-                Err(error)
-                    if error.kind() == ErrorKind::Unavailable && store.lacks_rows(segment, offset + length).await =>
-                {
-                    tracing::info!(%segment, offset, %error, "rows of a write that was not acknowledged are left out");
+                Err(error) if error.kind() == ErrorKind::Unavailable && store.lacks_band(segment, band).await => {
+                    tracing::info!(%segment, ?band, %error, "writes that were not acknowledged are left out");
                     return Ok(None);
                 }
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
@@ -573,17 +569,16 @@ struct Resealer {
 }
 
 impl Resealer {
-    fn would_overflow(&self, header: &crate::segment::RecordHeader, segment_bytes: u64) -> bool {
+    fn would_overflow(&self, header: &RecordHeader, segment_bytes: u64) -> bool {
         let blocks = self.crcs.len() + header.crcs.len();
         let footer = footer_bytes(self.footer.len() + header.entries.len(), blocks) as u64;
         !self.footer.is_empty() && blocks as u64 * BLOCK_BYTES + footer > segment_bytes
     }
 
-    fn push(&mut self, generation: Generation, header: &crate::segment::RecordHeader, data: Buf) {
-        debug_assert!(data.chunks(BLOCK_BYTES as usize).zip(&header.crcs).all(|(block, &crc)| crc32c(block) == crc));
-        if !data.is_empty() {
-            self.body.push(data);
-        }
+    fn push(&mut self, generation: Generation, header: &RecordHeader, data: Vec<Buf>) {
+        let blocks = data.iter().flat_map(|piece| piece.chunks(BLOCK_BYTES as usize));
+        debug_assert!(blocks.map(crc32c).eq(header.crcs.iter().copied()));
+        self.body.extend(data.into_iter().filter(|piece| !piece.is_empty()));
         self.crcs.extend_from_slice(&header.crcs);
         self.footer.extend(header.entries.iter().map(|entry| FooterEntry {
             kind: entry.kind,

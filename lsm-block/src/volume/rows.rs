@@ -1,10 +1,13 @@
-//! Large writes (P9): row segments, their failures, and what a flush must name of them.
+//! Writes that go straight to their shards (P9): row segments, their failures, and what a flush must name of them.
 
 use super::batch::ROWS_BLOCKS_MAX;
 use super::journal::{RowSegment, Stage};
+use super::memory::{Held, SMALL_SEGMENT_BYTES};
 use super::open::OpenSegment;
 use super::writer::{Event, Writer};
 use crate::index::Change;
+use crate::segment::Band;
+use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::footer::footer_bytes;
 use crate::store::{RowWriter, StoreError};
 use std::sync::Arc;
@@ -16,8 +19,7 @@ fn rows_max(row_bytes: u64, segment_bytes: u64) -> u64 {
     let mut rows = segment_bytes / row_bytes;
     while rows > 1 {
         let blocks = rows as usize * row_blocks;
-        // One entry a unit at worst: smaller writes do not go by rows, except for the pieces that rows cut.
-        let footer = footer_bytes(blocks / 8, blocks) as u64;
+        let footer = footer_bytes(blocks, blocks) as u64;
         if rows * row_bytes + footer <= segment_bytes {
             break;
         }
@@ -27,19 +29,18 @@ fn rows_max(row_bytes: u64, segment_bytes: u64) -> u64 {
 }
 
 impl Writer {
-    fn open_rows_now(&self) -> Option<&RowSegment> {
-        self.rows.and_then(|number| self.row_segments.get(&number))
+    /// The last band of the open row segment.
+    pub(super) fn last_band(&self) -> Option<Band> {
+        Some(self.row_segments.get(&self.rows?)?.last)
     }
 
-    /// Rows the open row segment still takes.
-    pub(super) fn rows_room(&self) -> u64 {
-        let segment_bytes = self.shared.tuning.segment_bytes;
-        self.open_rows_now().map_or(0, |rows| rows_max(rows.row_bytes, segment_bytes).saturating_sub(rows.rows))
-    }
-
-    /// Blocks of one of its rows.
-    pub(super) fn row_blocks(&self) -> usize {
-        self.open_rows_now().map_or(0, |rows| (rows.row_bytes / BLOCK_BYTES) as usize)
+    /// Blocks that the open row segment still takes.
+    pub(super) fn rows_room(&self) -> usize {
+        let room = |last: Band| {
+            let rows = rows_max(u64::from(last.k()) * UNIT_BYTES, self.shared.tuning.segment_bytes) as u32;
+            (rows * UNIT_BLOCKS).saturating_sub(last.shard_blocks().end) * last.k()
+        };
+        self.last_band().map_or(0, room) as usize
     }
 
     /// Whether rows can be written now; asks for a row segment when there is none, and for the next one before the open one is full.
@@ -47,11 +48,12 @@ impl Writer {
         if !self.shared.store.rows_possible() {
             return false;
         }
-        if self.rows_room() == 0 {
+        let held = self.rows.and_then(|number| self.row_segments.get(&number)).map_or(0, |rows| rows.held.bytes());
+        if self.rows_room() == 0 || (held as u64 >= SMALL_SEGMENT_BYTES && self.shared.memory.is_short()) {
             self.next_rows();
         }
         // What crosses the end of the open segment goes on in the next one, and not through the journal.
-        let crossing = self.rows_room() as usize * self.row_blocks() <= ROWS_BLOCKS_MAX;
+        let crossing = self.rows_room() <= ROWS_BLOCKS_MAX;
         let wanted = self.rows.is_none() || (crossing && self.rows_ahead.is_none());
         if wanted && !self.rows_opening {
             self.open_rows();
@@ -77,7 +79,7 @@ impl Writer {
 
     pub(super) fn rows_opened(&mut self, name: SegmentName, result: Result<Arc<dyn RowWriter>, StoreError>) {
         self.rows_opening = false;
-        // Without rows large writes go through the journal: nothing to report.
+        // Without rows writes go through the journal: nothing to report.
         let Ok(writer) = result else { return };
         if self.checkpoint.has_cut(name.number) {
             // A checkpoint cut the log meanwhile and does not know this name: a taker would not look at it.
@@ -86,11 +88,9 @@ impl Writer {
         let segment = RowSegment {
             name,
             writer,
-            row_bytes: self.shared.store.data_shards(name.pg) as u64 * UNIT_BYTES,
-            rows: 0,
-            entries: Vec::new(),
-            crcs: Vec::new(),
+            last: Band::new(self.shared.store.data_shards(name.pg), 0..0),
             acknowledged: Vec::new(),
+            held: Held::new(&self.shared.memory),
             dirty: false,
             pending: 0,
             frozen: false,
@@ -106,10 +106,10 @@ impl Writer {
         }
     }
 
-    /// Readers learn how far the rows reach.
-    pub(super) fn publish_rows(&self, number: u64) {
+    /// Readers learn of a row segment, before anything is written to it.
+    fn publish_rows(&self, number: u64) {
         let Some(rows) = self.row_segments.get(&number) else { return };
-        let open = OpenSegment::Rows { name: rows.name, segment_bytes: rows.bytes() };
+        let open = OpenSegment::Rows { name: rows.name, segment_bytes: 0, kept: Vec::new() };
         self.shared.open.insert(number, open);
     }
 
@@ -122,6 +122,7 @@ impl Writer {
     }
 
     fn freeze_rows(&mut self) {
+        self.rows_chunk = None;
         let Some(number) = self.rows.take() else { return };
         if !self.forget_unused(number) {
             self.row_segments.get_mut(&number).expect("the open row segment").frozen = true;
@@ -130,7 +131,7 @@ impl Writer {
 
     /// Forgets a row segment to which nothing was ever written: its name is simply never used.
     fn forget_unused(&mut self, number: u64) -> bool {
-        let unused = self.row_segments.get(&number).is_some_and(|rows| rows.rows == 0);
+        let unused = self.row_segments.get(&number).is_some_and(|rows| rows.last.blocks() == 0);
         if unused {
             self.row_segments.remove(&number);
             self.shared.open.remove(number);

@@ -2,15 +2,15 @@
 //! returns.
 
 use super::compression::compress;
-use super::footers::{Moving, changes_of, describe_moved, encode_footer, footer_of, newest_of_each};
+use super::footers::{Moving, changes_of, describe_moved, describe_rows, encode_footer, footer_of, newest_of_each};
 use super::journal::Stage;
 use super::memory::Held;
 use super::open::RecordMemory;
 use super::shared::{Shared, count};
 use super::writer::{Event, Writer, new_name};
 use crate::index::Change;
-use crate::segment::Footer;
 use crate::segment::compressed::Saving;
+use crate::segment::{Band, Footer};
 use crate::store::{Check, Holes, RowWriter, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,19 +66,13 @@ impl Writer {
     fn seal_rows(&mut self, number: u64) {
         let rows = self.row_segments.get_mut(&number).expect("a row segment");
         rows.stage = Stage::Sealing;
-        let footer = Footer {
-            segment: rows.name,
-            entries: std::mem::take(&mut rows.entries),
-            crcs: std::mem::take(&mut rows.crcs),
-        };
         let work = RowSeal {
             shared: Arc::clone(&self.shared),
             next_number: Arc::clone(&self.next_number),
             name: rows.name,
-            rows_bytes: rows.bytes(),
+            last: rows.last,
             writer: Arc::clone(&rows.writer),
-            acknowledged: std::mem::take(&mut rows.acknowledged),
-            footer,
+            blocks: std::mem::take(&mut rows.acknowledged).into_iter().filter_map(Moving::of).collect(),
         };
         let failed = rows.failed;
         self.spawn_seal(number, async move {
@@ -173,40 +167,57 @@ struct RowSeal {
     shared: Arc<Shared>,
     next_number: Arc<std::sync::atomic::AtomicU64>,
     name: SegmentName,
-    rows_bytes: u64,
+    last: Band,
     writer: Arc<dyn RowWriter>,
-    acknowledged: Vec<Change>,
-    footer: Footer,
+    /// Those that are acknowledged.
+    blocks: Vec<Moving>,
 }
 
 impl RowSeal {
     /// `None`: the owner has stopped.
-    async fn run(self, failed: bool) -> Option<(SealedSegment, Holes, Vec<Change>)> {
+    async fn run(mut self, failed: bool) -> Option<(SealedSegment, Holes, Vec<Change>)> {
+        self.blocks.sort_by_key(|block| block.place.position);
         if !failed {
-            let (tail, sealed) = encode_footer(&self.shared, &self.footer);
-            match self.writer.finish(tail).await {
-                Ok(()) => return Some((sealed, Holes::default(), Vec::new())),
+            match self.finish().await {
+                Ok(sealed) => return Some((sealed, Holes::default(), Vec::new())),
                 Err(error) => tracing::warn!(segment = %self.name, %error, "finishing rows failed"),
             }
         }
         self.evacuate().await
     }
 
-    /// Reads what is acknowledged back and seals it under a new name, versions kept. The old name is never listed; it is
+    /// Fills the last row with zeroes, and puts the footer behind it.
+    async fn finish(&self) -> Result<SealedSegment, StoreError> {
+        let rest = self.last.rest_of_row();
+        if rest.blocks() > 0 {
+            let zeroes = self.shared.buffers.get_zeroed(rest.blocks() as usize * BLOCK).freeze();
+            self.writer.append(rest, vec![zeroes]).await?;
+        }
+        let footer = describe_rows(self.name, &self.blocks, (self.last.segment_bytes() / BLOCK_BYTES) as u32);
+        let (tail, sealed) = encode_footer(&self.shared, &footer);
+        self.writer.finish(tail).await.map(|()| sealed)
+    }
+
+    /// Takes what is acknowledged from memory, or reads it back, and seals it under a new name, versions kept. The old name is never listed; it is
     /// deleted when a registered checkpoint has decided it, not before: until the new name stands in the manifests, a
     /// taker needs the rows (P7).
     async fn evacuate(self) -> Option<(SealedSegment, Holes, Vec<Change>)> {
         let name = new_name(&self.shared, &self.next_number);
         let mut body = Vec::new();
         let mut held = Held::new(&self.shared.memory);
-        let blocks: Vec<Moving> = self.acknowledged.iter().copied().filter_map(Moving::of).collect();
-        let runs = blocks.chunk_by(|a, b| a.place.position + 1 == b.place.position);
-        for chunk in runs.flat_map(|run| run.chunks(EVACUATE_BLOCKS)) {
+        let kept = |block: &Moving| self.shared.open.block(&block.place);
+        let goes_on =
+            |a: &Moving, b: &Moving| a.place.position + 1 == b.place.position && kept(a).or(kept(b)).is_none();
+        for chunk in self.blocks.chunk_by(goes_on).flat_map(|run| run.chunks(EVACUATE_BLOCKS)) {
+            if let Some(bytes) = kept(&chunk[0]) {
+                body.push(bytes);
+                continue;
+            }
             held.add(chunk.len() * BLOCK);
             let crcs: Vec<Crc32c> = chunk.iter().map(|block| block.place.crc).collect();
             body.push(self.read_rows(chunk[0].place.position, crcs).await?);
         }
-        let (footer, changes) = describe_moved(name, &blocks);
+        let (footer, changes) = describe_moved(name, &self.blocks);
         let (tail, sealed) = encode_footer(&self.shared, &footer);
         body.push(tail);
         let holes = seal_until_done(&self.shared, name, &body).await?;
@@ -216,7 +227,7 @@ impl RowSeal {
     async fn read_rows(&self, position: u32, crcs: Vec<Crc32c>) -> Option<Buf> {
         let read = SegmentRead {
             segment: self.name,
-            segment_bytes: self.rows_bytes,
+            segment_bytes: self.last.segment_bytes(),
             offset: u64::from(position) * BLOCK_BYTES,
             length: crcs.len() as u32 * BLOCK_BYTES as u32,
             check: Check::Blocks(crcs),

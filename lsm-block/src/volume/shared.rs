@@ -349,6 +349,8 @@ pub(super) struct Shared {
     pub persists: AtomicBool,
     /// See [`super::Volume::set_compression`].
     pub compresses: AtomicBool,
+    /// See [`super::Volume::allow_bands`].
+    pub bands: AtomicBool,
     pub decompressor: Arc<Decompressor>,
     pub tuning: Tuning,
     pub generation: Generation,
@@ -399,6 +401,7 @@ impl Shared {
     pub(super) fn new(config: VolumeConfig, recovered: &Recovered) -> Arc<Self> {
         let is_empty = recovered.index.segment_count() == 0;
         Arc::new(Self {
+            bands: AtomicBool::new(false),
             compresses: AtomicBool::new(false),
             decompressor: Decompressor::new(&config),
             id: config.id,

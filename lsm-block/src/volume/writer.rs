@@ -21,6 +21,7 @@ use super::set_change::{SetChanges, SetFailure};
 use super::shared::{Done, Request, ServingSet, Shared, count, count_time};
 use super::stall::Stall;
 use super::together::Together;
+use super::ways::Ways;
 use crate::error::VolumeError;
 use crate::store::{HeldShard, Holes, RowWriter, StoreError};
 use futures::StreamExt;
@@ -147,6 +148,9 @@ pub(super) struct Writer {
     /// The row segment that takes them next, opened before the open one is full. Nothing was written to it.
     pub rows_ahead: Option<u64>,
     pub rows_opening: bool,
+    /// As `chunk`, for bands: they stay aligned.
+    pub rows_chunk: Option<BufMut>,
+    pub ways: Ways,
     pub manifest: Vec<SealedSegment>,
     pub flushing: Flushing,
     pub checkpoint: Checkpoints,
@@ -193,6 +197,8 @@ impl Writer {
             rows: None,
             rows_ahead: None,
             rows_opening: false,
+            rows_chunk: None,
+            ways: Ways::default(),
             manifest: Vec::new(),
             flushing: Flushing::default(),
             checkpoint: Checkpoints::default(),
@@ -264,7 +270,7 @@ impl Writer {
                 return Poll::Ready(Turn::ColdRead);
             }
             // Other volumes may have used up the memory since the last look: somebody must start the timer for whoever waits.
-            let waits = shared.has_requests() || !self.backlog.is_empty();
+            let waits = shared.has_requests() || (!self.backlog.is_empty() && !self.gathers());
             if waits && (self.takes_requests() || !self.stall.is_watched()) {
                 return Poll::Ready(Turn::Requests);
             }
@@ -288,7 +294,11 @@ impl Writer {
 
     /// Whether another batch may be built now; else requests wait and the next batch grows.
     pub(super) fn takes_requests(&self) -> bool {
-        let has_room = !self.shared.memory.is_short() || !self.segments.values().any(|segment| segment.frozen);
+        let gives_back = || {
+            self.segments.values().any(|segment| segment.frozen)
+                || self.row_segments.values().any(|rows| rows.frozen && rows.held.bytes() > 0)
+        };
+        let has_room = !self.shared.memory.is_short() || !gives_back();
         has_room
             && self.in_flight.len() < self.shared.tuning.batches_in_flight
             && self.sealing() < self.shared.tuning.seals_in_flight * 2
@@ -376,7 +386,9 @@ impl Writer {
         self.acknowledge();
         self.renew_set();
         while self.takes_requests() && !self.backlog.is_empty() {
-            if !self.build_batch() {
+            // Those that have come since go with the ones that waited.
+            self.take_requests();
+            if self.gathers() || !self.build_batch() {
                 break;
             }
         }
@@ -392,6 +404,7 @@ impl Writer {
         self.advance_close();
         self.start_idle_timer();
         self.start_stall_timer();
+        self.time_ways();
     }
 
     fn appended(&mut self, set: SetId, member: usize, number: u64, result: Result<u64, StoreError>, sent: Moment) {
@@ -452,6 +465,7 @@ impl Writer {
         segment.pending -= 1;
         self.moved();
         self.shared.index.apply(&batch.changes);
+        self.ways.note_acknowledged(batch.changes.len() as u64 * BLOCK_BYTES);
         if let Some(rows) = &batch.rows {
             self.rows_acknowledged(rows.number, &batch.changes);
         }

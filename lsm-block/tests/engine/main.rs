@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test makes its own runtime")]
 
 mod ahead;
+mod bands;
 mod cache;
 mod clean;
 mod clock;

@@ -174,7 +174,9 @@ impl Rig {
     }
 
     pub async fn open_tuned(&self, tuning: Tuning) -> Arc<Volume> {
-        Volume::open(self.config(tuning)).await.expect("the volume opens")
+        let volume = Volume::open(self.config(tuning)).await.expect("the volume opens");
+        volume.allow_bands();
+        volume
     }
 
     /// Writes until large writes go by rows.
@@ -206,10 +208,12 @@ impl Rig {
     /// A few changes at once, over different sectors.
     pub fn draw_changes(&mut self) -> Vec<(Change, u64, u64)> {
         let mut drawn: Vec<(Change, u64, u64)> = Vec::new();
+        // Only writes of whole blocks are gathered.
+        let kinds = if self.dice.below(3) == 0 { 2 } else { 12 };
         for _ in 0..=self.dice.below(8) {
-            let (change, unit, most) = match self.dice.below(12) {
-                0..=5 => (Change::Write, SECTOR, 40),
-                6..=7 => (Change::Write, BLOCK_BYTES, 16),
+            let (change, unit, most) = match self.dice.below(kinds) {
+                0..=1 => (Change::Write, BLOCK_BYTES, 16),
+                2..=7 => (Change::Write, SECTOR, 40),
                 8 => (Change::Write, 64 << 10, 24),
                 9 => (Change::Zero, SECTOR, 200),
                 10 => (Change::Zero, BLOCK_BYTES, 300),

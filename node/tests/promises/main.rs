@@ -473,6 +473,39 @@ fn open_shards_become_sealed_ones_in_place() {
 }
 
 #[test]
+fn a_shard_that_was_open_takes_no_more_room_than_its_bytes_once_it_is_finished() {
+    run(|env| async move {
+        let bench = Bench::new(&env, 64 << 20).await;
+        let node = bench.open(&env).await;
+        let incarnation = node.devices().await.unwrap()[0].incarnation;
+        let (id, part) = (ShardId { segment: segment(3), index: Index(2) }, bytes(1, 65536));
+        node.append_shard(DEVICE, incarnation, id, 0, vec![part.clone()], Room::Free).await.unwrap();
+        node.finish_shard(DEVICE, incarnation, id, 65536, blake3::hash(&part).into()).await.unwrap();
+        let used = node.devices().await.unwrap()[0].used;
+        assert!(used <= 2 * 65536, "{used}");
+        node.kill().await;
+        bench.disk.power_off(Keep::Nothing);
+        let node = bench.open(&env).await;
+        assert_eq!(node.devices().await.unwrap()[0].used, used);
+        node.verify_shard(DEVICE, id).await.unwrap();
+    });
+}
+
+#[test]
+fn an_open_shard_in_more_extents_than_its_header_takes_is_not_finished() {
+    run(|env| async move {
+        let bench = Bench::new(&env, 128 << 20).await;
+        let node = bench.open(&env).await;
+        let incarnation = node.devices().await.unwrap()[0].incarnation;
+        let (id, part) = (ShardId { segment: segment(3), index: Index(2) }, bytes(1, 65536));
+        for offset in (0..800).map(|number| number * 65536) {
+            node.append_shard(DEVICE, incarnation, id, offset, vec![part.clone()], Room::Reserve).await.unwrap();
+        }
+        assert_eq!(node.finish_shard(DEVICE, incarnation, id, 800 * 65536, [0; 32]).await, Err(NodeError::NoSpace));
+    });
+}
+
+#[test]
 fn a_lost_shard_index_is_found_again_on_the_device() {
     run(|env| async move {
         let mut bench = Bench::new(&env, 64 << 20).await;

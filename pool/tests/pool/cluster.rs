@@ -1,6 +1,7 @@
 //! A pool over fake nodes, one device and one failure domain each.
 
 use crate::fake::{FakeNode, Shard, Stall};
+use lsm_block::segment::band::{Band, UNIT_BLOCKS};
 use lsm_block::store::{Check, Holes, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -230,4 +231,9 @@ pub fn unaligned(bytes: &[u8], piece: usize) -> Vec<Buf> {
             buf.freeze().slice(512..)
         })
         .collect()
+}
+
+/// The band that is these rows.
+pub fn rows_band(scheme: Scheme, rows: std::ops::Range<usize>) -> Band {
+    Band::new(scheme.k(), rows.start as u32 * UNIT_BLOCKS..rows.end as u32 * UNIT_BLOCKS)
 }

@@ -1,6 +1,7 @@
 //! The same promises on storage nodes as they run, over disks in memory.
 
-use crate::cluster::{Dice, aligned, device, schemes, segment};
+use crate::cluster::{Dice, aligned, device, rows_band, schemes, segment};
+use lsm_block::segment::Band;
 use lsm_block::store::{Check, Holes, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -181,7 +182,12 @@ async fn rows_on_real_nodes_end_as_the_shards_of_a_seal() {
         let writer = real.pool.open_rows(segment(2)).await.unwrap();
         // Overlapping: nobody waits for the one before.
         let appends: Vec<_> = (0..9)
-            .map(|number| writer.append(number as u64, vec![aligned(&body[number * row..(number + 1) * row])]))
+            .map(|number| {
+                writer.append(
+                    rows_band(scheme, number..number + 1),
+                    vec![aligned(&body[number * row..(number + 1) * row])],
+                )
+            })
             .collect();
         for append in appends {
             append.await.unwrap();
@@ -206,10 +212,10 @@ async fn a_restarted_node_ends_a_segment_of_rows() {
     let mut real = Real::new(Scheme::rs(2, 1).unwrap()).await;
     let body = Dice(4).bytes(4 * UNIT);
     let writer = real.pool.open_rows(segment(1)).await.unwrap();
-    writer.append(0, vec![aligned(&body[..2 * UNIT])]).await.unwrap();
+    writer.append(Band::new(2, 0..16), vec![aligned(&body[..2 * UNIT])]).await.unwrap();
     real.kill(1, false).await;
     real.restart(1).await;
-    let second = writer.append(1, vec![aligned(&body[2 * UNIT..])]).await;
+    let second = writer.append(Band::new(2, 16..32), vec![aligned(&body[2 * UNIT..])]).await;
     assert_eq!(second, Err(StoreError::Unavailable { device: device(1) }));
     // What was complete is still there, for whoever recovers the volume.
     real.check_reads(segment(1), &body[..2 * UNIT], &mut Dice(5), "after the restart").await;
@@ -219,23 +225,23 @@ async fn a_restarted_node_ends_a_segment_of_rows() {
 #[tokio::test]
 async fn a_position_that_never_had_the_first_row_says_so_as_long_as_its_process_runs() {
     let mut real = Real::new(Scheme::rs(2, 1).unwrap()).await;
-    let row = 2 * UNIT as u64;
-    assert!(!real.pool.lacks_rows(segment(1), row).await, "nobody has heard of it");
+    let row = Band::new(2, 0..16);
+    assert!(!real.pool.lacks_band(segment(1), row).await, "nobody has heard of it");
     let _unused = real.pool.open_rows(segment(1)).await.unwrap();
-    assert!(real.pool.lacks_rows(segment(1), row).await);
+    assert!(real.pool.lacks_band(segment(1), row).await);
     assert_eq!(real.nodes[0].devices().await.unwrap()[0].used, 0, "an announcement takes no room");
 
     let writer = real.pool.open_rows(segment(2)).await.unwrap();
-    writer.append(0, vec![aligned(&Dice(4).bytes(2 * UNIT))]).await.unwrap();
-    assert!(!real.pool.lacks_rows(segment(2), row).await);
+    writer.append(row, vec![aligned(&Dice(4).bytes(2 * UNIT))]).await.unwrap();
+    assert!(!real.pool.lacks_band(segment(2), row).await);
     real.pool.delete(vec![segment(2)]).await.unwrap();
-    assert!(!real.pool.lacks_rows(segment(2), row).await, "they had it");
+    assert!(!real.pool.lacks_band(segment(2), row).await, "they had it");
 
     for number in 0..3 {
         real.kill(number, false).await;
         real.restart(number).await;
     }
-    assert!(!real.pool.lacks_rows(segment(1), row).await, "new processes cannot know");
+    assert!(!real.pool.lacks_band(segment(1), row).await, "new processes cannot know");
 }
 
 #[tokio::test]

@@ -1,8 +1,9 @@
 //! Rows written straight to their shards are complete when all positions have them, and end as the shards of a seal.
 
-use crate::cluster::{Cluster, Dice, aligned, schemes, segment};
+use crate::cluster::{Cluster, Dice, aligned, rows_band, schemes, segment, unaligned};
 use crate::fake::Stall;
 use futures::FutureExt;
+use lsm_block::segment::Band;
 use lsm_block::store::{RowWriter, SegmentStore, StoreError, StoreResult};
 use std::sync::Arc;
 use xsan_env::Buf;
@@ -39,7 +40,7 @@ async fn rows_and_footer_give_the_shards_of_a_seal() {
             while first < rows {
                 let next = first + 1 + dice.below((rows - first) as u64) as usize;
                 let piece = [4096, 12288, 65536, 1 << 20][dice.below(4) as usize];
-                writer.append(first as u64, rows_of(&body, row, first..next, piece)).await.unwrap();
+                writer.append(rows_band(scheme, first..next), rows_of(&body, row, first..next, piece)).await.unwrap();
                 let written = &body[..next * row];
                 cluster.check_reads(segment(2), written, &mut dice, 3, &format!("{scheme} open, {next} rows")).await;
                 first = next;
@@ -58,13 +59,41 @@ async fn rows_and_footer_give_the_shards_of_a_seal() {
 }
 
 #[tokio::test]
+async fn bands_of_any_height_give_the_shards_of_a_seal_and_are_read_with_m_devices_away() {
+    let mut dice = Dice(11);
+    for scheme in schemes() {
+        let (mut cluster, rows) = (Cluster::new(scheme, 0), 5 * scheme.k() * UNIT);
+        let body = dice.bytes(rows + 4096);
+        cluster.seal(segment(1), &body).await.unwrap();
+        let (writer, mut band) = (open(&cluster, 2).await, Band::new(scheme.k(), 0..0));
+        while band.shard_blocks().end < 80 {
+            band = band.next((1 + dice.below(20) as u32).min(80 - band.shard_blocks().end));
+            let blocks = band.positions().flat_map(|position| &body[position as usize * 4096..][..4096]);
+            writer.append(band, unaligned(&blocks.copied().collect::<Vec<u8>>(), 4096)).await.unwrap();
+            cluster.take_down(&dice.choose(scheme.tolerates(), scheme.width()));
+            for run in band.runs() {
+                let (offset, bytes) = (run.start as usize * 4096, run.len() * 4096);
+                let read = cluster.read_blocks(segment(2), &body[..rows], offset, bytes).await.unwrap();
+                assert!(read[..] == body[offset..offset + bytes], "{scheme} {band:?}");
+            }
+            cluster.bring_up_all();
+        }
+        writer.finish(aligned(&body[rows..])).await.unwrap();
+        for index in 0..scheme.width() {
+            let [sealed, banded] = [1, 2].map(|number| cluster.shard(segment(number), index).unwrap());
+            assert!(sealed.bytes == banded.bytes && sealed.hash == banded.hash, "{scheme} {index}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn open_rows_are_read_with_m_devices_away() {
     let mut dice = Dice(2);
     for scheme in schemes() {
         let row = scheme.k() * UNIT;
         let mut cluster = Cluster::new(scheme, 0);
         let body = dice.bytes(3 * row);
-        open(&cluster, 1).await.append(0, rows_of(&body, row, 0..3, 65536)).await.unwrap();
+        open(&cluster, 1).await.append(rows_band(scheme, 0..3), rows_of(&body, row, 0..3, 65536)).await.unwrap();
         cluster.take_down(&dice.choose(scheme.tolerates(), scheme.width()));
         cluster.check_reads(segment(1), &body, &mut dice, 10, "open and degraded").await;
     }
@@ -76,7 +105,7 @@ async fn writing_rows_reads_nothing_and_copies_no_aligned_data() {
     let body = Dice(3).bytes(16 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
     for row in 0..16 {
-        writer.append(row as u64, rows_of(&body, 4 * UNIT, row..row + 1, 4 * UNIT)).await.unwrap();
+        writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 4 * UNIT)).await.unwrap();
     }
     writer.finish(aligned(&[1; 4096])).await.unwrap();
     let stats = cluster.pool.stats();
@@ -89,7 +118,8 @@ async fn overlapping_appends_complete_when_all_before_them_are_there() {
     let cluster = Cluster::new(rs42(), 0);
     let body = Dice(4).bytes(4 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
-    let append = |row: usize| writer.append(row as u64, rows_of(&body, 4 * UNIT, row..row + 1, 65536));
+    let append =
+        |row: usize| writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 65536));
     append(0).await.unwrap();
     cluster.stall(3, STALLED);
     let mut late: Vec<StoreResult<()>> = (1..4).map(append).collect();
@@ -119,9 +149,9 @@ async fn a_caller_who_leaves_harms_nobody() {
     let cluster = Cluster::new(rs42(), 0);
     let body = Dice(5).bytes(3 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
-    drop(writer.append(0, rows_of(&body, 4 * UNIT, 0..1, 4096)));
-    drop(writer.append(1, rows_of(&body, 4 * UNIT, 1..2, 4096)));
-    writer.append(2, rows_of(&body, 4 * UNIT, 2..3, 4096)).await.unwrap();
+    drop(writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 4096)));
+    drop(writer.append(rows_band(rs42(), 1..2), rows_of(&body, 4 * UNIT, 1..2, 4096)));
+    writer.append(rows_band(rs42(), 2..3), rows_of(&body, 4 * UNIT, 2..3, 4096)).await.unwrap();
     writer.finish(Buf::new()).await.unwrap();
     cluster.check_reads(segment(1), &body, &mut Dice(6), 3, "after dropped appends").await;
 }
@@ -137,7 +167,9 @@ async fn whatever_fails_fails_the_segment_and_says_it_is_a_device_not_the_owner(
             let writer = open(&cluster, 1).await;
             let mut results = Vec::new();
             for row in 0..2 {
-                results.push(writer.append(row as u64, rows_of(&body, 4 * UNIT, row..row + 1, 65536)).await);
+                results.push(
+                    writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 65536)).await,
+                );
             }
             results.push(writer.finish(aligned(&[1; 4096])).await);
             let device = cluster.nodes[failing].device;
@@ -164,14 +196,17 @@ async fn a_restarted_process_and_a_full_device_fail_the_segment() {
     let body = Dice(8).bytes(2 * 4 * UNIT);
     let cluster = Cluster::new(rs42(), 0);
     let writer = open(&cluster, 1).await;
-    writer.append(0, rows_of(&body, 4 * UNIT, 0..1, 65536)).await.unwrap();
+    writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536)).await.unwrap();
     cluster.nodes[4].restart();
-    let result = writer.append(1, rows_of(&body, 4 * UNIT, 1..2, 65536)).await;
+    let result = writer.append(rows_band(rs42(), 1..2), rows_of(&body, 4 * UNIT, 1..2, 65536)).await;
     assert_eq!(result, Err(StoreError::Unavailable { device: cluster.nodes[4].device }));
 
     let writer = open(&cluster, 2).await;
     cluster.nodes[0].state().is_full = true;
-    assert_eq!(writer.append(0, rows_of(&body, 4 * UNIT, 0..1, 65536)).await, Err(StoreError::NoSpace));
+    assert_eq!(
+        writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536)).await,
+        Err(StoreError::NoSpace)
+    );
 }
 
 #[tokio::test]
@@ -180,7 +215,7 @@ async fn a_device_that_hangs_fails_the_segment_when_the_map_says_it_is_down() {
     let body = Dice(9).bytes(4 * UNIT);
     let writer = open(&cluster, 1).await;
     cluster.stall(1, STALLED);
-    let append = writer.append(0, rows_of(&body, 4 * UNIT, 0..1, 65536));
+    let append = writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536));
     cluster.until(|cluster| !cluster.nodes[1].state().shards.is_empty()).await;
     cluster.take_down(&[1]);
     assert_eq!(append.await, Err(StoreError::Unavailable { device: cluster.nodes[1].device }));
@@ -199,12 +234,13 @@ async fn appends_out_of_order_or_out_of_shape_are_refused() {
     let cluster = Cluster::new(rs42(), 0);
     let body = Dice(10).bytes(2 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
-    let append = |row, data: Vec<Buf>| writer.append(row, data);
+    let append = |row, data: Vec<Buf>| writer.append(rows_band(rs42(), row..row + 1), data);
     assert_eq!(append(1, vec![aligned(&body[..4 * UNIT])]).await, Err(StoreError::Internal));
     assert_eq!(append(0, vec![aligned(&body[..UNIT])]).await, Err(StoreError::Internal));
-    assert_eq!(append(0, crate::cluster::unaligned(&body[..4 * UNIT], 4096)).await, Err(StoreError::Internal));
     assert_eq!(append(0, Vec::new()).await, Err(StoreError::Internal));
-    append(0, vec![aligned(&body[..4 * UNIT])]).await.unwrap();
+    writer.append(Band::new(4, 0..4), vec![aligned(&body[..UNIT])]).await.unwrap();
+    assert_eq!(writer.finish(aligned(&[1; 4096])).await, Err(StoreError::Internal), "its last row is not whole");
+    writer.append(Band::new(4, 4..16), vec![aligned(&body[..3 * UNIT])]).await.unwrap();
     writer.finish(aligned(&[1; 4096])).await.unwrap();
     assert_eq!(append(1, vec![aligned(&body[4 * UNIT..])]).await, Err(StoreError::Internal), "finished");
 }
@@ -267,11 +303,11 @@ async fn a_position_that_never_had_a_row_says_so() {
     let (cluster, row) = (Cluster::new(rs42(), 0), rs42().k() * UNIT);
     let body = Dice(9).bytes(2 * row);
     let writer = open(&cluster, 1).await;
-    writer.append(0, rows_of(&body, row, 0..2, row)).await.unwrap();
-    assert!(!cluster.pool.lacks_rows(segment(1), 2 * row as u64).await);
-    cluster.nodes[2].state().shards.values_mut().for_each(|shard| shard.bytes.truncate(UNIT));
-    assert!(!cluster.pool.lacks_rows(segment(1), row as u64).await);
-    assert!(cluster.pool.lacks_rows(segment(1), row as u64 + 4096).await);
+    writer.append(rows_band(rs42(), 0..2), rows_of(&body, row, 0..2, row)).await.unwrap();
+    assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 16..32)).await);
+    cluster.nodes[2].state().shards.values_mut().for_each(|shard| shard.bytes.truncate(UNIT + 8192));
+    assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 16..18)).await, "the rest of the row says nothing of it");
+    assert!(cluster.pool.lacks_band(segment(1), Band::new(4, 18..19)).await);
     cluster.nodes[2].state().shards.clear();
-    assert!(!cluster.pool.lacks_rows(segment(1), row as u64 + 4096).await, "a disk may have been replaced");
+    assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 18..19)).await, "a disk may have been replaced");
 }

@@ -520,6 +520,21 @@ fn a_snapshot_of_version_14_is_read_and_still_written_alike() {
 }
 
 #[test]
+fn a_snapshot_of_version_15_and_its_command_are_read_and_still_written_alike() {
+    let commands = [whole_cluster(), vec![Command::AllowBands]].concat();
+    let written = || format::encode_snapshot(&state_after(&commands), commands.len() as u64);
+    let bytes = golden("snapshot-v15.bin", written);
+    assert!(bytes == written(), "the layout of version 15 has changed: make it version 16");
+    assert_eq!(format::decode_snapshot(&bytes).unwrap().0.version(), 15);
+    let bytes = golden("bands-command-v1.bin", || format::encode_command(&Command::AllowBands));
+    assert_eq!(format::decode_command(&bytes, 0).unwrap(), Command::AllowBands);
+    assert!(
+        bytes == format::encode_command(&Command::AllowBands),
+        "commands are encoded differently: make a new version"
+    );
+}
+
+#[test]
 fn commands_about_reservations_are_read_and_still_written_alike() {
     let written = || reservation_commands().iter().map(format::encode_command).collect::<Vec<_>>();
     let bytes = golden("reservation-commands-v1.bin", || format::encode_frame(1, &written()));
@@ -745,10 +760,10 @@ fn files_of_a_newer_release_are_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(format::decode_log(&bytes), Err(FormatError::Version { file: "meta.log", found: 2, newest: 1 })));
     let mut bytes = snapshot();
-    bytes[8] = 15;
+    bytes[8] = 16;
     let error = format::decode_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 15, newest: 14 }));
-    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 15"));
+    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 16, newest: 15 }));
+    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 16"));
     // A newer command in a log of this version: shown as unreadable, refused when opened.
     let mut newer = format::encode_command(&create_volume("x"));
     newer[0] = 7;

@@ -384,6 +384,15 @@ fn a_snapshot_of_version_14_is_read_and_still_written_alike() {
 }
 
 #[test]
+fn a_snapshot_of_version_15_is_read_and_still_written_alike() {
+    let mut machine = machine_with_compression();
+    Arc::make_mut(&mut machine.state).apply(&Command::AllowBands).unwrap();
+    let bytes = golden("raft-snapshot-v15.bin", || encode_raft_snapshot(&machine));
+    assert_eq!(decode_raft_snapshot(&bytes).unwrap(), machine);
+    assert!(bytes == encode_raft_snapshot(&machine), "the layout of version 15 has changed: make it version 16");
+}
+
+#[test]
 fn messages_of_version_1_are_read_and_still_written_alike() {
     let bytes = golden("raft-messages-v1.bin", message_file);
     let (mut rest, mut read) = (&bytes[..], Vec::new());
@@ -449,9 +458,9 @@ fn what_a_newer_release_wrote_is_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(decode_raft_log(&bytes), Err(FormatError::Version { file: "raft.log", found: 2, newest: 1 })));
     let mut bytes = encode_raft_snapshot(&machine());
-    bytes[8] = 15;
+    bytes[8] = 16;
     let error = decode_raft_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 15, newest: 14 }));
+    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 16, newest: 15 }));
     let mut bytes = encode(&messages()[0]);
     bytes[0] = 9;
     assert_eq!(decode(&bytes), Err(MessageError::Version { found: 9 }));

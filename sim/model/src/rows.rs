@@ -1,4 +1,4 @@
-//! Large writes (P9): rows go straight to k + m devices, a small record goes through the journal, and a take-over looks
+//! Rows and bands (P9), both called rows here: they go straight to k + m devices, a small record goes through the journal, and a take-over looks
 //! for the rows.
 //!
 //! One block, one owner and one taker, f = 1. The journal set is on n0 and n3. The rows of a write go to n0, n1 and n2
@@ -19,6 +19,7 @@ rules! {
         RowIncarnations = "row-incarnations", "P9: a flush of rows names the process that stored them";
         WaitForUnits = "wait-for-units", "P9: a taker waits for rows that it cannot reach";
         PowerForgets = "power-forgets", "P9: unless a node says that a row was never there, and has not lost power";
+        OwnBand = "own-band", "P9: and says so of the record's own band, not of the rest of its stripe row";
         AbsentIsSkipped = "absent-is-skipped", "P9: a record without its row is left out, the log does not end there";
         SameVersion = "same-version", "P9: what is written again elsewhere keeps its version";
     }
@@ -145,6 +146,7 @@ power losses of single nodes, lost nodes, blackout";
         (RowRule::RowIncarnations, "large=1 flush=1 power=1 lost=1"),
         (RowRule::WaitForUnits, "large=1 pc=2"),
         (RowRule::PowerForgets, "large=1 power=1 pc=1"),
+        (RowRule::OwnBand, "large=2 pc=2"),
         (RowRule::AbsentIsSkipped, "large=1 small=1"),
         (RowRule::SameVersion, "large=1 small=1 again=1"),
     ];
@@ -434,7 +436,11 @@ impl Rows {
             let nodes = record.row_nodes();
             let silent = |node: u8| !state.asked.has(node) && !state.node(node).is_lost;
             let knows = |node: u8| {
-                let lacks_it = state.asked.has(node) && !state.seen[usize::from(id)].has(node);
+                // The records of a run are bands of one stripe row.
+                let mut meant =
+                    found.iter().filter(|other| *other == id || (*other > id && !self.hold(RowRule::OwnBand)));
+                let lacks = |id: u8| state.record(id).row_nodes() == nodes && !state.seen[usize::from(id)].has(node);
+                let lacks_it = state.asked.has(node) && meant.any(lacks);
                 lacks_it && (!state.node(node).lost_power || !self.hold(RowRule::PowerForgets))
             };
             let up = |node: u8| silent(node) && !state.node(node).is_down;

@@ -199,6 +199,15 @@ fn a_directory_belongs_to_one_process_and_keeps_its_nodes() {
 }
 
 #[test]
+fn a_device_size_that_is_refused_does_not_spoil_the_directory() {
+    let mut cluster = Cluster::new(&["--device-size", "2GiB", "--nodes", "3"]);
+    let too_small = ["dev", "--device-size", "1MiB", "--dir"];
+    assert_refused(&outcome(Command::new(program()).args(too_small).arg(cluster.dir())), INVALID, "too small");
+    cluster.start();
+    assert_eq!(cluster.status()["nodes"].as_array().map(Vec::len), Some(3));
+}
+
+#[test]
 fn without_a_server_the_answer_is_unavailable() {
     let mut cluster = Cluster::new(&["--device-size", "2GiB"]);
     assert_refused(&cluster.run(&["status"]), UNAVAILABLE, "never started");

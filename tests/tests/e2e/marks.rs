@@ -2,7 +2,8 @@
 
 use std::process::Command;
 use xsan_tests::cluster::outcome;
-use xsan_tests::{Hosts, Outcome};
+use xsan_tests::tools::skipped;
+use xsan_tests::{Hosts, Outcome, eventually};
 
 fn assert_waits_for(refused: &Outcome, hosts: &[&str]) {
     assert_eq!(refused.code, 7, "later: {refused:?}");
@@ -26,10 +27,19 @@ fn a_volume_is_shared_though_a_host_is_away_that_has_said_that_it_knows_how() {
 /// A host that is away may run an older release. Without it nobody knows whether there is a trash.
 #[test]
 fn no_volume_is_lost_because_a_host_is_away_that_may_know_no_trash() {
-    let mut hosts = Hosts::started(3);
+    let mut hosts = match Hosts::in_network_without_pool(3, 0) {
+        Ok(hosts) => hosts,
+        Err(error) => return skipped(&format!("no network namespaces here: {error}")),
+    };
+    eventually(60, "the metadata can do without a host", || match hosts.ok(1, &["node", "list"]).to_string() {
+        told if told.contains("learner") => Err(told),
+        _ => Ok(()),
+    });
+    // Else it would say what it knows when the pool is made.
+    hosts.kill(3);
+    hosts.ok(1, &["pool", "create", "--replicas", "2"]);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "1GiB"]);
     hosts.ok(1, &["volume", "create", "vm2", "--size", "1GiB"]);
-    hosts.kill(3);
     let refused = hosts.run(1, &["volume", "delete", "vm1", "--yes"]);
     assert_waits_for(&refused, &["n3"]);
     assert!(refused.stderr.contains("--now"), "what to type: {refused:?}");

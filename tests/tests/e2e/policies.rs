@@ -152,7 +152,7 @@ async fn a_policy_has_data_compressed_and_all_of_it_is_read_after_a_crash_and_th
     };
     let mut cluster = Cluster::started();
     assert_eq!(cluster.ok(&["policy", "create", "small", "--compress"])["compress"], true);
-    cluster.ok(&["volume", "create", "vm1", "--size", "1GiB", "--policy", "small"]);
+    assert_eq!(cluster.ok(&["volume", "create", "vm1", "--size", "1GiB", "--policy", "small"])["compress"], true);
     let mut guest = cluster.guest("vm1").await;
     for mib in 0..40 {
         guest.write(mib * MIB, &text(mib), 0).await.expect("a write");
