@@ -3,7 +3,7 @@
 
 use crate::pool::Shared;
 use lsm_block::store::Work;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -13,7 +13,7 @@ use xsan_env::Moment;
 const STRAIN_MAX: f64 = 1.5;
 /// Longer calls say more of their length than of the device.
 pub(crate) const SMALL_BYTES: usize = 64 << 10;
-/// Fewer answers of a device during a turn say nothing.
+/// Fewer answers of a device say nothing: those of several turns are counted together.
 const ANSWERS_MIN: u32 = 4;
 /// The least part of its time that work gets which can wait.
 const SHARE_MIN: f64 = 1.0 / 16.0;
@@ -24,12 +24,23 @@ const REPAIRS: u32 = 4;
 /// Longest rest between two turns.
 const REST_MAX: Duration = Duration::from_secs(10);
 
+/// What guests have felt of a turn at one device. The greatest of all devices counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Felt {
+    NobodyAsked,
+    TooFewAsked,
+    Little,
+    Much,
+}
+
 /// How long a device takes for one kind of small calls, with background work and without.
 #[derive(Default)]
 pub(crate) struct Strain {
     quiet_ns: AtomicU64,
     busy_ns: AtomicU64,
+    /// Beside background work: in this turn, and in those before that had too few.
     answers: AtomicU32,
+    earlier_answers: AtomicU32,
 }
 
 impl Strain {
@@ -42,11 +53,18 @@ impl Strain {
         self.answers.fetch_add(u32::from(is_busy), Ordering::Relaxed);
     }
 
-    /// How many times slower it has become; `None` if nobody asks it.
-    fn take(&self) -> Option<f64> {
+    /// A turn has ended. While no time without work is known, work counts as felt: its rest tells.
+    fn take(&self) -> Felt {
+        let answers = self.answers.swap(0, Ordering::Relaxed);
+        if answers == 0 {
+            return Felt::NobodyAsked;
+        }
+        if self.earlier_answers.fetch_add(answers, Ordering::Relaxed).saturating_add(answers) < ANSWERS_MIN {
+            return Felt::TooFewAsked;
+        }
+        self.earlier_answers.store(0, Ordering::Relaxed);
         let (quiet, busy) = (self.quiet_ns.load(Ordering::Relaxed), self.busy_ns.load(Ordering::Relaxed));
-        let has_answered = self.answers.swap(0, Ordering::Relaxed) >= ANSWERS_MIN;
-        (has_answered && quiet > 0).then(|| busy as f64 / quiet as f64)
+        if busy as f64 > quiet as f64 * STRAIN_MAX { Felt::Much } else { Felt::Little }
     }
 }
 
@@ -67,7 +85,6 @@ pub(crate) struct Background {
     copies: Arc<Semaphore>,
     scrubs: Arc<Semaphore>,
     coolings: Arc<Semaphore>,
-    running: AtomicUsize,
     pace: Mutex<Pace>,
 }
 
@@ -81,7 +98,6 @@ impl Default for Background {
             copies: turns(1),
             scrubs: turns(1),
             coolings: turns(2),
-            running: AtomicUsize::new(0),
             pace: Mutex::new(Pace {
                 share: 1.0,
                 repair_rests: Moment::default(),
@@ -96,11 +112,6 @@ impl Default for Background {
 impl Background {
     fn pace(&self) -> MutexGuard<'_, Pace> {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether some work runs.
-    pub(crate) fn is_running(&self) -> bool {
-        self.running.load(Ordering::Relaxed) > 0
     }
 
     /// Whether work rests between its turns.
@@ -147,19 +158,23 @@ pub(crate) async fn turn(shared: Arc<Shared>, work: Work) -> Turn {
     {
         shared.env.sleep(rest).await;
     }
-    background.running.fetch_add(1, Ordering::Relaxed);
+    shared.config.loads.turns.fetch_add(1, Ordering::Relaxed);
     Turn { began: shared.env.now(), work, _permit: permit, shared }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
         let Self { shared, work, began, .. } = self;
-        shared.background.running.fetch_sub(1, Ordering::Relaxed);
+        shared.config.loads.turns.fetch_sub(1, Ordering::Relaxed);
         let view = shared.view();
         let strains = view.links().iter().flat_map(|link| [link.load.reads.take(), link.load.appends.take()]);
-        let strain = strains.flatten().fold(0.0, f64::max);
+        let felt = strains.max().unwrap_or(Felt::NobodyAsked);
         let mut pace = shared.background.pace();
-        let share = if strain > STRAIN_MAX { pace.share / 2.0 } else { pace.share * 1.25 };
+        let share = match felt {
+            Felt::NobodyAsked | Felt::Little => pace.share * 1.25,
+            Felt::TooFewAsked => pace.share,
+            Felt::Much => pace.share / 2.0,
+        };
         pace.share = share.clamp(SHARE_MIN, 1.0);
         let now = shared.env.now();
         let rest_of = |share: f64| now.after(now.since(*began).mul_f64(1.0 / share - 1.0).min(REST_MAX));
@@ -182,9 +197,20 @@ mod tests {
         let strain = Strain::default();
         let note = |us, is_busy| (0..64).for_each(|_| strain.note(Duration::from_micros(us), is_busy));
         note(100, false);
-        assert_eq!(strain.take(), None, "no work ran");
+        assert_eq!(strain.take(), Felt::NobodyAsked, "no work ran");
+        note(120, true);
+        assert_eq!(strain.take(), Felt::Little);
         note(300, true);
-        assert!(strain.take().is_some_and(|times| (2.5..3.1).contains(&times)));
-        assert_eq!(strain.take(), None, "nobody has asked since");
+        assert_eq!([strain.take(), strain.take()], [Felt::Much, Felt::NobodyAsked]);
+    }
+
+    #[test]
+    fn a_guest_that_asks_once_a_turn_is_noticed_also_if_it_has_never_known_quiet() {
+        let strain = Strain::default();
+        let turn = |_| {
+            strain.note(Duration::from_micros(300), true);
+            strain.take()
+        };
+        assert_eq!((0..ANSWERS_MIN).map(turn).max(), Some(Felt::Much));
     }
 }

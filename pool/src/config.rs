@@ -1,5 +1,7 @@
 //! What a pool is and how much it may use.
 
+use crate::load::Loads;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_env::Registry;
@@ -38,6 +40,8 @@ pub struct PoolConfig {
     pub registry: Registry,
     /// Where owners hear of changes.
     pub news: News,
+    /// How busy devices are.
+    pub loads: Arc<Loads>,
 }
 
 impl PoolConfig {
@@ -54,6 +58,7 @@ impl PoolConfig {
             map_wait: Duration::from_secs(2),
             registry: Registry::new(),
             news: News::default(),
+            loads: Arc::default(),
         }
     }
 }

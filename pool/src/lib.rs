@@ -39,6 +39,7 @@ pub use bucket::{Answer, Bucket, Troubles};
 pub use config::{News, PoolConfig};
 pub use error::PoolError;
 pub use home::{HomeStore, Pools};
+pub use load::Loads;
 pub use pool::Pool;
 pub use stats::PoolStats;
 pub use view::{DeviceView, PoolView};

@@ -1,11 +1,13 @@
-//! How busy and how quick each device is, as this pool sees it. Decides when a read is late and, among copies, who is asked.
+//! How busy and how quick each device is, as this process sees it. Decides when a read is late and, among copies, who is asked.
 //!
 //! Bound: 128 counters per device. Updated by one read in [`SAMPLE_EVERY`] and by every late one.
 
 use crate::background::Strain;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use xsan_types::DeviceId;
 
 /// One read in so many is timed: two clock readings are a third of what a read costs the pool.
 pub(crate) const SAMPLE_EVERY: u32 = 8;
@@ -16,7 +18,26 @@ const BUCKETS: usize = 128;
 /// A read is hedged after this time even if all devices are slower.
 const LATE_MAX: Duration = Duration::from_millis(500);
 
-/// Load and latency of one device; lives as long as the pool, over all maps.
+/// The loads of all devices. The pools of a process share them: what one does in the background slows the guests of all.
+#[derive(Default)]
+pub struct Loads {
+    devices: Mutex<BTreeMap<DeviceId, Arc<Load>>>,
+    /// Turns of background work that run.
+    pub(crate) turns: AtomicUsize,
+}
+
+impl Loads {
+    pub(crate) fn of(&self, device: DeviceId) -> Arc<Load> {
+        Arc::clone(self.devices.lock().unwrap_or_else(PoisonError::into_inner).entry(device).or_default())
+    }
+
+    /// Whether background work runs.
+    pub(crate) fn has_background(&self) -> bool {
+        self.turns.load(Ordering::Relaxed) > 0
+    }
+}
+
+/// Load and latency of one device, over all maps.
 pub(crate) struct Load {
     inflight: AtomicU32,
     late: AtomicU32,

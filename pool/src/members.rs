@@ -77,7 +77,10 @@ pub(crate) fn append(
     let (bytes, data_is_small) = (data.len() as u64, data.len() <= SMALL_BYTES);
     let append = move |link: &Link, room| link.node.append(member, segment, offset, data.clone(), room);
     let view = shared.view();
-    let timed = view.link(member.device).filter(|link| data_is_small && link.load.is_sampled());
+    // Beside background work each one counts: a guest that asks little must be noticed, too.
+    let is_timed =
+        |link: &&Arc<Link>| data_is_small && (shared.config.loads.has_background() || link.load.is_sampled());
+    let timed = view.link(member.device).filter(is_timed);
     let timed = timed.map(|link| (Arc::clone(shared), Arc::clone(&link.load), shared.env.now()));
     call(
         &view,
@@ -85,7 +88,7 @@ pub(crate) fn append(
         |link| insist(shared, link, bytes, append),
         move |length| {
             if let Some((shared, load, started)) = timed {
-                load.appends.note(shared.env.now().since(started), shared.background.is_running());
+                load.appends.note(shared.env.now().since(started), shared.config.loads.has_background());
             }
             length
         },

@@ -4,7 +4,7 @@ use crate::background::{self, Background};
 use crate::bucket::{self, Bucket, Cold, Troubles};
 use crate::config::PoolConfig;
 use crate::error::PoolError;
-use crate::load::{self, HedgeBudget, Load};
+use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
 use crate::room::{Full, MakingRoom};
 use crate::stats::{PoolStats, Stats};
@@ -16,7 +16,7 @@ use lsm_block::store::{
     Cooling, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult,
     Turn, Work,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -49,7 +49,7 @@ pub(crate) struct Shared {
     pub(crate) stats: Stats,
     /// The resolved map, and the one it was made of (to see what a new one changes).
     view: RwLock<Arc<View>>,
-    map: Mutex<Map>,
+    map: Mutex<Arc<PoolView>>,
     /// Nanoseconds after which a read is late.
     late_after: AtomicU64,
     pub(crate) hedges: HedgeBudget,
@@ -61,20 +61,13 @@ pub(crate) struct Shared {
     pub(crate) cold: Cold,
 }
 
-struct Map {
-    given: Arc<PoolView>,
-    /// Of every device ever seen.
-    loads: BTreeMap<DeviceId, Arc<Load>>,
-}
-
 impl Pool {
     /// A pool under its first map. Memory for I/O comes from `bufs`.
     ///
     /// # Errors
     /// The map does not fit the scheme.
     pub fn new(env: Env, config: PoolConfig, map: Arc<PoolView>, bufs: BufPool) -> Result<Self, PoolError> {
-        let mut loads = BTreeMap::new();
-        let view = View::resolve(config.id, config.scheme.width(), &map, &mut loads)?;
+        let view = View::resolve(config.id, config.scheme.width(), &map, &config.loads)?;
         let permits = (config.encode_bytes_max / BUDGET_UNIT).clamp(1, u64::from(u32::MAX)) as usize;
         let late_after = u64::try_from(config.hedge_floor.as_nanos()).unwrap_or(u64::MAX);
         Ok(Self {
@@ -82,7 +75,7 @@ impl Pool {
                 codec: Codec::new(config.scheme),
                 stats: Stats::new(&config.registry, &config.name),
                 view: RwLock::new(Arc::new(view)),
-                map: Mutex::new(Map { given: map, loads }),
+                map: Mutex::new(map),
                 late_after: AtomicU64::new(late_after),
                 hedges: HedgeBudget::new(),
                 encode_budget: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
@@ -114,14 +107,14 @@ impl Pool {
     pub fn set_view(&self, map: Arc<PoolView>) -> Result<(), PoolError> {
         let shared = &self.shared;
         let mut current = shared.map.lock().unwrap_or_else(PoisonError::into_inner);
-        if map.epoch < current.given.epoch {
+        if map.epoch < current.epoch {
             return Ok(());
         }
-        let view = View::resolve(shared.config.id, shared.config.scheme.width(), &map, &mut current.loads)?;
-        let is_change = map.differs(&current.given);
+        let view = View::resolve(shared.config.id, shared.config.scheme.width(), &map, &shared.config.loads)?;
+        let is_change = map.differs(&current);
         // Another process may have met them first.
         shared.full.devices().extend(map.devices.iter().filter(|(_, device)| device.is_full).map(|(id, _)| *id));
-        current.given = map;
+        *current = map;
         shared.judge_room(&view);
         *shared.view.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(view);
         if is_change {

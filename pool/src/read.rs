@@ -161,7 +161,7 @@ impl ShardRead {
         let Some(started) = self.started.take() else { return };
         let took = shared.env.now().since(started);
         if self.wanted_by == WantedBy::Guest && self.bytes <= SMALL_BYTES {
-            self.load.reads.note(took, shared.background.is_running());
+            self.load.reads.note(took, shared.config.loads.has_background());
         }
         if self.load.record(took) {
             shared.refresh_late_after();

@@ -1,7 +1,7 @@
 //! The map of a pool: which device holds which position, who is up. Swapped as a whole.
 
 use crate::error::PoolError;
-use crate::load::Load;
+use crate::load::{Load, Loads};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -145,13 +145,8 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Resolves a map; `loads` gets an entry for every new device.
-    pub(crate) fn resolve(
-        pool: PoolId,
-        width: usize,
-        map: &PoolView,
-        loads: &mut BTreeMap<DeviceId, Arc<Load>>,
-    ) -> Result<Self, PoolError> {
+    /// Resolves a map.
+    pub(crate) fn resolve(pool: PoolId, width: usize, map: &PoolView, loads: &Loads) -> Result<Self, PoolError> {
         if map.table.is_empty() {
             return Err(PoolError::NoGroups);
         }
@@ -170,7 +165,7 @@ impl View {
                     up: view.up,
                     leaving: view.leaving,
                     free: view.free,
-                    load: Arc::clone(loads.entry(device).or_default()),
+                    load: loads.of(device),
                 })
             })
             .collect();

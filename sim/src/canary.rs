@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use xsan_env::Buf;
 use xsan_env::memory::mix;
 use xsan_types::{
-    ClosedMember, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName, SetId, ShardId, VolumeId,
+    ClosedMember, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName, SetId, ShardId, UNIT_BYTES,
+    VolumeId,
 };
 use xsan_wire::node::{NodeError, PutShard};
 
@@ -58,11 +59,13 @@ pub enum Canary {
     PinsForgotten,
     /// P13: a segment is called cold, and the bucket does not have it any more.
     BucketForgets,
+    /// P9: positions answer bands that begin within a row, and store zeroes.
+    BandLies,
 }
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 18] = [
+    pub const SEEN: [(Self, u64); 19] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 5),
         (Self::CopyLies, 4),
@@ -81,6 +84,7 @@ impl Canary {
         (Self::RebuiltLies, 0x62),
         (Self::PinsForgotten, 3),
         (Self::BucketForgets, 3),
+        (Self::BandLies, 1),
     ];
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.
@@ -144,6 +148,13 @@ impl Liar {
     pub(crate) fn copies(&self, member: &MemberRef, data: Buf) -> Buf {
         let is_copy = || self.registered(member.volume).is_some_and(|set| set < member.set);
         if self.canary == Canary::CopyLies && is_copy() { Buf::copied(&vec![0; data.len()]) } else { data }
+    }
+
+    /// What a position stores of what is appended to its shard. Footers, which end anywhere, begin with a row.
+    pub(crate) fn bands(&self, offset: u64, data: Vec<Buf>) -> Vec<Buf> {
+        let zeroes = |piece: &Buf| Buf::copied(&vec![0; piece.len()]);
+        let lies = self.canary == Canary::BandLies && !offset.is_multiple_of(UNIT_BYTES);
+        if lies { data.iter().map(zeroes).collect() } else { data }
     }
 
     pub(crate) fn takes(&self, answer: Result<u64, NodeError>, end: u64) -> Result<u64, NodeError> {

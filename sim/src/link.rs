@@ -403,6 +403,7 @@ impl NodeApi for NodeLink {
         if offset == 0 && !data.is_empty() {
             self.first_rows.notify_waiters();
         }
+        let data = self.liar.bands(offset, data);
         self.call("append_shard", move |node| node.append_shard(device, incarnation, shard, offset, data, room))
     }
     fn finish_shard(

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::{BufPool, Env, Registry};
-use xsan_pool::{News, Pool, PoolConfig};
+use xsan_pool::{Loads, News, Pool, PoolConfig};
 use xsan_types::PoolId;
 
 /// How often devices are asked how full they are, while volumes are served.
@@ -25,6 +25,7 @@ pub struct Pools {
     maps: Maps,
     volumes: VolumeManager,
     news: News,
+    loads: Arc<Loads>,
     tiers: Tiers,
     /// Devices are to be asked again.
     changed: Notify,
@@ -48,6 +49,7 @@ impl Pools {
             maps: Maps::new(Arc::clone(peers)),
             volumes: volumes.clone(),
             news: News::default(),
+            loads: Arc::default(),
             tiers: Tiers::new(env, registry, reach),
             changed: Notify::new(),
         }
@@ -69,6 +71,7 @@ impl Pools {
             }
             let mut config = PoolConfig::new(pool.id, pool.name.as_str(), pool.scheme);
             (config.registry, config.news) = (self.registry.clone(), self.news.clone());
+            config.loads = Arc::clone(&self.loads);
             let made = Pool::new(self.env.clone(), config, map, self.buffers.clone())?;
             self.tiers.follow(view, pool.id, &made);
             self.volumes.pools().add(Arc::new(made));

@@ -166,6 +166,8 @@ async fn gather(
                 // A copy: a piece of what was read would hold all of it.
                 body[at] = shared.buffers.copy_of(&bytes[from..from + BLOCK]);
             }
+            // Guests' requests wait for this thread.
+            yield_now().await;
         }
     }
     Ok((blocks, body))

@@ -8,8 +8,11 @@ use xsan_env::Moment;
 
 /// The journal must be so many times as fast: it wears devices more.
 const JOURNAL_LEAD: f64 = 1.15;
-/// Turns of the chosen way between two of the other. They double while it wins.
-const PATIENCE: (u32, u32) = (2, 32);
+/// Turns of the chosen way between two of the other: in doubt, and else.
+const TURNS_IN_DOUBT: u32 = 2;
+const TURNS: u32 = 16;
+/// A rate is the mean of about so many turns.
+const TURNS_COUNTED: u32 = 4;
 
 /// How writes go.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,8 +49,8 @@ pub(super) struct Ways {
     rate: f64,
     /// Its turns since the other way had one.
     turns: u32,
-    /// How often it has won in a row.
-    wins: u32,
+    /// Bands were chosen the last time, and lost. Once may be a pause of the disk.
+    is_in_doubt: bool,
     turn: Turn,
     /// Since when the turn's time runs.
     since: Option<Moment>,
@@ -55,7 +58,7 @@ pub(super) struct Ways {
 
 impl Ways {
     fn is_trying(&self) -> bool {
-        self.turns >= (PATIENCE.0 << self.wins.min(8)).min(PATIENCE.1)
+        self.turns >= if self.is_in_doubt { TURNS_IN_DOUBT } else { TURNS }
     }
 
     /// How writes go now.
@@ -90,14 +93,19 @@ impl Ways {
         let Turn { time, bytes, had_choice: true } = std::mem::take(&mut self.turn) else { return };
         let rate = bytes as f64 / time.as_secs_f64();
         if !self.is_trying() {
-            self.rate = if self.turns == 0 { rate } else { f64::midpoint(self.rate, rate) };
             self.turns += 1;
+            self.rate += (rate - self.rate) / f64::from(self.turns.min(TURNS_COUNTED));
             return;
         }
         let (bands, journal) = if self.chosen == Way::Bands { (self.rate, rate) } else { (rate, self.rate) };
         let winner = if journal > bands * JOURNAL_LEAD { Way::Journal } else { Way::Bands };
-        self.wins = if winner == self.chosen { self.wins.saturating_add(1) } else { 0 };
-        (self.chosen, self.turns) = (winner, 0);
+        // Bands are believed at once: they spare devices.
+        let is_believed = winner == Way::Bands || self.is_in_doubt;
+        self.is_in_doubt = (self.chosen, winner) == (Way::Bands, Way::Journal);
+        self.turns = 0;
+        if is_believed {
+            self.chosen = winner;
+        }
     }
 }
 
@@ -127,14 +135,22 @@ mod tests {
     #[test]
     fn the_faster_way_is_taken_nearly_always_also_when_that_changes() {
         let mut ways = Ways::default();
-        assert!(run(&mut ways, 0..100_000, rates(200, 100)) > 95_000);
-        assert!(run(&mut ways, 100_000..200_000, rates(100, 200)) < 8_000);
-        assert!(run(&mut ways, 200_000..300_000, rates(200, 100)) > 92_000);
+        assert!(run(&mut ways, 0..100_000, rates(200, 100)) > 93_000);
+        assert!(run(&mut ways, 100_000..200_000, rates(100, 200)) < 9_000);
+        assert!(run(&mut ways, 200_000..300_000, rates(200, 100)) > 91_000);
     }
 
     #[test]
     fn a_journal_that_is_hardly_faster_is_not_worth_its_bytes() {
-        assert!(run(&mut Ways::default(), 0..100_000, rates(100, 110)) > 95_000);
+        assert!(run(&mut Ways::default(), 0..100_000, rates(100, 110)) > 93_000);
+    }
+
+    #[test]
+    fn one_lucky_turn_of_the_journal_changes_nothing() {
+        let mut ways = Ways::default();
+        run(&mut ways, 0..1750, rates(100, 200));
+        assert!(ways.is_in_doubt);
+        assert!(run(&mut ways, 1750..3000, rates(100, 100)) >= 1100);
     }
 
     #[test]
@@ -148,7 +164,7 @@ mod tests {
             Way::Bands if millis < last_journal.get() + 300 => (10, Activity::Sealing),
             Way::Bands => (200, Activity::Busy),
         });
-        assert!(bands > 95_000, "{bands}");
+        assert!(bands > 93_000, "{bands}");
     }
 
     #[test]

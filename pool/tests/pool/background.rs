@@ -4,6 +4,7 @@ use crate::cluster::{Cluster, Dice, segment};
 use crate::fake::Stall;
 use futures::future::join_all;
 use lsm_block::store::{SegmentStore, Work};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_types::Scheme;
 
@@ -14,6 +15,18 @@ const READS: usize = 64;
 #[tokio::test]
 async fn work_that_can_wait_rests_the_longer_the_slower_it_makes_guests() {
     let cluster = Cluster::new(Scheme::rs(2, 1).unwrap(), 0);
+    rests_when_it_slows_guests(&cluster, &cluster).await;
+}
+
+#[tokio::test]
+async fn work_in_one_pool_makes_way_for_the_guests_of_another_on_the_same_devices() {
+    let loads = Arc::default();
+    let pool = || Cluster::with(Scheme::rs(2, 1).unwrap(), 0, |config| config.loads = Arc::clone(&loads));
+    rests_when_it_slows_guests(&pool(), &pool()).await;
+}
+
+/// Guests read of `cluster`, and `working` cleans.
+async fn rests_when_it_slows_guests(cluster: &Cluster, working: &Cluster) {
     let body = Dice(1).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     let read = || join_all((0..READS).map(|_| cluster.read_blocks(segment(1), &body, 0, 4096)));
@@ -21,7 +34,7 @@ async fn work_that_can_wait_rests_the_longer_the_slower_it_makes_guests() {
     let mut waited = Duration::ZERO;
     for _ in 0..4 {
         let asked = cluster.env.now();
-        let turn = cluster.pool.turn(Work::Cleaning).await;
+        let turn = working.pool.turn(Work::Cleaning).await;
         waited = cluster.env.now().since(asked);
         let is_slow = |reads| (0..3).for_each(|number| cluster.stall(number, Stall { reads, ..Stall::default() }));
         is_slow(true);
@@ -34,7 +47,7 @@ async fn work_that_can_wait_rests_the_longer_the_slower_it_makes_guests() {
         drop(turn);
     }
     assert!(waited > SLOW * 2, "it rested {waited:?}");
-    let urgent = cluster.env.timeout(SLOW / 2, cluster.pool.turn(Work::UrgentCleaning)).await;
+    let urgent = cluster.env.timeout(SLOW / 2, working.pool.turn(Work::UrgentCleaning)).await;
     assert!(urgent.is_some(), "what guests wait for does not rest");
 }
 
