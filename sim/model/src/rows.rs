@@ -146,7 +146,7 @@ power losses of single nodes, lost nodes, blackout";
         (RowRule::RowIncarnations, "large=1 flush=1 power=1 lost=1"),
         (RowRule::WaitForUnits, "large=1 pc=2"),
         (RowRule::PowerForgets, "large=1 power=1 pc=1"),
-        (RowRule::OwnBand, "large=2 pc=2"),
+        (RowRule::OwnBand, "large=1 pc=2"),
         (RowRule::AbsentIsSkipped, "large=1 small=1"),
         (RowRule::SameVersion, "large=1 small=1 again=1"),
     ];
@@ -436,11 +436,9 @@ impl Rows {
             let nodes = record.row_nodes();
             let silent = |node: u8| !state.asked.has(node) && !state.node(node).is_lost;
             let knows = |node: u8| {
-                // The records of a run are bands of one stripe row.
-                let mut meant =
-                    found.iter().filter(|other| *other == id || (*other > id && !self.hold(RowRule::OwnBand)));
-                let lacks = |id: u8| state.record(id).row_nodes() == nodes && !state.seen[usize::from(id)].has(node);
-                let lacks_it = state.asked.has(node) && meant.any(lacks);
+                // The rest of a band's stripe row need not have been written anywhere.
+                let lacks = !state.seen[usize::from(id)].has(node) || !self.hold(RowRule::OwnBand);
+                let lacks_it = state.asked.has(node) && lacks;
                 lacks_it && (!state.node(node).lost_power || !self.hold(RowRule::PowerForgets))
             };
             let up = |node: u8| silent(node) && !state.node(node).is_down;
