@@ -80,6 +80,8 @@ def move(cluster, guest, size, pool, overhead):
     time.sleep(10)
     quiet, began = guest.p99(), time.monotonic()
     cluster.xsan(cluster.serving, "volume", "set", VOLUME, "--pool", pool)
+    # What is left is counted by checkpoints: before the first one it is too little.
+    wait_for(lambda: (left(cluster) or 0) >= size * 2 // 3, "the move is counted", 60, every=0.2)
     wait_for(lambda: (left(cluster) or 0) < size * 2 // 3, "a third has moved", 1800, every=3)
     meanwhile = guest.p99()
     for node in (cluster.serving, "n4"):
