@@ -36,7 +36,8 @@ pub(super) fn describe_moved(name: SegmentName, blocks: &[Moving]) -> (Footer, V
     (footer, changes)
 }
 
-/// The footer of a row segment of so many `positions`. The blocks stay where they are, and come in that order. Zeroes lie between them.
+/// The footer of a row segment of so many `positions`. The blocks stay where they are, and come in that order.
+/// Zeroes lie between them.
 pub(super) fn describe_rows(name: SegmentName, blocks: &[Moving], positions: u32) -> Footer {
     let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(positions as usize) };
     for block in blocks {

@@ -198,9 +198,9 @@ impl RowSeal {
         self.writer.finish(tail).await.map(|()| sealed)
     }
 
-    /// Takes what is acknowledged from memory, or reads it back, and seals it under a new name, versions kept. The old name is never listed; it is
-    /// deleted when a registered checkpoint has decided it, not before: until the new name stands in the manifests, a
-    /// taker needs the rows (P7).
+    /// Takes what is acknowledged from memory, or reads it back, and seals it under a new name, versions kept.
+    /// The old name is never listed. It is deleted when a registered checkpoint has decided it, not before: until the new name
+    /// stands in the manifests, a taker needs the rows (P7).
     async fn evacuate(self) -> Option<(SealedSegment, Holes, Vec<Change>)> {
         let name = new_name(&self.shared, &self.next_number);
         let mut body = Vec::new();

@@ -114,9 +114,8 @@ fn a_taker_finds_bands_whichever_two_devices_are_away() {
 fn a_taker_waits_for_an_acknowledged_band_though_its_row_is_not_whole() {
     in_jumping_time(async |env| {
         let rig = rig(&env, rs42());
+        // Nothing is sealed: the band is all that a taker can wait for.
         let volume = rig.open_tuned(tuning()).await;
-        rig.until_rows(&volume).await;
-        volume.checkpoint().await.expect("a checkpoint");
         let eight = async |round: u8| {
             let writes = (0..8).map(|at| volume.write(at * BLOCK_BYTES, Buf::copied(&[round; BLOCK]), false));
             futures::future::try_join_all(writes.collect::<Vec<_>>()).await.expect("writes");

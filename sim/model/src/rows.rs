@@ -1,5 +1,5 @@
-//! Rows and bands (P9), both called rows here: they go straight to k + m devices, a small record goes through the journal, and a take-over looks
-//! for the rows.
+//! Rows and bands (P9), both called rows here: they go straight to k + m devices, a small record goes through the
+//! journal, and a take-over looks for the rows.
 //!
 //! One block, one owner and one taker, f = 1. The journal set is on n0 and n3. The rows of a write go to n0, n1 and n2
 //! (k = 2, m = 1), or, written again elsewhere, to n1, n2 and n3. Devices of rows know of no generation: a row may
