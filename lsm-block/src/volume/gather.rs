@@ -1,7 +1,7 @@
 //! Which of the writes that wait go as one band (RFC 0025), and when they wait for more.
 
-use super::batch::{ENTRIES_MAX, ROWS_BLOCKS_MAX};
 use super::journal::{Batch, Stage};
+use super::parts::{ENTRIES_MAX, ROWS_BLOCKS_MAX};
 use super::shared::Request;
 use super::ways::{Activity, Way};
 use super::writer::Writer;

@@ -1,9 +1,9 @@
 //! Writes that go straight to their shards (P9): row segments, their failures, and what a flush must name of them.
 
-use super::batch::ROWS_BLOCKS_MAX;
 use super::journal::{RowSegment, Stage};
 use super::memory::{Held, SMALL_SEGMENT_BYTES};
 use super::open::OpenSegment;
+use super::parts::ROWS_BLOCKS_MAX;
 use super::writer::{Event, Writer};
 use crate::index::Change;
 use crate::segment::Band;

@@ -1,0 +1,337 @@
+//! From a batch to records: lays its parts out in the open segment and in bands of a row segment, and sends them.
+
+use super::journal::{Batch, RowsPart, Segment};
+use super::memory::{Held, SMALL_SEGMENT_BYTES};
+use super::open::RecordMemory;
+use super::parts::{Content, ENTRIES_MAX, INLINE_BLOCKS_MAX, Part, Parts};
+use super::shared::{Done, count};
+use super::writer::{Event, Writer};
+use crate::index::{Change, Place};
+use crate::segment::band::UNIT_BLOCKS;
+use crate::segment::footer::footer_bytes;
+use crate::segment::record::header_bytes;
+use crate::segment::{Band, Entry, FooterEntry, RecordBuilder, RowsRef};
+use std::sync::Arc;
+use xsan_env::{Buf, BufMut, BufPool};
+use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version, crc32c};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+/// Memory of an open segment grows in chunks of this size.
+const CHUNK_BYTES: usize = 1 << 20;
+
+impl Writer {
+    /// Lays the parts out as records and sends them; the last one carries the requests.
+    pub(super) fn send(&mut self, mut parts: Parts) {
+        let others = self.in_flight.len();
+        let mut requests = std::mem::take(&mut parts.requests);
+        while let Some(band) = self.band_for(&parts) {
+            let is_kept = !fill_rows(&parts.direct, band.k());
+            let taken = parts.take_direct(band.blocks() as usize);
+            let requests = if parts.is_empty() { std::mem::take(&mut requests) } else { Vec::new() };
+            self.send_band(band, taken, is_kept, requests);
+            if self.rows_room() == 0 {
+                self.next_rows();
+            }
+        }
+        // What fills no band. Inline records are small: cut it. (A batch limit bounds the whole.)
+        parts.inline.extend(parts.direct.into_iter().flat_map(|part| part.cut(INLINE_BLOCKS_MAX)));
+        if !parts.inline.is_empty() {
+            self.send_inline(&parts.inline, requests);
+        }
+        self.join_from(others, false);
+    }
+
+    /// The batches from `index` on are acknowledged together, and with what follows them if `more`.
+    fn join_from(&mut self, index: usize, more: bool) {
+        self.in_flight.range_mut(index..).for_each(|batch| batch.more = true);
+        if let Some(last) = self.in_flight.range_mut(index..).next_back() {
+            last.more = more;
+        }
+    }
+
+    /// The band that the open row segment takes of the parts. `None`: they fill none.
+    fn band_for(&self, parts: &Parts) -> Option<Band> {
+        let last = self.last_band()?;
+        let (k, start) = (last.k(), last.shard_blocks().end);
+        let end = start + parts.direct_blocks.min(self.rows_room()) as u32 / k;
+        // A stream of large writes stays in step with the rows: it is read back in large pieces.
+        let end = match parts.is_gathered && !fill_rows(&parts.direct, k) {
+            true => end,
+            false if parts.direct_blocks < (k * UNIT_BLOCKS) as usize => start,
+            false => end - end % UNIT_BLOCKS,
+        };
+        (end > start).then(|| last.next(end - start))
+    }
+
+    /// `is_kept`: its blocks stay in memory until the seal, as those of the journal do.
+    fn send_band(&mut self, band: Band, parts: Vec<Part>, is_kept: bool, requests: Vec<(Done, bool)>) {
+        let number = self.rows.expect("rows were ready");
+        let rows = self.row_segments.get_mut(&number).expect("the open row segment");
+        let (name, writer) = (rows.name, Arc::clone(&rows.writer));
+        let (entries, crcs, changes) = describe(&parts, self.shared.generation, number, band.positions());
+        rows.pending += 1;
+        rows.last = band;
+        rows.held.add(if is_kept { crcs.len() * BLOCK } else { 0 });
+        let mut pieces: Vec<Buf> = parts
+            .into_iter()
+            .map(|part| match part.content {
+                Content::Blocks(data) => data,
+                Content::Zeroes => unreachable!("rows are data"),
+            })
+            .collect();
+        let kept = is_kept.then(|| self.keep(&pieces));
+        if let Some(kept) = &kept {
+            pieces = vec![kept.clone()];
+        }
+        self.shared.open.push_band(number, band, kept);
+        count(&self.shared.counters.row_bytes, crcs.len() as u64 * BLOCK_BYTES);
+        self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
+        let append = writer.append(band, pieces.clone());
+        let id = self.next_batch;
+        self.events.push(Box::pin(async move { Event::RowsWritten { batch: id, result: append.await } }));
+        let reference =
+            RowsRef { number, pg: name.pg, first_block: band.first_block(), is_whole_rows: band.is_whole_rows() };
+        let part = RowsPart { number, band, pieces, written: None };
+        self.append_record(&entries, &crcs, Some(reference), &[], changes, requests, Some(part));
+    }
+
+    fn send_inline(&mut self, parts: &[Part], mut requests: Vec<(Done, bool)>) {
+        let mut rest = parts;
+        while !rest.is_empty() {
+            let mut blocks = 0;
+            let fits = rest
+                .iter()
+                .take_while(|part| {
+                    let more = if matches!(part.content, Content::Blocks(_)) { part.count as usize } else { 0 };
+                    blocks += more;
+                    blocks <= INLINE_BLOCKS_MAX || blocks == more
+                })
+                .take(ENTRIES_MAX)
+                .count();
+            let (now, later) = rest.split_at(fits);
+            rest = later;
+            let requests = if rest.is_empty() { std::mem::take(&mut requests) } else { Vec::new() };
+            self.send_inline_record(now, requests);
+        }
+    }
+
+    fn send_inline_record(&mut self, parts: &[Part], requests: Vec<(Done, bool)>) {
+        let blocks: usize =
+            parts.iter().filter(|p| matches!(p.content, Content::Blocks(_))).map(|p| p.count as usize).sum();
+        self.ensure_open(parts.len(), blocks);
+        let segment = self.current_segment();
+        let (number, first_block) = (segment.name.number, segment.blocks);
+        let (entries, crcs, changes) = describe(parts, self.shared.generation, number, first_block..);
+        let data: Vec<&Buf> = parts
+            .iter()
+            .filter_map(|part| match &part.content {
+                Content::Blocks(data) => Some(data),
+                Content::Zeroes => None,
+            })
+            .collect();
+        self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
+        self.append_record(&entries, &crcs, None, &data, changes, requests, None);
+    }
+
+    /// Writes one record into the open segment's memory and appends it to every member.
+    #[allow(clippy::too_many_arguments)] // The parts of one record; a struct of them would be built and taken apart once.
+    fn append_record(
+        &mut self,
+        entries: &[Entry],
+        crcs: &[Crc32c],
+        rows: Option<RowsRef>,
+        data: &[&Buf],
+        changes: Vec<Change>,
+        requests: Vec<(Done, bool)>,
+        rows_part: Option<RowsPart>,
+    ) {
+        if rows.is_some() {
+            self.ensure_open(entries.len(), 0);
+        }
+        let header = header_bytes(entries.len(), crcs.len(), rows.is_some(), self.sector);
+        let inline: usize = data.iter().map(|data| data.len()).sum();
+        let mut memory = carve(&mut self.chunk, &self.shared.buffers, header + inline);
+        let segment = self.segments.get_mut(&self.current.expect("a segment is open")).expect("current segment");
+        let builder = RecordBuilder { segment: segment.name, offset: segment.end, first_block: segment.blocks, rows };
+        builder.encode(entries, crcs, &mut memory[..header]);
+        copy_together(data.iter().copied(), &mut memory[header..]);
+        let bytes = memory.freeze();
+        let offset = segment.end;
+        let record =
+            RecordMemory { offset, first_block: segment.blocks, bytes: bytes.clone(), header_bytes: header as u32 };
+        segment.records.push(record.clone());
+        segment.end += bytes.len() as u64;
+        segment.held.add(bytes.len());
+        segment.pending += 1;
+        if let Some(rows) = rows {
+            if !segment.rows.contains(&rows.number) {
+                segment.rows.push(rows.number);
+            }
+        } else {
+            segment.blocks += crcs.len() as u32;
+            segment.entries.extend(footer_entries(entries, self.shared.generation));
+            segment.crcs.extend_from_slice(crcs);
+        }
+        let (name, end) = (segment.name, segment.end);
+        self.shared.open.push_record(name.number, record);
+        count(&self.shared.counters.batches, 1);
+        count(&self.shared.counters.journal_bytes, bytes.len() as u64);
+        let id = self.next_batch;
+        self.next_batch += 1;
+        self.in_flight.push_back(Batch {
+            id,
+            number: name.number,
+            end,
+            changes,
+            requests,
+            rows: rows_part,
+            sent: self.shared.env.now(),
+            more: false,
+        });
+        self.append_to_members(name, offset, &bytes);
+    }
+
+    /// Appends a record to every member; while the set changes, later.
+    pub(super) fn append_to_members(&mut self, name: SegmentName, offset: u64, bytes: &Buf) {
+        if self.sets.is_changing() {
+            return;
+        }
+        let sent = self.shared.env.now();
+        let set = Arc::clone(&self.set);
+        for (member, at) in set.members.iter().enumerate() {
+            let append = self.shared.store.append(at.at, name, offset, bytes.clone());
+            let id = set.id;
+            self.events.push(Box::pin(async move {
+                Event::Appended { set: id, member, number: name.number, result: append.await, sent }
+            }));
+        }
+    }
+
+    /// Writes the rows of a batch that failed again, inline, under their old versions (P9). What stands for the batch keeps
+    /// its place in the order: versions must be acknowledged in order, or a checkpoint between them would take the older
+    /// one, when it comes, for a copy of something it holds.
+    pub(super) fn rejournal(&mut self, index: usize) {
+        let batch = &mut self.in_flight[index];
+        let Some(rows) = batch.rows.take() else { return };
+        let old_number = batch.number;
+        let changes = std::mem::take(&mut batch.changes);
+        let requests = std::mem::take(&mut batch.requests);
+        let (id, more) = (batch.id, batch.more);
+        if let Some(segment) = self.segments.get_mut(&old_number) {
+            segment.pending -= 1;
+        }
+        self.in_flight.remove(index);
+        let parts: Vec<Part> = changes
+            .iter()
+            .filter_map(|change| match change {
+                Change::Data { lba, version, place } => Some(Part {
+                    lba: *lba,
+                    count: 1,
+                    content: Content::Blocks(rows.block(place.position)?),
+                    sequence: version.sequence,
+                }),
+                Change::Zero { .. } => None,
+            })
+            .collect();
+        tracing::warn!(volume = %self.shared.id, batch = id, blocks = parts.len(), "rows failed, writing them to the journal");
+        let others = self.in_flight.len();
+        self.send_inline(&parts, requests);
+        self.join_from(others, more);
+        for (step, batch) in self.in_flight.split_off(others).into_iter().enumerate() {
+            self.in_flight.insert(index + step, batch);
+        }
+        self.cut_again();
+    }
+
+    /// Makes sure a segment is open that has room for a record of so many entries and blocks.
+    fn ensure_open(&mut self, entries: usize, blocks: usize) {
+        if let Some(number) = self.current {
+            let segment = &self.segments[&number];
+            let dense = (segment.blocks as usize + blocks) * BLOCK;
+            let footer = footer_bytes(segment.entries.len() + entries, segment.crcs.len() + blocks);
+            // Records that only point to rows fill no block: bound the journal's own length too.
+            let long = segment.end + (entries as u64 + 1) * 512 > 2 * self.shared.tuning.segment_bytes;
+            let is_large = segment.end >= SMALL_SEGMENT_BYTES && self.shared.memory.is_short();
+            if (dense + footer) as u64 > self.shared.tuning.segment_bytes || long || is_large {
+                self.rotate();
+            }
+        }
+        if self.current.is_none() {
+            let name = self.new_name();
+            let segment = Segment::new(name, self.set.members.len(), Held::new(&self.shared.memory));
+            self.segments.insert(name.number, segment);
+            self.publish_segment(name.number);
+            self.current = Some(name.number);
+        }
+    }
+
+    fn current_segment(&self) -> &Segment {
+        &self.segments[&self.current.expect("a segment is open")]
+    }
+
+    /// One copy of a band's blocks: a guest's buffers may be parts of much larger ones.
+    fn keep(&mut self, pieces: &[Buf]) -> Buf {
+        let mut memory =
+            carve(&mut self.rows_chunk, &self.shared.buffers, pieces.iter().map(|piece| piece.len()).sum());
+        copy_together(pieces, &mut memory);
+        memory.freeze()
+    }
+}
+
+/// Whether one of the parts has a row's blocks by itself.
+fn fill_rows(parts: &[Part], k: u32) -> bool {
+    parts.iter().any(|part| part.count >= u64::from(k * UNIT_BLOCKS))
+}
+
+/// Memory from the current chunk, or from a new one.
+fn carve(chunk: &mut Option<BufMut>, buffers: &BufPool, bytes: usize) -> BufMut {
+    chunk.take_if(|chunk| chunk.len() < bytes);
+    chunk.get_or_insert_with(|| buffers.get(CHUNK_BYTES.max(bytes))).split_to(bytes)
+}
+
+fn copy_together<'a>(pieces: impl IntoIterator<Item = &'a Buf>, into: &mut [u8]) {
+    let mut at = 0;
+    for piece in pieces {
+        into[at..at + piece.len()].copy_from_slice(piece);
+        at += piece.len();
+    }
+}
+
+/// Entries, block checksums and index changes of parts whose blocks lie at `positions` of segment `number`.
+fn describe(
+    parts: &[Part],
+    generation: xsan_types::Generation,
+    number: u64,
+    mut positions: impl Iterator<Item = u32>,
+) -> (Vec<Entry>, Vec<Crc32c>, Vec<Change>) {
+    let mut crcs = Vec::new();
+    let mut changes = Vec::with_capacity(parts.len());
+    for part in parts {
+        let version = Version { generation, sequence: part.sequence };
+        match &part.content {
+            Content::Zeroes => {
+                let range = BlockRange { start: part.lba, count: part.count };
+                changes.push(Change::Zero { range, version, number });
+            }
+            Content::Blocks(data) => {
+                for (i, block) in data.chunks(BLOCK).enumerate() {
+                    let crc = crc32c(block);
+                    let position = positions.next().expect("a position for each block");
+                    crcs.push(crc);
+                    let lba = Lba(part.lba.0 + i as u64);
+                    changes.push(Change::Data { lba, version, place: Place { number, position, crc } });
+                }
+            }
+        }
+    }
+    (parts.iter().map(Part::entry).collect(), crcs, changes)
+}
+
+fn footer_entries(entries: &[Entry], generation: xsan_types::Generation) -> impl Iterator<Item = FooterEntry> + '_ {
+    entries.iter().map(move |entry| FooterEntry {
+        kind: entry.kind,
+        lba: entry.lba,
+        count: u64::from(entry.count),
+        version: Version { generation, sequence: entry.sequence },
+    })
+}
