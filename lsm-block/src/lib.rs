@@ -20,4 +20,5 @@ pub use store::{
 };
 pub use volume::{
     AckPolicy, Health, Piece, SegmentMemory, Snapshot, Tuning, Volume, VolumeConfig, VolumeCounters, VolumeStatus,
+    WaitReason,
 };

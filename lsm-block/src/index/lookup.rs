@@ -102,6 +102,13 @@ pub(super) fn answer(
     }
 }
 
+/// Whether the deltas have `version` or a newer one of every block of `range`.
+pub(super) fn is_at_least(range: BlockRange, deltas: [Option<&Delta>; 2], version: Version) -> bool {
+    let mut zeroes = [ZeroCursor::default(), ZeroCursor::default()];
+    (range.start.0..range.end().0)
+        .all(|lba| newest(lba, deltas, &mut zeroes).is_some_and(|(known, _)| known >= version))
+}
+
 /// Replaces what the trees said by newer places of the same versions.
 pub(super) fn settle_copies(start: u64, copies: &[(u64, Version, Place)], out: &mut [Found]) {
     for &(lba, copied, to) in copies {

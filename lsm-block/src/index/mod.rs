@@ -57,7 +57,7 @@ use pins::Pins;
 use segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
-use xsan_types::{BlockRange, CheckpointRef, PgId, PoolId, SealedSegment, SegmentName, ShardIndex, VolumeId};
+use xsan_types::{BlockRange, CheckpointRef, PgId, PoolId, SealedSegment, SegmentName, ShardIndex, Version, VolumeId};
 
 /// Pages of the live list read at once when a checkpoint is opened.
 const LIVE_PAGES_AHEAD: usize = 16;
@@ -229,6 +229,14 @@ impl Index {
         for change in changes {
             state.apply(change);
         }
+    }
+
+    /// Whether a write of `range` with this version would change nothing that a guest reads: the index has it, or newer ones.
+    #[must_use]
+    pub fn supersedes(&self, range: BlockRange, version: Version) -> bool {
+        let state = self.state();
+        version <= state.roots.horizon()
+            || lookup::is_at_least(range, [Some(&state.active), state.frozen.as_deref()], version)
     }
 
     /// What the deltas know of a range, and the trees to ask for the rest.

@@ -60,6 +60,7 @@ use xsan_env::{Buf, BufPool, Env};
 use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, DeviceId, Epoch, VolumeId};
 
 pub use memory::SegmentMemory;
+pub use recover::WaitReason;
 pub use shared::{Health, Piece, VolumeCounters, VolumeStatus};
 pub use snapshot::Snapshot;
 pub use together::Hold;
@@ -171,7 +172,15 @@ impl Volume {
     /// # Errors
     /// `NotFound` in the register, a newer taker, or too few nodes for `io_timeout`.
     pub async fn open(config: VolumeConfig) -> Result<Arc<Self>, VolumeError> {
-        let recovered = recover::take_over(&config).await?;
+        Self::open_telling(config, WaitReason::default()).await
+    }
+
+    /// As [`Volume::open`], and says meanwhile what it waits for.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn open_telling(config: VolumeConfig, waits: WaitReason) -> Result<Arc<Self>, VolumeError> {
+        let recovered = recover::take_over(&config, waits).await?;
         let shared = Shared::new(config, &recovered);
         let owner = writer::Writer::new(Arc::clone(&shared), recovered);
         shared.env.spawn("volume-writer", owner.run());

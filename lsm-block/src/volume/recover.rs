@@ -8,24 +8,30 @@ use crate::error::VolumeError;
 use crate::index::{Index, LBA_MAX, Upkeep};
 use crate::segment::footer::footer_bytes;
 use crate::segment::{Band, Footer, FooterEntry, RecordHeader, RowsRef};
-use crate::store::{Check, Holes, SegmentRead, WantedBy};
-use futures::future::{join_all, try_join_all};
+use crate::store::{Check, Holes, SegmentRead, StoreError, StoreResult, WantedBy};
+use futures::future::{FutureExt, join_all, try_join_all};
+use futures::stream::{FuturesUnordered, StreamExt};
 use replay::{Replayed, Source};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_env::{Buf, Moment};
 use xsan_types::{
     BLOCK_BYTES, BlockRange, ChangeToken, CheckpointRef, ClosedMember, DeviceId, ErrorKind, Generation, JournalSet,
     MemberRef, MemberState, Register, RegisterChange, RegisterError, RegisterView, SealedSegment, SegmentName, SetId,
-    crc32c,
+    Version, crc32c,
 };
 
 /// How long to wait for nodes to come back before the next try, if no change is reported.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How long other members are waited for when a live one has answered.
+const OTHERS_WITHIN: Duration = Duration::from_millis(100);
 /// Pause before a register write without an answer is repeated.
 const REPEAT_AFTER: Duration = Duration::from_millis(100);
+
+/// Where a take-over says what it has last waited for. It is dropped when the take-over ends.
+pub type WaitReason = tokio::sync::watch::Sender<Option<String>>;
 
 /// What a new owner starts with.
 pub(super) struct Recovered {
@@ -35,6 +41,12 @@ pub(super) struct Recovered {
     pub next_number: u64,
     /// Names the committed checkpoint decides and does not list.
     pub dead: Vec<SegmentName>,
+}
+
+/// A record whose band lies on devices that do not answer.
+struct Unreached {
+    record: Replayed,
+    why: VolumeError,
 }
 
 /// What the closed members of the registered set say.
@@ -53,7 +65,7 @@ struct Recovery<'a> {
     largest_number: u64,
     deadline: Moment,
     /// The last reason for waiting: told once, not at every look.
-    told: Mutex<String>,
+    told: WaitReason,
 }
 
 fn empty_index(config: &VolumeConfig) -> Arc<Index> {
@@ -61,8 +73,8 @@ fn empty_index(config: &VolumeConfig) -> Arc<Index> {
     Arc::new(index.with_policy(config.tuning.index))
 }
 
-pub(super) async fn take_over(config: &VolumeConfig) -> Result<Recovered, VolumeError> {
-    let mut recovery = Recovery::begin(config).await?;
+pub(super) async fn take_over(config: &VolumeConfig, told: WaitReason) -> Result<Recovered, VolumeError> {
+    let mut recovery = Recovery::begin(config, told).await?;
     let (journal, found) = recovery.collect().await?;
     let checkpoint = match found {
         true => Some(recovery.checkpoint(None).await?),
@@ -88,7 +100,7 @@ pub(super) async fn roll_back(
     size: u64,
     kept: CheckpointRef,
 ) -> Result<(), VolumeError> {
-    let mut recovery = Recovery::begin(config).await?;
+    let mut recovery = Recovery::begin(config, WaitReason::default()).await?;
     if ![to, kept].iter().all(|pin| recovery.register.pins.contains(pin)) {
         return Err(VolumeError::Invalid);
     }
@@ -128,11 +140,11 @@ async fn change(
 
 impl<'a> Recovery<'a> {
     /// Takes the volume.
-    async fn begin(config: &'a VolumeConfig) -> Result<Self, VolumeError> {
+    async fn begin(config: &'a VolumeConfig, told: WaitReason) -> Result<Self, VolumeError> {
         let register = change(config, Generation(0), 0, RegisterChange::Take).await?;
         let deadline = config.env.now().after(config.tuning.io_timeout);
         let index = empty_index(config);
-        Ok(Self { config, largest_number: 0, index, register, deadline, told: Mutex::default() })
+        Ok(Self { config, largest_number: 0, index, register, deadline, told })
     }
 
     /// Whether a pinned checkpoint holds the same as the registered one.
@@ -161,12 +173,8 @@ impl<'a> Recovery<'a> {
             tracing::warn!(volume = %self.config.id, %reason, "take-over gives up");
             return Err(VolumeError::TimedOut);
         }
-        {
-            let mut told = self.told.lock().expect("told lock");
-            if *told != reason {
-                tracing::info!(volume = %self.config.id, %reason, "take-over waits");
-                *told = reason;
-            }
+        if self.told.send_replace(Some(reason.clone())).as_ref() != Some(&reason) {
+            tracing::info!(volume = %self.config.id, %reason, "take-over waits");
         }
         let mut changes = self.config.store.changes();
         self.config.env.timeout(RETRY_AFTER, changes.changed()).await;
@@ -188,14 +196,16 @@ impl<'a> Recovery<'a> {
 
     /// Steps 2 to 5: what the members have, in the index, and whether there was anything.
     async fn collect(&mut self) -> Result<(Journal, bool), VolumeError> {
+        let mut is_retry = false;
         loop {
             self.open_index().await?;
             let journal = match self.register.set.clone() {
-                Some(set) => self.close_members(&set).await?,
+                Some(set) => self.close_members(&set, is_retry).await?,
                 None => Journal::default(),
             };
+            is_retry = true;
             match self.apply(&journal).await {
-                Ok(found) if self.still_say(&journal).await? => return Ok((journal, found)),
+                Ok(found) if self.still_say(&journal).await => return Ok((journal, found)),
                 Ok(_) => self.wait("a journal member changed while it was read".to_owned()).await?,
                 // Somebody who has not been asked may have what cannot be read.
                 Err(error @ VolumeError::ReplicaDamaged { .. }) if journal.silent > 0 => {
@@ -210,13 +220,36 @@ impl<'a> Recovery<'a> {
 
     /// Whether the members that were read say now what they said at the close. One that lost power in between has lost what was
     /// not flushed, and another one may have to be waited for.
-    async fn still_say(&mut self, journal: &Journal) -> Result<bool, VolumeError> {
-        let Some(set) = self.register.set.clone().filter(|_| !journal.members.is_empty()) else { return Ok(true) };
-        let again = self.close_members(&set).await?;
-        Ok(journal.members.iter().all(|(device, before)| {
-            let now = again.members.iter().find(|(other, _)| other == device);
-            now.is_some_and(|(_, now)| now == before)
-        }))
+    async fn still_say(&self, journal: &Journal) -> bool {
+        let again = join_all(journal.members.iter().map(|(device, _)| self.close(*device))).await;
+        journal.members.iter().zip(again).all(|((_, before), now)| now.is_ok_and(|now| now.contains(before)))
+    }
+
+    fn close(&self, device: DeviceId) -> StoreResult<Vec<ClosedMember>> {
+        self.config.store.close(device, self.config.id, self.register.generation)
+    }
+
+    /// What each member answers to its close. The host that served the volume has a member, and may be dead. A live member knows how
+    /// far it has written, so what it cannot give is missed. After its answer the others are not waited for long, unless `wants_all`.
+    async fn close_each(&self, set: &JournalSet, wants_all: bool) -> Vec<Result<Vec<ClosedMember>, StoreError>> {
+        let devices = || set.members.iter().map(|member| member.device);
+        let mut answers: Vec<_> = devices().map(|device| Err(StoreError::Unavailable { device })).collect();
+        let close = |(at, device)| self.close(device).map(move |answer| (at, answer));
+        let mut closes: FuturesUnordered<_> = devices().enumerate().map(close).collect();
+        let is_live = |closed: &ClosedMember| closed.set == set.id && closed.state == MemberState::Live;
+        while let Some((at, answer)) = closes.next().await {
+            answers[at] = answer;
+            if !wants_all && answers[at].iter().flatten().any(is_live) {
+                break;
+            }
+        }
+        let others = async {
+            while let Some((at, answer)) = closes.next().await {
+                answers[at] = answer;
+            }
+        };
+        self.config.env.timeout(OTHERS_WITHIN, others).await;
+        answers
     }
 
     async fn open_index(&mut self) -> Result<(), VolumeError> {
@@ -243,13 +276,9 @@ impl<'a> Recovery<'a> {
 
     /// Steps 2 and 3: closes the members of the registered set until one whole member, or all that are not lost, have
     /// answered.
-    async fn close_members(&mut self, set: &JournalSet) -> Result<Journal, VolumeError> {
+    async fn close_members(&self, set: &JournalSet, wants_all: bool) -> Result<Journal, VolumeError> {
         loop {
-            let closes = set
-                .members
-                .iter()
-                .map(|member| self.config.store.close(member.device, self.config.id, self.register.generation));
-            let answers = join_all(closes).await;
+            let answers = self.close_each(set, wants_all).await;
             let mut journal = Journal { first_close: self.config.env.now(), ..Journal::default() };
             let (mut lost, mut silent) = (0, 0);
             for (member, answer) in set.members.iter().zip(answers) {
@@ -311,7 +340,7 @@ impl<'a> Recovery<'a> {
             .map(|replica| replica.segment)
             .filter(|name| !listed.contains_key(&name.number))
             .collect();
-        let mut resealed = Resealer::default();
+        let (mut resealed, mut unreached) = (Resealer::default(), Vec::new());
         let mut by_number: Vec<SegmentName> = open.into_iter().collect();
         by_number.sort_by_key(|name| name.number);
         for name in by_number {
@@ -325,13 +354,43 @@ impl<'a> Recovery<'a> {
                     Some(Source { device: *device, set: closed.set, length, complete })
                 })
                 .collect();
-            self.replay_segment(name, sources, &listed, &mut resealed).await?;
+            let mut scan = replay::Scan::new(self.config, name, sources);
+            while let Some(record) = scan.next().await? {
+                // The footer of a sealed row segment has told it already.
+                if record.header.rows.is_none_or(|rows| !listed.contains_key(&rows.number)) {
+                    unreached.extend(self.replay(record, &mut resealed).await?);
+                }
+            }
         }
-        let tail = std::mem::take(&mut resealed);
-        if !tail.footer.is_empty() {
-            self.reseal(tail).await?;
-        }
+        self.reseal(resealed).await?;
+        self.await_bands(unreached).await?;
         Ok(!listed.is_empty() || self.index.delta_bytes() > 0)
+    }
+
+    /// Waits for bands that hold something which was found nowhere else (P9). The owner has written the blocks of a band that failed
+    /// again, and too few of its devices may be left to say so.
+    async fn await_bands(&mut self, mut unreached: Vec<Unreached>) -> Result<(), VolumeError> {
+        loop {
+            unreached.retain(|band| !self.is_superseded(&band.record.header));
+            let Some(newest) = unreached.last() else { return Ok(()) };
+            self.wait(newest.why.to_string()).await?;
+            let mut resealed = Resealer::default();
+            // The newest first: it may supersede older ones. Each that is still away costs a timeout, so one ends the try.
+            while let Some(band) = unreached.pop() {
+                if let Some(band) = self.replay(band.record, &mut resealed).await? {
+                    unreached.push(band);
+                    break;
+                }
+            }
+            self.reseal(resealed).await?;
+        }
+    }
+
+    fn is_superseded(&self, header: &RecordHeader) -> bool {
+        header.entries.iter().all(|entry| {
+            let version = Version { generation: header.segment.generation, sequence: entry.sequence };
+            self.index.supersedes(BlockRange { start: entry.lba, count: u64::from(entry.count) }, version)
+        })
     }
 
     async fn read_footer(&self, sealed: &SealedSegment) -> Result<Footer, VolumeError> {
@@ -345,34 +404,25 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    async fn replay_segment(
-        &mut self,
-        name: SegmentName,
-        sources: Vec<Source>,
-        listed: &BTreeMap<u64, SealedSegment>,
-        resealed: &mut Resealer,
-    ) -> Result<(), VolumeError> {
-        let mut scan = replay::Scan::new(self.config, name, sources);
-        loop {
-            let Some(Replayed { header, data }) = scan.next().await? else { return Ok(()) };
-            let data = match header.rows {
-                None => vec![data],
-                // The row segment is sealed: its footer told it already.
-                Some(rows) if listed.contains_key(&rows.number) => continue,
-                Some(rows) => {
-                    self.largest_number = self.largest_number.max(rows.number);
-                    match self.read_band(&header, rows).await? {
-                        Some(data) => data,
-                        None => continue,
-                    }
+    /// Hands the blocks of a record to `resealed`. Gives the record back if they are out of reach.
+    async fn replay(&mut self, record: Replayed, resealed: &mut Resealer) -> Result<Option<Unreached>, VolumeError> {
+        let data = match record.header.rows {
+            None => vec![record.data],
+            Some(rows) => {
+                self.largest_number = self.largest_number.max(rows.number);
+                match self.read_band(&record.header, rows).await {
+                    Ok(Some(data)) => data,
+                    Ok(None) => return Ok(None),
+                    Err(why) if why.kind() == ErrorKind::Unavailable => return Ok(Some(Unreached { record, why })),
+                    Err(error) => return Err(error),
                 }
-            };
-            if resealed.would_overflow(&header, self.config.tuning.segment_bytes) {
-                let full = std::mem::take(resealed);
-                self.reseal(full).await?;
             }
-            resealed.push(name.generation, &header, data);
+        };
+        if resealed.would_overflow(&record.header, self.config.tuning.segment_bytes) {
+            self.reseal(std::mem::take(resealed)).await?;
         }
+        resealed.push(&record.header, data);
+        Ok(None)
     }
 
     /// The blocks of a record that lie in a band. `None`: not all of them can be decoded, and the record counts as absent (P9).
@@ -381,36 +431,36 @@ impl<'a> Recovery<'a> {
         let band = Band::at(store.data_shards(rows.pg), rows.first_block, header.crcs.len() as u32)
             .ok_or(VolumeError::ReplicaDamaged { segment: header.segment, offset: header.offset })?;
         let segment = SegmentName { number: rows.number, pg: rows.pg, ..header.segment };
-        loop {
-            let mut crcs = header.crcs.iter().copied();
-            let read = |run: std::ops::Range<u32>| {
-                store.read(SegmentRead {
-                    segment,
-                    segment_bytes: band.segment_bytes(),
-                    offset: u64::from(run.start) * BLOCK_BYTES,
-                    length: run.len() as u32 * BLOCK_BYTES as u32,
-                    check: Check::Blocks(crcs.by_ref().take(run.len()).collect()),
-                    wanted_by: WantedBy::Engine,
-                    may_be_cold: false,
-                })
-            };
-            let reads: Vec<_> = band.runs().into_iter().map(read).collect();
-            match try_join_all(reads).await {
-                Ok(pieces) => return Ok(Some(pieces)),
-                // The writes that a dead host was in the middle of are not waited for until it returns.
-                Err(error) if error.kind() == ErrorKind::Unavailable && store.lacks_band(segment, band).await => {
-                    tracing::info!(%segment, ?band, %error, "writes that were not acknowledged are left out");
-                    return Ok(None);
-                }
-                Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
-                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => return Ok(None),
-                Err(error) => return Err(error.into()),
+        let mut crcs = header.crcs.iter().copied();
+        let read = |run: std::ops::Range<u32>| {
+            store.read(SegmentRead {
+                segment,
+                segment_bytes: band.segment_bytes(),
+                offset: u64::from(run.start) * BLOCK_BYTES,
+                length: run.len() as u32 * BLOCK_BYTES as u32,
+                check: Check::Blocks(crcs.by_ref().take(run.len()).collect()),
+                wanted_by: WantedBy::Engine,
+                may_be_cold: false,
+            })
+        };
+        let reads: Vec<_> = band.runs().into_iter().map(read).collect();
+        match try_join_all(reads).await {
+            Ok(pieces) => Ok(Some(pieces)),
+            // The writes that a dead host was in the middle of are not waited for until it returns.
+            Err(error) if error.kind() == ErrorKind::Unavailable && store.lacks_band(segment, band).await => {
+                tracing::info!(%segment, ?band, %error, "writes that were not acknowledged are left out");
+                Ok(None)
             }
+            Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => Ok(None),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Seals recovered blocks under this generation, versions kept.
     async fn reseal(&mut self, content: Resealer) -> Result<(), VolumeError> {
+        if content.footer.is_empty() {
+            return Ok(());
+        }
         let name = self.new_name();
         let footer = Footer { segment: name, entries: content.footer, crcs: content.crcs };
         let bytes = footer.encode();
@@ -528,11 +578,7 @@ impl<'a> Recovery<'a> {
                 let made = config.store.create_member(device, config.id, id, Vec::new()).await;
                 let made = made.map_err(|error| (device, error))?;
                 let at = MemberRef { device, volume: config.id, set: id, incarnation: made.incarnation };
-                Ok::<_, (DeviceId, crate::store::StoreError)>(Member {
-                    at,
-                    sector: made.sector,
-                    confirmed: AtomicU64::new(sent.0),
-                })
+                Ok::<_, (DeviceId, StoreError)>(Member { at, sector: made.sector, confirmed: AtomicU64::new(sent.0) })
             });
             match try_join_all(make).await {
                 Ok(members) => return Ok(ServingSet { id, members }),
@@ -575,7 +621,8 @@ impl Resealer {
         !self.footer.is_empty() && blocks as u64 * BLOCK_BYTES + footer > segment_bytes
     }
 
-    fn push(&mut self, generation: Generation, header: &RecordHeader, data: Vec<Buf>) {
+    fn push(&mut self, header: &RecordHeader, data: Vec<Buf>) {
+        let generation = header.segment.generation;
         let blocks = data.iter().flat_map(|piece| piece.chunks(BLOCK_BYTES as usize));
         debug_assert!(blocks.map(crc32c).eq(header.crcs.iter().copied()));
         self.body.extend(data.into_iter().filter(|piece| !piece.is_empty()));
@@ -584,7 +631,7 @@ impl Resealer {
             kind: entry.kind,
             lba: entry.lba,
             count: u64::from(entry.count),
-            version: xsan_types::Version { generation, sequence: entry.sequence },
+            version: Version { generation, sequence: entry.sequence },
         }));
     }
 }

@@ -8,7 +8,7 @@ use lsm_block::{AckPolicy, SegmentStore, Tuning, Volume};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{BLOCK_BYTES, Scheme};
+use xsan_types::{BLOCK_BYTES, DeviceId, Scheme};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// They end within a row, whatever the scheme.
@@ -110,25 +110,33 @@ fn a_taker_finds_bands_whichever_two_devices_are_away() {
     });
 }
 
+async fn write_eight(volume: &Volume, round: u8) {
+    let writes = (0..8).map(|at| volume.write(at * BLOCK_BYTES, Buf::copied(&[round; BLOCK]), false));
+    futures::future::try_join_all(writes.collect::<Vec<_>>()).await.expect("writes");
+}
+
+/// A volume with one band, of round 2, and the devices without a journal member. Nothing is sealed: bands are all that a taker
+/// can wait for.
+async fn with_one_band(rig: &Rig) -> (Arc<Volume>, Vec<DeviceId>) {
+    let volume = rig.open_tuned(Tuning { delta_bytes_max: 8 << 20, ..tuning() }).await;
+    // The first ones have a row segment opened.
+    write_eight(&volume, 1).await;
+    rig.env.sleep(Duration::from_millis(100)).await;
+    let before = volume.status().counters.row_bytes;
+    write_eight(&volume, 2).await;
+    assert_eq!(volume.status().counters.row_bytes - before, 8 * BLOCK_BYTES);
+    let members: Vec<_> = volume.status().members.iter().map(|member| member.device).collect();
+    (volume, rig.store.devices().into_iter().filter(|device| !members.contains(device)).collect())
+}
+
 #[test]
 fn a_taker_waits_for_an_acknowledged_band_though_its_row_is_not_whole() {
     in_jumping_time(async |env| {
         let rig = rig(&env, rs42());
-        // Nothing is sealed: the band is all that a taker can wait for.
-        let volume = rig.open_tuned(tuning()).await;
-        let eight = async |round: u8| {
-            let writes = (0..8).map(|at| volume.write(at * BLOCK_BYTES, Buf::copied(&[round; BLOCK]), false));
-            futures::future::try_join_all(writes.collect::<Vec<_>>()).await.expect("writes");
-        };
-        // The first ones have a row segment opened.
-        eight(1).await;
-        env.sleep(Duration::from_millis(100)).await;
-        let before = volume.status().counters.row_bytes;
-        eight(2).await;
-        assert_eq!(volume.status().counters.row_bytes - before, 8 * BLOCK_BYTES);
-        let members: Vec<_> = volume.status().members.iter().map(|member| member.device).collect();
+        let (volume, away) = with_one_band(&rig).await;
+        // A newer version of some of its blocks is not enough.
+        volume.write(0, Buf::copied(&[2; BLOCK]), false).await.expect("a write");
         volume.abandon();
-        let away: Vec<_> = rig.store.devices().into_iter().filter(|device| !members.contains(device)).collect();
         away.iter().for_each(|&device| rig.store.stop(device));
         let come_back = async {
             env.sleep(Duration::from_secs(5)).await;
@@ -136,6 +144,32 @@ fn a_taker_waits_for_an_acknowledged_band_though_its_row_is_not_whole() {
         };
         let (volume, ()) = futures::join!(rig.open(), come_back);
         assert!(rig.read_all(&volume).await[..8 * BLOCK] == [2; 8 * BLOCK]);
+    });
+}
+
+#[test]
+fn a_taker_does_not_wait_for_a_failed_band_whose_blocks_were_written_again() {
+    in_jumping_time(async |env| {
+        for last in [3, 0] {
+            let rig = rig(&env, rs42());
+            let (volume, others) = with_one_band(&rig).await;
+            let before = volume.status().counters.row_bytes;
+            // It lacks the band on its way, and cannot say so: what it knew of the segment has ended with its process.
+            let restart = async {
+                while volume.status().counters.row_bytes == before {
+                    tokio::task::yield_now().await;
+                }
+                rig.store.start(others[0]);
+            };
+            futures::join!(write_eight(&volume, 3), restart);
+            if last == 0 {
+                volume.zero(0, 8 * BLOCK_BYTES, false).await.expect("zeroes");
+            }
+            volume.flush().await.expect("a flush");
+            volume.abandon();
+            others[1..].iter().for_each(|&device| rig.store.stop(device));
+            assert!(rig.read_all(&rig.open().await).await[..8 * BLOCK] == [last; 8 * BLOCK]);
+        }
     });
 }
 

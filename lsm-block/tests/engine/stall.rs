@@ -32,6 +32,22 @@ async fn goes_on(env: &Env, volume: &Volume) {
     assert!(pieces.iter().all(|piece| matches!(piece, Piece::Data(data) if data.iter().all(|&byte| byte == 9))));
 }
 
+#[test]
+fn a_take_over_does_not_wait_for_a_member_that_hangs() {
+    in_jumping_time(async |env| {
+        for member in 0..3 {
+            let rig = rig(&env);
+            let volume = rig.open().await;
+            volume.write(0, Buf::copied(&[5; 4096]), false).await.expect("a write");
+            volume.abandon();
+            // The first calls of a taker close the members.
+            rig.store.plan(member, Fault::Stall);
+            let volume = env.timeout(Duration::from_secs(1), rig.open()).await.expect("it is served");
+            assert!(rig.read_all(&volume).await[..4096] == [5; 4096]);
+        }
+    });
+}
+
 /// Seen with three of six nodes stopped: a write failed in time, and the flush behind it had no answer until a node came back.
 #[test]
 fn a_flush_behind_writes_that_timed_out_times_out_as_well() {

@@ -20,6 +20,7 @@ rules! {
         WaitForUnits = "wait-for-units", "P9: a taker waits for rows that it cannot reach";
         PowerForgets = "power-forgets", "P9: unless a node says that a row was never there, and has not lost power";
         OwnBand = "own-band", "P9: and says so of the record's own band, not of the rest of its stripe row";
+        Superseded = "superseded", "P9: or another record that it has read has the same version or a newer one";
         AbsentIsSkipped = "absent-is-skipped", "P9: a record without its row is left out, the log does not end there";
         SameVersion = "same-version", "P9: what is written again elsewhere keeps its version";
     }
@@ -147,6 +148,7 @@ power losses of single nodes, lost nodes, blackout";
         (RowRule::WaitForUnits, "large=1 pc=2"),
         (RowRule::PowerForgets, "large=1 power=1 pc=1"),
         (RowRule::OwnBand, "large=1 pc=2"),
+        (RowRule::Superseded, "large=1 small=1 pc=2"),
         (RowRule::AbsentIsSkipped, "large=1 small=1"),
         (RowRule::SameVersion, "large=1 small=1 again=1"),
     ];
@@ -429,10 +431,15 @@ impl Rows {
     }
 
     fn commit(&self, state: &State, found: Bits, steps: &mut Steps<State>) {
+        let can_read =
+            |id: &u8| state.record(*id).blocks == Blocks::InRecord || state.seen[usize::from(*id)].count() >= K;
+        let newest = found.iter().filter(can_read).map(|id| state.record(id).version).max();
         let mut present: Vec<Record> = Vec::new();
         for id in found.iter() {
             let record = *state.record(id);
-            let is_there = record.blocks == Blocks::InRecord || state.seen[usize::from(id)].count() >= K;
+            let is_there = can_read(&id);
+            let is_superseded =
+                newest.is_some_and(|newest| newest >= record.version || !self.hold(RowRule::Superseded));
             let nodes = record.row_nodes();
             let silent = |node: u8| !state.asked.has(node) && !state.node(node).is_lost;
             let knows = |node: u8| {
@@ -443,7 +450,8 @@ impl Rows {
             };
             let up = |node: u8| silent(node) && !state.node(node).is_down;
             let away = |node: u8| silent(node) && state.node(node).is_down && self.hold(RowRule::WaitForUnits);
-            if !is_there && (nodes.iter().any(up) || nodes.iter().any(away) && !nodes.iter().any(knows)) {
+            let may_be_missed = !is_superseded && !nodes.iter().any(knows);
+            if !is_there && (nodes.iter().any(up) || nodes.iter().any(away) && may_be_missed) {
                 return;
             }
             if is_there {
