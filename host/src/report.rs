@@ -106,6 +106,9 @@ pub struct NodeReport {
     /// Volumes that it is taking over.
     #[serde(default)]
     pub taking: BTreeSet<VolumeId>,
+    /// Take-overs that are late, and what they have last waited for.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub take_overs_waiting: BTreeMap<VolumeId, String>,
     /// What it did.
     pub counters: ProcessCounters,
     /// Clients that may not write, because others do.
@@ -339,6 +342,7 @@ impl NodeReport {
             let report = volume_report(&status, clients(id));
             self.volumes.insert(id, VolumeReport { in_care, latency_us, reservation_missed, home_move, ..report });
         }
+        self.take_overs_waiting = volumes.take_overs_waiting();
         self.findings = volumes.all_findings();
         self.growths = volumes.growths_told();
     }

@@ -162,7 +162,7 @@ fn volume_names(volumes: &[&VolumeInfo]) -> String {
 fn effect(volume: &VolumeInfo, is_refused: bool) -> &'static str {
     match (volume.clients, is_refused) {
         (_, true) => "writes are refused",
-        (0, _) => "it has no client, and the next one will wait",
+        (0, _) => "guests that connect wait",
         (_, false) => "guests wait",
     }
 }

@@ -11,7 +11,7 @@ use super::snapshots::SetSchedule;
 use crate::moves::carry::CarryReport;
 use crate::moves::maps::answers;
 use crate::repair::absence;
-use crate::repair::condition::{Condition, Known};
+use crate::repair::condition::{Condition, Fault, Known};
 use crate::repair::what_if::{lacking, most_of_a_group};
 use crate::report::{DeviceReport, NodeFacts};
 use crate::serving::addresses::NBD_PORT;
@@ -411,13 +411,25 @@ fn closed_because(condition: &Condition) -> Option<String> {
     }
 }
 
+/// What the take-over of a volume waits for. Its guests wait too, long before it gives up.
+fn take_over_fault(facts: &Facts, volume: &raft_meta::Volume) -> Option<Fault> {
+    let why = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume.id))?;
+    Some(Fault { is_lost: false, why: format!("its take-over was held up: {why}") })
+}
+
 /// Why an idle volume is not as its guests left it.
 fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, condition: &Condition) -> Option<String> {
     if let why @ Some(_) = closed_because(condition) {
         return why;
     }
     let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
+    // The metadata names a taker before it serves.
+    let is_taking = |node: NodeId| {
+        let report = facts.nodes.iter().find(|one| one.id == node).and_then(|one| one.report.as_ref());
+        report.is_some_and(|report| report.taking.contains(&volume.id))
+    };
     known.lost_its_server(volume).then(|| match server {
+        Some(server) if is_taking(server.id) => format!("{} is taking it over", server.name),
         Some(server) => format!("{}, which served it, has ended", server.name),
         None => "the process that served it has ended".to_owned(),
     })
@@ -431,7 +443,8 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
         let name = volume.name.as_str().to_owned();
         // What is only looked after is nobody's.
         let told = facts.volume(volume.id).filter(|told| !told.in_care);
-        let condition = known.condition(volume);
+        let waits = take_over_fault(facts, volume).filter(|_| !known.is_served(volume));
+        let condition = waits.map_or_else(|| known.condition(volume), Condition::Closed);
         let space = known.space(volume);
         let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).flatten().copied().collect();
         let (redundancy, lacks) = redundancy(facts, known, &condition, &away);

@@ -15,6 +15,7 @@ use crate::storage::growth::{Growth, Growths};
 use lsm_block::index::PageCache;
 use lsm_block::{
     AckPolicy, BlockCache, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
+    WaitReason,
 };
 use raft_meta::format::BANDS_SINCE;
 use raft_meta::{Consensus, MetaState, OnFull, RegisterClient, Terms};
@@ -32,6 +33,9 @@ const HAND_OVER_FOR: Duration = Duration::from_secs(10);
 
 /// How long after it was taken over the parts of a volume are counted that is only looked after.
 const ASK_AFTER: Duration = Duration::from_millis(10);
+
+/// A take-over that has waited for something is told of when it takes longer than this.
+const TAKE_OVER_TOLD_AFTER: Duration = Duration::from_secs(2);
 
 /// What became of a volume's data, for people.
 fn lost_how(error: &VolumeError) -> String {
@@ -153,6 +157,17 @@ pub struct CacheSizes {
     pub block_bytes: u64,
 }
 
+struct TakeOver {
+    began: Moment,
+    waits_for: watch::Receiver<Option<String>>,
+}
+
+impl TakeOver {
+    fn runs(&self) -> bool {
+        self.waits_for.has_changed().is_ok()
+    }
+}
+
 struct Inner {
     env: Env,
     buffers: BufPool,
@@ -165,6 +180,8 @@ struct Inner {
     attached: Mutex<BTreeMap<VolumeId, Arc<Attached>>>,
     /// One take-over, hand-over or deletion of a volume at a time; a volume that waits for nodes keeps no other one waiting.
     turns: Mutex<BTreeMap<VolumeId, Arc<AsyncMutex<()>>>>,
+    /// Those that have ended are dropped when the next one begins.
+    take_overs: Mutex<BTreeMap<VolumeId, TakeOver>>,
     /// Held shared by whoever has a turn: what `close` waits for.
     busy: AsyncRwLock<()>,
     /// Set once: no volume is attached any more, and take-overs that run are given up.
@@ -198,6 +215,7 @@ impl VolumeManager {
             pools: Pools::default(),
             attached: Mutex::new(BTreeMap::new()),
             turns: Mutex::new(BTreeMap::new()),
+            take_overs: Mutex::default(),
             busy: AsyncRwLock::new(()),
             closing: watch::Sender::new(false),
             arrivals: watch::Sender::new(0),
@@ -300,7 +318,7 @@ impl VolumeManager {
             biased;
             // A take-over may end anywhere: the next owner begins again.
             _ = closing.wait_for(|&closing| closing) => return Err(ClusterError::Closing),
-            opened = Volume::open(config) => opened.map_err(|error| self.not_opened(record, error))?,
+            opened = Volume::open_telling(config, self.watch_take_over(id)) => opened.map_err(|error| self.not_opened(record, error))?,
         };
         tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
         let attached = Arc::new(Attached {
@@ -324,6 +342,23 @@ impl VolumeManager {
         self.follow_one(&attached, &self.view());
         self.0.arrivals.send_modify(|count| *count += 1);
         Ok(attached)
+    }
+
+    fn watch_take_over(&self, id: VolumeId) -> WaitReason {
+        let (reason, waits_for) = watch::channel(None);
+        let mut take_overs = self.0.take_overs.lock().expect("take-over lock");
+        take_overs.retain(|_, take_over| take_over.runs());
+        take_overs.insert(id, TakeOver { began: self.now(), waits_for });
+        reason
+    }
+
+    /// Take-overs that are late, and what they have last waited for.
+    #[must_use]
+    pub fn take_overs_waiting(&self) -> BTreeMap<VolumeId, String> {
+        let take_overs = self.0.take_overs.lock().expect("take-over lock");
+        let late =
+            take_overs.iter().filter(|(_, one)| one.runs() && self.now().since(one.began) > TAKE_OVER_TOLD_AFTER);
+        late.filter_map(|(&id, one)| Some((id, one.waits_for.borrow().clone()?))).collect()
     }
 
     /// Where a volume has its segments.

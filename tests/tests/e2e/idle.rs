@@ -125,6 +125,26 @@ async fn a_volume_that_lost_its_server_says_so_and_is_mended_without_a_client() 
     read(&hosts, 3, "vm1").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_tells_of_a_take_over_while_it_waits() {
+    let mut hosts = Hosts::started(3);
+    hosts.ok(1, &["pool", "create", "once", "--replicas", "1"]);
+    let names: Vec<String> = (1..=16).map(|number| format!("vm{number}")).collect();
+    for name in &names {
+        hosts.ok(1, &["volume", "create", name, "--size", "16MiB", "--pool", "once"]);
+        write(&hosts, 2, name).await;
+    }
+    // Some of them have their only journal member there.
+    hosts.kill(2);
+    let mut guests = std::pin::pin!(futures::future::join_all(names.iter().map(|name| hosts.connect(1, name))));
+    assert!(tokio::time::timeout(Duration::from_secs(2), &mut guests).await.is_err(), "no guest has to wait");
+    // A take-over gives up after a minute, and is told of then in any case.
+    eventually(30, "a take-over is said to wait", || {
+        let health = hosts.run(3, &["health"]).stdout;
+        if health.contains("journal members do not answer") { Ok(()) } else { Err(health) }
+    });
+}
+
 /// Takes a host's place with an empty one of the same name.
 fn replace(hosts: &mut Hosts, node: usize, at: usize) {
     let (listen, peer) = (hosts.setting(node, "listen"), hosts.setting(at, "address"));
