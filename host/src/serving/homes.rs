@@ -117,18 +117,18 @@ impl Watched {
 }
 
 impl Attached {
-    /// How far its move to another pool is, if it is moved.
+    /// How far its move to another pool is, if it is moved and that is known.
     pub(crate) fn home_move(&self, now: Moment) -> Option<HomeMove> {
         let VolumeStatus { elsewhere, fetch_waits, .. } = self.volume.status();
         let mut watched = self.homes.0.lock().unwrap_or_else(PoisonError::into_inner);
         let watched = watched.as_mut().filter(|_| elsewhere.segments > 0)?;
         let left_bytes = elsewhere.live_bytes;
         Some(HomeMove {
-            total_bytes: watched.total_bytes.unwrap_or(0).max(left_bytes),
+            // Before there is a checkpoint nothing counts as alive: how much is left is not known.
+            total_bytes: watched.total_bytes?.max(left_bytes),
             left_bytes,
             rate: watched.rate(now, left_bytes),
-            // Before there is a checkpoint nothing counts as alive.
-            is_held: watched.total_bytes.is_some() && left_bytes == 0,
+            is_held: left_bytes == 0,
             waits_for: fetch_waits.map(str::to_owned),
         })
     }
