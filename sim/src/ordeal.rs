@@ -57,12 +57,12 @@ impl Planner {
         } else {
             self.world.stop_node(host, loses == 1);
         }
-        self.world.start_node(host, false).await;
+        self.start_node(host).await;
         self.new_gateway();
         let pause = Duration::from_micros(self.dice.between(100_000, 6_000_000));
         self.world.env.sleep(pause).await;
         for other in others {
-            self.world.start_node(&self.world.hosts[other], false).await;
+            self.start_node(&self.world.hosts[other]).await;
         }
     }
 
@@ -87,7 +87,7 @@ impl Planner {
                 let host = &self.world.hosts[host];
                 self.budget.damaged(host.number);
                 self.world.stop_node(host, true);
-                self.world.start_node(host, false).await;
+                self.start_node(host).await;
             }
             let began = volume.model().flushing();
             if let Some(Ok(())) = self.world.env.timeout(patience, attached.volume.flush()).await {
@@ -103,7 +103,7 @@ impl Planner {
                 let kept = &self.world.hosts[*kept];
                 self.budget.damaged(kept.number);
                 self.world.replace(kept).await;
-                self.world.start_node(kept, false).await;
+                self.start_node(kept).await;
             }
             self.world.written().for_each(|volume| volume.model().power_loss());
         }

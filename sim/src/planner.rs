@@ -315,7 +315,11 @@ impl Planner {
         self.budget.damaged(number);
         let host = &self.world.hosts[host];
         self.world.replace(host).await;
-        self.world.start_node(host, self.budget.is_rotten(number)).await;
+        self.start_node(host).await;
+    }
+
+    pub(crate) async fn start_node(&self, host: &Host) {
+        self.world.start_node(host, self.budget.is_rotten(host.number)).await;
     }
 
     fn rot(&mut self) {
@@ -389,7 +393,7 @@ impl Planner {
             if stays_away {
                 continue;
             }
-            self.world.start_node(&self.world.hosts[host], self.budget.is_rotten(number)).await;
+            self.start_node(&self.world.hosts[host]).await;
             let pause = Duration::from_micros(self.dice.skewed(100_000));
             self.world.env.sleep(pause).await;
         }
@@ -415,7 +419,7 @@ impl Planner {
         self.world.join_again();
         for host in &self.world.hosts {
             self.world.mend_disk(host);
-            self.world.start_node(host, self.budget.is_rotten(host.number)).await;
+            self.start_node(host).await;
         }
     }
 
