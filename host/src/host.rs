@@ -26,6 +26,7 @@ use crate::settings::Settings;
 use crate::storage::Storage;
 use crate::storage::devices::{Disks, Probes};
 use crate::storage::follow::Follower;
+use crate::storage::handle::NodeHandle;
 use crate::{Cluster, Done, Events, events};
 use lsm_block::Tuning;
 use raft_meta::detector::Options;
@@ -138,8 +139,9 @@ impl Host {
         let own: Arc<dyn NodeApi> = Arc::<Node>::clone(&node);
         #[cfg(feature = "canary")]
         let own = crate::canary::wrap(own);
+        let handle = Arc::new(NodeHandle::with_deadlines(env, Arc::clone(&own)));
         let peers: Arc<dyn Peers> =
-            Arc::new(Neighbours { own: identity.node, storage: Arc::clone(&own), links: Arc::clone(&links) });
+            Arc::new(Neighbours { own: identity.node, storage: handle, links: Arc::clone(&links) });
         let registry = Registry::new();
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
             follower: Follower::start(env, identity.node, &node, &consensus, &peers),

@@ -11,4 +11,9 @@ pub trait Peers: Send + Sync + 'static {
 
     /// The node was started anew: a new handle makes owners look at their sets and holes.
     fn renew(&self, node: NodeId);
+
+    /// The node that this process is. `None`: it is none of them, or all.
+    fn own(&self) -> Option<NodeId> {
+        None
+    }
 }

@@ -39,9 +39,13 @@ pub(crate) fn plan_set(
     let is_usable = |link: &&Arc<Link>| link.up && !link.leaving && !avoid.contains(&link.device);
     let usable = || view.links().iter().filter(is_usable);
     let most_free = usable().map(|link| link.free).max().unwrap_or(0);
+    let score = |link: &Link| score(volume, link, most_free);
+    // One member costs no trip over the network, unless room is short there.
+    let local = usable().filter(|link| link.is_local && link.free >= most_free / 2);
+    let local = local.min_by(|a, b| score(a).total_cmp(&score(b))).map(|link| link.device);
     let mut domains: BTreeMap<&str, (f64, &Arc<Link>)> = BTreeMap::new();
     for link in usable() {
-        let score = score(volume, link, most_free);
+        let score = if local == Some(link.device) { 0.0 } else { score(link) };
         let best = domains.entry(&*link.domain).or_insert((score, link));
         if score < best.0 {
             *best = (score, link);

@@ -23,6 +23,8 @@ pub struct DeviceView {
     pub free: u64,
     /// Whether new data found no room on it when it was asked last.
     pub is_full: bool,
+    /// Whether the pool's user runs on its node.
+    pub is_local: bool,
 }
 
 impl fmt::Debug for DeviceView {
@@ -67,6 +69,7 @@ pub(crate) struct Link {
     pub(crate) up: bool,
     pub(crate) leaving: bool,
     pub(crate) free: u64,
+    pub(crate) is_local: bool,
     pub(crate) load: Arc<Load>,
 }
 
@@ -165,6 +168,7 @@ impl View {
                     up: view.up,
                     leaving: view.leaving,
                     free: view.free,
+                    is_local: view.is_local,
                     load: loads.of(device),
                 })
             })

@@ -187,6 +187,10 @@ impl Peers for Neighbours {
             self.links.renew(node);
         }
     }
+
+    fn own(&self) -> Option<NodeId> {
+        Some(self.own)
+    }
 }
 
 fn connect(links: &Weak<Links>, node: NodeId) -> BoxFuture<'static, io::Result<Stream>> {

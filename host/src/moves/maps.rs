@@ -41,6 +41,7 @@ impl Maps {
                 leaving: device.state == DeviceState::Out,
                 free: status.map_or(0, DeviceStatus::free),
                 is_full: status.is_some_and(|status| !status.has_room()),
+                is_local: self.peers.own() == Some(node.id),
             };
             devices.insert(device.id, seen);
         }

@@ -1,31 +1,36 @@
-//! A node that can be stopped and started under the pools that use it.
+//! A node in this process, as pools call it: like a remote one it may stop, or answer too late.
 
 use std::sync::{Arc, RwLock};
+use std::time::Duration;
 use tokio::sync::watch;
-use xsan_env::Buf;
+use xsan_env::{Buf, Env};
 use xsan_types::{
     ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment, SegmentName,
     SetId, ShardId, VolumeId,
 };
+use xsan_wire::config::Limits;
 use xsan_wire::node::{
     CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, PutShard, Room, ShardInfo,
 };
 
 /// The calls of a node while it runs, `Unavailable` while it does not. A call that is under way when the node stops ends with
 /// `Unavailable` at once: nothing is known of its outcome, as with a host that loses power.
+#[derive(Default)]
 pub struct NodeHandle {
     node: RwLock<Option<Arc<dyn NodeApi>>>,
     /// Counts stops.
     stops: watch::Sender<u64>,
-}
-
-impl Default for NodeHandle {
-    fn default() -> Self {
-        Self { node: RwLock::new(None), stops: watch::Sender::new(0) }
-    }
+    /// The clock of deadlines; `None`: calls wait for as long as it takes.
+    clock: Option<Env>,
 }
 
 impl NodeHandle {
+    /// Calls to `node` have the deadlines of the wire: a disk that hangs is given up, as one of another host is.
+    #[must_use]
+    pub fn with_deadlines(env: &Env, node: Arc<dyn NodeApi>) -> Self {
+        Self { node: RwLock::new(Some(node)), clock: Some(env.clone()), ..Self::default() }
+    }
+
     /// Calls go to `node` from now on.
     pub fn start(&self, node: Arc<dyn NodeApi>) {
         *self.node.write().expect("node lock") = Some(node);
@@ -44,6 +49,18 @@ impl NodeHandle {
     }
 
     fn call<T: Send + 'static>(&self, call: impl FnOnce(&dyn NodeApi) -> NodeResult<T>) -> NodeResult<T> {
+        self.call_within(Limits::default().guest_for, call)
+    }
+
+    fn call_in_bulk<T: Send + 'static>(&self, call: impl FnOnce(&dyn NodeApi) -> NodeResult<T>) -> NodeResult<T> {
+        self.call_within(Limits::default().bulk_for, call)
+    }
+
+    fn call_within<T: Send + 'static>(
+        &self,
+        limit: Duration,
+        call: impl FnOnce(&dyn NodeApi) -> NodeResult<T>,
+    ) -> NodeResult<T> {
         let mut answer = match &*self.node.read().expect("node lock") {
             Some(node) => call(&**node),
             None => return Box::pin(async { Err(NodeError::Unavailable) }),
@@ -51,7 +68,7 @@ impl NodeHandle {
         let stops = &self.stops;
         let before = *stops.borrow();
         let mut stopped = None;
-        let stops = stops.subscribe();
+        let (stops, mut clock) = (stops.subscribe(), self.clock.clone());
         Box::pin(std::future::poll_fn(move |context| {
             use std::task::Poll;
             if let Poll::Ready(answer) = answer.as_mut().poll(context) {
@@ -59,9 +76,13 @@ impl NodeHandle {
             }
             // Made only when the call is not answered at once.
             let stopped = stopped.get_or_insert_with(|| {
-                let mut stops = stops.clone();
+                let (mut stops, clock) = (stops.clone(), clock.take());
                 Box::pin(async move {
-                    let _ = stops.wait_for(|&now| now != before).await;
+                    let stopped = async move { drop(stops.wait_for(|&now| now != before).await) };
+                    match clock {
+                        Some(clock) => clock.timeout(limit, stopped).await.unwrap_or(()),
+                        None => stopped.await,
+                    }
                 })
             });
             stopped.as_mut().poll(context).map(|()| Err(NodeError::Unavailable))
@@ -71,7 +92,7 @@ impl NodeHandle {
 
 impl NodeApi for NodeHandle {
     fn devices(&self) -> NodeResult<Vec<DeviceStatus>> {
-        self.call(|node| node.devices())
+        self.call_in_bulk(|node| node.devices())
     }
     fn create_member(&self, request: CreateMember) -> NodeResult<CreatedMember> {
         self.call(|node| node.create_member(request))
@@ -106,31 +127,31 @@ impl NodeApi for NodeHandle {
         self.call(|node| node.trim_manifest(member, border, undecided))
     }
     fn registered(&self, view: RegisterView) -> NodeResult<()> {
-        self.call(|node| node.registered(view))
+        self.call_in_bulk(|node| node.registered(view))
     }
     fn put_shard(&self, request: PutShard) -> NodeResult<()> {
-        self.call(|node| node.put_shard(request))
+        self.call_in_bulk(|node| node.put_shard(request))
     }
     fn hold_shard(&self, request: HoldShard) -> NodeResult<()> {
-        self.call(|node| node.hold_shard(request))
+        self.call_in_bulk(|node| node.hold_shard(request))
     }
     fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
         self.call(|node| node.read_shard(device, shard, offset, length))
     }
     fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
-        self.call(|node| node.read_shard_in_bulk(device, shard, offset, length))
+        self.call_in_bulk(|node| node.read_shard_in_bulk(device, shard, offset, length))
     }
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
-        self.call(|node| node.repair_shard(device, shard, offset, data))
+        self.call_in_bulk(|node| node.repair_shard(device, shard, offset, data))
     }
     fn shard_info(&self, device: DeviceId, shard: ShardId) -> NodeResult<ShardInfo> {
         self.call(|node| node.shard_info(device, shard))
     }
     fn verify_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {
-        self.call(|node| node.verify_shard(device, shard))
+        self.call_in_bulk(|node| node.verify_shard(device, shard))
     }
     fn delete_segments(&self, segments: Vec<SegmentName>) -> NodeResult<()> {
-        self.call(|node| node.delete_segments(segments))
+        self.call_in_bulk(|node| node.delete_segments(segments))
     }
     fn list_shards(
         &self,
@@ -139,7 +160,7 @@ impl NodeApi for NodeHandle {
         after: Option<ShardId>,
         limit: u32,
     ) -> NodeResult<Vec<ShardInfo>> {
-        self.call(|node| node.list_shards(device, volume, after, limit))
+        self.call_in_bulk(|node| node.list_shards(device, volume, after, limit))
     }
     fn append_shard(
         &self,

@@ -94,7 +94,18 @@ impl Cluster {
             .map(|(number, node)| {
                 let domain = format!("host-{number}").into();
                 let node = Arc::clone(node) as Arc<dyn NodeApi>;
-                (device(number), DeviceView { node, domain, up: true, leaving: false, free: 1 << 40, is_full: false })
+                (
+                    device(number),
+                    DeviceView {
+                        node,
+                        domain,
+                        up: true,
+                        leaving: false,
+                        free: 1 << 40,
+                        is_full: false,
+                        is_local: false,
+                    },
+                )
             })
             .collect();
         let view = PoolView { epoch: Epoch(1), table, before: Vec::new(), devices };

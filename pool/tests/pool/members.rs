@@ -79,6 +79,22 @@ async fn a_device_that_is_nearly_full_carries_fewer_sets() {
 }
 
 #[tokio::test]
+async fn one_member_is_on_the_node_of_the_owner_while_that_has_room() {
+    let mut cluster = Cluster::new(rs42(), 6);
+    let local = [device(2), device(3)];
+    cluster.update(|view| local.iter().for_each(|one| view.devices.get_mut(one).unwrap().is_local = true));
+    let sets_with = |cluster: &Cluster, members: usize| {
+        let sets = (0..1000).map(|volume| cluster.pool.plan_set(VolumeId(volume), &[]).unwrap());
+        sets.filter(|set| set.iter().filter(|member| local.contains(member)).count() == members).count()
+    };
+    assert_eq!(sets_with(&cluster, 0), 0);
+    assert!(sets_with(&cluster, 2) < 200, "the other members are spread as ever");
+    assert!(!cluster.pool.plan_set(VolumeId(1), &local).unwrap().iter().any(|member| local.contains(member)));
+    cluster.update(|view| local.iter().for_each(|one| view.devices.get_mut(one).unwrap().free = 1 << 30));
+    assert!(sets_with(&cluster, 0) > 950);
+}
+
+#[tokio::test]
 async fn groups_are_spread_evenly_and_whole_ones_come_first() {
     let mut cluster = Cluster::new(rs42(), 4);
     let mut groups: BTreeMap<u32, usize> = BTreeMap::new();

@@ -68,7 +68,7 @@ struct State {
 
 pub(super) struct Machine {
     pub number: u64,
-    storage: HostStorage,
+    pub storage: HostStorage,
     files: MemoryDirectory,
     state: Mutex<State>,
 }

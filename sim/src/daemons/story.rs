@@ -81,7 +81,7 @@ impl Story {
     }
 
     async fn happen(&mut self) -> &'static str {
-        match self.dice.below(10) {
+        match self.dice.below(11) {
             0 => self.daemon_is_killed().await,
             1 => self.daemon_is_restarted().await,
             2 => self.host_loses_power().await,
@@ -91,6 +91,7 @@ impl Story {
             6 => self.migration_is_cut_short().await,
             7 => self.volume_is_wanted_twice().await,
             8 => self.volume_is_deleted().await,
+            9 => self.disk_hangs().await,
             _ => self.host_joins().await,
         }
     }
@@ -147,6 +148,17 @@ impl Story {
         self.fleet.env.sleep(away).await;
         self.fleet.cables.mend();
         "after a host was cut off"
+    }
+
+    /// That of a guest's own host: it has a member of the guest's journal.
+    async fn disk_hangs(&mut self) -> &'static str {
+        let (machine, away) = (self.seat().home(), self.some_time().await);
+        self.note(|| format!("the disk of {} hangs, for {away:?} and until all guests go on", machine.name()));
+        machine.storage.hang();
+        self.fleet.env.sleep(away).await;
+        self.all_go_on("while a disk hangs").await;
+        machine.storage.mend();
+        "after a disk hung"
     }
 
     /// By somebody who does not use it there.

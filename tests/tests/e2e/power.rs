@@ -75,24 +75,17 @@ async fn a_member_that_answers_flushes_it_has_not_done_is_noticed() {
     panic!("nobody noticed in {NOTICED_WITHIN} losses of power that flushes are not done");
 }
 
-/// Lets a volume be served by a node that has one of its two journal members; answers that node, and the one with the other member.
-fn served_by_a_member(hosts: &Hosts, volume: &str) -> (usize, usize) {
-    for turn in 0..12 {
-        let server = 1 + turn % hosts.count();
-        hosts.ok(server, &["volume", "attach", volume]);
-        let mut members = Vec::new();
-        eventually(20, "the volume has two journal members", || {
-            let status = hosts.status(server);
-            let nodes = status["nodes"].as_array().expect("nodes");
-            members = (1..).zip(nodes).filter(|(_, node)| node["members"] != 0).map(|(number, _)| number).collect();
-            if members.len() == 2 { Ok(()) } else { Err(format!("{members:?}")) }
-        });
-        if members.contains(&server) {
-            members.retain(|&member| member != server);
-            return (server, members[0]);
-        }
-    }
-    panic!("no node that served {volume} had a journal member of it");
+/// Lets node 1 serve a volume. It has one of the two journal members; answers the node with the other one.
+fn other_member(hosts: &Hosts, volume: &str) -> usize {
+    hosts.ok(1, &["volume", "attach", volume]);
+    let mut members: Vec<usize> = Vec::new();
+    eventually(20, "the volume has two journal members, one of them where it is served", || {
+        let status = hosts.status(1);
+        let nodes = status["nodes"].as_array().expect("nodes");
+        members = (1..).zip(nodes).filter(|(_, node)| node["members"] != 0).map(|(number, _)| number).collect();
+        if matches!(members[..], [1, _]) { Ok(()) } else { Err(format!("{members:?}")) }
+    });
+    members[1]
 }
 
 /// A journal member loses power between a write and its flush, and is up again before anybody misses it. Then the other member is
@@ -100,7 +93,7 @@ fn served_by_a_member(hosts: &Hosts, volume: &str) -> (usize, usize) {
 async fn a_flushed_write_is_there(rule: &'static str) -> bool {
     let mut hosts = Hosts::on_machines(3, rule, &mut Random::of_test());
     hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB"]);
-    let (server, other) = served_by_a_member(&hosts, "vm1");
+    let (server, other) = (1, other_member(&hosts, "vm1"));
     let mut guest = hosts.connect(server, "vm1").await.expect("served");
     guest.write(0, &[7; 4096], 0).await.expect("a write");
 
