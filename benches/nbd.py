@@ -131,6 +131,9 @@ class Target:
         """Returns the fio options that reach the volume."""
         raise NotImplementedError
 
+    def fill_holes(self):
+        """Called while no volume is open."""
+
     def close(self, volume):
         """Deletes the volume; gives its space back."""
 
@@ -189,9 +192,12 @@ class Cluster:
     def __init__(self, program, scratch, *more):
         self.program, self.dir = program, scratch / type(self).__name__.lower()
         self.log = open(scratch / f"{self.dir.name}.log", "w", encoding="utf-8")
-        self.server = subprocess.Popen([program, "dev", *self.options, *more, "--dir", str(self.dir)], stdin=subprocess.DEVNULL,
-                                       stdout=self.log, stderr=self.log)
+        self.command = [program, "dev", *self.options, *more, "--dir", str(self.dir)]
         self.pools = set()
+        self.start()
+
+    def start(self):
+        self.server = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
 
         def ready():
             try:
@@ -201,6 +207,13 @@ class Cluster:
                 return False
 
         wait_for(ready, self.server, "xsan dev")
+
+    def fill_holes(self):
+        """Makes its device files like block devices, and like the file of qemu-nbd: a write to them allocates nothing."""
+        stop(self.server)
+        for device in self.dir.glob("n*/*.img"):
+            fill_holes(device)
+        self.start()
 
     def xsan(self, *words):
         return run(self.program, "--admin", self.dir / self.serving / "admin.sock", *words)
@@ -242,6 +255,9 @@ class Xsan(Target):
                           *(["--ack", self.ack] if self.ack != "replicated" else []))
         return ["--ioengine=nbd", f"--uri=nbd+unix:///{volume}?socket={self.cluster.socket()}"]
 
+    def fill_holes(self):
+        self.cluster.fill_holes()
+
     def close(self, volume):
         self.cluster.xsan("volume", "delete", volume, "--yes", "--force", "--now")
 
@@ -250,6 +266,22 @@ class Xsan(Target):
 
     def counters(self):
         return json.loads(self.cluster.xsan("status", "--output", "json"))
+
+
+def fill_holes(path):
+    zeroes, size = memoryview(mmap.mmap(-1, 1 << 20)), path.stat().st_size
+    file = os.open(path, os.O_WRONLY | os.O_DIRECT)
+    place = os.lseek(file, 0, os.SEEK_HOLE)
+    while place < size:
+        try:
+            end = os.lseek(file, place, os.SEEK_DATA)
+        except OSError:
+            end = size
+        while place < end:
+            place += os.pwrite(file, zeroes[:end - place], place)
+        place = os.lseek(file, place, os.SEEK_HOLE) if place < size else size
+    os.fsync(file)
+    os.close(file)
 
 
 def wait_for(condition, server, name, limit=60.0):
@@ -390,8 +422,8 @@ def slowed(folder, megabytes):
 class Bench:
     """All samples of a run."""
 
-    def __init__(self, targets, jobs, seconds, disk):
-        self.targets, self.jobs, self.seconds, self.disk = targets, jobs, seconds, disk
+    def __init__(self, targets, jobs, seconds, disk, is_written):
+        self.targets, self.jobs, self.seconds, self.disk, self.is_written = targets, jobs, seconds, disk, is_written
         self.samples = {}
         self.errors = []
         self.volumes = 0
@@ -426,7 +458,9 @@ class Bench:
         self.read_jobs(order)
 
     def write_job(self, target, job):
-        """Nothing cleans dead segments yet: every write job has a volume of its own and gives the space back."""
+        """Every write job has a volume of its own: none cleans up after another."""
+        if self.is_written:
+            target.fill_holes()
         volume = self.volume()
         options = target.open(volume)
         try:
@@ -584,6 +618,7 @@ def parse():
                                           "xsan-ec42-processes (only if named),qemu-raw,qemu-dsync,disk")
     parser.add_argument("--disk-mb", type=int,
                         help="MB a second that the disk takes (needs root and the blkio controller of cgroup v1)")
+    parser.add_argument("--written-mib", type=int, help="devices of this size, without holes: as block devices are")
     parser.add_argument("--out", type=Path, help="write PATH.md and PATH.json (default: only print the Markdown)")
     return parser.parse_args()
 
@@ -628,20 +663,23 @@ def measure_all(arguments):
     shutil.rmtree(scratch, ignore_errors=True)
     # The volumes of a read phase at the same time (1.5x, 3x and the raw file), and what a job of 1M writes adds.
     needed = int(USED * (1.5 + 3 + 1) + seconds * 2.5 * GIB) if program != "none" else USED + GIB
+    # Two clusters of six devices at most.
+    needed += 12 * (arguments.written_mib or 0) << 20
     free = shutil.disk_usage(arguments.dir).free
     if free < needed:
         sys.exit(f"{arguments.dir} has {free / GIB:.0f} GiB free, this needs {needed / GIB:.0f}")
     scratch.mkdir()
     clusters = [None, None]
+    sized = ["--device-size", f"{arguments.written_mib}MiB"] if arguments.written_mib else []
     try:
         with open(scratch / "raw.img", "wb") as raw:
             raw.truncate(SIZE)
         if program != "none":
-            clusters[0] = Cluster(program, scratch)
+            clusters[0] = Cluster(program, scratch, *sized)
             # Only on demand: six more processes take part of the machine even when they rest.
             if PROCESSES in (arguments.targets or ""):
-                clusters[1] = Processes(program, scratch)
-        bench = Bench(make_targets(arguments, scratch, *clusters), jobs, seconds, Disk(scratch / "rest.img"))
+                clusters[1] = Processes(program, scratch, *sized)
+        bench = Bench(make_targets(arguments, scratch, *clusters), jobs, seconds, Disk(scratch / "rest.img"), bool(sized))
         for number in range(rounds):
             say(f"round {number + 1} of {rounds}")
             bench.round(number)
