@@ -148,7 +148,7 @@ power losses of single nodes, lost nodes, blackout";
         (RowRule::WaitForUnits, "large=1 pc=2"),
         (RowRule::PowerForgets, "large=1 power=1 pc=1"),
         (RowRule::OwnBand, "large=1 pc=2"),
-        (RowRule::Superseded, "large=1 small=1 pc=2"),
+        (RowRule::Superseded, "large=1 small=1 pc=1 lost=1"),
         (RowRule::AbsentIsSkipped, "large=1 small=1"),
         (RowRule::SameVersion, "large=1 small=1 again=1"),
     ];

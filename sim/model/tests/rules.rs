@@ -11,7 +11,7 @@ use xsan_model::tier::Tier;
 use xsan_model::volume::Volume;
 
 /// More than any search here needs; one that gets there has bounds that are too wide.
-const STATES_MAX: usize = 1_500_000;
+const STATES_MAX: usize = 2_000_000;
 
 fn every_rule_is_needed<M: Ruled>() {
     for rule in M::Rule::ALL {
