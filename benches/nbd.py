@@ -664,7 +664,7 @@ def measure_all(arguments):
     # The volumes of a read phase at the same time (1.5x, 3x and the raw file), and what a job of 1M writes adds.
     needed = int(USED * (1.5 + 3 + 1) + seconds * 2.5 * GIB) if program != "none" else USED + GIB
     # Two clusters of six devices at most.
-    needed += 12 * (arguments.written_mib or 0) << 20
+    needed += 12 * ((arguments.written_mib or 0) << 20)
     free = shutil.disk_usage(arguments.dir).free
     if free < needed:
         sys.exit(f"{arguments.dir} has {free / GIB:.0f} GiB free, this needs {needed / GIB:.0f}")

@@ -314,11 +314,12 @@ impl VolumeManager {
             config.tuning.reconcile_after = ASK_AFTER;
         }
         let began = self.0.env.now();
+        let opening = Volume::open_telling(config, self.watch_take_over(id));
         let volume = tokio::select! {
             biased;
             // A take-over may end anywhere: the next owner begins again.
             _ = closing.wait_for(|&closing| closing) => return Err(ClusterError::Closing),
-            opened = Volume::open_telling(config, self.watch_take_over(id)) => opened.map_err(|error| self.not_opened(record, error))?,
+            opened = opening => opened.map_err(|error| self.not_opened(record, error))?,
         };
         tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
         let attached = Arc::new(Attached {
