@@ -591,6 +591,15 @@ async fn health(client: &Client, output: Output) -> Result<(), Failure> {
     if status.problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
+/// What somebody is told who has put a node into maintenance.
+async fn may_be_stopped(client: &Client, name: &str) -> Result<String, Failure> {
+    let outlook: Outlook = client.call(Method::POST, "/v1/what-if", &WhatIf { lose: vec![name.to_owned()] }).await?;
+    Ok(match outlook.survives {
+        Some(true) => format!("node {name} may be stopped; what it holds is not rebuilt meanwhile"),
+        _ => format!("node {name} is in maintenance, but do not stop it yet: {}", outlook.reasons.join("; ")),
+    })
+}
+
 async fn what_if(client: &Client, mut lose: Vec<String>, output: Output) -> Result<(), Failure> {
     lose.sort();
     lose.dedup();
@@ -752,7 +761,7 @@ async fn node(client: &Client, command: NodeCommand, output: Output) -> Result<(
             let path = format!("/v1/nodes/{name}/maintenance");
             let done: Done = client.call(Method::POST, &path, &request).await?;
             let told = match time {
-                Some(_) => format!("node {name} may be stopped; what it holds is not rebuilt meanwhile"),
+                Some(_) => may_be_stopped(client, &name).await?,
                 None => format!("node {name} is in no maintenance any more"),
             };
             output::done(output, &done, &told);

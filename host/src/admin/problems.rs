@@ -90,8 +90,8 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
         return found.0;
     }
     for node in seen.nodes {
-        found.node(node, seen.now_millis);
-        found.devices(node);
+        found.node(node, seen);
+        found.devices(node, seen);
         found.maintenance(node);
         found.damage(node, seen.volumes);
     }
@@ -109,7 +109,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.moves(seen);
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);
-    found.unserved(seen.volumes);
+    found.unserved(seen);
     found.stalls(seen);
     found.lost(seen.volumes);
     found.0
@@ -194,15 +194,31 @@ pub fn in_words(seconds: u64) -> String {
     }
 }
 
-/// What becomes of what a node holds that is away, behind "… is read from the others".
-fn rebuilt(node: &NodeStatus) -> String {
-    match &node.rebuild {
+/// Whether more is away than a pool survives. One without volumes keeps nobody waiting.
+fn is_stalled(pool: &PoolStatus) -> bool {
+    pool.volumes > 0 && pool.worst_down > pool.tolerates
+}
+
+fn is_drained(node: &NodeStatus) -> bool {
+    !node.devices.is_empty() && node.devices.iter().all(|device| device.state == "empty")
+}
+
+/// What becomes of the data of a node, or of its device, while that is away.
+fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
+    if is_drained(node) && !matches!(node.rebuild, Some(Rebuild::Done)) {
+        return "it holds no data".to_owned();
+    }
+    if seen.pools.iter().any(is_stalled) {
+        return "not all data can be read from the others".to_owned();
+    }
+    let rebuilt = match &node.rebuild {
         None => String::new(),
         Some(Rebuild::Waits { seconds }) => format!(", and rebuilt on them in {}", in_words(*seconds)),
         Some(Rebuild::Runs) => ", and is being rebuilt on them".to_owned(),
         Some(Rebuild::Done) => ", which have all of it again".to_owned(),
         Some(Rebuild::ByHand { reason }) => format!(", and not rebuilt by itself: {reason}"),
-    }
+    };
+    format!("what it holds is read from the others{rebuilt}")
 }
 
 impl Found {
@@ -215,9 +231,9 @@ impl Found {
         self.add(code, "warning", subject, message, advice);
     }
 
-    fn node(&mut self, node: &NodeStatus, now_millis: u64) {
+    fn node(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
         let (name, reason) = (node.name.as_str(), &node.reason);
-        let seconds = now_millis.saturating_sub(node.since_millis) / 1000;
+        let seconds = seen.now_millis.saturating_sub(node.since_millis) / 1000;
         match node.state.as_str() {
             _ if serves(node) => {}
             "joining" => {
@@ -227,17 +243,15 @@ impl Found {
                 self.add("NODE_JOINING", severity, name, text, advice);
             }
             "down" => {
-                let rebuilt = rebuilt(node);
-                let text = format!(
-                    "node {name} is down for {seconds} s ({reason}); what it holds is read from the others{rebuilt}"
-                );
+                let text = format!("node {name} is down for {seconds} s ({reason}); {}", fate(node, seen));
+                let is_needless = is_drained(node) || matches!(node.rebuild, Some(Rebuild::Done));
                 // A node that shares this process has no address of its own.
-                let advice = match (node.address.is_empty(), &node.rebuild) {
+                let advice = match (node.address.is_empty(), is_needless) {
                     (true, _) => format!("`xsan node start {name}`"),
-                    (false, Some(Rebuild::Done)) => {
+                    (false, true) => {
                         format!("start it again; if it will not return: `xsan node remove {name}`")
                     }
-                    (false, _) => format!(
+                    (false, false) => format!(
                         "start it again; if it will not return, give its place to another host: `xsan node join TOKEN --replace --name {name}`"
                     ),
                 };
@@ -245,7 +259,8 @@ impl Found {
             }
             state => {
                 let text = format!("node {name} is {state} and does not answer");
-                self.warn("NODE_SILENT", name, text, "look at its host and network; it is called down soon");
+                let soon = if seen.metadata_answers { "; it is called down soon" } else { "" };
+                self.warn("NODE_SILENT", name, text, format!("look at its host and network{soon}"));
             }
         }
     }
@@ -268,7 +283,9 @@ impl Found {
             let (name, time) = (&node.name, in_words(seconds));
             let text = format!("node {name} is in maintenance: what it holds is not rebuilt for {time} after it goes");
             let advice = match serves(node) {
-                true => format!("stop it now; if it stays: `xsan node maintenance {name} --end`"),
+                true => format!(
+                    "stop it if `xsan what-if --lose {name}` allows that; if it stays: `xsan node maintenance {name} --end`"
+                ),
                 false => format!("start it again; to have its data rebuilt now: `xsan node maintenance {name} --end`"),
             };
             self.add("NODE_MAINTENANCE", "notice", name, text, advice);
@@ -295,7 +312,7 @@ impl Found {
         self.add("NODE_REMOVED", "error", name, text, advice);
     }
 
-    fn devices(&mut self, node: &NodeStatus) {
+    fn devices(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
         let name = node.name.as_str();
         let why: String = node.unopened.iter().map(|disk| format!("; {}", disk.why)).collect();
         if !why.is_empty() && !node.devices.iter().any(|device| device.missing) {
@@ -304,10 +321,8 @@ impl Found {
             self.warn("DEVICE_MISSING", name, text, advice);
         }
         for missing in node.devices.iter().filter(|device| device.missing) {
-            let (id, rebuilt) = (&missing.id, rebuilt(node));
-            let text = format!(
-                "node {name} does not serve its device {id}{why}; what it holds is read from the others{rebuilt}"
-            );
+            let (id, fate) = (&missing.id, fate(node, seen));
+            let text = format!("node {name} does not serve its device {id}{why}; {fate}");
             let advice =
                 "bring its disk back and say so: `xsan device add PATH`; if it is lost: `xsan device remove DEVICE`";
             self.warn("DEVICE_MISSING", name, text, advice);
@@ -491,17 +506,21 @@ impl Found {
     }
 
     /// Volumes whose server has ended without handing them over.
-    fn unserved(&mut self, volumes: &[VolumeInfo]) {
+    fn unserved(&mut self, seen: &Seen<'_>) {
         let mut groups: BTreeMap<&str, Vec<&VolumeInfo>> = BTreeMap::new();
-        for volume in volumes.iter().filter(|volume| volume.state == "idle" && volume.redundancy == "unchecked") {
+        for volume in seen.volumes.iter().filter(|volume| volume.state == "idle" && volume.redundancy == "unchecked") {
             if let Some(reason) = &volume.reason {
                 groups.entry(reason).or_default().push(volume);
             }
         }
         for (reason, group) in groups {
             let text = format!("{} without a server: {reason}", these(&group));
-            let advice =
-                "guests that connect again are served by any host; those of a lost host must be started elsewhere";
+            let advice = match seen.metadata_answers {
+                true => {
+                    "guests that connect again are served by any host; those of a lost host must be started elsewhere"
+                }
+                false => "bring nodes back: guests that connect are refused until the metadata answers",
+            };
             self.warn("VOLUME_UNSERVED", subject(&group), text, advice);
         }
     }
@@ -512,8 +531,7 @@ impl Found {
             seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining").collect();
         let names: Vec<&str> = away.iter().map(|node| node.name.as_str()).collect();
         let names = names.join(", ");
-        // A pool without volumes keeps nobody waiting.
-        for pool in seen.pools.iter().filter(|pool| pool.volumes > 0 && pool.worst_down > pool.tolerates) {
+        for pool in seen.pools.iter().filter(|pool| is_stalled(pool)) {
             let needed = pool.worst_down - pool.tolerates;
             let text = format!(
                 "pool {}: {names} are away, and it survives the loss of {} {}(s): guests wait until {needed} of them are back",

@@ -137,6 +137,29 @@ async fn a_host_that_dies_with_data_on_its_way_to_it_holds_up_nothing() {
     read_all_back(&mut guest, &ledger, "without four of eight hosts, of which two were given up").await;
 }
 
+#[test]
+fn nobody_is_told_to_stop_a_host_that_the_cluster_cannot_do_without() {
+    let mut hosts = Hosts::started(3);
+    hosts.kill(2);
+    eventually(30, "the warning is given", || {
+        let mut command = std::process::Command::new(xsan_tests::cluster::program());
+        command.arg("--admin").arg(hosts.dir(1).join("admin.sock")).args(["node", "maintenance", "n3", "--for", "5m"]);
+        let told = xsan_tests::cluster::outcome(&mut command);
+        if told.stdout.contains("do not stop it yet: 1 of 3 voters") { Ok(()) } else { Err(told.stdout + &told.stderr) }
+    });
+}
+
+#[test]
+fn a_host_that_was_drained_is_not_missed() {
+    let mut hosts = Hosts::started(5);
+    hosts.ok(1, &["node", "drain", "n5"]);
+    hosts.kill(5);
+    eventually(30, "health says how to forget it", || {
+        let health = hosts.run(1, &["health"]).stdout;
+        if health.contains("xsan node remove n5") { Ok(()) } else { Err(health) }
+    });
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_in_maintenance_is_waited_for_until_it_is_back() {
     let mut hosts = Hosts::started(5);
