@@ -1,0 +1,102 @@
+//! A taker closes the members of the registered journal set, and learns what they have (P10, steps 2 and 3).
+
+use super::Recovery;
+use crate::error::VolumeError;
+use crate::store::{StoreError, StoreResult};
+use futures::future::{FutureExt, join_all};
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::time::Duration;
+use xsan_env::Moment;
+use xsan_types::{ClosedMember, DeviceId, ErrorKind, JournalSet, MemberState};
+
+/// How long other members are waited for when a live one has answered.
+const OTHERS_WITHIN: Duration = Duration::from_millis(100);
+
+/// What the closed members of the registered set say.
+#[derive(Default)]
+pub(super) struct Journal {
+    pub members: Vec<(DeviceId, ClosedMember)>,
+    /// Members that did not answer and were not needed.
+    pub silent: usize,
+    pub first_close: Moment,
+}
+
+impl Recovery<'_> {
+    /// Steps 2 and 3: closes the members of the registered set until one whole member, or all that are not lost, have
+    /// answered.
+    pub(super) async fn close_members(&self, set: &JournalSet, wants_all: bool) -> Result<Journal, VolumeError> {
+        loop {
+            let answers = self.close_each(set, wants_all).await;
+            let mut journal = Journal { first_close: self.config.env.now(), ..Journal::default() };
+            let (mut lost, mut silent) = (0, 0);
+            for (member, answer) in set.members.iter().zip(answers) {
+                match answer {
+                    Ok(closed) => match closed.into_iter().find(|closed| closed.set == set.id) {
+                        Some(closed) => {
+                            journal.members.push((member.device, closed));
+                        }
+                        // The device does not know the set: lost (C3), not an empty log.
+                        None => lost += 1,
+                    },
+                    Err(error) if error.kind() == ErrorKind::Fenced => {
+                        return Err(VolumeError::Fenced(self.register.generation.next()));
+                    }
+                    Err(error) if error.kind() == ErrorKind::NotFound => lost += 1,
+                    Err(_) => silent += 1,
+                }
+            }
+            // The best word first: readers of records ask in this order.
+            journal.silent = silent;
+            journal.members.sort_by_key(|(_, closed)| std::cmp::Reverse(closed.state));
+            let whole = journal.members.first().is_some_and(|(_, closed)| closed.state >= MemberState::Whole);
+            if whole {
+                return Ok(journal);
+            }
+            if silent == 0 {
+                if journal.members.is_empty() {
+                    return Err(VolumeError::JournalLost { lost, members: set.members.len() });
+                }
+                tracing::warn!(
+                    volume = %self.config.id, set = %set.id, lost,
+                    "no journal member is whole after power loss: writes that were not flushed may be gone"
+                );
+                return Ok(journal);
+            }
+            self.wait(format!("{silent} of {} journal members do not answer", set.members.len())).await?;
+        }
+    }
+
+    /// Whether the members that were read say now what they said at the close. One that lost power in between has lost what was
+    /// not flushed, and another one may have to be waited for.
+    pub(super) async fn still_say(&self, journal: &Journal) -> bool {
+        let again = join_all(journal.members.iter().map(|(device, _)| self.close(*device))).await;
+        journal.members.iter().zip(again).all(|((_, before), now)| now.is_ok_and(|now| now.contains(before)))
+    }
+
+    fn close(&self, device: DeviceId) -> StoreResult<Vec<ClosedMember>> {
+        self.config.store.close(device, self.config.id, self.register.generation)
+    }
+
+    /// What each member answers to its close. The host that served the volume has a member, and may be dead. A live member knows how
+    /// far it has written, so what it cannot give is missed. After its answer the others are not waited for long, unless `wants_all`.
+    async fn close_each(&self, set: &JournalSet, wants_all: bool) -> Vec<Result<Vec<ClosedMember>, StoreError>> {
+        let devices = || set.members.iter().map(|member| member.device);
+        let mut answers: Vec<_> = devices().map(|device| Err(StoreError::Unavailable { device })).collect();
+        let close = |(at, device)| self.close(device).map(move |answer| (at, answer));
+        let mut closes: FuturesUnordered<_> = devices().enumerate().map(close).collect();
+        let is_live = |closed: &ClosedMember| closed.set == set.id && closed.state == MemberState::Live;
+        while let Some((at, answer)) = closes.next().await {
+            answers[at] = answer;
+            if !wants_all && answers[at].iter().flatten().any(is_live) {
+                break;
+            }
+        }
+        let others = async {
+            while let Some((at, answer)) = closes.next().await {
+                answers[at] = answer;
+            }
+        };
+        self.config.env.timeout(OTHERS_WITHIN, others).await;
+        answers
+    }
+}
