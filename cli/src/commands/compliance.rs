@@ -55,7 +55,8 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
         _ => {}
     }
     if let Some(pool) = pool.filter(|pool| pool.worst_down > 0 && volume.redundancy != "empty") {
-        return because(State::NotCompliant, format!("a host of pool {} is away: see `xsan health`", pool.name));
+        let (name, away) = (&pool.name, pool.away.join(", "));
+        return because(State::NotCompliant, format!("pool {name} is without {away}: see `xsan health`"));
     }
     if volume.reservation_missed {
         return because(State::NotCompliant, format!("it gets less than is reserved: `xsan explain {}`", volume.name));
@@ -117,7 +118,7 @@ pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> 
             output::table(&header, &[], told.iter().map(row).collect());
         }
     }
-    Ok(())
+    if told.iter().any(|one| one.state == State::NotCompliant) { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 
 fn row(told: &Compliance<'_>) -> Vec<String> {

@@ -8,7 +8,7 @@ use clap::Args;
 use serde::Serialize;
 use std::time::Duration;
 use xsan_env::os;
-use xsan_host::admin::api::{ClusterStatus, DeviceIo, EngineStatus, VolumeInfo};
+use xsan_host::admin::api::{ClusterStatus, DeviceIo, EngineStatus, Problem, VolumeInfo};
 use xsan_host::admin::client::Client;
 
 /// A device is called slow if it takes so many times as long as the middle one of those with writes as large…
@@ -87,7 +87,7 @@ pub(super) async fn run(client: &Client, args: ExplainArgs, output: Output) -> R
     let earlier = before.volumes.iter().find(|one| one.id == volume.id && one.generation == volume.generation);
     let mut found = of_volume(earlier, &volume);
     found.devices = devices(&before, &after);
-    found.findings = findings(&found, &volume);
+    found.findings = stops(&after.problems, &volume).chain(findings(&found, &volume)).collect();
     match output {
         Output::Json => output::json(&found),
         Output::Text => print(&found),
@@ -157,11 +157,19 @@ fn devices(before: &ClusterStatus, after: &ClusterStatus) -> Vec<Device> {
     found
 }
 
+/// What keeps the guests of a volume from being served, in the words of `xsan health`.
+fn stops<'a>(problems: &'a [Problem], volume: &'a VolumeInfo) -> impl Iterator<Item = String> {
+    let concerns_it = |problem: &&Problem| match problem.code.as_str() {
+        "METADATA_SILENT" => true,
+        "POOL_STALLED" | "TIER_SILENT" => problem.subject == volume.pool,
+        "VOLUME_WAITS" | "VOLUME_LOST" | "QUOTA_REACHED" => problem.subject == volume.name,
+        _ => false,
+    };
+    problems.iter().filter(concerns_it).map(|problem| problem.message.clone())
+}
+
 fn findings(found: &Explained, volume: &VolumeInfo) -> Vec<String> {
     let mut told = Vec::new();
-    if let Some(reason) = volume.reason.as_ref().filter(|_| volume.state == "waiting") {
-        told.push(format!("it waits: {reason}"));
-    }
     if found.reads + found.writes == 0 {
         told.push("no guest has had an answer".to_owned());
     }

@@ -97,6 +97,7 @@ enum Command {
     /// Show which volumes guests use most, and how long they wait for reads and writes. Goes on until interrupted.
     Top(top::TopArgs),
     /// Tell whether each volume is as its pool and its policy say: compliant, changing or not compliant, with the reason.
+    /// Exits with 3 if one is not compliant.
     Compliance,
     /// Tell where the time goes that guests wait for a volume: its policy, the gateway, the journal, a slow disk.
     #[command(after_help = "Example:
@@ -334,7 +335,7 @@ enum NodeCommand {
         no_wait: bool,
     },
     /// Say that a node will be away. Volumes with a service address move to others, and what it holds is not rebuilt meanwhile.
-    /// Ends when the others have seen it down and it is up again.
+    /// Ends when the others have seen it down and it is up again. Exits with 3 if the node may not be stopped yet.
     #[command(after_help = "Example:
   xsan node maintenance h2 --for 30m && ssh h2 reboot")]
     Maintenance {
@@ -384,7 +385,7 @@ enum Failure {
     Unhealthy,
 }
 
-/// How `health` ends when there are problems, and `status` while the cluster cannot serve.
+/// How a command ends that was asked whether all is well, and found that it is not (docs/errors.md).
 const UNHEALTHY: u8 = 3;
 
 /// Something that is not so, as the admin API would say it.
@@ -591,13 +592,22 @@ async fn health(client: &Client, output: Output) -> Result<(), Failure> {
     if status.problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-/// What somebody is told who has put a node into maintenance.
-async fn may_be_stopped(client: &Client, name: &str) -> Result<String, Failure> {
-    let outlook: Outlook = client.call(Method::POST, "/v1/what-if", &WhatIf { lose: vec![name.to_owned()] }).await?;
-    Ok(match outlook.survives {
-        Some(true) => format!("node {name} may be stopped; what it holds is not rebuilt meanwhile"),
-        _ => format!("node {name} is in maintenance, but do not stop it yet: {}", outlook.reasons.join("; ")),
-    })
+/// Begins a node's maintenance, or ends it. Scripts stop the node when this has ended well, so it must not if guests would wait.
+async fn maintenance(client: &Client, name: String, time: Option<u32>, output: Output) -> Result<(), Failure> {
+    let request = Maintenance { seconds: time.unwrap_or(0) };
+    let done: Done = client.call(Method::POST, &format!("/v1/nodes/{name}/maintenance"), &request).await?;
+    if time.is_none() {
+        output::done(output, &done, &format!("node {name} is in no maintenance any more"));
+        return Ok(());
+    }
+    let outlook: Outlook = client.call(Method::POST, "/v1/what-if", &WhatIf { lose: vec![name.clone()] }).await?;
+    if outlook.survives == Some(true) {
+        output::done(output, &outlook, &format!("node {name} may be stopped; what it holds is not rebuilt meanwhile"));
+        return Ok(());
+    }
+    let text = format!("node {name} is in maintenance, but do not stop it yet: {}", outlook.reasons.join("; "));
+    output::done(output, &outlook, &text);
+    Err(Failure::Unhealthy)
 }
 
 async fn what_if(client: &Client, mut lose: Vec<String>, output: Output) -> Result<(), Failure> {
@@ -756,16 +766,7 @@ async fn node(client: &Client, command: NodeCommand, output: Output) -> Result<(
             let done: Done = client.call(Method::DELETE, &format!("/v1/nodes/{name}"), &Done {}).await?;
             output::done(output, &done, &format!("node {name} removed"));
         }
-        NodeCommand::Maintenance { name, time, end: _ } => {
-            let request = Maintenance { seconds: time.unwrap_or(0) };
-            let path = format!("/v1/nodes/{name}/maintenance");
-            let done: Done = client.call(Method::POST, &path, &request).await?;
-            let told = match time {
-                Some(_) => may_be_stopped(client, &name).await?,
-                None => format!("node {name} is in no maintenance any more"),
-            };
-            output::done(output, &done, &told);
-        }
+        NodeCommand::Maintenance { name, time, end: _ } => maintenance(client, name, time, output).await?,
         NodeCommand::Drain { name, cancel, no_wait } => moves::drain(client, &name, cancel, no_wait, output).await?,
         NodeCommand::Stop { name, crash } => {
             let path = format!("/v1/nodes/{name}/stop");

@@ -343,7 +343,8 @@ fn volume_state(volume: &VolumeInfo) -> String {
     match volume.redundancy.as_str() {
         "lost" if state == "idle" => "lost".to_owned(),
         "lost" => format!("{state}, has lost data"),
-        "waiting" => "waits for hosts".to_owned(),
+        "waiting" if volume.lacks.is_empty() => "waits for hosts".to_owned(),
+        "waiting" => format!("waits for {}", volume.lacks.join(", ")),
         "unchecked" if state == "idle" && volume.reason.is_some() => "without a server".to_owned(),
         "unchecked" => format!("{state}, being checked"),
         "mending" => format!("{state}, being mended"),

@@ -247,10 +247,13 @@ pub struct PoolStatus {
     pub failure_domain: FailureDomain,
     /// Failure domains that may be lost when all is well.
     pub tolerates: usize,
-    /// Most positions of one placement group whose node is down.
+    /// Most positions of one placement group whose node is down, or whose disk is missing.
     pub worst_down: usize,
-    /// Positions of its placement groups whose node is down.
+    /// All such positions.
     pub positions_down: usize,
+    /// Those nodes and disks, for people.
+    #[serde(default)]
+    pub away: Vec<String>,
     /// All positions.
     pub positions: usize,
     /// Volumes in it.

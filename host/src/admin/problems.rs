@@ -110,7 +110,9 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);
     found.unserved(seen);
-    found.stalls(seen);
+    found.stalled_pools(seen.pools);
+    found.waiting_volumes(seen);
+    found.silent_metadata(seen);
     found.lost(seen.volumes);
     found.0
 }
@@ -159,9 +161,10 @@ fn volume_names(volumes: &[&VolumeInfo]) -> String {
 }
 
 /// What guests notice of a volume that does not go on.
-fn effect(volume: &VolumeInfo, is_refused: bool) -> &'static str {
+fn effect(volume: &VolumeInfo, is_refused: bool, metadata_answers: bool) -> &'static str {
     match (volume.clients, is_refused) {
         (_, true) => "writes are refused",
+        (0, _) if volume.state == "idle" && !metadata_answers => "guests that connect are refused",
         (0, _) => "guests that connect wait",
         (_, false) => "guests wait",
     }
@@ -525,27 +528,30 @@ impl Found {
         }
     }
 
-    /// What makes I/O wait.
-    fn stalls(&mut self, seen: &Seen<'_>) {
-        let away: Vec<&NodeStatus> =
-            seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining").collect();
-        let names: Vec<&str> = away.iter().map(|node| node.name.as_str()).collect();
-        let names = names.join(", ");
-        for pool in seen.pools.iter().filter(|pool| is_stalled(pool)) {
-            let needed = pool.worst_down - pool.tolerates;
+    fn stalled_pools(&mut self, pools: &[PoolStatus]) {
+        for pool in pools.iter().filter(|pool| is_stalled(pool)) {
+            let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.worst_down - pool.tolerates);
             let text = format!(
-                "pool {}: {names} are away, and it survives the loss of {} {}(s): guests wait until {needed} of them are back",
-                pool.name, pool.tolerates, pool.failure_domain
+                "pool {name} is without {away}, and survives the loss of {} {}(s): guests wait for {needed} to come back",
+                pool.tolerates, pool.failure_domain
             );
-            let advice = "bring nodes back: nothing is lost by waiting";
-            self.add("POOL_STALLED", "error", &pool.name, text, advice);
+            self.add("POOL_STALLED", "error", name, text, "bring them back: nothing is lost by waiting");
         }
-        let waits = |volume: &&VolumeInfo| volume.state == "waiting" || volume.redundancy == "waiting";
+    }
+
+    fn waiting_volumes(&mut self, seen: &Seen<'_>) {
+        let away = seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining");
+        let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
+        let names = away.join(", ");
+        // One without a reason of its own waits with its pool, and that is told once for all of them.
+        let waits = |volume: &&VolumeInfo| {
+            volume.state == "waiting" || volume.redundancy == "waiting" && volume.reason.is_some()
+        };
         for volume in seen.volumes.iter().filter(waits) {
             let reason = volume.reason.as_deref().unwrap_or("too few nodes");
             let lacks_room = reason == StoreError::NoSpace.to_string();
             let refuses = |pool: &PoolStatus| pool.name == volume.pool && pool.on_full == OnFull::Error;
-            let effect = effect(volume, lacks_room && seen.pools.iter().any(refuses));
+            let effect = effect(volume, lacks_room && seen.pools.iter().any(refuses), seen.metadata_answers);
             let waits_for_nodes = !away.is_empty() && !lacks_room;
             let text = match waits_for_nodes {
                 false => format!("volume {}: {effect}: {reason}", volume.name),
@@ -554,6 +560,9 @@ impl Found {
             let advice = match (lacks_room, waits_for_nodes) {
                 (true, _) => &more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
                 (false, true) => "bring nodes back: requests go on by themselves",
+                (false, false) if !volume.lacks.is_empty() && volume.redundancy == "waiting" => {
+                    "bring the missing disks back: requests go on by themselves"
+                }
                 (false, false)
                     if seen.tiers.iter().any(|tier| tier.pool == volume.pool && !tier.troubles.is_empty()) =>
                 {
@@ -565,9 +574,13 @@ impl Found {
             };
             self.add("VOLUME_WAITS", "error", &volume.name, text, advice);
         }
+    }
+
+    fn silent_metadata(&mut self, seen: &Seen<'_>) {
         if !seen.metadata_answers {
             let text = "the metadata does not answer: too few of its voters are up; what is told here may be old";
-            let advice = "bring nodes back: served volumes go on unless a host of their journal is lost, and nothing can be moved or made until then";
+            let advice = "bring nodes back: served volumes go on unless a host of their journal is lost; \
+                          the others cannot be opened, and nothing can be moved or made";
             self.add("METADATA_SILENT", "error", "metadata", text.to_owned(), advice);
         }
     }

@@ -9,7 +9,6 @@ use super::jobs;
 use super::problems::{self, Filling, Seen};
 use super::snapshots::SetSchedule;
 use crate::moves::carry::CarryReport;
-use crate::moves::maps::answers;
 use crate::repair::absence;
 use crate::repair::condition::{Condition, Fault, Known};
 use crate::repair::what_if::{lacking, most_of_a_group};
@@ -19,7 +18,7 @@ use crate::serving::export::KeptOut;
 use crate::serving::schedule::late_by;
 use crate::storage::room::Room;
 use crate::{Cluster, Facts};
-use raft_meta::{Job, NodeState, Schedule};
+use raft_meta::{Job, Schedule};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xsan_placement::DeviceState;
@@ -306,14 +305,10 @@ fn pool_room(room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> 
 
 fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms: &[Room]) -> Vec<PoolStatus> {
     let view = &facts.view;
-    let is_lost =
-        |node: &NodeFacts| node.report.is_none() || !(answers(node.state) || node.state == NodeState::Joining);
-    let away: Vec<&NodeFacts> = facts.nodes.iter().filter(|node| is_lost(node)).collect();
-    let lost: BTreeSet<DeviceId> = away.iter().flat_map(|node| view.devices_of(node.id)).map(|one| one.id).collect();
     let status = |(pool, room): (&raft_meta::Pool, &Room)| {
-        let own = view.volumes_in(pool.id);
+        let away = away_of(facts, pool);
         // Who lacks anything counts as lost until it has it.
-        let lacking = lacking(known, own, &(&lost | &away_of(facts, pool)));
+        let lacking = lacking(known, view.volumes_in(pool.id), &away);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let leaves = |volume: &&VolumeInfo| {
             volume.pool_move.as_ref().is_some_and(|told| told.from.iter().any(|from| from == pool.name.as_str()))
@@ -325,28 +320,20 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
         let is_spent = view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume));
         let worst = if is_spent { tolerates } else { most_of_a_group(pool, &lacking) };
         let is_known = with_leaving.iter().all(|volume| volume.redundancy != "unchecked");
-        let names = away.iter().filter(|node| view.devices_of(node.id).any(|one| pool.table.holds(one.id)));
-        let names: Vec<&str> = names.filter_map(|node| Some(view.node(node.id)?.name.as_str())).collect();
         PoolStatus {
             name: pool.name.as_str().to_owned(),
             scheme: pool.scheme,
             placement_groups: pool.table.positions.len(),
             failure_domain: pool.failure_domain,
             tolerates,
-            worst_down: most_of_a_group(pool, &lost),
-            positions_down: pool
-                .table
-                .positions
-                .iter()
-                .flatten()
-                .flatten()
-                .filter(|device| lost.contains(device))
-                .count(),
+            worst_down: most_of_a_group(pool, &away),
+            positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),
+            away: names_of_away(facts, &away),
             positions: pool.table.positions.iter().flatten().count(),
             volumes: own.len(),
             // More than is left when what is known is lost cannot be found by a check.
             survives: (is_known || worst >= tolerates).then(|| tolerates.saturating_sub(worst)),
-            state: pool_state(&names, &with_leaving, with_leaving.len() - own.len()),
+            state: pool_state(&names_of_away(facts, &away), &with_leaving, with_leaving.len() - own.len()),
             on_full: view.on_full(pool.id),
             policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
@@ -357,11 +344,12 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
 }
 
 /// How a pool is, for people.
-fn pool_state(away: &[&str], volumes: &[&VolumeInfo], leaving: usize) -> String {
+fn pool_state(away: &[String], volumes: &[&VolumeInfo], leaving: usize) -> String {
     let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
     let of_all = |some: usize, what: &str| format!("{some} of {} volumes {what}", volumes.len());
     match (count("lost"), away, count("mending"), count("unchecked")) {
         (lost @ 1.., ..) => of_all(lost, "lost"),
+        (_, [_, ..], ..) if count("waiting") > 0 => format!("waits for {}", away.join(", ")),
         (_, [_, ..], ..) => format!("without {}", away.join(", ")),
         (_, _, 0, _) if count("lacking") > 0 => "without a disk".to_owned(),
         (_, _, some @ 1.., _) => of_all(some, "being mended"),
@@ -377,26 +365,62 @@ pub fn unix_uri(name: &str, socket: &std::path::Path) -> String {
     format!("nbd+unix:///{name}?socket={}", socket.display())
 }
 
-/// A volume's redundancy in a word, and the nodes that lack parts of it. `away`: devices of its pool that nobody can read.
+/// What is away of the pools that a volume has data in.
+#[derive(Default)]
+struct Away {
+    /// Devices that nobody can read.
+    devices: BTreeSet<DeviceId>,
+    /// They are more than one of the pools survives.
+    is_too_much: bool,
+}
+
+impl Away {
+    fn of(facts: &Facts, pool: &raft_meta::Pool) -> Self {
+        let devices = away_of(facts, pool);
+        Self { is_too_much: most_of_a_group(pool, &devices) > pool.scheme.tolerates(), devices }
+    }
+
+    fn and(self, other: &Self) -> Self {
+        Self { devices: &self.devices | &other.devices, is_too_much: self.is_too_much || other.is_too_much }
+    }
+}
+
+/// A volume's redundancy in a word, and the devices that lack parts of it.
 fn redundancy(
-    facts: &Facts,
-    known: &Known<'_>,
     condition: &Condition,
-    away: &BTreeSet<DeviceId>,
-) -> (&'static str, Vec<String>) {
-    let is_mending = |lacks: &BTreeSet<DeviceId>| lacks.is_empty() || lacks.iter().any(|one| known.is_present(*one));
-    let (told, devices) = match condition {
-        Condition::Blank => ("empty", BTreeSet::new()),
-        Condition::Unchecked => ("unchecked", BTreeSet::new()),
-        Condition::Closed(fault) => (if fault.is_lost { "lost" } else { "waiting" }, BTreeSet::new()),
-        Condition::Whole if away.is_empty() => ("whole", BTreeSet::new()),
-        Condition::Whole => ("lacking", away.clone()),
-        Condition::Lacks(lacks) if is_mending(lacks) => ("mending", lacks.clone()),
-        Condition::Lacks(lacks) => ("lacking", lacks | away),
+    away: Away,
+    is_present: impl Fn(DeviceId) -> bool,
+) -> (&'static str, BTreeSet<DeviceId>) {
+    // Until its owner has asked who lacks the parts, they are taken for those of the devices that are away.
+    let is_mending = |lacks: &BTreeSet<DeviceId>| match lacks.is_empty() {
+        true => away.devices.is_empty(),
+        false => lacks.iter().copied().any(is_present),
     };
+    match condition {
+        Condition::Blank => ("empty", BTreeSet::new()),
+        Condition::Closed(fault) if fault.is_lost => ("lost", BTreeSet::new()),
+        _ if away.is_too_much => ("waiting", away.devices),
+        Condition::Closed(_) => ("waiting", BTreeSet::new()),
+        Condition::Unchecked => ("unchecked", BTreeSet::new()),
+        Condition::Whole if away.devices.is_empty() => ("whole", BTreeSet::new()),
+        Condition::Whole => ("lacking", away.devices),
+        Condition::Lacks(lacks) if is_mending(lacks) => ("mending", lacks.clone()),
+        Condition::Lacks(lacks) => ("lacking", lacks | &away.devices),
+    }
+}
+
+/// The nodes of these devices, each once.
+fn names_of_nodes(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
     let node = |device: &DeviceId| facts.view.node(facts.view.devices.get(device)?.node);
     let nodes: BTreeSet<String> = devices.iter().filter_map(node).map(|node| node.name.to_string()).collect();
-    (told, nodes.into_iter().collect())
+    nodes.into_iter().collect()
+}
+
+/// Devices that are away, for people: `n2`, or `a disk of n3` if its node answers.
+fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
+    let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device));
+    let disks = names_of_nodes(facts, &missing).into_iter().map(|node| format!("a disk of {node}"));
+    names_of_nodes(facts, &silent).into_iter().chain(disks).collect()
 }
 
 /// Devices that have a position in a pool, and that nobody can read.
@@ -438,7 +462,7 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
 fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<VolumeInfo> {
     let view = &facts.view;
     let socket = facts.dir.join("nbd.sock");
-    let away: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, away_of(facts, pool))).collect();
+    let away: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, Away::of(facts, pool))).collect();
     let info = |volume: &raft_meta::Volume| {
         let name = volume.name.as_str().to_owned();
         // What is only looked after is nobody's.
@@ -446,8 +470,8 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
         let waits = take_over_fault(facts, volume).filter(|_| !known.is_served(volume));
         let condition = waits.map_or_else(|| known.condition(volume), Condition::Closed);
         let space = known.space(volume);
-        let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).flatten().copied().collect();
-        let (redundancy, lacks) = redundancy(facts, known, &condition, &away);
+        let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).fold(Away::default(), Away::and);
+        let (redundancy, lacks) = redundancy(&condition, away, |device| known.is_present(device));
         let server = facts.nodes.iter().find(|node| {
             node.report
                 .as_ref()
@@ -489,7 +513,7 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
                 None => idle_because(facts, known, volume, &condition),
             },
             redundancy: redundancy.to_owned(),
-            lacks,
+            lacks: names_of_nodes(facts, &lacks),
             node: server
                 .filter(|node| !node.address.is_empty())
                 .and_then(|node| view.node(node.id))
@@ -552,4 +576,34 @@ fn counters(facts: &Facts) -> ProcessCounters {
         sums.corrupt_found += told.corrupt_found;
     }
     sums
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn told(condition: &Condition, away: &[u128], is_too_much: bool) -> (&'static str, Vec<u128>) {
+        let devices: BTreeSet<DeviceId> = away.iter().copied().map(DeviceId).collect();
+        let is_present = |device: DeviceId| !away.contains(&device.0);
+        let (word, lacks) = redundancy(condition, Away { devices, is_too_much }, is_present);
+        (word, lacks.into_iter().map(|device| device.0).collect())
+    }
+
+    #[test]
+    fn parts_are_not_said_to_be_filled_in_when_their_device_may_be_away() {
+        let not_asked = Condition::Lacks(BTreeSet::new());
+        assert_eq!(told(&not_asked, &[3], false), ("lacking", vec![3]));
+        assert_eq!(told(&not_asked, &[], false), ("mending", vec![]));
+        assert_eq!(told(&Condition::Lacks([DeviceId(2)].into()), &[3], false), ("mending", vec![2]));
+    }
+
+    #[test]
+    fn every_volume_with_data_waits_when_more_is_away_than_its_pool_survives() {
+        for condition in [Condition::Whole, Condition::Unchecked, Condition::Lacks([DeviceId(4)].into())] {
+            assert_eq!(told(&condition, &[1, 2], true), ("waiting", vec![1, 2]), "{condition:?}");
+        }
+        assert_eq!(told(&Condition::Blank, &[1, 2], true).0, "empty");
+        let lost = Condition::Closed(Fault { is_lost: true, why: String::new() });
+        assert_eq!(told(&lost, &[1, 2], true).0, "lost");
+    }
 }

@@ -59,8 +59,9 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
         let mut guest = hosts.connect(1, volume).await.expect("the volume is served");
         read_all_back(&mut guest, ledger, "without three hosts, of which one was replaced by the others").await;
     }
-    let compliance = hosts.ok(1, &["compliance"]);
-    assert!([0, 1].iter().all(|at| compliance[at]["state"] == "not_compliant"), "{compliance}");
+    let compliance = hosts.run(1, &["compliance"]);
+    assert!([0, 1].iter().all(|at| compliance.json()[at]["state"] == "not_compliant"), "{}", compliance.stdout);
+    assert_eq!(compliance.code, 3);
     eventually(60, "it is told why these two are not rebuilt", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("more than one node is away") => Ok(()),
         told => Err(told),
@@ -147,6 +148,41 @@ fn nobody_is_told_to_stop_a_host_that_the_cluster_cannot_do_without() {
         let told = xsan_tests::cluster::outcome(&mut command);
         if told.stdout.contains("do not stop it yet: 1 of 3 voters") { Ok(()) } else { Err(told.stdout + &told.stderr) }
     });
+    // The example of its help reboots the host if this ends with 0.
+    let told = hosts.run(1, &["node", "maintenance", "n3", "--for", "5m"]);
+    assert_eq!((told.code, &told.json()["survives"]), (3, &false.into()), "{}", told.stdout);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
+    let mut hosts = Hosts::started(3);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
+    let ledger = Arc::new(Mutex::new(Ledger::new(64 << 20)));
+    write_some(hosts.dir(1), "vm1", &ledger, &mut Random::of_test(), 1, 16 << 20).await;
+    hosts.wait_until_whole(1, 60);
+    for node in [2, 3] {
+        hosts.kill(node);
+        std::fs::rename(hosts.dir(node).join("device.img"), hosts.dir(node).join("aside")).expect("put aside");
+        hosts.restart(node);
+    }
+    let without = "without a disk of n2, a disk of n3";
+    eventually(60, "health names the disks", || match hosts.run(1, &["health"]).stdout {
+        told if told.contains("POOL_STALLED") && told.contains(without) && !told.contains("NODE_") => Ok(()),
+        told => Err(told),
+    });
+    let status = hosts.run(1, &["status"]);
+    assert_eq!(status.code, 3, "{}", status.stdout);
+    assert_eq!(status.json()["pools"][0]["state"], "waits for a disk of n2, a disk of n3");
+    assert_eq!(status.json()["volumes"][0]["redundancy"], "waiting");
+    let explained = hosts.ok(1, &["explain", "vm1", "--for", "1s"]);
+    assert!(explained["findings"][0].as_str().is_some_and(|first| first.contains(without)), "{explained}");
+
+    for node in [2, 3] {
+        std::fs::rename(hosts.dir(node).join("aside"), hosts.dir(node).join("device.img")).expect("brought back");
+    }
+    hosts.wait_until_whole(1, 90);
+    let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
+    read_all_back(&mut guest, &ledger, "with both disks back").await;
 }
 
 #[test]
@@ -164,13 +200,19 @@ fn a_host_that_was_drained_is_not_missed() {
 async fn a_host_in_maintenance_is_waited_for_until_it_is_back() {
     let mut hosts = Hosts::started(5);
     hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "1s"]);
+    let begins = |hosts: &Hosts| {
+        eventually(60, "it may be stopped", || match hosts.run(1, &["node", "maintenance", "n4", "--for", "30m"]) {
+            told if told.code == 0 => Ok(()),
+            told => Err(told.stdout + &told.stderr),
+        });
+    };
     let ends = |hosts: &Hosts| {
         eventually(60, "it is back", || match &node(hosts, "n4") {
             back if back["state"] == "up" && back["maintenance_seconds"] == Value::Null => Ok(()),
             back => Err(back.to_string()),
         });
     };
-    hosts.ok(1, &["node", "maintenance", "n4", "--for", "30m"]);
+    begins(&hosts);
     hosts.kill(4);
     eventually(60, "it is waited for", || match &node(&hosts, "n4")["rebuild"] {
         rebuild if rebuild["state"] == "waits" && rebuild["seconds"].as_u64() > Some(1000) => Ok(()),
@@ -179,7 +221,7 @@ async fn a_host_in_maintenance_is_waited_for_until_it_is_back() {
     hosts.restart(4);
     ends(&hosts);
     // So quick that nobody calls it down.
-    hosts.ok(1, &["node", "maintenance", "n4", "--for", "30m"]);
+    begins(&hosts);
     hosts.kill(4);
     hosts.restart(4);
     ends(&hosts);

@@ -67,7 +67,7 @@ async fn a_volume_becomes_as_its_policy_says() {
     assert_eq!((&made["pool"], &made["ack"]), (&"replica-3".into(), &"persisted".into()));
     cluster.ok(&["volume", "set", "vm1", "--policy", "safe"]);
     let is_compliant = || {
-        let told = cluster.ok(&["compliance"])[0].clone();
+        let told = cluster.run(&["compliance"]).json()[0].clone();
         if told["state"] == "compliant" && told["pool"] == "replica-3" { Ok(()) } else { Err(told.to_string()) }
     };
     eventually(120, "the volume is as its policy says", is_compliant);

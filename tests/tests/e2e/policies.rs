@@ -113,7 +113,7 @@ async fn guests_of_other_hosts_give_way_to_a_reservation_and_one_that_cannot_be_
         if health.contains("RESERVATION_MISSED") && health.contains("vm1") { Ok(()) } else { Err(health) }
     });
     assert!(gave_way() > 0);
-    assert_eq!(hosts.ok(3, &["compliance"])[0]["state"], "not_compliant");
+    assert_eq!(hosts.run(3, &["compliance"]).json()[0]["state"], "not_compliant");
 
     hosts.ok(1, &["policy", "set", "gold", "--min-iops", "none", "--max-iops", "10"]);
     eventually(30, "nobody gives way any more", || {
