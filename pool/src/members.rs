@@ -157,9 +157,14 @@ pub(crate) fn list(
     })
 }
 
-/// Starts a call on every node and waits for all of them. What fails is only noted: none of these calls is owed (P2, P7).
-fn tell_all(view: &View, what: &'static str, start: impl Fn(&Arc<dyn NodeApi>) -> NodeResult<()>) -> StoreResult<()> {
-    let answers: Vec<NodeResult<()>> = view.nodes.iter().map(start).collect();
+/// Starts a call on every node and waits for those that are up. What fails is only noted: none of these calls is owed (P2, P7).
+fn tell_all(
+    shared: &Arc<Shared>,
+    what: &'static str,
+    start: impl Fn(&Arc<dyn NodeApi>) -> NodeResult<()>,
+) -> StoreResult<()> {
+    let tell = |node: &Arc<dyn NodeApi>| unless_down(Arc::clone(shared), Arc::clone(node), start(node));
+    let answers: Vec<_> = shared.view().nodes.iter().map(tell).collect();
     Box::pin(async move {
         for answer in futures::future::join_all(answers).await {
             if let Err(error) = answer {
@@ -170,10 +175,21 @@ fn tell_all(view: &View, what: &'static str, start: impl Fn(&Arc<dyn NodeApi>) -
     })
 }
 
-pub(crate) fn delete(view: &View, segments: &[SegmentName]) -> StoreResult<()> {
-    tell_all(view, "delete", |node| node.delete_segments(segments.to_vec()))
+/// A node's answer, or `Unavailable` once the map has none of its devices up. One whose disk hangs takes calls, and answers none.
+async fn unless_down(shared: Arc<Shared>, node: Arc<dyn NodeApi>, answer: NodeResult<()>) -> Result<(), NodeError> {
+    let mut changes = shared.changes();
+    let down = async { while shared.view().is_up(&node) && changes.changed().await.is_ok() {} };
+    tokio::select! {
+        biased;
+        answer = answer => answer,
+        () = down => Err(NodeError::Unavailable),
+    }
 }
 
-pub(crate) fn registered(view: &View, register: RegisterView) -> StoreResult<()> {
-    tell_all(view, "registered", |node| node.registered(register))
+pub(crate) fn delete(shared: &Arc<Shared>, segments: &[SegmentName]) -> StoreResult<()> {
+    tell_all(shared, "delete", |node| node.delete_segments(segments.to_vec()))
+}
+
+pub(crate) fn registered(shared: &Arc<Shared>, register: RegisterView) -> StoreResult<()> {
+    tell_all(shared, "registered", |node| node.registered(register))
 }

@@ -350,7 +350,7 @@ impl SegmentStore for Pool {
         if view.deleted {
             bucket::forget(&self.shared, view.volume);
         }
-        members::registered(&self.shared.view(), view)
+        members::registered(&self.shared, view)
     }
 
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
@@ -373,7 +373,7 @@ impl SegmentStore for Pool {
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
-        let deleted = members::delete(&self.shared.view(), &segments);
+        let deleted = members::delete(&self.shared, &segments);
         bucket::delete(&self.shared, segments);
         deleted
     }
@@ -395,7 +395,7 @@ impl SegmentStore for Pool {
     }
 
     fn free_shards(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
-        members::delete(&self.shared.view(), &segments)
+        members::delete(&self.shared, &segments)
     }
 
     fn list_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {

@@ -257,10 +257,14 @@ impl View {
         self.devices_of(group).any(|device| devices.contains(&device))
     }
 
-    /// Each node with a device that is up, once.
+    /// Whether a node has a device that is up.
+    pub(crate) fn is_up(&self, node: &Arc<dyn NodeApi>) -> bool {
+        self.links.iter().any(|link| link.up && Arc::ptr_eq(&link.node, node))
+    }
+
+    /// Each such node, once.
     pub(crate) fn nodes_up(&self) -> Vec<&Arc<dyn NodeApi>> {
-        let is_up = |node: &&Arc<dyn NodeApi>| self.links.iter().any(|link| link.up && Arc::ptr_eq(&link.node, node));
-        self.nodes.iter().filter(is_up).collect()
+        self.nodes.iter().filter(|node| self.is_up(node)).collect()
     }
 
     /// The device of a position if it is up.

@@ -161,7 +161,7 @@ fn devices(before: &ClusterStatus, after: &ClusterStatus) -> Vec<Device> {
 fn stops<'a>(problems: &'a [Problem], volume: &'a VolumeInfo) -> impl Iterator<Item = String> {
     let concerns_it = |problem: &&Problem| match problem.code.as_str() {
         "METADATA_SILENT" => true,
-        "POOL_STALLED" | "TIER_SILENT" => problem.subject == volume.pool,
+        "POOL_STALLED" | "TIER_SILENT" => volume.has_data_in(&problem.subject),
         "VOLUME_WAITS" | "VOLUME_LOST" | "QUOTA_REACHED" => problem.subject == volume.name,
         _ => false,
     };

@@ -369,7 +369,7 @@ pub struct VolumeInfo {
     /// Why it waits, or cannot be served.
     pub reason: Option<String>,
     /// Whether every host has its part of it: `empty` (there is nothing of it), `whole`, `unchecked` (it is being checked), `mending` (what is
-    /// missing is being filled in), `lacking` (until hosts return), `waiting` (it cannot be served until then) or `lost`.
+    /// missing is being filled in), `lacking` (until hosts return), `waiting` (requests that need them wait) or `lost`.
     #[serde(default)]
     pub redundancy: String,
     /// Nodes that lack parts of it.
@@ -403,6 +403,14 @@ pub struct VolumeInfo {
     /// It has lately got less than its policy reserves, though all others gave way.
     #[serde(default)]
     pub reservation_missed: bool,
+}
+
+impl VolumeInfo {
+    /// Whether a pool is its own, or one that it moves out of.
+    #[must_use]
+    pub fn has_data_in(&self, pool: &str) -> bool {
+        self.pool == pool || self.pool_move.iter().flat_map(|told| &told.from).any(|from| from == pool)
+    }
 }
 
 /// How long guests waited for what was answered. The time for which a policy held requests back is not in it.

@@ -110,7 +110,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);
     found.unserved(seen);
-    found.stalled_pools(seen.pools);
+    found.stalled_pools(seen);
     found.waiting_volumes(seen);
     found.silent_metadata(seen);
     found.lost(seen.volumes);
@@ -198,8 +198,8 @@ pub fn in_words(seconds: u64) -> String {
 }
 
 /// Whether more is away than a pool survives. One without volumes keeps nobody waiting.
-fn is_stalled(pool: &PoolStatus) -> bool {
-    pool.volumes > 0 && pool.worst_down > pool.tolerates
+fn is_stalled(pool: &PoolStatus, volumes: &[VolumeInfo]) -> bool {
+    pool.worst_down > pool.tolerates && volumes.iter().any(|volume| volume.has_data_in(&pool.name))
 }
 
 fn is_drained(node: &NodeStatus) -> bool {
@@ -211,7 +211,7 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if is_drained(node) && !matches!(node.rebuild, Some(Rebuild::Done)) {
         return "it holds no data".to_owned();
     }
-    if seen.pools.iter().any(is_stalled) {
+    if seen.pools.iter().any(|pool| is_stalled(pool, seen.volumes)) {
         return "not all data can be read from the others".to_owned();
     }
     let rebuilt = match &node.rebuild {
@@ -528,14 +528,20 @@ impl Found {
         }
     }
 
-    fn stalled_pools(&mut self, pools: &[PoolStatus]) {
-        for pool in pools.iter().filter(|pool| is_stalled(pool)) {
+    fn stalled_pools(&mut self, seen: &Seen<'_>) {
+        for pool in seen.pools.iter().filter(|pool| is_stalled(pool, seen.volumes)) {
             let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.worst_down - pool.tolerates);
             let text = format!(
                 "pool {name} is without {away}, and survives the loss of {} {}(s): guests wait for {needed} to come back",
                 pool.tolerates, pool.failure_domain
             );
-            self.add("POOL_STALLED", "error", name, text, "bring them back: nothing is lost by waiting");
+            self.add(
+                "POOL_STALLED",
+                "error",
+                name,
+                text,
+                "bring back those that can return: nothing is lost by waiting",
+            );
         }
     }
 

@@ -306,14 +306,12 @@ fn pool_room(room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> 
 fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms: &[Room]) -> Vec<PoolStatus> {
     let view = &facts.view;
     let status = |(pool, room): (&raft_meta::Pool, &Room)| {
-        let away = away_of(facts, pool);
+        let Away { devices: away, is_too_much } = Away::of(facts, pool);
+        let names = names_of_away(facts, &away);
         // Who lacks anything counts as lost until it has it.
         let lacking = lacking(known, view.volumes_in(pool.id), &away);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
-        let leaves = |volume: &&VolumeInfo| {
-            volume.pool_move.as_ref().is_some_and(|told| told.from.iter().any(|from| from == pool.name.as_str()))
-        };
-        let with_leaving: Vec<&VolumeInfo> = own.iter().copied().chain(volumes.iter().filter(leaves)).collect();
+        let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
         let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
         let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
         let tolerates = pool.scheme.tolerates();
@@ -328,12 +326,12 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
             tolerates,
             worst_down: most_of_a_group(pool, &away),
             positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),
-            away: names_of_away(facts, &away),
             positions: pool.table.positions.iter().flatten().count(),
             volumes: own.len(),
             // More than is left when what is known is lost cannot be found by a check.
             survives: (is_known || worst >= tolerates).then(|| tolerates.saturating_sub(worst)),
-            state: pool_state(&names_of_away(facts, &away), &with_leaving, with_leaving.len() - own.len()),
+            state: pool_state(&names, is_too_much, &with_leaving, with_leaving.len() - own.len()),
+            away: names,
             on_full: view.on_full(pool.id),
             policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
@@ -344,12 +342,12 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
 }
 
 /// How a pool is, for people.
-fn pool_state(away: &[String], volumes: &[&VolumeInfo], leaving: usize) -> String {
+fn pool_state(away: &[String], is_too_much: bool, volumes: &[&VolumeInfo], leaving: usize) -> String {
     let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
     let of_all = |some: usize, what: &str| format!("{some} of {} volumes {what}", volumes.len());
     match (count("lost"), away, count("mending"), count("unchecked")) {
         (lost @ 1.., ..) => of_all(lost, "lost"),
-        (_, [_, ..], ..) if count("waiting") > 0 => format!("waits for {}", away.join(", ")),
+        _ if is_too_much && !volumes.is_empty() => format!("waits for {}", away.join(", ")),
         (_, [_, ..], ..) => format!("without {}", away.join(", ")),
         (_, _, 0, _) if count("lacking") > 0 => "without a disk".to_owned(),
         (_, _, some @ 1.., _) => of_all(some, "being mended"),
@@ -365,10 +363,10 @@ pub fn unix_uri(name: &str, socket: &std::path::Path) -> String {
     format!("nbd+unix:///{name}?socket={}", socket.display())
 }
 
-/// What is away of the pools that a volume has data in.
+/// What is away of a pool, or of all that a volume has data in.
 #[derive(Default)]
 struct Away {
-    /// Devices that nobody can read.
+    /// Devices that have a position, and that nobody can read.
     devices: BTreeSet<DeviceId>,
     /// They are more than one of the pools survives.
     is_too_much: bool,
@@ -376,7 +374,8 @@ struct Away {
 
 impl Away {
     fn of(facts: &Facts, pool: &raft_meta::Pool) -> Self {
-        let devices = away_of(facts, pool);
+        let all = facts.view.devices.keys().copied();
+        let devices = all.filter(|device| is_away(facts, *device) && pool.table.holds(*device)).collect();
         Self { is_too_much: most_of_a_group(pool, &devices) > pool.scheme.tolerates(), devices }
     }
 
@@ -421,11 +420,6 @@ fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
     let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device));
     let disks = names_of_nodes(facts, &missing).into_iter().map(|node| format!("a disk of {node}"));
     names_of_nodes(facts, &silent).into_iter().chain(disks).collect()
-}
-
-/// Devices that have a position in a pool, and that nobody can read.
-fn away_of(facts: &Facts, pool: &raft_meta::Pool) -> BTreeSet<DeviceId> {
-    facts.view.devices.keys().copied().filter(|device| is_away(facts, *device) && pool.table.holds(*device)).collect()
 }
 
 fn closed_because(condition: &Condition) -> Option<String> {

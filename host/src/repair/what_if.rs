@@ -41,7 +41,9 @@ fn is_there(node: &NodeFacts) -> bool {
 pub fn outlook(facts: &Facts, lost: &BTreeSet<NodeId>) -> Outlook {
     let view = &facts.view;
     let gone = facts.nodes.iter().filter(|node| lost.contains(&node.id) || !is_there(node));
-    let devices: BTreeSet<DeviceId> = gone.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).collect();
+    let missing = view.devices.keys().copied().filter(|device| facts.is_missing(*device));
+    let devices: BTreeSet<DeviceId> =
+        gone.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).chain(missing).collect();
     let known = Known::new(view, facts.reports());
     let (mut fatal, mut unknown): (Vec<String>, Vec<String>) =
         (metadata_ends(facts, lost).into_iter().collect(), Vec::new());

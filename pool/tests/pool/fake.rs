@@ -31,6 +31,8 @@ pub struct Stall {
     pub reads: bool,
     pub puts: bool,
     pub appends: bool,
+    /// Deletes, and news of the register.
+    pub frees: bool,
 }
 
 #[derive(Default)]
@@ -215,7 +217,7 @@ impl NodeApi for FakeNode {
 
     fn registered(&self, view: RegisterView) -> NodeResult<()> {
         self.call(
-            |_| false,
+            |stall| stall.frees,
             |state| {
                 state.registered.push(view);
                 Ok(())
@@ -309,7 +311,7 @@ impl NodeApi for FakeNode {
 
     fn delete_segments(&self, segments: Vec<SegmentName>) -> NodeResult<()> {
         self.call(
-            |_| false,
+            |stall| stall.frees,
             |state| {
                 state.shards.retain(|shard, _| !segments.contains(&shard.segment));
                 state.deleted.extend(segments);

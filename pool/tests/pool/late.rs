@@ -6,7 +6,7 @@ use futures::future::join_all;
 use lsm_block::store::StoreError;
 use xsan_types::Scheme;
 
-const STALLED: Stall = Stall { reads: true, puts: false, appends: false };
+const STALLED: Stall = Stall { reads: true, puts: false, appends: false, frees: false };
 
 #[tokio::test]
 async fn a_stalled_device_is_gone_round() {

@@ -1,7 +1,8 @@
 //! Journal sets and placement groups are planned well; journal calls reach their device and their answers come back.
 
 use crate::cluster::{Cluster, Dice, device, schemes, segment};
-use crate::fake::CAPACITY;
+use crate::fake::{CAPACITY, Stall};
+use futures::FutureExt;
 use lsm_block::store::{SegmentStore, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::Buf;
@@ -204,6 +205,21 @@ async fn every_node_hears_of_deletes_and_registers_even_if_one_is_deaf() {
         assert_eq!((&*state.deleted, &*state.registered), (&[segment(1)][..], &[view][..]));
         assert!(state.shards.is_empty());
     }
+}
+
+#[tokio::test]
+async fn a_node_whose_disk_hangs_is_told_and_not_waited_for_once_it_is_called_down() {
+    let mut cluster = Cluster::new(rs42(), 0);
+    cluster.stall(2, Stall { frees: true, ..Stall::default() });
+    let view = RegisterView { volume: VolumeId(7), generation: Generation(2), set: None, deleted: false };
+    let mut early = cluster.pool.registered(view);
+    assert!((&mut early).now_or_never().is_none(), "a node that is up is waited for");
+    cluster.update(|map| map.devices.get_mut(&device(2)).unwrap().up = false);
+    for told in [early, cluster.pool.registered(view), cluster.pool.delete(vec![segment(1)])] {
+        assert!(matches!(told.now_or_never(), Some(Ok(()))));
+    }
+    let state = cluster.nodes[2].state();
+    assert_eq!((state.registered.len(), state.deleted.len()), (2, 1));
 }
 
 #[tokio::test]

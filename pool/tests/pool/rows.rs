@@ -11,7 +11,7 @@ use xsan_types::{Scheme, ShardIndex};
 use xsan_wire::node::NodeError;
 
 const UNIT: usize = 65536;
-const STALLED: Stall = Stall { reads: false, puts: false, appends: true };
+const STALLED: Stall = Stall { reads: false, puts: false, appends: true, frees: false };
 
 fn rs42() -> Scheme {
     Scheme::rs(4, 2).unwrap()

@@ -150,13 +150,18 @@ impl Story {
         "after a host was cut off"
     }
 
-    /// That of a guest's own host: it has a member of the guest's journal.
+    /// That of a guest's own host: it has a member of the guest's journal. A take-over meanwhile must not wait for it either.
     async fn disk_hangs(&mut self) -> &'static str {
         let (machine, away) = (self.seat().home(), self.some_time().await);
         self.note(|| format!("the disk of {} hangs, for {away:?} and until all guests go on", machine.name()));
         machine.storage.hang();
         self.fleet.env.sleep(away).await;
         self.all_go_on("while a disk hangs").await;
+        let env = self.fleet.env.clone();
+        if env.timeout(GOES_ON_WITHIN, self.volume_is_moved()).await.is_none() {
+            self.fleet.executor.fail("a volume is not moved while a disk hangs".to_owned());
+        }
+        self.all_go_on("after a move while a disk hangs").await;
         machine.storage.mend();
         "after a disk hung"
     }

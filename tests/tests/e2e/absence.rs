@@ -160,11 +160,24 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     let ledger = Arc::new(Mutex::new(Ledger::new(64 << 20)));
     write_some(hosts.dir(1), "vm1", &ledger, &mut Random::of_test(), 1, 16 << 20).await;
     hosts.wait_until_whole(1, 60);
-    for node in [2, 3] {
+    let lose_disk = |hosts: &mut Hosts, node| {
         hosts.kill(node);
         std::fs::rename(hosts.dir(node).join("device.img"), hosts.dir(node).join("aside")).expect("put aside");
         hosts.restart(node);
-    }
+    };
+    // Nobody serves it: what is known of it stays as it is, "whole".
+    hosts.signal(1, "TERM");
+    hosts.reap(1);
+    hosts.restart(1);
+    hosts.wait_until_whole(1, 60);
+    lose_disk(&mut hosts, 2);
+    eventually(60, "n2 runs without its disk", || match hosts.run(1, &["health"]).stdout {
+        told if told.contains("DEVICE_MISSING") && !told.contains("NODE_") => Ok(()),
+        told => Err(told),
+    });
+    let outlook = hosts.run(1, &["what-if", "--lose", "n3"]);
+    assert!(outlook.code == 3 && outlook.stdout.contains("up to 2 parts"), "{}", outlook.stdout);
+    lose_disk(&mut hosts, 3);
     let without = "without a disk of n2, a disk of n3";
     eventually(60, "health names the disks", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("POOL_STALLED") && told.contains(without) && !told.contains("NODE_") => Ok(()),
