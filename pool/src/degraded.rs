@@ -17,7 +17,7 @@ use xsan_types::{Crc32c, ShardIndex, crc32c};
 use xsan_wire::node::NodeError;
 
 /// Sets of k sources tried before a range counts as lost: all of them up to rs(8,4), and then enough for any one bad source.
-const SETS_MAX: usize = 1024;
+pub(crate) const SETS_MAX: usize = 1024;
 
 /// How long shards beyond the first k are waited for, when those gave something wrong.
 const EXTRA_WAIT: Duration = Duration::from_secs(1);
@@ -188,12 +188,12 @@ impl<'a> Sources<'a> {
 }
 
 /// The lowest `k` of the sources.
-fn first_set(k: usize) -> u64 {
+pub(crate) fn first_set(k: usize) -> u64 {
     if k >= 64 { u64::MAX } else { (1 << k) - 1 }
 }
 
 /// The next larger number with as many bits (Gosper); nothing when it has no more than `count` places.
-fn next_set(set: u64, count: usize) -> Option<u64> {
+pub(crate) fn next_set(set: u64, count: usize) -> Option<u64> {
     let lowest = set & set.wrapping_neg();
     let ripple = set.checked_add(lowest)?;
     let next = ripple | (((set ^ ripple) >> 2) / lowest);

@@ -1,13 +1,14 @@
 //! Missing positions of a sealed segment, rebuilt from any k shards whose hashes were checked first (R6).
 //!
 //! Shards stream through in steps; only the rebuilt ones are held as a whole. Nothing of them is written before the hash
-//! of every source has been found right.
+//! of every source has been found right. If fewer than k shards are whole, all are read into memory and salvaged.
 
 use crate::background;
 use crate::encode::Encoded;
 use crate::pool::Shared;
 use crate::put::{Claim, put};
 use crate::read::{Reading, ShardRead};
+use crate::salvage::{Found, salvage};
 use futures::future::join_all;
 use lsm_block::store::{Holes, StoreError, WantedBy, Work};
 use std::collections::BTreeSet;
@@ -92,6 +93,18 @@ pub(crate) async fn compute(
 struct Source {
     index: usize,
     hash: [u8; 32],
+    /// Its right bytes, if they are not those on its device.
+    salvaged: Option<Vec<u8>>,
+}
+
+impl Source {
+    async fn read(&self, reading: &Reading, offset: u64, bytes: usize) -> Result<Buf, NodeError> {
+        if let Some(salvaged) = &self.salvaged {
+            return Ok(reading.shared.bufs.copy_of(&salvaged[offset as usize..][..bytes]));
+        }
+        let mut read = ShardRead::start(reading, self.index, offset, bytes).ok_or(NodeError::Unavailable)?;
+        read.wait(&reading.shared).await
+    }
 }
 
 /// Why a set of sources did not serve.
@@ -110,21 +123,58 @@ async fn rebuild(
 ) -> Result<Vec<Encoded>, StoreError> {
     let k = stripe.k();
     let (mut sources, mut away) = find_sources(reading, stripe, except).await;
-    loop {
-        let Some(chosen) = sources.get(..k) else {
-            let found = sources.len();
-            if away > 0 {
-                return Err(StoreError::TooFew { found, needed: k });
-            }
-            tracing::debug!(segment = %reading.segment, found, needed = k, "too few good shards to rebuild from");
-            return Err(StoreError::Corrupt { segment: reading.segment, offset: 0 });
-        };
+    let were_enough = sources.len() >= k;
+    while let Some(chosen) = sources.get(..k) {
         match rebuild_from(reading, stripe, chosen, wanted, &mut away).await {
             Ok(shards) => return Ok(shards),
             Err(Failure::Source(at)) => drop(sources.remove(at)),
             Err(Failure::Store(error)) => return Err(error),
         }
     }
+    if were_enough
+        && let Some(salvaged) = salvage_sources(reading, stripe, except.clone()).await
+        && let Ok(shards) = rebuild_from(reading, stripe, &salvaged, wanted, &mut away).await
+    {
+        return Ok(shards);
+    }
+    let found = sources.len();
+    if away > 0 {
+        return Err(StoreError::TooFew { found, needed: k });
+    }
+    tracing::debug!(segment = %reading.segment, found, needed = k, "too few good shards to rebuild from");
+    Err(StoreError::Corrupt { segment: reading.segment, offset: 0 })
+}
+
+/// k sources other than `except`, out of all shards that there are. The one that a scrub wants helps: most of it is right.
+async fn salvage_sources(reading: &Reading, stripe: &Stripe, except: BTreeSet<usize>) -> Option<Vec<Source>> {
+    let (all, _) = find_sources(reading, stripe, &BTreeSet::new()).await;
+    let k = stripe.k();
+    if all.len() <= k {
+        return None;
+    }
+    let _turn = reading.shared.salvages.acquire().await.ok()?;
+    let shards = join_all(all.iter().map(|source| read_as_it_is(reading, stripe, source))).await;
+    let shared = Arc::clone(&reading.shared);
+    let right = reading.shared.env.behind(move || salvage(&shared.codec, k, &shards, &except)).await?;
+    tracing::warn!(segment = %reading.segment, "too few shards were whole: they were put together block by block");
+    Some(right.into_iter().map(|(at, bytes)| Source { salvaged: Some(bytes), ..all[at] }).collect())
+}
+
+async fn read_as_it_is(reading: &Reading, stripe: &Stripe, source: &Source) -> Found {
+    let mut bytes = vec![0; stripe.shard_bytes() as usize];
+    let (mut unreadable, mut is_away) = (Vec::new(), false);
+    for (offset, step) in (0..).step_by(STEP_BYTES as usize).zip(bytes.chunks_mut(STEP_BYTES as usize)) {
+        // Each question to a silent device would cost a timeout.
+        let read = if is_away { Err(NodeError::Unavailable) } else { source.read(reading, offset, step.len()).await };
+        match read {
+            Ok(found) if found.len() == step.len() => step.copy_from_slice(&found),
+            failed => {
+                is_away = failed.err() != Some(NodeError::Corrupt);
+                unreadable.push(offset as usize..offset as usize + step.len());
+            }
+        }
+    }
+    Found { index: source.index, hash: source.hash, bytes, unreadable }
 }
 
 /// The positions that hold a finished shard of the right length; and how many could not be asked.
@@ -141,7 +191,7 @@ async fn find_sources(reading: &Reading, stripe: &Stripe, except: &BTreeSet<usiz
     for (index, info) in join_all(infos).await {
         match info {
             Ok(info) if !info.open && info.bytes == stripe.shard_bytes() => {
-                sources.push(Source { index, hash: info.hash });
+                sources.push(Source { index, hash: info.hash, salvaged: None });
             }
             Ok(info) => {
                 let (bytes, expected) = (info.bytes, stripe.shard_bytes());
@@ -251,12 +301,7 @@ async fn read_step(
     bytes: usize,
     away: &mut usize,
 ) -> Result<Vec<Buf>, Failure> {
-    let reads = sources.iter().map(|source| async move {
-        match ShardRead::start(reading, source.index, offset, bytes) {
-            Some(mut read) => read.wait(&reading.shared).await,
-            None => Err(NodeError::Unavailable),
-        }
-    });
+    let reads = sources.iter().map(|source| source.read(reading, offset, bytes));
     let mut columns = Vec::with_capacity(sources.len());
     for (at, answer) in join_all(reads).await.into_iter().enumerate() {
         match answer {

@@ -56,6 +56,8 @@ pub(crate) struct Shared {
     /// In units of [`BUDGET_UNIT`]; fair.
     encode_budget: Semaphore,
     pub(crate) repairs: Arc<Semaphore>,
+    /// One at a time: each holds all shards of a segment.
+    pub(crate) salvages: Semaphore,
     pub(crate) full: Full,
     pub(crate) background: Background,
     pub(crate) cold: Cold,
@@ -80,6 +82,7 @@ impl Pool {
                 hedges: HedgeBudget::new(),
                 encode_budget: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
                 repairs: Arc::new(Semaphore::new(REPAIRS_MAX)),
+                salvages: Semaphore::new(1),
                 full: Full::default(),
                 background: Background::default(),
                 cold: Cold::default(),

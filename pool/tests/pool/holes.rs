@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, Dice, device, schemes, segment};
 use crate::fake::CAPACITY;
 use lsm_block::store::{Holes, SegmentStore, StoreError};
-use xsan_types::{Scheme, ShardIndex};
+use xsan_types::{Scheme, ShardId, ShardIndex};
 
 #[tokio::test]
 async fn holes_are_filled_with_the_very_bytes_a_seal_would_have_written() {
@@ -60,6 +60,50 @@ async fn too_few_good_sources_are_an_error_and_nothing_is_written() {
     cluster.take_down(&[2]);
     let filled = cluster.pool.fill_holes(segment(1), body.len() as u64, holes).await;
     assert_eq!(filled, Err(StoreError::TooFew { found: 3, needed: 4 }));
+}
+
+fn shard_id(index: usize) -> ShardId {
+    ShardId { segment: segment(1), index: ShardIndex(index as u8) }
+}
+
+#[tokio::test]
+async fn every_shard_is_computed_though_all_are_damaged_in_different_blocks() {
+    for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
+        let cluster = Cluster::new(scheme, 0);
+        cluster.seal(segment(1), &Dice(8).bytes(2_000_000)).await.unwrap();
+        let right: Vec<_> = (0..scheme.width()).map(|index| cluster.shard(segment(1), index).unwrap()).collect();
+        (0..scheme.width()).for_each(|index| cluster.damage(segment(1), index, index * 8192 + 5));
+        for (index, right) in right.iter().enumerate() {
+            let computed = cluster.pool.compute_shard(shard_id(index), right.bytes.len() as u64).await;
+            let (pieces, hash) = computed.unwrap_or_else(|error| panic!("{scheme}, shard {index}: {error}"));
+            let bytes: Vec<u8> = pieces.iter().flat_map(|piece| piece.iter().copied()).collect();
+            assert!(bytes == right.bytes && hash == right.hash, "{scheme}, shard {index}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_hole_is_filled_beside_damage_as_long_as_every_block_has_k_right_shards() {
+    let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
+    let body = Dice(9).bytes(2_000_000);
+    cluster.seal(segment(2), &body).await.unwrap();
+    cluster.take_down(&[1]);
+    let holes = cluster.seal(segment(1), &body).await.unwrap();
+    cluster.bring_up_all();
+    // A long run, a flipped bit, and a sector that cannot be read.
+    (0..40).for_each(|block| cluster.damage(segment(1), 0, block * 4096));
+    cluster.damage(segment(1), 3, 300_000);
+    cluster.nodes[5].state().unreadable.insert((shard_id(5), 100));
+
+    cluster.damage(segment(1), 4, 300_001);
+    let filled = cluster.pool.fill_holes(segment(1), body.len() as u64, holes.clone()).await;
+    assert_eq!(filled, Err(StoreError::Corrupt { segment: segment(1), offset: 0 }), "one block has three right ones");
+    assert!(cluster.shard(segment(1), 1).is_none());
+
+    // The bit is flipped back.
+    cluster.damage(segment(1), 4, 300_001);
+    assert_eq!(cluster.pool.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
+    assert!(cluster.shard(segment(1), 1).unwrap().bytes == cluster.shard(segment(2), 1).unwrap().bytes);
 }
 
 #[tokio::test]
