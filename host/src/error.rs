@@ -5,7 +5,7 @@ use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
 use xsan_pool::PoolError;
-use xsan_types::{ErrorKind, NodeId, RegisterError, format_bytes};
+use xsan_types::{DeviceId, ErrorKind, NodeId, RegisterError, format_bytes};
 
 /// Why a command was not done. The text says what is wrong; [`ClusterError::next_step`] what to do.
 #[derive(Debug, thiserror::Error)]
@@ -196,6 +196,16 @@ pub enum ClusterError {
     /// A disk that should become a device holds something.
     #[error("{0} is not blank: it holds data, a file system or another device of a cluster")]
     Used(PathBuf),
+    /// A disk that should become a device is one that the cluster counts on.
+    #[error("{path} is device {device} of node {node}, or a copy of it; nothing on it was changed")]
+    Needed {
+        /// The disk.
+        path: PathBuf,
+        /// What it says it is.
+        device: DeviceId,
+        /// Whose.
+        node: String,
+    },
     /// A disk that is a device already, of somebody else.
     #[error("{path} belongs to {owner}; nothing on it was changed")]
     Foreign {
@@ -320,7 +330,8 @@ impl ClusterError {
             Self::ServedElsewhere { .. } | Self::NoAnswer(_) | Self::HandOver(_) => ErrorKind::Unavailable,
             Self::NoMember(_) => ErrorKind::NotFound,
             Self::Lost { .. } => ErrorKind::Corrupt,
-            Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) | Self::Used(_) => ErrorKind::Exists,
+            Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) => ErrorKind::Exists,
+            Self::Used(_) | Self::Needed { .. } => ErrorKind::Exists,
             Self::Join(_) => ErrorKind::Invalid,
             Self::Closing | Self::Left => ErrorKind::Closed,
             Self::Busy(_) => ErrorKind::Unavailable,
@@ -399,6 +410,12 @@ impl ClusterError {
             ),
             Self::NoAnswer(_) => "see `xsan status`".into(),
             Self::NoMember(_) => "make a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
+            Self::Needed { node, .. } => {
+                format!("do not wipe it: if `xsan device list` calls it missing, put it back into the host of {node} and add it there")
+            }
+            Self::Format(FormatError::Absent) => {
+                "bring the node's directory `meta` back; without it the node is lost: docs/hosts.md, \"When a host is lost\"".into()
+            }
             Self::Used(path) => {
                 format!(
                     "if nothing on it is needed, wipe its start: `dd if=/dev/zero of={} bs=1M count=8 conv=notrunc`",

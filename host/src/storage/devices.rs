@@ -100,7 +100,7 @@ async fn open_device(
     match refuse_foreign(&disk, path, own).await? {
         Some(identity) => serve(storage, dir, own, node, (identity.device, disk)).await,
         None => Err(ClusterError::Invalid(format!(
-            "{} is no device, or both of its superblocks are damaged: see `xsan debug device`",
+            "{} is no device, has become shorter, or both of its superblocks are damaged: see `xsan debug device`",
             path.display()
         ))),
     }
@@ -184,7 +184,8 @@ pub(crate) async fn look_for_disks(host: Arc<Host>) {
 }
 
 impl Host {
-    /// Makes a blank disk of this host a device. Asked for again after it was cut short, it goes on.
+    /// Makes a blank disk of this host a device, or takes a missing one back under a new name. Asked for again after it was cut
+    /// short, it goes on.
     ///
     /// # Errors
     /// The disk holds something, is of another node or cluster, or cannot be read.
@@ -204,6 +205,8 @@ impl Host {
         }
         let disk = self.storage().open_disk(&path, None).await?;
         let device = self.claim(&disk, &path).await?;
+        let old_name = self.path_of(device).filter(|_| self.view().devices.contains_key(&device));
+        paths.retain(|kept| Some(kept) != old_name.as_ref());
         paths.push(path.clone());
         let before = changed.devices.replace(paths);
         changed.write(&file)?;
@@ -213,6 +216,9 @@ impl Host {
             changed.devices = before;
             changed.write(&file)?;
             return Err(error);
+        }
+        if let Some(old_name) = old_name {
+            self.disks.lock().unwrap_or_else(PoisonError::into_inner).unopened.remove(&old_name);
         }
         self.note_served_disk(&path, device);
         self.watch(device, &disk);
@@ -236,7 +242,7 @@ impl Host {
             None => self.claim(&disk, path).await?,
         };
         self.serve_again(path, device, disk).await?;
-        if self.view().devices.contains_key(&device) { Ok(device) } else { self.make_known(device).await }
+        self.make_known(device).await
     }
 
     async fn serve_again(&self, path: &Path, device: DeviceId, disk: Arc<dyn Disk>) -> Result<(), ClusterError> {
@@ -277,6 +283,10 @@ impl Host {
     }
 
     async fn make_known(&self, device: DeviceId) -> Result<DeviceId, ClusterError> {
+        if self.view().devices.contains_key(&device) {
+            self.pools().look();
+            return Ok(device);
+        }
         let mut own = self.node().devices().await.unwrap_or_default().into_iter();
         let status = own.find(|status| status.device == device).ok_or(NodeError::NotFound);
         let capacity = status.map_err(|error| ClusterError::Invalid(format!("device {device}: {error}")))?.capacity;
@@ -284,17 +294,26 @@ impl Host {
         Ok(device)
     }
 
-    /// Formats a blank disk; one that this node formatted before and never used is taken as it is.
+    /// Formats a blank disk; one that this node misses, or formatted before and never used, is taken as it is.
     async fn claim(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<DeviceId, ClusterError> {
         let found = Node::identify(disk).await;
         let found = found.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
-        let (cluster, node) = (self.identity().cluster, self.node_id());
+        let (cluster, node, view) = (self.identity().cluster, self.node_id(), self.view());
+        let is_needed = |device| view.devices.contains_key(&device) && !view.is_given_up(device);
         match found {
             Some((known, _)) if known.cluster != cluster => Err(ClusterError::Invalid(format!(
                 "{} is a device of another cluster ({}): wipe it first if its data is not wanted any more",
                 path.display(),
                 known.cluster
             ))),
+            // Nobody may be told to wipe such a one.
+            Some((known, _)) if is_needed(known.device) => {
+                if known.node == node && !self.node().has_device(known.device) {
+                    return Ok(known.device);
+                }
+                let owner = view.node(known.node).map_or_else(|| known.node.to_string(), |node| node.name.to_string());
+                Err(ClusterError::Needed { path: path.to_owned(), device: known.device, node: owner })
+            }
             Some((known, is_new)) if known.node != node || !is_new => Err(ClusterError::Used(path.to_owned())),
             Some((known, _)) => Ok(known.device),
             None => {
