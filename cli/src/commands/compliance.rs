@@ -49,6 +49,7 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     match volume.redundancy.as_str() {
         "lost" => return because(State::NotCompliant, "a part of it is lost: `xsan volume lost NAME`".to_owned()),
         "waiting" => return because(State::NotCompliant, "requests for it may wait: see `xsan health`".to_owned()),
+        "damaged" => return because(State::NotCompliant, format!("parts on {lacks} are damaged: see `xsan health`")),
         "lacking" => {
             return because(State::NotCompliant, format!("parts of it are missing without {lacks}: see `xsan health`"));
         }

@@ -195,7 +195,8 @@ enum PoolCommand {
         /// `error`: writes are refused with ENOSPC. `wait`: they wait until there is room, for as long as it takes.
         #[arg(long, value_parser = on_full())]
         on_full: Option<OnFull>,
-        /// How long a host or disk may be away before its data is rebuilt on the others: 90s, 10m, 2h, or never.
+        /// How long a host or disk may be away before its data is rebuilt on the others: 90s, 10m, 2h, or never. Of pools on the
+        /// same disks the one counts that waits longest.
         #[arg(long, value_name = "TIME", value_parser = seconds_or_never)]
         rebuild_after: Option<u32>,
         /// A bucket for data that nobody touches: `s3://BUCKET/PREFIX`, or a directory that all hosts share. It is there alone then.
@@ -269,8 +270,8 @@ enum DeviceCommand {
         /// A block device or file on that host.
         path: PathBuf,
     },
-    /// Move a device's data to the others, then forget it. Shows progress; goes on if this command is interrupted. One that is
-    /// missing is given up: what it held is rebuilt from others.
+    /// Move a device's data to the others, then forget it. Shows progress. If this command is interrupted the data goes on moving:
+    /// give it again. A device that is missing is given up: what it held is rebuilt from others.
     Remove {
         /// Its id, or how it begins (`xsan device list`).
         device: String,
@@ -320,9 +321,10 @@ enum NodeCommand {
         new_name: String,
     },
     /// Move all data off a node, so that it can be unplugged without loss of redundancy. Shows progress; goes on if this
-    /// command is interrupted.
+    /// command is interrupted. Volumes with a service address move as well; the others stay with their guests.
     #[command(after_help = "Example:
-  xsan node drain n3 && ssh n3 systemctl disable --now xsan && xsan node remove n3")]
+  xsan node drain n3        # names the guests that n3 still serves: move them to other hosts first
+  ssh n3 systemctl disable --now xsan && xsan node remove n3")]
     Drain {
         /// Its name.
         #[arg(value_parser = name)]
@@ -723,7 +725,7 @@ async fn pool(client: &Client, command: PoolCommand, output: Output) -> Result<(
             });
             let away = rebuild_after.map(|seconds| match seconds {
                 0 => "what is away is rebuilt when somebody says so".to_owned(),
-                _ => format!("what is away for {seconds} s is rebuilt on the others"),
+                _ => format!("what is away for {seconds} s is rebuilt on the others, unless another pool waits longer"),
             });
             let told: Vec<String> = full.into_iter().chain(away).chain(cold).chain(held).collect();
             output::done(output, &done, &format!("pool {name}: {}", told.join("; ")));

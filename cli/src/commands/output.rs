@@ -10,6 +10,7 @@ use xsan_host::admin::api::{
     ApiError, ClusterStatus, DeviceInfo, LostData, LostRange, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem,
     TokenInfo, VolumeInfo,
 };
+use xsan_host::admin::problems::in_words;
 use xsan_host::admin::snapshots::{SetSchedule, SnapshotInfo};
 use xsan_host::events::Event;
 use xsan_types::format_bytes;
@@ -323,7 +324,7 @@ pub(super) fn pool(pool: &PoolStatus) {
         line!("policy     {policy} (of volumes that have none of their own)");
     }
     match pool.rebuild_after_seconds {
-        Some(seconds) => line!("rebuilt    when a host or disk is away for {} min", seconds.div_ceil(60)),
+        Some(seconds) => line!("rebuilt    when a host or disk is away for {}", in_words(seconds)),
         None => line!("rebuilt    when somebody says so: `xsan pool set {} --rebuild-after 10m`", pool.name),
     }
 }
@@ -347,6 +348,7 @@ fn volume_state(volume: &VolumeInfo) -> String {
         "waiting" => format!("waits for {}", volume.lacks.join(", ")),
         "unchecked" if state == "idle" && volume.reason.is_some() => "without a server".to_owned(),
         "unchecked" => format!("{state}, being checked"),
+        "damaged" => format!("{state}, damaged on {}", volume.lacks.join(", ")),
         "mending" => format!("{state}, being mended"),
         "lacking" => format!("{state}, without {}", volume.lacks.join(", ")),
         _ => state.to_owned(),
@@ -396,14 +398,18 @@ pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
 }
 
 pub(super) fn lost(name: &str, lost: &LostData) {
-    let LostData { ranges, unsure_segments } = lost;
+    let LostData { ranges, unsure_segments, doubts } = lost;
+    for doubt in doubts {
+        line!("{doubt}; reading all of it tells: `xsan volume export {name} FILE`");
+    }
     if *unsure_segments > 0 {
         line!(
             "{unsure_segments} segments of volume {name} miss parts: whether more is lost is known when all hosts are back and have been asked"
         );
     }
     if ranges.is_empty() {
-        return line!("nothing of volume {name} is {}", if *unsure_segments > 0 { "known to be lost" } else { "lost" });
+        let is_sure = *unsure_segments == 0 && doubts.is_empty();
+        return line!("nothing of volume {name} is {}", if is_sure { "lost" } else { "known to be lost" });
     }
     let row = |range: &LostRange| vec![range.offset.to_string(), range.bytes.to_string(), format_bytes(range.bytes)];
     table(&["OFFSET", "BYTES", "SIZE"], &[0, 1, 2], ranges.iter().map(row).collect());
@@ -425,7 +431,7 @@ pub(super) fn volume(volume: &VolumeInfo) {
         line!("snapshots   {} ({} only for them)", volume.snapshots, known(volume.snapshot_bytes));
     }
     if let Some(SetSchedule { every_seconds, keep, daily, weekly }) = volume.schedule {
-        let every = xsan_host::admin::problems::in_words(every_seconds.into());
+        let every = in_words(every_seconds.into());
         line!(
             "schedule    a snapshot every {every}; the newest {keep} are kept, {daily} daily and {weekly} weekly ones"
         );

@@ -254,6 +254,9 @@ pub struct PoolStatus {
     /// Those nodes and disks, for people.
     #[serde(default)]
     pub away: Vec<String>,
+    /// So many of them must return before every request is answered.
+    #[serde(default)]
+    pub needed_back: usize,
     /// All positions.
     pub positions: usize,
     /// Volumes in it.
@@ -369,7 +372,7 @@ pub struct VolumeInfo {
     /// Why it waits, or cannot be served.
     pub reason: Option<String>,
     /// Whether every host has its part of it: `empty` (there is nothing of it), `whole`, `unchecked` (it is being checked), `mending` (what is
-    /// missing is being filled in), `lacking` (until hosts return), `waiting` (requests that need them wait) or `lost`.
+    /// missing is being filled in), `lacking` (until hosts return), `waiting` (requests that need them wait), `damaged` (a scrub could not mend a part) or `lost`.
     #[serde(default)]
     pub redundancy: String,
     /// Nodes that lack parts of it.
@@ -643,6 +646,9 @@ pub struct LostData {
     /// Segments that miss parts and are being looked at, or wait for devices that are away: more may be lost.
     #[serde(default)]
     pub unsure_segments: usize,
+    /// Other reasons why more may be lost, one sentence each. Only reading the volume tells.
+    #[serde(default)]
+    pub doubts: Vec<String>,
 }
 
 /// Bytes whose reading fails.

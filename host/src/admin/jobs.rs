@@ -52,6 +52,7 @@ fn moving(told: &MoveStatus) -> JobStatus {
 fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
     let reason = match node.rebuild.as_ref()? {
         Rebuild::Waits { seconds } => format!("begins in {}", in_words(*seconds)),
+        Rebuild::ByHand { reason } => format!("it does not begin by itself: {reason}"),
         Rebuild::Runs if moves.is_empty() => "new places for its data are not chosen yet".to_owned(),
         _ => return None,
     };

@@ -140,7 +140,7 @@ fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> String {
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
     match away.first() {
         Some(first) => format!(
-            "start {} again, or give a place to another host: `xsan node join TOKEN --replace --name {first}`",
+            "start {} again, or give a place to another host: `xsan node join TOKEN --peer HOST --replace --name {first}`",
             away.join(", ")
         ),
         None => "bring the missing disk back, or replace it: `xsan device list` names it".to_owned(),
@@ -199,11 +199,19 @@ pub fn in_words(seconds: u64) -> String {
 
 /// Whether more is away than a pool survives. One without volumes keeps nobody waiting.
 fn is_stalled(pool: &PoolStatus, volumes: &[VolumeInfo]) -> bool {
-    pool.worst_down > pool.tolerates && volumes.iter().any(|volume| volume.has_data_in(&pool.name))
+    pool.needed_back > 0 && volumes.iter().any(|volume| volume.has_data_in(&pool.name))
 }
 
 fn is_drained(node: &NodeStatus) -> bool {
     !node.devices.is_empty() && node.devices.iter().all(|device| device.state == "empty")
+}
+
+/// Which pool a rebuild waits for, if those that miss something differ in that.
+fn most_patient(pools: &[PoolStatus]) -> String {
+    let waiting = || pools.iter().filter(|pool| !pool.away.is_empty());
+    let most = waiting().max_by_key(|pool| pool.rebuild_after_seconds);
+    let most = most.filter(|most| waiting().any(|pool| pool.rebuild_after_seconds != most.rebuild_after_seconds));
+    most.map_or_else(String::new, |most| format!(" (pool {} waits longest)", most.name))
 }
 
 /// What becomes of the data of a node, or of its device, while that is away.
@@ -216,7 +224,9 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     }
     let rebuilt = match &node.rebuild {
         None => String::new(),
-        Some(Rebuild::Waits { seconds }) => format!(", and rebuilt on them in {}", in_words(*seconds)),
+        Some(Rebuild::Waits { seconds }) => {
+            format!(", and rebuilt on them in {}{}", in_words(*seconds), most_patient(seen.pools))
+        }
         Some(Rebuild::Runs) => ", and is being rebuilt on them".to_owned(),
         Some(Rebuild::Done) => ", which have all of it again".to_owned(),
         Some(Rebuild::ByHand { reason }) => format!(", and not rebuilt by itself: {reason}"),
@@ -255,7 +265,9 @@ impl Found {
                         format!("start it again; if it will not return: `xsan node remove {name}`")
                     }
                     (false, false) => format!(
-                        "start it again; if it will not return, give its place to another host: `xsan node join TOKEN --replace --name {name}`"
+                        "start it again; if it will not return, have its data rebuilt on the others if they have room (`xsan node drain \
+                         {name}`), or give its place to another host: `xsan node join TOKEN --peer HOST --replace --name {name} --host {}`",
+                        node.host
                     ),
                 };
                 self.warn("NODE_DOWN", name, text, advice);
@@ -269,20 +281,27 @@ impl Found {
     }
 
     fn damage(&mut self, node: &NodeStatus, volumes: &[VolumeInfo]) {
+        let mut counts: BTreeMap<_, usize> = BTreeMap::new();
         for damage in node.scrub.iter().flat_map(|report| &report.damage) {
             // What was deleted is nobody's loss.
             let volume = volumes.iter().find(|volume| volume.id == damage.volume.0);
             if let (Some(left), Some(volume)) = (&damage.left, volume) {
-                let (name, device) = (&volume.name, damage.device);
-                let text = format!("volume {name}: a part on device {device} of {} is damaged: {left}", node.name);
-                let advice = "bring back what is away and type `xsan scrub start`; if it stays, restore the volume from a backup";
-                self.add("DATA_DAMAGED", "error", name, text, advice);
+                *counts.entry((&volume.name, damage.device, left)).or_default() += 1;
             }
+        }
+        for ((name, device, left), count) in counts {
+            let text = format!("volume {name}: {count} damaged part(s) on device {device} of {}: {left}", node.name);
+            let advice = format!(
+                "bring back what is away and type `xsan scrub start`; if it stays, read all of it (`xsan volume export {name} FILE`), and \
+                 restore from a backup only if that fails"
+            );
+            self.add("DATA_DAMAGED", "error", name, text, advice);
         }
     }
 
     fn maintenance(&mut self, node: &NodeStatus) {
-        if let Some(seconds) = node.maintenance_seconds {
+        let is_over = matches!(node.rebuild, Some(Rebuild::Runs | Rebuild::Done));
+        if let Some(seconds) = node.maintenance_seconds.filter(|_| !is_over) {
             let (name, time) = (&node.name, in_words(seconds));
             let text = format!("node {name} is in maintenance: what it holds is not rebuilt for {time} after it goes");
             let advice = match serves(node) {
@@ -530,7 +549,7 @@ impl Found {
 
     fn stalled_pools(&mut self, seen: &Seen<'_>) {
         for pool in seen.pools.iter().filter(|pool| is_stalled(pool, seen.volumes)) {
-            let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.worst_down - pool.tolerates);
+            let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
             let text = format!(
                 "pool {name} is without {away}, and survives the loss of {} {}(s): guests wait for {needed} to come back",
                 pool.tolerates, pool.failure_domain
@@ -595,8 +614,13 @@ impl Found {
         for volume in volumes.iter().filter(|volume| volume.redundancy == "lost") {
             let name = &volume.name;
             let text = volume.reason.clone().unwrap_or_else(|| format!("volume {name} is lost"));
+            let snapshots = if volume.snapshots > 0 {
+                "; it counts as lost for as long as snapshots or clones need that data"
+            } else {
+                ""
+            };
             let advice = format!(
-                "if a host or disk that held it was put aside, bring it back; `xsan volume lost {name}` says what to restore from a backup"
+                "if a host or disk that held it was put aside, bring it back; `xsan volume lost {name}` says what to restore from a backup{snapshots}"
             );
             self.add("VOLUME_LOST", "error", name, text, advice);
         }

@@ -384,9 +384,10 @@ async fn set_quota(
 }
 
 async fn lost_data(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<LostData> {
-    let LostParts { ranges, unsure } = admin.cluster.lost(name).await?;
+    let LostParts { ranges, unsure } = admin.cluster.lost(name.clone()).await?;
+    let doubts = super::status::doubts(&admin.cluster.facts().await, &name);
     let ranges = ranges.into_iter().map(|range| LostRange { offset: range.start, bytes: range.end - range.start });
-    Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure }))
+    Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts }))
 }
 
 async fn reconnect_clients(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<Done> {

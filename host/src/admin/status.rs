@@ -9,6 +9,7 @@ use super::jobs;
 use super::problems::{self, Filling, Seen};
 use super::snapshots::SetSchedule;
 use crate::moves::carry::CarryReport;
+use crate::moves::lacks_nothing_at;
 use crate::repair::absence;
 use crate::repair::condition::{Condition, Fault, Known};
 use crate::repair::what_if::{lacking, most_of_a_group};
@@ -223,9 +224,8 @@ fn repairing<'a>(facts: &'a Facts, pool: &'a raft_meta::Pool) -> impl Iterator<I
 
 /// Whether a volume has lost so many shards that repair cannot help. (A loss in a bucket leaves no position missing.)
 fn has_too_few_shards(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume) -> bool {
-    let is_lost = matches!(known.condition(volume), Condition::Closed(fault) if fault.is_lost);
     let has_cold = known.space(volume).is_some_and(|space| space.cold_bytes > 0);
-    is_lost && facts.volume(volume.id).map_or(!has_cold, |told| told.engine.segments_with_holes > 0)
+    known.is_lost(volume) && facts.volume(volume.id).map_or(!has_cold, |told| told.engine.segments_with_holes > 0)
 }
 
 /// Whether there is something to repair in a pool, and none of it can be.
@@ -249,23 +249,29 @@ fn is_away(facts: &Facts, device: DeviceId) -> bool {
     facts.is_missing(device) || facts.nodes.iter().any(|facts| Some(facts.id) == node && facts.report.is_none())
 }
 
-/// How much of what a device held that is away the others have, and how much that is, about: data is spread evenly.
+/// How much the others have of what a device held of a pool, and how much that is, about: data is spread evenly.
 fn rebuilt_bytes(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> (u64, u64) {
-    let positions =
-        |device: DeviceId| pool.table.positions.iter().flatten().filter(|at| **at == Some(device)).count() as u64;
-    let told = facts.reports().flat_map(|report| &report.devices).map(|told| (told.used, positions(told.id)));
-    let (bytes, places) = told.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-    let total = (positions(device) * bytes).checked_div(places).unwrap_or(0);
-    let (segments, left) = engines(facts, pool).fold((0, 0), |(segments, left), engine| {
+    let mut known = Known::new(&facts.view, facts.reports());
+    // What was found before its data got new places says nothing of those.
+    known.since(pool.id, pool.map_epoch);
+    let new_places = facts.view.new_places_of(pool, device);
+    let positions = pool.table.positions.iter().flatten().filter(|at| **at == Some(device)).count() as u64;
+    let on_it = |all: u64| all.saturating_mul(positions).div_ceil(pool.table.positions.len().max(1) as u64);
+    let of_volume = |volume: &raft_meta::Volume| {
+        let total = on_it(known.space(volume).map_or(0, |space| space.stored_bytes)) / pool.scheme.k() as u64;
         // While devices are asked anew, what was found missing before still counts.
-        let left_here =
-            if engine.unchecked && engine.repair_rate == 0 { engine.segments } else { engine.segments_with_holes };
-        (segments + engine.segments as u64, left + left_here as u64)
-    });
-    // Only those in groups that had a position there miss one.
-    let missed = (segments * positions(device)).div_ceil(pool.table.positions.len().max(1) as u64);
-    let done = total - total.div_ceil(missed.max(1)).saturating_mul(left.min(missed)).min(total);
-    (done, total)
+        let is_counted = |engine: &&EngineStatus| !engine.unchecked || engine.repair_rate > 0;
+        let left = match facts.volume(volume.id).map(|told| &told.engine).filter(is_counted) {
+            _ if lacks_nothing_at(&new_places, &known.condition(volume)) => 0,
+            Some(engine) if engine.segments_with_holes > 0 => {
+                let each = total.div_ceil(on_it(engine.segments as u64).max(1));
+                each.saturating_mul(engine.segments_with_holes as u64).min(total)
+            }
+            _ => total,
+        };
+        (total - left, total)
+    };
+    facts.view.volumes_in(pool.id).map(of_volume).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
 }
 
 fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room) -> Filling<'a> {
@@ -306,32 +312,27 @@ fn pool_room(room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> 
 fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms: &[Room]) -> Vec<PoolStatus> {
     let view = &facts.view;
     let status = |(pool, room): (&raft_meta::Pool, &Room)| {
-        let Away { devices: away, is_too_much } = Away::of(facts, pool);
+        let Away { devices: away, needed } = Away::of(facts, pool);
         let names = names_of_away(facts, &away);
-        // Who lacks anything counts as lost until it has it.
-        let lacking = lacking(known, view.volumes_in(pool.id), &away);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
         let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
         let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
-        let tolerates = pool.scheme.tolerates();
-        let is_spent = view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume));
-        let worst = if is_spent { tolerates } else { most_of_a_group(pool, &lacking) };
-        let is_known = with_leaving.iter().all(|volume| volume.redundancy != "unchecked");
+        let is_checked = with_leaving.iter().all(|volume| volume.redundancy != "unchecked");
         PoolStatus {
             name: pool.name.as_str().to_owned(),
             scheme: pool.scheme,
             placement_groups: pool.table.positions.len(),
             failure_domain: pool.failure_domain,
-            tolerates,
+            tolerates: pool.scheme.tolerates(),
             worst_down: most_of_a_group(pool, &away),
             positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),
             positions: pool.table.positions.iter().flatten().count(),
             volumes: own.len(),
-            // More than is left when what is known is lost cannot be found by a check.
-            survives: (is_known || worst >= tolerates).then(|| tolerates.saturating_sub(worst)),
-            state: pool_state(&names, is_too_much, &with_leaving, with_leaving.len() - own.len()),
+            survives: survives(facts, known, pool, &away, is_checked),
+            state: pool_state(&names, needed > 0, &with_leaving, with_leaving.len() - own.len()),
             away: names,
+            needed_back: needed,
             on_full: view.on_full(pool.id),
             policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
@@ -341,13 +342,35 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
     view.pools.values().zip(rooms).map(status).collect()
 }
 
+/// How many more failure domains a pool may lose, if that is known. `is_checked`: all its volumes are.
+fn survives(
+    facts: &Facts,
+    known: &Known<'_>,
+    pool: &raft_meta::Pool,
+    away: &BTreeSet<DeviceId>,
+    is_checked: bool,
+) -> Option<usize> {
+    let view = &facts.view;
+    if view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume)) {
+        return Some(0);
+    }
+    let without = |devices: &BTreeSet<DeviceId>| pool.scheme.tolerates().saturating_sub(most_of_a_group(pool, devices));
+    // Who lacks anything counts as lost until it has it.
+    let lacking = lacking(known, view.volumes_in(pool.id), away);
+    // Devices that a rebuild fills lack those parts. Whether they lack others as well nobody says.
+    let filled: BTreeSet<DeviceId> = away.iter().flat_map(|device| view.new_places_of(pool, *device)).collect();
+    let (least, most) = (without(&lacking), without(&(&(&lacking - &filled) | away)));
+    (most == 0 || is_checked && least == most).then_some(least)
+}
+
 /// How a pool is, for people.
-fn pool_state(away: &[String], is_too_much: bool, volumes: &[&VolumeInfo], leaving: usize) -> String {
+fn pool_state(away: &[String], is_stalled: bool, volumes: &[&VolumeInfo], leaving: usize) -> String {
     let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
     let of_all = |some: usize, what: &str| format!("{some} of {} volumes {what}", volumes.len());
     match (count("lost"), away, count("mending"), count("unchecked")) {
         (lost @ 1.., ..) => of_all(lost, "lost"),
-        _ if is_too_much && !volumes.is_empty() => format!("waits for {}", away.join(", ")),
+        _ if is_stalled && !volumes.is_empty() => format!("waits for {}", away.join(", ")),
+        _ if count("damaged") > 0 => of_all(count("damaged"), "damaged"),
         (_, [_, ..], ..) => format!("without {}", away.join(", ")),
         (_, _, 0, _) if count("lacking") > 0 => "without a disk".to_owned(),
         (_, _, some @ 1.., _) => of_all(some, "being mended"),
@@ -368,19 +391,26 @@ pub fn unix_uri(name: &str, socket: &std::path::Path) -> String {
 struct Away {
     /// Devices that have a position, and that nobody can read.
     devices: BTreeSet<DeviceId>,
-    /// They are more than one of the pools survives.
-    is_too_much: bool,
+    /// So many of them must return before every request is answered.
+    needed: usize,
 }
 
 impl Away {
     fn of(facts: &Facts, pool: &raft_meta::Pool) -> Self {
         let all = facts.view.devices.keys().copied();
-        let devices = all.filter(|device| is_away(facts, *device) && pool.table.holds(*device)).collect();
-        Self { is_too_much: most_of_a_group(pool, &devices) > pool.scheme.tolerates(), devices }
+        let devices: BTreeSet<_> = all.filter(|device| is_away(facts, *device) && pool.table.holds(*device)).collect();
+        let tolerates = pool.scheme.tolerates();
+        let needed_by = |group: &Vec<Option<DeviceId>>| {
+            let away = || group.iter().flatten().filter(|device| devices.contains(device));
+            // What too few can bring back is lost, and nobody waits for it.
+            let is_lost = away().filter(|device| facts.view.is_given_up(**device)).count() > tolerates;
+            if is_lost { 0 } else { away().count().saturating_sub(tolerates) }
+        };
+        Self { needed: pool.table.positions.iter().map(needed_by).max().unwrap_or(0), devices }
     }
 
     fn and(self, other: &Self) -> Self {
-        Self { devices: &self.devices | &other.devices, is_too_much: self.is_too_much || other.is_too_much }
+        Self { devices: &self.devices | &other.devices, needed: self.needed.max(other.needed) }
     }
 }
 
@@ -388,6 +418,7 @@ impl Away {
 fn redundancy(
     condition: &Condition,
     away: Away,
+    damaged: BTreeSet<DeviceId>,
     is_present: impl Fn(DeviceId) -> bool,
 ) -> (&'static str, BTreeSet<DeviceId>) {
     // Until its owner has asked who lacks the parts, they are taken for those of the devices that are away.
@@ -398,8 +429,9 @@ fn redundancy(
     match condition {
         Condition::Blank => ("empty", BTreeSet::new()),
         Condition::Closed(fault) if fault.is_lost => ("lost", BTreeSet::new()),
-        _ if away.is_too_much => ("waiting", away.devices),
+        _ if away.needed > 0 => ("waiting", away.devices),
         Condition::Closed(_) => ("waiting", BTreeSet::new()),
+        _ if !damaged.is_empty() => ("damaged", damaged),
         Condition::Unchecked => ("unchecked", BTreeSet::new()),
         Condition::Whole if away.devices.is_empty() => ("whole", BTreeSet::new()),
         Condition::Whole => ("lacking", away.devices),
@@ -435,6 +467,26 @@ fn take_over_fault(facts: &Facts, volume: &raft_meta::Volume) -> Option<Fault> {
     Some(Fault { is_lost: false, why: format!("its take-over was held up: {why}") })
 }
 
+/// What a clone shares with a volume that has lost data.
+fn origin_fault(known: &Known<'_>, volume: &raft_meta::Volume) -> Option<Fault> {
+    let origin = known.lost_origin(volume).filter(|_| !known.is_lost(volume))?;
+    Some(Fault { is_lost: true, why: shares_a_loss(volume, origin) })
+}
+
+fn shares_a_loss(clone: &raft_meta::Volume, origin: &raft_meta::Volume) -> String {
+    let (clone, origin) = (&clone.name, &origin.name);
+    format!("volume {clone} is a clone of {origin}, which has lost data: what they share may be lost")
+}
+
+/// Why more of a volume may be lost than its owner knows, one sentence each.
+pub(super) fn doubts(facts: &Facts, name: &str) -> Vec<String> {
+    let Some(volume) = facts.view.volume_named(name) else { return Vec::new() };
+    let known = Known::new(&facts.view, facts.reports());
+    let damaged = names_of_nodes(facts, &known.damaged(volume)).join(", ");
+    let damage = (!damaged.is_empty()).then(|| format!("parts on {damaged} are damaged, and could not be mended"));
+    known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin)).into_iter().chain(damage).collect()
+}
+
 /// Why an idle volume is not as its guests left it.
 fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, condition: &Condition) -> Option<String> {
     if let why @ Some(_) = closed_because(condition) {
@@ -461,11 +513,13 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
         let name = volume.name.as_str().to_owned();
         // What is only looked after is nobody's.
         let told = facts.volume(volume.id).filter(|told| !told.in_care);
-        let waits = take_over_fault(facts, volume).filter(|_| !known.is_served(volume));
-        let condition = waits.map_or_else(|| known.condition(volume), Condition::Closed);
+        let waits = || take_over_fault(facts, volume).filter(|_| !known.is_served(volume));
+        let fault = origin_fault(known, volume).or_else(waits);
+        let condition = fault.map_or_else(|| known.condition(volume), Condition::Closed);
         let space = known.space(volume);
         let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).fold(Away::default(), Away::and);
-        let (redundancy, lacks) = redundancy(&condition, away, |device| known.is_present(device));
+        let (redundancy, lacks) =
+            redundancy(&condition, away, known.damaged(volume), |device| known.is_present(device));
         let server = facts.nodes.iter().find(|node| {
             node.report
                 .as_ref()
@@ -576,28 +630,28 @@ fn counters(facts: &Facts) -> ProcessCounters {
 mod tests {
     use super::*;
 
-    fn told(condition: &Condition, away: &[u128], is_too_much: bool) -> (&'static str, Vec<u128>) {
+    fn told(condition: &Condition, away: &[u128], needed: usize) -> (&'static str, Vec<u128>) {
         let devices: BTreeSet<DeviceId> = away.iter().copied().map(DeviceId).collect();
         let is_present = |device: DeviceId| !away.contains(&device.0);
-        let (word, lacks) = redundancy(condition, Away { devices, is_too_much }, is_present);
+        let (word, lacks) = redundancy(condition, Away { devices, needed }, BTreeSet::new(), is_present);
         (word, lacks.into_iter().map(|device| device.0).collect())
     }
 
     #[test]
     fn parts_are_not_said_to_be_filled_in_when_their_device_may_be_away() {
         let not_asked = Condition::Lacks(BTreeSet::new());
-        assert_eq!(told(&not_asked, &[3], false), ("lacking", vec![3]));
-        assert_eq!(told(&not_asked, &[], false), ("mending", vec![]));
-        assert_eq!(told(&Condition::Lacks([DeviceId(2)].into()), &[3], false), ("mending", vec![2]));
+        assert_eq!(told(&not_asked, &[3], 0), ("lacking", vec![3]));
+        assert_eq!(told(&not_asked, &[], 0), ("mending", vec![]));
+        assert_eq!(told(&Condition::Lacks([DeviceId(2)].into()), &[3], 0), ("mending", vec![2]));
     }
 
     #[test]
     fn every_volume_with_data_waits_when_more_is_away_than_its_pool_survives() {
         for condition in [Condition::Whole, Condition::Unchecked, Condition::Lacks([DeviceId(4)].into())] {
-            assert_eq!(told(&condition, &[1, 2], true), ("waiting", vec![1, 2]), "{condition:?}");
+            assert_eq!(told(&condition, &[1, 2], 1), ("waiting", vec![1, 2]), "{condition:?}");
         }
-        assert_eq!(told(&Condition::Blank, &[1, 2], true).0, "empty");
+        assert_eq!(told(&Condition::Blank, &[1, 2], 1).0, "empty");
         let lost = Condition::Closed(Fault { is_lost: true, why: String::new() });
-        assert_eq!(told(&lost, &[1, 2], true).0, "lost");
+        assert_eq!(told(&lost, &[1, 2], 1).0, "lost");
     }
 }

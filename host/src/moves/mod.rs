@@ -130,7 +130,7 @@ pub fn rebuilt_since(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) -
 }
 
 /// Whether a volume has at `new_places` all parts that belong there. Other parts may be lacking until the next move.
-fn lacks_nothing_at(new_places: &BTreeSet<DeviceId>, condition: &Condition) -> bool {
+pub(crate) fn lacks_nothing_at(new_places: &BTreeSet<DeviceId>, condition: &Condition) -> bool {
     match condition {
         Condition::Blank | Condition::Whole => true,
         Condition::Lacks(devices) => !devices.is_empty() && devices.is_disjoint(new_places),

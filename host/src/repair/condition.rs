@@ -149,6 +149,8 @@ pub struct Known<'a> {
     open_rows: BTreeSet<VolumeId>,
     /// By pool, what says something of the present.
     valid: BTreeMap<PoolId, Asked>,
+    /// Devices on which a scrub has found damage that it could not mend.
+    damaged: BTreeMap<VolumeId, BTreeSet<DeviceId>>,
 }
 
 impl<'a> Known<'a> {
@@ -166,6 +168,7 @@ impl<'a> Known<'a> {
             present: BTreeSet::new(),
             open_rows: BTreeSet::new(),
             valid: valid.collect(),
+            damaged: BTreeMap::new(),
         };
         reports.into_iter().for_each(|report| known.learn(report));
         known
@@ -189,6 +192,9 @@ impl<'a> Known<'a> {
         let well = report.devices.iter().filter(|device| !device.failed).map(|device| device.id);
         self.present.extend(well.filter(is_up));
         self.open_rows.extend(report.carries.iter().flat_map(|carry| &carry.open_volumes));
+        for damage in report.scrub.iter().flat_map(|scrub| &scrub.damage).filter(|damage| damage.left.is_some()) {
+            self.damaged.entry(damage.volume).or_default().insert(damage.device);
+        }
     }
 
     /// Only what was found under map `epoch` or a newer one counts for a pool.
@@ -208,6 +214,29 @@ impl<'a> Known<'a> {
     #[must_use]
     pub fn lost_its_server(&self, volume: &Volume) -> bool {
         volume.register().set.is_some() && !self.is_served(volume)
+    }
+
+    /// Whether a part of it is lost.
+    #[must_use]
+    pub fn is_lost(&self, volume: &Volume) -> bool {
+        matches!(self.condition(volume), Condition::Closed(fault) if fault.is_lost)
+    }
+
+    /// A volume that has lost data, and that this one is a clone of. A clone's owner does not check what it reads of others.
+    #[must_use]
+    pub fn lost_origin(&self, clone: &Volume) -> Option<&'a Volume> {
+        if !self.view.is_clone(clone.id) || self.space(clone).is_some_and(|space| space.borrowed_bytes == 0) {
+            return None;
+        }
+        let faulty = self.findings.iter().filter(|(_, findings)| findings.iter().any(|one| one.fault.is_some()));
+        let mut faulty = faulty.filter_map(|(id, _)| self.view.volume(*id));
+        faulty.find(|origin| self.is_lost(origin) && self.view.readers_of(origin.id).contains(&clone.id))
+    }
+
+    /// Devices with damaged parts of a volume that a scrub could not mend.
+    #[must_use]
+    pub fn damaged(&self, volume: &Volume) -> BTreeSet<DeviceId> {
+        self.damaged.get(&volume.id).cloned().unwrap_or_default()
     }
 
     /// Whether a device takes what is missing on it.
@@ -361,7 +390,7 @@ impl<'a> Known<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_meta::{Command, NodeState, Outcome};
+    use raft_meta::{Command, NodeState, Outcome, SnapshotCommand};
     use xsan_types::{
         ChangeToken, CheckpointRef, ClusterId, Crc32c, Incarnation, JournalSet, NodeId, PgId, RegisterChange, Scheme,
         SegmentName, SetId, SetMember,
@@ -424,9 +453,7 @@ mod tests {
         assert_eq!(known.space(&state.volumes[&id]), None, "and nobody knows what it takes");
     }
 
-    #[test]
-    fn what_an_idle_volume_takes_is_known_as_long_as_its_last_owners_word_counts() {
-        let (mut state, id) = cluster();
+    fn write_checkpoint(state: &mut MetaState, id: VolumeId) {
         let pg = PgId { pool: state.volumes[&id].pool, index: 0 };
         let checkpoint = CheckpointRef {
             segment: SegmentName { volume: id, generation: Generation(1), number: 1, pg },
@@ -436,7 +463,33 @@ mod tests {
             root_crc: Crc32c(0),
             border: 1,
         };
-        change(&mut state, id, RegisterChange::Checkpoint(checkpoint));
+        change(state, id, RegisterChange::Checkpoint(checkpoint));
+    }
+
+    #[test]
+    fn a_clone_shares_the_loss_of_its_origin() {
+        let (mut state, id) = cluster();
+        write_checkpoint(&mut state, id);
+        change(&mut state, id, RegisterChange::Pin);
+        let name: raft_meta::Name = "c".parse().expect("a name");
+        let snapshot =
+            raft_meta::Snapshot { name: name.clone(), created_millis: 0, locked_until_millis: 0, is_scheduled: false };
+        let pins = vec![raft_meta::PinId { volume: id, root: 1 }];
+        state.apply(&Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).expect("a snapshot");
+        let made = state.apply(&Command::Snapshot(SnapshotCommand::Clone { volume: id, snapshot: name.clone(), name }));
+        let Ok(Outcome::Volume(clone)) = made else { panic!("a clone") };
+        let origin_of = |volume: VolumeId, is_lost| {
+            let mut report = word(&state, id, &[]);
+            report.findings[0].fault = Some(Fault { is_lost, why: String::new() });
+            Known::new(&state, [&report]).lost_origin(&state.volumes[&volume]).map(|origin| origin.id)
+        };
+        assert_eq!([origin_of(clone, true), origin_of(clone, false), origin_of(id, true)], [Some(id), None, None]);
+    }
+
+    #[test]
+    fn what_an_idle_volume_takes_is_known_as_long_as_its_last_owners_word_counts() {
+        let (mut state, id) = cluster();
+        write_checkpoint(&mut state, id);
         change(&mut state, id, RegisterChange::Set(None));
         let reports = [word(&state, id, &[])];
         let space = |state: &MetaState, reports: &[NodeReport]| {

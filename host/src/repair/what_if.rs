@@ -16,7 +16,7 @@ pub fn most_of_a_group(pool: &Pool, devices: &BTreeSet<DeviceId>) -> usize {
     groups.map(|group| group.iter().flatten().filter(|device| devices.contains(device)).count()).max().unwrap_or(0)
 }
 
-/// Devices that cannot be counted on for a pool: these, and those that lack parts of its volumes.
+/// Devices that cannot be counted on for a pool: these, and those that lack parts of its volumes or have damaged ones.
 #[must_use]
 pub fn lacking<'a>(
     known: &Known<'_>,
@@ -28,6 +28,7 @@ pub fn lacking<'a>(
         if let Condition::Lacks(devices) = known.condition(volume) {
             all.extend(devices);
         }
+        all.extend(known.damaged(volume));
     }
     all
 }
@@ -36,10 +37,13 @@ fn is_there(node: &NodeFacts) -> bool {
     node.report.is_some() && answers(node.state)
 }
 
-/// What would be if all of these nodes were lost at once.
+/// What would be if all of these nodes were lost at once. Nodes in maintenance may go at any moment, so they count as well.
 #[must_use]
-pub fn outlook(facts: &Facts, lost: &BTreeSet<NodeId>) -> Outlook {
+pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
     let view = &facts.view;
+    let leaves = |node: &&NodeFacts| view.maintenance(node.id).is_some() && is_there(node) && !asked.contains(&node.id);
+    let leaving: Vec<_> = facts.nodes.iter().filter(leaves).filter_map(|node| view.node(node.id)).collect();
+    let lost = &asked.iter().copied().chain(leaving.iter().map(|node| node.id)).collect::<BTreeSet<_>>();
     let gone = facts.nodes.iter().filter(|node| lost.contains(&node.id) || !is_there(node));
     let missing = view.devices.keys().copied().filter(|device| facts.is_missing(*device));
     let devices: BTreeSet<DeviceId> =
@@ -47,7 +51,8 @@ pub fn outlook(facts: &Facts, lost: &BTreeSet<NodeId>) -> Outlook {
     let known = Known::new(view, facts.reports());
     let (mut fatal, mut unknown): (Vec<String>, Vec<String>) =
         (metadata_ends(facts, lost).into_iter().collect(), Vec::new());
-    let mut costs = Vec::new();
+    let mut costs: Vec<String> =
+        leaving.iter().map(|node| format!("node {} is in maintenance, and counts as away", node.name)).collect();
     for pool in view.pools.values() {
         let volumes: Vec<&Volume> = view.volumes_in(pool.id).collect();
         fatal.extend(pool_ends(pool, &volumes, &known, &devices));
@@ -59,8 +64,7 @@ pub fn outlook(facts: &Facts, lost: &BTreeSet<NodeId>) -> Outlook {
                 pool.name
             ));
         }
-        let is_lost = |volume: &Volume| matches!(known.condition(volume), Condition::Closed(fault) if fault.is_lost);
-        if volumes.iter().any(|volume| is_lost(volume) && !view.is_trashed(volume.id)) {
+        if volumes.iter().any(|volume| known.is_lost(volume) && !view.is_trashed(volume.id)) {
             fatal.push(format!("pool {}: data is lost already: see `xsan health`", pool.name));
         }
         let is_unchecked = volumes.iter().any(|volume| known.condition(volume) == Condition::Unchecked);
@@ -72,7 +76,7 @@ pub fn outlook(facts: &Facts, lost: &BTreeSet<NodeId>) -> Outlook {
     Outlook {
         survives: if fatal.is_empty() { unknown.is_empty().then_some(true) } else { Some(false) },
         reasons: fatal.into_iter().chain(unknown).chain(costs).collect(),
-        moves: served_by(facts, lost),
+        moves: served_by(facts, asked),
         no_rebuild: check_without(facts, &devices).err().map(|error| error.to_string()),
     }
 }

@@ -48,9 +48,14 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
     hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "5s"]);
 
     hosts.kill(7);
-    eventually(90, "what n7 held is on the others", || match &node(&hosts, "n7")["rebuild"] {
-        rebuild if *rebuild == json!({ "state": "done" }) => Ok(()),
-        rebuild => Err(format!("{rebuild}; {}", hosts.status(1)["reasons"])),
+    eventually(90, "what n7 held is on the others", || {
+        let status = hosts.status(1);
+        let is_alone = status["pools"][0]["worst_down"] == 1 && status["nodes"][6]["rebuild"]["state"] == "runs";
+        assert!(!is_alone || status["pools"][0]["survives"] != 0, "one host of 4+2 is lost: {status}");
+        match &status["nodes"][6]["rebuild"] {
+            rebuild if *rebuild == json!({ "state": "done" }) => Ok(()),
+            rebuild => Err(format!("{rebuild}; {}", status["reasons"])),
+        }
     });
     // Two more may be lost, as if nothing had happened.
     hosts.kill(5);
@@ -153,6 +158,19 @@ fn nobody_is_told_to_stop_a_host_that_the_cluster_cannot_do_without() {
     assert_eq!((told.code, &told.json()["survives"]), (3, &false.into()), "{}", told.stdout);
 }
 
+#[test]
+fn a_host_in_maintenance_counts_as_away_when_the_next_one_is_to_go() {
+    let hosts = Hosts::started(3);
+    eventually(60, "one may be stopped", || match hosts.run(1, &["node", "maintenance", "n2", "--for", "5m"]) {
+        told if told.code == 0 => Ok(()),
+        told => Err(told.stdout + &told.stderr),
+    });
+    eventually(60, "a second one may not", || match hosts.run(1, &["node", "maintenance", "n3", "--for", "5m"]) {
+        told if told.code == 3 && told.stdout.contains("node n2 is in maintenance") => Ok(()),
+        told => Err(told.stdout + &told.stderr),
+    });
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     let mut hosts = Hosts::started(3);
@@ -190,9 +208,12 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     let explained = hosts.ok(1, &["explain", "vm1", "--for", "1s"]);
     assert!(explained["findings"][0].as_str().is_some_and(|first| first.contains(without)), "{explained}");
 
-    for node in [2, 3] {
-        std::fs::rename(hosts.dir(node).join("aside"), hosts.dir(node).join("device.img")).expect("brought back");
-    }
+    // One is back where it was, the other one under another name.
+    std::fs::rename(hosts.dir(2).join("aside"), hosts.dir(2).join("device.img")).expect("brought back");
+    let aside = hosts.dir(3).join("aside").to_string_lossy().into_owned();
+    let refused = hosts.run(1, &["device", "add", &aside]);
+    assert!(refused.stderr.contains("of node n3") && !refused.stderr.contains("dd if"), "{refused:?}");
+    assert_eq!(hosts.ok(3, &["device", "add", &aside])["device"], node(&hosts, "n3")["device"]);
     hosts.wait_until_whole(1, 90);
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
     read_all_back(&mut guest, &ledger, "with both disks back").await;

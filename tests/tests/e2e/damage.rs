@@ -249,3 +249,50 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
     written.cluster.start();
     assert_all_there(&mut written, "after all devices were damaged, two at a time").await;
 }
+
+/// What the scrubs of all nodes have found, when they have ended: of each damaged shard whether it was mended.
+fn scrub(cluster: &Cluster) -> Vec<bool> {
+    let ended = |told: &serde_json::Value| (1..=6).map(|node| told[&format!("n{node}")]["ended_millis"].as_u64()).min();
+    let before = ended(&cluster.ok(&["scrub", "report"]));
+    cluster.ok(&["scrub", "start"]);
+    eventually(120, "all is read", || match cluster.ok(&["scrub", "report"]) {
+        told if ended(&told) > before => Ok(()),
+        told => Err(told.to_string()),
+    });
+    let told = cluster.ok(&["scrub", "report"]);
+    let damage = (1..=6).flat_map(|node| told[&format!("n{node}")]["damage"].as_array().expect("a list"));
+    damage.map(|one| one["left"].is_null()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scrub_mends_flipped_bits_on_all_devices_at_once() {
+    let mut random = Random::of_test();
+    let mut written = written(&mut random, true).await;
+    for node in 1..=6 {
+        Damage::flip(&written.cluster.device(node), written.area..written.area + (512 << 20), 30, &mut random);
+    }
+    written.cluster.start();
+    let mended = scrub(&written.cluster);
+    assert!(mended.len() > 6 && mended.iter().all(|is_mended| *is_mended), "{mended:?}");
+    for node in ["n1", "n2"] {
+        written.cluster.ok(&["node", "stop", node]);
+    }
+    assert_all_there(&mut written, "from four devices that were damaged").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_that_a_scrub_cannot_mend_counts_against_what_a_pool_survives() {
+    let mut random = Random::of_test();
+    let mut written = written(&mut random, true).await;
+    written.cluster.start();
+    written.cluster.wait_until_whole(60);
+    let cluster = &written.cluster;
+    for node in 1..=3 {
+        Damage::flip(&cluster.device(node), written.area..written.area + (512 << 20), FLIPS, &mut random);
+    }
+    assert!(scrub(cluster).contains(&false), "three of six shards are wrong in many blocks");
+    let status = cluster.run(&["status"]).json();
+    assert_eq!((&status["pools"][0]["survives"], &status["volumes"][0]["redundancy"]), (&json!(0), &json!("damaged")));
+    assert_eq!(status["reasons"].as_array().map(Vec::len), Some(3), "once for each device: {}", status["reasons"]);
+    assert_eq!([cluster.run(&["what-if", "--lose", "n5"]).code, cluster.run(&["compliance"]).code], [3, 3]);
+}
