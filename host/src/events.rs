@@ -3,14 +3,14 @@
 use crate::keeper::Reports;
 use crate::repair::condition::{Condition, Fault, Known};
 use crate::report::is_full;
-use raft_meta::{Consensus, Job, MetaState};
+use raft_meta::{Consensus, Job, MetaState, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_env::Env;
-use xsan_types::{DeviceId, VolumeId};
+use xsan_types::{DeviceId, PoolId, VolumeId};
 
 /// Events that a process remembers; older ones are forgotten.
 const EVENTS_MAX: usize = 1000;
@@ -86,6 +86,14 @@ fn all_there(view: &MetaState, known: &Known<'_>) -> bool {
     view.devices.keys().filter(|device| view.is_placed(**device)).all(|device| known.is_present(*device))
 }
 
+/// Pools with a position on a node that is down.
+fn pools_without_a_host(view: &MetaState) -> BTreeSet<PoolId> {
+    let down = view.nodes.values().filter(|node| node.state == NodeState::Down);
+    let devices: Vec<DeviceId> = down.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).collect();
+    let short = view.pools.values().filter(|pool| devices.iter().any(|device| pool.table.holds(*device)));
+    short.map(|pool| pool.id).collect()
+}
+
 /// What the leader saw last.
 #[derive(Default)]
 pub struct Watch {
@@ -101,10 +109,16 @@ impl Watch {
     /// What has changed since.
     pub fn news(&mut self, view: &MetaState, known: &Known<'_>, reports: &Reports) -> News {
         let mut news = News::new();
-        let conditions = view.volumes.values().filter(|volume| !volume.is_deleted()).map(|v| known.condition(v));
+        let short = pools_without_a_host(view);
         let (mut lacking, mut unchecked) = (0, 0);
-        for condition in conditions {
-            lacking += usize::from(matches!(condition, Condition::Lacks(_) | Condition::Closed(_)));
+        for volume in view.volumes.values().filter(|volume| !volume.is_deleted()) {
+            let condition = known.condition(volume);
+            lacking += usize::from(match condition {
+                Condition::Blank => false,
+                // What is known of an idle volume stays as it is while a host is away.
+                Condition::Whole | Condition::Unchecked => view.pools_of(volume).any(|pool| short.contains(&pool)),
+                Condition::Lacks(_) | Condition::Closed(_) => true,
+            });
             unchecked += usize::from(condition == Condition::Unchecked);
         }
         if lacking > 0 && !self.lacking {

@@ -145,6 +145,23 @@ async fn health_tells_of_a_take_over_while_it_waits() {
     });
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_tell_when_an_idle_volume_loses_a_host_and_when_it_is_whole_again() {
+    let mut cluster = xsan_tests::Cluster::started();
+    cluster.create_volume("vm1", "16MiB");
+    cluster.guest("vm1").await.write(0, &vec![7; 1 << 20], 0).await.expect("a write");
+    cluster.stop();
+    cluster.start();
+    cluster.wait_until_whole(60);
+    for (command, event) in [("stop", "redundancy_lost"), ("start", "redundancy_back")] {
+        cluster.ok(&["node", command, "n3"]);
+        eventually(30, event, || match cluster.run(&["events"]).stdout {
+            told if told.contains(event) => Ok(()),
+            told => Err(told),
+        });
+    }
+}
+
 /// Takes a host's place with an empty one of the same name.
 fn replace(hosts: &mut Hosts, node: usize, at: usize) {
     let (listen, peer) = (hosts.setting(node, "listen"), hosts.setting(at, "address"));
