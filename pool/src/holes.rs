@@ -8,7 +8,7 @@ use crate::encode::Encoded;
 use crate::pool::Shared;
 use crate::put::{Claim, put};
 use crate::read::{Reading, ShardRead};
-use crate::salvage::{Found, salvage};
+use crate::salvage::Found;
 use futures::future::join_all;
 use lsm_block::store::{Holes, StoreError, WantedBy, Work};
 use std::collections::BTreeSet;
@@ -152,10 +152,10 @@ async fn salvage_sources(reading: &Reading, stripe: &Stripe, except: BTreeSet<us
     if all.len() <= k {
         return None;
     }
-    let _turn = reading.shared.salvages.acquire().await.ok()?;
+    let _turn = reading.shared.salvages.turn.acquire().await.ok()?;
     let shards = join_all(all.iter().map(|source| read_as_it_is(reading, stripe, source))).await;
     let shared = Arc::clone(&reading.shared);
-    let right = reading.shared.env.behind(move || salvage(&shared.codec, k, &shards, &except)).await?;
+    let right = reading.shared.env.behind(move || shared.salvages.run(&shared.codec, k, &shards, &except)).await?;
     tracing::warn!(segment = %reading.segment, "too few shards were whole: they were put together block by block");
     Some(right.into_iter().map(|(at, bytes)| Source { salvaged: Some(bytes), ..all[at] }).collect())
 }

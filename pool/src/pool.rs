@@ -7,6 +7,7 @@ use crate::error::PoolError;
 use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
 use crate::room::{Full, MakingRoom};
+use crate::salvage::Salvages;
 use crate::stats::{PoolStats, Stats};
 use crate::view::{PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
@@ -56,8 +57,7 @@ pub(crate) struct Shared {
     /// In units of [`BUDGET_UNIT`]; fair.
     encode_budget: Semaphore,
     pub(crate) repairs: Arc<Semaphore>,
-    /// One at a time: each holds all shards of a segment.
-    pub(crate) salvages: Semaphore,
+    pub(crate) salvages: Salvages,
     pub(crate) full: Full,
     pub(crate) background: Background,
     pub(crate) cold: Cold,
@@ -82,7 +82,7 @@ impl Pool {
                 hedges: HedgeBudget::new(),
                 encode_budget: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
                 repairs: Arc::new(Semaphore::new(REPAIRS_MAX)),
-                salvages: Semaphore::new(1),
+                salvages: Salvages::new(),
                 full: Full::default(),
                 background: Background::default(),
                 cold: Cold::default(),

@@ -1,4 +1,4 @@
-//! Right shards out of damaged ones, when fewer than k are whole and the damage lies in different blocks. Pure.
+//! Right shards out of damaged ones, when fewer than k are whole and the damage lies in different blocks.
 //!
 //! The same block of any k shards says what that block of all others is. Where the shards disagree, those that most agree on
 //! are believed. If that leaves a choice, every one is tried. Nothing counts that does not give a shard its hash (R6).
@@ -7,11 +7,15 @@ use crate::degraded::{SETS_MAX, first_set, next_set};
 use crate::read::BLOCK;
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
+use tokio::sync::Semaphore;
 use xsan_erasure::Codec;
 use xsan_types::ShardIndex;
 
 /// Choices that are tried. Each costs the hash of a shard.
 const CHOICES_MAX: usize = 1024;
+/// Failures that are remembered. Then all are forgotten.
+const FAILURES_MAX: usize = 4096;
 
 /// A shard as its device has it.
 pub(crate) struct Found {
@@ -45,13 +49,51 @@ struct Salvage<'a> {
     whole: u64,
 }
 
+/// The salvages of one pool.
+pub(crate) struct Salvages {
+    /// One at a time: each holds all shards of a segment.
+    pub(crate) turn: Semaphore,
+    /// Hashes of all that was known when one failed. Repair asks again and again, and a failure may take seconds.
+    failures: Mutex<BTreeSet<[u8; 32]>>,
+}
+
+impl Salvages {
+    pub(crate) fn new() -> Self {
+        Self { turn: Semaphore::new(1), failures: Mutex::default() }
+    }
+
+    /// As [`salvage`], unless the same has failed before.
+    pub(crate) fn run(
+        &self,
+        codec: &Codec,
+        k: usize,
+        shards: &[Found],
+        except: &BTreeSet<usize>,
+    ) -> Option<Vec<(usize, Vec<u8>)>> {
+        let mut hasher = blake3::Hasher::new();
+        for shard in shards {
+            hasher.update(&[shard.index as u8, u8::from(except.contains(&shard.index))]);
+            hasher.update(&shard.hash).update(&shard.unreadable.len().to_le_bytes()).update(&shard.bytes);
+        }
+        let case: [u8; 32] = hasher.finalize().into();
+        let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        if failures().contains(&case) {
+            return None;
+        }
+        let right = salvage(codec, k, shards, except);
+        if right.is_none() {
+            let mut failures = failures();
+            if failures.len() >= FAILURES_MAX {
+                failures.clear();
+            }
+            failures.insert(case);
+        }
+        right
+    }
+}
+
 /// k shards that have their hashes, and are not of the positions `except`: their places in `shards`, and their bytes.
-pub(crate) fn salvage(
-    codec: &Codec,
-    k: usize,
-    shards: &[Found],
-    except: &BTreeSet<usize>,
-) -> Option<Vec<(usize, Vec<u8>)>> {
+fn salvage(codec: &Codec, k: usize, shards: &[Found], except: &BTreeSet<usize>) -> Option<Vec<(usize, Vec<u8>)>> {
     let whole = bits(shards, |shard| shard.has_its_hash(&shard.bytes));
     let salvage = Salvage { codec, k, shards, whole };
     let disputes = salvage.disputes()?;
@@ -91,6 +133,7 @@ impl Salvage<'_> {
     fn sides(&self, block: &Range<usize>) -> Vec<u64> {
         let readable = bits(self.shards, |shard| !shard.unreadable.iter().any(|range| range.contains(&block.start)));
         let sets = std::iter::successors(Some(first_set(self.k)), |set| next_set(*set, self.shards.len()));
+        let is_possible = |side: &u64| self.whole & readable & !side == 0;
         let mut sides: Vec<u64> = Vec::new();
         for set in sets.take(SETS_MAX).filter(|set| set & !readable == 0) {
             if sides.iter().any(|side| set & !side == 0) {
@@ -99,9 +142,14 @@ impl Salvage<'_> {
             let others = (0..self.shards.len()).filter(|at| has(readable & !set, *at));
             let agrees =
                 |at: &usize| self.compute(set, *at, block).as_deref() == self.shards[*at].bytes.get(block.clone());
-            sides.push(others.filter(agrees).fold(set, |side, at| side | 1 << at));
+            let side = others.filter(agrees).fold(set, |side, at| side | 1 << at);
+            // Two sides share fewer than k shards, so no other one can be as large.
+            if is_possible(&side) && 2 * side.count_ones() as usize >= readable.count_ones() as usize + self.k {
+                return vec![side];
+            }
+            sides.push(side);
         }
-        sides.retain(|side| self.whole & readable & !side == 0);
+        sides.retain(is_possible);
         let largest = sides.iter().map(|side| side.count_ones()).max();
         sides.retain(|side| Some(side.count_ones()) == largest);
         sides
