@@ -115,6 +115,7 @@ impl Watch {
             let condition = known.condition(volume);
             lacking += usize::from(match condition {
                 Condition::Blank => false,
+                _ if !known.damaged(volume).is_empty() => true,
                 // What is known of an idle volume stays as it is while a host is away.
                 Condition::Whole | Condition::Unchecked => view.pools_of(volume).any(|pool| short.contains(&pool)),
                 Condition::Lacks(_) | Condition::Closed(_) => true,

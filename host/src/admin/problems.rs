@@ -285,7 +285,8 @@ impl Found {
         for damage in node.scrub.iter().flat_map(|report| &report.damage) {
             // What was deleted is nobody's loss.
             let volume = volumes.iter().find(|volume| volume.id == damage.volume.0);
-            if let (Some(left), Some(volume)) = (&damage.left, volume) {
+            let is_held = node.devices.iter().any(|one| one.id == damage.device.to_string() && one.state != "empty");
+            if let (Some(left), Some(volume), true) = (&damage.left, volume, is_held) {
                 *counts.entry((&volume.name, damage.device, left)).or_default() += 1;
             }
         }

@@ -567,6 +567,10 @@ async fn add_device(State(admin): State<Admin>, Json(request): Json<AddDevice>) 
         let _ = done.send(cluster.add_device(request.path).await);
     }));
     let device = added.await.map_err(|_| ClusterError::Closing)??;
+    if replaced == Some(device) {
+        let text = format!("that disk is device {device} itself: it is served again, and nothing was replaced");
+        return Err(ClusterError::Invalid(text).into());
+    }
     if let Some(replaced) = replaced {
         moves::check_without(&admin.cluster.facts().await, &BTreeSet::from([replaced]))?;
         admin.cluster.propose(Command::SetDeviceState { device: replaced, state: DeviceState::Out }).await?;

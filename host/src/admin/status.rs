@@ -176,7 +176,8 @@ fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus> {
                 false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
             };
             let stuck = (is_away && is_stuck).then(|| "too little is left of the rest".to_owned());
-            let waits_for = carry.waits_for.or(stuck);
+            let no_place = || new_place_is_away(facts, pool, device).filter(|_| is_away && rate == 0);
+            let waits_for = carry.waits_for.or(stuck).or_else(no_place);
             // What was brought quickly before says nothing of how long it waits.
             let rate = if waits_for.is_some() { 0 } else { rate };
             found.push(MoveStatus {
@@ -210,6 +211,14 @@ fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus> {
         }));
     }
     found
+}
+
+/// Why not all that a device held can be rebuilt now.
+fn new_place_is_away(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> Option<String> {
+    let mut places = facts.view.new_places_of(pool, device);
+    places.retain(|place| is_away(facts, *place));
+    (!places.is_empty())
+        .then(|| format!("a part is to go where nobody answers: {}", names_of_away(facts, &places).join(", ")))
 }
 
 /// Of the volumes of a pool that have an owner.
@@ -318,7 +327,6 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
         let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
         let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
         let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
-        let is_checked = with_leaving.iter().all(|volume| volume.redundancy != "unchecked");
         PoolStatus {
             name: pool.name.as_str().to_owned(),
             scheme: pool.scheme,
@@ -329,7 +337,7 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
             positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),
             positions: pool.table.positions.iter().flatten().count(),
             volumes: own.len(),
-            survives: survives(facts, known, pool, &away, is_checked),
+            survives: survives(facts, known, pool, &away),
             state: pool_state(&names, needed > 0, &with_leaving, with_leaving.len() - own.len()),
             away: names,
             needed_back: needed,
@@ -342,14 +350,8 @@ fn pool_statuses(facts: &Facts, known: &Known<'_>, volumes: &[VolumeInfo], rooms
     view.pools.values().zip(rooms).map(status).collect()
 }
 
-/// How many more failure domains a pool may lose, if that is known. `is_checked`: all its volumes are.
-fn survives(
-    facts: &Facts,
-    known: &Known<'_>,
-    pool: &raft_meta::Pool,
-    away: &BTreeSet<DeviceId>,
-    is_checked: bool,
-) -> Option<usize> {
+/// How many more failure domains a pool may lose, if that is known.
+fn survives(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool, away: &BTreeSet<DeviceId>) -> Option<usize> {
     let view = &facts.view;
     if view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume)) {
         return Some(0);
@@ -359,7 +361,11 @@ fn survives(
     let lacking = lacking(known, view.volumes_in(pool.id), away);
     // Devices that a rebuild fills lack those parts. Whether they lack others as well nobody says.
     let filled: BTreeSet<DeviceId> = away.iter().flat_map(|device| view.new_places_of(pool, *device)).collect();
-    let (least, most) = (without(&lacking), without(&(&(&lacking - &filled) | away)));
+    let damaged = view.volumes_in(pool.id).flat_map(|volume| known.damaged(volume));
+    let sure = lacking.difference(&filled).chain(away).copied().chain(damaged).collect();
+    let (least, most) = (without(&lacking), without(&sure));
+    let mut named = view.volumes_in(pool.id).filter(|volume| !view.is_trashed(volume.id));
+    let is_checked = named.all(|volume| known.condition(volume) != Condition::Unchecked);
     (most == 0 || is_checked && least == most).then_some(least)
 }
 

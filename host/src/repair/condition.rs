@@ -192,7 +192,8 @@ impl<'a> Known<'a> {
         let well = report.devices.iter().filter(|device| !device.failed).map(|device| device.id);
         self.present.extend(well.filter(is_up));
         self.open_rows.extend(report.carries.iter().flat_map(|carry| &carry.open_volumes));
-        for damage in report.scrub.iter().flat_map(|scrub| &scrub.damage).filter(|damage| damage.left.is_some()) {
+        let damage = report.scrub.iter().flat_map(|scrub| &scrub.damage);
+        for damage in damage.filter(|damage| damage.left.is_some() && self.view.is_placed(damage.device)) {
             self.damaged.entry(damage.volume).or_default().insert(damage.device);
         }
     }

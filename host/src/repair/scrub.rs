@@ -26,7 +26,7 @@ const BYTES_A_SECOND_MIN: u64 = 1 << 20;
 const PAGE: u32 = 256;
 /// How often it is looked whether a pause is over.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
-/// Damage that is remembered; what was found first is forgotten first.
+/// Damage that is remembered; what was mended is forgotten first, then what was found first.
 const DAMAGE_MAX: usize = 100;
 /// How often it is written down how far a pass is.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
@@ -278,8 +278,10 @@ impl Scrubber {
         let mut report = self.report_mut();
         report.damage.retain(|known| (known.device, &known.shard) != (device, &damage.shard));
         report.damage.push(damage);
-        let surplus = report.damage.len().saturating_sub(DAMAGE_MAX);
-        report.damage.drain(..surplus);
+        if report.damage.len() > DAMAGE_MAX {
+            let oldest_mended = report.damage.iter().position(|known| known.left.is_none());
+            report.damage.remove(oldest_mended.unwrap_or(0));
+        }
     }
 }
 
