@@ -218,6 +218,7 @@ impl Writer {
         if self.checkpoint.is_idle()
             && self.checkpoint_may_begin()
             && (self.pinning.wants_checkpoint()
+                || !self.checkpoint.waiters.is_empty()
                 || delta_bytes > tuning.delta_bytes_max
                 || self.bytes_since_checkpoint() > tuning.checkpoint_bytes
                 || self.checkpoint.due.is_some_and(|at| self.shared.env.now() >= at))

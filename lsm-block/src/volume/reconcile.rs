@@ -24,6 +24,8 @@ pub(super) struct Reconcile {
     is_running: bool,
     /// Asked for while it ran.
     again: bool,
+    /// A checkpoint has decided names while it ran. That is no doubt about positions.
+    has_rest: bool,
     /// When the next one begins though nothing happens.
     due: Option<Moment>,
     /// A device that is up has not answered this one.
@@ -87,7 +89,8 @@ impl Writer {
 
     /// A checkpoint was registered: more is decided.
     pub(super) fn reconcile_rest(&mut self) {
-        if std::mem::take(&mut self.reconcile.undecided) {
+        self.reconcile.has_rest |= std::mem::take(&mut self.reconcile.undecided);
+        if !self.reconcile.is_running && std::mem::take(&mut self.reconcile.has_rest) {
             self.reconcile_later();
         }
     }
@@ -96,7 +99,7 @@ impl Writer {
         self.reconcile.epoch = self.shared.store.map_epoch();
         self.reconcile.devices = self.shared.store.devices().into();
         self.reconcile.after = None;
-        self.reconcile.undecided = false;
+        (self.reconcile.undecided, self.reconcile.has_rest) = (false, false);
         self.reconcile.has_met_silence = false;
         // What is sealed from here on may be told in part, and says nothing.
         let listed = self.shared.index.segments();
@@ -133,11 +136,13 @@ impl Writer {
         let Some(&device) = self.reconcile.devices.front() else {
             self.reconcile.is_running = false;
             self.note_missing();
-            if std::mem::take(&mut self.reconcile.again) {
-                self.reconcile_later();
-            } else {
+            let again = std::mem::take(&mut self.reconcile.again);
+            if !again {
                 self.shared.unchecked.store(false, Ordering::Release);
                 self.ask_again_later();
+            }
+            if again || self.reconcile.has_rest {
+                self.reconcile_later();
             }
             return;
         };

@@ -1,13 +1,13 @@
 //! Devices that do not answer for a moment and are never called down: nobody tells the owner when they are back.
 
 use crate::clock::in_jumping_time;
-use crate::rig::{Rig, SIZE};
+use crate::rig::{Rig, SIZE, VOLUME};
 use lsm_block::store::SegmentStore;
 use lsm_block::{AckPolicy, Volume};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{PoolId, Scheme};
+use xsan_types::{PoolId, Scheme, SegmentName};
 
 /// A full volume that was opened just now. Calls take time.
 async fn full_volume(env: &Env) -> (Rig, Arc<Volume>) {
@@ -35,6 +35,31 @@ fn a_device_that_did_not_say_what_it_holds_is_asked_again() {
         assert!(!volume.asked_last().1.is_empty(), "they were asked in vain");
         let epoch = rig.store.map_epoch();
         rig.until(&volume, |_| volume.lacks(epoch).is_some_and(|(_, lacks)| lacks.is_empty())).await;
+    });
+}
+
+#[test]
+fn a_volume_counts_as_checked_though_checkpoints_follow_each_other_and_a_name_stays_undecided() {
+    in_jumping_time(async |env| {
+        let (rig, volume) = full_volume(&env).await;
+        let (generation, number) = (volume.status().generation, 1 << 30);
+        let name = SegmentName { volume: VOLUME, generation, number, pg: rig.store.choose_pg(VOLUME, number) };
+        rig.store.seal(name, vec![Buf::copied(&[1; 4096])]).await.expect("a segment");
+        let busy = async {
+            for round in 0.. {
+                if round == 20 {
+                    let device = rig.store.devices()[0];
+                    rig.store.stop(device);
+                    rig.store.start(device);
+                }
+                volume.checkpoint().await.expect("a checkpoint");
+                env.sleep(Rig::tuning().reconcile_after / 8).await;
+                if round > 20 && !volume.status().unchecked {
+                    return;
+                }
+            }
+        };
+        assert!(env.timeout(Rig::tuning().reconcile_after * 10, busy).await.is_some(), "{:?}", volume.status());
     });
 }
 

@@ -3,7 +3,7 @@
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE};
 use futures::future::join_all;
-use lsm_block::memory_store::Fault;
+use lsm_block::memory_store::{Fault, RegisterFault};
 use lsm_block::{AckPolicy, Health, Piece, Volume, VolumeError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -45,6 +45,22 @@ fn a_take_over_does_not_wait_for_a_member_that_hangs() {
             let volume = env.timeout(Duration::from_secs(1), rig.open()).await.expect("it is served");
             assert!(rig.read_all(&volume).await[..4096] == [5; 4096]);
         }
+    });
+}
+
+/// Found by a simulated cluster (seed 0x1245001b3): one that was asked for while another was being pinned never began.
+#[test]
+fn a_checkpoint_is_made_that_is_asked_for_while_another_is_being_pinned() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env);
+        let volume = rig.open().await;
+        volume.write(0, Buf::copied(&[5; 4096]), false).await.expect("a write");
+        // The first change registers the checkpoint, the second one pins it.
+        rig.registers.plan(1, RegisterFault::LoseRequest);
+        let pin = volume.pin();
+        env.sleep(Duration::from_millis(1)).await;
+        in_time(&env, "a checkpoint", volume.checkpoint()).await.expect("it is made");
+        pin.await.expect("a pin");
     });
 }
 
