@@ -474,10 +474,20 @@ impl DevCluster {
             running: Mutex::default(),
             since: Mutex::new(self.env.wall_millis()),
         };
-        // A node that was stopped stays stopped.
-        if state != Some(NodeState::Down) || !has_device {
+        let (file, is_down) = (node.dir.join("device.img"), state == Some(NodeState::Down));
+        // A node that was stopped stays stopped, and so does one whose device is gone.
+        if has_device && !is_down && !file.exists() {
+            tracing::error!(file = %file.display(), "a device is gone: the cluster runs without its node");
+            self.mark(&node, NodeState::Down).await?;
+        } else if !is_down || !has_device {
             self.make_device(&node.dir, id, has_device, of).await?;
-            let (running, status) = self.open_node(&node.dir, id).await?;
+            let (running, status) = self.open_node(&node.dir, id).await.map_err(|error| match error {
+                ClusterError::Node { node, reason } if has_device => {
+                    let reason = format!("{reason}; the others start without it if {} is moved away", file.display());
+                    ClusterError::Node { node, reason }
+                }
+                error => error,
+            })?;
             if !has_device {
                 let (device, capacity) = (status.device, status.capacity);
                 self.propose(Command::AddDevice { device, node: id, capacity }).await?;

@@ -400,7 +400,10 @@ pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
 pub(super) fn lost(name: &str, lost: &LostData) {
     let LostData { ranges, unsure_segments, doubts } = lost;
     for doubt in doubts {
-        line!("{doubt}; reading all of it tells: `xsan volume export {name} FILE`");
+        line!("{doubt}");
+    }
+    if !doubts.is_empty() {
+        line!("whether more is lost shows when all of it is read: `xsan volume export {name} FILE`");
     }
     if *unsure_segments > 0 {
         line!(

@@ -17,7 +17,10 @@ pub fn all(
     paused: impl Fn(Job) -> bool,
 ) -> Vec<JobStatus> {
     let pause = |job: JobStatus, of: Job| match paused(of) {
-        true => JobStatus { state: "paused".into(), reason: Some(format!("`xsan job resume {of}`")), ..job },
+        true => {
+            let reason = Some(format!("`xsan job resume {of}`"));
+            JobStatus { state: "paused".into(), reason, rate: None, eta_seconds: None, ..job }
+        }
         false => job,
     };
     let rebuilds = nodes.iter().filter_map(|node| rebuild(node, moves));

@@ -139,11 +139,13 @@ fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> String {
     let away = nodes.iter().filter(|node| !serves(node) && lacks.contains(&node.name));
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
     match away.first() {
+        Some(first) if nodes.iter().all(|node| node.address.is_empty()) => format!("`xsan node start {first}`"),
         Some(first) => format!(
             "start {} again, or give a place to another host: `xsan node join TOKEN --peer HOST --replace --name {first}`",
             away.join(", ")
         ),
-        None => "bring the missing disk back, or replace it: `xsan device list` names it".to_owned(),
+        None => "a disk there is missing, failed or full (`xsan device list`): bring it back, replace it, or make room"
+            .to_owned(),
     }
 }
 
@@ -274,8 +276,7 @@ impl Found {
             }
             state => {
                 let text = format!("node {name} is {state} and does not answer");
-                let soon = if seen.metadata_answers { "; it is called down soon" } else { "" };
-                self.warn("NODE_SILENT", name, text, format!("look at its host and network{soon}"));
+                self.warn("NODE_SILENT", name, text, "look at its host and network");
             }
         }
     }
@@ -355,10 +356,10 @@ impl Found {
             let advice = "take it out with `xsan device replace DEVICE PATH`, or `xsan device remove DEVICE`";
             self.warn("DEVICE_FAILED", name, text, advice);
         }
-        if node.devices.iter().any(|device| device.lacks_room) {
+        for full in node.devices.iter().filter(|device| device.lacks_room) {
             let text =
-                format!("the file system below a device of node {name} is full: what needs room there goes elsewhere");
-            let advice = "free space on that file system: a device needs as much as it has bytes";
+                format!("the file system below device {} of node {name} is full: it takes no new parts", full.id);
+            let advice = "free space on that file system: a device needs as much as it has bytes; or `xsan device remove DEVICE`";
             self.warn("DEVICE_FULL", name, text, advice);
         }
     }

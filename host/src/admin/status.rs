@@ -13,7 +13,7 @@ use crate::moves::lacks_nothing_at;
 use crate::repair::absence;
 use crate::repair::condition::{Condition, Fault, Known};
 use crate::repair::what_if::{lacking, most_of_a_group};
-use crate::report::{DeviceReport, NodeFacts};
+use crate::report::{DeviceReport, NodeFacts, is_full};
 use crate::serving::addresses::NBD_PORT;
 use crate::serving::export::KeptOut;
 use crate::serving::schedule::late_by;
@@ -378,7 +378,7 @@ fn pool_state(away: &[String], is_stalled: bool, volumes: &[&VolumeInfo], leavin
         _ if is_stalled && !volumes.is_empty() => format!("waits for {}", away.join(", ")),
         _ if count("damaged") > 0 => of_all(count("damaged"), "damaged"),
         (_, [_, ..], ..) => format!("without {}", away.join(", ")),
-        (_, _, 0, _) if count("lacking") > 0 => "without a disk".to_owned(),
+        (_, _, 0, _) if count("lacking") > 0 => "a disk is full, or failed".to_owned(),
         (_, _, some @ 1.., _) => of_all(some, "being mended"),
         (_, _, _, some @ 1..) => of_all(some, "being checked"),
         _ if leaving > 0 => format!("whole; {leaving} volume(s) move out"),
@@ -425,12 +425,12 @@ fn redundancy(
     condition: &Condition,
     away: Away,
     damaged: BTreeSet<DeviceId>,
-    is_present: impl Fn(DeviceId) -> bool,
+    takes_parts: impl Fn(DeviceId) -> bool,
 ) -> (&'static str, BTreeSet<DeviceId>) {
     // Until its owner has asked who lacks the parts, they are taken for those of the devices that are away.
     let is_mending = |lacks: &BTreeSet<DeviceId>| match lacks.is_empty() {
         true => away.devices.is_empty(),
-        false => lacks.iter().copied().any(is_present),
+        false => lacks.iter().copied().any(takes_parts),
     };
     match condition {
         Condition::Blank => ("empty", BTreeSet::new()),
@@ -444,6 +444,12 @@ fn redundancy(
         Condition::Lacks(lacks) if is_mending(lacks) => ("mending", lacks.clone()),
         Condition::Lacks(lacks) => ("lacking", lacks | &away.devices),
     }
+}
+
+/// Whether what a device lacks can be filled in now.
+fn takes_parts(known: &Known<'_>, device: DeviceId) -> bool {
+    let has_room = |told: &DeviceReport| !told.lacks_room && !is_full(told.capacity, told.used);
+    known.is_present(device) && known.device(device).is_some_and(has_room)
 }
 
 /// The nodes of these devices, each once.
@@ -490,7 +496,12 @@ pub(super) fn doubts(facts: &Facts, name: &str) -> Vec<String> {
     let known = Known::new(&facts.view, facts.reports());
     let damaged = names_of_nodes(facts, &known.damaged(volume)).join(", ");
     let damage = (!damaged.is_empty()).then(|| format!("parts on {damaged} are damaged, and could not be mended"));
-    known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin)).into_iter().chain(damage).collect()
+    let pools = facts.view.pools_of(volume).filter_map(|pool| facts.view.pools.get(&pool));
+    let away = pools.map(|pool| Away::of(facts, pool)).fold(Away::default(), |all, one| all.and(&one));
+    let names = names_of_away(facts, &away.devices).join(", ");
+    let silent = (away.needed > 0).then(|| format!("without {names} not all of it can be read"));
+    let shared = known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin));
+    [shared, damage, silent].into_iter().flatten().collect()
 }
 
 /// Why an idle volume is not as its guests left it.
@@ -525,7 +536,7 @@ fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<Volume
         let space = known.space(volume);
         let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).fold(Away::default(), Away::and);
         let (redundancy, lacks) =
-            redundancy(&condition, away, known.damaged(volume), |device| known.is_present(device));
+            redundancy(&condition, away, known.damaged(volume), |device| takes_parts(known, device));
         let server = facts.nodes.iter().find(|node| {
             node.report
                 .as_ref()

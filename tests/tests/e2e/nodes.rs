@@ -75,6 +75,19 @@ async fn two_lost_nodes_cost_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_in_one_process_starts_without_a_device_that_is_gone() {
+    let mut cluster = Cluster::started();
+    cluster.create_volume("vm1", "64MiB");
+    let ledger = ledger();
+    write_some(cluster.dir(), "vm1", &ledger, &mut Random::of_test(), 1, 16 << 20).await;
+    cluster.stop();
+    std::fs::remove_file(cluster.device(3)).expect("lost");
+    cluster.start();
+    assert_eq!(cluster.ok(&["node", "show", "n3"])["state"], "down");
+    read_all_back(&mut cluster.guest("vm1").await, &ledger, "without the device of n3").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_come_and_go_under_load_cost_nothing() {
     let mut random = Random::of_test();
     let cluster = Cluster::started();
