@@ -40,7 +40,8 @@ async fn a_store_finds_no_content_name_or_place_in_what_it_holds() {
     for name in names(&objects).await {
         let bytes = objects.get(name.clone(), None, u64::MAX).await.unwrap().unwrap();
         let holds = |text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
-        assert!(!holds(&[0x51; 4]) && !holds(b"vm1"), "{name}");
+        // The names of volume and snapshot as they are encoded: three bytes alone are in encrypted ones now and then.
+        assert!(!holds(&[0x51; 8]) && !holds(b"\x03vm1\x02s0"), "{name}");
     }
     let repository = open(&objects, key("a")).await.unwrap();
     assert_restores(&repository, &kept, "encrypted").await;
