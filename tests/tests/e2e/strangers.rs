@@ -89,7 +89,7 @@ async fn a_device_of_another_cluster_or_node_is_refused_and_not_touched() {
     hosts.kill(3);
     let cases = [
         (foreign.dir(1), "belongs to another cluster", "device of another cluster"),
-        (hosts.dir(2), "belongs to another node", "not blank"),
+        (hosts.dir(2), "belongs to another node", "do not wipe it"),
     ];
     for (from, why, taken) in cases {
         copy(&from.join("device.img"), &stray);
