@@ -1,7 +1,7 @@
 //! Right shards out of damaged ones, when fewer than k are whole and the damage lies in different blocks.
 //!
 //! The same block of any k shards says what that block of all others is. Where the shards disagree, those that most agree on
-//! are believed. If that leaves a choice, every one is tried. Nothing counts that does not give a shard its hash (R6).
+//! are believed. If that leaves a choice, every one is tried. A shard is used only if it then has its hash (R6).
 
 use crate::degraded::{SETS_MAX, first_set, next_set};
 use crate::read::BLOCK;
@@ -37,7 +37,7 @@ impl Found {
 /// Blocks next to each other in which the same shards disagree.
 struct Dispute {
     range: Range<usize>,
-    /// Largest sets of shards that agree, as bits over the shards. One of them is right.
+    /// Largest sets of shards that agree, as bits over the shards. Each is tried.
     sides: Vec<u64>,
 }
 
@@ -53,7 +53,7 @@ struct Salvage<'a> {
 pub(crate) struct Salvages {
     /// One at a time: each holds all shards of a segment.
     pub(crate) turn: Semaphore,
-    /// Hashes of all that was known when one failed. Repair asks again and again, and a failure may take seconds.
+    /// Hashes of the inputs of failed ones. Repair asks again and again, and a failure may take seconds.
     failures: Mutex<BTreeSet<[u8; 32]>>,
 }
 

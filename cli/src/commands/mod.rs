@@ -195,8 +195,8 @@ enum PoolCommand {
         /// `error`: writes are refused with ENOSPC. `wait`: they wait until there is room, for as long as it takes.
         #[arg(long, value_parser = on_full())]
         on_full: Option<OnFull>,
-        /// How long a host or disk may be away before its data is rebuilt on the others: 90s, 10m, 2h, or never. Of pools on the
-        /// same disks the one counts that waits longest.
+        /// How long a host or disk may be away before its data is rebuilt on the others: 90s, 10m, 2h, or never. If pools share
+        /// disks, the longest time counts.
         #[arg(long, value_name = "TIME", value_parser = seconds_or_never)]
         rebuild_after: Option<u32>,
         /// A bucket for data that nobody touches: `s3://BUCKET/PREFIX`, or a directory that all hosts share. It is there alone then.
@@ -270,8 +270,8 @@ enum DeviceCommand {
         /// A block device or file on that host.
         path: PathBuf,
     },
-    /// Move a device's data to the others, then forget it. Shows progress. If this command is interrupted the data goes on moving:
-    /// give it again. A device that is missing is given up: what it held is rebuilt from others.
+    /// Move a device's data to the others, then forget it. Shows progress. If this command is interrupted, the data
+    /// still moves: run it again to finish. A device that is missing is given up: what it held is rebuilt from others.
     Remove {
         /// Its id, or how it begins (`xsan device list`).
         device: String,
@@ -594,7 +594,7 @@ async fn health(client: &Client, output: Output) -> Result<(), Failure> {
     if status.problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-/// Begins a node's maintenance, or ends it. Scripts stop the node when this has ended well, so it must not if guests would wait.
+/// Begins a node's maintenance, or ends it. Scripts stop the node after exit code 0. So it fails if guests would then wait.
 async fn maintenance(client: &Client, name: String, time: Option<u32>, output: Output) -> Result<(), Failure> {
     let request = Maintenance { seconds: time.unwrap_or(0) };
     let done: Done = client.call(Method::POST, &format!("/v1/nodes/{name}/maintenance"), &request).await?;

@@ -372,7 +372,8 @@ pub struct VolumeInfo {
     /// Why it waits, or cannot be served.
     pub reason: Option<String>,
     /// Whether every host has its part of it: `empty` (there is nothing of it), `whole`, `unchecked` (it is being checked), `mending` (what is
-    /// missing is being filled in), `lacking` (until hosts return), `waiting` (requests that need them wait), `damaged` (a scrub could not mend a part) or `lost`.
+    /// missing is being filled in), `lacking` (until hosts return), `waiting` (requests that need them wait),
+    /// `damaged` (a scrub could not mend a part) or `lost`.
     #[serde(default)]
     pub redundancy: String,
     /// Nodes that lack parts of it.

@@ -359,7 +359,7 @@ fn survives(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool, away: &BTr
     let without = |devices: &BTreeSet<DeviceId>| pool.scheme.tolerates().saturating_sub(most_of_a_group(pool, devices));
     // Who lacks anything counts as lost until it has it.
     let lacking = lacking(known, view.volumes_in(pool.id), away);
-    // Devices that a rebuild fills lack those parts. Whether they lack others as well nobody says.
+    // Devices that a rebuild fills lack those parts. It is not known whether they lack others, too.
     let filled: BTreeSet<DeviceId> = away.iter().flat_map(|device| view.new_places_of(pool, *device)).collect();
     let damaged = view.volumes_in(pool.id).flat_map(|volume| known.damaged(volume));
     let sure = lacking.difference(&filled).chain(away).copied().chain(damaged).collect();
@@ -408,7 +408,7 @@ impl Away {
         let tolerates = pool.scheme.tolerates();
         let needed_by = |group: &Vec<Option<DeviceId>>| {
             let away = || group.iter().flatten().filter(|device| devices.contains(device));
-            // What too few can bring back is lost, and nobody waits for it.
+            // If too many were given up, the data is lost: no request waits for it.
             let is_lost = away().filter(|device| facts.view.is_given_up(**device)).count() > tolerates;
             if is_lost { 0 } else { away().count().saturating_sub(tolerates) }
         };

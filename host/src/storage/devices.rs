@@ -306,7 +306,7 @@ impl Host {
                 path.display(),
                 known.cluster
             ))),
-            // Nobody may be told to wipe such a one.
+            // Not `Used`: that error advises wiping the disk.
             Some((known, _)) if is_needed(known.device) => {
                 if known.node == node && !self.node().has_device(known.device) {
                     return Ok(known.device);

@@ -24,7 +24,7 @@ pub(super) struct Reconcile {
     is_running: bool,
     /// Asked for while it ran.
     again: bool,
-    /// A checkpoint has decided names while it ran. That is no doubt about positions.
+    /// A checkpoint has decided names while it ran. Another run deletes them; the volume counts as checked meanwhile.
     has_rest: bool,
     /// When the next one begins though nothing happens.
     due: Option<Moment>,
