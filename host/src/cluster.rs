@@ -118,8 +118,9 @@ pub async fn create_pool(
     if let (Outcome::Pool(pool), Some(seconds)) = (cluster.propose(command).await?, rebuild_after) {
         cluster.propose(Command::SetRebuildAfter { pool, seconds }).await?;
         // What is used unasked, while all hosts are there (RFC 0011). If one is older: later.
-        let _ = cluster.propose(Command::RedirectMove { pool }).await;
-        let _ = cluster.propose(Command::AllowBands).await;
+        for command in [Command::RedirectMove { pool }, Command::AllowBands, Command::RememberPositions] {
+            let _ = cluster.propose(command).await;
+        }
     }
     cluster.follow_pools().await
 }

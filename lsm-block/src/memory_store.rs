@@ -125,6 +125,7 @@ impl MemoryStore {
             home: Home { pool: PoolId(1), change: 0 },
             unreadable: BTreeMap::new(),
             before: BTreeMap::new(),
+            stale_rows: BTreeSet::new(),
             epoch: 1,
             fills: 0,
             bucket: bucket::Bucket::default(),
@@ -210,6 +211,13 @@ impl MemoryStore {
                     None => state.before.remove(&(group, index.0)),
                 };
             }
+        });
+    }
+
+    /// The place of a position has open rows of every sealed segment, as a device that died while they were written.
+    pub fn leave_rows(&self, index: ShardIndex) {
+        self.change(|state| {
+            state.stale_rows = state.segments.keys().map(|&segment| ShardId { segment, index }).collect()
         });
     }
 

@@ -1,9 +1,9 @@
 //! Fills the table: keep what may stay, fill what is empty, then let joined devices take their share from the
-//! overloaded.
+//! overloaded. Those that return take their former positions first.
 
 use crate::error::PlacementError;
 use crate::hash::{self, combine, exponential};
-use crate::table::{PG_COUNT_MAX, PgTable, Shape, WIDTH_MAX};
+use crate::table::{FormerPositions, PG_COUNT_MAX, PgTable, Position, Shape, WIDTH_MAX};
 use crate::targets::{Layout, Slot};
 use crate::topology::Topology;
 use xsan_types::PgId;
@@ -51,6 +51,21 @@ pub fn assign_with_holes(
     least: usize,
     previous: Option<&PgTable>,
 ) -> Result<PgTable, PlacementError> {
+    assign_with_returns(topology, shape, least, previous, &FormerPositions::new())
+}
+
+/// As [`assign_with_holes`], and devices that take data again get their `former` positions back: they still have the shards.
+/// Fair shares and failure domains come first.
+///
+/// # Errors
+/// As [`assign`].
+pub fn assign_with_returns(
+    topology: &Topology,
+    shape: Shape,
+    least: usize,
+    previous: Option<&PgTable>,
+    former: &FormerPositions,
+) -> Result<PgTable, PlacementError> {
     if shape.width == 0 || shape.width > WIDTH_MAX {
         return Err(PlacementError::Width { width: shape.width });
     }
@@ -72,7 +87,8 @@ pub fn assign_with_holes(
     if let Some(table) = previous {
         plan.keep(table);
     }
-    let joined: Vec<bool> = plan.layout.slots.iter().map(|slot| slot.load == 0).collect();
+    let has_joined = |slot: &Slot| slot.load == 0 || former.contains_key(&slot.id);
+    let joined: Vec<bool> = plan.layout.slots.iter().map(has_joined).collect();
     let vacated = plan.cells.contains(&HOLE);
     plan.fill();
     plan.even_out(Donors::Filled, |_, slot| slot.excess() < -LACK_IGNORED);
@@ -80,6 +96,7 @@ pub fn assign_with_holes(
     // One kind of movement at a time, so that each is minimal: a loss moves only what was lost, a join only what the
     // joined devices take. Without either, what lacks for another reason (a weight grew) is evened out.
     if joined.contains(&true) {
+        plan.give_back(former);
         plan.even_out(Donors::All, |at, slot| joined[at] && lacks(slot, LACK_TOLERATED));
     } else if !vacated {
         plan.even_out(Donors::All, |_, slot| lacks(slot, LACK_TOLERATED));
@@ -233,6 +250,31 @@ impl Plan {
             .min_by(|(a, x), (b, y)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)).then(x.cmp(y)))
             .map(|(_, at)| at)
             .expect("a domain has at least one device")
+    }
+
+    /// Gives devices their former positions, until they have their share.
+    fn give_back(&mut self, former: &FormerPositions) {
+        for (device, positions) in former {
+            let Some(receiver) = self.layout.find(*device) else { continue };
+            for position in positions {
+                if self.may_take_back(receiver, *position) {
+                    self.set(position.group, position.index.into(), receiver);
+                }
+            }
+        }
+    }
+
+    /// Whether the receiver has room, the holder has its share at least, and no two positions would be in one domain.
+    fn may_take_back(&self, receiver: u32, Position { group, index }: Position) -> bool {
+        if group >= self.shape.pg_count {
+            return false;
+        }
+        let slot = |at: &u32| self.layout.slots.get(*at as usize);
+        let (to, group, index) = (&self.layout.slots[receiver as usize], self.group(group), usize::from(index));
+        let mut others = group.iter().enumerate().filter(|(other, _)| *other != index).filter_map(|(_, at)| slot(at));
+        to.has_room()
+            && group.get(index).and_then(slot).is_some_and(|from| from.excess() >= 0.0)
+            && others.all(|other| other.domain != to.domain)
     }
 
     /// Lets the chosen devices take positions from devices that hold more than their share; the one that lacks the

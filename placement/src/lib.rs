@@ -20,10 +20,10 @@ pub mod table;
 mod targets;
 pub mod topology;
 
-pub use assign::{assign, assign_with_holes, suggested_pg_count};
+pub use assign::{assign, assign_with_holes, assign_with_returns, suggested_pg_count};
 pub use check::{DeviceLoad, Report, Violation, check};
 pub use diff::{Diff, Move, diff};
 pub use error::PlacementError;
 pub use redirect::redirect;
-pub use table::{PgTable, Shape};
+pub use table::{FormerPositions, PgTable, Position, Shape};
 pub use topology::{Device, DeviceState, FailureDomain, Topology};

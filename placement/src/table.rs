@@ -3,7 +3,7 @@
 use crate::error::PlacementError;
 use crate::topology::FailureDomain;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::{DeviceId, PgId, PoolId};
 
 /// Largest number of groups of a pool: keeps every count inside u32 and the table inside memory.
@@ -23,6 +23,18 @@ pub struct Shape {
     /// Number of groups, 1..=2^20.
     pub pg_count: u32,
 }
+
+/// One position of one group of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    /// The group's number in its pool.
+    pub group: u32,
+    /// The shard index.
+    pub index: u8,
+}
+
+/// Positions that devices held before they went away.
+pub type FormerPositions = BTreeMap<DeviceId, BTreeSet<Position>>;
 
 /// The groups of one pool. Serialised compactly (a list of devices and indices into it); what is read back is checked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +75,14 @@ impl PgTable {
     #[must_use]
     pub fn holds(&self, device: DeviceId) -> bool {
         self.positions.iter().flatten().any(|position| *position == Some(device))
+    }
+
+    /// The positions that `device` holds.
+    pub fn positions_of(&self, device: DeviceId) -> impl Iterator<Item = Position> {
+        (0..).zip(&self.positions).filter_map(move |(group, devices)| {
+            let (index, _) = (0..).zip(devices).find(|(_, holder)| **holder == Some(device))?;
+            Some(Position { group, index })
+        })
     }
 }
 

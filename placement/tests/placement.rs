@@ -4,8 +4,8 @@
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_placement::{
-    Device, DeviceState, FailureDomain, PgTable, PlacementError, Shape, Topology, assign, assign_with_holes, check,
-    diff, redirect,
+    Device, DeviceState, FailureDomain, FormerPositions, PgTable, PlacementError, Position, Shape, Topology, assign,
+    assign_with_holes, assign_with_returns, check, diff, redirect,
 };
 use xsan_types::{DeviceId, NodeId, PoolId};
 
@@ -40,6 +40,12 @@ fn loads(table: &PgTable) -> BTreeMap<DeviceId, usize> {
         *loads.entry(*device).or_default() += 1;
     }
     loads
+}
+
+/// The devices of all other hosts, and the positions that those of this one have.
+fn without_host(devices: &[Device], table: &PgTable, node: NodeId) -> (Vec<Device>, FormerPositions) {
+    let (gone, left): (Vec<Device>, Vec<Device>) = devices.iter().cloned().partition(|device| device.node == node);
+    (left, gone.iter().map(|device| (device.id, table.positions_of(device.id).collect())).collect())
 }
 
 /// A cluster with enough domains for its width: (devices, width, level).
@@ -91,6 +97,47 @@ proptest! {
         prop_assert_eq!(assign(&topology(&shuffled), shape, None).unwrap(), table.clone());
         // What is fair stays as it is.
         prop_assert_eq!(assign(&topology(&shuffled), shape, Some(&table)).unwrap(), table);
+    }
+
+    #[test]
+    fn a_host_that_returns_gets_the_positions_that_it_had(
+        (devices, width, level) in any_cluster(),
+        who in any::<prop::sample::Index>(),
+    ) {
+        let (shape, all) = (shape(width, level), topology(&devices));
+        let before = assign(&all, shape, None).unwrap();
+        let (left, former) = without_host(&devices, &before, who.get(&devices).node);
+        let Ok(rebuilt) = assign(&topology(&left), shape, Some(&before)) else { return Ok(()) };
+        let after = assign_with_returns(&all, shape, width, Some(&rebuilt), &former).unwrap();
+        prop_assert_eq!(&check(&all, &after).violations, &[]);
+        let moves = diff(&rebuilt, &after, |_| 1).unwrap().moves;
+        let copied = moves.iter().filter(|step| before.group(step.pg).unwrap()[usize::from(step.position.0)] != step.to);
+        prop_assert!(copied.clone().count() <= moves.len() / 10 + 2, "{} of {}", copied.count(), moves.len());
+    }
+
+    #[test]
+    fn a_host_that_returns_to_a_larger_cluster_gets_its_share_and_no_more(
+        (devices, width, level) in any_cluster(),
+        who in any::<prop::sample::Index>(),
+    ) {
+        let (shape, all) = (shape(width, level), topology(&devices));
+        let first = &devices[..devices.len() * 2 / 3];
+        let Ok(before) = assign(&topology(first), shape, None) else { return Ok(()) };
+        let (left, mut former) = without_host(&devices, &before, who.get(first).node);
+        let Ok(grown) = assign(&topology(&left), shape, Some(&before)) else { return Ok(()) };
+        // What is read from disk may name anything.
+        let beyond = [Position { group: PG_COUNT, index: 0 }, Position { group: 0, index: u8::MAX }];
+        former.values_mut().for_each(|positions| positions.extend(beyond));
+        let after = assign_with_returns(&all, shape, width, Some(&grown), &former).unwrap();
+        let report = check(&all, &after);
+        prop_assert_eq!((&report.violations[..], report.holes), (&[][..], 0));
+        let as_new = loads(&assign(&all, shape, Some(&grown)).unwrap());
+        for load in report.loads.iter().filter(|load| former.contains_key(&load.device)) {
+            let least = 0.85 * as_new.get(&load.device).copied().unwrap_or(0) as f64 - 3.0;
+            prop_assert!((least..=load.fair.ceil()).contains(&f64::from(load.positions)), "{load:?}, {least}");
+        }
+        let moves = diff(&grown, &after, |_| 1).unwrap().moves;
+        prop_assert!(moves.iter().all(|step| step.to.is_some_and(|to| former.contains_key(&to) || !grown.holds(to))));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use crate::command::Outcome;
 use crate::error::MetaError;
+use crate::format::RETURNS_SINCE;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -89,10 +90,46 @@ impl MetaState {
             if let Some(record) = record {
                 record.state = DeviceState::Out;
                 self.set_aside.insert(*id);
+                self.remember_positions(*id);
             }
         }
         self.bump_epoch();
         Ok(Outcome::Done)
+    }
+
+    /// Whether a device was set aside, and no move of this pool has been planned with it since.
+    #[must_use]
+    pub fn has_former_positions(&self, pool: PoolId, device: DeviceId) -> bool {
+        self.former_positions.get(&pool).and_then(|former| former.get(&device)).is_some_and(|held| !held.is_empty())
+    }
+
+    /// Whether the move of a pool gives a device that was set aside its share back.
+    #[must_use]
+    pub fn has_return(&self, pool: PoolId) -> bool {
+        self.former_positions.get(&pool).is_some_and(|former| former.values().any(BTreeSet::is_empty))
+    }
+
+    fn remember_positions(&mut self, device: DeviceId) {
+        if self.version < RETURNS_SINCE {
+            return;
+        }
+        for pool in self.pools.values().filter(|pool| pool.places().holds(device)) {
+            let former = self.former_positions.entry(pool.id).or_default();
+            // It may have come and gone again without a move in between.
+            former.entry(device).or_default().extend(pool.places().positions_of(device));
+        }
+    }
+
+    /// Forgets devices that were drained or removed, and those whose share is back.
+    pub(crate) fn prune_former_positions(&mut self) {
+        let is_in = |device: &DeviceId| self.devices.get(device).is_some_and(|record| record.state == DeviceState::In);
+        self.former_positions.retain(|pool, former| {
+            let moves = self.pools.get(pool).is_some_and(|pool| pool.next.is_some());
+            former.retain(|device, held| {
+                (is_in(device) || self.set_aside.contains(device)) && (moves || !held.is_empty())
+            });
+            !former.is_empty()
+        });
     }
 
     /// Another host has the devices of a node that is gone: they take data again.

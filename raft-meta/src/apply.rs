@@ -58,7 +58,7 @@ impl MetaState {
             Command::SetTier { pool, tier } => self.set_tier(*pool, tier.as_ref()),
             Command::Policy(command) => self.change_policies(command),
             Command::Home(command) => self.change_home(command),
-            Command::AllowBands => Ok(Outcome::Done),
+            Command::AllowBands | Command::RememberPositions => Ok(Outcome::Done),
             Command::SetRebuildAfter { pool, seconds } => self.set_rebuild_after(*pool, *seconds),
             Command::SetAside { devices, epoch } => self.set_aside(devices, *epoch),
             Command::SetMaintenance { node, seconds } => self.set_maintenance(*node, *seconds),
@@ -167,6 +167,7 @@ impl MetaState {
             self.devices.retain(|_, device| device.node != id);
             self.lost_devices.retain(|device| self.devices.contains_key(device));
             self.set_aside.retain(|device| self.devices.contains_key(device));
+            self.prune_former_positions();
             self.maintenance.remove(&id);
             self.hosts.nodes.remove(&id);
         }
@@ -202,6 +203,7 @@ impl MetaState {
         self.devices.remove(&id);
         self.lost_devices.remove(&id);
         self.set_aside.remove(&id);
+        self.prune_former_positions();
         self.removed_devices.insert(id);
         self.settle_draining(node);
         self.bump_epoch();
@@ -231,6 +233,7 @@ impl MetaState {
         if device.state != state || was_aside {
             device.state = state;
             let node = device.node;
+            self.prune_former_positions();
             self.settle_draining(node);
             self.bump_epoch();
         }
@@ -280,6 +283,7 @@ impl MetaState {
         self.pools.remove(&id);
         self.emptied.remove(&id);
         self.redirected.remove(&id);
+        self.former_positions.remove(&id);
         self.waiting_pools.remove(&id);
         self.tiers.remove(&id);
         self.policies.of_pools.remove(&id);
@@ -415,6 +419,10 @@ impl MetaState {
         for id in &self.set_aside {
             let is_out = self.devices.get(id).is_some_and(|device| device.state == DeviceState::Out);
             rule(is_out, BrokenRule::Device(*id))?;
+        }
+        for (id, former) in &self.former_positions {
+            let are_known = former.keys().all(|device| self.devices.contains_key(device));
+            rule(self.pools.contains_key(id) && are_known, BrokenRule::Pool(*id))?;
         }
         for id in self.maintenance.keys() {
             rule(self.node(*id).is_some(), BrokenRule::NodeId(*id))?;

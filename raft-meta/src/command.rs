@@ -3,8 +3,8 @@
 use crate::absence::Job;
 use crate::addresses::AddressCommand;
 use crate::format::{
-    ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, REDIRECT_SINCE, SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD,
-    SNAPSHOTS_SINCE, TRASH_SINCE,
+    ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SHARED_SINCE,
+    SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
@@ -308,6 +308,8 @@ pub enum Command {
     Home(HomeCommand),
     /// Volumes may write bands (RFC 0025). It changes nothing but the version of the state.
     AllowBands,
+    /// From now on the positions of devices that are set aside are remembered (RFC 0026). It changes nothing but the version.
+    RememberPositions,
 }
 
 impl Command {
@@ -331,6 +333,7 @@ impl Command {
             Self::Policy(command) => command.version(),
             Self::Home(_) => HOMES_SINCE,
             Self::AllowBands => BANDS_SINCE,
+            Self::RememberPositions => RETURNS_SINCE,
             _ => SNAPSHOT_VERSION_UNTOLD,
         }
     }

@@ -17,6 +17,7 @@ use crate::state::MetaState;
 use crate::tiers::Tier;
 use crate::trash::Trashed;
 use std::collections::{BTreeMap, BTreeSet};
+use xsan_placement::FormerPositions;
 use xsan_types::{ClusterId, Crc32c, DeviceId, NodeId, PoolId, VolumeId, crc32c};
 
 /// Newest version of the envelope around a command.
@@ -24,7 +25,7 @@ pub const COMMAND_VERSION: u16 = 1;
 /// Newest version of the log file.
 pub const LOG_VERSION: u16 = 1;
 /// Newest version of a snapshot. [`MetaState::version`] says which one a state is written in.
-pub const SNAPSHOT_VERSION: u16 = 15;
+pub const SNAPSHOT_VERSION: u16 = 16;
 /// What hosts know that do not say what they know (RFC 0011): nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
@@ -49,6 +50,8 @@ pub const RESERVATIONS_SINCE: u16 = 13;
 pub const COMPRESSION_SINCE: u16 = 14;
 /// The version that brought bands. Hosts that know it read records and footers of version 2.
 pub const BANDS_SINCE: u16 = 15;
+/// The version that brought former positions of devices that are set aside.
+pub const RETURNS_SINCE: u16 = 16;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;
@@ -323,15 +326,16 @@ pub(crate) fn put_state(bytes: Vec<u8>, state: &MetaState) -> Vec<u8> {
     let mut bytes = postcard::to_extend(state, bytes).expect("every state can be encoded");
     // What a version does not have is empty in such a state, and an empty collection or a 0 is one byte.
     let missing = match state.version() {
-        ..SHARED_SINCE => 19,
-        SHARED_SINCE..LIMITS_SINCE => 18,
-        LIMITS_SINCE..ABSENCE_SINCE => 16,
-        ABSENCE_SINCE..REDIRECT_SINCE => 12,
-        REDIRECT_SINCE..SNAPSHOTS_SINCE => 11,
-        SNAPSHOTS_SINCE..TRASH_SINCE => 7,
-        TRASH_SINCE..POLICIES_SINCE => 5,
-        POLICIES_SINCE..HOMES_SINCE => 2,
-        HOMES_SINCE..RESERVATIONS_SINCE => 1,
+        ..SHARED_SINCE => 20,
+        SHARED_SINCE..LIMITS_SINCE => 19,
+        LIMITS_SINCE..ABSENCE_SINCE => 17,
+        ABSENCE_SINCE..REDIRECT_SINCE => 13,
+        REDIRECT_SINCE..SNAPSHOTS_SINCE => 12,
+        SNAPSHOTS_SINCE..TRASH_SINCE => 8,
+        TRASH_SINCE..POLICIES_SINCE => 6,
+        POLICIES_SINCE..HOMES_SINCE => 3,
+        HOMES_SINCE..RESERVATIONS_SINCE => 2,
+        RESERVATIONS_SINCE..RETURNS_SINCE => 1,
         _ => 0,
     };
     bytes.truncate(bytes.len() - missing);
@@ -343,8 +347,8 @@ pub(crate) fn put_state(bytes: Vec<u8>, state: &MetaState) -> Vec<u8> {
 /// Version 1 ends before the hosts, version 2 before what moves have emptied, version 3 before addresses and lost
 /// devices, version 4 before shared volumes, version 5 before limits, version 6 before absences, version 7 before moves
 /// that are redirected, version 8 before snapshots, version 9 before the trash and buckets,
-/// version 10 before policies, version 11 before volumes that change their pool, version 12 before reservations:
-/// nothing was known of any.
+/// version 10 before policies, version 11 before volumes that change their pool, version 12 before reservations,
+/// versions 13 to 15 before former positions: nothing was known of any.
 pub(crate) fn decode_state(payload: &[u8], version: u16) -> Option<MetaState> {
     let mut whole = std::borrow::Cow::Borrowed(payload);
     if version < 2 {
@@ -390,6 +394,9 @@ pub(crate) fn decode_state(payload: &[u8], version: u16) -> Option<MetaState> {
     }
     if version < RESERVATIONS_SINCE {
         whole = postcard::to_extend(&0_u64, whole.into_owned()).ok()?.into();
+    }
+    if version < RETURNS_SINCE {
+        whole = postcard::to_extend(&BTreeMap::<PoolId, FormerPositions>::new(), whole.into_owned()).ok()?.into();
     }
     let (mut state, rest): (MetaState, &[u8]) = postcard::take_from_bytes(&whole).ok()?;
     state.version = version.max(SNAPSHOT_VERSION_UNTOLD);

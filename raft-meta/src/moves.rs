@@ -6,7 +6,7 @@ use crate::state::{MetaState, Pool, shared};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_placement::{PgTable, assign_with_holes, redirect};
+use xsan_placement::{PgTable, assign_with_returns, redirect};
 use xsan_types::{DeviceId, Epoch, PoolId};
 
 /// Tables that a pool remembers while it moves: whoever looks for a shard may have to ask that many devices.
@@ -30,8 +30,7 @@ impl MetaState {
 
     /// Every table by which a pool may have data somewhere.
     pub(crate) fn tables_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a PgTable> {
-        let present = pool.next.as_ref().unwrap_or(&pool.table);
-        std::iter::once(&**present).chain(self.tables_before(pool))
+        std::iter::once(pool.places()).chain(self.tables_before(pool))
     }
 
     /// Whether a pool may have data on a device.
@@ -87,10 +86,18 @@ impl MetaState {
             return Err(MetaError::Moving);
         }
         let least = if holes_allowed { pool.scheme.k() } else { pool.scheme.width() };
-        let next = assign_with_holes(&self.topology()?, pool.table.shape(), least, Some(&pool.table))?;
+        let topology = self.topology()?;
+        let former = self.former_positions.get(&id).cloned().unwrap_or_default();
+        let next = assign_with_returns(&topology, pool.table.shape(), least, Some(&pool.table), &former)?;
         if next != *pool.table {
             self.move_to(id, next);
         }
+        for (device, held) in self.former_positions.get_mut(&id).into_iter().flatten() {
+            if topology.device(*device).is_some_and(|device| device.takes_data()) {
+                held.clear();
+            }
+        }
+        self.prune_former_positions();
         Ok(Outcome::Done)
     }
 
@@ -151,6 +158,7 @@ impl MetaState {
         }
         self.epoch = self.epoch.next();
         pool.map_epoch = self.epoch;
+        self.prune_former_positions();
         Ok(Outcome::Done)
     }
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use xsan_placement::{Device, DeviceState, FailureDomain, PgTable, PlacementError, Topology};
+use xsan_placement::{Device, DeviceState, FailureDomain, FormerPositions, PgTable, PlacementError, Topology};
 use xsan_types::{
     BLOCK_BYTES, ClusterId, DeviceId, Epoch, NodeId, PoolId, Register, RegisterView, Scheme, VolumeId, VolumeState,
 };
@@ -136,6 +136,14 @@ pub struct Pool {
     pub next: Option<Arc<PgTable>>,
 }
 
+impl Pool {
+    /// The table by which positions have their places now.
+    #[must_use]
+    pub fn places(&self) -> &PgTable {
+        self.next.as_deref().unwrap_or(&self.table)
+    }
+}
+
 /// A virtual disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
@@ -250,6 +258,8 @@ pub struct MetaState {
     pub leaving: BTreeMap<VolumeId, Leaving>,
     /// Reads and writes a second that may be reserved, for all volumes together.
     pub reservable_iops: u64,
+    /// What devices held when they were set aside. One that returns stays listed, without positions, while its share moves back.
+    pub(crate) former_positions: BTreeMap<PoolId, FormerPositions>,
     /// See [`Self::version`]. A snapshot says it in its header.
     #[serde(skip)]
     pub(crate) version: u16,
@@ -293,6 +303,7 @@ impl MetaState {
             policies: Policies::default(),
             leaving: BTreeMap::new(),
             reservable_iops: 0,
+            former_positions: BTreeMap::new(),
             version: SNAPSHOT_VERSION_UNTOLD,
         }
     }

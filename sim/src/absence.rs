@@ -1,11 +1,13 @@
 //! A host that does not come back. What it held is rebuilt on the others without anybody's word. Then as many may be lost as
-//! before.
+//! before. And a host that comes back after that: it gets its former positions, and is not sent what it still has.
 
 use crate::planner::Planner;
-use crate::world::World;
+use crate::world::{Host, World};
 use raft_meta::Consensus;
+use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_placement::DeviceState;
+use xsan_placement::{DeviceState, Position};
+use xsan_types::PoolId;
 
 /// Time after which the others must have everything that a lost host held.
 const REBUILT_MAX: Duration = Duration::from_secs(120);
@@ -19,6 +21,28 @@ impl World {
             let status = self.engine(volume).map(|engine| engine.status());
             status.is_some_and(|status| status.members.len() == status.members_wanted)
         })
+    }
+
+    fn is_rebuilt(&self, gone: &Host) -> bool {
+        // A device that has just been taken in may hold journals only.
+        !self.meta.link().view().is_in_use(gone.device()) && self.journals_are_full()
+    }
+
+    /// Whether every host has positions in every pool, and no data moves.
+    fn is_spread(&self) -> bool {
+        self.meta
+            .link()
+            .view()
+            .pools
+            .values()
+            .all(|pool| pool.next.is_none() && self.hosts.iter().all(|host| pool.table.holds(host.device())))
+    }
+
+    fn positions_of(&self, host: &Host) -> BTreeSet<(PoolId, Position)> {
+        let view = self.meta.link().view();
+        let of_pools =
+            view.pools.values().map(|pool| pool.places().positions_of(host.device()).map(|at| (pool.id, at)));
+        of_pools.flatten().collect()
     }
 }
 
@@ -35,15 +59,7 @@ impl Planner {
         let emptied = self.send_data_to(host).await;
         self.note(&format!("n{} dies and does not come back", gone.number));
         world.stop_node(gone, false);
-        let is_rebuilt = async {
-            // A device that has just been taken in may hold journals only.
-            while world.meta.link().view().is_in_use(gone.device()) || !world.journals_are_full() {
-                self.mourn();
-                world.env.sleep(Duration::from_millis(100)).await;
-            }
-        };
-        if world.env.timeout(REBUILT_MAX, is_rebuilt).await.is_none() {
-            world.missing(format!("what n{} held is not on the others within {REBUILT_MAX:?}", gone.number));
+        if !self.rebuilds(gone).await {
             return false;
         }
         if let Some(emptied) = emptied {
@@ -61,6 +77,60 @@ impl Planner {
         self.new_gateway();
         self.start_nodes().await;
         self.becomes_whole("after a host was lost, and then others").await
+    }
+
+    /// A host is away until the others have its data, and comes back with its disk. The run fails if `false`.
+    pub(crate) async fn return_late(&mut self) -> bool {
+        let world = self.world.clone();
+        if world.shape.rebuild_after.is_none() || self.drained.is_some() {
+            return true;
+        }
+        if !self.comes_about("not every host has its share", || world.is_spread()).await {
+            return false;
+        }
+        let gone = &world.hosts[self.draw_host()];
+        self.note(&format!("n{} dies, and comes back after its rebuild", gone.number));
+        world.stop_node(gone, false);
+        let (positions, shards) = (world.positions_of(gone), gone.storage.shards());
+        if !self.rebuilds(gone).await {
+            return false;
+        }
+        self.start_node(gone).await;
+        if !self.comes_about("a host that has returned has no share", || world.is_spread()).await {
+            return false;
+        }
+        let (had, has_again) = (positions.len(), positions.intersection(&world.positions_of(gone)).count());
+        // Its share may have been unfair before.
+        if has_again * 2 < had {
+            world.missing(format!("n{} has {has_again} of its {had} positions again", gone.number));
+        }
+        for (shard, now) in gone.storage.shards() {
+            if shards.get(&shard).is_some_and(|before| before.allocation != now.allocation) {
+                world.missing(format!("n{} had {shard} and was sent it again", gone.number));
+            }
+        }
+        self.becomes_whole("after a host has returned").await
+    }
+
+    async fn rebuilds(&mut self, gone: &Host) -> bool {
+        let world = self.world.clone();
+        self.comes_about(&format!("what n{} held is not on the others", gone.number), || world.is_rebuilt(gone)).await
+    }
+
+    /// Whether the cluster brings that about in time; else the run fails, and says `otherwise`.
+    async fn comes_about(&mut self, otherwise: &str, holds: impl Fn() -> bool) -> bool {
+        let world = self.world.clone();
+        let waiting = async {
+            while !holds() {
+                self.mourn();
+                world.env.sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let is_in_time = world.env.timeout(REBUILT_MAX, waiting).await.is_some();
+        if !is_in_time {
+            world.missing(format!("{otherwise} within {REBUILT_MAX:?}"));
+        }
+        is_in_time
     }
 
     /// Another host is emptied, if two can be done without, and some of its data is on its way to `host`.

@@ -2,11 +2,12 @@
 
 use crate::executor::Dice;
 use crate::shape::Shape;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_env::memory::{Fault, Keep, MemoryDisk, Operation};
 use xsan_env::{Disk, Env};
-use xsan_node::format::{Extent, SUPERBLOCK_BYTES, ShardEntry, Superblock, UNIT};
+use xsan_node::format::{Extent, SHARD_HEADER_BYTES, SUPERBLOCK_BYTES, ShardEntry, Superblock, UNIT};
 use xsan_node::shard_index::IndexResult;
 use xsan_node::{DeviceHandle, MemoryIndex, ShardIndex};
 use xsan_types::{Generation, PgId, SegmentName, ShardId, VolumeId};
@@ -87,16 +88,25 @@ impl HostStorage {
 
     /// Shards that the index shows.
     #[must_use]
-    pub fn shards(&self) -> Vec<ShardId> {
-        let page = self.held().index.state().now.page(None, usize::MAX).unwrap_or_default();
-        page.into_iter().map(|(shard, _)| shard).collect()
+    pub fn shards(&self) -> BTreeMap<ShardId, ShardEntry> {
+        self.held().index.state().now.page(None, usize::MAX).unwrap_or_default().into_iter().collect()
     }
 
     /// Bytes of the device that belong to these shards.
     #[must_use]
     pub fn allocated(&self) -> u64 {
-        let page = self.held().index.state().now.page(None, usize::MAX).unwrap_or_default();
-        page.iter().flat_map(|(_, entry)| &entry.extents).map(|extent| extent.bytes).sum()
+        self.shards().values().flat_map(|entry| &entry.extents).map(|extent| extent.bytes).sum()
+    }
+
+    /// One bit of a shard flips, in the byte at `offset`.
+    pub fn flip_bit(&self, shard: &ShardEntry, offset: u64, dice: &mut Dice) {
+        let mut offset = SHARD_HEADER_BYTES as u64 + offset;
+        for extent in &shard.extents {
+            if offset < extent.bytes {
+                return self.held().disk.flip_bit(extent.offset + offset, dice.below(8) as u8);
+            }
+            offset -= extent.bytes;
+        }
     }
 
     /// Bits flip and sectors become unreadable where shards and replicas lie. Answers how many.

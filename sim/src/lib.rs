@@ -6,7 +6,7 @@
 //! of its trace. README.md tells what goes wrong, and what is missing.
 //!
 //! Reading order: [`executor`], [`disk`], [`link`], [`socket`], [`meta`], [`shape`], [`world`], [`gateway`], `keeper`,
-//! [`model`], [`guest`], [`budget`], [`mix`], [`planner`], `ordeal`, `full`, `idle`, `absence`, [`operations`],
+//! [`model`], [`guest`], [`budget`], [`mix`], [`planner`], `ordeal`, `full`, `idle`, `absence`, `salvage`, [`operations`],
 //! [`snapshots`], [`invariant`], [`canary`], [`run`].
 #![forbid(unsafe_code)]
 
@@ -35,6 +35,7 @@ pub mod operations;
 mod ordeal;
 pub mod planner;
 pub mod run;
+mod salvage;
 pub mod shape;
 pub mod snapshots;
 pub mod socket;

@@ -477,11 +477,14 @@ impl Planner {
         }
         // Beside a rotten disk a take-over may need all others.
         let may_lose = self.world.shape.tolerates() > 0 && !self.world.beyond && !self.budget.has_rotten();
-        if may_lose && !(self.lose_for_long().await && self.lose_for_good().await) {
+        if may_lose && !(self.lose_for_long().await && self.lose_for_good().await && self.return_late().await) {
             return;
         }
         self.world.quiet.store(true, Ordering::Relaxed);
         operations::delete_rest(&self.world).await;
+        if may_lose {
+            self.rot_in_too_many_shards().await;
+        }
         self.check_all().await;
         // Once more from the disks.
         let power = self.dice.chance(700);

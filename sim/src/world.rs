@@ -66,7 +66,7 @@ pub struct Host {
     pub number: u64,
     /// How gateways reach its node.
     pub link: Arc<NodeLink>,
-    storage: HostStorage,
+    pub(crate) storage: HostStorage,
     device: DeviceId,
     state: Mutex<HostState>,
 }
@@ -540,7 +540,7 @@ impl World {
     #[must_use]
     pub fn held(&self, volume: VolumeId) -> BTreeMap<SegmentName, usize> {
         let mut held = BTreeMap::new();
-        let shards = self.hosts.iter().flat_map(|host| host.storage.shards());
+        let shards = self.hosts.iter().flat_map(|host| host.storage.shards().into_keys());
         for shard in shards.filter(|shard| shard.segment.volume == volume) {
             *held.entry(shard.segment).or_default() += 1;
         }
@@ -740,7 +740,8 @@ async fn make_pools(meta: &dyn Consensus, shape: &Shape) -> Vec<PoolId> {
         }
         pools.push(pool);
     }
-    meta.propose(Command::AllowBands).await.expect("all know bands");
+    // The newest version: it allows bands, too.
+    meta.propose(Command::RememberPositions).await.expect("all know the command");
     // The device's figures are asked for once, so that a node that does not answer them is seen at once.
     assert!(meta.read_barrier().now_or_never().is_none_or(|done| done.is_ok()), "the metadata answers");
     pools

@@ -13,6 +13,8 @@ use xsan_gateway::client::ClientError;
 
 /// How long all nodes may take to be up.
 const UP_SECONDS: u64 = 60;
+/// Unless a test says otherwise.
+const DEVICE_SIZE: &str = "2GiB";
 
 /// `xsan dev --processes` in a directory of its own. Nodes are counted from 1.
 pub struct Hosts {
@@ -25,16 +27,22 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    fn new(nodes: usize) -> Self {
+    fn new(nodes: usize, device_size: &str) -> Self {
         let nodes = nodes.to_string();
-        let cluster = Cluster::new(&["--processes", "--nodes", &nodes, "--device-size", "2GiB"]);
+        let cluster = Cluster::new(&["--processes", "--nodes", &nodes, "--device-size", device_size]);
         Self { cluster, restarted: BTreeMap::new(), network: None, machines: BTreeMap::new() }
     }
 
     /// `nodes` nodes of 2 GiB, all up, with their default pool.
     #[must_use]
     pub fn started(nodes: usize) -> Self {
-        let mut hosts = Self::new(nodes);
+        Self::with_devices_of(nodes, DEVICE_SIZE)
+    }
+
+    /// As [`Hosts::started`], with devices of another size.
+    #[must_use]
+    pub fn with_devices_of(nodes: usize, device_size: &str) -> Self {
+        let mut hosts = Self::new(nodes, device_size);
         hosts.start();
         hosts
     }
@@ -42,7 +50,7 @@ impl Hosts {
     /// As [`Hosts::started`], of the release before the one that nodes run once they are started again.
     #[must_use]
     pub fn before_upgrade(nodes: usize) -> Self {
-        let mut hosts = Self::new(nodes);
+        let mut hosts = Self::new(nodes, DEVICE_SIZE);
         hosts.cluster.begin_before_upgrade();
         hosts.start();
         hosts
@@ -51,7 +59,7 @@ impl Hosts {
     /// As [`Hosts::started`], of processes that break a rule of the protocol.
     #[must_use]
     pub fn with_broken_rule(nodes: usize, rule: &'static str) -> Self {
-        let mut hosts = Self::new(nodes);
+        let mut hosts = Self::new(nodes, DEVICE_SIZE);
         hosts.cluster.break_rule(rule);
         hosts.start();
         hosts
@@ -136,7 +144,7 @@ impl Hosts {
         };
         let (name, host) = (format!("n{node}"), format!("h{node}"));
         command.args(["--name", &name, "--host", &host, "--address", &address, "--dir"]).arg(self.dir(node));
-        outcome(command.args(["--device-size", "2GiB", "--no-start"]))
+        outcome(command.args(["--device-size", DEVICE_SIZE, "--no-start"]))
     }
 
     /// What is between the hosts.
@@ -284,7 +292,7 @@ impl Hosts {
             let token = token.as_deref().expect("a token");
             let place =
                 ["--dir", &path, "--name", &name, "--host", "localhost", "--listen", &listen, "--address", &listen];
-            let how = ["--device-size", "2GiB", "--replace", "--no-start"];
+            let how = ["--device-size", DEVICE_SIZE, "--replace", "--no-start"];
             let joined = self.run(other, &[&["node", "join", token, "--peer", &peer][..], &place, &how].concat());
             if joined.code == 0 { Ok(()) } else { Err(joined.stderr) }
         });

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_node::{Assignment, Node};
-use xsan_placement::PgTable;
 use xsan_types::{DeviceId, Epoch, NodeId, PgId, PoolId, ShardId, ShardIndex, VolumeId};
 use xsan_wire::node::{HoldShard, NodeApi, NodeError, PutShard, Room, ShardInfo};
 
@@ -27,12 +26,6 @@ const FREE_AFTER: Duration = Duration::from_secs(10);
 /// How long the newest map is waited for.
 const NEWEST_FOR: Duration = Duration::from_secs(5);
 
-/// A pool's table by which positions have their places now.
-#[must_use]
-pub fn places(pool: &Pool) -> &PgTable {
-    pool.next.as_deref().unwrap_or(&pool.table)
-}
-
 /// While a pool's data moves: the tables before, the newest first, but for devices that nothing will be had of again.
 #[must_use]
 pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
@@ -44,7 +37,7 @@ pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<Device
 /// The device a position belongs to; `None` for a hole, and for groups that the metadata does not know.
 #[must_use]
 pub fn place(view: &MetaState, pg: PgId, index: ShardIndex) -> Option<DeviceId> {
-    let group = places(view.pools.get(&pg.pool)?).group(pg)?;
+    let group = view.pools.get(&pg.pool)?.places().group(pg)?;
     *group.get(usize::from(index.0))?
 }
 
@@ -346,17 +339,22 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Frees for all pools that changed since the last time; whether something is left to be done.
-///
-/// Also while they move: a host that was given up and returns is full of what others have by now.
-/// It needs room for its new share.
+/// Whether a device that was set aside keeps its shards of a pool for now: the next move gives it those positions back.
+/// If the move under way sends it others, it needs the room.
+pub(super) fn awaits_its_positions(view: &MetaState, pool: &Pool, device: DeviceId) -> bool {
+    view.has_former_positions(pool.id, device) && !pool.places().holds(device)
+}
+
+/// Frees for all pools that changed since the last time, also while they move; whether something is left to be done.
 async fn free(carrier: &Carrier, view: &MetaState, freed: &mut BTreeMap<(PoolId, DeviceId), Epoch>) -> bool {
     let own: Vec<DeviceId> = view.devices_of(carrier.own).map(|device| device.id).collect();
     // One whose disk is away is due when it returns; of one that failed nothing can be freed.
     let statuses = carrier.node.devices().await.unwrap_or_default();
     let is_open = |device: &DeviceId| statuses.iter().any(|status| status.device == *device && !status.failed);
     let own: Vec<DeviceId> = own.into_iter().filter(is_open).collect();
-    let is_due = |pool: &Pool, device: DeviceId| freed.get(&(pool.id, device)) != Some(&pool.map_epoch);
+    let is_due = |pool: &Pool, device: DeviceId| {
+        freed.get(&(pool.id, device)) != Some(&pool.map_epoch) && !awaits_its_positions(view, pool, device)
+    };
     let due: Vec<(PoolId, DeviceId)> = view
         .pools
         .values()
@@ -372,7 +370,7 @@ async fn free(carrier: &Carrier, view: &MetaState, freed: &mut BTreeMap<(PoolId,
     let mut left = false;
     for (pool, device) in due {
         let Some(pool) = newest.pools.get(&pool) else { continue };
-        if !carrier.node.has_device(device) {
+        if !carrier.node.has_device(device) || awaits_its_positions(&newest, pool, device) {
             continue;
         }
         match (Carrying { carrier, view: &newest, pool: pool.id, device }.free().await) {

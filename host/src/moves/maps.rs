@@ -1,6 +1,6 @@
 //! The maps that pools work with, made from the metadata and from what nodes say of their devices.
 
-use crate::moves::carry::{places, places_before};
+use crate::moves::carry::places_before;
 use crate::peers::Peers;
 use raft_meta::{MetaState, Name, Node, NodeState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +45,7 @@ impl Maps {
             };
             devices.insert(device.id, seen);
         }
-        let table = places(pool).positions.clone();
+        let table = pool.places().positions.clone();
         Arc::new(PoolView { epoch: view.epoch, table, before: places_before(view, pool), devices })
     }
 

@@ -7,7 +7,7 @@ pub mod maps;
 use crate::Facts;
 use crate::error::ClusterError;
 use crate::keeper::{Keeper, Reports};
-use crate::moves::carry::places;
+use crate::moves::carry::awaits_its_positions;
 use crate::moves::maps::answers;
 use crate::repair::condition::{Condition, Known};
 use crate::report::NodeReport;
@@ -74,13 +74,13 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
 }
 
 /// Whether positions of a pool have their place on a device that is out. Also, unless its data moves already, whether a device
-/// that could hold data has none.
+/// that could hold data has none, or is back after it was set aside.
 #[must_use]
 pub fn wants_move(view: &MetaState, pool: &Pool) -> bool {
     if view.is_paused(Job::Moves) {
         return false;
     }
-    let placed: BTreeSet<DeviceId> = places(pool).positions.iter().flatten().flatten().copied().collect();
+    let placed: BTreeSet<DeviceId> = pool.places().positions.iter().flatten().flatten().copied().collect();
     let node_of = |device: &DeviceId| view.devices.get(device).and_then(|record| view.node(record.node));
     if placed.iter().any(|device| node_of(device).is_some_and(|node| node.state == NodeState::Joining)) {
         // A replaced host: its devices are as good as there.
@@ -90,7 +90,8 @@ pub fn wants_move(view: &MetaState, pool: &Pool) -> bool {
         DeviceState::Out => placed.contains(&device.id),
         DeviceState::In => {
             let is_up = || view.node(device.node).is_some_and(|node| node.state == NodeState::Up);
-            pool.next.is_none() && !placed.contains(&device.id) && is_up()
+            let lacks_share = !placed.contains(&device.id) || view.has_former_positions(pool.id, device.id);
+            pool.next.is_none() && lacks_share && is_up()
         }
     })
 }
@@ -164,7 +165,7 @@ async fn end_lost(keeper: &dyn Keeper, view: &Arc<MetaState>) {
 /// How many positions each device has, or is about to have.
 fn positions(view: &MetaState) -> BTreeMap<DeviceId, u64> {
     let mut all = BTreeMap::new();
-    for device in view.pools.values().flat_map(|pool| places(pool).positions.iter().flatten().flatten()) {
+    for device in view.pools.values().flat_map(|pool| pool.places().positions.iter().flatten().flatten()) {
         *all.entry(*device).or_default() += 1;
     }
     all
@@ -178,7 +179,7 @@ fn without(view: &MetaState, out: &BTreeSet<DeviceId>) -> MetaState {
     }
     if let Ok(topology) = after.topology() {
         for pool in after.pools.values_mut() {
-            let table = places(pool);
+            let table = pool.places();
             let placed = assign_with_holes(&topology, table.shape(), pool.scheme.k(), Some(table));
             pool.next = placed.ok().map(Arc::new);
         }
@@ -205,7 +206,7 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
 /// Why a pool does not fit on the devices that are in.
 #[must_use]
 pub fn misfit(view: &MetaState, pool: &Pool) -> Option<String> {
-    let (topology, table) = (view.topology().ok()?, places(pool));
+    let (topology, table) = (view.topology().ok()?, pool.places());
     let error = assign_with_holes(&topology, table.shape(), table.width, Some(table)).err()?;
     Some(format!("pool {} does not fit on what would be left: {error}", pool.name))
 }
@@ -216,7 +217,9 @@ pub fn misfit(view: &MetaState, pool: &Pool) -> Option<String> {
 /// How much would have to move, and how much is missing.
 pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
     let told = reports.iter().flat_map(|report| &report.devices).map(|told| (told.id, told.used));
-    let told: BTreeMap<DeviceId, u64> = told.collect();
+    // What a device keeps for its return takes no room: it is part of its share, or freed.
+    let keeps = |device| view.pools.values().any(|pool| awaits_its_positions(view, pool, device));
+    let told: BTreeMap<DeviceId, u64> = told.filter(|(device, _)| !keeps(*device)).collect();
     let (before, after) = (positions(view), positions(&without(view, out)));
     let at = |places: &BTreeMap<DeviceId, u64>, device| places.get(&device).copied().unwrap_or(0);
     // Data is spread evenly: what a device holds that says nothing is what others hold for as many positions.

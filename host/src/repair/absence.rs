@@ -293,6 +293,19 @@ mod tests {
     }
 
     #[test]
+    fn what_a_returned_host_keeps_does_not_hold_up_the_next_rebuild() {
+        let (mut state, pool) = (cluster(7), PoolId(1));
+        state.apply(&Command::RememberPositions).expect("done");
+        state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
+        let back = Command::SetDeviceState { device: device(2), state: DeviceState::In };
+        for command in [Command::PlanMove { pool, holes_allowed: false }, Command::FinishMove { pool }, back] {
+            state.apply(&command).expect("done");
+        }
+        down(&mut state, 3);
+        assert_eq!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle, None);
+    }
+
+    #[test]
     fn absences_are_counted_on_by_the_next_leader_and_end_when_a_device_is_served() {
         let mut state = cluster(4);
         let (mut first, mut second) = (Absences::default(), Absences::default());

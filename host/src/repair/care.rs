@@ -231,6 +231,10 @@ async fn look(keeper: &dyn Keeper, turns: &Mutex<Turns>, watch: &mut Watch, sile
     keeper.tell(watch.news(&view, &known, &reports));
     keeper.volumes().growths().look(now, &view, &known);
     since.into_iter().for_each(|(pool, epoch)| known.since(pool, epoch));
+    // A device that returns has what was deleted meanwhile, and needs the room. Only owners know what that is.
+    for pool in view.pools.values().filter(|pool| view.has_return(pool.id)) {
+        known.since(pool.id, pool.map_epoch);
+    }
     let volumes = || view.volumes.values().filter(|volume| !volume.is_deleted());
     let may_have_one = |volume: &Volume| {
         let server = view.hosts.served.get(&volume.id).and_then(|served| view.node(served.node));

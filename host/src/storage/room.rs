@@ -1,6 +1,5 @@
 //! What pools hold, and for how much more there is room in them. Pure: whoever knows what nodes say can ask.
 
-use crate::moves::carry::places;
 use crate::repair::condition::Known;
 use crate::report::Space;
 use raft_meta::{MetaState, Pool};
@@ -34,7 +33,7 @@ impl Room {
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
         let mut devices = BTreeMap::new();
         let mut all_answer = true;
-        for device in places(pool).positions.iter().flatten().flatten() {
+        for device in pool.places().positions.iter().flatten().flatten() {
             devices.entry(*device).or_insert_with(|| {
                 let told = known.device(*device);
                 all_answer &= told.is_some();
@@ -79,7 +78,7 @@ impl Room {
 fn fitting_bytes(pool: &Pool, room: &BTreeMap<DeviceId, u64>) -> u64 {
     let devices: Vec<DeviceId> = room.keys().copied().collect();
     let mut left: Vec<u64> = room.values().copied().collect();
-    let groups = places(pool).positions.iter();
+    let groups = pool.places().positions.iter();
     let groups = groups.map(|group| group.iter().flatten().filter_map(|device| devices.binary_search(device).ok()));
     let mut open: Vec<Vec<usize>> = groups.map(Iterator::collect).filter(|group: &Vec<_>| !group.is_empty()).collect();
     let mut bytes = 0;

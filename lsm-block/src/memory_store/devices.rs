@@ -169,6 +169,8 @@ pub(super) struct State {
     pub(super) unreadable: BTreeMap<DeviceId, u64>,
     /// By group and index: where shards of positions that move still are.
     pub(super) before: BTreeMap<(u32, u8), DeviceId>,
+    /// Open at their places, though their segments are sealed.
+    pub(super) stale_rows: BTreeSet<ShardId>,
     pub(super) epoch: u64,
     /// Calls of `fill_holes`.
     pub(super) fills: u64,
@@ -382,6 +384,9 @@ impl State {
             let at = |index: u8| self.before.get(&(group, index)).unwrap_or(&devices[usize::from(index)]);
             let here = sealed.shards.iter().filter(|shard| *at(shard.0) == device);
             shards.extend(here.map(|&index| HeldShard { shard: ShardId { segment, index }, open: false }));
+            let stale = self.stale_rows.iter().filter(|shard| shard.segment == segment);
+            let here = stale.filter(|shard| devices[usize::from(shard.index.0)] == device);
+            shards.extend(here.map(|&shard| HeldShard { shard, open: true }));
         }
         shards.sort_unstable_by_key(|held| held.shard);
         shards.into_iter().filter(|held| after.is_none_or(|after| held.shard > after)).take(7).collect()
@@ -419,9 +424,10 @@ impl State {
     /// Writes the named positions where the devices are up; answers the rest.
     pub(super) fn fill(&mut self, segment: SegmentName, wanted: &[ShardIndex]) -> Result<Holes, StoreError> {
         let devices = self.positions(segment.pg.index);
-        let (up, down): (Vec<_>, Vec<_>) =
+        let (up, down): (Vec<ShardIndex>, Vec<_>) =
             wanted.iter().partition(|shard| self.device(devices[usize::from(shard.0)]).up);
         let sealed = self.segments.get_mut(&segment).ok_or(StoreError::NotFound)?;
+        self.stale_rows.retain(|shard| shard.segment != segment || !up.contains(&shard.index));
         sealed.shards.extend(up);
         Ok(Holes(down.into_iter().filter(|shard| !sealed.shards.contains(shard)).collect()))
     }

@@ -39,6 +39,8 @@ pub(super) struct Reconcile {
     undecided: bool,
     /// Segments that were listed before the first device was asked, and their positions that were found, as bits.
     held: BTreeMap<u64, u64>,
+    /// Positions whose place has rows of a segment that was sealed without it. Readers get those, and ask no past place.
+    hidden: BTreeSet<(u64, ShardIndex)>,
     /// Devices that have told all their names.
     asked: BTreeSet<DeviceId>,
     /// The map under which it began.
@@ -193,21 +195,29 @@ impl Writer {
     }
 
     fn note_held(&mut self, device: DeviceId, page: &[HeldShard]) {
-        for HeldShard { shard, .. } in page.iter().filter(|held| !held.open) {
-            let index = usize::from(shard.index.0);
-            // A copy on another device than the position's is of no use, unless it is to be carried from there.
+        for &HeldShard { shard, open } in page {
+            let (index, number) = (usize::from(shard.index.0), shard.segment.number);
+            if index >= 64 || !self.lists(&shard.segment) {
+                continue;
+            }
             let (store, pg) = (&self.shared.store, shard.segment.pg);
-            let is_in_place =
-                || store.positions(pg).get(index) == Some(&Some(device)) || store.is_carried_from(pg, index, device);
-            if index < 64 && self.lists(&shard.segment) && is_in_place() {
-                self.reconcile.held.entry(shard.segment.number).and_modify(|bits| *bits |= 1 << index);
+            let is_place = store.positions(pg).get(index) == Some(&Some(device));
+            if open && is_place {
+                self.reconcile.hidden.insert((number, shard.index));
+            }
+            // A copy on another device than the position's is of no use, unless it is to be carried from there.
+            if !open && (is_place || store.is_carried_from(pg, index, device)) {
+                self.reconcile.held.entry(number).and_modify(|bits| *bits |= 1 << index);
             }
         }
     }
 
     /// Takes over what the devices told of the positions of listed segments.
     fn note_missing(&mut self) {
-        let held = std::mem::take(&mut self.reconcile.held);
+        let mut held = std::mem::take(&mut self.reconcile.held);
+        for (number, index) in std::mem::take(&mut self.reconcile.hidden) {
+            held.entry(number).and_modify(|bits| *bits &= !(1 << index.0));
+        }
         let asked = std::mem::take(&mut self.reconcile.asked);
         let (mut found, mut complete) = (false, true);
         let mut silent = BTreeSet::new();

@@ -551,6 +551,15 @@ fn a_shard_that_waits_at_its_old_place_is_not_missing_and_one_that_is_nowhere_is
 }
 
 #[test]
+fn a_shard_at_its_old_place_is_missing_if_stale_rows_at_its_place_hide_it() {
+    with_segments(async |rig, volume| {
+        rig.store.move_position(ShardIndex(1), Some(3));
+        rig.store.leave_rows(ShardIndex(1));
+        rig.until(volume, |status| status.segments_with_holes == 0 && rig.store.fills() > 0).await;
+    });
+}
+
+#[test]
 fn what_vanishes_without_a_word_is_found_and_filled_after_a_while() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {

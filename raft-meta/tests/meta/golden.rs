@@ -535,6 +535,20 @@ fn a_snapshot_of_version_15_and_its_command_are_read_and_still_written_alike() {
 }
 
 #[test]
+fn a_snapshot_of_version_16_and_its_command_are_read_and_still_written_alike() {
+    let commands = [with_two_pools(), vec![Command::RememberPositions], absence_commands()].concat();
+    let written = || format::encode_snapshot(&state_after(&commands), commands.len() as u64);
+    let bytes = golden("snapshot-v16.bin", written);
+    assert!(bytes == written(), "the layout of version 16 has changed: make it version 17");
+    let (state, _) = format::decode_snapshot(&bytes).unwrap();
+    assert_eq!((state.version(), state.has_former_positions(PoolId(1), device(2))), (16, true));
+    let written = || format::encode_command(&Command::RememberPositions);
+    let bytes = golden("returns-command-v1.bin", written);
+    assert_eq!(format::decode_command(&bytes, 0).unwrap(), Command::RememberPositions);
+    assert!(bytes == written(), "commands are encoded differently: make a new version");
+}
+
+#[test]
 fn commands_about_reservations_are_read_and_still_written_alike() {
     let written = || reservation_commands().iter().map(format::encode_command).collect::<Vec<_>>();
     let bytes = golden("reservation-commands-v1.bin", || format::encode_frame(1, &written()));
@@ -760,10 +774,10 @@ fn files_of_a_newer_release_are_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(format::decode_log(&bytes), Err(FormatError::Version { file: "meta.log", found: 2, newest: 1 })));
     let mut bytes = snapshot();
-    bytes[8] = 16;
+    bytes[8] = 17;
     let error = format::decode_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 16, newest: 15 }));
-    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 16"));
+    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 17, newest: 16 }));
+    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 17"));
     // A newer command in a log of this version: shown as unreadable, refused when opened.
     let mut newer = format::encode_command(&create_volume("x"));
     newer[0] = 7;

@@ -6,7 +6,7 @@ use crate::support::{
 use raft_meta::format::REDIRECT_SINCE;
 use raft_meta::{AckPolicy, Command, MetaError, MetaState, NodeState, OnFull, Outcome, VOLUME_BYTES_MAX};
 use std::collections::BTreeSet;
-use xsan_placement::{DeviceState, FailureDomain, PlacementError, check};
+use xsan_placement::{DeviceState, FailureDomain, PgTable, PlacementError, check};
 use xsan_types::{Epoch, ErrorKind, NodeId, PoolId, RegisterChange, VolumeId};
 
 fn refuse(state: &mut MetaState, command: &Command, expected: &MetaError) {
@@ -407,4 +407,56 @@ fn devices_that_are_set_aside_are_taken_in_again_unless_somebody_said_otherwise(
     state.apply(&Command::SetDeviceState { device: device(7), state: DeviceState::In }).unwrap();
     assert_eq!(state.node(node).unwrap().state, NodeState::Up);
     state.check().unwrap();
+}
+
+/// Seven nodes and a pool, after what the seventh held was rebuilt; and the pool's table before.
+fn rebuilt_without_the_seventh(first: &[Command]) -> (MetaState, PgTable) {
+    let mut state = state_after(&[&nodes(7), first, &[create_pool("p", "4+2")]].concat());
+    let before = state.pools[&PoolId(1)].places().clone();
+    state.apply(&Command::SetAside { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::PlanMove { pool: PoolId(1), holes_allowed: false }).unwrap();
+    state.apply(&Command::FinishMove { pool: PoolId(1) }).unwrap();
+    (state, before)
+}
+
+fn take_the_seventh_in(state: &mut MetaState) -> PgTable {
+    state.apply(&Command::SetDeviceState { device: device(7), state: DeviceState::In }).unwrap();
+    state.apply(&Command::PlanMove { pool: PoolId(1), holes_allowed: false }).unwrap();
+    state.check().unwrap();
+    state.pools[&PoolId(1)].places().clone()
+}
+
+#[test]
+fn a_device_that_was_set_aside_gets_its_former_positions_back() {
+    let (mut state, before) = rebuilt_without_the_seventh(&[Command::RememberPositions]);
+    assert!(state.has_former_positions(PoolId(1), device(7)));
+    assert_eq!(take_the_seventh_in(&mut state), before);
+    assert!(!state.has_former_positions(PoolId(1), device(7)), "they are its present ones");
+    assert!(state.has_return(PoolId(1)));
+    state.apply(&Command::FinishMove { pool: PoolId(1) }).unwrap();
+    assert!(!state.has_return(PoolId(1)));
+}
+
+#[test]
+fn positions_are_not_remembered_while_older_hosts_may_follow_the_metadata() {
+    let (mut state, before) = rebuilt_without_the_seventh(&[]);
+    assert!(!state.has_former_positions(PoolId(1), device(7)));
+    assert_ne!(take_the_seventh_in(&mut state), before);
+}
+
+#[test]
+fn former_positions_are_forgotten_when_their_device_or_pool_leaves() {
+    let leavings = [
+        Command::SetDeviceState { device: device(7), state: DeviceState::Out },
+        Command::LoseDevice { device: device(7) },
+        Command::RemoveDevice { device: device(7) },
+        Command::SetNodeState { node: NodeId(7), state: NodeState::Removed },
+        Command::DeletePool { pool: PoolId(1) },
+    ];
+    for leaving in leavings {
+        let (mut state, _) = rebuilt_without_the_seventh(&[Command::RememberPositions]);
+        state.apply(&leaving).unwrap();
+        assert!(!state.has_former_positions(PoolId(1), device(7)), "{leaving:?}");
+        state.check().unwrap();
+    }
 }

@@ -393,6 +393,19 @@ fn a_snapshot_of_version_15_is_read_and_still_written_alike() {
 }
 
 #[test]
+fn a_snapshot_of_version_16_is_read_and_still_written_alike() {
+    let mut machine = machine_with_compression();
+    let state = Arc::make_mut(&mut machine.state);
+    state.apply(&Command::RememberPositions).unwrap();
+    let device = state.pools[&PoolId(1)].places().positions[0][0].expect("no hole");
+    state.apply(&Command::SetAside { devices: [device].into(), epoch: state.epoch }).unwrap();
+    assert!(state.has_former_positions(PoolId(1), device));
+    let bytes = golden("raft-snapshot-v16.bin", || encode_raft_snapshot(&machine));
+    assert_eq!(decode_raft_snapshot(&bytes).unwrap(), machine);
+    assert!(bytes == encode_raft_snapshot(&machine), "the layout of version 16 has changed: make it version 17");
+}
+
+#[test]
 fn messages_of_version_1_are_read_and_still_written_alike() {
     let bytes = golden("raft-messages-v1.bin", message_file);
     let (mut rest, mut read) = (&bytes[..], Vec::new());
@@ -458,9 +471,9 @@ fn what_a_newer_release_wrote_is_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(decode_raft_log(&bytes), Err(FormatError::Version { file: "raft.log", found: 2, newest: 1 })));
     let mut bytes = encode_raft_snapshot(&machine());
-    bytes[8] = 16;
+    bytes[8] = 17;
     let error = decode_raft_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 16, newest: 15 }));
+    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 17, newest: 16 }));
     let mut bytes = encode(&messages()[0]);
     bytes[0] = 9;
     assert_eq!(decode(&bytes), Err(MessageError::Version { found: 9 }));

@@ -35,6 +35,7 @@ mod nodes;
 mod objects;
 mod policies;
 mod power;
+mod returns;
 mod room;
 mod s3;
 mod snapshots;

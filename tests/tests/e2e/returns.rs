@@ -1,0 +1,95 @@
+//! Hosts that come back after their data was rebuilt on the others (RFC 0026).
+
+use serde_json::{Value, json};
+use xsan_gateway::nbd::proto::command;
+use xsan_tests::{Hosts, eventually};
+
+const MIB: u64 = 1 << 20;
+
+/// Four hosts, and a volume in a pool that can do without one of them.
+fn hosts_with_volume(device_size: &str) -> Hosts {
+    let hosts = Hosts::with_devices_of(4, device_size);
+    hosts.ok(1, &["pool", "create", "narrow", "--ec", "2+1", "--rebuild-after", "1s"]);
+    hosts.ok(1, &["pool", "delete", "default", "--yes"]);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "1GiB", "--pool", "narrow"]);
+    hosts
+}
+
+/// The volume has `bytes` of this filling and nothing else.
+async fn fill(hosts: &Hosts, bytes: u64, filling: u8) {
+    let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
+    guest.command(command::TRIM, 0, bytes, 0).await.expect("a trim");
+    for offset in (0..bytes).step_by(MIB as usize) {
+        guest.write(offset, &vec![filling; MIB as usize], 0).await.expect("a write");
+    }
+}
+
+async fn expect(hosts: &Hosts, bytes: u64, filling: u8) {
+    let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
+    for offset in (0..bytes).step_by(MIB as usize) {
+        assert!(guest.read(offset, MIB).await.expect("a read") == vec![filling; MIB as usize], "at {offset}");
+    }
+}
+
+fn n4(hosts: &Hosts) -> Value {
+    hosts.ok(1, &["node", "show", "n4"])
+}
+
+fn wait_until_n4_is_rebuilt(hosts: &Hosts) {
+    eventually(90, "what n4 held is on the others", || match &n4(hosts)["rebuild"] {
+        rebuild if *rebuild == json!({ "state": "done" }) => Ok(()),
+        rebuild => Err(rebuild.to_string()),
+    });
+}
+
+/// `before`: the status while all four had their share.
+fn wait_until_n4_has_its_share(hosts: &Hosts, before: &Value) {
+    eventually(90, "n4 has its share again", || match hosts.status(1) {
+        now if now["jobs"] == json!([]) && now["pools"][0]["raw_bytes"] == before["pools"][0]["raw_bytes"] => Ok(()),
+        now => Err(now["jobs"].to_string()),
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_returns_after_its_rebuild_is_not_sent_what_it_still_has() {
+    let mut hosts = hosts_with_volume("2GiB");
+    fill(&hosts, 192 * MIB, 7).await;
+    // All is sealed then.
+    hosts.ok(2, &["volume", "attach", "vm1"]);
+    hosts.wait_until_whole(1, 60);
+    let (status, before) = (hosts.status(1), n4(&hosts)["devices"][0].clone());
+    // Frozen: a process that starts frees nothing at first anyway.
+    hosts.signal(4, "STOP");
+    wait_until_n4_is_rebuilt(&hosts);
+    hosts.signal(4, "CONT");
+    wait_until_n4_has_its_share(&hosts, &status);
+    let bytes = |told: &Value| told.as_u64().expect("a number");
+    let written = bytes(&n4(&hosts)["devices"][0]["io"]["write_bytes"]) - bytes(&before["io"]["write_bytes"]);
+    println!("{written} bytes were written anew, {} were held", before["used"]);
+    assert!(written < bytes(&before["used"]) / 4, "{written} bytes were written anew: {before}");
+    hosts.kill(3);
+    expect(&hosts, 192 * MIB, 7).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_returns_full_of_garbage_of_idle_volumes_gets_its_share() {
+    // More than half of each device.
+    let (mut hosts, bytes) = (hosts_with_volume("384MiB"), 520 * MIB);
+    fill(&hosts, bytes, 1).await;
+    hosts.wait_until_whole(1, 60);
+    let status = hosts.status(1);
+    hosts.kill(4);
+    wait_until_n4_is_rebuilt(&hosts);
+    fill(&hosts, bytes, 2).await;
+    // Its server hands it over.
+    hosts.signal(1, "TERM");
+    hosts.reap(1);
+    hosts.restart(1);
+    eventually(60, "nobody needs to look after the volume", || match hosts.run(2, &["volume", "list"]) {
+        told if told.code == 0 && told.json()[0]["redundancy"] == "whole" => Ok(()),
+        told => Err(told.stdout),
+    });
+    hosts.restart(4);
+    wait_until_n4_has_its_share(&hosts, &status);
+    expect(&hosts, bytes, 2).await;
+}
