@@ -1,0 +1,119 @@
+//! The status of pools: their room, and how many more losses they survive.
+
+use super::away::{Away, has_too_few_shards, names_of_away};
+use crate::Facts;
+use crate::admin::api::{PoolRoom, PoolStatus, VolumeInfo};
+use crate::admin::problems::Filling;
+use crate::repair::condition::{Condition, Known};
+use crate::repair::what_if::{lacking, most_of_a_group};
+use crate::storage::room::Room;
+use std::collections::BTreeSet;
+use xsan_types::DeviceId;
+
+pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room) -> Filling<'a> {
+    // A leader before this one may have measured for longer.
+    let growth = facts.reports().filter_map(|report| report.growths.get(&pool.id)).max_by_key(|growth| growth.seconds);
+    let (taken_bytes, usable_bytes) = (room.taken_bytes(), room.usable_bytes);
+    let is_used = facts.view.volumes_in(pool.id).next().is_some();
+    Filling {
+        pool: pool.name.as_str(),
+        taken_bytes,
+        usable_bytes,
+        growth: growth.copied(),
+        is_used,
+        has_trash: facts.view.trashed().any(|(volume, _)| volume.pool == pool.id),
+        keeps_garbage: room.keeps_garbage,
+    }
+}
+
+fn pool_room(room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> PoolRoom {
+    let volume_bytes = volumes.iter().map(|volume| volume.size).sum::<u64>();
+    PoolRoom {
+        raw_bytes: Some(room.raw_bytes),
+        reserved_bytes: Some(room.reserved_bytes),
+        usable_bytes: Some(room.usable_bytes),
+        // What clones share is there once.
+        live_bytes: room.volumes.map(|space| space.live_bytes.saturating_sub(space.borrowed_bytes)),
+        saved_bytes: room.volumes.map(|space| space.saved_bytes),
+        garbage_bytes: room.volumes.map(|space| space.garbage_bytes()),
+        snapshot_bytes: room.volumes.map(|space| space.held_bytes),
+        cold_bytes: room.volumes.map(|space| space.cold_live_bytes),
+        trash_bytes,
+        free_bytes: room.all_answer.then_some(room.free_bytes),
+        volume_bytes: Some(volume_bytes),
+        committed_percent: volume_bytes.saturating_mul(100).checked_div(room.usable_bytes),
+    }
+}
+
+pub(super) fn pool_statuses(
+    facts: &Facts,
+    known: &Known<'_>,
+    volumes: &[VolumeInfo],
+    rooms: &[Room],
+) -> Vec<PoolStatus> {
+    let view = &facts.view;
+    let status = |(pool, room): (&raft_meta::Pool, &Room)| {
+        let Away { devices: away, needed } = Away::of(facts, pool);
+        let names = names_of_away(facts, &away);
+        let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
+        let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
+        let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
+        let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
+        PoolStatus {
+            name: pool.name.as_str().to_owned(),
+            scheme: pool.scheme,
+            placement_groups: pool.table.positions.len(),
+            failure_domain: pool.failure_domain,
+            tolerates: pool.scheme.tolerates(),
+            worst_down: most_of_a_group(pool, &away),
+            positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),
+            positions: pool.table.positions.iter().flatten().count(),
+            volumes: own.len(),
+            survives: survives(facts, known, pool, &away),
+            state: pool_state(&names, needed > 0, &with_leaving, with_leaving.len() - own.len()),
+            away: names,
+            needed_back: needed,
+            on_full: view.on_full(pool.id),
+            policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
+            rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
+            room: pool_room(room, &own, trash_bytes),
+        }
+    };
+    view.pools.values().zip(rooms).map(status).collect()
+}
+
+/// How many more failure domains a pool may lose, if that is known.
+fn survives(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool, away: &BTreeSet<DeviceId>) -> Option<usize> {
+    let view = &facts.view;
+    if view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume)) {
+        return Some(0);
+    }
+    let without = |devices: &BTreeSet<DeviceId>| pool.scheme.tolerates().saturating_sub(most_of_a_group(pool, devices));
+    // Who lacks anything counts as lost until it has it.
+    let lacking = lacking(known, view.volumes_in(pool.id), away);
+    // Devices that a rebuild fills lack those parts. It is not known whether they lack others, too.
+    let filled: BTreeSet<DeviceId> = away.iter().flat_map(|device| view.new_places_of(pool, *device)).collect();
+    let damaged = view.volumes_in(pool.id).flat_map(|volume| known.damaged(volume));
+    let sure = lacking.difference(&filled).chain(away).copied().chain(damaged).collect();
+    let (least, most) = (without(&lacking), without(&sure));
+    let mut named = view.volumes_in(pool.id).filter(|volume| !view.is_trashed(volume.id));
+    let is_checked = named.all(|volume| known.condition(volume) != Condition::Unchecked);
+    (most == 0 || is_checked && least == most).then_some(least)
+}
+
+/// How a pool is, for people.
+fn pool_state(away: &[String], is_stalled: bool, volumes: &[&VolumeInfo], leaving: usize) -> String {
+    let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
+    let of_all = |some: usize, what: &str| format!("{some} of {} volumes {what}", volumes.len());
+    match (count("lost"), away, count("mending"), count("unchecked")) {
+        (lost @ 1.., ..) => of_all(lost, "lost"),
+        _ if is_stalled && !volumes.is_empty() => format!("waits for {}", away.join(", ")),
+        _ if count("damaged") > 0 => of_all(count("damaged"), "damaged"),
+        (_, [_, ..], ..) => format!("without {}", away.join(", ")),
+        (_, _, 0, _) if count("lacking") > 0 => "a disk is full, or failed".to_owned(),
+        (_, _, some @ 1.., _) => of_all(some, "being mended"),
+        (_, _, _, some @ 1..) => of_all(some, "being checked"),
+        _ if leaving > 0 => format!("whole; {leaving} volume(s) move out"),
+        _ => "whole".to_owned(),
+    }
+}
