@@ -318,7 +318,12 @@ impl Device {
             let known = device.locate(request.shard).await?.ok_or(NodeError::NotFound)?;
             // The asker may free the only other copy: a shard that was found by its header after a loss of power may never have
             // been whole, and bits rot.
-            if known.hash != request.hash || !device.is_whole(Class::Read, &known).await? {
+            if known.hash != request.hash {
+                return Err(NodeError::NotFound);
+            }
+            if !device.is_whole(Class::Read, &known).await? {
+                count(&device.counters.corrupt_found, 1);
+                tracing::warn!(device = %device.id, shard = %request.shard, "a shard's bytes are wrong: it is sent again");
                 return Err(NodeError::NotFound);
             }
             // What is being freed now is gone when this is answered.

@@ -416,6 +416,7 @@ fn a_damaged_shard_is_not_held() {
         let at = bytes.windows(64).position(|found| found == &body(1)[..64]).expect("its bytes");
         bench.disk.flip_bit(at as u64, 3);
         assert_eq!(bench.node.hold_shard(hold(1, 1)).await, Err(NodeError::NotFound));
+        assert_eq!(bench.node.counters().corrupt_found, 1);
         bench.node.put_shard(put(1, 1)).await.expect("carried again");
         bench.node.hold_shard(hold(1, 1)).await.expect("whole");
     });
