@@ -214,6 +214,17 @@ impl MemoryStore {
         });
     }
 
+    /// All positions of a device are moving to it: their shards are still at another one.
+    pub fn move_positions_to(&self, device: DeviceId) {
+        self.change(|state| {
+            let other = *state.order.iter().find(|other| **other != device).expect("two devices");
+            for group in 0..state.groups() {
+                let own = (0..).zip(state.positions(group)).filter(|(_, place)| *place == device);
+                state.before.extend(own.map(|(index, _)| ((group, index), other)));
+            }
+        });
+    }
+
     /// The place of a position has open rows of every sealed segment, as a device that died while they were written.
     pub fn leave_rows(&self, index: ShardIndex) {
         self.change(|state| {

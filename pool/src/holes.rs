@@ -51,7 +51,12 @@ pub(crate) async fn fill(
         let _memory = shared.encode_memory(held).await;
         let reading =
             Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
-        let shards = rebuild(&reading, &stripe, &wanted, &possible).await?;
+        let shards = match rebuild(&reading, &stripe, &wanted, &possible).await {
+            Err(lost @ StoreError::Corrupt { .. }) => {
+                return without_arrived(&reading, &stripe, holes).await.ok_or(lost);
+            }
+            shards => shards?,
+        };
         let puts = possible.into_iter().zip(shards).map(|(index, shard)| {
             let shared = Arc::clone(&shared);
             async move { (index, put(shared, segment, index, shard, Claim::Free).await) }
@@ -65,6 +70,14 @@ pub(crate) async fn fill(
     }
     missing.sort_unstable();
     Ok(Holes(missing.into_iter().map(|index| ShardIndex(index as u8)).collect()))
+}
+
+/// The holes that are left, if shards were carried into some since they were noted. Those are sources of the next fill.
+async fn without_arrived(reading: &Reading, stripe: &Stripe, mut holes: Holes) -> Option<Holes> {
+    let (there, _) = find_sources(reading, stripe, &BTreeSet::new()).await;
+    let noted = holes.0.len();
+    holes.0.retain(|hole| there.iter().all(|source| source.index != usize::from(hole.0)));
+    (holes.0.len() < noted).then_some(holes)
 }
 
 /// One shard of `bytes`, computed from others, and its hash. Where it lies is not asked.

@@ -211,15 +211,19 @@ pub fn misfit(view: &MetaState, pool: &Pool) -> Option<String> {
     Some(format!("pool {} does not fit on what would be left: {error}", pool.name))
 }
 
+/// Whether a device keeps shards for its return that it frees when it is sent others. Not before its rebuild has ended.
+fn keeps_spare_shards(view: &MetaState, device: DeviceId) -> bool {
+    let awaited = || view.pools.values().filter(|pool| awaits_its_positions(view, pool, device));
+    awaited().next().is_some() && !awaited().any(|pool| view.is_on(pool, device))
+}
+
 /// Whether what these devices hold has room on the others, at the places that it would get.
 ///
 /// # Errors
 /// How much would have to move, and how much is missing.
 pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
     let told = reports.iter().flat_map(|report| &report.devices).map(|told| (told.id, told.used));
-    // What a device keeps for its return takes no room: it is part of its share, or freed.
-    let keeps = |device| view.pools.values().any(|pool| awaits_its_positions(view, pool, device));
-    let told: BTreeMap<DeviceId, u64> = told.filter(|(device, _)| !keeps(*device)).collect();
+    let told: BTreeMap<DeviceId, u64> = told.filter(|(device, _)| !keeps_spare_shards(view, *device)).collect();
     let (before, after) = (positions(view), positions(&without(view, out)));
     let at = |places: &BTreeMap<DeviceId, u64>, device| places.get(&device).copied().unwrap_or(0);
     // Data is spread evenly: what a device holds that says nothing is what others hold for as many positions.

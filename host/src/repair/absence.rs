@@ -298,10 +298,12 @@ mod tests {
         state.apply(&Command::RememberPositions).expect("done");
         state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
         let back = Command::SetDeviceState { device: device(2), state: DeviceState::In };
-        for command in [Command::PlanMove { pool, holes_allowed: false }, Command::FinishMove { pool }, back] {
+        for command in [Command::PlanMove { pool, holes_allowed: false }, back] {
             state.apply(&command).expect("done");
         }
         down(&mut state, 3);
+        assert!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle.is_some(), "it frees nothing during its own rebuild");
+        state.apply(&Command::FinishMove { pool }).expect("done");
         assert_eq!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle, None);
     }
 

@@ -226,11 +226,9 @@ impl Writer {
             let record = self.shared.index.segment(number).filter(|record| !record.is_cold);
             let Some(record) = record else { continue };
             let positions = (0..64).zip(self.shared.store.positions(record.sealed.name.pg));
-            complete &= positions
-                .clone()
-                .all(|(index, device)| bits >> index & 1 == 1 || device.is_some_and(|device| asked.contains(&device)));
-            let untold = positions.clone().filter(|(index, _)| bits >> index & 1 == 0);
-            silent.extend(untold.filter_map(|(_, device)| device).filter(|device| !asked.contains(device)));
+            complete &= positions.clone().all(|(index, device)| device.is_some() || bits >> index & 1 == 1);
+            // Also if a past place has the shard: the place may hold garbage, or rows that hide it.
+            silent.extend(positions.clone().filter_map(|(_, device)| device).filter(|device| !asked.contains(device)));
             let missing: Vec<ShardIndex> = positions
                 .filter(|(index, device)| match device {
                     Some(device) if asked.contains(device) => bits >> index & 1 == 0,
@@ -249,6 +247,7 @@ impl Writer {
                 self.shared.index.set_holes(number, missing);
             }
         }
+        complete &= silent.is_empty();
         *self.shared.asked.lock().expect("asked lock") = (self.reconcile.epoch, silent);
         if complete {
             self.shared.checked_epoch.store(self.reconcile.epoch.0, Ordering::Release);

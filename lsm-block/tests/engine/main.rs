@@ -560,6 +560,19 @@ fn a_shard_at_its_old_place_is_missing_if_stale_rows_at_its_place_hide_it() {
 }
 
 #[test]
+fn a_place_that_was_not_asked_is_named_though_old_places_have_all_its_shards() {
+    with_segments(async |rig, volume| {
+        let members: Vec<DeviceId> = volume.status().members.iter().map(|member| member.device).collect();
+        let device = rig.store.devices().into_iter().find(|device| !members.contains(device)).expect("six devices");
+        rig.store.move_positions_to(device);
+        rig.store.stop(device);
+        let away = rig.store.map_epoch();
+        rig.until(volume, |_| volume.lacks(away).is_some()).await;
+        assert_eq!(volume.lacks(away).map(|(_, lacks)| Vec::from_iter(lacks)), Some(vec![device]));
+    });
+}
+
+#[test]
 fn what_vanishes_without_a_word_is_found_and_filled_after_a_while() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {

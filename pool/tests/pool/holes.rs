@@ -62,6 +62,18 @@ async fn too_few_good_sources_are_an_error_and_nothing_is_written() {
     assert_eq!(filled, Err(StoreError::TooFew { found: 3, needed: 4 }));
 }
 
+#[tokio::test]
+async fn a_segment_is_not_lost_if_a_shard_has_arrived_that_was_noted_as_missing() {
+    let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
+    let (body, holes) = (Dice(3).bytes(500_000), |holes: &[u8]| Holes(holes.iter().copied().map(ShardIndex).collect()));
+    cluster.take_down(&[0, 5]);
+    cluster.seal(segment(1), &body).await.unwrap();
+    cluster.bring_up_all();
+    let fill = |noted| cluster.pool.fill_holes(segment(1), body.len() as u64, noted);
+    assert_eq!(fill(holes(&[0, 2, 5])).await, Ok(holes(&[0, 5])));
+    assert_eq!(fill(holes(&[0, 5])).await, Ok(holes(&[])));
+}
+
 fn shard_id(index: usize) -> ShardId {
     ShardId { segment: segment(1), index: ShardIndex(index as u8) }
 }
