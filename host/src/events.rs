@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_env::Env;
+use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, PoolId, VolumeId};
 
 /// Events that a process remembers; older ones are forgotten.
@@ -245,7 +246,12 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         let text = format!("others have all that device {device} of {} held", name(device));
         told.push(("rebuild_ended", name(device), text));
     }
-    for device in before.set_aside.difference(&now.set_aside).filter(|device| now.devices.contains_key(device)) {
+    let is = |state, view: &MetaState, device: &DeviceId| {
+        view.devices.get(device).is_some_and(|record| record.state == state)
+    };
+    for device in
+        now.devices.keys().filter(|device| is(DeviceState::Out, before, device) && is(DeviceState::In, now, device))
+    {
         let text = format!("device {device} of {} gets data again", name(device));
         told.push(("device_taken_in", name(device), text));
     }
@@ -382,6 +388,20 @@ mod tests {
         assert_eq!((told[0].0, told[0].2.as_str()), ("node_state", "node n1 was joining and is up"));
         let empty = MetaState::new(ClusterId(1), true);
         assert_eq!(differences(&empty, &now)[0].0, "node_joined");
+    }
+
+    #[test]
+    fn a_device_is_said_to_get_data_again_only_if_it_is_in() {
+        let mut aside = MetaState::new(ClusterId(1), true);
+        let (name, host, device) = ("n1".parse().expect("a name"), "h".parse().expect("a name"), DeviceId(1));
+        aside.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        aside.apply(&Command::AddDevice { device, node: NodeId(1), capacity: 1 << 30 }).expect("added");
+        aside.apply(&Command::SetAside { devices: [device].into(), epoch: aside.epoch }).expect("set aside");
+        for (state, is_told) in [(DeviceState::In, true), (DeviceState::Out, false)] {
+            let mut now = aside.clone();
+            now.apply(&Command::SetDeviceState { device, state }).expect("set");
+            assert_eq!(differences(&aside, &now).iter().any(|told| told.0 == "device_taken_in"), is_told);
+        }
     }
 
     #[tokio::test]

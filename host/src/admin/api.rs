@@ -78,7 +78,7 @@ pub struct MoveStatus {
     pub eta_seconds: Option<u64>,
     /// Why it does not go on.
     pub waits_for: Option<String>,
-    /// The device is away: what it held is rebuilt from others, and bytes are about.
+    /// The device is away and out: what it held is rebuilt from others, and bytes are about.
     #[serde(default)]
     pub is_rebuilt: bool,
     /// It is slower than it could be, for guests' sake.

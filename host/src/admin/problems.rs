@@ -222,7 +222,12 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
         return "it holds no data".to_owned();
     }
     if seen.pools.iter().any(|pool| is_stalled(pool, seen.volumes)) {
-        return "not all data can be read from the others".to_owned();
+        return match &node.rebuild {
+            Some(Rebuild::ByHand { reason }) => {
+                format!("not all data can be read from the others, nor is it rebuilt: {reason}")
+            }
+            _ => "not all data can be read from the others".to_owned(),
+        };
     }
     let rebuilt = match &node.rebuild {
         None => String::new(),

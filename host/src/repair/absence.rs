@@ -108,8 +108,13 @@ pub fn rebuild(
     prospect: &Prospect,
     devices: &[DeviceId],
 ) -> Option<Rebuild> {
-    let (aside, others): (Vec<DeviceId>, Vec<DeviceId>) =
-        devices.iter().partition(|device| view.set_aside.contains(device));
+    let has_no_share_yet = |device: DeviceId| {
+        !view.is_placed(device) && view.pools.keys().any(|pool| view.has_former_positions(*pool, device))
+    };
+    // One that was taken in and has gone again is as good as set aside.
+    let is_aside =
+        |device: &&DeviceId| view.set_aside.contains(device) || away.contains_key(device) && has_no_share_yet(**device);
+    let (aside, others): (Vec<DeviceId>, Vec<DeviceId>) = devices.iter().partition(is_aside);
     let Some(missing) = others.iter().find(|device| away.contains_key(device) && view.is_placed(**device)) else {
         let is_running = aside.iter().any(|device| view.is_placed(*device));
         return (!aside.is_empty()).then_some(if is_running { Rebuild::Runs } else { Rebuild::Done });
@@ -305,6 +310,9 @@ mod tests {
         assert!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle.is_some(), "it frees nothing during its own rebuild");
         state.apply(&Command::FinishMove { pool }).expect("done");
         assert_eq!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle, None);
+        let away = [(device(2), Duration::from_secs(700))].into();
+        let told = rebuild(&state, &away, &Prospect::default(), &[device(2)]);
+        assert!(matches!(told, Some(Rebuild::Done)), "nothing is missing if it goes again now");
     }
 
     #[test]

@@ -93,3 +93,22 @@ async fn a_host_that_returns_full_of_garbage_of_idle_volumes_gets_its_share() {
     wait_until_n4_has_its_share(&hosts, &status);
     expect(&hosts, bytes, 2).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_is_away_while_another_returns_is_not_called_rebuilt() {
+    let mut hosts = hosts_with_volume("2GiB");
+    fill(&hosts, 32 * MIB, 7).await;
+    hosts.kill(4);
+    wait_until_n4_is_rebuilt(&hosts);
+    hosts.ok(1, &["pool", "set", "narrow", "--rebuild-after", "1h"]);
+    hosts.kill(3);
+    hosts.restart(4);
+    eventually(90, "the move back waits for n3", || {
+        let jobs = hosts.status(1)["jobs"].clone();
+        let of_n3 = |job: &&Value| job["subject"].as_str().is_some_and(|subject| subject.ends_with(" of n3"));
+        match jobs.as_array().and_then(|jobs| jobs.iter().find(of_n3)) {
+            Some(job) if job["job"] == "move" && job["state"] == "waits" => Ok(()),
+            _ => Err(jobs.to_string()),
+        }
+    });
+}

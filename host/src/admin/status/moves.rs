@@ -25,9 +25,12 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
                 true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
                 false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
             };
+            // One that is in keeps its other positions: the cluster still counts on it.
+            let is_rebuilt = is_away && view.devices.get(&device).is_none_or(|record| record.state == DeviceState::Out);
+            let silent = (is_away && !is_rebuilt).then(|| "it does not answer, and is still needed".to_owned());
             let stuck = (is_away && is_stuck).then(|| "too little is left of the rest".to_owned());
             let no_place = || new_place_is_away(facts, pool, device).filter(|_| is_away && rate == 0);
-            let waits_for = carry.waits_for.or(stuck).or_else(no_place);
+            let waits_for = carry.waits_for.or(silent).or(stuck).or_else(no_place);
             // What was brought quickly before says nothing of how long it waits.
             let rate = if waits_for.is_some() { 0 } else { rate };
             found.push(MoveStatus {
@@ -39,7 +42,7 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
                 rate,
                 eta_seconds: total_bytes.saturating_sub(done_bytes).checked_div(rate),
                 waits_for,
-                is_rebuilt: is_away,
+                is_rebuilt,
                 gives_way: is_away && repairing(facts, pool).any(|engine| engine.repair_gives_way),
             });
         }
@@ -96,13 +99,14 @@ fn rebuild_rate(facts: &Facts, pool: &raft_meta::Pool) -> u64 {
     repairing(facts, pool).map(|engine| engine.repair_rate).sum::<u64>() / (pool.scheme.k() * devices.max(1)) as u64
 }
 
-/// How much the others have of what a device held of a pool, and how much that is, about: data is spread evenly.
+/// How much the others have of what leaves a device that is away, and how much that is, about: data is spread evenly.
 fn rebuilt_bytes(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> (u64, u64) {
     let mut known = Known::new(&facts.view, facts.reports());
     // What was found before its data got new places says nothing of those.
     known.since(pool.id, pool.map_epoch);
     let new_places = facts.view.new_places_of(pool, device);
-    let positions = pool.table.positions.iter().flatten().filter(|at| **at == Some(device)).count() as u64;
+    let places = pool.table.positions.iter().flatten().zip(pool.places().positions.iter().flatten());
+    let positions = places.filter(|(from, to)| **from == Some(device) && from != to).count() as u64;
     let on_it = |all: u64| all.saturating_mul(positions).div_ceil(pool.table.positions.len().max(1) as u64);
     let of_volume = |volume: &raft_meta::Volume| {
         let total = on_it(known.space(volume).map_or(0, |space| space.stored_bytes)) / pool.scheme.k() as u64;
