@@ -1,6 +1,7 @@
 //! A host that does not come back. What it held is rebuilt on the others without anybody's word. Then as many may be lost as
 //! before. And a host that comes back after that: it gets its former positions, and is not sent what it still has.
 
+use crate::operations;
 use crate::planner::Planner;
 use crate::world::{Host, World};
 use raft_meta::Consensus;
@@ -85,6 +86,8 @@ impl Planner {
         if world.shape.rebuild_after.is_none() || self.drained.is_some() {
             return true;
         }
+        // Nobody has waited for these to be whole again: one more loss may be too many for them.
+        operations::delete_rest(&world).await;
         if !self.comes_about("not every host has its share", || world.is_spread()).await {
             return false;
         }
