@@ -11,11 +11,15 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// # Panics
 /// It did not within `seconds`; the text says what was waited for and what `holds` last saw.
 pub fn eventually(seconds: u64, what: &str, mut holds: impl FnMut() -> Result<(), String>) {
-    let end = Instant::now() + Duration::from_secs(seconds);
+    let (began, limit) = (Instant::now(), Duration::from_secs(seconds));
     loop {
         match holds() {
+            // It may fail on a slower machine: `NEXTEST_SUCCESS_OUTPUT=final` shows these.
+            Ok(()) if began.elapsed() > limit / 2 => {
+                return println!("close: {what}: {:.0?} of {seconds} s", began.elapsed());
+            }
             Ok(()) => return,
-            Err(seen) => assert!(Instant::now() < end, "{what}: not within {seconds} s; last seen: {seen}"),
+            Err(seen) => assert!(began.elapsed() < limit, "{what}: not within {seconds} s; last seen: {seen}"),
         }
         // tidy-allow(sleep): the pause between two looks at a condition of another process
         std::thread::sleep(PAUSE);

@@ -1,6 +1,6 @@
 //! Flipped bits on at most as many nodes as the pool survives: right bytes or a clear refusal, never wrong bytes, never a panic.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -232,16 +232,9 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
         for superblock in [0, 64 << 10] {
             Damage::flip(&written.cluster.device(nodes[0]), superblock..superblock + 4096, 1, &mut random);
         }
-        written.cluster.ok(&["scrub", "start"]);
-        eventually(60, "all damage is mended", || {
-            let told = written.cluster.ok(&["scrub", "report"]);
-            let is_done = nodes.iter().all(|node| {
-                let report = &told[&format!("n{node}")];
-                let damage = report["damage"].as_array().expect("a list");
-                report["is_running"] == false && !damage.is_empty() && damage.iter().all(|one| one["left"].is_null())
-            });
-            if is_done { Ok(()) } else { Err(told.to_string()) }
-        });
+        let mended = scrub(&written.cluster);
+        assert!(mended.iter().flatten().all(|is_mended| *is_mended), "{mended:?}");
+        assert!(nodes.iter().all(|node| !mended[node - 1].is_empty()), "{nodes:?}: {mended:?}");
         let events = written.cluster.run(&["events"]).stdout;
         assert!(events.contains("was mended") && events.contains("a superblock or the log"), "{events}");
         written.cluster.stop();
@@ -250,18 +243,26 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
     assert_all_there(&mut written, "after all devices were damaged, two at a time").await;
 }
 
-/// What the scrubs of all nodes have found, when they have ended: of each damaged shard whether it was mended.
-fn scrub(cluster: &Cluster) -> Vec<bool> {
-    let ended = |told: &serde_json::Value| (1..=6).map(|node| told[&format!("n{node}")]["ended_millis"].as_u64()).min();
-    let before = ended(&cluster.ok(&["scrub", "report"]));
+/// What the scrub of each node has found, when all have ended: of each damaged shard whether it was mended.
+///
+/// A scrub gets little of a core that other tests want. So each of its steps has a deadline, and the whole has none.
+fn scrub(cluster: &Cluster) -> Vec<Vec<bool>> {
+    let of_nodes = |field: &str| -> Vec<Value> {
+        let told = cluster.ok(&["scrub", "report"]);
+        (1..=6).map(|node| told[&format!("n{node}")][field].clone()).collect()
+    };
+    let before = of_nodes("ended_millis");
+    let have_ended = || of_nodes("ended_millis").iter().zip(&before).all(|(now, before)| now != before);
     cluster.ok(&["scrub", "start"]);
-    eventually(120, "all is read", || match cluster.ok(&["scrub", "report"]) {
-        told if ended(&told) > before => Ok(()),
-        told => Err(told.to_string()),
-    });
-    let told = cluster.ok(&["scrub", "report"]);
-    let damage = (1..=6).flat_map(|node| told[&format!("n{node}")]["damage"].as_array().expect("a list"));
-    damage.map(|one| one["left"].is_null()).collect()
+    while !have_ended() {
+        let done = of_nodes("done_bytes");
+        eventually(120, "the scrub goes on", || match of_nodes("done_bytes") {
+            now if now != done || have_ended() => Ok(()),
+            now => Err(format!("{now:?}")),
+        });
+    }
+    let mended = |damage: &Value| damage.as_array().expect("a list").iter().map(|one| one["left"].is_null()).collect();
+    of_nodes("damage").iter().map(mended).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -272,7 +273,7 @@ async fn a_scrub_mends_flipped_bits_on_all_devices_at_once() {
         Damage::flip(&written.cluster.device(node), written.area..written.area + (512 << 20), 30, &mut random);
     }
     written.cluster.start();
-    let mended = scrub(&written.cluster);
+    let mended = scrub(&written.cluster).concat();
     assert!(mended.len() > 6 && mended.iter().all(|is_mended| *is_mended), "{mended:?}");
     for node in ["n1", "n2"] {
         written.cluster.ok(&["node", "stop", node]);
@@ -290,7 +291,7 @@ async fn damage_that_a_scrub_cannot_mend_counts_against_what_a_pool_survives() {
     for node in 1..=3 {
         Damage::flip(&cluster.device(node), written.area..written.area + (512 << 20), FLIPS, &mut random);
     }
-    assert!(scrub(cluster).contains(&false), "three of six shards are wrong in many blocks");
+    assert!(scrub(cluster).concat().contains(&false), "three of six shards are wrong in many blocks");
     let status = cluster.run(&["status"]).json();
     assert_eq!((&status["pools"][0]["survives"], &status["volumes"][0]["redundancy"]), (&json!(0), &json!("damaged")));
     assert_eq!(status["reasons"].as_array().map(Vec::len), Some(3), "once for each device: {}", status["reasons"]);
