@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use xsan_erasure::Codec;
 use xsan_types::ShardIndex;
 
-/// Choices that are tried. Each costs the hash of a shard.
+/// Choices that are tried. Each costs the hash of a shard at most.
 const CHOICES_MAX: usize = 1024;
 /// Failures that are remembered. Then all are forgotten.
 const FAILURES_MAX: usize = 4096;
@@ -26,12 +26,6 @@ pub(crate) struct Found {
     pub(crate) bytes: Vec<u8>,
     /// Bytes that the device could not read.
     pub(crate) unreadable: Vec<Range<usize>>,
-}
-
-impl Found {
-    fn has_its_hash(&self, bytes: &[u8]) -> bool {
-        blake3::hash(bytes) == self.hash
-    }
 }
 
 /// Blocks next to each other in which the same shards disagree.
@@ -94,15 +88,19 @@ impl Salvages {
 
 /// k shards that have their hashes, and are not of the positions `except`: their places in `shards`, and their bytes.
 fn salvage(codec: &Codec, k: usize, shards: &[Found], except: &BTreeSet<usize>) -> Option<Vec<(usize, Vec<u8>)>> {
-    let whole = bits(shards, |shard| shard.has_its_hash(&shard.bytes));
+    let whole = bits(shards, |shard| blake3::hash(&shard.bytes) == shard.hash);
     let salvage = Salvage { codec, k, shards, whole };
     let disputes = salvage.disputes()?;
-    let choices = disputes.iter().try_fold(1_usize, |count, dispute| count.checked_mul(dispute.sides.len()));
-    let choices = choices.filter(|choices| *choices <= CHOICES_MAX)?;
-    let mended = |at| Some((at, (0..choices).find_map(|choice| salvage.mend(at, &disputes, choice))?));
-    let right: Vec<_> =
-        (0..shards.len()).filter(|at| !except.contains(&shards[*at].index)).filter_map(mended).take(k).collect();
-    (right.len() == k).then_some(right)
+    let mut untried = (0..shards.len()).filter(|at| !except.contains(&shards[*at].index));
+    let mut right = Vec::new();
+    while right.len() < k {
+        if right.len() + untried.clone().count() < k {
+            return None;
+        }
+        let at = untried.next()?;
+        right.extend(salvage.mend(at, &disputes).map(|bytes| (at, bytes)));
+    }
+    Some(right)
 }
 
 fn bits(shards: &[Found], is_meant: impl Fn(&Found) -> bool) -> u64 {
@@ -114,16 +112,19 @@ fn has(set: u64, at: usize) -> bool {
 }
 
 impl Salvage<'_> {
-    /// `None`: of some block fewer than k shards can be right.
+    /// `None`: of some block fewer than k shards can be right, or there are too many choices.
     fn disputes(&self) -> Option<Vec<Dispute>> {
-        let mut disputes: Vec<Dispute> = Vec::new();
+        let (mut disputes, mut choices) = (Vec::<Dispute>::new(), 1);
         for start in (0..self.shards.first()?.bytes.len()).step_by(BLOCK) {
             let range = start..start + BLOCK;
             let sides = self.sides(&range);
             match (sides.first()?.count_ones() as usize == self.shards.len(), disputes.last_mut()) {
                 (true, _) => {}
                 (false, Some(last)) if last.range.end == start && last.sides == sides => last.range.end = range.end,
-                (false, _) => disputes.push(Dispute { range, sides }),
+                (false, _) => {
+                    choices = Some(choices * sides.len()).filter(|choices| *choices <= CHOICES_MAX)?;
+                    disputes.push(Dispute { range, sides });
+                }
             }
         }
         Some(disputes)
@@ -166,16 +167,35 @@ impl Salvage<'_> {
         Some(bytes)
     }
 
-    /// A shard's bytes by one choice of sides, if they have its hash. The digits of `choice` name a side in each dispute.
-    fn mend(&self, at: usize, disputes: &[Dispute], mut choice: usize) -> Option<Vec<u8>> {
+    /// A shard's bytes by the first choice of sides that gives them its hash.
+    fn mend(&self, at: usize, disputes: &[Dispute]) -> Option<Vec<u8>> {
         let mut bytes = self.shards[at].bytes.clone();
-        for Dispute { range, sides } in disputes {
-            let side = sides[choice % sides.len()];
-            choice /= sides.len();
-            if !has(side, at) {
-                bytes.get_mut(range.clone())?.copy_from_slice(&self.compute(side, at, range)?);
-            }
+        let (settled, open): (Vec<&Dispute>, Vec<&Dispute>) = disputes.iter().partition(|one| one.sides.len() == 1);
+        for Dispute { range, sides } in settled {
+            self.believe(sides[0], at, range, &mut bytes)?;
         }
-        self.shards[at].has_its_hash(&bytes).then_some(bytes)
+        self.choose(at, &open, &mut bytes, blake3::Hasher::new()).then_some(bytes)
+    }
+
+    /// Tries each side of each of `disputes`. `hasher` has the bytes before them, so choices share the work on their beginning.
+    fn choose(&self, at: usize, disputes: &[&Dispute], bytes: &mut [u8], mut hasher: blake3::Hasher) -> bool {
+        let until = disputes.first().map_or(bytes.len(), |dispute| dispute.range.start);
+        hasher.update(&bytes[hasher.count() as usize..until]);
+        let Some((Dispute { range, sides }, later)) = disputes.split_first() else {
+            return hasher.finalize() == self.shards[at].hash;
+        };
+        sides.iter().any(|side| {
+            self.believe(*side, at, range, bytes).is_some() && self.choose(at, later, bytes, hasher.clone())
+        })
+    }
+
+    /// Writes what one side says about a range of a shard into its `bytes`.
+    fn believe(&self, side: u64, at: usize, range: &Range<usize>, bytes: &mut [u8]) -> Option<()> {
+        let bytes = bytes.get_mut(range.clone())?;
+        match has(side, at) {
+            true => bytes.copy_from_slice(self.shards[at].bytes.get(range.clone())?),
+            false => bytes.copy_from_slice(&self.compute(side, at, range)?),
+        }
+        Some(())
     }
 }
