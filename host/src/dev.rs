@@ -518,7 +518,11 @@ impl DevCluster {
         let disk = self.storage.open_disk(&dir.join("device.img"), Some(bytes)).await?;
         let identity =
             DeviceIdentity { cluster: self.view().cluster, node: id, device: DeviceId(self.env.random_u128()) };
-        self.storage.format(&disk, identity).await
+        self.storage.format(&disk, identity).await?;
+        // The device that the node had before may have left its index.
+        let index = dir.join("index");
+        let removed = self.env.blocking(move || if index.exists() { std::fs::remove_dir_all(index) } else { Ok(()) });
+        removed.await.map_err(ClusterError::io(format!("cannot remove the old index in {}", dir.display())))
     }
 
     async fn open_node(&self, dir: &Path, id: NodeId) -> Result<(Arc<Node>, DeviceStatus), ClusterError> {

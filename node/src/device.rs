@@ -11,7 +11,7 @@ use crate::log::{Log, Newest, read_superblock};
 use crate::node::DeviceHandle;
 use crate::places::Places;
 use crate::scheduler::{Class, GuestRequest, SLICE_BYTES, Scheduler};
-use crate::shard_index::{IndexResult, ShardIndex};
+use crate::shard_index::{IndexResult, LogPosition, ShardIndex};
 use crate::state::{IndexChange, State, map_range};
 use futures::stream::FuturesUnordered;
 use futures::{TryFutureExt, TryStreamExt};
@@ -111,8 +111,8 @@ pub(crate) struct Device {
     log: AsyncMutex<Log>,
     gate: FlushGate,
     pub(crate) unflushed: Unflushed,
-    /// Log frames that a flush has covered.
-    flushed_frames: AtomicU64,
+    /// How far a flush has covered the log.
+    stable: Mutex<LogPosition>,
     failed: AtomicBool,
     /// The last write of data found no room below the device.
     pub(crate) lacks_room: AtomicBool,
@@ -149,6 +149,10 @@ impl Device {
         let superblock = Superblock { bytes: superblock.bytes.max(disk.geometry().bytes), ..superblock };
         let replay = Log::open(Arc::clone(&disk), buffers.clone(), Newest { block: superblock, offset }).await?;
         let index: Arc<dyn ShardIndex> = Arc::from(index);
+        let known = Arc::clone(&index);
+        if replay.log.position() < env.blocking(move || known.log_position()).await? {
+            return Err(NodeOpenError::Outdated(superblock.device));
+        }
         let mut state = State::default();
         let mut changes = Vec::new();
         for record in &replay.records {
@@ -184,6 +188,8 @@ impl Device {
         let mut log = replay.log;
         let device = superblock.device;
         log.flip(&state.snapshot()).await.map_err(|source| NodeOpenError::Io { device, source })?;
+        let (stable, known) = (log.position(), Arc::clone(&index));
+        env.blocking(move || known.set_log_position(stable)).await?;
         let allocation = allocation.max(log.epoch() << 32);
         // Whoever made them is not this process: one-way closed (P3).
         for member in state.members.values_mut() {
@@ -221,7 +227,7 @@ impl Device {
             log: AsyncMutex::new(log),
             gate: FlushGate::default(),
             unflushed: Unflushed::default(),
-            flushed_frames: AtomicU64::new(0),
+            stable: Mutex::new(stable),
             failed: AtomicBool::new(false),
             lacks_room: AtomicBool::new(false),
             running: AtomicU64::new(0),
@@ -393,16 +399,7 @@ impl Device {
             // Another frame took along what this call was for.
             return Ok(Committed { freed: Vec::new(), unindexed: Vec::new() });
         }
-        let flushed = self.flushed_frames.load(Ordering::Relaxed);
-        count(&self.counters.log_frames, 1);
-        count(&self.counters.device_writes, 1);
-        let failed = |error: std::io::Error| self.fail("a log write", &error);
-        if !log.append(records.clone(), flushed).await.map_err(failed)? {
-            self.flip(&mut log).await?;
-            if !log.append(records.clone(), 0).await.map_err(failed)? {
-                return Err(failed(std::io::ErrorKind::StorageFull.into()));
-            }
-        }
+        self.write_frame(&mut log, &records).await?;
         let mut inner = self.lock();
         let mut committed = Committed { freed: Vec::new(), unindexed: Vec::new() };
         for record in records {
@@ -416,6 +413,19 @@ impl Device {
             }
         }
         Ok(committed)
+    }
+
+    async fn write_frame(&self, log: &mut Log, records: &[LogRecord]) -> Result<(), NodeError> {
+        count(&self.counters.log_frames, 1);
+        count(&self.counters.device_writes, 1);
+        let failed = |error: std::io::Error| self.fail("a log write", &error);
+        if !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
+            self.flip(log).await?;
+            if !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
+                return Err(failed(std::io::ErrorKind::StorageFull.into()));
+            }
+        }
+        Ok(())
     }
 
     /// Notes a record for the log whose effect is in the state already. The caller commits (nothing more) afterwards.
@@ -474,7 +484,7 @@ impl Device {
         let mut snapshot = self.lock().state.snapshot();
         snapshot.extend(unindexed);
         log.flip(&snapshot).await.map_err(|error| self.fail("a log flip", &error))?;
-        self.flushed_frames.store(log.sequence(), Ordering::Relaxed);
+        self.note_stable(log.position());
         count(&self.counters.device_flushes, 4);
         Ok(())
     }
@@ -507,10 +517,7 @@ impl Device {
     /// Makes everything that completed before this call stable.
     pub(crate) async fn flush(&self) -> Result<(), NodeError> {
         self.check_writable()?;
-        let (epoch, frames) = {
-            let log = self.log.lock().await;
-            (log.epoch(), log.sequence())
-        };
+        let position = self.log.lock().await.position();
         let ok = self
             .gate
             .flush(async || {
@@ -533,12 +540,30 @@ impl Device {
         if !ok {
             return Err(NodeError::DeviceFailed);
         }
-        // (After a flip the count starts again: what this flush covered says nothing about the new half.)
-        let log = self.log.lock().await;
-        if log.epoch() == epoch {
-            self.flushed_frames.fetch_max(frames, Ordering::Relaxed);
-        }
+        self.note_stable(position);
         Ok(())
+    }
+
+    /// How far a flush has covered the log. Always a place in the active half.
+    pub(crate) fn stable(&self) -> LogPosition {
+        *self.stable.lock().expect("position lock")
+    }
+
+    fn note_stable(&self, position: LogPosition) {
+        let mut stable = self.stable.lock().expect("position lock");
+        *stable = position.max(*stable);
+    }
+
+    /// Makes all stable. The log gets an empty frame, which no copy made before has (RFC 0027).
+    pub(crate) async fn close(&self) {
+        self.quiesce().await;
+        // A failed device has said so already.
+        if self.check_writable().is_ok() {
+            let _ = self.write_frame(&mut *self.log.lock().await, &[]).await;
+            let _ = self.flush().await;
+        }
+        let (index, stable) = (Arc::clone(&self.index), self.stable());
+        let _ = self.index_call(move || index.set_log_position(stable).and_then(|()| index.persist())).await;
     }
 
     /// Frees space; called when the records that freed it are stable.

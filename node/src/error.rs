@@ -43,6 +43,11 @@ pub enum NodeOpenError {
         /// Where.
         offset: u64,
     },
+    /// The log ends before the place that the shard index knows it to have reached.
+    #[error(
+        "device {0} lacks writes that it had flushed: it is an older copy, or the end of its log is damaged; nothing was changed"
+    )]
+    Outdated(DeviceId),
     /// Two tenants claim one place: the shard index is damaged.
     #[error("device {device}: two tenants claim byte {offset}; nothing was changed: see `xsan debug device`")]
     Overlap {
@@ -89,7 +94,9 @@ impl NodeOpenError {
             Self::NotFormatted => ErrorKind::NotFound,
             Self::Formatted(_) => ErrorKind::Exists,
             Self::Version { .. } | Self::OtherCluster { .. } | Self::TooSmall { .. } => ErrorKind::Invalid,
-            Self::SuperblockDamaged | Self::LogDamaged { .. } | Self::Overlap { .. } => ErrorKind::Corrupt,
+            Self::SuperblockDamaged | Self::LogDamaged { .. } | Self::Outdated(_) | Self::Overlap { .. } => {
+                ErrorKind::Corrupt
+            }
             Self::AlreadyOpen(_) => ErrorKind::Exists,
             Self::Index(_) | Self::Io { .. } => ErrorKind::Unavailable,
         }

@@ -29,4 +29,4 @@ pub use error::NodeOpenError;
 pub use node::{DeviceHandle, DeviceIdentity, Node, NodeConfig};
 pub use places::Assignment;
 pub use shard_index::fjall::FjallIndex;
-pub use shard_index::{MemoryIndex, ShardIndex};
+pub use shard_index::{LogPosition, MemoryIndex, ShardIndex};

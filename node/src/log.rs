@@ -2,6 +2,7 @@
 
 use crate::error::NodeOpenError;
 use crate::format::{Frame, LogRecord, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
+use crate::shard_index::LogPosition;
 use std::io;
 use std::sync::Arc;
 use xsan_env::{BufPool, Disk, Env};
@@ -98,9 +99,9 @@ impl Log {
         self.superblock.log_epoch
     }
 
-    /// Frames written so far.
-    pub(crate) fn sequence(&self) -> u64 {
-        self.sequence
+    /// How far it is written.
+    pub(crate) fn position(&self) -> LogPosition {
+        LogPosition { epoch: self.epoch(), frames: self.sequence }
     }
 
     /// Whether the disk still has what was written so far: both superblocks and every frame. The log may go on meanwhile.

@@ -247,11 +247,7 @@ impl Node {
     /// Stops taking calls and flushes everything.
     pub async fn close(&self) {
         for device in self.all() {
-            device.quiesce().await;
-            // A failed device has said so already.
-            let _ = device.flush().await;
-            let index = Arc::clone(&device.index);
-            let _ = device.index_call(move || index.persist()).await;
+            device.close().await;
         }
         self.kill().await;
     }

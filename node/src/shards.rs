@@ -113,10 +113,11 @@ impl Device {
             return Ok(());
         }
         let index = Arc::clone(&self.index);
-        let stored = entry.clone();
+        let (stored, stable) = (entry.clone(), self.stable());
         let old = self
             .index_call(move || {
                 let old = index.get(shard)?;
+                index.set_log_position(stable)?;
                 index.put(shard, &stored)?;
                 Ok(old)
             })

@@ -9,7 +9,7 @@ use xsan_env::os::OsRuntime;
 use xsan_env::{Buf, BufPool, Env};
 use xsan_node::format::ShardEntry;
 use xsan_node::shard_index::IndexResult;
-use xsan_node::{Assignment, DeviceHandle, DeviceIdentity, MemoryIndex, Node, NodeConfig, ShardIndex};
+use xsan_node::{Assignment, DeviceHandle, DeviceIdentity, LogPosition, MemoryIndex, Node, NodeConfig, ShardIndex};
 use xsan_types::{
     ClusterId, DeviceId, Epoch, Generation, Incarnation, NodeId, PgId, SegmentName, ShardId, ShardIndex as Index,
     VolumeId,
@@ -56,6 +56,12 @@ impl ShardIndex for KeptIndex {
     }
     fn filled(&self) -> IndexResult<()> {
         Ok(())
+    }
+    fn log_position(&self) -> IndexResult<LogPosition> {
+        self.0.log_position()
+    }
+    fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
+        self.0.set_log_position(position)
     }
 }
 

@@ -9,7 +9,7 @@ use xsan_env::memory::{Fault, Keep, MemoryDisk, Operation};
 use xsan_env::{Disk, Env};
 use xsan_node::format::{Extent, SHARD_HEADER_BYTES, SUPERBLOCK_BYTES, ShardEntry, Superblock, UNIT};
 use xsan_node::shard_index::IndexResult;
-use xsan_node::{DeviceHandle, MemoryIndex, ShardIndex};
+use xsan_node::{DeviceHandle, LogPosition, MemoryIndex, ShardIndex};
 use xsan_types::{Generation, PgId, SegmentName, ShardId, VolumeId};
 
 /// What a disk answers that cannot.
@@ -205,6 +205,7 @@ impl HostStorage {
 enum Change {
     Put(ShardId, Box<ShardEntry>),
     Remove(Vec<ShardId>),
+    Log(LogPosition),
 }
 
 /// A shard index with the promises of the real one: changes stay in order, power loss keeps a prefix of what was not
@@ -246,6 +247,7 @@ impl Apply for MemoryIndex {
         let done = match change {
             Change::Put(shard, entry) => self.put(shard, &entry),
             Change::Remove(shards) => self.remove(&shards),
+            Change::Log(position) => self.set_log_position(position),
         };
         assert!(done.is_ok(), "an index in memory does not fail");
     }
@@ -256,6 +258,7 @@ fn copy(index: &MemoryIndex) -> MemoryIndex {
     for (shard, entry) in index.page(None, usize::MAX).unwrap_or_default() {
         fresh.apply(Change::Put(shard, Box::new(entry)));
     }
+    fresh.apply(Change::Log(index.log_position().unwrap_or_default()));
     fresh
 }
 
@@ -299,5 +302,13 @@ impl ShardIndex for OpenIndex {
     }
     fn filled(&self) -> IndexResult<()> {
         self.persist()
+    }
+    fn log_position(&self) -> IndexResult<LogPosition> {
+        self.0.state().now.log_position()
+    }
+    fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
+        let mut state = self.0.state();
+        state.since.push(Change::Log(position));
+        state.now.set_log_position(position)
     }
 }

@@ -90,7 +90,7 @@ impl Storage {
     /// Opens a device of a node. A shard index is a view of its device: a damaged one is set aside and filled again.
     ///
     /// # Errors
-    /// The device is of another cluster, damaged, or cannot be read.
+    /// The device is of another cluster, damaged, an older copy, or cannot be read.
     pub(crate) async fn add_device(&self, node: &Node, name: &str, disk: &OpenDisk) -> Result<DeviceId, ClusterError> {
         let opened = match self.open_device(node, disk).await {
             Err(error) if error.blames_index() => {
@@ -107,7 +107,15 @@ impl Storage {
             }
             opened => opened,
         };
-        opened.map_err(|error| ClusterError::Node { node: name.to_owned(), reason: error.to_string() })
+        let reason = |error| match error {
+            NodeOpenError::Outdated(_) => format!(
+                "{error}. Bring the newer disk back, or wipe this one and replace it. Only if its data is nowhere else: delete {} \
+                 and restart the daemon, which then takes it as it is",
+                disk.1.display()
+            ),
+            error => error.to_string(),
+        };
+        opened.map_err(|error| ClusterError::Node { node: name.to_owned(), reason: reason(error) })
     }
 
     async fn open_device(&self, node: &Node, (disk, index): &OpenDisk) -> Result<DeviceId, NodeOpenError> {

@@ -1,7 +1,7 @@
 //! The shard index in fjall, the only file that knows it. Writes go to the operating system's buffers: they survive a crash
 //! of the process; the device log carries what power loss could take.
 
-use super::{IndexError, IndexResult, ShardIndex, key_of, shard_of};
+use super::{IndexError, IndexResult, LogPosition, ShardIndex, key_of, shard_of};
 use crate::format::ShardEntry;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::panic::catch_unwind;
@@ -16,6 +16,8 @@ const CACHE_BYTES: u64 = 4 << 20;
 const MEMTABLE_BYTES: u64 = 4 << 20;
 /// Set when the index shows the whole device: one that was cut short while it was filled is filled again.
 const MADE: &str = "made";
+/// Holds a [`LogPosition`]. Earlier releases neither write nor read it.
+const LOG: &str = "log";
 
 /// A fjall database in its own directory.
 pub struct FjallIndex {
@@ -160,12 +162,38 @@ impl ShardIndex for FjallIndex {
         }
         Ok(())
     }
+
+    fn log_position(&self) -> IndexResult<LogPosition> {
+        let Some(value) = self.marks.get(LOG).map_err(engine)? else { return Ok(LogPosition::default()) };
+        let (epoch, frames) = postcard::from_bytes(&value).map_err(|_| IndexError::Damaged)?;
+        Ok(LogPosition { epoch, frames })
+    }
+
+    fn set_log_position(&self, LogPosition { epoch, frames }: LogPosition) -> IndexResult<()> {
+        let value = postcard::to_allocvec(&(epoch, frames)).map_err(|_| IndexError::Damaged)?;
+        self.marks.insert(LOG, value).map_err(engine)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "a test damages files")]
     use super::*;
+
+    #[test]
+    fn the_position_of_the_log_is_kept_as_the_format_says() {
+        let directory = std::env::temp_dir().join(format!("xsan-index-log-{}", std::process::id()));
+        let index = FjallIndex::open_now(&directory).expect("a new index");
+        assert_eq!(index.log_position().expect("read"), LogPosition::default(), "as in one of an earlier release");
+        let position = LogPosition { epoch: 3, frames: 300 };
+        index.set_log_position(position).expect("noted");
+        drop(index);
+        let index = FjallIndex::open_now(&directory).expect("sound");
+        assert_eq!(index.log_position().expect("read"), position);
+        assert_eq!(index.marks.get("log").expect("read").as_deref(), Some(&[3, 0xac, 2][..]));
+        drop(index);
+        std::fs::remove_dir_all(directory).expect("removed");
+    }
 
     #[test]
     fn a_damaged_list_of_tables_is_noticed_and_a_sound_one_is_not() {

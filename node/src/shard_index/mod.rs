@@ -27,6 +27,15 @@ pub enum IndexError {
 /// Result of an index call.
 pub type IndexResult<T> = Result<T, IndexError>;
 
+/// How far a device's log has come. It only grows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogPosition {
+    /// Of the active half.
+    pub epoch: u64,
+    /// Frames in that half.
+    pub frames: u64,
+}
+
 /// Sealed shards by name. Calls may block for long (an engine that compacts): not to be made on a guest's path.
 pub trait ShardIndex: Send + Sync + 'static {
     /// One entry.
@@ -50,6 +59,10 @@ pub trait ShardIndex: Send + Sync + 'static {
     fn is_new(&self) -> bool;
     /// Notes, durably, that it shows the whole device; called once everything before is durable.
     fn filled(&self) -> IndexResult<()>;
+    /// How far the device's log is known to have been stable. A device whose log ends earlier has lost flushed writes (RFC 0027).
+    fn log_position(&self) -> IndexResult<LogPosition>;
+    /// Notes that the log is stable so far.
+    fn set_log_position(&self, position: LogPosition) -> IndexResult<()>;
 
     /// Shards of one segment.
     fn of_segment(&self, segment: SegmentName) -> IndexResult<Vec<(ShardId, ShardEntry)>> {
@@ -63,11 +76,14 @@ pub trait ShardIndex: Send + Sync + 'static {
 
 /// In memory; for the simulator and for tests.
 #[derive(Debug, Default)]
-pub struct MemoryIndex(Mutex<BTreeMap<ShardId, ShardEntry>>);
+pub struct MemoryIndex {
+    entries: Mutex<BTreeMap<ShardId, ShardEntry>>,
+    log_position: Mutex<LogPosition>,
+}
 
 impl MemoryIndex {
     fn entries(&self) -> std::sync::MutexGuard<'_, BTreeMap<ShardId, ShardEntry>> {
-        self.0.lock().expect("index lock")
+        self.entries.lock().expect("index lock")
     }
 }
 
@@ -108,6 +124,13 @@ impl ShardIndex for MemoryIndex {
         self.entries().is_empty()
     }
     fn filled(&self) -> IndexResult<()> {
+        Ok(())
+    }
+    fn log_position(&self) -> IndexResult<LogPosition> {
+        Ok(*self.log_position.lock().expect("index lock"))
+    }
+    fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
+        *self.log_position.lock().expect("index lock") = position;
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! What a node promises, on a disk in memory that crashes, loses power and fails as told.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test makes its own runtime")]
 
+mod copies;
 mod room;
 mod scheduler;
 mod scrub;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use xsan_env::memory::{Fault, Keep, MemoryDisk, Operation};
 use xsan_env::os::OsRuntime;
 use xsan_env::{Buf, BufPool, Env};
-use xsan_node::{DeviceHandle, DeviceIdentity, MemoryIndex, Node, NodeConfig, ShardIndex};
+use xsan_node::{DeviceHandle, DeviceIdentity, LogPosition, MemoryIndex, Node, NodeConfig, ShardIndex};
 use xsan_types::{
     ClusterId, Crc32c, DeviceId, Epoch, FlushRequest, Generation, MemberRef, MemberState, NodeId, PgId, RegisterView,
     SEGMENT_BYTES_MAX, SealedSegment, SegmentName, SetId, ShardId, ShardIndex as Index, VolumeId,
@@ -59,6 +60,12 @@ impl ShardIndex for KeptIndex {
     }
     fn filled(&self) -> xsan_node::shard_index::IndexResult<()> {
         Ok(())
+    }
+    fn log_position(&self) -> xsan_node::shard_index::IndexResult<LogPosition> {
+        self.0.log_position()
+    }
+    fn set_log_position(&self, position: LogPosition) -> xsan_node::shard_index::IndexResult<()> {
+        self.0.set_log_position(position)
     }
 }
 
@@ -690,6 +697,12 @@ impl ShardIndex for SlowIndex {
     }
     fn filled(&self) -> xsan_node::shard_index::IndexResult<()> {
         Ok(())
+    }
+    fn log_position(&self) -> xsan_node::shard_index::IndexResult<LogPosition> {
+        self.0.now.log_position()
+    }
+    fn set_log_position(&self, position: LogPosition) -> xsan_node::shard_index::IndexResult<()> {
+        self.0.now.set_log_position(position)
     }
 }
 

@@ -124,6 +124,45 @@ async fn a_new_disk_under_the_old_ones_name_takes_its_share() {
     read_back(&hosts, 1, &ledger, "from the new disk").await;
 }
 
+/// Taken for the disk, the copy would tell a taker that the journal ends where it ended then.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_copy_of_a_disk_is_refused_and_costs_no_write() {
+    let mut random = Random::of_test();
+    let mut hosts = Hosts::with_devices_of(3, "256MiB");
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
+    let ledger = Arc::new(Mutex::new(Ledger::new(VOLUME_BYTES)));
+    write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 4 << 20).await;
+    let disk = hosts.dir(3).join("device.img");
+    let (path, copy) = (disk.to_string_lossy().into_owned(), disk.with_extension("copy"));
+    let id = hosts.ok(3, &["node", "show", "n3"])["device"].as_str().expect("an id").to_owned();
+    std::fs::copy(&disk, &copy).expect("a copy");
+    write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 48 << 20).await;
+
+    hosts.kill(3);
+    let newer = disk.with_extension("newer");
+    std::fs::rename(&disk, &newer).and_then(|()| std::fs::rename(&copy, &disk)).expect("the copy in its place");
+    hosts.restart(3);
+    let index = hosts.dir(3).join(format!("index-{id}"));
+    wait_until_missing(&hosts, 1, &id, &index);
+    let refused = hosts.run(3, &["device", "add", &path]);
+    assert!(refused.code != 0 && refused.stderr.contains("an older copy"), "{refused:?}");
+    read_back(&hosts, 1, &ledger, "beside the refused copy").await;
+
+    std::fs::rename(&disk, &copy).and_then(|()| std::fs::rename(&newer, &disk)).expect("the disk itself");
+    assert_eq!(hosts.ok(3, &["device", "add", &path])["device"], *id);
+    hosts.wait_until_whole(1, 60);
+
+    // The way out that the refusal names.
+    hosts.kill(3);
+    std::fs::rename(&copy, &disk).and_then(|()| std::fs::remove_dir_all(&index)).expect("the copy, without an index");
+    hosts.restart(3);
+    eventually(30, "the copy is served", || match device(&hosts, 1, &id) {
+        Some(device) if device["missing"] == false && hosts.state(1, 3) == "up" => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    read_back(&hosts, 1, &ledger, "with the copy").await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raw_block_device_stores_like_a_file() {
     if !installed(&["losetup", "/dev/loop-control"]) {

@@ -1,0 +1,81 @@
+//! An older copy of a device is not taken for the device (RFC 0027).
+
+use crate::{Bench, bytes, flush_of, member, run, segment, shard};
+use xsan_env::Env;
+use xsan_env::memory::Keep;
+use xsan_node::{Node, NodeOpenError};
+use xsan_wire::node::{NodeApi, Room};
+
+const BYTES: u64 = 64 << 20;
+
+fn copy_of(bench: &Bench) -> Vec<u8> {
+    bench.disk.peek(0, BYTES as usize)
+}
+
+/// The copy is refused, however often it is tried, and the device itself is taken afterwards.
+async fn assert_is_told_from_the_device(env: &Env, bench: &Bench, copy: &[u8]) {
+    let device = copy_of(bench);
+    bench.disk.poke(0, copy);
+    for _ in 0..3 {
+        assert!(matches!(bench.try_open(env).await.err(), Some(NodeOpenError::Outdated(_))));
+    }
+    assert!(copy_of(bench) == copy, "the refused disk was changed");
+    bench.disk.poke(0, &device);
+    bench.open(env).await;
+}
+
+#[test]
+fn a_copy_from_before_the_last_start_is_refused() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        bench.open(&env).await.close().await;
+        let copy = copy_of(&bench);
+        bench.open(&env).await.kill().await;
+        assert_is_told_from_the_device(&env, &bench, &copy).await;
+    });
+}
+
+#[test]
+fn a_copy_from_before_the_last_shard_is_refused() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        node.put_shard(shard(1)).await.unwrap();
+        let copy = copy_of(&bench);
+        node.put_shard(shard(2)).await.unwrap();
+        node.kill().await;
+        assert_is_told_from_the_device(&env, &bench, &copy).await;
+    });
+}
+
+#[test]
+fn a_copy_from_before_a_clean_stop_is_refused_though_only_a_replica_has_changed() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        let at = member(&node).await.unwrap();
+        let write = async |node: &Node, offset| {
+            let end = node.append(at, segment(1), offset, bytes(1, 4096), Room::Free).await.unwrap();
+            node.flush(flush_of(at, vec![(segment(1), end)])).await.unwrap();
+        };
+        write(&node, 0).await;
+        let copy = copy_of(&bench);
+        write(&node, 4096).await;
+        node.close().await;
+        assert_is_told_from_the_device(&env, &bench, &copy).await;
+    });
+}
+
+#[test]
+fn a_device_that_lost_only_what_was_not_flushed_is_no_copy() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        let at = member(&node).await.unwrap();
+        node.put_shard(shard(1)).await.unwrap();
+        node.append(at, segment(2), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.kill().await;
+        bench.disk.power_off(Keep::Nothing);
+        bench.open(&env).await;
+    });
+}
