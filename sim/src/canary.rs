@@ -1,5 +1,5 @@
 //! Rules of the protocol that are broken on purpose, between a gateway and those it asks. The simulator must see each
-//! by what guests are given, or it proves nothing. `C` and `H` number the counterexamples of `sim/model/README.md`.
+//! by the harm it does, or it proves nothing. `C` and `H` number the counterexamples of `sim/model/README.md`.
 
 use raft_meta::{Command, MetaError, MetaState, Outcome, Volume};
 use std::collections::BTreeSet;
@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use xsan_env::Buf;
 use xsan_env::memory::mix;
 use xsan_types::{
-    ClosedMember, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName, SetId, ShardId, UNIT_BYTES,
-    VolumeId,
+    ClosedMember, DeviceId, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName, SetId, ShardId,
+    UNIT_BYTES, VolumeId,
 };
-use xsan_wire::node::{NodeError, PutShard};
+use xsan_wire::node::{NodeApi, NodeError, NodeResult, PutShard, ShardInfo};
 
 use crate::link::Seen;
 use crate::mix::Fault;
+use crate::run::Failure;
 use crate::shape::Shape;
 
 /// Which rule is broken.
@@ -61,11 +62,15 @@ pub enum Canary {
     BucketForgets,
     /// P9: positions answer bands that begin within a row, and store zeroes.
     BandLies,
+    /// RFC 0026: the positions of a device that was given up are not remembered.
+    PositionsForgotten,
+    /// P11: a shard with a wrong block is taken for one that is not there, so nothing is salvaged.
+    DamagedIsAbsent,
 }
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 19] = [
+    pub const SEEN: [(Self, u64); 21] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 0xa),
         (Self::CopyLies, 4),
@@ -85,6 +90,8 @@ impl Canary {
         (Self::PinsForgotten, 3),
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
+        (Self::PositionsForgotten, 1),
+        (Self::DamagedIsAbsent, 1),
     ];
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.
@@ -101,7 +108,23 @@ impl Canary {
     /// Whether the rule matters in such a cluster at all.
     #[must_use]
     pub fn matters_in(self, shape: &Shape) -> bool {
-        self != Self::RebuiltLies || shape.rebuild_after.is_some()
+        match self {
+            Self::RebuiltLies | Self::PositionsForgotten => shape.rebuild_after.is_some(),
+            Self::DamagedIsAbsent => shape.scrub_every.is_some(),
+            _ => true,
+        }
+    }
+
+    /// Whether a run failed by what the rule is there to prevent. Mostly that is harm to guests' data.
+    #[must_use]
+    pub fn is_seen_in(self, failure: &Failure) -> bool {
+        match self {
+            Self::PositionsForgotten => {
+                ["positions again", "sent it again"].iter().any(|sign| failure.what.contains(sign))
+            }
+            Self::DamagedIsAbsent => failure.what.contains("is not mended"),
+            _ => failure.is_of_data(),
+        }
     }
 }
 
@@ -230,6 +253,18 @@ impl Liar {
         }
     }
 
+    /// What a node says of a shard.
+    pub(crate) fn tells_of(&self, node: &dyn NodeApi, device: DeviceId, shard: ShardId) -> NodeResult<ShardInfo> {
+        let info = node.shard_info(device, shard);
+        if self.canary != Canary::DamagedIsAbsent {
+            return info;
+        }
+        let verified = node.verify_shard(device, shard);
+        Box::pin(async move {
+            if verified.await == Err(NodeError::Corrupt) { Err(NodeError::NotFound) } else { info.await }
+        })
+    }
+
     pub(crate) fn deletes_too(&self) -> Option<SegmentName> {
         let last = *self.last_shard.lock().unwrap_or_else(PoisonError::into_inner);
         last.filter(|_| self.canary == Canary::DeletesListed)
@@ -242,6 +277,10 @@ impl Liar {
             && let Some(before) = seen.volumes.get(volume).and_then(|volume| volume.register().checkpoint)
         {
             *checkpoint = before;
+        }
+        if self.canary == Canary::PositionsForgotten && command == Command::RememberPositions {
+            // In force already: it changes nothing.
+            return Command::AllowBands;
         }
         command
     }

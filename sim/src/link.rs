@@ -371,7 +371,8 @@ impl NodeApi for NodeLink {
         self.call("repair_shard", move |node| node.repair_shard(device, shard, offset, data))
     }
     fn shard_info(&self, device: DeviceId, shard: ShardId) -> NodeResult<ShardInfo> {
-        let answer = self.call("shard_info", move |node| node.shard_info(device, shard));
+        let liar = Arc::clone(&self.liar);
+        let answer = self.call("shard_info", move |node| liar.tells_of(node, device, shard));
         let liar = Arc::clone(&self.liar);
         Box::pin(answer.map(move |answer| liar.looks_for(answer)))
     }

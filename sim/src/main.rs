@@ -31,7 +31,7 @@ xsan-sim: a cluster in one thread from one seed
   --compress       with compression that is switched on and off
   --daemons        whole daemons instead: who joins, who serves, and where guests find their volumes
   --keep-going     do not stop at the first failure
-  --canaries       break each rule on purpose, and tell in which of N seeds a guest loses data by it
+  --canaries       break each rule on purpose, and tell in which of N seeds it does harm
   --canary NAME    ... this one alone
 ";
 

@@ -16,15 +16,14 @@ impl Planner {
         if world.shape.scrub_every.is_none() {
             return;
         }
+        let scheme_of = |segment: &SegmentName| {
+            world.shape.pools[world.pools.iter().position(|pool| *pool == segment.pg.pool).expect("a pool")]
+        };
         let held = world.written().flat_map(|volume| world.held(volume.id));
-        let held: Vec<(SegmentName, usize)> = held.collect();
-        let Some(&(segment, copies)) = held.get(self.dice.below(held.len().max(1) as u64) as usize) else { return };
-        let scheme = world.shape.pools[world.pools.iter().position(|pool| *pool == segment.pg.pool).expect("a pool")];
-        let damaged = scheme.tolerates() as u64 + 1;
-        // More or fewer while it is written, moved or deleted.
-        if copies != scheme.width() {
-            return;
-        }
+        // A segment has more shards or fewer while it is written, moved or deleted.
+        let settled: Vec<_> = held.filter(|(segment, shards)| *shards == scheme_of(segment).width()).collect();
+        let Some(&(segment, _)) = settled.get(self.dice.below(settled.len().max(1) as u64) as usize) else { return };
+        let damaged = scheme_of(&segment).tolerates() as u64 + 1;
         self.note(&format!("fault: {damaged} shards of {segment} rot, in different blocks"));
         let mut rotten = Vec::new();
         let shards =
