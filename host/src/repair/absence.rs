@@ -86,18 +86,28 @@ pub struct Prospect {
     pub left: BTreeMap<DeviceId, Duration>,
     /// Why none is set aside when that time is over.
     pub obstacle: Option<String>,
+    /// Those that hold nothing yet. They are set aside with the others: a rebuild must not count on their room.
+    pub unused: BTreeSet<DeviceId>,
+}
+
+impl Prospect {
+    /// Those that are to be set aside now.
+    fn due(&self) -> BTreeSet<DeviceId> {
+        let due: BTreeSet<DeviceId> =
+            self.left.iter().filter(|(_, left)| left.is_zero()).map(|(device, _)| *device).collect();
+        if due.is_empty() || self.obstacle.is_some() { BTreeSet::new() } else { &due | &self.unused }
+    }
 }
 
 /// Looks ahead. `away`: for how long.
 #[must_use]
 pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<DeviceId, Duration>) -> Prospect {
     let is_in = |device: &DeviceId| view.devices.get(device).is_some_and(|record| record.state == DeviceState::In);
-    let missing = away.iter().filter(|(device, _)| is_in(device) && view.is_placed(**device));
-    let missing: BTreeMap<DeviceId, Duration> = missing.map(|(device, away)| (*device, *away)).collect();
-    let wait = |(device, away): (&DeviceId, &Duration)| Some((*device, patience(view, *device)?.saturating_sub(*away)));
+    let missing: BTreeSet<DeviceId> = away.keys().copied().filter(is_in).collect();
+    let wait = |device: &DeviceId| Some((*device, patience(view, *device)?.saturating_sub(away[device])));
     let left: BTreeMap<DeviceId, Duration> = missing.iter().filter_map(wait).collect();
-    let obstacle = if left.is_empty() { None } else { obstacle(view, reports, &missing.into_keys().collect()) };
-    Prospect { left, obstacle }
+    let obstacle = if left.is_empty() { None } else { obstacle(view, reports, &missing) };
+    Prospect { left, obstacle, unused: missing.into_iter().filter(|device| !view.is_placed(*device)).collect() }
 }
 
 /// What becomes of the data of these devices; `None`: nothing of it is away.
@@ -138,7 +148,7 @@ fn pools_on(view: &MetaState, device: DeviceId) -> impl Iterator<Item = &Pool> {
     view.pools.values().filter(move |pool| view.is_on(pool, device))
 }
 
-/// How long a device is waited for; `None`: until somebody says otherwise.
+/// How long a device is waited for; `None`: until somebody says otherwise, or it holds nothing.
 fn patience(view: &MetaState, device: DeviceId) -> Option<Duration> {
     let pools: Option<Vec<Duration>> = pools_on(view, device).map(|pool| view.rebuild_after(pool.id)).collect();
     let maintenance = view.devices.get(&device).and_then(|record| view.maintenance(record.node));
@@ -178,10 +188,8 @@ pub async fn look(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
     let back = view.set_aside.iter().filter(|device| !away.contains_key(device)).filter(is_back);
     let back = back.map(|&device| Command::SetDeviceState { device, state: DeviceState::In });
     let mut commands: Vec<Command> = back.collect();
-    let Prospect { left, obstacle } = prospect(view, &reports.all().collect::<Vec<_>>(), &away);
-    let due: BTreeSet<DeviceId> =
-        left.into_iter().filter(|(_, left)| left.is_zero()).map(|(device, _)| device).collect();
-    if !due.is_empty() && obstacle.is_none() && commands.is_empty() {
+    let due = prospect(view, &reports.all().collect::<Vec<_>>(), &away).due();
+    if !due.is_empty() && commands.is_empty() {
         tracing::warn!(devices = ?due, "away for too long: what they held is rebuilt on others");
         commands.push(Command::SetAside { devices: due, epoch: view.epoch });
     }
@@ -284,7 +292,10 @@ mod tests {
         let mut state = cluster(4);
         down(&mut state, 2);
         assert_eq!(seen(&state, GIB, &[(2, 700)]).obstacle, None);
-        assert!(seen(&state, 9 * GIB, &[(2, 700)]).obstacle.is_some_and(|why| why.contains("free")), "no room");
+        assert!(
+            seen(&state, 9 * GIB, &[(2, 700)]).obstacle.is_some_and(|why| why.contains("must be free on n")),
+            "no room"
+        );
         down(&mut state, 3);
         let two = seen(&state, GIB, &[(2, 700), (3, 1)]);
         assert_eq!(two.obstacle.as_deref(), Some("more than one host is away"));
@@ -295,6 +306,20 @@ mod tests {
         let mut small = cluster(2);
         down(&mut small, 2);
         assert!(seen(&small, GIB, &[(2, 700)]).obstacle.is_some_and(|why| why.contains("does not fit")));
+    }
+
+    #[test]
+    fn a_rebuild_does_not_count_on_a_new_disk_that_is_away_itself() {
+        for owner in [2, 3] {
+            let mut state = cluster(4);
+            let new = Command::AddDevice { device: device(9), node: NodeId(owner), capacity: 100 * GIB };
+            state.apply(&new).expect("added");
+            down(&mut state, 2);
+            let away = [(2, 700), (9, 1)];
+            assert_eq!(seen(&state, GIB, &away).due(), [device(2), device(9)].into());
+            assert_eq!(seen(&state, 8 * GIB, &away).due(), [].into(), "only the new disk has room");
+            assert_eq!(seen(&state, GIB, &[(2, 1), (9, 700)]).due(), [].into(), "it begins no rebuild");
+        }
     }
 
     #[test]
