@@ -45,6 +45,7 @@ pub mod snapshots;
 pub mod storage;
 pub mod tiers;
 pub mod trash;
+mod words;
 
 pub use cluster::{Cluster, Done, create_pool, delete_pool};
 pub use dev::{DevCluster, DevOptions};

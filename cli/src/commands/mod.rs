@@ -647,10 +647,7 @@ async fn events(client: &Client, follow: bool, output: Output) -> Result<(), Fai
 
 async fn devices(client: &Client, output: Output) -> Result<(), Failure> {
     let nodes = fetch(client).await?.nodes;
-    let devices: Vec<(String, DeviceInfo)> = nodes
-        .into_iter()
-        .flat_map(|node| node.devices.into_iter().map(move |device| (node.name.clone(), device)))
-        .collect();
+    let devices: Vec<_> = nodes.iter().flat_map(|node| node.devices.iter().map(move |device| (node, device))).collect();
     match output {
         Output::Json => {
             #[derive(serde::Serialize)]
@@ -659,7 +656,7 @@ async fn devices(client: &Client, output: Output) -> Result<(), Failure> {
                 #[serde(flatten)]
                 device: &'a DeviceInfo,
             }
-            output::json(&devices.iter().map(|(node, device)| Listed { node, device }).collect::<Vec<_>>());
+            output::json(&devices.iter().map(|(node, device)| Listed { node: &node.name, device }).collect::<Vec<_>>());
         }
         Output::Text => output::devices(&devices),
     }

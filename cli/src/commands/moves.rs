@@ -70,7 +70,7 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
             output::done(output, &added, &format!("device {} added; its share of the data moves there", added.device));
         }
         DeviceCommand::Remove { device, yes, no_wait } => {
-            let found = find(client, &device).await?;
+            let (_, found) = find(client, &device).await?;
             let outcome = remove(client, &found.id, give_up(&found, yes)?, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => format!("device {device} removed; its disk may be taken out"),
@@ -79,12 +79,15 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
             output::done(output, &outcome, &text);
         }
         DeviceCommand::Replace { device, path, yes, no_wait } => {
-            let found = find(client, &device).await?;
+            let (old_node, found) = find(client, &device).await?;
             let (lost, old) = (give_up(&found, yes)?, found.id);
             let added = add(client, path, Some(old.clone())).await?;
             let outcome = remove(client, &old, lost, no_wait).await?;
             let text = match outcome {
-                RemovedDevice::Removed => format!("device {} has taken the place of {old}", added.device),
+                RemovedDevice::Removed => {
+                    let (node, _) = find(client, &added.device).await?;
+                    format!("device {} of {node} has taken the place of {old} of {old_node}", added.device)
+                }
                 RemovedDevice::Leaving => format!("device {old} is being emptied: `xsan device remove {old}` later"),
             };
             output::done(output, &added, &text);
@@ -124,13 +127,13 @@ async fn remove(client: &Client, device: &str, lost: bool, no_wait: bool) -> Res
     }
 }
 
-/// A device by its id, of which the beginning is enough.
-async fn find(client: &Client, begin: &str) -> Result<DeviceInfo, Failure> {
+/// A device by its id, of which the beginning is enough, and the name of its node.
+async fn find(client: &Client, begin: &str) -> Result<(String, DeviceInfo), Failure> {
     let status = fetch(client).await?;
-    let devices = status.nodes.iter().flat_map(|node| &node.devices);
-    let found: Vec<&DeviceInfo> = devices.filter(|device| device.id.starts_with(begin)).collect();
+    let devices = status.nodes.iter().flat_map(|node| node.devices.iter().map(move |device| (node, device)));
+    let found: Vec<_> = devices.filter(|(_, device)| device.id.starts_with(begin)).collect();
     match found[..] {
-        [device] => Ok(device.clone()),
+        [(node, device)] => Ok((node.name.clone(), device.clone())),
         [] => Err(ClusterError::NoDevice(begin.to_owned()).into()),
         _ => Err(Failure::Usage(format!("several devices begin with {begin:?}"), Some("name more of it".into()))),
     }

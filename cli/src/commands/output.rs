@@ -172,18 +172,19 @@ pub(super) fn event(event: &Event) {
     line!("{}  {}", time_of(event.at_millis), event.message);
 }
 
-pub(super) fn devices(devices: &[(String, DeviceInfo)]) {
-    let row = |(node, device): &(String, DeviceInfo)| {
+pub(super) fn devices(devices: &[(&NodeStatus, &DeviceInfo)]) {
+    let row = |(node, device): &(&NodeStatus, &DeviceInfo)| {
         let state = match (device.missing, device.failed) {
             (true, _) if device.state == "in" => "missing",
             (_, true) => "failed",
             _ => device.state.as_str(),
         };
+        let used = if node.answers && !device.missing { format_bytes(device.used) } else { "?".to_owned() };
         vec![
             device.id.clone(),
-            node.clone(),
+            node.name.clone(),
             state.to_owned(),
-            format!("{} of {}", format_bytes(device.used), format_bytes(device.capacity)),
+            format!("{used} of {}", format_bytes(device.capacity)),
         ]
     };
     table(&["device", "node", "state", "used"], &[3], devices.iter().map(row).collect());

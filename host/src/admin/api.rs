@@ -125,8 +125,8 @@ pub struct ScrubStarted {
 /// Something that is not as it should be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// What kind, for programs: `NODE_DOWN`, `NODE_SILENT`, `NODE_JOINING`, `DEVICE_MISSING`, `DEVICE_FAILED`, `DEVICE_FULL`, `NEARFULL`, `QUOTA_REACHED`,
-    /// `JOURNAL_SHORT`, `POSITIONS_MISSING`, `POSITIONS_UNCHECKED`, `MOVE_WAITS`, `POOL_STALLED`, `VOLUME_WAITS`, `VOLUME_UNSERVED`, `VOLUME_LOST`,
+    /// What kind, for programs: `NODE_DOWN`, `NODE_SILENT`, `NODE_JOINING`, `DEVICE_MISSING`, `DEVICE_FAILED`, `DEVICE_FULL`, `DEVICE_SMALL`, `NEARFULL`,
+    /// `QUOTA_REACHED`, `JOURNAL_SHORT`, `POSITIONS_MISSING`, `POSITIONS_UNCHECKED`, `MOVE_WAITS`, `POOL_STALLED`, `VOLUME_WAITS`, `VOLUME_UNSERVED`, `VOLUME_LOST`,
     /// `METADATA_SILENT`, `ADDRESS_FAULT`, `NODE_MAINTENANCE`, `JOB_PAUSED`, `DATA_DAMAGED`.
     pub code: String,
     /// `notice` (nothing is wrong: it passes by itself), `warning` (served, with less redundancy or soon not) or `error` (some I/O waits or
@@ -216,7 +216,10 @@ pub struct DeviceInfo {
     pub id: String,
     /// Bytes for shards and replicas (of a node that does not answer: as it was known last).
     pub capacity: u64,
-    /// Of them allocated (0 if its node does not answer).
+    /// Bytes by which its share of the data is counted: the capacity of the first disk that was this device.
+    #[serde(default)]
+    pub weight: u64,
+    /// Bytes allocated (0 if its node does not answer).
     pub used: u64,
     /// It takes no more writes.
     pub failed: bool,

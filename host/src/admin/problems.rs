@@ -6,6 +6,7 @@ use super::tiers::TierInfo;
 use crate::report::is_full;
 use crate::serving::export::KeptOut;
 use crate::storage::growth::Growth;
+use crate::words::names;
 use lsm_block::StoreError;
 use raft_meta::{Job, NodeState, OnFull};
 use std::collections::BTreeMap;
@@ -77,8 +78,8 @@ const MORE_SPACE_OR_HOSTS: &str = "bring hosts back; or add devices (`xsan devic
 const TRASH: &str = "; what is in the trash can go at once: `xsan volume trash`";
 /// A host that joins for longer is stuck, in seconds.
 const JOINS_FOR: u64 = 60;
-/// Volumes that are named where many have the same.
-const NAMED: usize = 3;
+/// A device with less of its weight is told of, in percent. Disks of one nominal size differ by less.
+const SMALL_PERCENT: u64 = 90;
 
 /// Everything, the worst last.
 #[must_use]
@@ -146,15 +147,6 @@ fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> String {
         ),
         None => "a disk there is missing, failed or full (`xsan device list`): bring it back, replace it, or make room"
             .to_owned(),
-    }
-}
-
-/// `v1, v2, v3 and 9 more`.
-fn names(all: &[&str]) -> String {
-    let named = all[..all.len().min(NAMED)].join(", ");
-    match all.len().saturating_sub(NAMED) {
-        0 => named,
-        more => format!("{named} and {more} more"),
     }
 }
 
@@ -352,8 +344,10 @@ impl Found {
         for missing in node.devices.iter().filter(|device| device.missing) {
             let (id, fate) = (&missing.id, fate(node, seen));
             let text = format!("node {name} does not serve its device {id}{why}; {fate}");
-            let advice =
-                "bring its disk back and say so: `xsan device add PATH`; if it is lost: `xsan device remove DEVICE`";
+            let advice = format!(
+                "on {name}: `xsan device add PATH` when its disk is back, `xsan device replace {id} PATH` with a blank one, \
+                 or `xsan device remove {id}`"
+            );
             self.warn("DEVICE_MISSING", name, text, advice);
         }
         if node.failed {
@@ -366,6 +360,16 @@ impl Found {
                 format!("the file system below device {} of node {name} is full: it takes no new parts", full.id);
             let advice = "free space on that file system: a device needs as much as it has bytes; or `xsan device remove DEVICE`";
             self.warn("DEVICE_FULL", name, text, advice);
+        }
+        for small in node.devices.iter().filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
+            let (id, has, had) = (&small.id, format_bytes(small.capacity), format_bytes(small.weight));
+            let text = format!(
+                "device {id} of node {name} has {has}, and the share of the {had} that it replaces: it is full before the others"
+            );
+            let advice = format!(
+                "on {name}: `xsan device replace {id} PATH`; or `xsan device remove {id}`, wipe its disk and `xsan device add PATH`"
+            );
+            self.warn("DEVICE_SMALL", name, text, advice);
         }
     }
 

@@ -6,7 +6,7 @@ use super::refused;
 use crate::error::ClusterError;
 use crate::host::Host;
 use raft_meta::format::SNAPSHOT_VERSION_UNTOLD;
-use raft_meta::{Candidacy, Command, Consensus, Outcome, ShownToken};
+use raft_meta::{Candidacy, Command, Consensus, MetaError, Outcome, ShownToken};
 use std::sync::Weak;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{ErrorKind, NodeId};
@@ -76,13 +76,15 @@ async fn admit(host: &Host, request: &[u8], from: &str) -> Result<Admitted, Clus
     let ca = Ca::from_pem(view.cluster, &authority.key, &authority.certificate).map_err(refused)?;
     let certificate = ca.issue(node, &public_key).map_err(refused)?;
     let peers = view.hosts.nodes.iter().filter(|&(&id, _)| id != node);
+    let mut devices: Vec<_> = view.devices_of(node).collect();
+    devices.sort_by_key(|device| std::cmp::Reverse(device.capacity));
     tracing::info!(%node, from, "a host joins the cluster");
     Ok(Admitted {
         node,
         authority: authority.certificate.clone(),
         certificate,
         peers: peers.map(|(&id, record)| (id, record.address.clone())).collect(),
-        devices: view.devices_of(node).map(|device| device.id).collect(),
+        devices: devices.iter().map(|device| device.id).collect(),
     })
 }
 
@@ -111,17 +113,24 @@ async fn propose_node(
             check_count(view.devices_of(old.id).count(), here)?;
         }
     }
-    match consensus.propose(Command::AdmitNode(candidacy)).await? {
-        Outcome::Node(node) => Ok(node),
-        _ => Err(ClusterError::Invalid("the metadata answered another command".into())),
-    }
+    let name = candidacy.name.clone();
+    let refusal = match consensus.propose(Command::AdmitNode(candidacy)).await {
+        Ok(Outcome::Node(node)) => return Ok(node),
+        Ok(_) => "the metadata answered another command".to_owned(),
+        Err(MetaError::NameTaken) => {
+            format!("the name is taken: give another `--name`, or `--replace` if {name} is lost")
+        }
+        Err(MetaError::NotDown(_)) => format!("{name} is not down: it cannot be replaced"),
+        Err(error) => return Err(error.into()),
+    };
+    Err(ClusterError::Invalid(refusal))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::tests::CLUSTER;
     use super::*;
-    use raft_meta::{MetaError, MetaState, TokenRecord};
+    use raft_meta::{MetaState, TokenRecord};
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::{Arc, Mutex};
     use tokio::sync::watch;

@@ -45,6 +45,6 @@ pub(super) struct Admitted {
     pub authority: String,
     pub certificate: String,
     pub peers: BTreeMap<NodeId, String>,
-    /// Devices that it takes over.
+    /// Devices that it takes over, the largest first.
     pub devices: Vec<DeviceId>,
 }

@@ -77,7 +77,7 @@ impl<'a> NewDisks<'a> {
         Ok(())
     }
 
-    /// Makes them devices: under new ids, or under those that the node takes over.
+    /// Makes them devices: under new ids, or under those that the node takes over. Of these the largest comes first.
     pub(super) async fn format(
         mut self,
         cluster: ClusterId,
@@ -92,6 +92,8 @@ impl<'a> NewDisks<'a> {
                 self.named.push((self.storage.open_disk(&path, self.file_bytes).await?, None));
             }
         }
+        // A device keeps its share of the data, whatever disk it is on.
+        self.named.sort_by_key(|(disk, _)| std::cmp::Reverse(disk.geometry().bytes));
         let is_there = |device: &&DeviceId| self.named.iter().any(|(_, known)| known.as_ref() == Some(*device));
         let mut left = taken.iter().filter(|device| !is_there(device)).copied();
         for (disk, _) in self.named.iter().filter(|(_, known)| known.is_none()) {

@@ -11,12 +11,13 @@ use crate::moves::carry::awaits_its_positions;
 use crate::moves::maps::answers;
 use crate::repair::condition::{Condition, Known};
 use crate::report::NodeReport;
+use crate::words::names;
 use raft_meta::{Command, Consensus, Job, MetaError, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use xsan_placement::{DeviceState, assign_with_holes};
-use xsan_types::{DeviceId, Epoch, PoolId};
+use xsan_types::{DeviceId, Epoch, PoolId, format_bytes};
 use xsan_wire::node::room_bytes;
 
 /// The map is quiet for this long before a move is planned: three new hosts are one move.
@@ -220,7 +221,7 @@ fn keeps_spare_shards(view: &MetaState, device: DeviceId) -> bool {
 /// Whether what these devices hold has room on the others, at the places that it would get.
 ///
 /// # Errors
-/// How much would have to move, and how much is missing.
+/// How much would have to move, and how much is missing where.
 pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
     let told = reports.iter().flat_map(|report| &report.devices).map(|told| (told.id, told.used));
     let told: BTreeMap<DeviceId, u64> = told.filter(|(device, _)| !keeps_spare_shards(view, *device)).collect();
@@ -236,14 +237,19 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
         // A little is always needed for what is being written.
         if gets == 0 { 0 } else { (used(device) + gets).saturating_sub(room / 20 * 19) }
     };
-    match after.iter().map(missing).sum() {
-        0 => Ok(()),
-        missing => {
-            let leaves = out.iter().map(|device| used(*device)).sum();
-            let (leaves, missing) = (xsan_types::format_bytes(leaves), xsan_types::format_bytes(missing));
-            Err(format!(
-                "{leaves} would have to move, and {missing} more must be free on the others: add devices first"
-            ))
-        }
+    let mut of_nodes: BTreeMap<&str, u64> = BTreeMap::new();
+    for (device, bytes) in after.iter().map(|place| (place.0, missing(place))).filter(|(_, bytes)| *bytes > 0) {
+        let node = view.devices.get(device).and_then(|record| view.node(record.node));
+        *of_nodes.entry(node.map_or("", |node| node.name.as_str())).or_default() += bytes;
     }
+    if of_nodes.is_empty() {
+        return Ok(());
+    }
+    let (leaves, missing) =
+        (format_bytes(out.iter().map(|device| used(*device)).sum()), format_bytes(of_nodes.values().sum()));
+    Err(format!(
+        "{leaves} would have to move, and {missing} more must be free on {}: add devices there first, or delete data \
+         (`xsan volume trash` lists deleted volumes that still take room)",
+        names(&of_nodes.keys().copied().collect::<Vec<_>>())
+    ))
 }

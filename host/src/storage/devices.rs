@@ -100,7 +100,7 @@ async fn open_device(
     match refuse_foreign(&disk, path, own).await? {
         Some(identity) => serve(storage, dir, own, node, (identity.device, disk)).await,
         None => Err(ClusterError::Invalid(format!(
-            "{} is no device, has become shorter, or both of its superblocks are damaged: see `xsan debug device`",
+            "{} is blank or no device, has become shorter, or both of its superblocks are damaged: see `xsan debug device`",
             path.display()
         ))),
     }

@@ -254,6 +254,41 @@ async fn a_wiped_host_takes_its_old_place_and_gets_its_shards_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_disks_of_a_replacing_host_take_over_by_size_and_one_that_is_too_small_is_told_of() {
+    let mut hosts = Hosts::with_devices_of(3, "1GiB");
+    let dir = hosts.dir(3);
+    let blank = |mib: u64| {
+        let path = dir.join(format!("{mib}.img"));
+        std::fs::File::create(&path).and_then(|file| file.set_len(mib << 20)).expect("a blank file");
+        path.to_string_lossy().into_owned()
+    };
+    for mib in [512, 2048, 4096] {
+        hosts.ok(3, &["device", "add", &blank(mib)]);
+    }
+    let (listen, peer) = (hosts.setting(3, "listen"), hosts.setting(1, "address"));
+    let token = hosts.ok(1, &["cluster", "token"])["token"].as_str().expect("a token").to_owned();
+    hosts.kill(3);
+    std::fs::remove_dir_all(&dir).and_then(|()| std::fs::create_dir(&dir)).expect("wiped");
+    let (path, disks) = (dir.to_string_lossy().into_owned(), [1024, 4096, 256, 2048].map(blank));
+    let mut join = vec!["node", "join", &token, "--peer", &peer, "--dir", &path, "--name", "n3", "--host", "localhost"];
+    join.extend(["--listen", &listen, "--address", &listen, "--replace", "--no-start"]);
+    join.extend(disks.iter().flat_map(|disk| ["--device", disk]));
+    eventually(30, "it is let in", || match hosts.run(1, &join) {
+        joined if joined.code == 0 => Ok(()),
+        refused => Err(refused.stderr),
+    });
+    hosts.restart(3);
+
+    eventually(30, "the small disk is told of", || match hosts.run(1, &["health"]).stdout {
+        told if told.matches("DEVICE_SMALL").count() == 1 => Ok(()),
+        told => Err(told),
+    });
+    let devices = hosts.ok(1, &["node", "show", "n3"])["devices"].clone();
+    let fits = |device: &&serde_json::Value| device["capacity"] == device["weight"];
+    assert_eq!(devices.as_array().expect("a list").iter().filter(fits).count(), 3, "{devices}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_are_answered_by_any_node_and_hosts_are_let_in_by_good_tokens_only() {
     let hosts = Hosts::started(3);
     for (node, volume) in [(1, "a"), (2, "b"), (3, "c")] {

@@ -17,6 +17,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         .map(|device| DeviceInfo {
             id: device.id.to_string(),
             capacity: device.capacity,
+            weight: facts.view.devices.get(&device.id).map_or(0, |record| record.capacity),
             used: device.used,
             failed: device.failed,
             lacks_room: device.lacks_room,
@@ -29,6 +30,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
     devices.extend(untold.map(|device| DeviceInfo {
         id: device.id.to_string(),
         capacity: device.capacity,
+        weight: device.capacity,
         used: 0,
         failed: false,
         lacks_room: false,
