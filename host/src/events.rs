@@ -237,7 +237,7 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         let node = now.devices.get(device).and_then(|record| now.node(record.node));
         node.map_or_else(String::new, |node| node.name.to_string())
     };
-    for device in now.set_aside.difference(&before.set_aside) {
+    for device in now.set_aside.difference(&before.set_aside).filter(|device| before.is_placed(**device)) {
         let text = format!("{} is away for too long: what its device {device} held is rebuilt on others", name(device));
         told.push(("rebuild_began", name(device), text));
     }

@@ -193,13 +193,19 @@ fn without(view: &MetaState, out: &BTreeSet<DeviceId>) -> MetaState {
 /// # Errors
 /// Which pool does not fit on what is left, and what is missing.
 pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), ClusterError> {
-    let mut after = MetaState::clone(&facts.view);
+    let view = &facts.view;
+    let is_down = |node| view.node(node).is_some_and(|node| node.state == NodeState::Down);
+    let away = view.devices.values().filter(|record| is_down(record.node) || facts.is_missing(record.id));
+    // A new disk that is away is no room.
+    let unused = away.map(|record| record.id).filter(|device| !view.is_placed(*device));
+    let out = &out.iter().copied().chain(unused).collect::<BTreeSet<_>>();
+    let mut after = MetaState::clone(view);
     for record in after.devices.values_mut().filter(|record| out.contains(&record.id)) {
         record.state = DeviceState::Out;
     }
     match after.pools.values().find_map(|pool| misfit(&after, pool)) {
         Some(why) => Err(format!("{why}; add hosts or devices first")),
-        None => check_room(&facts.view, &facts.reports().collect::<Vec<_>>(), out),
+        None => check_room(view, &facts.reports().collect::<Vec<_>>(), out),
     }
     .map_err(ClusterError::Invalid)
 }
@@ -223,7 +229,11 @@ fn keeps_spare_shards(view: &MetaState, device: DeviceId) -> bool {
 /// # Errors
 /// How much would have to move, and how much is missing where.
 pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
-    let told = reports.iter().flat_map(|report| &report.devices).map(|told| (told.id, told.used));
+    let reported = || reports.iter().flat_map(|report| &report.devices);
+    // The metadata knows the first disk of a device: it may have grown, or been replaced.
+    let known = view.devices.values().map(|record| (record.id, record.capacity));
+    let capacities: BTreeMap<DeviceId, u64> = known.chain(reported().map(|told| (told.id, told.capacity))).collect();
+    let told = reported().map(|told| (told.id, told.used));
     let told: BTreeMap<DeviceId, u64> = told.filter(|(device, _)| !keeps_spare_shards(view, *device)).collect();
     let (before, after) = (positions(view), positions(&without(view, out)));
     let at = |places: &BTreeMap<DeviceId, u64>, device| places.get(&device).copied().unwrap_or(0);
@@ -233,7 +243,7 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
     let used = |device| told.get(&device).copied().unwrap_or_else(|| at(&before, device) * each);
     let missing = |(&device, &positions): (&DeviceId, &u64)| {
         let gets = positions.saturating_sub(at(&before, device)) * each;
-        let room = room_bytes(view.devices.get(&device).map_or(0, |record| record.capacity), 0);
+        let room = room_bytes(at(&capacities, device), 0);
         // A little is always needed for what is being written.
         if gets == 0 { 0 } else { (used(device) + gets).saturating_sub(room / 20 * 19) }
     };

@@ -86,16 +86,18 @@ pub struct Prospect {
     pub left: BTreeMap<DeviceId, Duration>,
     /// Why none is set aside when that time is over.
     pub obstacle: Option<String>,
-    /// Those that hold nothing yet. They are set aside with the others: a rebuild must not count on their room.
+    /// Those that hold nothing yet. A rebuild does not count on their room.
     pub unused: BTreeSet<DeviceId>,
 }
 
 impl Prospect {
-    /// Those that are to be set aside now.
-    fn due(&self) -> BTreeSet<DeviceId> {
+    /// Those that are to be set aside now. The unused ones of their nodes go with them: the rebuild would be planned onto these.
+    fn due(&self, view: &MetaState) -> BTreeSet<DeviceId> {
         let due: BTreeSet<DeviceId> =
             self.left.iter().filter(|(_, left)| left.is_zero()).map(|(device, _)| *device).collect();
-        if due.is_empty() || self.obstacle.is_some() { BTreeSet::new() } else { &due | &self.unused }
+        let node = |device: &DeviceId| view.devices.get(device).map(|record| record.node);
+        let beside = self.unused.iter().filter(|unused| due.iter().any(|device| node(device) == node(unused)));
+        due.iter().chain(beside).copied().filter(|_| self.obstacle.is_none()).collect()
     }
 }
 
@@ -188,7 +190,7 @@ pub async fn look(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
     let back = view.set_aside.iter().filter(|device| !away.contains_key(device)).filter(is_back);
     let back = back.map(|&device| Command::SetDeviceState { device, state: DeviceState::In });
     let mut commands: Vec<Command> = back.collect();
-    let due = prospect(view, &reports.all().collect::<Vec<_>>(), &away).due();
+    let due = prospect(view, &reports.all().collect::<Vec<_>>(), &away).due(view);
     if !due.is_empty() && commands.is_empty() {
         tracing::warn!(devices = ?due, "away for too long: what they held is rebuilt on others");
         commands.push(Command::SetAside { devices: due, epoch: view.epoch });
@@ -310,15 +312,15 @@ mod tests {
 
     #[test]
     fn a_rebuild_does_not_count_on_a_new_disk_that_is_away_itself() {
-        for owner in [2, 3] {
+        for (owner, due) in [(2, vec![device(2), device(9)]), (3, vec![device(2)])] {
             let mut state = cluster(4);
             let new = Command::AddDevice { device: device(9), node: NodeId(owner), capacity: 100 * GIB };
             state.apply(&new).expect("added");
             down(&mut state, 2);
             let away = [(2, 700), (9, 1)];
-            assert_eq!(seen(&state, GIB, &away).due(), [device(2), device(9)].into());
-            assert_eq!(seen(&state, 8 * GIB, &away).due(), [].into(), "only the new disk has room");
-            assert_eq!(seen(&state, GIB, &[(2, 1), (9, 700)]).due(), [].into(), "it begins no rebuild");
+            assert_eq!(seen(&state, GIB, &away).due(&state), due.into_iter().collect());
+            assert_eq!(seen(&state, 8 * GIB, &away).due(&state), [].into(), "only the new disk has room");
+            assert_eq!(seen(&state, GIB, &[(2, 1), (9, 700)]).due(&state), [].into(), "it begins no rebuild");
         }
     }
 
