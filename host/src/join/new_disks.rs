@@ -2,7 +2,7 @@
 
 use super::{Place, discard};
 use crate::error::ClusterError;
-use crate::storage::devices::refuse_used;
+use crate::storage::devices::{index_of, refuse_used};
 use crate::storage::{Storage, share_of_space};
 use std::path::Path;
 use std::sync::Arc;
@@ -98,6 +98,8 @@ impl<'a> NewDisks<'a> {
         let mut left = taken.iter().filter(|device| !is_there(device)).copied();
         for (disk, _) in self.named.iter().filter(|(_, known)| known.is_none()) {
             let device = left.next().unwrap_or_else(|| DeviceId(self.env.random_u128()));
+            // The node that is replaced may have had this directory.
+            discard(&index_of(&self.place.dir, device))?;
             self.storage.format(disk, DeviceIdentity { cluster, node, device }).await?;
         }
         Ok(())

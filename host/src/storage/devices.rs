@@ -89,6 +89,11 @@ fn keep_lasting_names(dir: &Path, disks: &mut Disks) -> Result<(), ClusterError>
     Ok(())
 }
 
+/// Where a host keeps the shard index of a device. By its id, because disks come and go.
+pub(crate) fn index_of(dir: &Path, device: DeviceId) -> PathBuf {
+    dir.join(format!("index-{device}"))
+}
+
 async fn open_device(
     storage: &Storage,
     dir: &Path,
@@ -113,8 +118,7 @@ async fn serve(
     node: &Node,
     (device, disk): (DeviceId, Arc<dyn Disk>),
 ) -> Result<(DeviceId, Arc<dyn Disk>), ClusterError> {
-    // By its id, because disks come and go.
-    let opened = (disk, dir.join(format!("index-{device}")));
+    let opened = (disk, index_of(dir, device));
     let device = storage.add_device(node, &own.node.to_string(), &opened).await?;
     Ok((device, opened.0))
 }
@@ -210,7 +214,7 @@ impl Host {
         paths.push(path.clone());
         let before = changed.devices.replace(paths);
         changed.write(&file)?;
-        let index = self.dir().join(format!("index-{device}"));
+        let index = index_of(self.dir(), device);
         let opened = (Arc::clone(&disk), index);
         if let Err(error) = self.storage().add_device(self.node(), &self.settings().name, &opened).await {
             changed.devices = before;

@@ -126,7 +126,7 @@ async fn a_new_disk_under_the_old_ones_name_takes_its_share() {
 
 /// Taken for the disk, the copy would tell a taker that the journal ends where it ended then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_of_a_disk_is_refused_and_costs_no_write() {
+async fn an_older_copy_of_a_disk_is_refused_unless_its_index_is_deleted() {
     let mut random = Random::of_test();
     let mut hosts = Hosts::with_devices_of(3, "256MiB");
     hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
@@ -135,6 +135,9 @@ async fn an_older_copy_of_a_disk_is_refused_and_costs_no_write() {
     let disk = hosts.dir(3).join("device.img");
     let (path, copy) = (disk.to_string_lossy().into_owned(), disk.with_extension("copy"));
     let id = hosts.ok(3, &["node", "show", "n3"])["device"].as_str().expect("an id").to_owned();
+    // All is sealed then: the copy holds something.
+    hosts.ok(2, &["volume", "attach", "vm1"]);
+    hosts.ok(1, &["volume", "attach", "vm1"]);
     std::fs::copy(&disk, &copy).expect("a copy");
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 48 << 20).await;
 
@@ -157,7 +160,7 @@ async fn an_older_copy_of_a_disk_is_refused_and_costs_no_write() {
     std::fs::rename(&copy, &disk).and_then(|()| std::fs::remove_dir_all(&index)).expect("the copy, without an index");
     hosts.restart(3);
     eventually(30, "the copy is served", || match device(&hosts, 1, &id) {
-        Some(device) if device["missing"] == false && hosts.state(1, 3) == "up" => Ok(()),
+        Some(device) if device["used"].as_u64() > Some(0) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     read_back(&hosts, 1, &ledger, "with the copy").await;

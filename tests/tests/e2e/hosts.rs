@@ -283,7 +283,7 @@ async fn the_disks_of_a_replacing_host_take_over_by_size_and_one_that_is_too_sma
         told if told.matches("DEVICE_SMALL").count() == 1 => Ok(()),
         told => Err(told),
     });
-    let devices = hosts.ok(1, &["node", "show", "n3"])["devices"].clone();
+    let devices = hosts.ok(3, &["node", "show", "n3"])["devices"].clone();
     let fits = |device: &&serde_json::Value| device["capacity"] == device["weight"];
     assert_eq!(devices.as_array().expect("a list").iter().filter(fits).count(), 3, "{devices}");
 }
