@@ -7,6 +7,7 @@
 pub mod allocator;
 mod announced;
 pub mod counters;
+mod damaged;
 pub mod device;
 mod discard;
 pub mod error;

@@ -1,6 +1,7 @@
 //! A node: its devices behind [`NodeApi`].
 
 use crate::counters::NodeCounters;
+use crate::damaged::Damaged;
 use crate::device::Device;
 use crate::error::NodeOpenError;
 use crate::format::{DEVICE_BYTES_MIN, LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
@@ -70,6 +71,7 @@ pub struct Node {
     devices: RwLock<BTreeMap<DeviceId, Arc<Device>>>,
     /// For devices that come later, and for those that are not here.
     map: RwLock<Option<Arc<dyn Assignment>>>,
+    damaged: Damaged,
 }
 
 impl Node {
@@ -125,7 +127,14 @@ impl Node {
     /// [`NodeOpenError`]; nothing was changed on the device.
     pub async fn open(env: &Env, config: NodeConfig, devices: Vec<DeviceHandle>) -> Result<Arc<Self>, NodeOpenError> {
         let incarnation = Incarnation(env.random().max(1));
-        let node = Self { env: env.clone(), config, incarnation, devices: RwLock::default(), map: RwLock::default() };
+        let node = Self {
+            env: env.clone(),
+            config,
+            incarnation,
+            devices: RwLock::default(),
+            map: RwLock::default(),
+            damaged: Damaged::default(),
+        };
         for handle in devices {
             node.add_device(handle).await?;
         }
@@ -267,6 +276,16 @@ impl Node {
         self.device(id).is_ok_and(|device| device.lacks_room.load(Ordering::Relaxed))
     }
 
+    /// As [`NodeApi::verify_shard`], for whoever mends what it finds.
+    pub fn check_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {
+        self.on(device, |device| device.verify_shard(shard))
+    }
+
+    /// Waits for a shard that [`NodeApi::verify_shard`] has found damaged.
+    pub async fn next_damaged(&self) -> (DeviceId, ShardId) {
+        self.damaged.next().await
+    }
+
     /// Whether a device is open here.
     #[must_use]
     pub fn has_device(&self, id: DeviceId) -> bool {
@@ -383,7 +402,7 @@ impl NodeApi for Node {
     }
 
     fn verify_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {
-        self.on(device, |device| device.verify_shard(shard))
+        self.damaged.watch(device, shard, self.check_shard(device, shard))
     }
 
     fn delete_segments(&self, segments: Vec<SegmentName>) -> NodeResult<()> {

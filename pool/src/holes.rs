@@ -51,7 +51,10 @@ pub(crate) async fn fill(
         let _memory = shared.encode_memory(held).await;
         let reading =
             Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
-        let shards = match rebuild(&reading, &stripe, &wanted, &possible).await {
+        let mut damaged = Vec::new();
+        let rebuilt = rebuild(&reading, &stripe, &wanted, &possible, &mut damaged).await;
+        have_checked(&reading, damaged);
+        let shards = match rebuilt {
             Err(lost @ StoreError::Corrupt { .. }) => {
                 return without_arrived(&reading, &stripe, holes).await.ok_or(lost);
             }
@@ -97,7 +100,10 @@ pub(crate) async fn compute(
     let _memory = shared.encode_memory(bytes + stripe.k() as u64 * STEP_BYTES).await;
     let (view, segment) = (shared.view(), shard.segment);
     let reading = Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
-    let computed = rebuild(&reading, &stripe, &BTreeSet::from([index]), &[index]).await?;
+    let mut damaged = Vec::new();
+    let computed = rebuild(&reading, &stripe, &BTreeSet::from([index]), &[index], &mut damaged).await?;
+    // Not after a failure: nodes whose shards of one segment cannot be mended would have each other try for ever.
+    have_checked(&reading, damaged);
     let Encoded { hash, data } = computed.into_iter().next().ok_or(StoreError::Internal)?;
     Ok((data, hash))
 }
@@ -122,31 +128,38 @@ impl Source {
 
 /// Why a set of sources did not serve.
 enum Failure {
-    /// The source at this place of the list is away or its hash is wrong.
-    Source(usize),
+    /// The source at this place of the list does not answer.
+    Away(usize),
+    /// It cannot be read, or its hash is wrong.
+    Damaged(usize),
     Store(StoreError),
 }
 
-/// The shards `wanted`, all of them whole; nothing of `except` serves as a source.
+/// The shards `wanted`, all of them whole; nothing of `except` serves as a source. Sources that are `damaged` are added there.
 async fn rebuild(
     reading: &Reading,
     stripe: &Stripe,
     except: &BTreeSet<usize>,
     wanted: &[usize],
+    damaged: &mut Vec<usize>,
 ) -> Result<Vec<Encoded>, StoreError> {
     let k = stripe.k();
     let (mut sources, mut away) = find_sources(reading, stripe, except).await;
     let were_enough = sources.len() >= k;
     while let Some(chosen) = sources.get(..k) {
-        match rebuild_from(reading, stripe, chosen, wanted, &mut away).await {
+        match rebuild_from(reading, stripe, chosen, wanted).await {
             Ok(shards) => return Ok(shards),
-            Err(Failure::Source(at)) => drop(sources.remove(at)),
+            Err(Failure::Away(at)) => {
+                sources.remove(at);
+                away += 1;
+            }
+            Err(Failure::Damaged(at)) => damaged.push(sources.remove(at).index),
             Err(Failure::Store(error)) => return Err(error),
         }
     }
     if were_enough
         && let Some(salvaged) = salvage_sources(reading, stripe, except.clone()).await
-        && let Ok(shards) = rebuild_from(reading, stripe, &salvaged, wanted, &mut away).await
+        && let Ok(shards) = rebuild_from(reading, stripe, &salvaged, wanted).await
     {
         return Ok(shards);
     }
@@ -156,6 +169,17 @@ async fn rebuild(
     }
     tracing::debug!(segment = %reading.segment, found, needed = k, "too few good shards to rebuild from");
     Err(StoreError::Corrupt { segment: reading.segment, offset: 0 })
+}
+
+/// Has nodes find for themselves that their shards are damaged: they mend them then, or tell that they cannot.
+fn have_checked(reading: &Reading, damaged: Vec<usize>) {
+    for index in damaged {
+        let shard = ShardId { segment: reading.segment, index: ShardIndex(index as u8) };
+        let Some(places) = reading.view.readable(shard.segment.pg, index) else { continue };
+        let check = places.ask(move |link| link.node.verify_shard(link.device, shard));
+        // Nobody waits for it: a failing disk may take long.
+        drop(reading.shared.env.spawn("damaged source", async move { drop(check.await) }));
+    }
 }
 
 /// k sources other than `except`, out of all shards that there are. The one that a scrub wants helps: most of it is right.
@@ -271,7 +295,6 @@ async fn rebuild_from(
     stripe: &Stripe,
     sources: &[Source],
     wanted: &[usize],
-    away: &mut usize,
 ) -> Result<Vec<Encoded>, Failure> {
     let output = |&index: &usize| Output { index, hasher: blake3::Hasher::new(), data: Vec::new() };
     let mut rebuilding = Rebuilding {
@@ -282,7 +305,7 @@ async fn rebuild_from(
     let mut offset = 0;
     while offset < stripe.shard_bytes() {
         let bytes = STEP_BYTES.min(stripe.shard_bytes() - offset) as usize;
-        let columns = read_step(reading, sources, offset, bytes, away).await?;
+        let columns = read_step(reading, sources, offset, bytes).await?;
         let copies = if columns.len() == 1 { 0 } else { wanted.len() };
         let room = (0..copies).map(|_| reading.shared.bufs.get(bytes)).collect();
         let step = move || {
@@ -299,7 +322,7 @@ async fn rebuild_from(
         if hasher.finalize() != source.hash {
             reading.shared.stats.bad_sources.inc();
             tracing::warn!(segment = %reading.segment, index = source.index, "a shard's hash is wrong: not used as a source");
-            return Err(Failure::Source(at));
+            return Err(Failure::Damaged(at));
         }
     }
     let outputs = rebuilding.outputs.into_iter();
@@ -307,22 +330,14 @@ async fn rebuild_from(
 }
 
 /// The same range of every source.
-async fn read_step(
-    reading: &Reading,
-    sources: &[Source],
-    offset: u64,
-    bytes: usize,
-    away: &mut usize,
-) -> Result<Vec<Buf>, Failure> {
+async fn read_step(reading: &Reading, sources: &[Source], offset: u64, bytes: usize) -> Result<Vec<Buf>, Failure> {
     let reads = sources.iter().map(|source| source.read(reading, offset, bytes));
     let mut columns = Vec::with_capacity(sources.len());
     for (at, answer) in join_all(reads).await.into_iter().enumerate() {
         match answer {
             Ok(column) => columns.push(column),
-            Err(error) => {
-                *away += usize::from(error != NodeError::Corrupt);
-                return Err(Failure::Source(at));
-            }
+            Err(NodeError::Corrupt) => return Err(Failure::Damaged(at)),
+            Err(_) => return Err(Failure::Away(at)),
         }
     }
     Ok(columns)

@@ -2,9 +2,10 @@
 
 use crate::planner::Planner;
 use crate::world::{Host, World};
+use futures::future::OptionFuture;
 use std::time::Duration;
 use xsan_types::{BLOCK_BYTES, SegmentName, ShardId};
-use xsan_wire::node::{NodeApi, NodeError};
+use xsan_wire::node::NodeError;
 
 /// Several passes of every scrub.
 const MENDED_MAX: Duration = Duration::from_secs(120);
@@ -47,7 +48,9 @@ impl Planner {
 
 /// Completes when a shard has its hash again, or is not needed there any more.
 async fn is_mended(world: &World, host: &Host, shard: ShardId) {
-    while !matches!(host.link.verify_shard(host.device(), shard).await, Ok(()) | Err(NodeError::NotFound)) {
+    // Not as others ask: that would have the node mend it, and no scrub would have to find it.
+    let check = || host.running().map(|running| running.node.check_shard(host.device(), shard));
+    while !matches!(OptionFuture::from(check()).await, Some(Ok(()) | Err(NodeError::NotFound))) {
         world.env.sleep(Duration::from_millis(500)).await;
     }
 }

@@ -3,9 +3,13 @@
 use super::api::{JobStatus, MoveStatus, NodeStatus, Rebuild, VolumeInfo};
 use super::problems::in_words;
 use super::tiers::TierInfo;
+use crate::words::names;
 use lsm_block::segment::SEGMENT_BYTES;
 use raft_meta::Job;
 use xsan_types::format_bytes;
+
+/// Why nothing moves of a device that is to be emptied.
+const UNPLANNED: &str = "new places for its data are not chosen yet";
 
 /// What runs, waits or is paused. `paused`: those that somebody has paused.
 #[must_use]
@@ -24,12 +28,13 @@ pub fn all(
         false => job,
     };
     let rebuilds = nodes.iter().filter_map(|node| rebuild(node, moves));
+    let drains = nodes.iter().filter_map(|node| drain(node, moves)).map(|job| pause(job, Job::Moves));
     // A rebuild that runs goes on: data is less safe until it is done.
     let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
     let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
     let changes = volumes.iter().filter_map(super::homes::job).chain(volumes.iter().filter_map(flatten));
     let changes = changes.chain(tiers.iter().filter_map(|tier| recall(tier, volumes)));
-    moves.chain(rebuilds).chain(changes).chain(volumes.iter().filter_map(repair)).chain(scrubs).collect()
+    moves.chain(rebuilds).chain(drains).chain(changes).chain(repairs(volumes)).chain(scrubs).collect()
 }
 
 fn moving(told: &MoveStatus) -> JobStatus {
@@ -56,7 +61,7 @@ fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
     let reason = match node.rebuild.as_ref()? {
         Rebuild::Waits { seconds } => format!("begins in {}", in_words(*seconds)),
         Rebuild::ByHand { reason } => format!("it does not begin by itself: {reason}"),
-        Rebuild::Runs if moves.is_empty() => "new places for its data are not chosen yet".to_owned(),
+        Rebuild::Runs if moves.is_empty() => UNPLANNED.to_owned(),
         _ => return None,
     };
     Some(JobStatus {
@@ -64,6 +69,18 @@ fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
         subject: format!("node {}", node.name),
         state: "waits".into(),
         reason: Some(reason),
+        ..JobStatus::default()
+    })
+}
+
+/// One that has not begun.
+fn drain(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
+    let is_wanted = node.rebuild != Some(Rebuild::Runs) && node.devices.iter().any(|device| device.state == "leaving");
+    (is_wanted && moves.is_empty()).then(|| JobStatus {
+        job: "move".into(),
+        subject: format!("node {}", node.name),
+        state: "waits".into(),
+        reason: Some(UNPLANNED.into()),
         ..JobStatus::default()
     })
 }
@@ -100,16 +117,29 @@ fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
     })
 }
 
-fn repair(volume: &VolumeInfo) -> Option<JobStatus> {
-    let engine =
-        volume.engine.as_ref().filter(|engine| volume.redundancy == "mending" && engine.segments_with_holes > 0)?;
-    Some(JobStatus {
+/// One for each volume that has counted what it misses, and one for all that have not.
+fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
+    let job = |subject, reason| JobStatus {
         job: "repair".into(),
-        subject: format!("volume {}", volume.name),
+        subject,
         state: "runs".into(),
-        reason: Some(format!("{} of {} segments miss parts", engine.segments_with_holes, engine.segments)),
+        reason: Some(reason),
         ..JobStatus::default()
-    })
+    };
+    let (mut jobs, mut uncounted) = (Vec::new(), Vec::new());
+    for volume in volumes.iter().filter(|volume| volume.redundancy == "mending") {
+        match volume.engine.as_ref().filter(|engine| engine.segments_with_holes > 0) {
+            Some(engine) => {
+                let reason = format!("{} of {} segments miss parts", engine.segments_with_holes, engine.segments);
+                jobs.push(job(format!("volume {}", volume.name), reason));
+            }
+            None => uncounted.push(volume.name.as_str()),
+        }
+    }
+    if !uncounted.is_empty() {
+        jobs.push(job(format!("volume {}", names(&uncounted)), "how many parts are missing is not known".into()));
+    }
+    jobs
 }
 
 fn scrub(node: &NodeStatus) -> Option<JobStatus> {

@@ -257,6 +257,9 @@ impl Found {
             "down" => {
                 let text = format!("node {name} is down for {seconds} s ({reason}); {}", fate(node, seen));
                 let is_needless = is_drained(node) || matches!(node.rebuild, Some(Rebuild::Done));
+                let has_losses = seen.volumes.iter().any(|volume| volume.redundancy == "lost");
+                let needed =
+                    if has_losses { ", if at all possible: it may have what the others have lost" } else { "" };
                 // A node that shares this process has no address of its own.
                 let advice = match (node.address.is_empty(), is_needless) {
                     (true, _) => format!("`xsan node start {name}`"),
@@ -264,7 +267,7 @@ impl Found {
                         format!("start it again; if it will not return: `xsan node remove {name}`")
                     }
                     (false, false) => format!(
-                        "start it again; if it will not return, have its data rebuilt on the others if they have room (`xsan node drain \
+                        "start it again{needed}; if it will not return, have its data rebuilt on the others if they have room (`xsan node drain \
                          {name}`), or give its place to another host: `xsan node join TOKEN --peer HOST --replace --name {name} --host {}`",
                         node.host
                     ),
@@ -291,7 +294,7 @@ impl Found {
         for ((name, device, left), count) in counts {
             let text = format!("volume {name}: {count} damaged part(s) on device {device} of {}: {left}", node.name);
             let advice = format!(
-                "bring back what is away and type `xsan scrub start`; if it stays, read all of it (`xsan volume export {name} FILE`), and \
+                "bring back what is away; if it stays, also after `xsan scrub start`, read all of it (`xsan volume export {name} FILE`), and \
                  restore from a backup only if that fails"
             );
             self.add("DATA_DAMAGED", "error", name, text, advice);
@@ -361,14 +364,14 @@ impl Found {
             let advice = "free space on that file system: a device needs as much as it has bytes; or `xsan device remove DEVICE`";
             self.warn("DEVICE_FULL", name, text, advice);
         }
-        for small in node.devices.iter().filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
+        let gets_data = node.devices.iter().filter(|device| device.state == "in");
+        for small in gets_data.filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
             let (id, has, had) = (&small.id, format_bytes(small.capacity), format_bytes(small.weight));
             let text = format!(
                 "device {id} of node {name} has {has}, and the share of the {had} that it replaces: it is full before the others"
             );
-            let advice = format!(
-                "on {name}: `xsan device replace {id} PATH`; or `xsan device remove {id}`, wipe its disk and `xsan device add PATH`"
-            );
+            let advice =
+                format!("on {name}: `xsan device replace {id} PATH`; or enlarge its disk and restart the daemon");
             self.warn("DEVICE_SMALL", name, text, advice);
         }
     }

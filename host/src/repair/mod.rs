@@ -5,4 +5,5 @@ pub mod care;
 pub mod condition;
 pub mod findings;
 pub mod scrub;
+mod unmended;
 pub mod what_if;

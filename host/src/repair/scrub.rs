@@ -1,8 +1,10 @@
 //! Reads every shard of this node's devices again and again: damage is found and mended before the shard is needed. A shard
 //! whose bytes are wrong is computed from others. It is written only if it has the hash that was noted when it was stored.
 //!
-//! A pass is spread over days. It rests while guests become slower, and goes on where it was after a restart.
+//! A pass is spread over days. It rests while guests become slower, and goes on where it was after a restart. Damage that a
+//! rebuild has met does not wait for it, nor does damage that could not be mended while others were away.
 
+use super::unmended::Unmended;
 use crate::events::News;
 use crate::serving::volumes::VolumeManager;
 use lsm_block::store::{SegmentStore, StoreError, Work};
@@ -24,9 +26,9 @@ const EVERY: Duration = Duration::from_secs(7 * 24 * 3600);
 const BYTES_A_SECOND_MIN: u64 = 1 << 20;
 /// Names listed at a time.
 const PAGE: u32 = 256;
-/// How often it is looked whether a pause is over.
+/// How often it is looked whether a pause is over, while there is one.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
-/// Damage that is remembered; what was mended is forgotten first, then what was found first.
+/// Damage that is reported; what was mended is forgotten first, then what was found first.
 const DAMAGE_MAX: usize = 100;
 /// How often it is written down how far a pass is.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
@@ -68,6 +70,9 @@ pub struct Damage {
     pub volume: VolumeId,
     /// Which.
     pub shard: String,
+    /// The same for programs; null if an earlier release has found it.
+    #[serde(default)]
+    pub id: Option<ShardId>,
     /// Why it could not be mended; null: it was.
     pub left: Option<String>,
 }
@@ -83,6 +88,12 @@ pub struct Scrubber {
     report: Mutex<ScrubReport>,
     is_hurried: AtomicBool,
     asked: Notify,
+    /// All of them: the report has only the newest.
+    unmended: Mutex<Unmended>,
+    /// Held while the file is written.
+    saving: tokio::sync::Mutex<()>,
+    /// Damage was noted.
+    noted: Notify,
 }
 
 impl Scrubber {
@@ -102,6 +113,11 @@ impl Scrubber {
         let mut report = known.unwrap_or_else(|| ScrubReport { began_millis: now, ..ScrubReport::default() });
         // By a clock that was wrong then, the next pass might never be due.
         report.began_millis = report.began_millis.min(now);
+        let mut unmended = Unmended::default();
+        let left = report.damage.iter().filter(|damage| damage.left.is_some());
+        for shard in left.filter_map(|damage| Some((damage.device, damage.id?))) {
+            unmended.insert(env.now(), shard);
+        }
         Self {
             env: env.clone(),
             node: Arc::clone(node),
@@ -112,6 +128,9 @@ impl Scrubber {
             report: Mutex::new(report),
             is_hurried: AtomicBool::new(false),
             asked: Notify::new(),
+            unmended: Mutex::new(unmended),
+            saving: tokio::sync::Mutex::new(()),
+            noted: Notify::new(),
         }
     }
 
@@ -123,6 +142,10 @@ impl Scrubber {
 
     fn report_mut(&self) -> MutexGuard<'_, ScrubReport> {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn unmended(&self) -> MutexGuard<'_, Unmended> {
+        self.unmended.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How far it is, and what was found.
@@ -140,6 +163,7 @@ impl Scrubber {
     /// Writes down how far it is.
     pub async fn save(&self) {
         let Some(file) = self.file.clone() else { return };
+        let _saving = self.saving.lock().await;
         let text = serde_json::to_vec(&self.report()).unwrap_or_default();
         // Guests must not wait for this flush.
         if let Err(error) = self.env.blocking(move || crate::settings::replace(&file, &text)).await {
@@ -166,6 +190,8 @@ impl Scrubber {
             report.is_running = true;
             report.total_bytes = devices.iter().map(|status| status.used).sum();
         }
+        // A restart must not drop a pass that somebody has asked for.
+        self.save().await;
         let mut pace = Pace::new(self);
         let from = self.report().at;
         let behind = |device: &DeviceId| from.is_none_or(|(last, _)| *device >= last);
@@ -181,9 +207,8 @@ impl Scrubber {
         let mut report = self.report_mut();
         (report.is_running, report.at, report.rate, report.ended_millis) = (false, None, None, Some(now));
         if report.unread == 0 {
-            // What was not found again was mended by a read, or is not needed any more.
-            let began = report.began_millis;
-            report.damage.retain(|damage| damage.left.is_none() || damage.at_millis >= began);
+            // What an earlier release has found, and this pass has not, was mended by a read or is not needed any more.
+            report.damage.retain(|damage| damage.left.is_none() || damage.id.is_some());
         }
         tracing::info!(bytes = report.done_bytes, unread = report.unread, "the shards of this node were read");
     }
@@ -215,7 +240,9 @@ impl Scrubber {
                 let Some(end) = page.last() else { break };
                 last = Some(end.shard);
                 for info in page.iter().filter(|info| !info.open) {
-                    self.read_shard(device, info).await;
+                    if self.read_shard(device, info).await.is_err() {
+                        self.report_mut().unread += 1;
+                    }
                     self.report_mut().at = Some((device, info.shard));
                     pace.spent(self, info.bytes).await;
                 }
@@ -223,23 +250,42 @@ impl Scrubber {
         }
     }
 
-    async fn read_shard(&self, device: DeviceId, info: &ShardInfo) {
+    /// Checks a shard, and mends it if need be. An error: nothing was learned of it.
+    async fn read_shard(&self, device: DeviceId, info: &ShardInfo) -> Result<(), NodeError> {
         while self.volumes.view().is_paused(Job::Scrub) {
             self.env.sleep(LOOK_AGAIN).await;
         }
-        let Some(pool) = self.volumes.pools().get(info.shard.segment.pg.pool) else { return };
+        let Some(pool) = self.volumes.pools().get(info.shard.segment.pg.pool) else { return Ok(()) };
         let turn = pool.turn(Work::Scrub).await;
-        let read = self.node.verify_shard(device, info.shard).await;
+        let read = self.node.check_shard(device, info.shard).await;
         drop(turn);
         match read {
             // Or it was deleted meanwhile.
-            Ok(()) | Err(NodeError::NotFound) => {}
+            Ok(()) | Err(NodeError::NotFound) => self.forget(device, info.shard),
             Err(NodeError::Corrupt) => {
                 let left = self.mend(&pool, device, info).await.err();
                 self.note(device, info.shard, left);
             }
-            Err(_) => self.report_mut().unread += 1,
+            Err(error) => return Err(error),
         }
+        Ok(())
+    }
+
+    /// The same out of turn. A shard that cannot be checked now stays as it is known.
+    async fn read_now(&self, device: DeviceId, shard: ShardId) {
+        match self.node.shard_info(device, shard).await {
+            Ok(info) => drop(self.read_shard(device, &info).await),
+            Err(NodeError::NotFound) => self.forget(device, shard),
+            Err(_) => {}
+        }
+    }
+
+    /// A shard is whole or gone, whatever was known of it.
+    fn forget(&self, device: DeviceId, shard: ShardId) {
+        self.unmended().remove((device, shard));
+        self.report_mut()
+            .damage
+            .retain(|known| known.left.is_none() || (known.device, known.id) != (device, Some(shard)));
     }
 
     /// Computes a damaged shard from others, and writes those pieces that are wrong.
@@ -261,7 +307,7 @@ impl Scrubber {
             }
             offset += u64::from(length);
         }
-        self.node.verify_shard(device, info.shard).await.map_err(|error| format!("written anew, and still: {error}"))
+        self.node.check_shard(device, info.shard).await.map_err(|error| format!("written anew, and still: {error}"))
     }
 
     fn note(&self, device: DeviceId, shard: ShardId, left: Option<String>) {
@@ -272,16 +318,24 @@ impl Scrubber {
             None => format!("a damaged part of volume {name} on device {device} was mended"),
             Some(left) => format!("a part of volume {name} on device {device} is damaged and cannot be mended: {left}"),
         };
-        tracing::warn!(%shard, "{told}");
-        (self.tell)(vec![("damage_found".into(), name, told)]);
-        let damage = Damage { at_millis: self.env.wall_millis(), device, volume, shard: shard.to_string(), left };
+        if left.is_none() {
+            self.unmended().remove((device, shard));
+        }
+        if left.is_none() || self.unmended().insert(self.env.now(), (device, shard)) {
+            tracing::warn!(%shard, "{told}");
+            (self.tell)(vec![("damage_found".into(), name, told)]);
+        }
         let mut report = self.report_mut();
+        let is_left = |known: &&Damage| known.left.is_some() && (known.device, known.id) == (device, Some(shard));
+        let at_millis = report.damage.iter().find(is_left).map_or(self.env.wall_millis(), |known| known.at_millis);
+        let damage = Damage { at_millis, device, volume, shard: shard.to_string(), id: Some(shard), left };
         report.damage.retain(|known| (known.device, &known.shard) != (device, &damage.shard));
         report.damage.push(damage);
         if report.damage.len() > DAMAGE_MAX {
             let oldest_mended = report.damage.iter().position(|known| known.left.is_none());
             report.damage.remove(oldest_mended.unwrap_or(0));
         }
+        self.noted.notify_one();
     }
 }
 
@@ -323,14 +377,51 @@ impl Pace {
     }
 }
 
-/// Reads shards when they are due, until it is aborted.
+/// Reads and mends shards until it is aborted.
 pub async fn run(scrubber: Arc<Scrubber>) {
+    futures::future::join3(read_when_due(&scrubber), mend_what_others_find(&scrubber), mend_what_is_left(&scrubber))
+        .await;
+}
+
+async fn read_when_due(scrubber: &Scrubber) {
     loop {
         let due = scrubber.until_due();
         // Either way it is looked whether a pass is due: who asked for one may have had it meanwhile.
         let _ = scrubber.env.timeout(due, scrubber.asked.notified()).await;
         if scrubber.is_hurried.load(Ordering::Relaxed) || scrubber.until_due().is_zero() {
             scrubber.pass().await;
+            scrubber.save().await;
+        }
+    }
+}
+
+async fn mend_what_others_find(scrubber: &Scrubber) {
+    loop {
+        let (device, shard) = scrubber.node.next_damaged().await;
+        // A rebuild that fails meets the same damage again and again.
+        if !scrubber.unmended().contains((device, shard)) {
+            scrubber.read_now(device, shard).await;
+            scrubber.save().await;
+        }
+    }
+}
+
+async fn mend_what_is_left(scrubber: &Scrubber) {
+    let mut epoch = scrubber.volumes.view().epoch;
+    loop {
+        while scrubber.unmended().is_empty() {
+            scrubber.noted.notified().await;
+        }
+        scrubber.env.sleep(LOOK_AGAIN).await;
+        let (now, before) = (scrubber.env.now(), std::mem::replace(&mut epoch, scrubber.volumes.view().epoch));
+        if epoch != before {
+            scrubber.unmended().hurry(now);
+        }
+        let due = scrubber.unmended().take_due(now);
+        for (device, shard) in &due {
+            scrubber.read_now(*device, *shard).await;
+        }
+        if !due.is_empty() {
             scrubber.save().await;
         }
     }

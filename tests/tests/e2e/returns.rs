@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 use xsan_gateway::nbd::proto::command;
-use xsan_tests::{Hosts, eventually};
+use xsan_tests::damage::Damage;
+use xsan_tests::{Hosts, Random, eventually};
 
 const MIB: u64 = 1 << 20;
 
@@ -111,4 +112,41 @@ async fn a_host_that_is_away_while_another_returns_is_not_called_rebuilt() {
             _ => Err(jobs.to_string()),
         }
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_that_a_rebuild_meets_is_told_and_mended_when_the_lost_host_returns() {
+    let mut hosts = hosts_with_volume("384MiB");
+    // So many segments that some lie on both n1 and n4.
+    fill(&hosts, 256 * MIB, 7).await;
+    // All is sealed then.
+    hosts.ok(2, &["volume", "attach", "vm1"]);
+    hosts.wait_until_whole(1, 60);
+    let area = 384 * MIB - hosts.ok(1, &["node", "show", "n1"])["capacity"].as_u64().expect("a number");
+    Damage::flip(&hosts.dir(1).join("device.img"), area..u64::MAX, 600, &mut Random::of_test());
+    // Of each damaged shard of n1 whether it was mended. No scrub is due.
+    let mended = |hosts: &Hosts| -> Vec<bool> {
+        let damage = hosts.ok(1, &["scrub", "report"])["n1"]["damage"].clone();
+        damage.as_array().into_iter().flatten().map(|one| one["left"].is_null()).collect()
+    };
+    hosts.kill(4);
+    eventually(120, "the damage is told", || match hosts.run(1, &["health"]).stdout {
+        told if told.contains("DATA_DAMAGED") => Ok(()),
+        told => Err(told),
+    });
+    hosts.restart(4);
+    eventually(180, "it is mended", || match mended(&hosts) {
+        mended if !mended.is_empty() && !mended.contains(&false) => Ok(()),
+        mended => Err(format!("{mended:?}")),
+    });
+    expect(&hosts, 256 * MIB, 7).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drain_that_waits_for_paused_moves_is_a_job() {
+    let hosts = hosts_with_volume("256MiB");
+    hosts.ok(1, &["job", "pause", "moves"]);
+    hosts.ok(1, &["node", "drain", "n4", "--no-wait"]);
+    let jobs = hosts.ok(1, &["job", "list"]);
+    assert_eq!((&jobs[0]["subject"], &jobs[0]["state"]), (&json!("node n4"), &json!("paused")), "{jobs}");
 }
