@@ -118,7 +118,12 @@ pub async fn create_pool(
     if let (Outcome::Pool(pool), Some(seconds)) = (cluster.propose(command).await?, rebuild_after) {
         cluster.propose(Command::SetRebuildAfter { pool, seconds }).await?;
         // What is used unasked, while all hosts are there (RFC 0011). If one is older: later.
-        for command in [Command::RedirectMove { pool }, Command::AllowBands, Command::RememberPositions] {
+        for command in [
+            Command::RedirectMove { pool },
+            Command::AllowBands,
+            Command::RememberPositions,
+            Command::TurnBack { pool },
+        ] {
             let _ = cluster.propose(command).await;
         }
     }

@@ -250,6 +250,14 @@ pub struct DeviceReport {
     pub io: DeviceIo,
 }
 
+impl DeviceReport {
+    /// Whether it takes no new shards, for want of room on it or below it.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.lacks_room || is_full(self.capacity, self.used)
+    }
+}
+
 /// Whether new data finds no room on a device. (One that is nearly so may hold garbage: cleaning begins there.)
 #[must_use]
 pub fn is_full(capacity: u64, used: u64) -> bool {

@@ -24,6 +24,6 @@ pub use assign::{assign, assign_with_holes, assign_with_returns, suggested_pg_co
 pub use check::{DeviceLoad, Report, Violation, check};
 pub use diff::{Diff, Move, diff};
 pub use error::PlacementError;
-pub use redirect::redirect;
+pub use redirect::{divert, redirect, turn_back};
 pub use table::{FormerPositions, PgTable, Position, Shape};
 pub use topology::{Device, DeviceState, FailureDomain, Topology};

@@ -106,7 +106,12 @@ impl MetaState {
     /// Whether the move of a pool gives a device that was set aside its share back.
     #[must_use]
     pub fn has_return(&self, pool: PoolId) -> bool {
-        self.former_positions.get(&pool).is_some_and(|former| former.values().any(BTreeSet::is_empty))
+        let next = self.pools.get(&pool).and_then(|pool| pool.next.as_ref());
+        // A move that has turned back may leave some of its positions to the next one.
+        let gets_share = |(device, left): (&DeviceId, &BTreeSet<_>)| {
+            left.is_empty() || !self.set_aside.contains(device) && next.is_some_and(|next| next.holds(*device))
+        };
+        self.former_positions.get(&pool).is_some_and(|former| former.iter().any(gets_share))
     }
 
     fn remember_positions(&mut self, device: DeviceId) {

@@ -58,6 +58,8 @@ impl MetaState {
             Command::SetTier { pool, tier } => self.set_tier(*pool, tier.as_ref()),
             Command::Policy(command) => self.change_policies(command),
             Command::Home(command) => self.change_home(command),
+            Command::TurnBack { pool } => self.turn_back(*pool),
+            Command::Divert { pool, from, to } => self.divert(*pool, from, to),
             Command::AllowBands | Command::RememberPositions => Ok(Outcome::Done),
             Command::SetRebuildAfter { pool, seconds } => self.set_rebuild_after(*pool, *seconds),
             Command::SetAside { devices, epoch } => self.set_aside(devices, *epoch),

@@ -4,7 +4,7 @@ use crate::absence::Job;
 use crate::addresses::AddressCommand;
 use crate::format::{
     ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SHARED_SINCE,
-    SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE,
+    SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
@@ -310,6 +310,21 @@ pub enum Command {
     AllowBands,
     /// From now on the positions of devices that are set aside are remembered (RFC 0026). It changes nothing but the version.
     RememberPositions,
+    /// Positions that are on their way from devices which have returned go back to these (RFC 0028). If there are none it changes
+    /// nothing but the version.
+    TurnBack {
+        /// Whose data moves.
+        pool: PoolId,
+    },
+    /// Positions that are on their way to full devices go to devices without positions instead (RFC 0028).
+    Divert {
+        /// Whose data moves.
+        pool: PoolId,
+        /// The full devices.
+        from: BTreeSet<DeviceId>,
+        /// Devices that have room. Those that have positions of the pool are left out.
+        to: BTreeSet<DeviceId>,
+    },
 }
 
 impl Command {
@@ -334,6 +349,7 @@ impl Command {
             Self::Home(_) => HOMES_SINCE,
             Self::AllowBands => BANDS_SINCE,
             Self::RememberPositions => RETURNS_SINCE,
+            Self::TurnBack { .. } | Self::Divert { .. } => TURN_BACK_SINCE,
             _ => SNAPSHOT_VERSION_UNTOLD,
         }
     }

@@ -25,7 +25,7 @@ pub const COMMAND_VERSION: u16 = 1;
 /// Newest version of the log file.
 pub const LOG_VERSION: u16 = 1;
 /// Newest version of a snapshot. [`MetaState::version`] says which one a state is written in.
-pub const SNAPSHOT_VERSION: u16 = 16;
+pub const SNAPSHOT_VERSION: u16 = 17;
 /// What hosts know that do not say what they know (RFC 0011): nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
@@ -52,6 +52,8 @@ pub const COMPRESSION_SINCE: u16 = 14;
 pub const BANDS_SINCE: u16 = 15;
 /// The version that brought former positions of devices that are set aside.
 pub const RETURNS_SINCE: u16 = 16;
+/// The version that brought moves that turn back, or are diverted.
+pub const TURN_BACK_SINCE: u16 = 17;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

@@ -1,16 +1,20 @@
-//! Where a pool's data is while it moves (RFC 0006, RFC 0009).
+//! Where a pool's data is while it moves (RFC 0006, RFC 0009, RFC 0028).
 
 use crate::command::Outcome;
 use crate::error::MetaError;
-use crate::state::{MetaState, Pool, shared};
+use crate::state::{MetaState, NodeState, Pool, shared};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_placement::{PgTable, assign_with_returns, redirect};
+use xsan_placement::{DeviceState, PgTable, assign_with_returns, divert, redirect, turn_back};
 use xsan_types::{DeviceId, Epoch, PoolId};
 
 /// Tables that a pool remembers while it moves: whoever looks for a shard may have to ask that many devices.
 const REDIRECTS_MAX: usize = 16;
+/// With more tables a move does not turn back. The rest is kept for hosts that die.
+const TURNS_BACK_MAX: usize = 10;
+/// With more it is not diverted. The rest is kept for hosts that return.
+const DIVERSIONS_MAX: usize = 8;
 
 /// A table that several versions of the state share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,12 +116,85 @@ impl MetaState {
         let emptied = self.emptied.get(&id).cloned().unwrap_or_default();
         let redirected = redirect(&self.topology()?, &next, &before, &emptied);
         if redirected != *next {
-            self.redirected.entry(id).or_default().push(SharedTable(next));
-            // What was seen before says nothing of the new places.
-            self.emptied.remove(&id);
-            self.move_to(id, redirected);
+            self.move_on(id, next, redirected);
         }
         Ok(Outcome::Done)
+    }
+
+    /// The places of a pool that moves, with what returned devices can have back; `None`: that is nothing.
+    #[must_use]
+    pub fn turned_back(&self, pool: &Pool) -> Option<PgTable> {
+        let (next, before) = (pool.next.as_ref()?, self.tables_before(pool));
+        let is_back = |device: &DeviceId| {
+            let record = self.devices.get(device).filter(|record| record.state == DeviceState::In);
+            record.and_then(|record| self.node(record.node)).is_some_and(|node| node.state == NodeState::Up)
+        };
+        let mut returned = self.former_positions.get(&pool.id)?.clone();
+        returned.retain(|device, former| is_back(device) && !former.is_empty());
+        if returned.is_empty() || before.len() > TURNS_BACK_MAX {
+            return None;
+        }
+        let emptied = self.emptied.get(&pool.id).cloned().unwrap_or_default();
+        Some(turn_back(&self.topology().ok()?, next, &before, &emptied, &returned)).filter(|turned| turned != &**next)
+    }
+
+    pub(crate) fn turn_back(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
+        let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
+        let Some((next, turned)) = pool.next.clone().zip(self.turned_back(pool)) else { return Ok(Outcome::Done) };
+        for (device, former) in self.former_positions.get_mut(&id).into_iter().flatten() {
+            if turned.positions_of(*device).ne(next.positions_of(*device)) {
+                *former = &*former - &turned.positions_of(*device).collect();
+            }
+        }
+        self.move_on(id, next, turned);
+        Ok(Outcome::Done)
+    }
+
+    /// The places of a pool that moves, as [`crate::Command::Divert`] would leave them; `None`: as they are.
+    #[must_use]
+    pub fn diverted(&self, pool: &Pool, from: &BTreeSet<DeviceId>, to: &BTreeSet<DeviceId>) -> Option<PgTable> {
+        let (next, before) = (pool.next.as_ref()?, self.tables_before(pool));
+        if from.is_empty() || before.len() > DIVERSIONS_MAX {
+            return None;
+        }
+        let to = to - &next.positions.iter().flatten().flatten().copied().collect();
+        if to.is_empty() {
+            return None;
+        }
+        let emptied = self.emptied.get(&pool.id).cloned().unwrap_or_default();
+        Some(divert(&self.topology().ok()?, next, &before, &emptied, (from, &to)))
+            .filter(|diverted| diverted != &**next)
+    }
+
+    pub(crate) fn divert(
+        &mut self,
+        id: PoolId,
+        from: &BTreeSet<DeviceId>,
+        to: &BTreeSet<DeviceId>,
+    ) -> Result<Outcome, MetaError> {
+        let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
+        let Some((next, diverted)) = pool.next.clone().zip(self.diverted(pool, from, to)) else {
+            return Ok(Outcome::Done);
+        };
+        // What they get is not their share. As former positions it has the next move even that out.
+        for device in to.iter().filter(|device| diverted.holds(**device) && !next.holds(**device)) {
+            self.former_positions
+                .entry(id)
+                .or_default()
+                .entry(*device)
+                .or_default()
+                .extend(diverted.positions_of(*device));
+        }
+        self.move_on(id, next, diverted);
+        Ok(Outcome::Done)
+    }
+
+    /// Puts other places in the stead of those that data is on its way to.
+    fn move_on(&mut self, id: PoolId, before: Arc<PgTable>, next: PgTable) {
+        self.redirected.entry(id).or_default().push(SharedTable(before));
+        // What was seen before says nothing of the new places.
+        self.emptied.remove(&id);
+        self.move_to(id, next);
     }
 
     fn move_to(&mut self, id: PoolId, next: PgTable) {

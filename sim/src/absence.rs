@@ -1,5 +1,5 @@
 //! A host that does not come back. What it held is rebuilt on the others without anybody's word. Then as many may be lost as
-//! before. And a host that comes back after that: it gets its former positions, and is not sent what it still has.
+//! before. And a host that comes back meanwhile or after that: it gets its former positions, and is not sent what it still has.
 
 use crate::operations;
 use crate::planner::Planner;
@@ -7,6 +7,7 @@ use crate::world::{Host, World};
 use raft_meta::Consensus;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use xsan_host::moves::carry::place;
 use xsan_placement::{DeviceState, Position};
 use xsan_types::PoolId;
 
@@ -37,6 +38,16 @@ impl World {
             .pools
             .values()
             .all(|pool| pool.next.is_none() && self.hosts.iter().all(|host| pool.table.holds(host.device())))
+    }
+
+    /// Whether a plan brings that about in time. It is noticed before any data has moved.
+    async fn is_planned(&self, holds: impl Fn() -> bool) -> bool {
+        let planned = async {
+            while !holds() {
+                self.env.sleep(Duration::from_millis(1)).await;
+            }
+        };
+        self.env.timeout(PLANNED_MAX, planned).await.is_some()
     }
 
     fn positions_of(&self, host: &Host) -> BTreeSet<(PoolId, Position)> {
@@ -80,7 +91,7 @@ impl Planner {
         self.becomes_whole("after a host was lost, and then others").await
     }
 
-    /// A host is away until the others have its data, and comes back with its disk. The run fails if `false`.
+    /// A host is away for too long, and comes back with its disk. The run fails if `false`.
     pub(crate) async fn return_late(&mut self) -> bool {
         let world = self.world.clone();
         if world.shape.rebuild_after.is_none() || self.drained.is_some() {
@@ -92,14 +103,15 @@ impl Planner {
             return false;
         }
         let gone = &world.hosts[self.draw_host()];
-        self.note(&format!("n{} dies, and comes back after its rebuild", gone.number));
+        self.note(&format!("n{} dies, and comes back during its rebuild or after it", gone.number));
         world.stop_node(gone, false);
         let (positions, shards) = (world.positions_of(gone), gone.storage.shards());
-        if !self.rebuilds(gone).await {
-            return false;
-        }
-        self.start_node(gone).await;
-        if !self.comes_about("a host that has returned has no share", || world.is_spread()).await {
+        // By a copy of the dice: seeds that were found before mean what they meant.
+        let has_returned = match self.dice.clone().chance(500) {
+            true => self.return_to_stuck_rebuild(gone).await,
+            false => self.return_after_rebuild(gone).await,
+        };
+        if !has_returned {
             return false;
         }
         let (had, has_again) = (positions.len(), positions.intersection(&world.positions_of(gone)).count());
@@ -113,6 +125,43 @@ impl Planner {
             }
         }
         self.becomes_whole("after a host has returned").await
+    }
+
+    async fn return_after_rebuild(&mut self, gone: &Host) -> bool {
+        let world = self.world.clone();
+        if !self.rebuilds(gone).await {
+            return false;
+        }
+        self.start_node(gone).await;
+        self.comes_about("a host that has returned has no share", || world.is_spread()).await
+    }
+
+    /// The disk to which most of its data is to go has no room.
+    async fn return_to_stuck_rebuild(&mut self, gone: &Host) -> bool {
+        let world = self.world.clone();
+        let view = || world.meta.link().view();
+        let is_aside = || view().set_aside.contains(&gone.device());
+        if !self.comes_about("no rebuild begins", is_aside).await {
+            return false;
+        }
+        world.is_planned(|| world.positions_of(gone).is_empty()).await;
+        let shards = gone.storage.shards().into_keys();
+        let places: Vec<_> = shards.filter_map(|shard| place(&view(), shard.segment.pg, shard.index)).collect();
+        let gets = |host: &&Host| places.iter().filter(|place| **place == host.device()).count();
+        let Some(full) = world.hosts.iter().filter(|host| host.number != gone.number).max_by_key(gets) else {
+            return false;
+        };
+        world.fill_disk(full);
+        self.start_node(gone).await;
+        if !self.comes_about("a host that has returned is not taken in", || !is_aside()).await {
+            return false;
+        }
+        // Its rebuild may end all the same: cleaners delete what it waits for.
+        if !world.is_planned(|| !world.positions_of(gone).is_empty() || !view().is_placed(gone.device())).await {
+            world.missing("a rebuild without room does not turn back");
+        }
+        world.mend_disk(full);
+        self.comes_about("a host that has returned has no share", || world.is_spread()).await
     }
 
     async fn rebuilds(&mut self, gone: &Host) -> bool {

@@ -64,13 +64,15 @@ pub enum Canary {
     BandLies,
     /// RFC 0026: the positions of a device that was given up are not remembered.
     PositionsForgotten,
+    /// RFC 0028: a rebuild goes on though its device has returned.
+    NeverTurnsBack,
     /// P11: a shard with a wrong block is taken for one that is not there, so nothing is salvaged.
     DamagedIsAbsent,
 }
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 21] = [
+    pub const SEEN: [(Self, u64); 22] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 0xa),
         (Self::CopyLies, 4),
@@ -91,7 +93,8 @@ impl Canary {
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
         (Self::PositionsForgotten, 1),
-        (Self::DamagedIsAbsent, 1),
+        (Self::NeverTurnsBack, 1),
+        (Self::DamagedIsAbsent, 5),
     ];
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.
@@ -109,7 +112,7 @@ impl Canary {
     #[must_use]
     pub fn matters_in(self, shape: &Shape) -> bool {
         match self {
-            Self::RebuiltLies | Self::PositionsForgotten => shape.rebuild_after.is_some(),
+            Self::RebuiltLies | Self::PositionsForgotten | Self::NeverTurnsBack => shape.rebuild_after.is_some(),
             Self::DamagedIsAbsent => shape.scrub_every.is_some(),
             _ => true,
         }
@@ -122,6 +125,7 @@ impl Canary {
             Self::PositionsForgotten => {
                 ["positions again", "sent it again"].iter().any(|sign| failure.what.contains(sign))
             }
+            Self::NeverTurnsBack => failure.what.contains("does not turn back"),
             Self::DamagedIsAbsent => failure.what.contains("is not mended"),
             _ => failure.is_of_data(),
         }
@@ -278,11 +282,12 @@ impl Liar {
         {
             *checkpoint = before;
         }
-        if self.canary == Canary::PositionsForgotten && command == Command::RememberPositions {
-            // In force already: it changes nothing.
-            return Command::AllowBands;
+        // An older version of the metadata, which knows no such rule.
+        match (self.canary, command) {
+            (Canary::PositionsForgotten, Command::TurnBack { .. }) => Command::AllowBands,
+            (Canary::NeverTurnsBack, Command::TurnBack { .. }) => Command::RememberPositions,
+            (_, command) => command,
         }
-        command
     }
 
     /// The register as the writer wanted it, though somebody else has it.

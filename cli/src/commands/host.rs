@@ -293,8 +293,10 @@ async fn start_daemon(env: &Env, Place { dir, settings, .. }: &Place) -> Result<
         spawn_daemon(dir)?;
         dir.join(log::FILE).display().to_string()
     };
-    let is_up =
-        |status: &ClusterStatus| status.nodes.iter().any(|node| node.name == settings.name && node.state == "up");
+    // One that replaces a drained node is drained itself.
+    let is_up = |status: &ClusterStatus| {
+        status.nodes.iter().any(|node| node.name == settings.name && ["up", "draining"].contains(&node.state.as_str()))
+    };
     wait_until(env, dir, is_up).await.map_err(|_| {
         let message = format!("{} is a node now, and is not up after {} s", settings.name, START_FOR.as_secs());
         let next = format!(

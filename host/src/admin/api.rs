@@ -78,6 +78,9 @@ pub struct MoveStatus {
     pub eta_seconds: Option<u64>,
     /// Why it does not go on.
     pub waits_for: Option<String>,
+    /// A device to which some of it is to go is full.
+    #[serde(default)]
+    pub lacks_room: bool,
     /// The device is away and out: what it held is rebuilt from others, and bytes are about.
     #[serde(default)]
     pub is_rebuilt: bool,

@@ -520,12 +520,18 @@ impl Found {
     }
 
     fn moves(&mut self, seen: &Seen<'_>) {
-        // A wait of some seconds is a part of every move; it is one for somebody only if somebody is away.
+        // A wait of some seconds is a part of every move; it is one for somebody only if somebody is away, or room lacks.
         let severity = if seen.nodes.iter().all(serves) { "notice" } else { "warning" };
         for told in seen.moves {
             let Some(reason) = &told.waits_for else { continue };
             let text = format!("data of device {} of node {} does not move on: {reason}", told.device, told.node);
-            let advice = "it goes on by itself; if it stays so, bring nodes back that are away";
+            let (severity, advice) = match told.lacks_room {
+                true => (
+                    "warning",
+                    "bring nodes back that are away, add a host or a device to each full one, or delete data",
+                ),
+                false => (severity, "it goes on by itself; if it stays so, bring nodes back that are away"),
+            };
             self.add("MOVE_WAITS", severity, &told.device, text, advice);
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::error::ClusterError;
 use crate::host::Host;
-use raft_meta::format::{BANDS_SINCE, REDIRECT_SINCE, RETURNS_SINCE};
+use raft_meta::format::{BANDS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, TURN_BACK_SINCE};
 use raft_meta::{Command, MetaState, NodeState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,12 @@ const ASKED_MIN: u32 = 10;
 /// whether it knows them can be asked no more. Bands are allowed in the same way.
 pub async fn open_early(host: Arc<Host>) {
     let redirect = |view: &MetaState| view.pools.keys().next().map(|&pool| Command::RedirectMove { pool });
+    let turn_back = |view: &MetaState| view.pools.keys().next().map(|&pool| Command::TurnBack { pool });
     futures::join!(
         open(&host, REDIRECT_SINCE, redirect),
         open(&host, BANDS_SINCE, |_| Some(Command::AllowBands)),
         open(&host, RETURNS_SINCE, |_| Some(Command::RememberPositions)),
+        open(&host, TURN_BACK_SINCE, turn_back),
     );
 }
 

@@ -12,6 +12,7 @@ use crate::moves::maps::answers;
 use crate::repair::condition::{Condition, Known};
 use crate::report::NodeReport;
 use crate::words::names;
+use raft_meta::format::TURN_BACK_SINCE;
 use raft_meta::{Command, Consensus, Job, MetaError, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -45,16 +46,12 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
             (epoch, since) = (view.epoch, now);
         }
         let known = |pool: &Pool| (epoch, view.emptied.get(&pool.id).map_or(0, BTreeSet::len));
-        let wanted = |pool: &&Pool| wants_move(&view, pool) && tried.get(&pool.id) != Some(&known(pool));
-        let wanted: Vec<&Pool> = view.pools.values().filter(wanted).collect();
+        let untried = view.pools.values().filter(|pool| tried.get(&pool.id) != Some(&known(pool)));
+        let wanted: Vec<(&Pool, Command)> = untried.filter_map(|pool| Some((pool, next_plan(&view, pool)?))).collect();
         if now.since(since) >= QUIET_FOR {
-            for pool in &wanted {
+            for (pool, plan) in &wanted {
                 tried.insert(pool.id, known(pool));
-                let plan = match pool.next {
-                    None => Command::PlanMove { pool: pool.id, holes_allowed: false },
-                    Some(_) => Command::RedirectMove { pool: pool.id },
-                };
-                match keeper.propose(plan).await {
+                match keeper.propose(plan.clone()).await {
                     Ok(_) => tracing::info!(pool = %pool.name, "data moves to where the cluster's devices want it"),
                     Err(ClusterError::Meta(MetaError::NoAnswer)) => drop(tried.remove(&pool.id)),
                     Err(error) => tracing::warn!(pool = %pool.name, %error, "no move can be planned"),
@@ -63,7 +60,11 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
         }
         let moving = view.pools.values().any(|pool| pool.next.is_some());
         if moving {
-            end_lost(&*keeper, &view).await;
+            let reports = keeper.reports(Arc::clone(&view)).await;
+            end_lost(&*keeper, &view, &reports).await;
+            if now.since(since) >= QUIET_FOR {
+                divert(&*keeper, &view, &reports).await;
+            }
         }
         let changed = applied.changed();
         if moving || !wanted.is_empty() {
@@ -74,13 +75,39 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
     }
 }
 
+/// What brings the data of a pool closer to where its devices want it.
+fn next_plan(view: &MetaState, pool: &Pool) -> Option<Command> {
+    if view.is_paused(Job::Moves) {
+        return None;
+    }
+    if view.version() >= TURN_BACK_SINCE && view.turned_back(pool).is_some() {
+        return Some(Command::TurnBack { pool: pool.id });
+    }
+    wants_move(view, pool).then_some(match pool.next {
+        None => Command::PlanMove { pool: pool.id, holes_allowed: false },
+        Some(_) => Command::RedirectMove { pool: pool.id },
+    })
+}
+
+/// Sends data that is on its way to full devices to those that have none of its pool yet (RFC 0028).
+async fn divert(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
+    if view.is_paused(Job::Moves) || view.version() < TURN_BACK_SINCE {
+        return;
+    }
+    let served = || reports.all().flat_map(|report| &report.devices).filter(|told| !told.failed);
+    let from: BTreeSet<DeviceId> = served().filter(|told| told.is_full()).map(|told| told.id).collect();
+    let to: BTreeSet<DeviceId> = served().filter(|told| !told.is_full()).map(|told| told.id).collect();
+    for pool in view.pools.values().filter(|pool| view.diverted(pool, &from, &to).is_some()) {
+        match keeper.propose(Command::Divert { pool: pool.id, from: from.clone(), to: to.clone() }).await {
+            Ok(_) => tracing::info!(pool = %pool.name, "data that finds no room goes to new devices instead"),
+            Err(error) => tracing::debug!(pool = %pool.name, %error, "not diverted"),
+        }
+    }
+}
+
 /// Whether positions of a pool have their place on a device that is out. Also, unless its data moves already, whether a device
 /// that could hold data has none, or is back after it was set aside.
-#[must_use]
-pub fn wants_move(view: &MetaState, pool: &Pool) -> bool {
-    if view.is_paused(Job::Moves) {
-        return false;
-    }
+fn wants_move(view: &MetaState, pool: &Pool) -> bool {
     let placed: BTreeSet<DeviceId> = pool.places().positions.iter().flatten().flatten().copied().collect();
     let node_of = |device: &DeviceId| view.devices.get(device).and_then(|record| view.node(record.node));
     if placed.iter().any(|device| node_of(device).is_some_and(|node| node.state == NodeState::Joining)) {
@@ -128,7 +155,9 @@ pub fn rebuilt_since(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) -
     for (pool, lost) in lost {
         rebuilds.entry(pool).or_insert((lost, view.epoch));
     }
-    rebuilds.iter().map(|(&pool, (_, epoch))| (pool, *epoch)).collect()
+    // What was found before the last plan says nothing of the present places.
+    let planned = |pool: &PoolId| view.pools.get(pool).map(|pool| pool.map_epoch).unwrap_or_default();
+    rebuilds.iter().map(|(pool, (_, epoch))| (*pool, planned(pool).max(*epoch))).collect()
 }
 
 /// Whether a volume has at `new_places` all parts that belong there. Other parts may be lacking until the next move.
@@ -142,10 +171,9 @@ pub(crate) fn lacks_nothing_at(new_places: &BTreeSet<DeviceId>, condition: &Cond
 
 /// Says for lost devices that they are emptied, once every volume of the pool has what they held elsewhere. Those that nobody serves are taken over to
 /// find out ([`crate::repair::care`]).
-async fn end_lost(keeper: &dyn Keeper, view: &Arc<MetaState>) {
-    let reports = keeper.reports(Arc::clone(view)).await;
+async fn end_lost(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
     let mut known = Known::new(view, reports.all());
-    for (pool, epoch) in rebuilt_since(keeper, view, &reports) {
+    for (pool, epoch) in rebuilt_since(keeper, view, reports) {
         known.since(pool, epoch);
         let Some(pool) = view.pools.get(&pool) else { continue };
         let conditions: Vec<Condition> = view.volumes_in(pool.id).map(|volume| known.condition(volume)).collect();
@@ -153,7 +181,7 @@ async fn end_lost(keeper: &dyn Keeper, view: &Arc<MetaState>) {
             let new_places = view.new_places_of(pool, *device);
             conditions.iter().all(|condition| lacks_nothing_at(&new_places, condition))
         };
-        for device in lost_places(keeper, view, pool, &reports).into_iter().filter(is_rebuilt) {
+        for device in lost_places(keeper, view, pool, reports).into_iter().filter(is_rebuilt) {
             let command = Command::PlaceEmptied { pool: pool.id, map_epoch: pool.map_epoch, device };
             match keeper.propose(command).await {
                 Ok(_) => tracing::info!(pool = %pool.name, %device, "a lost device's data was rebuilt elsewhere"),
@@ -165,14 +193,30 @@ async fn end_lost(keeper: &dyn Keeper, view: &Arc<MetaState>) {
 
 /// How many positions each device has, or is about to have.
 fn positions(view: &MetaState) -> BTreeMap<DeviceId, u64> {
+    count(view.pools.values().flat_map(|pool| &pool.places().positions))
+}
+
+/// The same by the table of each pool in which a device has most: it frees nothing while data moves.
+fn most_positions(view: &MetaState) -> BTreeMap<DeviceId, u64> {
     let mut all = BTreeMap::new();
-    for device in view.pools.values().flat_map(|pool| pool.places().positions.iter().flatten().flatten()) {
-        *all.entry(*device).or_default() += 1;
+    for pool in view.pools.values() {
+        let mut most = count(pool.places().positions.iter());
+        for (device, positions) in view.tables_before(pool).into_iter().flat_map(|table| count(table.positions.iter()))
+        {
+            most.entry(device).and_modify(|most| *most = positions.max(*most)).or_insert(positions);
+        }
+        most.into_iter().for_each(|(device, positions)| *all.entry(device).or_default() += positions);
     }
     all
 }
 
-/// The same with what these devices have placed elsewhere, as far as it fits there.
+fn count<'a>(groups: impl Iterator<Item = &'a Vec<Option<DeviceId>>>) -> BTreeMap<DeviceId, u64> {
+    let mut all = BTreeMap::new();
+    groups.flatten().flatten().for_each(|device| *all.entry(*device).or_default() += 1);
+    all
+}
+
+/// `view` with what these devices have placed elsewhere, as far as it fits there.
 fn without(view: &MetaState, out: &BTreeSet<DeviceId>) -> MetaState {
     let mut after = view.clone();
     for record in after.devices.values_mut().filter(|record| out.contains(&record.id)) {
@@ -241,8 +285,11 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
     let told_positions: u64 = told.keys().map(|&device| at(&before, device)).sum();
     let each = told.values().sum::<u64>().checked_div(told_positions).unwrap_or(0);
     let used = |device| told.get(&device).copied().unwrap_or_else(|| at(&before, device) * each);
+    // A full device has not got what was on its way to it.
+    let mut had = most_positions(view);
+    had.extend(reported().filter(|told| told.is_full()).map(|told| (told.id, at(&before, told.id))));
     let missing = |(&device, &positions): (&DeviceId, &u64)| {
-        let gets = positions.saturating_sub(at(&before, device)) * each;
+        let gets = positions.saturating_sub(at(&had, device)) * each;
         let room = room_bytes(at(&capacities, device), 0);
         // A little is always needed for what is being written.
         if gets == 0 { 0 } else { (used(device) + gets).saturating_sub(room / 20 * 19) }

@@ -325,6 +325,19 @@ mod tests {
     }
 
     #[test]
+    fn a_host_that_dies_again_after_its_rebuild_has_turned_back_needs_no_more_room() {
+        let (mut state, pool) = (cluster(4), PoolId(1));
+        state.apply(&Command::TurnBack { pool }).expect("done");
+        state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
+        let back = Command::SetDeviceState { device: device(2), state: DeviceState::In };
+        for command in [Command::PlanMove { pool, holes_allowed: false }, back, Command::TurnBack { pool }] {
+            state.apply(&command).expect("done");
+        }
+        down(&mut state, 2);
+        assert_eq!(seen(&state, 8 * GIB, &[(2, 700)]).due(&state), [device(2)].into());
+    }
+
+    #[test]
     fn what_a_returned_host_keeps_does_not_hold_up_the_next_rebuild() {
         let (mut state, pool) = (cluster(7), PoolId(1));
         state.apply(&Command::RememberPositions).expect("done");

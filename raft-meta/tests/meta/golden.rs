@@ -549,6 +549,24 @@ fn a_snapshot_of_version_16_and_its_command_are_read_and_still_written_alike() {
 }
 
 #[test]
+fn a_snapshot_of_version_17_and_its_commands_are_read_and_still_written_alike() {
+    let turn_back = Command::TurnBack { pool: PoolId(1) };
+    let commands = [with_two_pools(), vec![turn_back.clone()], absence_commands()].concat();
+    let written = || format::encode_snapshot(&state_after(&commands), commands.len() as u64);
+    let bytes = golden("snapshot-v17.bin", written);
+    assert!(bytes == written(), "the layout of version 17 has changed: make it version 18");
+    assert_eq!(format::decode_snapshot(&bytes).unwrap().0.version(), 17);
+    let written = || format::encode_command(&turn_back);
+    let bytes = golden("turn-back-command-v1.bin", written);
+    assert_eq!(format::decode_command(&bytes, 0).unwrap(), turn_back);
+    assert!(bytes == written(), "commands are encoded differently: make a new version");
+    let divert = Command::Divert { pool: PoolId(1), from: [device(1)].into(), to: [device(2), device(3)].into() };
+    let bytes = golden("divert-command-v1.bin", || format::encode_command(&divert));
+    assert_eq!(format::decode_command(&bytes, 0).unwrap(), divert);
+    assert!(bytes == format::encode_command(&divert), "commands are encoded differently: make a new version");
+}
+
+#[test]
 fn commands_about_reservations_are_read_and_still_written_alike() {
     let written = || reservation_commands().iter().map(format::encode_command).collect::<Vec<_>>();
     let bytes = golden("reservation-commands-v1.bin", || format::encode_frame(1, &written()));
@@ -774,10 +792,10 @@ fn files_of_a_newer_release_are_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(format::decode_log(&bytes), Err(FormatError::Version { file: "meta.log", found: 2, newest: 1 })));
     let mut bytes = snapshot();
-    bytes[8] = 17;
+    bytes[8] = 18;
     let error = format::decode_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 17, newest: 16 }));
-    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 17"));
+    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 18, newest: 17 }));
+    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 18"));
     // A newer command in a log of this version: shown as unreadable, refused when opened.
     let mut newer = format::encode_command(&create_volume("x"));
     newer[0] = 7;

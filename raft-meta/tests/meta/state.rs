@@ -438,6 +438,48 @@ fn a_device_that_was_set_aside_gets_its_former_positions_back() {
 }
 
 #[test]
+fn a_rebuild_turns_back_when_its_device_returns_but_not_without_end() {
+    let pool = PoolId(1);
+    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::TurnBack { pool }]].concat());
+    let before = state.pools[&pool].places().clone();
+    let mut go_and_return = |plan: Command| {
+        state.apply(&Command::SetAside { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
+        state.apply(&plan).unwrap();
+        assert_eq!(state.turned_back(&state.pools[&pool]), None, "it is away");
+        state.apply(&Command::SetDeviceState { device: device(7), state: DeviceState::In }).unwrap();
+        state.apply(&Command::TurnBack { pool }).unwrap();
+        state.check().unwrap();
+        state.clone()
+    };
+    let turned = go_and_return(Command::PlanMove { pool, holes_allowed: false });
+    assert_eq!(*turned.pools[&pool].places(), before);
+    assert!(turned.has_return(pool) && !turned.has_former_positions(pool, device(7)));
+    let left = turned.devices_to_empty(&turned.pools[&pool]);
+    assert_eq!(left, (1..=6).map(device).collect(), "they bring what was written meanwhile");
+    let holds = |state: MetaState| state.pools[&pool].places().holds(device(7));
+    assert_eq!([(); 5].map(|()| holds(go_and_return(Command::RedirectMove { pool }))), [true, true, true, true, false]);
+}
+
+#[test]
+fn what_is_on_its_way_to_a_full_device_goes_to_a_new_one_which_gets_its_share_afterwards() {
+    let (pool, full, new) = (PoolId(1), device(1), device(8));
+    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::TurnBack { pool }]].concat());
+    let positions =
+        |state: &MetaState, device| state.pools[&pool].places().positions_of(device).collect::<BTreeSet<_>>();
+    let own = positions(&state, full);
+    state.apply(&Command::SetAside { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::PlanMove { pool, holes_allowed: false }).unwrap();
+    let coming = &positions(&state, full) - &own;
+    state.apply(&Command::AddDevice { device: new, node: NodeId(1), capacity: 1 << 40 }).unwrap();
+    state.apply(&Command::Divert { pool, from: [full].into(), to: (2..=8).map(device).collect() }).unwrap();
+    state.check().unwrap();
+    assert!(!coming.is_empty());
+    assert_eq!((positions(&state, full), positions(&state, new)), (own, coming));
+    state.apply(&Command::FinishMove { pool }).unwrap();
+    assert!(state.has_former_positions(pool, new), "nobody would plan its share");
+}
+
+#[test]
 fn positions_are_not_remembered_while_older_hosts_may_follow_the_metadata() {
     let (mut state, before) = rebuilt_without_the_seventh(&[]);
     assert!(!state.has_former_positions(PoolId(1), device(7)));

@@ -1,9 +1,9 @@
-//! Hosts that come back after their data was rebuilt on the others (RFC 0026).
+//! Hosts that come back after their data was rebuilt on the others (RFC 0026), or meanwhile (RFC 0028).
 
 use serde_json::{Value, json};
 use xsan_gateway::nbd::proto::command;
 use xsan_tests::damage::Damage;
-use xsan_tests::{Hosts, Random, eventually};
+use xsan_tests::{Hosts, Random, eventually, within};
 
 const MIB: u64 = 1 << 20;
 
@@ -149,4 +149,74 @@ async fn a_drain_that_waits_for_paused_moves_is_a_job() {
     hosts.ok(1, &["node", "drain", "n4", "--no-wait"]);
     let jobs = hosts.ok(1, &["job", "list"]);
     assert_eq!((&jobs[0]["subject"], &jobs[0]["state"]), (&json!("node n4"), &json!("paused")), "{jobs}");
+}
+
+/// What the volume has before a host is lost.
+const BEFORE: u64 = 256 * MIB;
+
+/// While moves are paused, the guest takes all room that the hosts but n4 have.
+async fn fill_up_and_resume(hosts: &Hosts) {
+    let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
+    let mut offset = BEFORE;
+    while within(120, "a write is answered", guest.write(offset, &vec![8; MIB as usize], 0)).await.is_ok() {
+        offset += MIB;
+    }
+    hosts.ok(1, &["job", "resume", "moves"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rebuild_that_lacks_room_turns_back_when_its_host_returns() {
+    let mut hosts = hosts_with_volume("256MiB");
+    fill(&hosts, BEFORE, 7).await;
+    hosts.wait_until_whole(1, 60);
+    let raw_bytes = hosts.status(1)["pools"][0]["raw_bytes"].clone();
+    hosts.kill(4);
+    eventually(90, "n4 is set aside", || match n4(&hosts) {
+        told if told["devices"][0]["state"] != "in" => Ok(()),
+        told => Err(told["rebuild"].to_string()),
+    });
+    // Within the two seconds before the rebuild is planned. On a machine too slow for that it finds room.
+    hosts.ok(1, &["job", "pause", "moves"]);
+    fill_up_and_resume(&hosts).await;
+    eventually(90, "the rebuild is planned", || match hosts.status(1) {
+        now if now["moves"] != json!([]) || n4(&hosts)["rebuild"]["state"] == "done" => Ok(()),
+        now => Err(now["jobs"].to_string()),
+    });
+    hosts.restart(4);
+    eventually(180, "n4 has its share, and no data moves", || match hosts.status(1) {
+        now if now["moves"] == json!([]) && now["pools"][0]["raw_bytes"] == raw_bytes => Ok(()),
+        now => Err(now["jobs"].to_string()),
+    });
+    hosts.kill(3);
+    expect(&hosts, BEFORE, 7).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rebuild_that_lacks_room_says_so_and_goes_on_with_new_disks() {
+    let mut hosts = hosts_with_volume("256MiB");
+    fill(&hosts, BEFORE, 7).await;
+    hosts.wait_until_whole(1, 60);
+    hosts.ok(1, &["job", "pause", "moves"]);
+    hosts.ok(1, &["node", "drain", "n4", "--no-wait"]);
+    hosts.kill(4);
+    fill_up_and_resume(&hosts).await;
+    eventually(120, "the rebuild says why it waits", || match hosts.run(1, &["health"]).stdout {
+        told if told.contains("where there is no room") && told.contains("add a host") => Ok(()),
+        told => Err(told),
+    });
+    for node in 1..=3 {
+        let disk = hosts.dir(node).join("new.img");
+        std::fs::File::create(&disk).and_then(|file| file.set_len(256 * MIB)).expect("a blank file");
+        hosts.ok(node, &["device", "add", &disk.to_string_lossy()]);
+    }
+    eventually(240, "all is whole, and there is room again", || match hosts.status(1) {
+        now if now["volumes"][0]["redundancy"] == "whole"
+            && now["pools"][0]["free_bytes"].as_u64() > Some(64 * MIB) =>
+        {
+            Ok(())
+        }
+        now => Err(format!("{} {}", now["jobs"], now["pools"][0])),
+    });
+    hosts.kill(3);
+    expect(&hosts, BEFORE, 7).await;
 }

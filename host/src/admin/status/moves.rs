@@ -1,6 +1,6 @@
 //! The status of moves and rebuilds: how far they are, and what they wait for.
 
-use super::away::{has_too_few_shards, is_away, names_of_away};
+use super::away::{has_too_few_shards, is_away, names_of_away, names_of_nodes};
 use crate::Facts;
 use crate::admin::api::{EngineStatus, MoveStatus};
 use crate::moves::carry::CarryReport;
@@ -29,7 +29,9 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
             let is_rebuilt = is_away && view.devices.get(&device).is_none_or(|record| record.state == DeviceState::Out);
             let silent = (is_away && !is_rebuilt).then(|| "it does not answer, and is still needed".to_owned());
             let stuck = (is_away && is_stuck).then(|| "too little is left of the rest".to_owned());
-            let no_place = || new_place_is_away(facts, pool, device).filter(|_| is_away && rate == 0);
+            let no_room = new_place_is_full(facts, pool, device);
+            let no_place =
+                || new_place_is_away(facts, pool, device).or(no_room.clone()).filter(|_| is_away && rate == 0);
             let waits_for = carry.waits_for.or(silent).or(stuck).or_else(no_place);
             // What was brought quickly before says nothing of how long it waits.
             let rate = if waits_for.is_some() { 0 } else { rate };
@@ -42,6 +44,7 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
                 rate,
                 eta_seconds: total_bytes.saturating_sub(done_bytes).checked_div(rate),
                 waits_for,
+                lacks_room: no_room.is_some(),
                 is_rebuilt,
                 gives_way: is_away && repairing(facts, pool).any(|engine| engine.repair_gives_way),
             });
@@ -59,6 +62,7 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
             rate: 0,
             eta_seconds: None,
             waits_for: Some(format!("the journal of volume {} is still there", volume.name)),
+            lacks_room: false,
             is_rebuilt: false,
             gives_way: false,
         }));
@@ -72,6 +76,15 @@ fn new_place_is_away(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) ->
     places.retain(|place| is_away(facts, *place));
     (!places.is_empty())
         .then(|| format!("a part is to go where nobody answers: {}", names_of_away(facts, &places).join(", ")))
+}
+
+/// The same for want of room.
+fn new_place_is_full(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> Option<String> {
+    let places = facts.view.new_places_of(pool, device);
+    let told = facts.reports().flat_map(|report| &report.devices).filter(|told| places.contains(&told.id));
+    let full = told.filter(|told| told.is_full());
+    let full = names_of_nodes(facts, &full.map(|told| told.id).collect());
+    (!full.is_empty()).then(|| format!("a part is to go where there is no room: {}", full.join(", ")))
 }
 
 /// Of the volumes of a pool that have an owner.

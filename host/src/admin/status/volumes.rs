@@ -6,7 +6,7 @@ use crate::admin::api::{AddressInfo, VolumeInfo};
 use crate::admin::homes::pool_move;
 use crate::admin::snapshots::SetSchedule;
 use crate::repair::condition::{Condition, Fault, Known};
-use crate::report::{DeviceReport, NodeFacts, is_full};
+use crate::report::{DeviceReport, NodeFacts};
 use crate::serving::addresses::NBD_PORT;
 use crate::serving::schedule::late_by;
 use raft_meta::Schedule;
@@ -46,7 +46,7 @@ fn redundancy(
 
 /// Whether what a device lacks can be filled in now.
 fn takes_parts(known: &Known<'_>, device: DeviceId) -> bool {
-    let has_room = |told: &DeviceReport| !told.lacks_room && !is_full(told.capacity, told.used);
+    let has_room = |told: &DeviceReport| !told.is_full();
     known.is_present(device) && known.device(device).is_some_and(has_room)
 }
 
