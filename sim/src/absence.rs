@@ -140,8 +140,7 @@ impl Planner {
     async fn return_to_stuck_rebuild(&mut self, gone: &Host) -> bool {
         let world = self.world.clone();
         let view = || world.meta.link().view();
-        let is_aside = || view().set_aside.contains(&gone.device());
-        if !self.comes_about("no rebuild begins", is_aside).await {
+        if !self.comes_about("no rebuild begins", || view().set_aside.contains(&gone.device())).await {
             return false;
         }
         world.is_planned(|| world.positions_of(gone).is_empty()).await;
@@ -153,10 +152,9 @@ impl Planner {
         };
         world.fill_disk(full);
         self.start_node(gone).await;
-        if !self.comes_about("a host that has returned is not taken in", || !is_aside()).await {
-            return false;
-        }
-        // Its rebuild may end all the same: cleaners delete what it waits for.
+        // The leader would do it some seconds later. By then cleaners have often deleted what the rebuild waits for.
+        world.set_device(gone, DeviceState::In).await;
+        // It may have ended all the same.
         if !world.is_planned(|| !world.positions_of(gone).is_empty() || !view().is_placed(gone.device())).await {
             world.missing("a rebuild without room does not turn back");
         }

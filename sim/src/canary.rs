@@ -93,8 +93,8 @@ impl Canary {
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
         (Self::PositionsForgotten, 1),
-        (Self::NeverTurnsBack, 1),
-        (Self::DamagedIsAbsent, 5),
+        (Self::NeverTurnsBack, 0x6a),
+        (Self::DamagedIsAbsent, 1),
     ];
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.

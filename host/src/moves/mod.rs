@@ -62,7 +62,7 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
         if moving {
             let reports = keeper.reports(Arc::clone(&view)).await;
             end_lost(&*keeper, &view, &reports).await;
-            if now.since(since) >= QUIET_FOR {
+            if wanted.is_empty() && now.since(since) >= QUIET_FOR {
                 divert(&*keeper, &view, &reports).await;
             }
         }
