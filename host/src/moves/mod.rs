@@ -193,26 +193,28 @@ async fn end_lost(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
 
 /// How many positions each device has, or is about to have.
 fn positions(view: &MetaState) -> BTreeMap<DeviceId, u64> {
-    count(view.pools.values().flat_map(|pool| &pool.places().positions))
-}
-
-/// The same by the table of each pool in which a device has most: it frees nothing while data moves.
-fn most_positions(view: &MetaState) -> BTreeMap<DeviceId, u64> {
     let mut all = BTreeMap::new();
-    for pool in view.pools.values() {
-        let mut most = count(pool.places().positions.iter());
-        for (device, positions) in view.tables_before(pool).into_iter().flat_map(|table| count(table.positions.iter()))
-        {
-            most.entry(device).and_modify(|most| *most = positions.max(*most)).or_insert(positions);
-        }
-        most.into_iter().for_each(|(device, positions)| *all.entry(device).or_default() += positions);
+    for device in view.pools.values().flat_map(|pool| pool.places().positions.iter().flatten().flatten()) {
+        *all.entry(*device).or_default() += 1;
     }
     all
 }
 
-fn count<'a>(groups: impl Iterator<Item = &'a Vec<Option<DeviceId>>>) -> BTreeMap<DeviceId, u64> {
+/// How many positions each device would get back `after` that are on their way from it now. It has not freed them.
+fn coming_back(view: &MetaState, after: &MetaState) -> BTreeMap<DeviceId, u64> {
     let mut all = BTreeMap::new();
-    groups.flatten().flatten().for_each(|device| *all.entry(*device).or_default() += 1);
+    for (pool, after) in view.pools.values().zip(after.pools.values()) {
+        let before = view.tables_before(pool);
+        for (group, (now, then)) in pool.places().positions.iter().zip(&after.places().positions).enumerate() {
+            let changed = now.iter().zip(then).enumerate().filter(|(_, (now, then))| now != then);
+            for (index, device) in changed.filter_map(|(index, (_, then))| Some((index, (*then)?))) {
+                let had_it = before
+                    .iter()
+                    .any(|table| table.positions.get(group).and_then(|group| group.get(index)) == Some(&Some(device)));
+                *all.entry(device).or_default() += u64::from(had_it);
+            }
+        }
+    }
     all
 }
 
@@ -279,17 +281,18 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
     let capacities: BTreeMap<DeviceId, u64> = known.chain(reported().map(|told| (told.id, told.capacity))).collect();
     let told = reported().map(|told| (told.id, told.used));
     let told: BTreeMap<DeviceId, u64> = told.filter(|(device, _)| !keeps_spare_shards(view, *device)).collect();
-    let (before, after) = (positions(view), positions(&without(view, out)));
+    let after = without(view, out);
+    let mut kept = coming_back(view, &after);
+    // A full device has not got what was on its way to it.
+    kept.retain(|device, _| !reported().any(|told| told.id == *device && told.is_full()));
+    let (before, after) = (positions(view), positions(&after));
     let at = |places: &BTreeMap<DeviceId, u64>, device| places.get(&device).copied().unwrap_or(0);
     // Data is spread evenly: what a device holds that says nothing is what others hold for as many positions.
     let told_positions: u64 = told.keys().map(|&device| at(&before, device)).sum();
     let each = told.values().sum::<u64>().checked_div(told_positions).unwrap_or(0);
     let used = |device| told.get(&device).copied().unwrap_or_else(|| at(&before, device) * each);
-    // A full device has not got what was on its way to it.
-    let mut had = most_positions(view);
-    had.extend(reported().filter(|told| told.is_full()).map(|told| (told.id, at(&before, told.id))));
     let missing = |(&device, &positions): (&DeviceId, &u64)| {
-        let gets = positions.saturating_sub(at(&had, device)) * each;
+        let gets = positions.saturating_sub(at(&before, device) + at(&kept, device)) * each;
         let room = room_bytes(at(&capacities, device), 0);
         // A little is always needed for what is being written.
         if gets == 0 { 0 } else { (used(device) + gets).saturating_sub(room / 20 * 19) }
