@@ -119,12 +119,16 @@ impl Planner {
         if has_again * 2 < had {
             world.missing(format!("n{} has {has_again} of its {had} positions again", gone.number));
         }
+        // First: a shard that is carried while its segment is deleted is written anew, and goes with the other strays.
+        if !self.becomes_whole("after a host has returned").await {
+            return false;
+        }
         for (shard, now) in gone.storage.shards() {
             if shards.get(&shard).is_some_and(|before| before.allocation != now.allocation) {
                 world.missing(format!("n{} had {shard} and was sent it again", gone.number));
             }
         }
-        self.becomes_whole("after a host has returned").await
+        true
     }
 
     async fn return_after_rebuild(&mut self, gone: &Host) -> bool {

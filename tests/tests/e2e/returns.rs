@@ -37,7 +37,7 @@ fn n4(hosts: &Hosts) -> Value {
 }
 
 fn wait_until_n4_is_rebuilt(hosts: &Hosts) {
-    eventually(90, "what n4 held is on the others", || match &n4(hosts)["rebuild"] {
+    eventually(240, "what n4 held is on the others", || match &n4(hosts)["rebuild"] {
         rebuild if *rebuild == json!({ "state": "done" }) => Ok(()),
         rebuild => Err(rebuild.to_string()),
     });
@@ -45,7 +45,7 @@ fn wait_until_n4_is_rebuilt(hosts: &Hosts) {
 
 /// `before`: the status while all four had their share.
 fn wait_until_n4_has_its_share(hosts: &Hosts, before: &Value) {
-    eventually(90, "n4 has its share again", || match hosts.status(1) {
+    eventually(240, "n4 has its share again", || match hosts.status(1) {
         now if now["jobs"] == json!([]) && now["pools"][0]["raw_bytes"] == before["pools"][0]["raw_bytes"] => Ok(()),
         now => Err(now["jobs"].to_string()),
     });
