@@ -176,7 +176,7 @@ impl MetaState {
         let Some((next, diverted)) = pool.next.clone().zip(self.diverted(pool, from, to)) else {
             return Ok(Outcome::Done);
         };
-        // What they get is not their share. As former positions it has the next move even that out.
+        // They may have less than their share. The next move is planned for devices with former positions.
         for device in to.iter().filter(|device| diverted.holds(**device) && !next.holds(**device)) {
             self.former_positions
                 .entry(id)

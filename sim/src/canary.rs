@@ -94,7 +94,7 @@ impl Canary {
         (Self::BandLies, 1),
         (Self::PositionsForgotten, 1),
         (Self::NeverTurnsBack, 0x6a),
-        (Self::DamagedIsAbsent, 1),
+        (Self::DamagedIsAbsent, 0x5),
     ];
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.

@@ -128,9 +128,7 @@ pub struct ScrubStarted {
 /// Something that is not as it should be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// What kind, for programs: `NODE_DOWN`, `NODE_SILENT`, `NODE_JOINING`, `DEVICE_MISSING`, `DEVICE_FAILED`, `DEVICE_FULL`, `DEVICE_SMALL`, `NEARFULL`,
-    /// `QUOTA_REACHED`, `JOURNAL_SHORT`, `POSITIONS_MISSING`, `POSITIONS_UNCHECKED`, `MOVE_WAITS`, `POOL_STALLED`, `VOLUME_WAITS`, `VOLUME_UNSERVED`, `VOLUME_LOST`,
-    /// `METADATA_SILENT`, `ADDRESS_FAULT`, `NODE_MAINTENANCE`, `JOB_PAUSED`, `DATA_DAMAGED`.
+    /// What kind, for programs, as `NODE_DOWN`. All are listed in docs/protocol/admin.md.
     pub code: String,
     /// `notice` (nothing is wrong: it passes by itself), `warning` (served, with less redundancy or soon not) or `error` (some I/O waits or
     /// fails).
