@@ -7,7 +7,7 @@ mod memory;
 mod os;
 
 pub use memory::{FaultAt, MemoryDirectory};
-pub use os::{OsDirectory, free_bytes, read_file};
+pub use os::{OsDirectory, free_bytes, read_file, write_file};
 
 use crate::error::EnvError;
 use crate::runtime::BoxFuture;

@@ -289,6 +289,14 @@ pub fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
+/// Writes a small file, and does not flush it: after a crash it may be empty or as it was. It blocks.
+///
+/// # Errors
+/// Those of the operating system.
+pub fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    fs::write(path, bytes).map_err(|source| file_error("write", path, source))
+}
+
 /// Bytes that may still be written to the file system that holds `path`.
 ///
 /// # Errors

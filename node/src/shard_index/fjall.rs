@@ -6,8 +6,9 @@ use crate::format::ShardEntry;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use xsan_env::Env;
-use xsan_env::file::read_file;
+use xsan_env::file::{read_file, write_file};
 use xsan_types::{ShardId, VolumeId};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -18,6 +19,9 @@ const MEMTABLE_BYTES: u64 = 4 << 20;
 const MADE: &str = "made";
 /// Holds a [`LogPosition`]. Earlier releases neither write nor read it.
 const LOG: &str = "log";
+/// How often the index was made stable: a mark, and a file that never says more than the mark did. The engine (fjall 3.1,
+/// `journal/reader.rs`) cuts its journal off at an entry that it cannot read, without an error. The mark is behind the file then.
+const PERSISTED: &str = "persisted";
 
 /// A fjall database in its own directory.
 pub struct FjallIndex {
@@ -25,6 +29,9 @@ pub struct FjallIndex {
     shards: Keyspace,
     marks: Keyspace,
     new: bool,
+    /// See [`PERSISTED`]. Held while the index is made stable.
+    persisted: Mutex<u64>,
+    persisted_file: PathBuf,
 }
 
 fn engine(error: fjall::Error) -> IndexError {
@@ -64,6 +71,11 @@ fn lists_are_whole(directory: &Path) -> IndexResult<bool> {
     Ok(true)
 }
 
+/// None is noted by earlier releases, and a file that was being written may be empty.
+fn count_in(bytes: Option<&[u8]>) -> u64 {
+    bytes.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes)
+}
+
 impl FjallIndex {
     /// Opens or makes the index in `directory`.
     ///
@@ -84,7 +96,12 @@ impl FjallIndex {
         // A mark of its own tells an index that was made just now from one that is empty.
         let marks = database.keyspace("marks", options).map_err(engine)?;
         let new = marks.get(MADE).map_err(engine)?.is_none();
-        Ok(Self { database, shards, marks, new })
+        let persisted = count_in(marks.get(PERSISTED).map_err(engine)?.as_deref());
+        let persisted_file = directory.join(PERSISTED);
+        if persisted < count_in(read_file(&persisted_file).map_err(|error| engine(error.into()))?.as_deref()) {
+            return Err(IndexError::Damaged);
+        }
+        Ok(Self { database, shards, marks, new, persisted: Mutex::new(persisted), persisted_file })
     }
 
     fn range(
@@ -148,7 +165,13 @@ impl ShardIndex for FjallIndex {
     }
 
     fn persist(&self) -> IndexResult<()> {
-        self.database.persist(PersistMode::SyncAll).map_err(engine)
+        let mut persisted = self.persisted.lock().unwrap_or_else(PoisonError::into_inner);
+        *persisted = persisted.saturating_add(1);
+        self.marks.insert(PERSISTED, persisted.to_le_bytes()).map_err(engine)?;
+        self.database.persist(PersistMode::SyncAll).map_err(engine)?;
+        // A file that is behind or empty only notices less.
+        let _ = write_file(&self.persisted_file, &persisted.to_le_bytes());
+        Ok(())
     }
 
     fn is_new(&self) -> bool {
@@ -179,6 +202,7 @@ impl ShardIndex for FjallIndex {
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "a test damages files")]
     use super::*;
+    use xsan_types::{Generation, PgId, SegmentName};
 
     #[test]
     fn the_position_of_the_log_is_kept_as_the_format_says() {
@@ -192,6 +216,36 @@ mod tests {
         assert_eq!(index.log_position().expect("read"), position);
         assert_eq!(index.marks.get("log").expect("read").as_deref(), Some(&[3, 0xac, 2][..]));
         drop(index);
+        std::fs::remove_dir_all(directory).expect("removed");
+    }
+
+    #[test]
+    fn a_flipped_bit_in_the_journal_loses_no_entry_unnoticed() {
+        let directory = std::env::temp_dir().join(format!("xsan-index-journal-{}", std::process::id()));
+        let shard = |number| {
+            let segment = SegmentName { volume: VolumeId(1), generation: Generation(1), number, pg: PgId::default() };
+            ShardId { segment, index: xsan_types::ShardIndex(0) }
+        };
+        let entry = ShardEntry { bytes: 4096, hash: [7; 32], extents: Vec::new(), allocation: 1 };
+        let index = FjallIndex::open_now(&directory).expect("a new index");
+        index.filled().expect("marked");
+        (1..=2).for_each(|number| index.put(shard(number), &entry).expect("put"));
+        index.persist().expect("stable");
+        drop(index);
+        // Opening cuts off what was allocated ahead.
+        drop(FjallIndex::open_now(&directory).expect("sound"));
+        let journal = directory.join("0.jnl");
+        let bytes = std::fs::read(&journal).expect("the journal");
+        assert_eq!(std::fs::read(directory.join("persisted")).expect("the count"), [2, 0, 0, 0, 0, 0, 0, 0]);
+        for at in (0..bytes.len()).step_by(3) {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1 << (at % 8);
+            std::fs::write(&journal, damaged).expect("damaged");
+            if let Ok(Ok(index)) = catch_unwind(|| FjallIndex::open_now(&directory)) {
+                let both = [1, 2].map(|number| (shard(number), entry.clone()));
+                assert_eq!(index.page(None, 3).expect("read"), both, "byte {at}");
+            }
+        }
         std::fs::remove_dir_all(directory).expect("removed");
     }
 
