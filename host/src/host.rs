@@ -48,6 +48,8 @@ use xsan_wire::{Server, ServiceId, Services};
 const CATCH_UP_FOR: Duration = Duration::from_secs(1);
 /// Hosts look after volumes that nobody serves since the release that brought this version of the metadata.
 const CARE_SINCE: u16 = 5;
+/// A busy disk may take seconds for a flush. Guests' requests fail after a minute.
+const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
 /// How long requests of other nodes may take to end at shutdown.
 const STOP_FOR: Duration = Duration::from_secs(5);
 
@@ -333,10 +335,12 @@ impl Host {
         self.addresses.look();
     }
 
-    /// Age of the oldest request to its devices.
+    /// How long a disk has not answered: its probe, or a write that hangs.
     #[must_use]
     pub fn disk_silent_for(&self) -> Duration {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner).silent_for()
+        let write = self.node.oldest_unanswered().map(|began| self.env.now().since(began));
+        let probe = self.probes.lock().unwrap_or_else(PoisonError::into_inner).silent_for();
+        probe.max(write.filter(|age| *age > WRITE_HANGS_AFTER).unwrap_or_default())
     }
 
     /// Proposes a metadata command. Those of newer releases go this way only: they wait until all hosts know them.

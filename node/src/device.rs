@@ -13,6 +13,7 @@ use crate::places::Places;
 use crate::scheduler::{Class, GuestRequest, SLICE_BYTES, Scheduler};
 use crate::shard_index::{IndexResult, LogPosition, ShardIndex};
 use crate::state::{IndexChange, State, map_range};
+use crate::unanswered::Unanswered;
 use futures::stream::FuturesUnordered;
 use futures::{TryFutureExt, TryStreamExt};
 use hashbrown::HashMap;
@@ -111,6 +112,7 @@ pub(crate) struct Device {
     log: AsyncMutex<Log>,
     gate: FlushGate,
     pub(crate) unflushed: Unflushed,
+    pub(crate) unanswered: Unanswered,
     /// How far a flush has covered the log.
     stable: Mutex<LogPosition>,
     failed: AtomicBool,
@@ -227,6 +229,7 @@ impl Device {
             log: AsyncMutex::new(log),
             gate: FlushGate::default(),
             unflushed: Unflushed::default(),
+            unanswered: Unanswered::default(),
             stable: Mutex::new(stable),
             failed: AtomicBool::new(false),
             lacks_room: AtomicBool::new(false),
@@ -328,6 +331,7 @@ impl Device {
     /// The same for a slice of background work, when its turn has come.
     pub(crate) async fn write_slice(self: &Arc<Self>, ranges: &[Extent], data: Vec<Buf>) -> Result<(), NodeError> {
         let _slot = self.scheduler.slot(Class::Put, sum(ranges)).await;
+        let _watch = self.unanswered.watch(self.env.now());
         self.write_as(None, ranges, data).await
     }
 
@@ -416,6 +420,7 @@ impl Device {
     }
 
     async fn write_frame(&self, log: &mut Log, records: &[LogRecord]) -> Result<(), NodeError> {
+        let _watch = self.unanswered.watch(self.env.now());
         count(&self.counters.log_frames, 1);
         count(&self.counters.device_writes, 1);
         let failed = |error: std::io::Error| self.fail("a log write", &error);
@@ -523,6 +528,7 @@ impl Device {
             .flush(async || {
                 count(&self.counters.device_flushes, 1);
                 let began = self.env.now();
+                let _watch = self.unanswered.watch(began);
                 self.unflushed.flush_begins();
                 let flushed = self.disk.flush().await;
                 let ended = self.env.now();

@@ -24,6 +24,7 @@ mod scheduler;
 pub mod shard_index;
 mod shards;
 pub mod state;
+mod unanswered;
 
 pub use counters::NodeCounters;
 pub use error::NodeOpenError;

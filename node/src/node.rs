@@ -253,6 +253,12 @@ impl Node {
         counters
     }
 
+    /// When the oldest flush or long write began that one of its disks has not answered.
+    #[must_use]
+    pub fn oldest_unanswered(&self) -> Option<xsan_env::Moment> {
+        self.all().into_iter().filter_map(|device| device.unanswered.oldest()).min()
+    }
+
     /// Stops taking calls and flushes everything.
     pub async fn close(&self) {
         for device in self.all() {

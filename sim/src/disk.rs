@@ -137,11 +137,11 @@ impl HostStorage {
         count
     }
 
-    /// No request is answered until [`HostStorage::mend`].
-    pub fn hang(&self) {
+    /// No request of this kind is answered until [`HostStorage::mend`].
+    pub fn hang(&self, operation: Operation) {
         let disk = self.held().disk.clone();
         // More than callers send before they wait.
-        (1..=4096).for_each(|nth| disk.fault_nth(Operation::Any, nth, Fault::Stall));
+        (1..=4096).for_each(|nth| disk.fault_nth(operation, nth, Fault::Stall));
     }
 
     /// The file system below the disk is full until [`HostStorage::mend`]. Its log has its room from the start.

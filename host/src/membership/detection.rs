@@ -20,7 +20,7 @@ const PROPOSAL_FOR: Duration = Duration::from_millis(500);
 /// What a node says of itself, one way. Bodies of this service are JSON: fields are added, never changed. (But what was read is bytes.)
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// Age of the oldest request to its devices, in milliseconds.
+    /// How long one of its disks has not answered, in milliseconds.
     pub disk_silent_millis: u64,
     /// Nodes it cannot reach.
     pub unreachable: Vec<NodeId>,

@@ -5,10 +5,12 @@ use super::guest::{Guest, Seat};
 use super::machine::Machine;
 use crate::executor::Dice;
 use crate::world::Tally;
+use raft_meta::NodeState;
 use raft_meta::format::REDIRECT_SINCE;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use xsan_env::memory::Operation;
 use xsan_env::net::Stream;
 use xsan_gateway::client::Client;
 use xsan_host::Cluster;
@@ -153,8 +155,12 @@ impl Story {
     /// That of a guest's own host: it has a member of the guest's journal. A take-over meanwhile must not wait for it either.
     async fn disk_hangs(&mut self) -> &'static str {
         let (machine, away) = (self.seat().home(), self.some_time().await);
-        self.note(|| format!("the disk of {} hangs, for {away:?} and until all guests go on", machine.name()));
-        machine.storage.hang();
+        // By a copy of the dice: seeds that were found before mean what they meant.
+        let what = if self.dice.clone().chance(400) { Operation::Write } else { Operation::Any };
+        self.note(|| {
+            format!("the disk of {} hangs ({what:?}), for {away:?} and until all guests go on", machine.name())
+        });
+        machine.storage.hang(what);
         self.fleet.env.sleep(away).await;
         self.all_go_on("while a disk hangs").await;
         let env = self.fleet.env.clone();
@@ -162,8 +168,25 @@ impl Story {
             self.fleet.executor.fail("a volume is not moved while a disk hangs".to_owned());
         }
         self.all_go_on("after a move while a disk hangs").await;
+        self.is_called_down(&machine).await;
         machine.storage.mend();
         "after a disk hung"
+    }
+
+    /// Else what its disk holds would never be rebuilt.
+    async fn is_called_down(&self, machine: &Machine) {
+        let is_down = || {
+            let view = self.fleet.any().map(|daemon| daemon.host.view());
+            view.is_some_and(|view| view.node_named(&machine.name()).is_some_and(|node| node.state == NodeState::Down))
+        };
+        let waiting = async {
+            while !is_down() {
+                self.fleet.env.sleep(LOOK_EVERY).await;
+            }
+        };
+        if self.fleet.env.timeout(GOES_ON_WITHIN, waiting).await.is_none() {
+            self.fleet.executor.fail(format!("{} is not called down though its disk hangs", machine.name()));
+        }
     }
 
     /// By somebody who does not use it there.
