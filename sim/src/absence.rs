@@ -8,6 +8,7 @@ use raft_meta::Consensus;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_host::moves::carry::place;
+use xsan_host::report::{DeviceReport, NodeReport};
 use xsan_placement::{DeviceState, Position};
 use xsan_types::PoolId;
 
@@ -50,6 +51,17 @@ impl World {
         self.env.timeout(PLANNED_MAX, planned).await.is_some()
     }
 
+    /// Whether a host says in time that its disk is full.
+    async fn is_told_full(&self, host: &Host) -> bool {
+        let Some(running) = host.running() else { return false };
+        let told = async {
+            while !NodeReport::of_storage(&running.node).await.devices.iter().any(DeviceReport::is_full) {
+                self.env.sleep(Duration::from_millis(10)).await;
+            }
+        };
+        self.env.timeout(PLANNED_MAX, told).await.is_some()
+    }
+
     fn positions_of(&self, host: &Host) -> BTreeSet<(PoolId, Position)> {
         let view = self.meta.link().view();
         let of_pools =
@@ -71,6 +83,13 @@ impl Planner {
         let emptied = self.send_data_to(host).await;
         self.note(&format!("n{} dies and does not come back", gone.number));
         world.stop_node(gone, false);
+        // By a copy of the dice: seeds that were found before mean what they meant.
+        let new = emptied.filter(|_| self.dice.clone().word() % 2 == 0);
+        if let Some(new) = new
+            && !self.relieve_stuck_rebuild(gone, &world.hosts[new]).await
+        {
+            return false;
+        }
         if !self.rebuilds(gone).await {
             return false;
         }
@@ -140,21 +159,48 @@ impl Planner {
         self.comes_about("a host that has returned has no share", || world.is_spread()).await
     }
 
-    /// The disk to which most of its data is to go has no room.
-    async fn return_to_stuck_rebuild(&mut self, gone: &Host) -> bool {
+    /// Waits for the rebuild of a host, and leaves no room on the disk to which most of its data is to go. Answers that one's host.
+    async fn hold_up_rebuild(&mut self, gone: &Host) -> Option<usize> {
         let world = self.world.clone();
         let view = || world.meta.link().view();
         if !self.comes_about("no rebuild begins", || view().set_aside.contains(&gone.device())).await {
-            return false;
+            return None;
         }
         world.is_planned(|| world.positions_of(gone).is_empty()).await;
         let shards = gone.storage.shards().into_keys();
         let places: Vec<_> = shards.filter_map(|shard| place(&view(), shard.segment.pg, shard.index)).collect();
-        let gets = |host: &&Host| places.iter().filter(|place| **place == host.device()).count();
-        let Some(full) = world.hosts.iter().filter(|host| host.number != gone.number).max_by_key(gets) else {
-            return false;
+        let gets = |host: &usize| places.iter().filter(|place| **place == world.hosts[*host].device()).count();
+        let full = (0..world.hosts.len()).filter(|host| world.hosts[*host].number != gone.number).max_by_key(gets)?;
+        world.fill_disk(&world.hosts[full]);
+        Some(full)
+    }
+
+    /// `new` has no positions. It is taken in while a rebuild lacks room, and gets what finds none.
+    async fn relieve_stuck_rebuild(&mut self, gone: &Host, new: &Host) -> bool {
+        let world = self.world.clone();
+        let Some(full) = self.hold_up_rebuild(gone).await.map(|full| &world.hosts[full]) else { return false };
+        world.set_device(new, DeviceState::In).await;
+        let (from, to) = ([full.device()].into(), [new.device()].into());
+        let can_be_diverted = || {
+            let view = world.meta.link().view();
+            view.pools.values().any(|pool| view.diverted(pool, &from, &to).is_some())
         };
-        world.fill_disk(full);
+        for _ in 0..PLANNED_MAX.as_secs() {
+            // A disk is known to be full when a write has failed there.
+            if !can_be_diverted() || !world.is_told_full(full).await {
+                world.mend_disk(full);
+                return true;
+            }
+            world.env.sleep(Duration::from_secs(1)).await;
+        }
+        world.missing("a rebuild without room is not diverted");
+        false
+    }
+
+    async fn return_to_stuck_rebuild(&mut self, gone: &Host) -> bool {
+        let world = self.world.clone();
+        let view = || world.meta.link().view();
+        let Some(full) = self.hold_up_rebuild(gone).await.map(|full| &world.hosts[full]) else { return false };
         self.start_node(gone).await;
         // The leader would do it some seconds later. By then cleaners have often deleted what the rebuild waits for.
         world.set_device(gone, DeviceState::In).await;
@@ -190,10 +236,9 @@ impl Planner {
     /// Another host is emptied, if two can be done without, and some of its data is on its way to `host`.
     async fn send_data_to(&mut self, host: usize) -> Option<usize> {
         let world = self.world.clone();
-        let widest = world.shape.pools.iter().map(|scheme| scheme.width()).max().unwrap_or(0);
         // By a copy of the dice: seeds that were found before mean what they meant.
         let mut dice = self.dice.clone();
-        if widest + 2 > world.hosts.len() || dice.chance(300) {
+        if !world.shape.can_spare_two() || dice.chance(300) {
             return None;
         }
         let emptied = (host + 1 + dice.below(world.hosts.len() as u64 - 1) as usize) % world.hosts.len();

@@ -66,13 +66,15 @@ pub enum Canary {
     PositionsForgotten,
     /// RFC 0028: a rebuild goes on though its device has returned.
     NeverTurnsBack,
+    /// RFC 0028: data stays on its way to a full device though a new one has room.
+    NeverDiverts,
     /// P11: a shard with a wrong block is taken for one that is not there, so nothing is salvaged.
     DamagedIsAbsent,
 }
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 22] = [
+    pub const SEEN: [(Self, u64); 23] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 0xa),
         (Self::CopyLies, 4),
@@ -94,6 +96,7 @@ impl Canary {
         (Self::BandLies, 1),
         (Self::PositionsForgotten, 1),
         (Self::NeverTurnsBack, 0x6a),
+        (Self::NeverDiverts, 1),
         (Self::DamagedIsAbsent, 0x5),
     ];
 
@@ -113,6 +116,8 @@ impl Canary {
     pub fn matters_in(self, shape: &Shape) -> bool {
         match self {
             Self::RebuiltLies | Self::PositionsForgotten | Self::NeverTurnsBack => shape.rebuild_after.is_some(),
+            // Guests soon overwrite what the rebuild of their own volumes waits for.
+            Self::NeverDiverts => shape.rebuild_after.is_some() && shape.can_spare_two() && !shape.idle.is_empty(),
             Self::DamagedIsAbsent => shape.scrub_every.is_some(),
             _ => true,
         }
@@ -126,6 +131,7 @@ impl Canary {
                 ["positions again", "sent it again"].iter().any(|sign| failure.what.contains(sign))
             }
             Self::NeverTurnsBack => failure.what.contains("does not turn back"),
+            Self::NeverDiverts => failure.what.contains("is not diverted"),
             Self::DamagedIsAbsent => failure.what.contains("is not mended"),
             _ => failure.is_of_data(),
         }

@@ -36,6 +36,9 @@ impl Keeper for Replica {
         &self.memory
     }
     fn propose(&self, command: Command) -> Done<'_, Outcome> {
+        if self.world.canary == Canary::NeverDiverts && matches!(command, Command::Divert { .. }) {
+            return Box::pin(std::future::ready(Ok(Outcome::Done)));
+        }
         Box::pin(self.group.propose(command).map(|answer| Ok(answer?)))
     }
     fn reports(&self, _view: Arc<MetaState>) -> BoxFuture<'_, Reports> {

@@ -147,6 +147,12 @@ impl Shape {
         self.pools.iter().all(|scheme| (scheme.width() as u64) < self.hosts)
     }
 
+    /// Whether the pools fit on the others when two hosts hold nothing.
+    #[must_use]
+    pub fn can_spare_two(&self) -> bool {
+        self.pools.iter().all(|scheme| scheme.width() as u64 + 2 <= self.hosts)
+    }
+
     /// Hosts that may be lost at once so that every volume must still be there.
     #[must_use]
     pub fn tolerates(&self) -> usize {

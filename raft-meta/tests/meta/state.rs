@@ -480,6 +480,24 @@ fn what_is_on_its_way_to_a_full_device_goes_to_a_new_one_which_gets_its_share_af
 }
 
 #[test]
+fn a_move_is_diverted_eight_times_at_most() {
+    let pool = PoolId(1);
+    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::TurnBack { pool }]].concat());
+    state.apply(&Command::SetAside { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::PlanMove { pool, holes_allowed: false }).unwrap();
+    let mut relieves = |new| {
+        // One for each of the six hosts in turn. Small ones: each takes little, and leaves some for the next.
+        let node = NodeId(new % 6 + 1);
+        state.apply(&Command::AddDevice { device: device(new), node, capacity: 1 << 30 }).unwrap();
+        let (from, to) = ((1..=6).map(device).collect(), [device(new)].into());
+        state.apply(&Command::Divert { pool, from, to }).unwrap();
+        state.check().unwrap();
+        state.pools[&pool].places().holds(device(new))
+    };
+    assert_eq!((8..=17).filter(|new| relieves(*new)).collect::<Vec<_>>(), (8..=15).collect::<Vec<_>>());
+}
+
+#[test]
 fn positions_are_not_remembered_while_older_hosts_may_follow_the_metadata() {
     let (mut state, before) = rebuilt_without_the_seventh(&[]);
     assert!(!state.has_former_positions(PoolId(1), device(7)));
