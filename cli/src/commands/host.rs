@@ -4,7 +4,7 @@ use super::address::{own_address, with_port};
 use super::arguments::size;
 use super::serve::{Signals, Sockets};
 use super::service::Manager;
-use super::{Failure, Output, log, output};
+use super::{Failure, Output, fetch, log, output, warn_of};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde::Serialize;
@@ -213,13 +213,25 @@ pub(super) async fn join(args: JoinArgs, output: Output) -> Result<(), Failure> 
     let peers: Vec<String> = args.peer.iter().map(|peer| with_port(peer)).collect();
     let place = args.node.place(peers.first().map(String::as_str))?;
     join::join(&env, &place, &args.token.0, &peers, args.replace).await?;
+    let name = &place.settings.name;
     if !args.node.no_start {
         start_daemon(&env, &place).await?;
+        warn_of_inheritance(&Client::new(env.clone(), place.dir.join("admin.sock")), name).await;
     }
-    let name = &place.settings.name;
     let text = format!("{name} is a node of the cluster{}", own_file(&place));
     output::done(output, &Joined { node: name, token: None }, &text);
     Ok(())
+}
+
+/// A host that replaces another one has its share of the data, and its drain.
+async fn warn_of_inheritance(client: &Client, name: &str) {
+    warn_of(client, "DEVICE_SMALL", name).await;
+    let nodes = fetch(client).await.map(|status| status.nodes).unwrap_or_default();
+    if nodes.iter().any(|node| node.name == name && node.state == "draining") {
+        output::remark(&format!(
+            "warning: {name} is drained, as the host was that it replaces\n  if it is to hold data: `xsan node drain {name} --cancel`"
+        ));
+    }
 }
 
 /// What a host should know that was given no disk.

@@ -1,7 +1,7 @@
 //! `xsan job` and `xsan scrub`: what the cluster does beside serving guests.
 
 use super::output::line;
-use super::{Failure, Output, fetch, output};
+use super::{Failure, Output, fetch, output, warn_of};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use hyper::Method;
@@ -99,6 +99,7 @@ pub(super) async fn scrub(client: &Client, command: ScrubCommand, output: Output
     match command {
         ScrubCommand::Start => {
             let started: ScrubStarted = client.call(Method::POST, "/v1/scrub", &Done {}).await?;
+            warn_of(client, "JOB_PAUSED", "scrub").await;
             let silent = match started.silent.is_empty() {
                 true => String::new(),
                 false => format!("; not by {}: away, or of an older release", started.silent.join(", ")),

@@ -575,6 +575,14 @@ async fn fetch(client: &Client) -> Result<ClusterStatus, Failure> {
     Ok(client.call(Method::GET, "/v1/status", &Done {}).await?)
 }
 
+/// Tells on stderr what `xsan health` has against the command that was just given. That is done either way.
+async fn warn_of(client: &Client, code: &str, subject: &str) {
+    let problems = fetch(client).await.map(|status| status.problems).unwrap_or_default();
+    for problem in problems.iter().filter(|problem| problem.code == code && problem.subject == subject) {
+        output::remark(&format!("warning: {}\n  {}", problem.message, problem.advice));
+    }
+}
+
 async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let status = fetch(client).await?;
     match output {

@@ -1,6 +1,6 @@
 //! `xsan node drain` and `xsan device add|remove|replace`: data that moves, watched until it is there.
 
-use super::{DeviceCommand, Failure, Output, fetch, output, volume};
+use super::{DeviceCommand, Failure, Output, fetch, output, volume, warn_of};
 use hyper::Method;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -23,6 +23,7 @@ pub(super) async fn drain(
 ) -> Result<(), Failure> {
     let path = format!("/v1/nodes/{name}/drain");
     let done: Done = client.call(Method::POST, &path, &DrainNode { cancel }).await?;
+    warn_of(client, "JOB_PAUSED", "moves").await;
     if cancel {
         output::done(
             output,
@@ -63,6 +64,7 @@ fn emptied(status: &ClusterStatus, name: &str) -> String {
 }
 
 pub(super) async fn device(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {
+    warn_of(client, "JOB_PAUSED", "moves").await;
     match command {
         DeviceCommand::List => unreachable!("done before"),
         DeviceCommand::Add { path } => {

@@ -93,7 +93,7 @@ pub struct MoveStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobStatus {
-    /// `move`, `rebuild` (of what is away), `repair` (of what a volume misses) or `scrub`.
+    /// `move`, `rebuild` (of what is away), `check` (whether a volume misses something), `repair` (of that) or `scrub`.
     pub job: String,
     /// What it is about.
     pub subject: String,

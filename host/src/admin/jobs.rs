@@ -34,7 +34,14 @@ pub fn all(
     let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
     let changes = volumes.iter().filter_map(super::homes::job).chain(volumes.iter().filter_map(flatten));
     let changes = changes.chain(tiers.iter().filter_map(|tier| recall(tier, volumes)));
-    moves.chain(rebuilds).chain(drains).chain(changes).chain(repairs(volumes)).chain(scrubs).collect()
+    moves
+        .chain(rebuilds)
+        .chain(drains)
+        .chain(changes)
+        .chain(repairs(volumes))
+        .chain(check(volumes))
+        .chain(scrubs)
+        .collect()
 }
 
 fn moving(told: &MoveStatus) -> JobStatus {
@@ -140,6 +147,19 @@ fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
         jobs.push(job(format!("volume {}", names(&uncounted)), "how many parts are missing is not known".into()));
     }
     jobs
+}
+
+/// Whoever watches jobs must not take the time before a repair for its end.
+fn check(volumes: &[VolumeInfo]) -> Option<JobStatus> {
+    let unchecked = volumes.iter().filter(|volume| volume.redundancy == "unchecked");
+    let unchecked: Vec<&str> = unchecked.map(|volume| volume.name.as_str()).collect();
+    (!unchecked.is_empty()).then(|| JobStatus {
+        job: "check".into(),
+        subject: format!("volume {}", names(&unchecked)),
+        state: "runs".into(),
+        reason: Some("whether every host has its parts".into()),
+        ..JobStatus::default()
+    })
 }
 
 fn scrub(node: &NodeStatus) -> Option<JobStatus> {

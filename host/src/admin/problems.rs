@@ -99,6 +99,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     // While garbage makes room, a full device is nobody's concern.
     if seen.filling.iter().any(Filling::is_nearly_full) {
         found.full_devices(seen.nodes, &more_space(seen.filling));
+        found.drained(seen.nodes);
     }
     found.nearly_full(seen.filling);
     found.quotas(seen.volumes);
@@ -368,7 +369,8 @@ impl Found {
         for small in gets_data.filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
             let (id, has, had) = (&small.id, format_bytes(small.capacity), format_bytes(small.weight));
             let text = format!(
-                "device {id} of node {name} has {has}, and the share of the {had} that it replaces: it is full before the others"
+                "device {id} of node {name} has {has}, and the share of the {had} that it replaces: it is full before the others, and \
+                 data has less redundancy from then on"
             );
             let advice =
                 format!("on {name}: `xsan device replace {id} PATH`; or enlarge its disk and restart the daemon");
@@ -386,6 +388,15 @@ impl Found {
             _ => (format!("devices of {} nodes ({}) are full", full.len(), names(&full)), "devices"),
         };
         self.warn("DEVICE_FULL", subject, format!("{who}: new data goes elsewhere, or waits"), advice);
+    }
+
+    /// Room that is there and not used. A host that replaces a drained one is drained without anybody's word.
+    fn drained(&mut self, nodes: &[NodeStatus]) {
+        let is_spare = |node: &&NodeStatus| serves(node) && node.state == "draining" && is_drained(node);
+        for NodeStatus { name, .. } in nodes.iter().filter(is_spare) {
+            let text = format!("node {name} is drained and takes no data, though room is short");
+            self.warn("NODE_DRAINED", name, text, format!("if it is to stay: `xsan node drain {name} --cancel`"));
+        }
     }
 
     fn nearly_full(&mut self, pools: &[Filling<'_>]) {

@@ -528,7 +528,7 @@ async fn drain_node(
     let node = find_node(&admin, &name)?;
     let devices: BTreeSet<DeviceId> = admin.cluster.view().devices_of(node).map(|device| device.id).collect();
     if !request.cancel {
-        moves::check_without(&admin.cluster.facts().await, &devices)?;
+        moves::room::check_without(&admin.cluster.facts().await, &devices)?;
     }
     let state = if request.cancel { DeviceState::In } else { DeviceState::Out };
     for device in devices {
@@ -572,7 +572,7 @@ async fn add_device(State(admin): State<Admin>, Json(request): Json<AddDevice>) 
         return Err(ClusterError::Invalid(text).into());
     }
     if let Some(replaced) = replaced {
-        moves::check_without(&admin.cluster.facts().await, &BTreeSet::from([replaced]))?;
+        moves::room::check_without(&admin.cluster.facts().await, &BTreeSet::from([replaced]))?;
         admin.cluster.propose(Command::SetDeviceState { device: replaced, state: DeviceState::Out }).await?;
     }
     Ok(Json(AddedDevice { device: device.to_string() }))
@@ -599,10 +599,10 @@ async fn remove_device(
             let text = format!("device {device} is served by its node: remove it without `lost`");
             return Err(ClusterError::Invalid(text).into());
         }
-        moves::check_without(&facts, &BTreeSet::from([device]))?;
+        moves::room::check_without(&facts, &BTreeSet::from([device]))?;
         admin.cluster.propose(Command::LoseDevice { device }).await?;
     } else if !is_out || facts.view.set_aside.contains(&device) {
-        moves::check_without(&facts, &BTreeSet::from([device]))?;
+        moves::room::check_without(&facts, &BTreeSet::from([device]))?;
         admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
     }
     Ok(Json(RemovedDevice::Leaving))

@@ -3,7 +3,7 @@
 use crate::admin::api::Rebuild;
 use crate::keeper::{Keeper, Reports};
 use crate::moves::maps::answers;
-use crate::moves::{check_room, misfit};
+use crate::moves::room::{check_room, misfit};
 use crate::report::NodeReport;
 use raft_meta::{Command, Consensus, Job, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,10 +2,10 @@
 
 use crate::Facts;
 use crate::admin::api::Outlook;
-use crate::moves::{check_without, maps::answers};
+use crate::moves::{maps::answers, room::check_without};
 use crate::repair::condition::{Condition, Known};
 use crate::report::{MetadataRole, NodeFacts};
-use raft_meta::{Pool, Volume};
+use raft_meta::{MetaState, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_types::{DeviceId, NodeId};
 
@@ -16,21 +16,20 @@ pub fn most_of_a_group(pool: &Pool, devices: &BTreeSet<DeviceId>) -> usize {
     groups.map(|group| group.iter().flatten().filter(|device| devices.contains(device)).count()).max().unwrap_or(0)
 }
 
-/// Devices that cannot be counted on for a pool: these, and those that lack parts of its volumes or have damaged ones.
+/// How many parts of one segment of a pool are missing at worst without these devices: surely, and possibly. A device that lacks
+/// anything counts as lost until it has it.
 #[must_use]
-pub fn lacking<'a>(
-    known: &Known<'_>,
-    volumes: impl IntoIterator<Item = &'a Volume>,
-    lost: &BTreeSet<DeviceId>,
-) -> BTreeSet<DeviceId> {
-    let mut all = lost.clone();
-    for volume in volumes {
+pub fn parts_missing(view: &MetaState, known: &Known<'_>, pool: &Pool, lost: &BTreeSet<DeviceId>) -> (usize, usize) {
+    let (mut lacking, mut gone) = (BTreeSet::new(), lost.clone());
+    for volume in view.volumes_in(pool.id) {
         if let Condition::Lacks(devices) = known.condition(volume) {
-            all.extend(devices);
+            lacking.extend(devices);
         }
-        all.extend(known.damaged(volume));
+        gone.extend(known.damaged(volume));
     }
-    all
+    // Devices that a rebuild fills lack those parts. It is not known whether they lack others, too.
+    let filled: BTreeSet<DeviceId> = lost.iter().flat_map(|device| view.new_places_of(pool, *device)).collect();
+    (most_of_a_group(pool, &(&gone | &(&lacking - &filled))), most_of_a_group(pool, &(&gone | &lacking)))
 }
 
 fn is_there(node: &NodeFacts) -> bool {
@@ -55,7 +54,9 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         leaving.iter().map(|node| format!("node {} is in maintenance, and counts as away", node.name)).collect();
     for pool in view.pools.values() {
         let volumes: Vec<&Volume> = view.volumes_in(pool.id).collect();
-        fatal.extend(pool_ends(pool, &volumes, &known, &devices));
+        // While data moves more may be missing: that is told below.
+        let (missing, _) = parts_missing(view, &known, pool, &devices);
+        fatal.extend(pool_ends(pool, &volumes, missing, &devices));
         if pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) && !volumes.is_empty()
         {
             // RFC 0013: no copy may take the place of what has more redundancy.
@@ -82,8 +83,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
 }
 
 /// Why not everything of a pool would be served.
-fn pool_ends(pool: &Pool, volumes: &[&Volume], known: &Known<'_>, devices: &BTreeSet<DeviceId>) -> Vec<String> {
-    let missing = most_of_a_group(pool, &lacking(known, volumes.iter().copied(), devices));
+fn pool_ends(pool: &Pool, volumes: &[&Volume], missing: usize, devices: &BTreeSet<DeviceId>) -> Vec<String> {
     let (name, tolerates, count) = (&pool.name, pool.scheme.tolerates(), volumes.len());
     if count > 0 && missing > tolerates {
         return vec![format!(

@@ -146,7 +146,8 @@ async fn damage_that_a_rebuild_meets_is_told_and_mended_when_the_lost_host_retur
 async fn a_drain_that_waits_for_paused_moves_is_a_job() {
     let hosts = hosts_with_volume("256MiB");
     hosts.ok(1, &["job", "pause", "moves"]);
-    hosts.ok(1, &["node", "drain", "n4", "--no-wait"]);
+    let drain = hosts.run(1, &["node", "drain", "n4", "--no-wait"]);
+    assert!(drain.code == 0 && drain.stderr.contains("xsan job resume moves"), "{drain:?}");
     let jobs = hosts.ok(1, &["job", "list"]);
     assert_eq!((&jobs[0]["subject"], &jobs[0]["state"]), (&json!("node n4"), &json!("paused")), "{jobs}");
 }
@@ -189,6 +190,18 @@ async fn a_rebuild_that_lacks_room_turns_back_when_its_host_returns() {
     });
     hosts.kill(3);
     expect(&hosts, BEFORE, 7).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drained_host_is_named_when_room_is_short() {
+    let hosts = hosts_with_volume("256MiB");
+    hosts.ok(1, &["node", "drain", "n4"]);
+    assert!(!hosts.run(1, &["health"]).stdout.contains("NODE_DRAINED"));
+    fill(&hosts, 400 * MIB, 7).await;
+    eventually(60, "health names it", || match hosts.run(1, &["health"]).stdout {
+        told if told.contains("xsan node drain n4 --cancel") => Ok(()),
+        told => Err(told),
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

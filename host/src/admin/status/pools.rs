@@ -5,7 +5,7 @@ use crate::Facts;
 use crate::admin::api::{PoolRoom, PoolStatus, VolumeInfo};
 use crate::admin::problems::Filling;
 use crate::repair::condition::{Condition, Known};
-use crate::repair::what_if::{lacking, most_of_a_group};
+use crate::repair::what_if::{most_of_a_group, parts_missing};
 use crate::storage::room::Room;
 use std::collections::BTreeSet;
 use xsan_types::DeviceId;
@@ -88,14 +88,8 @@ fn survives(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool, away: &BTr
     if view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume)) {
         return Some(0);
     }
-    let without = |devices: &BTreeSet<DeviceId>| pool.scheme.tolerates().saturating_sub(most_of_a_group(pool, devices));
-    // Who lacks anything counts as lost until it has it.
-    let lacking = lacking(known, view.volumes_in(pool.id), away);
-    // Devices that a rebuild fills lack those parts. It is not known whether they lack others, too.
-    let filled: BTreeSet<DeviceId> = away.iter().flat_map(|device| view.new_places_of(pool, *device)).collect();
-    let damaged = view.volumes_in(pool.id).flat_map(|volume| known.damaged(volume));
-    let sure = lacking.difference(&filled).chain(away).copied().chain(damaged).collect();
-    let (least, most) = (without(&lacking), without(&sure));
+    let (surely, possibly) = parts_missing(view, known, pool, away);
+    let [most, least] = [surely, possibly].map(|missing| pool.scheme.tolerates().saturating_sub(missing));
     let mut named = view.volumes_in(pool.id).filter(|volume| !view.is_trashed(volume.id));
     let is_checked = named.all(|volume| known.condition(volume) != Condition::Unchecked);
     (most == 0 || is_checked && least == most).then_some(least)

@@ -6,7 +6,7 @@ use crate::admin::api::{AddressInfo, VolumeInfo};
 use crate::admin::homes::pool_move;
 use crate::admin::snapshots::SetSchedule;
 use crate::repair::condition::{Condition, Fault, Known};
-use crate::report::{DeviceReport, NodeFacts};
+use crate::report::NodeFacts;
 use crate::serving::addresses::NBD_PORT;
 use crate::serving::schedule::late_by;
 use raft_meta::Schedule;
@@ -23,13 +23,8 @@ fn redundancy(
     condition: &Condition,
     away: Away,
     damaged: BTreeSet<DeviceId>,
-    takes_parts: impl Fn(DeviceId) -> bool,
+    intake: impl Fn(DeviceId) -> Intake,
 ) -> (&'static str, BTreeSet<DeviceId>) {
-    // Until its owner has asked who lacks the parts, they are taken for those of the devices that are away.
-    let is_mending = |lacks: &BTreeSet<DeviceId>| match lacks.is_empty() {
-        true => away.devices.is_empty(),
-        false => lacks.iter().copied().any(takes_parts),
-    };
     match condition {
         Condition::Blank => ("empty", BTreeSet::new()),
         Condition::Closed(fault) if fault.is_lost => ("lost", BTreeSet::new()),
@@ -39,15 +34,34 @@ fn redundancy(
         Condition::Unchecked => ("unchecked", BTreeSet::new()),
         Condition::Whole if away.devices.is_empty() => ("whole", BTreeSet::new()),
         Condition::Whole => ("lacking", away.devices),
-        Condition::Lacks(lacks) if is_mending(lacks) => ("mending", lacks.clone()),
-        Condition::Lacks(lacks) => ("lacking", lacks | &away.devices),
+        Condition::Lacks(lacks) => {
+            let those =
+                |wanted| lacks.iter().copied().filter(|device| intake(*device) == wanted).collect::<BTreeSet<_>>();
+            let (filled, gone) = (those(Intake::Open), &those(Intake::Gone) | &away.devices);
+            // Until its owner has asked who lacks the parts, they are taken for those of the devices that are away.
+            if !filled.is_empty() || lacks.is_empty() && gone.is_empty() {
+                return ("mending", filled);
+            }
+            // A rebuild that lacks room leaves parts missing on all hosts. Naming them would read like a loss.
+            ("lacking", if gone.is_empty() { those(Intake::Full) } else { gone })
+        }
     }
 }
 
 /// Whether what a device lacks can be filled in now.
-fn takes_parts(known: &Known<'_>, device: DeviceId) -> bool {
-    let has_room = |told: &DeviceReport| !told.is_full();
-    known.is_present(device) && known.device(device).is_some_and(has_room)
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Intake {
+    Open,
+    Full,
+    Gone,
+}
+
+fn intake(known: &Known<'_>, device: DeviceId) -> Intake {
+    match known.device(device).filter(|_| known.is_present(device)) {
+        Some(told) if told.is_full() => Intake::Full,
+        Some(_) => Intake::Open,
+        None => Intake::Gone,
+    }
 }
 
 fn closed_because(condition: &Condition) -> Option<String> {
@@ -119,8 +133,7 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) ->
         let condition = fault.map_or_else(|| known.condition(volume), Condition::Closed);
         let space = known.space(volume);
         let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).fold(Away::default(), Away::and);
-        let (redundancy, lacks) =
-            redundancy(&condition, away, known.damaged(volume), |device| takes_parts(known, device));
+        let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), |device| intake(known, device));
         let server = facts.nodes.iter().find(|node| {
             node.report
                 .as_ref()
@@ -216,10 +229,16 @@ fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo
 mod tests {
     use super::*;
 
+    const FULL: u128 = 9;
+
     fn told(condition: &Condition, away: &[u128], needed: usize) -> (&'static str, Vec<u128>) {
         let devices: BTreeSet<DeviceId> = away.iter().copied().map(DeviceId).collect();
-        let is_present = |device: DeviceId| !away.contains(&device.0);
-        let (word, lacks) = redundancy(condition, Away { devices, needed }, BTreeSet::new(), is_present);
+        let intake = |device: DeviceId| match device.0 {
+            FULL => Intake::Full,
+            device if away.contains(&device) => Intake::Gone,
+            _ => Intake::Open,
+        };
+        let (word, lacks) = redundancy(condition, Away { devices, needed }, BTreeSet::new(), intake);
         (word, lacks.into_iter().map(|device| device.0).collect())
     }
 
@@ -229,6 +248,14 @@ mod tests {
         assert_eq!(told(&not_asked, &[3], 0), ("lacking", vec![3]));
         assert_eq!(told(&not_asked, &[], 0), ("mending", vec![]));
         assert_eq!(told(&Condition::Lacks([DeviceId(2)].into()), &[3], 0), ("mending", vec![2]));
+    }
+
+    #[test]
+    fn only_those_are_named_that_a_word_is_true_of() {
+        let lacks = |devices: &[u128]| Condition::Lacks(devices.iter().copied().map(DeviceId).collect());
+        assert_eq!(told(&lacks(&[2, 3, FULL]), &[3], 0), ("mending", vec![2]));
+        assert_eq!(told(&lacks(&[FULL]), &[3], 0), ("lacking", vec![3]));
+        assert_eq!(told(&lacks(&[FULL]), &[], 0), ("lacking", vec![FULL]));
     }
 
     #[test]
