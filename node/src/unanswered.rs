@@ -1,6 +1,6 @@
 //! Writes that a disk has not answered yet. A disk may answer reads while these hang, as a thin one does that has no room below it.
 //!
-//! Watched are flushes, the log and whole shards. Guests' appends are not: they are many, and are soon followed by one of those.
+//! Watched are flushes, the log and whole shards. Guests' appends are not: they are many, and repair follows one that hangs with a whole shard.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use xsan_env::Moment;

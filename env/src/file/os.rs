@@ -289,7 +289,7 @@ pub fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Writes a small file, and does not flush it: after a crash it may be empty or as it was. It blocks.
+/// Writes a small file, and does not flush it: after a crash it may be empty or as it was. For blocking threads.
 ///
 /// # Errors
 /// Those of the operating system.

@@ -26,7 +26,7 @@ const CONNECTIONS_MAX: usize = 8;
 /// How long one of them may last. Prometheus waits for ten seconds.
 const CONNECTED_FOR: Duration = Duration::from_secs(10);
 /// Kinds of jobs.
-const JOBS: [&str; 6] = ["move", "rebuild", "change-pool", "flatten", "repair", "scrub"];
+const JOBS: [&str; 8] = ["move", "rebuild", "change-pool", "flatten", "recall", "check", "repair", "scrub"];
 
 /// `/metrics`, and nothing else.
 pub(super) fn route<S>(cluster: Arc<dyn Cluster>) -> Router<S> {

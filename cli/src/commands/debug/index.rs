@@ -42,8 +42,10 @@ impl Drop for Copy {
 
 fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::create_dir(to)?;
-    for entry in std::fs::read_dir(from)? {
-        let entry = entry?;
+    let mut entries = std::fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()?;
+    // Journals last: a daemon that runs notes in another file how far they have come.
+    entries.sort_by_key(|entry| entry.path().extension().is_some_and(|extension| extension == "jnl"));
+    for entry in entries {
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_all(&entry.path(), &target)?;
