@@ -20,7 +20,7 @@ use xsan_types::{DeviceId, Epoch, PoolId};
 const QUIET_FOR: Duration = Duration::from_secs(2);
 /// How often a leader looks while something is to be done.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long a device that is left may be away before its data is rebuilt from others; at once if it is out.
+/// How long a move waits for a device that is away, unless its pool is rebuilt sooner. For one that is out it does not wait.
 const AWAY_MAX: Duration = Duration::from_secs(600);
 
 /// Plans moves until it is aborted, while this process leads.
@@ -124,6 +124,8 @@ fn wants_move(view: &MetaState, pool: &Pool) -> bool {
 fn lost_places(keeper: &dyn Keeper, view: &MetaState, pool: &Pool, reports: &Reports) -> Vec<DeviceId> {
     let absences = keeper.memory().absences.lock().unwrap_or_else(PoisonError::into_inner);
     let now = keeper.env().now();
+    // The room that a move frees at its end may be what a rebuild waits for.
+    let away_max = view.rebuild_after(pool.id).map_or(AWAY_MAX, |after| after.min(AWAY_MAX));
     let is_lost = |device: &DeviceId| {
         let Some(record) = view.devices.get(device) else { return true };
         let Some(node) = view.node(record.node) else { return true };
@@ -132,7 +134,7 @@ fn lost_places(keeper: &dyn Keeper, view: &MetaState, pool: &Pool, reports: &Rep
             let is_served = report.devices.iter().any(|served| served.id == *device);
             return !is_served && (view.lost_devices.contains(device) || view.set_aside.contains(device));
         }
-        node.state == NodeState::Down && (record.state == DeviceState::Out || absences.of(now, *device) > AWAY_MAX)
+        node.state == NodeState::Down && (record.state == DeviceState::Out || absences.of(now, *device) > away_max)
     };
     view.devices_to_empty(pool).into_iter().filter(is_lost).collect()
 }

@@ -152,6 +152,30 @@ async fn a_drain_that_waits_for_paused_moves_is_a_job() {
     assert_eq!((&jobs[0]["subject"], &jobs[0]["state"]), (&json!("node n4"), &json!("paused")), "{jobs}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_to_a_new_disk_waits_for_a_lost_host_no_longer_than_a_rebuild_would() {
+    let mut hosts = hosts_with_volume("256MiB");
+    fill(&hosts, 64 * MIB, 7).await;
+    hosts.wait_until_whole(1, 60);
+    let raw_bytes = hosts.status(1)["pools"][0]["raw_bytes"].as_u64();
+    // So that no rebuild ends the move.
+    hosts.ok(1, &["node", "maintenance", "n4", "--for", "1h"]);
+    hosts.kill(4);
+    add_disk(&hosts, 1);
+    eventually(120, "the move has ended", || match hosts.status(1) {
+        now if now["moves"] == json!([]) && now["pools"][0]["raw_bytes"].as_u64() > raw_bytes => Ok(()),
+        now => Err(format!("{} {}", now["jobs"], now["pools"][0])),
+    });
+    assert_eq!(n4(&hosts)["devices"][0]["state"], "in");
+    expect(&hosts, 64 * MIB, 7).await;
+}
+
+fn add_disk(hosts: &Hosts, node: usize) {
+    let disk = hosts.dir(node).join("new.img");
+    std::fs::File::create(&disk).and_then(|file| file.set_len(256 * MIB)).expect("a blank file");
+    hosts.ok(node, &["device", "add", &disk.to_string_lossy()]);
+}
+
 /// What the volume has before a host is lost.
 const BEFORE: u64 = 256 * MIB;
 
@@ -217,11 +241,7 @@ async fn a_rebuild_that_lacks_room_says_so_and_goes_on_with_new_disks() {
         told if told.contains("where there is no room") && told.contains("add a host") => Ok(()),
         told => Err(told),
     });
-    for node in 1..=3 {
-        let disk = hosts.dir(node).join("new.img");
-        std::fs::File::create(&disk).and_then(|file| file.set_len(256 * MIB)).expect("a blank file");
-        hosts.ok(node, &["device", "add", &disk.to_string_lossy()]);
-    }
+    (1..=3).for_each(|node| add_disk(&hosts, node));
     eventually(240, "all is whole, and there is room again", || match hosts.status(1) {
         now if now["volumes"][0]["redundancy"] == "whole"
             && now["pools"][0]["free_bytes"].as_u64() > Some(64 * MIB) =>
