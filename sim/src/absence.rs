@@ -1,6 +1,7 @@
 //! A host that does not come back. What it held is rebuilt on the others without anybody's word. Then as many may be lost as
 //! before. And a host that comes back meanwhile or after that: it gets its former positions, and is not sent what it still has.
 
+use crate::invariant;
 use crate::operations;
 use crate::planner::Planner;
 use crate::world::{Host, World};
@@ -23,6 +24,13 @@ impl World {
         self.volumes.iter().all(|volume| {
             let status = self.engine(volume).map(|engine| engine.status());
             status.is_some_and(|status| status.members.len() == status.members_wanted)
+        })
+    }
+
+    fn no_segment_has_holes(&self) -> bool {
+        self.volumes.iter().all(|volume| {
+            let status = self.engine(volume).map(|engine| engine.status());
+            status.is_some_and(|status| status.segments_with_holes == 0 && !status.unchecked)
         })
     }
 
@@ -188,13 +196,31 @@ impl Planner {
         for _ in 0..PLANNED_MAX.as_secs() {
             // A disk is known to be full when a write has failed there.
             if !can_be_diverted() || !world.is_told_full(full).await {
-                world.mend_disk(full);
-                return true;
+                return self.make_room(full).await;
             }
             world.env.sleep(Duration::from_secs(1)).await;
         }
         world.missing("a rebuild without room is not diverted");
         false
+    }
+
+    /// What guests wrote meanwhile lacks its parts there. Until it has them, fewer hosts may be lost.
+    async fn make_room(&mut self, full: &Host) -> bool {
+        let world = self.world.clone();
+        world.mend_disk(full);
+        // Seals that were refused there end first.
+        world.env.sleep(Duration::from_secs(1)).await;
+        let mended = async {
+            while !world.no_segment_has_holes() || invariant::idle::holds(&world).await.is_err() {
+                self.mourn();
+                world.env.sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let is_mended = world.env.timeout(REBUILT_MAX, mended).await.is_some();
+        if !is_mended {
+            world.missing(format!("a disk that was full does not get its parts within {REBUILT_MAX:?}"));
+        }
+        is_mended
     }
 
     async fn return_to_stuck_rebuild(&mut self, gone: &Host) -> bool {

@@ -94,7 +94,7 @@ impl Canary {
         (Self::PinsForgotten, 3),
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
-        (Self::PositionsForgotten, 1),
+        (Self::PositionsForgotten, 0xc),
         (Self::NeverTurnsBack, 0x6a),
         (Self::NeverDiverts, 1),
         (Self::DamagedIsAbsent, 0x5),
