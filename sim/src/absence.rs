@@ -92,7 +92,7 @@ impl Planner {
         self.note(&format!("n{} dies and does not come back", gone.number));
         world.stop_node(gone, false);
         // By a copy of the dice: seeds that were found before mean what they meant.
-        let new = emptied.filter(|_| self.dice.clone().word() % 2 == 0);
+        let new = emptied.filter(|_| self.dice.clone().word().is_multiple_of(2));
         if let Some(new) = new
             && !self.relieve_stuck_rebuild(gone, &world.hosts[new]).await
         {
