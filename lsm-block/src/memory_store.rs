@@ -128,6 +128,7 @@ impl MemoryStore {
             stale_rows: BTreeSet::new(),
             epoch: 1,
             fills: 0,
+            filled: Vec::new(),
             bucket: bucket::Bucket::default(),
         };
         Self(Arc::new(Inner {
@@ -251,6 +252,12 @@ impl MemoryStore {
     #[must_use]
     pub fn fills(&self) -> u64 {
         self.state().fills
+    }
+
+    /// Segments that got all their missing positions, in that order.
+    #[must_use]
+    pub fn filled(&self) -> Vec<SegmentName> {
+        self.state().filled.clone()
     }
 
     /// From so many bytes of sealed segments on there is no room for new data.
@@ -691,6 +698,13 @@ impl SegmentStore for MemoryStore {
 
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>> {
         self.call(Some(device), Box::new(move |state| Ok(state.list(device, volume, after))))
+    }
+
+    fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize {
+        let state = self.state();
+        let is_there =
+            |(index, device): &(u8, DeviceId)| !holes.contains(&ShardIndex(*index)) && state.device(*device).up;
+        (0..).zip(state.positions(pg.index)).filter(is_there).count().saturating_sub(state.scheme.k())
     }
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {

@@ -302,7 +302,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Frees segments, also in the bucket; late, repeated or lost is all the same (P7).
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()>;
 
-    /// Whether background work rests between its turns, because guests were slowed.
+    /// Whether repair rests between its turns, because guests were slowed.
     fn gives_way(&self) -> bool {
         false
     }
@@ -364,6 +364,9 @@ pub trait SegmentStore: Send + Sync + 'static {
 
     /// Shards that a device holds of a volume, in order, the first behind `after`; empty at the end.
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>>;
+
+    /// How many more losses a segment of this group survives that has these holes. Devices that are away count as lost.
+    fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize;
 
     /// Rebuilds missing positions of a segment that has holes; answers those that are still missing.
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;

@@ -21,6 +21,8 @@ const SHARE_MIN: f64 = 1.0 / 16.0;
 const REPAIR_SHARE_MIN: f64 = 0.25;
 /// Repairs at a time, while no guest notices them; then one alone.
 const REPAIRS: u32 = 4;
+/// Urgent repairs at a time, whatever guests notice.
+const URGENT_REPAIRS: usize = 4;
 /// Longest rest between two turns.
 const REST_MAX: Duration = Duration::from_secs(10);
 
@@ -92,7 +94,7 @@ impl Default for Background {
     fn default() -> Self {
         let turns = |count| Arc::new(Semaphore::new(count));
         Self {
-            urgent_repairs: turns(4),
+            urgent_repairs: turns(URGENT_REPAIRS),
             repairs: turns(REPAIRS as usize),
             urgent_copies: turns(2),
             copies: turns(1),
@@ -114,9 +116,14 @@ impl Background {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether work rests between its turns.
-    pub(crate) fn gives_way(&self) -> bool {
+    /// Whether work that can wait rests between its turns.
+    fn gives_way(&self) -> bool {
         self.pace().share < 1.0
+    }
+
+    /// Whether that is why repair is slow. Urgent repair never rests.
+    pub(crate) fn repair_gives_way(&self) -> bool {
+        self.gives_way() && self.urgent_repairs.available_permits() == URGENT_REPAIRS
     }
 
     /// Until when work of this kind rests.

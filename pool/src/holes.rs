@@ -15,11 +15,24 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use xsan_env::{Buf, BufMut};
 use xsan_erasure::Stripe;
-use xsan_types::{SEGMENT_BYTES_MAX, SegmentName, ShardId, ShardIndex};
+use xsan_types::{PgId, SEGMENT_BYTES_MAX, SegmentName, ShardId, ShardIndex};
 use xsan_wire::node::NodeError;
 
 /// Bytes of each shard read at once.
 const STEP_BYTES: u64 = 64 << 10;
+
+/// See `SegmentStore::survives`.
+pub(crate) fn survives(shared: &Shared, pg: PgId, holes: &[ShardIndex]) -> usize {
+    let (view, scheme) = (shared.view(), shared.scheme());
+    let is_there = |index: &usize| !holes.contains(&ShardIndex(*index as u8)) && view.readable(pg, *index).is_some();
+    (0..scheme.width()).filter(is_there).count().saturating_sub(scheme.k())
+}
+
+/// What one more loss would end does not rest for guests.
+async fn turn(shared: &Arc<Shared>, pg: PgId, holes: &[ShardIndex]) -> background::Turn {
+    let work = if survives(shared, pg, holes) == 0 { Work::UrgentRepair } else { Work::Repair };
+    background::turn(Arc::clone(shared), work).await
+}
 
 /// Rebuilds what it can of `holes`; see `SegmentStore::fill_holes`.
 pub(crate) async fn fill(
@@ -44,9 +57,7 @@ pub(crate) async fn fill(
         if is_taken { possible.push(index) } else { missing.push(index) }
     }
     if !possible.is_empty() {
-        let is_urgent = wanted.len() >= stripe.scheme().tolerates();
-        let _turn =
-            background::turn(Arc::clone(&shared), if is_urgent { Work::UrgentRepair } else { Work::Repair }).await;
+        let _turn = turn(&shared, segment.pg, &holes.0).await;
         let held = possible.len() as u64 * stripe.shard_bytes() + stripe.k() as u64 * STEP_BYTES;
         let _memory = shared.encode_memory(held).await;
         let reading =
@@ -96,7 +107,7 @@ pub(crate) async fn compute(
     if index >= stripe.scheme().width() || stripe.shard_bytes() != bytes {
         return Err(StoreError::Internal);
     }
-    let _turn = background::turn(Arc::clone(&shared), Work::Repair).await;
+    let _turn = turn(&shared, shard.segment.pg, &[shard.index]).await;
     let _memory = shared.encode_memory(bytes + stripe.k() as u64 * STEP_BYTES).await;
     let (view, segment) = (shared.view(), shard.segment);
     let reading = Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };

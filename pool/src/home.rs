@@ -14,7 +14,7 @@ use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{
     ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView, SealedSegment,
-    SegmentName, SetId, ShardId, VolumeId,
+    SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
 /// The pools of a process, by id. Clones are the same.
@@ -276,6 +276,10 @@ impl SegmentStore for HomeStore {
 
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>> {
         self.at_home().list(device, volume, after)
+    }
+
+    fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize {
+        self.of(pg).survives(pg, holes)
     }
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {

@@ -382,7 +382,7 @@ impl SegmentStore for Pool {
     }
 
     fn gives_way(&self) -> bool {
-        self.shared.background.gives_way()
+        self.shared.background.repair_gives_way()
     }
 
     fn coolings(&self) -> watch::Receiver<u64> {
@@ -459,6 +459,10 @@ impl SegmentStore for Pool {
 
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>> {
         members::list(&self.shared.view(), device, volume, after)
+    }
+
+    fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize {
+        holes::survives(&self.shared, pg, holes)
     }
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {

@@ -18,7 +18,7 @@ use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{
     BlockRange, CheckpointRef, ClosedMember, Crc32c, DeviceId, Epoch, FlushRequest, Generation, Lba, MemberRef, PgId,
-    PoolId, RegisterView, SealedSegment, SegmentName, Sequence, SetId, ShardId, Version, VolumeId, crc32c,
+    PoolId, RegisterView, SealedSegment, SegmentName, Sequence, SetId, ShardId, ShardIndex, Version, VolumeId, crc32c,
 };
 
 /// See the module.
@@ -275,6 +275,9 @@ impl SegmentStore for Shelf {
     }
     fn list(&self, _: DeviceId, _: VolumeId, _: Option<ShardId>) -> StoreResult<Vec<lsm_block::HeldShard>> {
         refuse()
+    }
+    fn survives(&self, _: PgId, _: &[ShardIndex]) -> usize {
+        0
     }
     fn fill_holes(&self, _: SegmentName, _: u64, _: Holes) -> StoreResult<Holes> {
         refuse()

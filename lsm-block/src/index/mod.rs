@@ -24,6 +24,7 @@ mod format;
 mod garbage;
 pub(crate) mod hash;
 mod lookup;
+mod missing;
 mod origins;
 mod overlay;
 mod pages;
@@ -43,6 +44,7 @@ pub use entry::{
     StatusRun,
 };
 pub use garbage::PassLimits;
+pub(crate) use missing::GroupHoles;
 pub use unwanted::Elsewhere;
 
 use crate::store::{Check, SegmentRead, SegmentStore, WantedBy};
@@ -380,22 +382,27 @@ impl Index {
         self.state().segments.set_holes(number, &holes);
     }
 
-    /// The first listed segment behind number `after` that misses positions.
-    #[must_use]
-    pub fn next_segment_with_holes(&self, after: u64) -> Option<SegmentRecord> {
-        self.state().segments.next_with_holes(after)
+    /// What listed segments miss, each kind once.
+    pub(crate) fn holes(&self) -> Vec<GroupHoles> {
+        self.state().segments.missing().holes()
+    }
+
+    /// The first listed segment behind number `after` that has just these holes.
+    pub(crate) fn next_segment_with(&self, holes: GroupHoles, after: u64) -> Option<u64> {
+        self.state().segments.missing().next_with(holes, after)
     }
 
     /// Positions that some listed segment misses.
     #[must_use]
     pub fn missing(&self) -> BTreeSet<(PgId, ShardIndex)> {
-        self.state().segments.missing()
+        let of_group = |holes: GroupHoles| holes.positions().into_iter().map(move |index| (holes.pg, index));
+        self.holes().into_iter().flat_map(of_group).collect()
     }
 
     /// How many listed segments miss positions.
     #[must_use]
     pub fn hole_count(&self) -> usize {
-        self.state().segments.hole_count()
+        self.state().segments.missing().segment_count()
     }
 
     /// Listed segments.

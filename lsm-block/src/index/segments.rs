@@ -5,12 +5,11 @@
 
 use super::entry::{SegmentKind, SegmentRecord};
 use super::format::{IndexSegment, LiveRow, Root};
+use super::missing::{Missing, holes_of, mask_of};
 use super::origins::Origins;
 use super::pins::Pins;
 use super::unwanted::Elsewhere;
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use xsan_types::{BLOCK_BYTES, Crc32c, Generation, PgId, PoolId, SealedSegment, SegmentName, ShardIndex};
 
 /// In the columns of ages: nothing is known.
@@ -69,41 +68,6 @@ impl Saved {
     }
 }
 
-/// Positions that listed segments miss. They are asked for all the time, so they are counted and not looked for.
-#[derive(Default)]
-struct Missing {
-    /// Groups and positions (as bits) by segment.
-    segments: BTreeMap<u64, (PgId, u64)>,
-    /// Segments by what they miss; never 0.
-    counts: BTreeMap<(PgId, ShardIndex), usize>,
-}
-
-impl Missing {
-    fn get(&self, number: u64) -> u64 {
-        self.segments.get(&number).map_or(0, |&(_, mask)| mask)
-    }
-
-    fn set(&mut self, number: u64, pg: PgId, mask: u64) {
-        self.remove(number);
-        if mask != 0 {
-            self.segments.insert(number, (pg, mask));
-            holes_of(mask).into_iter().for_each(|index| *self.counts.entry((pg, index)).or_default() += 1);
-        }
-    }
-
-    fn remove(&mut self, number: u64) {
-        let Some((pg, mask)) = self.segments.remove(&number) else { return };
-        for index in holes_of(mask) {
-            if let Entry::Occupied(mut count) = self.counts.entry((pg, index)) {
-                *count.get_mut() -= 1;
-                if *count.get() == 0 {
-                    count.remove();
-                }
-            }
-        }
-    }
-}
-
 /// Sums over all listed segments, which may be a million.
 #[derive(Clone, Copy, Default)]
 struct Sums {
@@ -144,14 +108,6 @@ pub(super) struct NextList {
     /// Rows as written, beside `lines`.
     pub rows: Vec<LiveRow>,
     pub dropped: Vec<SegmentName>,
-}
-
-fn mask_of(holes: &[ShardIndex]) -> u64 {
-    holes.iter().filter(|hole| hole.0 < 64).fold(0, |mask, hole| mask | 1 << hole.0)
-}
-
-fn holes_of(mask: u64) -> Vec<ShardIndex> {
-    (0..64).filter(|bit| mask >> bit & 1 == 1).map(ShardIndex).collect()
 }
 
 /// The first of these that have live data, with about so many bytes of it.
@@ -480,21 +436,8 @@ impl Segments {
         Some(SegmentRecord { sealed, live: line.live, holes, kind: SegmentKind::Data, is_cold: line.is_cold })
     }
 
-    /// The first segment behind number `after` that misses positions.
-    pub fn next_with_holes(&self, after: u64) -> Option<SegmentRecord> {
-        self.missing
-            .segments
-            .range((Bound::Excluded(after), Bound::Unbounded))
-            .find_map(|(&number, _)| self.get(number))
-    }
-
-    pub fn hole_count(&self) -> usize {
-        self.missing.segments.len()
-    }
-
-    /// Positions that some listed segment misses.
-    pub fn missing(&self) -> BTreeSet<(PgId, ShardIndex)> {
-        self.missing.counts.keys().copied().collect()
+    pub(super) fn missing(&self) -> &Missing {
+        &self.missing
     }
 
     pub fn numbers(&self) -> impl Iterator<Item = u64> {

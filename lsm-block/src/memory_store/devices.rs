@@ -174,6 +174,8 @@ pub(super) struct State {
     pub(super) epoch: u64,
     /// Calls of `fill_holes`.
     pub(super) fills: u64,
+    /// Those of them that left no hole.
+    pub(super) filled: Vec<SegmentName>,
     pub(super) bucket: Bucket,
 }
 
@@ -446,7 +448,9 @@ impl State {
             return Err(StoreError::Corrupt { segment, offset: 0 });
         }
         self.enough(self.shards_up(segment, sealed))?;
-        self.fill(segment, &holes.0)
+        let left = self.fill(segment, &holes.0)?;
+        self.filled.extend(left.0.is_empty().then_some(segment));
+        Ok(left)
     }
 
     pub(super) fn read(&self, read: &SegmentRead) -> Result<Buf, StoreError> {

@@ -334,7 +334,7 @@ impl Writer {
         self.reconcile_rest();
         self.go_on_cleaning();
         // The checkpoint's own segments may have been sealed with positions missing; nobody else says so.
-        self.fill_next_holes();
+        self.fill_new_holes();
         for done in self.checkpoint.waiters.drain(..) {
             done.send(Ok(()));
         }

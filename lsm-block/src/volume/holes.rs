@@ -1,6 +1,7 @@
-//! Positions that listed segments miss: filled when their devices are back, a few segments at a time.
+//! Positions that listed segments miss: filled when their devices are back, a few segments at a time, least redundancy first.
 
 use super::writer::{Event, Writer};
+use crate::index::GroupHoles;
 use crate::store::{Holes, StoreError};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,13 +44,23 @@ impl FillRate {
     }
 }
 
+/// A segment that waits to be filled. The fields give the order. By number, the work is spread over all groups and their devices.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Waiting {
+    survives: usize,
+    number: u64,
+    holes: GroupHoles,
+}
+
 /// How far a look at all of them is.
 #[derive(Default)]
 pub(super) struct HoleFilling {
     /// Segments whose positions are being filled.
     filling: BTreeSet<u64>,
-    /// Segments up to this number were looked at in this pass.
-    after: u64,
+    /// Each stands for the later segments with the same holes, too. To sort all of them would hold guests up.
+    waiting: BTreeSet<Waiting>,
+    /// The highest number that was looked at in this pass.
+    newest: u64,
     /// This pass leaves lost segments out.
     skips_lost: bool,
     /// When the last one began that did not.
@@ -58,7 +69,7 @@ pub(super) struct HoleFilling {
 }
 
 impl Writer {
-    /// Fills holes, a few segments at a time, from the first on.
+    /// Begins a pass over all segments with holes.
     pub(super) fn look_after_holes(&mut self) {
         self.holes.tried_lost = self.shared.env.now();
         self.begin_filling(false);
@@ -75,15 +86,39 @@ impl Writer {
     }
 
     fn begin_filling(&mut self, skips_lost: bool) {
-        (self.holes.after, self.holes.skips_lost) = (0, skips_lost);
+        self.holes.waiting.clear();
+        (self.holes.newest, self.holes.skips_lost) = (0, skips_lost);
+        self.fill_new_holes();
+    }
+
+    /// Segments that were listed during a pass take their place in it.
+    pub(super) fn fill_new_holes(&mut self) {
+        for holes in self.shared.index.holes() {
+            if let Some(number) = self.shared.index.next_segment_with(holes, self.holes.newest) {
+                let survives = self.shared.store.survives(holes.pg, &holes.positions());
+                self.holes.waiting.insert(Waiting { survives, number, holes });
+            }
+        }
         self.fill_next_holes();
     }
 
-    pub(super) fn fill_next_holes(&mut self) {
-        while self.holes.filling.len() < AT_ONCE {
-            let Some(record) = self.shared.index.next_segment_with_holes(self.holes.after) else { break };
-            let (name, number) = (record.sealed.name, record.sealed.name.number);
-            self.holes.after = number;
+    fn take_waiting(&mut self) -> Option<u64> {
+        let first = self.holes.waiting.pop_first()?;
+        let next = self.shared.index.next_segment_with(first.holes, first.number);
+        self.holes.waiting.extend(next.map(|number| Waiting { number, ..first }));
+        self.holes.newest = self.holes.newest.max(first.number);
+        Some(first.number)
+    }
+
+    fn fill_next_holes(&mut self) {
+        while self.holes.filling.len() < AT_ONCE
+            && let Some(number) = self.take_waiting()
+        {
+            // While it waited it may have been freed, or its shards found.
+            let Some(record) = self.shared.index.segment(number).filter(|record| !record.holes.is_empty()) else {
+                continue;
+            };
+            let name = record.sealed.name;
             if (self.holes.skips_lost && self.shared.losses.has(number)) || !self.holes.filling.insert(number) {
                 continue;
             }

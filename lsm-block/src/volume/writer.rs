@@ -703,7 +703,7 @@ impl Writer {
         }
         self.manifest.push(sealed);
         if incomplete {
-            self.fill_next_holes();
+            self.fill_new_holes();
         }
     }
 

@@ -17,6 +17,7 @@ mod full;
 mod lost;
 mod memory;
 mod moving;
+mod repair;
 mod rig;
 mod silence;
 mod slow_register;

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, Dice, segment};
 use crate::fake::Stall;
 use futures::future::join_all;
-use lsm_block::store::{SegmentStore, Work};
+use lsm_block::store::{Holes, SegmentStore, Work};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_types::Scheme;
@@ -49,6 +49,22 @@ async fn rests_when_it_slows_guests(cluster: &Cluster, working: &Cluster) {
     assert!(waited > SLOW * 2, "it rested {waited:?}");
     let urgent = cluster.env.timeout(SLOW / 2, working.pool.turn(Work::UrgentCleaning)).await;
     assert!(urgent.is_some(), "what guests wait for does not rest");
+    assert!(working.pool.gives_way());
+    let _repair = working.pool.turn(Work::UrgentRepair).await;
+    assert!(!working.pool.gives_way(), "urgent repair is said to rest");
+}
+
+#[tokio::test]
+async fn a_repair_waits_for_no_other_once_a_second_device_of_its_segment_is_away() {
+    let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
+    cluster.take_down(&[2]);
+    let holes = cluster.seal(segment(1), &Dice(1).bytes(4096)).await.unwrap();
+    cluster.bring_up_all();
+    let _all_turns = join_all((0..4).map(|_| cluster.pool.turn(Work::Repair))).await;
+    let fill = |cluster: &Cluster| cluster.pool.fill_holes(segment(1), 4096, holes.clone());
+    assert_eq!(cluster.env.timeout(SLOW, fill(&cluster)).await, None, "it survives a loss, and can wait");
+    cluster.take_down(&[0]);
+    assert_eq!(cluster.env.timeout(Duration::from_secs(30), fill(&cluster)).await, Some(Ok(Holes::default())));
 }
 
 #[tokio::test]
