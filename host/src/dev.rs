@@ -359,6 +359,7 @@ impl DevCluster {
             address: String::new(),
             metadata: None,
             report: reports.remove(&node.id),
+            while_down: None,
         });
         Facts {
             nodes: nodes.collect(),

@@ -50,6 +50,8 @@ const CATCH_UP_FOR: Duration = Duration::from_secs(1);
 const CARE_SINCE: u16 = 5;
 /// A busy disk may take seconds for a flush. Guests' requests fail after a minute.
 const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
+/// Most hosts that are called down do not answer, and every status waits this long for them.
+const DOWN_ANSWERS_WITHIN: Duration = Duration::from_millis(250);
 /// How long requests of other nodes may take to end at shutdown.
 const STOP_FOR: Duration = Duration::from_secs(5);
 
@@ -399,14 +401,19 @@ impl Host {
         self.gateway.get().map_or(0, |gateway| gateway.clients(&export_key(volume)).len())
     }
 
-    /// Everything about the cluster, asked of all nodes that should answer.
+    /// Everything about the cluster, asked of all nodes.
     pub async fn facts(&self) -> Facts {
         let metadata_answers = Cluster::catch_up(self).await;
         let view = self.view();
         let group = self.group().status().borrow().clone();
         let present = view.nodes.values().filter(|node| node.state != NodeState::Removed);
         let asked = present.map(|node| async {
-            let report = if node.state == NodeState::Down { None } else { self.report_of(node.id).await };
+            let (report, while_down) = match node.state {
+                NodeState::Down => {
+                    (None, self.env.timeout(DOWN_ANSWERS_WITHIN, self.report_of(node.id)).await.flatten())
+                }
+                _ => (self.report_of(node.id).await, None),
+            };
             let record = view.hosts.nodes.get(&node.id);
             NodeFacts {
                 id: node.id,
@@ -416,6 +423,7 @@ impl Host {
                 address: record.map_or_else(String::new, |record| record.address.clone()),
                 metadata: MetadataRole::of(node.id, &group),
                 report,
+                while_down: while_down.map(NodeReport::without_devices),
             }
         });
         let mut nodes = futures::future::join_all(asked).await;

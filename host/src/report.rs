@@ -49,8 +49,18 @@ pub struct NodeFacts {
     pub address: String,
     /// Its part in the metadata; `None`: it holds no replica, or all nodes share a process.
     pub metadata: Option<MetadataRole>,
-    /// What it says of itself; `None`: it did not answer.
+    /// What it says of itself; `None`: it did not answer, or is called down.
     pub report: Option<NodeReport>,
+    /// What it says if it is called down, without its devices. While a disk of it hangs, it may serve guests all the same.
+    pub while_down: Option<NodeReport>,
+}
+
+impl NodeFacts {
+    /// Either of the two.
+    #[must_use]
+    pub fn told(&self) -> Option<&NodeReport> {
+        self.report.as_ref().or(self.while_down.as_ref())
+    }
 }
 
 /// What a node's replica of the metadata is.
@@ -305,7 +315,7 @@ impl Facts {
 
     /// All reports that came.
     pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
-        self.nodes.iter().filter_map(|node| node.report.as_ref()).chain(&self.unplaced)
+        self.nodes.iter().filter_map(NodeFacts::told).chain(&self.unplaced)
     }
 
     /// A served volume; of two that both believe to serve it, the one that does not wait.
@@ -317,6 +327,12 @@ impl Facts {
 }
 
 impl NodeReport {
+    /// All but what it says of its devices.
+    #[must_use]
+    pub fn without_devices(self) -> Self {
+        Self { devices: Vec::new(), carries: Vec::new(), unopened: Vec::new(), scrub: None, ..self }
+    }
+
     /// What a storage node says; empty if it does not answer.
     pub async fn of_storage(node: &Node) -> Self {
         let devices = node.devices().await.unwrap_or_default();

@@ -158,6 +158,7 @@ impl Cluster for Paper {
             address: String::new(),
             metadata: None,
             report: None,
+            while_down: None,
         };
         let nodes = view.nodes.values().filter(|node| view.node(node.id).is_some()).map(facts).collect();
         let dir = PathBuf::from("/run/xsan");

@@ -454,7 +454,7 @@ pub struct AddressInfo {
 }
 
 /// A served volume's engine.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct EngineStatus {
     /// Journal members.
     pub members: usize,

@@ -93,7 +93,7 @@ pub(super) fn infos(facts: &Facts) -> Vec<TierInfo> {
 
 fn troubles(facts: &Facts, pool: xsan_types::PoolId) -> Vec<TierTrouble> {
     let trouble = |node: &crate::report::NodeFacts| {
-        let told = node.report.as_ref()?.tiers.get(&pool)?;
+        let told = node.told()?.tiers.get(&pool)?;
         let trouble = told.reads_fail.clone().or_else(|| told.writes_fail.clone())?;
         let name = facts.view.nodes.get(&node.id).map_or_else(String::new, |node| node.name.to_string());
         let reads = told.reads_fail.is_some();

@@ -123,10 +123,23 @@ pub enum Condition {
     Whole,
     /// Nobody has looked since something happened that matters.
     Unchecked,
-    /// These devices lack parts of it. (None are named by a release that does not say which.)
+    /// These devices lack parts of it. None are named before its owner has asked them, or by an older release.
     Lacks(BTreeSet<DeviceId>),
     /// It could not be taken over, or a part of it is lost.
     Closed(Fault),
+}
+
+impl Condition {
+    /// Whether it is known which devices lack parts of it, or that it is lost. Else nobody can say which losses it survives.
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        match self {
+            Self::Blank | Self::Whole => true,
+            Self::Lacks(devices) => !devices.is_empty(),
+            Self::Unchecked => false,
+            Self::Closed(fault) => fault.is_lost,
+        }
+    }
 }
 
 /// Whether there is nothing of a volume.
@@ -391,6 +404,8 @@ impl<'a> Known<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::api::EngineStatus;
+    use crate::repair::what_if::{outlook, parts_missing};
     use raft_meta::{Command, NodeState, Outcome, SnapshotCommand};
     use xsan_types::{
         ChangeToken, CheckpointRef, ClusterId, Crc32c, Incarnation, JournalSet, NodeId, PgId, RegisterChange, Scheme,
@@ -465,6 +480,41 @@ mod tests {
             border: 1,
         };
         change(state, id, RegisterChange::Checkpoint(checkpoint));
+    }
+
+    #[test]
+    fn no_loss_is_called_harmless_before_it_is_known_who_lacks_parts() {
+        let (state, id) = cluster();
+        let survives = |is_asked: bool, segments_with_holes| {
+            let mut report = word(&state, id, &[]);
+            report.findings[0].is_last = false;
+            report.findings[0].asked.take_if(|_| !is_asked);
+            let engine = EngineStatus { segments_with_holes, ..EngineStatus::default() };
+            let served = serde_json::json!({ "state": "serving", "size": 4096, "clients": 0, "engine": engine });
+            report.volumes.insert(id, serde_json::from_value(served).expect("a report"));
+            let facts = crate::Facts {
+                view: state.clone().into(),
+                metadata_answers: true,
+                nodes: Vec::new(),
+                unplaced: Some(report),
+                io_backend: "",
+                dir: "".into(),
+            };
+            outlook(&facts, &BTreeSet::new()).survives
+        };
+        assert_eq!([survives(true, 0), survives(false, 0), survives(false, 3)], [Some(true), None, None]);
+    }
+
+    #[test]
+    fn a_device_that_data_is_on_its_way_to_is_missed_when_it_is_away() {
+        let (mut state, id) = cluster();
+        let (device, pool) = (DeviceId(4), state.volumes[&id].pool);
+        state.apply(&Command::AddDevice { device, node: NodeId(1), capacity: 1 << 30 }).expect("added");
+        let missing =
+            |state: &MetaState| parts_missing(state, &Known::new(state, &[]), &state.pools[&pool], &[device].into());
+        assert_eq!(missing(&state), (0, 0));
+        state.apply(&Command::PlanMove { pool, holes_allowed: false }).expect("planned");
+        assert_eq!(missing(&state), (1, 1), "new segments have parts there");
     }
 
     #[test]

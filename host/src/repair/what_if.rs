@@ -7,13 +7,20 @@ use crate::repair::condition::{Condition, Known};
 use crate::report::{MetadataRole, NodeFacts};
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::BTreeSet;
+use xsan_placement::PgTable;
 use xsan_types::{DeviceId, NodeId};
 
 /// Most positions of one placement group that these devices have.
 #[must_use]
 pub fn most_of_a_group(pool: &Pool, devices: &BTreeSet<DeviceId>) -> usize {
-    let groups = pool.table.positions.iter();
-    groups.map(|group| group.iter().flatten().filter(|device| devices.contains(device)).count()).max().unwrap_or(0)
+    most_in(&pool.table, &pool.table, devices)
+}
+
+/// The same where a position counts if either table gives it to them.
+fn most_in(one: &PgTable, other: &PgTable, devices: &BTreeSet<DeviceId>) -> usize {
+    let is_theirs = |place: &Option<DeviceId>| place.is_some_and(|device| devices.contains(&device));
+    let groups = one.positions.iter().zip(&other.positions).map(|(one, other)| one.iter().zip(other));
+    groups.map(|group| group.filter(|(one, other)| is_theirs(one) || is_theirs(other)).count()).max().unwrap_or(0)
 }
 
 /// How many parts of one segment of a pool are missing at worst without these devices: surely, and possibly. A device that lacks
@@ -29,7 +36,10 @@ pub fn parts_missing(view: &MetaState, known: &Known<'_>, pool: &Pool, lost: &BT
     }
     // Devices that a rebuild fills lack those parts. It is not known whether they lack others, too.
     let filled: BTreeSet<DeviceId> = lost.iter().flat_map(|device| view.new_places_of(pool, *device)).collect();
-    (most_of_a_group(pool, &(&gone | &(&lacking - &filled))), most_of_a_group(pool, &(&gone | &lacking)))
+    let surely = &gone | &(&lacking - &filled);
+    // While data moves, older segments lie at the old places and newer ones at the new places.
+    let (old, new) = (&pool.table, pool.places());
+    (most_in(old, old, &surely).max(most_in(new, new, &surely)), most_in(old, new, &(&gone | &lacking)))
 }
 
 fn is_there(node: &NodeFacts) -> bool {
@@ -68,7 +78,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         if volumes.iter().any(|volume| known.is_lost(volume) && !view.is_trashed(volume.id)) {
             fatal.push(format!("pool {}: data is lost already: see `xsan health`", pool.name));
         }
-        let is_unchecked = volumes.iter().any(|volume| known.condition(volume) == Condition::Unchecked);
+        let is_unchecked = volumes.iter().any(|volume| !known.condition(volume).is_known());
         if is_unchecked || pool.next.is_some() {
             let what = if is_unchecked { "its volumes are being checked" } else { "its data moves" };
             unknown.push(format!("pool {}: {what}: ask again when that is done", pool.name));
@@ -102,7 +112,7 @@ fn pool_ends(pool: &Pool, volumes: &[&Volume], missing: usize, devices: &BTreeSe
 /// Volumes that other hosts would have to serve. (Nodes that share a process have no address, and its volumes stay.)
 fn served_by(facts: &Facts, lost: &BTreeSet<NodeId>) -> Vec<String> {
     let hosts = facts.nodes.iter().filter(|node| lost.contains(&node.id) && !node.address.is_empty());
-    let volumes = hosts.filter_map(|node| node.report.as_ref()).flat_map(|report| report.volumes.keys());
+    let volumes = hosts.filter_map(NodeFacts::told).flat_map(|report| report.volumes.keys());
     volumes.filter_map(|volume| Some(facts.view.volume(*volume)?.name.to_string())).collect()
 }
 

@@ -13,8 +13,8 @@ use std::time::Duration;
 use xsan_env::memory::Operation;
 use xsan_env::net::Stream;
 use xsan_gateway::client::Client;
-use xsan_host::Cluster;
 use xsan_host::trash::{self, Deletion};
+use xsan_host::{Cluster, Facts};
 
 /// Once everything is there again, a guest waits no longer than that: it asks again after 15 s at most.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(40);
@@ -169,6 +169,7 @@ impl Story {
         }
         self.all_go_on("after a move while a disk hangs").await;
         self.is_called_down(&machine).await;
+        self.all_are_said_to_be_served().await;
         machine.storage.mend();
         "after a disk hung"
     }
@@ -186,6 +187,20 @@ impl Story {
         };
         if self.fleet.env.timeout(GOES_ON_WITHIN, waiting).await.is_none() {
             self.fleet.executor.fail(format!("{} is not called down though its disk hangs", machine.name()));
+        }
+    }
+
+    /// Whoever reads that a host serves nothing any more may switch it off.
+    async fn all_are_said_to_be_served(&self) {
+        let Some(daemon) = self.fleet.any() else { return };
+        let are_served = |facts: Facts| facts.view.volumes.keys().all(|volume| facts.volume(*volume).is_some());
+        let waiting = async {
+            while !are_served(daemon.host.facts().await) {
+                self.fleet.env.sleep(LOOK_EVERY).await;
+            }
+        };
+        if self.fleet.env.timeout(GOES_ON_WITHIN, waiting).await.is_none() {
+            self.fleet.executor.fail("status does not know who serves a guest while a disk hangs".to_owned());
         }
     }
 

@@ -4,7 +4,7 @@ use super::away::{Away, has_too_few_shards, names_of_away};
 use crate::Facts;
 use crate::admin::api::{PoolRoom, PoolStatus, VolumeInfo};
 use crate::admin::problems::Filling;
-use crate::repair::condition::{Condition, Known};
+use crate::repair::condition::Known;
 use crate::repair::what_if::{most_of_a_group, parts_missing};
 use crate::storage::room::Room;
 use std::collections::BTreeSet;
@@ -91,7 +91,7 @@ fn survives(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool, away: &BTr
     let (surely, possibly) = parts_missing(view, known, pool, away);
     let [most, least] = [surely, possibly].map(|missing| pool.scheme.tolerates().saturating_sub(missing));
     let mut named = view.volumes_in(pool.id).filter(|volume| !view.is_trashed(volume.id));
-    let is_checked = named.all(|volume| known.condition(volume) != Condition::Unchecked);
+    let is_checked = named.all(|volume| known.condition(volume).is_known());
     (most == 0 || is_checked && least == most).then_some(least)
 }
 

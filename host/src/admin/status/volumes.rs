@@ -110,7 +110,7 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
     let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
     // The metadata names a taker before it serves.
     let is_taking = |node: NodeId| {
-        let report = facts.nodes.iter().find(|one| one.id == node).and_then(|one| one.report.as_ref());
+        let report = facts.nodes.iter().find(|one| one.id == node).and_then(NodeFacts::told);
         report.is_some_and(|report| report.taking.contains(&volume.id))
     };
     known.lost_its_server(volume).then(|| match server {
@@ -135,12 +135,11 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) ->
         let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).fold(Away::default(), Away::and);
         let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), |device| intake(known, device));
         let server = facts.nodes.iter().find(|node| {
-            node.report
-                .as_ref()
+            node.told()
                 .and_then(|report| report.volumes.get(&volume.id))
                 .is_some_and(|v| v.state != "closed" && !v.in_care)
         });
-        let served_at = server.and_then(|node| node.report.as_ref()?.nbd_socket.as_deref());
+        let served_at = server.and_then(|node| node.told()?.nbd_socket.as_deref());
         VolumeInfo {
             id: volume.id.0,
             pool: view.pools.get(&volume.pool).map_or_else(String::new, |pool| pool.name.as_str().to_owned()),
@@ -201,7 +200,7 @@ fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo
     let view = &facts.view;
     let record = view.addresses.get(&volume.id)?;
     let place = &record.place;
-    let told = facts.nodes.iter().filter_map(|node| Some((node, node.report.as_ref()?.addresses.get(&volume.id)?)));
+    let told = facts.nodes.iter().filter_map(|node| Some((node, node.told()?.addresses.get(&volume.id)?)));
     let told: Vec<_> = told.collect();
     let name = |node: &NodeFacts| view.node(node.id).map_or_else(String::new, |node| node.name.to_string());
     let holder = told.iter().find(|(_, report)| report.interface.is_some());
