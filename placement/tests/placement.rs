@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_placement::{
     Device, DeviceState, FailureDomain, FormerPositions, PgTable, PlacementError, Position, Shape, Topology, assign,
-    assign_with_holes, assign_with_returns, check, diff, redirect, turn_back,
+    assign_with_holes, assign_with_returns, check, diff, divert, redirect, turn_back,
 };
 use xsan_types::{DeviceId, NodeId, PoolId};
 
@@ -390,4 +390,46 @@ fn a_host_that_moves_into_the_domain_of_another_gives_up_the_clash() {
     let now = topology(&devices);
     let after = assign(&now, shape, Some(&before)).unwrap();
     assert_eq!(check(&now, &after).violations, []);
+}
+
+fn checksum(table: &PgTable) -> u32 {
+    xsan_types::crc32c(&postcard::to_allocvec(&table.positions).unwrap()).0
+}
+
+/// Hosts with unlike disks. Those of the hosts in `out` take no data.
+fn uneven(hosts: u32, out: &[u32]) -> Topology {
+    let mut devices = cluster(hosts, 3, |node, disk| u64::from(1 + (node * 7 + disk) % 5) << 40);
+    devices.iter_mut().filter(|device| out.contains(&device.node.0)).for_each(|device| device.state = DeviceState::Out);
+    topology(&devices)
+}
+
+/// Every replica of the metadata computes tables itself, also from an old log. Another rule needs another command.
+#[test]
+fn the_first_release_plans_the_same_tables() {
+    let life = |shape| {
+        let made = assign(&uneven(12, &[]), shape, None).unwrap();
+        let grown = assign(&uneven(14, &[]), shape, Some(&made)).unwrap();
+        let shrunk = assign(&uneven(14, &[3]), shape, Some(&grown)).unwrap();
+        [&made, &grown, &shrunk].map(checksum)
+    };
+    let found = [shape(6, FailureDomain::Host), shape(3, FailureDomain::Rack)].map(life);
+    assert_eq!(found, [[0xa31e_f1f6, 0xafe1_e0e2, 0x8e6c_dfa4], [0xfac7_3c5c, 0x112f_fd4e, 0xbf2e_2661]]);
+}
+
+/// The same for the commands that came later.
+#[test]
+fn moves_are_changed_as_they_always_were() {
+    let (shape, all, none) = (shape(6, FailureDomain::Host), uneven(13, &[]), BTreeSet::new());
+    let made = assign(&uneven(12, &[]), shape, None).unwrap();
+    let rebuilt = assign(&uneven(12, &[3]), shape, Some(&made)).unwrap();
+    let former = |host| without_host(all.devices(), &made, NodeId(host)).1;
+    let [full, new] = [5, 12].map(|host| former(host).into_keys().collect());
+    let tables = [
+        redirect(&uneven(12, &[3, 4]), &rebuilt, &[&made], &none),
+        turn_back(&all, &rebuilt, &[&made], &none, &former(3)),
+        divert(&uneven(13, &[3]), &rebuilt, &[&made], &none, (&full, &new)),
+        assign_with_returns(&all, shape, shape.width, Some(&rebuilt), &former(3)).unwrap(),
+    ];
+    assert!(!tables.contains(&rebuilt), "one of them changes nothing");
+    assert_eq!(tables.each_ref().map(checksum), [0x3ca8_951d, 0xa31e_f1f6, 0xb9c6_176b, 0x15ab_148d]);
 }
