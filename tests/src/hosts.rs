@@ -266,6 +266,15 @@ impl Hosts {
     /// # Panics
     /// They do not let it in.
     pub fn wipe(&mut self, node: usize) {
+        self.join_blank(node, &["--replace"]);
+    }
+
+    /// The host of a node that was removed is wiped, and joins as a new node.
+    pub fn join_anew(&mut self, node: usize) {
+        self.join_blank(node, &[]);
+    }
+
+    fn join_blank(&mut self, node: usize, options: &[&str]) {
         let other = (1..=self.count()).find(|&other| other != node && self.runs(other)).expect("others run");
         let (listen, peer) = (self.setting(node, "listen"), self.setting(other, "address"));
         let dir = self.dir(node);
@@ -292,8 +301,9 @@ impl Hosts {
             let token = token.as_deref().expect("a token");
             let place =
                 ["--dir", &path, "--name", &name, "--host", "localhost", "--listen", &listen, "--address", &listen];
-            let how = ["--device-size", DEVICE_SIZE, "--replace", "--no-start"];
-            let joined = self.run(other, &[&["node", "join", token, "--peer", &peer][..], &place, &how].concat());
+            let how = ["--device-size", DEVICE_SIZE, "--no-start"];
+            let joined =
+                self.run(other, &[&["node", "join", token, "--peer", &peer][..], &place, &how, options].concat());
             if joined.code == 0 { Ok(()) } else { Err(joined.stderr) }
         });
         self.restart(node);

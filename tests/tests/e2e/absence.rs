@@ -1,12 +1,22 @@
 //! Hosts that are away for long: their data is rebuilt on the others without a command, and they are taken in again (RFC 0014).
 
 use serde_json::{Value, json};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use xsan_tests::load::{read_all_back, write_some};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use xsan_tests::load::{Shared, read_all_back, write_some};
 use xsan_tests::{Cluster, Hosts, Ledger, Random, eventually};
 
 fn node(hosts: &Hosts, name: &str) -> Value {
     hosts.ok(1, &["node", "show", name])
+}
+
+fn remove(hosts: &Hosts, name: &str) {
+    eventually(60, "it is removed once it is down", || match hosts.run(1, &["node", "remove", name, "--yes"]) {
+        done if done.code == 0 => Ok(()),
+        refused => Err(refused.stderr),
+    });
 }
 
 #[test]
@@ -129,12 +139,8 @@ async fn a_host_that_dies_with_data_on_its_way_to_it_holds_up_nothing() {
         if moves.as_array().is_some_and(Vec::is_empty) { Ok(()) } else { Err(moves.to_string()) }
     });
     hosts.kill(7);
-    for name in ["n7", "n8"] {
-        eventually(60, "it is removed once it is down", || match hosts.run(1, &["node", "remove", name, "--yes"]) {
-            done if done.code == 0 => Ok(()),
-            refused => Err(refused.stderr),
-        });
-    }
+    remove(&hosts, "n7");
+    remove(&hosts, "n8");
     hosts.wait_until_whole(1, 60);
     // As many may be lost as before.
     hosts.kill(5);
@@ -272,28 +278,50 @@ enum Fate {
     IsReplaced,
     /// It is emptied, and taken in again.
     IsDrained,
+    /// It is emptied and removed, and a new one joins.
+    Leaves,
 }
 
-const FATES: [Fate; 4] = [Fate::ReturnsLate, Fate::IsReplaced, Fate::IsDrained, Fate::Returns];
+const FATES: [Fate; 5] = [Fate::ReturnsLate, Fate::IsReplaced, Fate::IsDrained, Fate::Returns, Fate::Leaves];
 
 /// Lets one host come and go; all others serve meanwhile.
 fn meet(hosts: &mut Hosts, fate: Fate, at: usize) {
     let name = format!("n{at}");
-    if let Fate::IsDrained = fate {
-        hosts.ok(1, &["node", "drain", &name]);
-        hosts.ok(1, &["node", "drain", &name, "--cancel"]);
-        return;
-    }
-    hosts.kill(at);
-    if let Fate::ReturnsLate = fate {
-        eventually(120, "what it held is on the others", || match &node(hosts, &name)["rebuild"] {
-            rebuild if *rebuild == json!({ "state": "done" }) => Ok(()),
-            rebuild => Err(format!("{rebuild}; {}", hosts.status(1)["reasons"])),
-        });
-    }
     match fate {
-        Fate::IsReplaced => hosts.wipe(at),
-        _ => hosts.restart(at),
+        Fate::Returns => {
+            hosts.kill(at);
+            hosts.restart(at);
+        }
+        Fate::ReturnsLate => {
+            hosts.kill(at);
+            eventually(120, "what it held is on the others", || match &node(hosts, &name) {
+                told if told["rebuild"] == json!({ "state": "done" }) => Ok(()),
+                told => Err(format!("{told}; {}", hosts.status(1)["reasons"])),
+            });
+            hosts.restart(at);
+        }
+        Fate::IsReplaced => {
+            hosts.kill(at);
+            hosts.wipe(at);
+        }
+        Fate::IsDrained => {
+            hosts.ok(1, &["node", "drain", &name]);
+            hosts.ok(1, &["node", "drain", &name, "--cancel"]);
+        }
+        Fate::Leaves => {
+            hosts.ok(1, &["node", "drain", &name]);
+            hosts.kill(at);
+            remove(hosts, &name);
+            hosts.join_anew(at);
+        }
+    }
+}
+
+/// Writes much at first, then a little now and then, until `stopped`.
+async fn write_until(mut stopped: oneshot::Receiver<()>, dir: PathBuf, ledger: Shared, mut random: Random) {
+    write_some(dir.clone(), "vm1", &ledger, &mut random, 3, 24 << 20).await;
+    while tokio::time::timeout(Duration::from_secs(1), &mut stopped).await.is_err() {
+        write_some(dir.clone(), "vm1", &ledger, &mut random, 1, 1 << 20).await;
     }
 }
 
@@ -306,15 +334,21 @@ async fn hosts_come_and_go_under_guests_that_write_and_nothing_is_lost() {
     hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "4s"]);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
     let ledger = Arc::new(Mutex::new(Ledger::new(64 << 20)));
-    let first = random.below(4) as usize;
+    let raw_bytes = hosts.status(1)["pools"][0]["raw_bytes"].clone();
     for step in 0..steps {
-        // Each once before any comes again.
-        let (fate, at) = (FATES[(first + step) % 4], random.between(2, 7) as usize);
-        let (dir, own, mut dice) = (hosts.dir(1), Arc::clone(&ledger), random.fork());
-        let writing = tokio::spawn(async move { write_some(dir, "vm1", &own, &mut dice, 3, 24 << 20).await });
-        tokio::task::block_in_place(|| meet(&mut hosts, fate, at));
-        writing.await.expect("guests write on");
+        let (fate, at) = (FATES[random.below(FATES.len() as u64) as usize], random.between(2, 7) as usize);
         println!("step {step}: n{at} {fate:?}");
+        let (stop, stopped) = oneshot::channel();
+        let writing = tokio::spawn(write_until(stopped, hosts.dir(1), Arc::clone(&ledger), random.fork()));
+        tokio::task::block_in_place(|| {
+            meet(&mut hosts, fate, at);
+            eventually(120, "all hosts have their share", || match hosts.status(1) {
+                now if now["pools"][0]["raw_bytes"] == raw_bytes => Ok(()),
+                now => Err(now["reasons"].to_string()),
+            });
+        });
+        drop(stop);
+        writing.await.expect("guests write on");
         hosts.wait_until_whole(1, 120);
         let mut guest = hosts.connect(1 + step % 7, "vm1").await.expect("the volume is served");
         read_all_back(&mut guest, &ledger, &format!("step {step}: n{at} {fate:?}")).await;

@@ -48,7 +48,7 @@ fn holder(hosts: &Hosts, but: usize) -> usize {
 
 /// Who empties a host wants to switch it off.
 #[test]
-fn a_host_that_is_emptied_gives_its_volumes_with_an_address_to_others() {
+fn a_host_that_is_emptied_or_in_maintenance_gives_its_volumes_with_an_address_to_others() {
     let Some(mut hosts) = cluster_of(4) else { return };
     let first = holder(&hosts, 0);
     let mut disk = GuestDisk::open(hosts.network(), hosts.count() + 1, ADDRESS, "vm1");
@@ -56,6 +56,9 @@ fn a_host_that_is_emptied_gives_its_volumes_with_an_address_to_others() {
     hosts.ok(first, &["node", "drain", &format!("n{first}")]);
     let second = holder(&hosts, first);
     assert_ne!(first, second);
+    disk.check();
+    let told = hosts.run(second, &["node", "maintenance", &format!("n{second}"), "--for", "5m"]);
+    assert_ne!(holder(&hosts, second), second, "{told:?}");
     disk.check();
     drop(disk);
     hosts.stop();

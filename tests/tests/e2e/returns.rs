@@ -143,13 +143,16 @@ async fn damage_that_a_rebuild_meets_is_told_and_mended_when_the_lost_host_retur
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_that_waits_for_paused_moves_is_a_job() {
+async fn a_drain_that_waits_for_paused_moves_is_a_job_that_can_be_watched_to_its_end() {
     let hosts = hosts_with_volume("256MiB");
     hosts.ok(1, &["job", "pause", "moves"]);
     let drain = hosts.run(1, &["node", "drain", "n4", "--no-wait"]);
     assert!(drain.code == 0 && drain.stderr.contains("xsan job resume moves"), "{drain:?}");
     let jobs = hosts.ok(1, &["job", "list"]);
     assert_eq!((&jobs[0]["subject"], &jobs[0]["state"]), (&json!("node n4"), &json!("paused")), "{jobs}");
+    hosts.ok(1, &["job", "resume", "moves"]);
+    let watched = hosts.run(1, &["job", "watch"]);
+    assert_eq!((watched.code, &n4(&hosts)["devices"][0]["state"]), (0, &json!("empty")), "{watched:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
