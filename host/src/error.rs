@@ -406,7 +406,7 @@ impl ClusterError {
             }
             Self::ServedElsewhere { name, .. } => format!("connect there, or move it: `xsan volume attach {name}`"),
             Self::Lost { name, .. } => format!(
-                "if a host or disk that held it was put aside, bring it back; else delete it and restore it from a backup: `xsan volume delete {name}`"
+                "if a host or disk that held it was put aside and not given up, bring it back; else delete it and restore it from a backup: `xsan volume delete {name}`"
             ),
             Self::NoAnswer(_) => "see `xsan status`".into(),
             Self::NoMember(_) => "make a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),

@@ -423,7 +423,7 @@ impl Host {
                 address: record.map_or_else(String::new, |record| record.address.clone()),
                 metadata: MetadataRole::of(node.id, &group),
                 report,
-                while_down: while_down.map(NodeReport::without_devices),
+                while_down: while_down.map(|report| report.while_down(&view)),
             }
         });
         let mut nodes = futures::future::join_all(asked).await;

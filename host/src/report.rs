@@ -51,7 +51,7 @@ pub struct NodeFacts {
     pub metadata: Option<MetadataRole>,
     /// What it says of itself; `None`: it did not answer, or is called down.
     pub report: Option<NodeReport>,
-    /// What it says if it is called down, without its devices. While a disk of it hangs, it may serve guests all the same.
+    /// What it says if it is called down. While a disk of it hangs, it may serve guests all the same.
     pub while_down: Option<NodeReport>,
 }
 
@@ -250,7 +250,7 @@ pub struct DeviceReport {
     pub shards: u64,
     /// Journal members on it.
     pub members: u64,
-    /// It takes no more writes.
+    /// It takes no more writes, or cannot be read.
     pub failed: bool,
     /// The file system that it lies in as a file is full.
     #[serde(default)]
@@ -313,6 +313,12 @@ impl Facts {
         report.is_some_and(|report| !report.devices.iter().any(|served| served.id == device))
     }
 
+    /// Whether a device has failed. What it holds may still be read, but nobody should count on that.
+    #[must_use]
+    pub fn has_failed(&self, device: DeviceId) -> bool {
+        self.reports().flat_map(|report| &report.devices).any(|told| told.id == device && told.failed)
+    }
+
     /// All reports that came.
     pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
         self.nodes.iter().filter_map(NodeFacts::told).chain(&self.unplaced)
@@ -327,9 +333,15 @@ impl Facts {
 }
 
 impl NodeReport {
-    /// All but what it says of its devices.
+    /// What of it counts while its node is called down: not its devices, nor volumes that others have taken.
     #[must_use]
-    pub fn without_devices(self) -> Self {
+    pub fn while_down(mut self, view: &MetaState) -> Self {
+        let is_of_owner = |finding: &&Finding| {
+            view.volume(finding.volume).is_some_and(|volume| volume.register().generation == finding.generation)
+        };
+        let owned: BTreeSet<VolumeId> =
+            self.findings.iter().filter(is_of_owner).map(|finding| finding.volume).collect();
+        self.volumes.retain(|id, _| owned.contains(id));
         Self { devices: Vec::new(), carries: Vec::new(), unopened: Vec::new(), scrub: None, ..self }
     }
 

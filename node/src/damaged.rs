@@ -1,38 +1,63 @@
-//! Shards that were found damaged when somebody else asked for their check. They wait here for whoever mends this node's shards.
+//! Shards in which others have met damage. They wait here for whoever mends this node's shards.
 
-use tokio::sync::{Mutex, mpsc};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
 use xsan_types::{DeviceId, ShardId};
 use xsan_wire::node::{NodeError, NodeResult};
 
 /// More are not noted: the next scrub finds them.
 const WAITING_MAX: usize = 256;
 
-pub(crate) struct Damaged {
-    noted: mpsc::Sender<(DeviceId, ShardId)>,
-    waiting: Mutex<mpsc::Receiver<(DeviceId, ShardId)>>,
+/// How damage has shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Symptom {
+    /// The shard has failed a check.
+    WrongHash,
+    /// A reader has rewritten some of its blocks. Others may be wrong, too.
+    Rewritten,
 }
 
-impl Default for Damaged {
-    fn default() -> Self {
-        let (noted, waiting) = mpsc::channel(WAITING_MAX);
-        Self { noted, waiting: Mutex::new(waiting) }
-    }
+#[derive(Default)]
+pub(crate) struct Damaged {
+    waiting: Mutex<BTreeMap<(DeviceId, ShardId), Symptom>>,
+    noted: Notify,
 }
 
 impl Damaged {
-    /// Passes the outcome of a shard's check on, and notes the shard if it is damaged.
-    pub(crate) fn watch(&self, device: DeviceId, shard: ShardId, check: NodeResult<()>) -> NodeResult<()> {
-        let noted = self.noted.clone();
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<(DeviceId, ShardId), Symptom>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes the outcome of a check or a repair on, and notes the shard if that shows the symptom.
+    pub(crate) fn watch(
+        self: &Arc<Self>,
+        shard: (DeviceId, ShardId),
+        symptom: Symptom,
+        call: NodeResult<()>,
+    ) -> NodeResult<()> {
+        let damaged = Arc::clone(self);
         Box::pin(async move {
-            let outcome = check.await;
-            if outcome == Err(NodeError::Corrupt) {
-                let _ = noted.try_send((device, shard));
+            let outcome = call.await;
+            let shows = match symptom {
+                Symptom::WrongHash => outcome == Err(NodeError::Corrupt),
+                Symptom::Rewritten => outcome.is_ok(),
+            };
+            let mut waiting = damaged.waiting();
+            if shows && waiting.len() < WAITING_MAX {
+                waiting.insert(shard, symptom);
+                damaged.noted.notify_one();
             }
             outcome
         })
     }
 
-    pub(crate) async fn next(&self) -> (DeviceId, ShardId) {
-        self.waiting.lock().await.recv().await.expect("it holds a sender itself")
+    pub(crate) async fn next(&self) -> ((DeviceId, ShardId), Symptom) {
+        loop {
+            if let Some(first) = self.waiting().pop_first() {
+                return first;
+            }
+            self.noted.notified().await;
+        }
     }
 }

@@ -116,6 +116,8 @@ pub(crate) struct Device {
     /// How far a flush has covered the log.
     stable: Mutex<LogPosition>,
     failed: AtomicBool,
+    /// See [`crate::Node::set_unreadable`].
+    pub(crate) unreadable: AtomicBool,
     /// The last write of data found no room below the device.
     pub(crate) lacks_room: AtomicBool,
     /// Calls that touch the disk and are not finished.
@@ -232,6 +234,7 @@ impl Device {
             unanswered: Unanswered::default(),
             stable: Mutex::new(stable),
             failed: AtomicBool::new(false),
+            unreadable: AtomicBool::new(false),
             lacks_room: AtomicBool::new(false),
             running: AtomicU64::new(0),
             dead: AtomicBool::new(false),
@@ -252,7 +255,7 @@ impl Device {
             sector: self.sector,
             shards: inner.shards,
             members: inner.state.members.len() as u64,
-            failed: self.failed.load(Ordering::Relaxed),
+            failed: self.failed.load(Ordering::Relaxed) || self.unreadable.load(Ordering::Relaxed),
         }
     }
 
@@ -488,6 +491,10 @@ impl Device {
         }
         let mut snapshot = self.lock().state.snapshot();
         snapshot.extend(unindexed);
+        if self.unreadable.load(Ordering::Relaxed) {
+            // With the superblocks that are written now, an overwritten disk would look well again.
+            self.fail("a probe", &std::io::ErrorKind::InvalidData.into());
+        }
         log.flip(&snapshot).await.map_err(|error| self.fail("a log flip", &error))?;
         self.note_stable(log.position());
         count(&self.counters.device_flushes, 4);
@@ -621,6 +628,10 @@ impl Device {
         count(&self.counters.device_read_bytes, total);
         let failed = |error: std::io::Error| {
             tracing::warn!(device = %self.id, %error, "a read failed");
+            if error.kind() == std::io::ErrorKind::UnexpectedEof {
+                // The disk has shrunk. Repairs would hide that until the next start refuses it.
+                self.fail("a read", &error);
+            }
             NodeError::Corrupt
         };
         if let [range] = ranges {

@@ -27,6 +27,7 @@ pub mod state;
 mod unanswered;
 
 pub use counters::NodeCounters;
+pub use damaged::Symptom;
 pub use error::NodeOpenError;
 pub use node::{DeviceHandle, DeviceIdentity, Node, NodeConfig};
 pub use places::Assignment;

@@ -1,7 +1,7 @@
 //! A node: its devices behind [`NodeApi`].
 
 use crate::counters::NodeCounters;
-use crate::damaged::Damaged;
+use crate::damaged::{Damaged, Symptom};
 use crate::device::Device;
 use crate::error::NodeOpenError;
 use crate::format::{DEVICE_BYTES_MIN, LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
@@ -71,7 +71,7 @@ pub struct Node {
     devices: RwLock<BTreeMap<DeviceId, Arc<Device>>>,
     /// For devices that come later, and for those that are not here.
     map: RwLock<Option<Arc<dyn Assignment>>>,
-    damaged: Damaged,
+    damaged: Arc<Damaged>,
 }
 
 impl Node {
@@ -133,7 +133,7 @@ impl Node {
             incarnation,
             devices: RwLock::default(),
             map: RwLock::default(),
-            damaged: Damaged::default(),
+            damaged: Arc::default(),
         };
         for handle in devices {
             node.add_device(handle).await?;
@@ -282,13 +282,28 @@ impl Node {
         self.device(id).is_ok_and(|device| device.lacks_room.load(Ordering::Relaxed))
     }
 
+    /// While a device gives neither of its superblocks, it is told of as failed (RFC 0030). Nothing is refused for that.
+    pub fn set_unreadable(&self, id: DeviceId, is_unreadable: bool) {
+        let Ok(device) = self.device(id) else { return };
+        match (device.unreadable.swap(is_unreadable, Ordering::Relaxed), is_unreadable) {
+            (false, true) => tracing::error!(device = %id, "the disk gives no superblock: it is gone or overwritten"),
+            (true, false) => tracing::info!(device = %id, "the disk gives a superblock again"),
+            _ => {}
+        }
+    }
+
     /// As [`NodeApi::verify_shard`], for whoever mends what it finds.
     pub fn check_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {
         self.on(device, |device| device.verify_shard(shard))
     }
 
-    /// Waits for a shard that [`NodeApi::verify_shard`] has found damaged.
-    pub async fn next_damaged(&self) -> (DeviceId, ShardId) {
+    /// As [`NodeApi::repair_shard`], for the same.
+    pub fn mend_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
+        self.on(device, |device| device.repair_shard(shard, offset, data))
+    }
+
+    /// Waits for a shard in which somebody else has met damage.
+    pub async fn next_damaged(&self) -> ((DeviceId, ShardId), Symptom) {
         self.damaged.next().await
     }
 
@@ -397,7 +412,7 @@ impl NodeApi for Node {
     }
 
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
-        self.on(device, |device| device.repair_shard(shard, offset, data))
+        self.damaged.watch((device, shard), Symptom::Rewritten, self.mend_shard(device, shard, offset, data))
     }
 
     fn shard_info(&self, device: DeviceId, shard: ShardId) -> NodeResult<ShardInfo> {
@@ -408,7 +423,7 @@ impl NodeApi for Node {
     }
 
     fn verify_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {
-        self.damaged.watch(device, shard, self.check_shard(device, shard))
+        self.damaged.watch((device, shard), Symptom::WrongHash, self.check_shard(device, shard))
     }
 
     fn delete_segments(&self, segments: Vec<SegmentName>) -> NodeResult<()> {

@@ -31,7 +31,9 @@ pub enum MetaError {
     #[error("device {0} was removed; wipe its disk to use it again")]
     DeviceRemoved(DeviceId),
     /// The device was given up as lost: what was concluded from that cannot be taken back.
-    #[error("device {0} was given up as lost; wipe its disk and add it as a new one")]
+    #[error(
+        "device {0} was given up as lost, and is not taken back; once no volume lacks data, wipe its disk and add it as a new one"
+    )]
     DeviceLost(DeviceId),
     /// Another node of the same host names another rack or zone.
     #[error("{0} stands on the same host and names another rack or zone")]

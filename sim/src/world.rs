@@ -399,7 +399,7 @@ impl World {
                     let scrubber = Scrubber::new(&env, &node, &gateway.manager, None, |_| {}).every(every);
                     drop(env.spawn("scrub", scrub::run(Arc::new(scrubber))));
                 }
-                self.speak(&env, owner, id, &disk);
+                self.speak(&env, owner, &node, host.device(), &disk);
                 lock(&host.state).running = Some(Running { id, node: Arc::clone(&node), follower });
                 host.link.start(env, node as Arc<dyn NodeApi>);
             }
@@ -414,12 +414,12 @@ impl World {
     }
 
     /// A storage process is heard by whoever leads the metadata.
-    fn speak(&self, env: &Env, owner: Owner, node: NodeId, disk: &Arc<dyn Disk>) {
+    fn speak(&self, env: &Env, owner: Owner, node: &Arc<Node>, device: DeviceId, disk: &Arc<dyn Disk>) {
         let probe = Arc::new(DiskProbe::new(env, &BufPool::new(0, 1 << 20), disk));
-        drop(env.spawn("probe", probe::run(Arc::clone(&probe))));
+        drop(env.spawn("probe", probe::run(Arc::clone(&probe), Arc::clone(node), device)));
         let speaker = Speaker {
             env: env.clone(),
-            node,
+            node: node.id(),
             instance: owner.0,
             probe,
             listeners: Arc::clone(&self.listeners),

@@ -73,7 +73,7 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
         }
         DeviceCommand::Remove { device, yes, no_wait } => {
             let (_, found) = find(client, &device).await?;
-            let outcome = remove(client, &found.id, give_up(&found, yes)?, no_wait).await?;
+            let outcome = remove(client, &found.id, give_up(client, &found, yes).await?, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => format!("device {device} removed; its disk may be taken out"),
                 RemovedDevice::Leaving => format!("device {device} is being emptied: give the command again later"),
@@ -82,7 +82,7 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
         }
         DeviceCommand::Replace { device, path, yes, no_wait } => {
             let (old_node, found) = find(client, &device).await?;
-            let (lost, old) = (give_up(&found, yes)?, found.id);
+            let (lost, old) = (give_up(client, &found, yes).await?, found.id);
             let added = add(client, path, Some(old.clone())).await?;
             let outcome = remove(client, &old, lost, no_wait).await?;
             let text = match outcome {
@@ -105,8 +105,14 @@ async fn add(client: &Client, path: std::path::PathBuf, replaces: Option<String>
 }
 
 /// Whether the device is to be given up: if it is missing, and that is what is wanted.
-fn give_up(device: &DeviceInfo, yes: bool) -> Result<bool, Failure> {
+async fn give_up(client: &Client, device: &DeviceInfo, yes: bool) -> Result<bool, Failure> {
     if device.missing {
+        for pool in fetch(client).await?.pools.iter().filter(|pool| pool.worst_down > pool.tolerates) {
+            let (name, away) = (&pool.name, pool.away.join(", "));
+            output::remark(&format!(
+                "warning: without {away}, pool {name} lacks data: it is lost if these are given up"
+            ));
+        }
         let id = &device.id;
         volume::confirm(
             yes,

@@ -222,7 +222,7 @@ pub struct DeviceInfo {
     pub weight: u64,
     /// Bytes allocated (0 if its node does not answer).
     pub used: u64,
-    /// It takes no more writes.
+    /// It takes no more writes, or cannot be read.
     pub failed: bool,
     /// It is a file, and there is no room for it any more: writes that need some are refused.
     #[serde(default)]
@@ -230,6 +230,9 @@ pub struct DeviceInfo {
     /// Its node answers and does not serve it: its disk cannot be opened.
     #[serde(default)]
     pub missing: bool,
+    /// Somebody has said that it is lost: it is never served again.
+    #[serde(default)]
+    pub given_up: bool,
     /// `in`, `leaving` (out, and data is still to be moved away) or `empty` (out, and nothing of it is needed).
     #[serde(default)]
     pub state: String,

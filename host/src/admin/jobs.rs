@@ -73,7 +73,7 @@ fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
     };
     Some(JobStatus {
         job: "rebuild".into(),
-        subject: format!("node {}", node.name),
+        subject: format!("{}node {}", if node.answers { "a disk of " } else { "" }, node.name),
         state: "waits".into(),
         reason: Some(reason),
         ..JobStatus::default()

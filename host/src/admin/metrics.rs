@@ -109,7 +109,7 @@ impl Told {
         let mut gauge = |family, help, value| self.gauge(family, &labels, help, value);
         gauge("xsan_device_capacity_bytes", "Bytes for shards and journals on a device.", device.capacity);
         gauge("xsan_device_used_bytes", "Bytes of a device's capacity that are taken.", device.used);
-        gauge("xsan_device_failed", "Whether a device takes no more writes.", device.failed.into());
+        gauge("xsan_device_failed", "Whether a device takes no more writes, or cannot be read.", device.failed.into());
         let mut counter = |family, help, value| self.add(family, &labels, help, Value::Counter(value));
         counter("xsan_device_reads_total", "Reads from a device.", device.io.reads);
         counter("xsan_device_read_bytes_total", "Bytes read from a device.", device.io.read_bytes);

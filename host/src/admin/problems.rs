@@ -348,14 +348,22 @@ impl Found {
         for missing in node.devices.iter().filter(|device| device.missing) {
             let (id, fate) = (&missing.id, fate(node, seen));
             let text = format!("node {name} does not serve its device {id}{why}; {fate}");
-            let advice = format!(
-                "on {name}: `xsan device add PATH` when its disk is back, `xsan device replace {id} PATH` with a blank one, \
-                 or `xsan device remove {id}`"
-            );
+            let back = format!("on {name}: `xsan device add PATH` when its disk is back");
+            let advice = if missing.given_up {
+                format!(
+                    "it was given up, and is not taken back; `xsan device remove {id}` forgets it once nothing needs it"
+                )
+            } else if seen.pools.iter().any(|pool| pool.worst_down > pool.tolerates) {
+                format!(
+                    "{back}; more is away than a pool survives, so `xsan device replace` or `remove` may lose data for good"
+                )
+            } else {
+                format!("{back}, `xsan device replace {id} PATH` with a blank one, or `xsan device remove {id}`")
+            };
             self.warn("DEVICE_MISSING", name, text, advice);
         }
         if node.failed {
-            let text = format!("a device of node {name} failed and takes no more writes");
+            let text = format!("a device of node {name} failed: it takes no more writes, or cannot be read");
             let advice = "take it out with `xsan device replace DEVICE PATH`, or `xsan device remove DEVICE`";
             self.warn("DEVICE_FAILED", name, text, advice);
         }
@@ -651,7 +659,7 @@ impl Found {
                 ""
             };
             let advice = format!(
-                "if a host or disk that held it was put aside, bring it back; `xsan volume lost {name}` says what to restore from a backup{snapshots}"
+                "if a host or disk that held it was put aside and not given up, bring it back; `xsan volume lost {name}` says what to restore from a backup{snapshots}"
             );
             self.add("VOLUME_LOST", "error", name, text, advice);
         }

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::{Env, Moment};
-use xsan_node::Node;
+use xsan_node::{Node, Symptom};
 use xsan_types::{DeviceId, ShardId, VolumeId};
 use xsan_wire::node::{NodeApi, NodeError, ShardInfo};
 
@@ -280,6 +280,10 @@ impl Scrubber {
         }
     }
 
+    fn tells_of(&self, device: DeviceId, shard: ShardId) -> bool {
+        self.report_mut().damage.iter().any(|known| (known.device, known.id) == (device, Some(shard)))
+    }
+
     /// A shard is whole or gone, whatever was known of it.
     fn forget(&self, device: DeviceId, shard: ShardId) {
         self.unmended().remove((device, shard));
@@ -302,7 +306,7 @@ impl Scrubber {
             let length = u32::try_from(piece.len()).unwrap_or(u32::MAX);
             let known = self.node.read_shard_in_bulk(device, info.shard, offset, length).await;
             if known.as_deref() != Ok(&*piece) {
-                let written = self.node.repair_shard(device, info.shard, offset, piece).await;
+                let written = self.node.mend_shard(device, info.shard, offset, piece).await;
                 written.map_err(|error| error.to_string())?;
             }
             offset += u64::from(length);
@@ -397,10 +401,14 @@ async fn read_when_due(scrubber: &Scrubber) {
 
 async fn mend_what_others_find(scrubber: &Scrubber) {
     loop {
-        let (device, shard) = scrubber.node.next_damaged().await;
+        let ((device, shard), symptom) = scrubber.node.next_damaged().await;
         // A rebuild that fails meets the same damage again and again.
         if !scrubber.unmended().contains((device, shard)) {
             scrubber.read_now(device, shard).await;
+            // The reader may have mended all of it. A disk that rots is told of all the same.
+            if symptom == Symptom::Rewritten && !scrubber.tells_of(device, shard) {
+                scrubber.note(device, shard, None);
+            }
             scrubber.save().await;
         }
     }

@@ -54,7 +54,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
     let leaving: Vec<_> = facts.nodes.iter().filter(leaves).filter_map(|node| view.node(node.id)).collect();
     let lost = &asked.iter().copied().chain(leaving.iter().map(|node| node.id)).collect::<BTreeSet<_>>();
     let gone = facts.nodes.iter().filter(|node| lost.contains(&node.id) || !is_there(node));
-    let missing = view.devices.keys().copied().filter(|device| facts.is_missing(*device));
+    let missing = view.devices.keys().copied().filter(|device| facts.is_missing(*device) || facts.has_failed(*device));
     let devices: BTreeSet<DeviceId> =
         gone.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).chain(missing).collect();
     let known = Known::new(view, facts.reports());
@@ -78,11 +78,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         if volumes.iter().any(|volume| known.is_lost(volume) && !view.is_trashed(volume.id)) {
             fatal.push(format!("pool {}: data is lost already: see `xsan health`", pool.name));
         }
-        let is_unchecked = volumes.iter().any(|volume| !known.condition(volume).is_known());
-        if is_unchecked || pool.next.is_some() {
-            let what = if is_unchecked { "its volumes are being checked" } else { "its data moves" };
-            unknown.push(format!("pool {}: {what}: ask again when that is done", pool.name));
-        }
+        unknown.extend(doubt(&known, pool, &volumes));
     }
     Outlook {
         survives: if fatal.is_empty() { unknown.is_empty().then_some(true) } else { Some(false) },
@@ -90,6 +86,20 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         moves: served_by(facts, asked),
         no_rebuild: check_without(facts, &devices).err().map(|error| error.to_string()),
     }
+}
+
+/// Why it is not known what a pool survives.
+fn doubt(known: &Known<'_>, pool: &Pool, volumes: &[&Volume]) -> Option<String> {
+    let mut conditions = volumes.iter().map(|volume| (volume, known.condition(volume)));
+    let what = match conditions.find(|(_, condition)| !condition.is_known()) {
+        Some((volume, Condition::Closed(fault))) => {
+            return Some(format!("volume {} cannot be checked: {}", volume.name, fault.why));
+        }
+        Some(_) => "its volumes are being checked",
+        None if pool.next.is_some() => "its data moves",
+        None => return None,
+    };
+    Some(format!("pool {}: {what}: ask again when that is done", pool.name))
 }
 
 /// Why not everything of a pool would be served.

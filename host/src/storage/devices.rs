@@ -156,9 +156,9 @@ pub(crate) struct Probes(BTreeMap<DeviceId, (Arc<DiskProbe>, TaskHandle)>);
 
 impl Probes {
     /// Watches one more.
-    pub(crate) fn watch(&mut self, env: &Env, buffers: &BufPool, device: DeviceId, disk: &Arc<dyn Disk>) {
-        let probe = Arc::new(DiskProbe::new(env, buffers, disk));
-        let task = env.spawn("disk probe", probe::run(Arc::clone(&probe)));
+    fn watch(&mut self, env: &Env, node: &Arc<Node>, device: DeviceId, probe: DiskProbe) {
+        let probe = Arc::new(probe);
+        let task = env.spawn("disk probe", probe::run(Arc::clone(&probe), Arc::clone(node), device));
         self.0.insert(device, (probe, task));
     }
 
@@ -318,6 +318,8 @@ impl Host {
                 let owner = view.node(known.node).map_or_else(|| known.node.to_string(), |node| node.name.to_string());
                 Err(ClusterError::Needed { path: path.to_owned(), device: known.device, node: owner })
             }
+            // Its data is not all rebuilt yet: it is too early to wipe it.
+            Some((known, _)) if view.is_in_use(known.device) => Err(MetaError::DeviceLost(known.device).into()),
             Some((known, is_new)) if known.node != node || !is_new => Err(ClusterError::Used(path.to_owned())),
             Some((known, _)) => Ok(known.device),
             None => {
@@ -404,7 +406,8 @@ impl Host {
     }
 
     fn watch(&self, device: DeviceId, disk: &Arc<dyn Disk>) {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner).watch(self.env(), self.buffers(), device, disk);
+        let probe = DiskProbe::new(self.env(), self.buffers(), disk);
+        self.probes.lock().unwrap_or_else(PoisonError::into_inner).watch(self.env(), self.node(), device, probe);
     }
 
     /// Watches the disks that the node was opened with.

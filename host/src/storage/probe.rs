@@ -1,8 +1,11 @@
-//! Asks a disk for its first bytes now and then: one that does not answer is as bad as one that is gone.
+//! Asks a disk for its superblock now and then. Else one that hangs or is gone would be noticed only when it is needed.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_env::{BufPool, Disk, Env, Moment};
+use xsan_node::Node;
+use xsan_node::format::{SUPERBLOCK_OFFSETS, Superblock};
+use xsan_types::DeviceId;
 
 /// How often, and how much: the block that holds the superblock.
 const PROBE_EVERY: Duration = Duration::from_millis(500);
@@ -34,16 +37,24 @@ impl DiskProbe {
     fn note(&self, asked: Option<Moment>) {
         *self.asked.lock().unwrap_or_else(PoisonError::into_inner) = asked;
     }
+
+    /// One damaged copy is left to the scrub.
+    async fn finds_superblock(&self) -> bool {
+        for offset in SUPERBLOCK_OFFSETS {
+            let block = self.disk.read(offset, self.buffers.get(PROBE_BYTES)).await;
+            if block.is_ok_and(|block| Superblock::decode(&block).is_ok()) {
+                return true;
+            }
+        }
+        false
+    }
 }
 
 /// Asks until it is aborted. One request at a time: a disk that hangs is not buried in them.
-pub async fn run(probe: Arc<DiskProbe>) {
+pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
     loop {
         probe.note(Some(probe.env.now()));
-        // Which bytes come, and whether, is for reads of data to judge: here only silence counts.
-        if let Err(error) = probe.disk.read(0, probe.buffers.get(PROBE_BYTES)).await {
-            tracing::debug!(%error, "a disk does not give its first block");
-        }
+        node.set_unreadable(device, !probe.finds_superblock().await);
         probe.note(None);
         probe.env.sleep(PROBE_EVERY).await;
     }

@@ -142,6 +142,11 @@ async fn flipped_bits_in_data_are_repaired() {
         assert_all_there(&mut written, &about).await;
         let found = written.cluster.status()["counters"]["corrupt_found"].as_u64();
         assert!(found.is_some_and(|found| found > 0), "{about}: bits were flipped and none was found");
+        eventually(120, "what reads have met is told, though no scrub is due", || {
+            let told = written.cluster.ok(&["scrub", "report"]);
+            let tells = |node: &usize| told[&format!("n{node}")]["damage"] != json!([]);
+            if nodes.iter().any(tells) { Ok(()) } else { Err(told.to_string()) }
+        });
     }
 }
 

@@ -173,6 +173,71 @@ async fn a_move_to_a_new_disk_waits_for_a_lost_host_no_longer_than_a_rebuild_wou
     expect(&hosts, 64 * MIB, 7).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_cannot_be_read_is_noticed_and_rebuilt_though_nobody_uses_it() {
+    let mut hosts = hosts_with_volume("256MiB");
+    fill(&hosts, 64 * MIB, 7).await;
+    // All is sealed then.
+    hosts.ok(2, &["volume", "attach", "vm1"]);
+    hosts.wait_until_whole(1, 60);
+    hosts.ok(1, &["job", "pause", "moves"]);
+    std::fs::write(hosts.dir(4).join("device.img"), []).expect("cut off");
+    eventually(60, "the pool does not count on it", || match &hosts.status(1)["pools"][0] {
+        pool if pool["state"] == "without a disk of n4" && pool["survives"] == 0 => Ok(()),
+        pool => Err(pool.to_string()),
+    });
+    assert_eq!(hosts.run(1, &["what-if", "--lose", "n3"]).json()["survives"], false);
+    hosts.ok(1, &["job", "resume", "moves"]);
+    eventually(180, "another host may be lost", || match hosts.run(1, &["what-if", "--lose", "n3"]) {
+        told if told.json()["survives"] == true => Ok(()),
+        told => Err(format!("{} {}", told.stdout, hosts.status(1)["jobs"])),
+    });
+    hosts.kill(3);
+    expect(&hosts, 64 * MIB, 7).await;
+}
+
+#[test]
+fn a_disk_without_superblocks_is_counted_on_when_they_are_back_and_not_when_they_are_written_anew() {
+    let hosts = Hosts::started(3);
+    let (disk, mut random) = (hosts.dir(3).join("device.img"), Random::of_test());
+    let has_failed = || hosts.run(3, &["health"]).stdout.contains("DEVICE_FAILED");
+    let mut damage = || {
+        let damage = [0, 64 << 10].map(|copy| Damage::flip(&disk, copy..copy + 4096, 1, &mut random));
+        eventually(60, "health tells of it", || has_failed().then_some(()).ok_or_else(String::new));
+        damage
+    };
+    damage().into_iter().for_each(Damage::undo);
+    hosts.wait_until_whole(1, 60);
+    damage();
+    hosts.ok(3, &["scrub", "start"]);
+    eventually(60, "the probe finds the new ones", || {
+        let log = std::fs::read_to_string(hosts.dir(3).join("xsan.log")).expect("its log");
+        if log.matches("gives a superblock again").count() == 2 { Ok(()) } else { Err(log) }
+    });
+    assert!(has_failed());
+}
+
+#[test]
+fn a_disk_that_was_given_up_is_told_of_as_such() {
+    let mut hosts = hosts_with_volume("256MiB");
+    hosts.ok(1, &["job", "pause", "moves"]);
+    let (device, aside) = (n4(&hosts)["device"].clone(), hosts.dir(4).join("aside"));
+    hosts.kill(4);
+    std::fs::rename(hosts.dir(4).join("device.img"), &aside).expect("put aside");
+    hosts.restart(4);
+    let health_says = |words: &str| {
+        eventually(60, words, || match hosts.run(4, &["health"]).stdout {
+            told if told.contains(words) && !told.contains("NODE_") => Ok(()),
+            told => Err(told),
+        });
+    };
+    health_says("when its disk is back");
+    hosts.ok(4, &["device", "remove", device.as_str().expect("an id"), "--yes", "--no-wait"]);
+    health_says("is not taken back");
+    let refused = hosts.run(4, &["device", "add", &aside.to_string_lossy()]);
+    assert!(refused.code != 0 && refused.stderr.contains("was given up"), "{refused:?}");
+}
+
 fn add_disk(hosts: &Hosts, node: usize) {
     let disk = hosts.dir(node).join("new.img");
     std::fs::File::create(&disk).and_then(|file| file.set_len(256 * MIB)).expect("a blank file");

@@ -20,7 +20,7 @@ pub(super) fn is_away(facts: &Facts, device: DeviceId) -> bool {
 /// What is away of a pool, or of all that a volume has data in.
 #[derive(Default)]
 pub(super) struct Away {
-    /// Devices that have a position, and that nobody can read.
+    /// Devices that have a position or are getting one, and that nobody can count on.
     pub(super) devices: BTreeSet<DeviceId>,
     /// So many of them must return before every request is answered.
     pub(super) needed: usize,
@@ -28,11 +28,13 @@ pub(super) struct Away {
 
 impl Away {
     pub(super) fn of(facts: &Facts, pool: &raft_meta::Pool) -> Self {
-        let all = facts.view.devices.keys().copied();
-        let devices: BTreeSet<_> = all.filter(|device| is_away(facts, *device) && pool.table.holds(*device)).collect();
+        let all = || facts.view.devices.keys().copied();
+        let silent: BTreeSet<_> = all().filter(|device| is_away(facts, *device)).collect();
+        let gone = all().filter(|device| silent.contains(device) || facts.has_failed(*device));
+        let devices = gone.filter(|device| pool.table.holds(*device) || pool.places().holds(*device)).collect();
         let tolerates = pool.scheme.tolerates();
         let needed_by = |group: &Vec<Option<DeviceId>>| {
-            let away = || group.iter().flatten().filter(|device| devices.contains(device));
+            let away = || group.iter().flatten().filter(|device| silent.contains(device));
             // If too many were given up, the data is lost: no request waits for it.
             let is_lost = away().filter(|device| facts.view.is_given_up(**device)).count() > tolerates;
             if is_lost { 0 } else { away().count().saturating_sub(tolerates) }
@@ -54,7 +56,7 @@ pub(super) fn names_of_nodes(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec
 
 /// Devices that are away, for people: `n2`, or `a disk of n3` if its node answers.
 pub(super) fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
-    let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device));
+    let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device) || facts.has_failed(**device));
     let disks = names_of_nodes(facts, &missing).into_iter().map(|node| format!("a disk of {node}"));
     names_of_nodes(facts, &silent).into_iter().chain(disks).collect()
 }

@@ -22,6 +22,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
             failed: device.failed,
             lacks_room: device.lacks_room,
             missing: false,
+            given_up: facts.view.is_given_up(device.id),
             state: device_state(facts, device.id),
             io: device.io,
         })
@@ -35,6 +36,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         failed: false,
         lacks_room: false,
         missing: facts.is_missing(device.id),
+        given_up: facts.view.is_given_up(device.id),
         state: device_state(facts, device.id),
         io: DeviceIo::default(),
     }));
