@@ -302,6 +302,11 @@ impl Node {
         self.on(device, |device| device.repair_shard(shard, offset, data))
     }
 
+    /// Writes a shard's header anew if it is damaged, and says whether it was. A lost shard index is made from the headers.
+    pub fn mend_header(&self, device: DeviceId, shard: ShardId) -> NodeResult<bool> {
+        self.on(device, |device| device.mend_header(shard))
+    }
+
     /// Waits for a shard in which somebody else has met damage.
     pub async fn next_damaged(&self) -> ((DeviceId, ShardId), Symptom) {
         self.damaged.next().await

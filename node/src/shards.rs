@@ -182,6 +182,31 @@ impl Device {
         })
     }
 
+    /// See [`crate::Node::mend_header`].
+    pub(crate) fn mend_header(self: &Arc<Self>, shard: ShardId) -> NodeResult<bool> {
+        let (device, running) = (Arc::clone(self), Running::new(self));
+        spawned(&self.env, async move {
+            let _running = running;
+            let Some(entry) = device.locate(shard).await? else { return Ok(false) };
+            let header = entry.header(device.id, shard);
+            let ranges = map_range(&entry.extents, 0, HEADER).ok_or(NodeError::Invalid)?;
+            if device.read_in_slices(Class::Scrub, &ranges).await.is_ok_and(|found| *found == *header) {
+                return Ok(false);
+            }
+            {
+                // Until the write is done the place must stay this shard's.
+                let _tenancy = device.tenancy.lock().await;
+                if device.locate(shard).await? != Some(entry) {
+                    return Ok(false);
+                }
+                device.check_writable()?;
+                count(&device.counters.corrupt_found, 1);
+                device.start_write(&ranges, vec![device.buffers.copy_of(&header)]).await?;
+            }
+            device.flush().await.map(|()| true)
+        })
+    }
+
     pub(crate) async fn shard_info(self: &Arc<Self>, shard: ShardId) -> Calls<ShardInfo> {
         self.check_alive()?;
         let is_announced = {

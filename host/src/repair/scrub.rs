@@ -268,6 +268,11 @@ impl Scrubber {
             }
             Err(error) => return Err(error),
         }
+        // Only before right bytes: they show that the index names the right place.
+        let is_whole = !self.unmended().contains((device, info.shard));
+        if is_whole && self.node.mend_header(device, info.shard).await? {
+            self.note(device, info.shard, None);
+        }
         Ok(())
     }
 

@@ -302,3 +302,27 @@ async fn damage_that_a_scrub_cannot_mend_counts_against_what_a_pool_survives() {
     assert_eq!(status["reasons"].as_array().map(Vec::len), Some(3), "once for each device: {}", status["reasons"]);
     assert_eq!([cluster.run(&["what-if", "--lose", "n5"]).code, cluster.run(&["compliance"]).code], [3, 3]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scrub_mends_the_headers_from_which_a_lost_index_is_made() {
+    let mut random = Random::of_test();
+    let mut written = written(&mut random, true).await;
+    let device = written.cluster.device(1);
+    let list = |json: &Value| json.as_array().expect("a list").clone();
+    let indexed = || list(&debug(&["index"], &[device.with_file_name("index")]).json()["shards"]);
+    let without_header = || {
+        let found = list(&debug(&["shard"], std::slice::from_ref(&device)).json());
+        indexed().iter().filter(|shard| found.iter().all(|found| found["shard"] != shard["shard"])).count()
+    };
+    for shard in indexed() {
+        let header = shard["extents"][0]["offset"].as_u64().expect("a place");
+        Damage::flip(&device, header..header + 4096, 1, &mut random);
+    }
+    assert!(without_header() > 0);
+    written.cluster.start();
+    let mended = scrub(&written.cluster).concat();
+    assert!(!mended.is_empty() && !mended.contains(&false), "{mended:?}");
+    assert_all_there(&mut written, "after headers were written anew").await;
+    written.cluster.stop();
+    assert_eq!(without_header(), 0);
+}
