@@ -176,7 +176,9 @@ async fn end_lost(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
         let conditions: Vec<Condition> = view.volumes_in(pool.id).map(|volume| known.condition(volume)).collect();
         let is_rebuilt = |device: &DeviceId| {
             let new_places = view.new_places_of(pool, *device);
-            conditions.iter().all(|condition| lacks_nothing_at(&new_places, condition))
+            // A lost volume may need a device that is away. It gets nothing from one that was given up (RFC 0031).
+            let awaited = |condition: &&Condition| !(condition.is_lost() && view.is_given_up(*device));
+            conditions.iter().filter(awaited).all(|condition| lacks_nothing_at(&new_places, condition))
         };
         for device in lost_places(keeper, view, pool, reports).into_iter().filter(is_rebuilt) {
             let command = Command::PlaceEmptied { pool: pool.id, map_epoch: pool.map_epoch, device };

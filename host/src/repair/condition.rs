@@ -130,6 +130,12 @@ pub enum Condition {
 }
 
 impl Condition {
+    /// Whether a part of it is lost.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        matches!(self, Self::Closed(fault) if fault.is_lost)
+    }
+
     /// Whether it is known which devices lack parts of it, or that it is lost. Else nobody can say which losses it survives.
     #[must_use]
     pub fn is_known(&self) -> bool {
@@ -233,7 +239,7 @@ impl<'a> Known<'a> {
     /// Whether a part of it is lost.
     #[must_use]
     pub fn is_lost(&self, volume: &Volume) -> bool {
-        matches!(self.condition(volume), Condition::Closed(fault) if fault.is_lost)
+        self.condition(volume).is_lost()
     }
 
     /// A volume that has lost data, and that this one is a clone of. A clone's owner does not check what it reads of others.

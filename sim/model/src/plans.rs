@@ -117,6 +117,8 @@ pub struct Plans {
     sealed: bool,
     rows: bool,
     moving: bool,
+    /// Another segment of the volume is lost, so a lost disk is done without a rebuild (RFC 0031).
+    hopeless: bool,
     budget: Budget,
 }
 
@@ -126,7 +128,7 @@ impl Ruled for Plans {
     const WORDS: &'static str = "\
 nodes (3 or 4), plan (times a position gets another place, up to 3), lost (a disk for good), restart (a node, which forgets maps), \
 unplug (a node that no map names), read; flags: sealed (the segment is there from the beginning), rows (it is there as rows), \
-moving (both positions have just got other places; after nodes=4)";
+moving (both positions have just got other places; after nodes=4), hopeless (another segment of the volume is lost)";
     const NEEDED: &'static [(PlanRule, &'static str)] = &[
         (PlanRule::OldWritesRefused, "plan=2 lost=1 unplug=1"),
         (PlanRule::BroughtBeforeMark, "sealed plan=1"),
@@ -138,14 +140,26 @@ moving (both positions have just got other places; after nodes=4)";
         (PlanRule::FreesWhatIsSeen, "sealed plan=1"),
         (PlanRule::OnePositionEach, "plan=2 lost=1 unplug=1"),
         (PlanRule::RebuiltBeforeMark, "sealed plan=1 lost=1"),
+        // RFC 0031: without that rebuild, the other rules still keep the last copy.
+        (PlanRule::BroughtBeforeMark, "hopeless sealed plan=2 lost=1 unplug=1 read=1"),
+        (PlanRule::RowsBeforeMark, "hopeless rows plan=2 lost=1 unplug=1"),
     ];
 
     fn build(words: &[&str], rules: Rules<PlanRule>) -> Result<Self, String> {
-        let mut model = Self { rules, nodes: 3, sealed: false, rows: false, moving: false, budget: Budget::default() };
+        let mut model = Self {
+            rules,
+            nodes: 3,
+            sealed: false,
+            rows: false,
+            moving: false,
+            hopeless: false,
+            budget: Budget::default(),
+        };
         read_words(words, |name, number| {
             match name {
                 "nodes" if (2..=NODES).contains(&number) => model.nodes = number,
                 "sealed" => model.sealed = number != 0,
+                "hopeless" => model.hopeless = number != 0,
                 "rows" => model.rows = number != 0,
                 "moving" if model.nodes == NODES => model.moving = number != 0,
                 "plan" if number <= 3 => model.budget.plans = number,
@@ -338,7 +352,10 @@ impl Plans {
         let is_whole = |position: usize| state.holders[position].has(now.place[position]) || is_blank;
         for node in (state.gone - state.done).iter().filter(|node| state.left_by(*node, state.newest).next().is_some())
         {
-            if state.left_by(node, state.newest).all(is_whole) || !self.hold(PlanRule::RebuiltBeforeMark) {
+            if state.left_by(node, state.newest).all(is_whole)
+                || self.hopeless
+                || !self.hold(PlanRule::RebuiltBeforeMark)
+            {
                 let mut next = *state;
                 next.done.add(node);
                 steps.add(next, || format!("n{node} is lost, and done without it"));
@@ -532,7 +549,9 @@ impl Model for Plans {
         }
         let now = state.now();
         let rests = now.past.iter().all(|past| past.is_empty()) && now.place.iter().all(|place| state.is_there(*place));
-        let is_missing = POSITIONS.into_iter().any(|position| !state.holders[position].has(now.place[position]));
+        let placed = POSITIONS.into_iter().filter(|at| state.holders[*at].has(now.place[*at])).count();
+        // Of a lost volume the owner may rebuild the second copy later.
+        let is_missing = placed < if self.hopeless { 1 } else { POSITIONS.len() };
         // What a node took by an old map that it had started with is brought to its place later.
         if state.segment == Segment::Sealed && rests && is_missing && self.budget.restarts == 0 {
             return Some("nothing moves any more, and a copy is missing");

@@ -238,6 +238,44 @@ fn a_disk_that_was_given_up_is_told_of_as_such() {
     assert!(refused.code != 0 && refused.stderr.contains("was given up"), "{refused:?}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_volume_keeps_no_disk_from_being_replaced_and_no_other_volume_from_being_whole() {
+    let mut hosts = hosts_with_volume("512MiB");
+    // So many segments that some lie on both n3 and n4.
+    fill(&hosts, 256 * MIB, 7).await;
+    // All is sealed then.
+    hosts.ok(2, &["volume", "attach", "vm1"]);
+    hosts.wait_until_whole(1, 60);
+    hosts.ok(1, &["job", "pause", "moves"]);
+    let lost = [3, 4].map(|node| {
+        hosts.kill(node);
+        std::fs::remove_file(hosts.dir(node).join("device.img")).expect("lost");
+        hosts.restart(node);
+        let mut device = String::new();
+        eventually(60, "it runs without its disk", || {
+            let told = hosts.ok(1, &["node", "show", &format!("n{node}")]);
+            told["device"].as_str().expect("an id").clone_into(&mut device);
+            if told["state"] == "up" && told["devices"][0]["missing"] == true { Ok(()) } else { Err(told.to_string()) }
+        });
+        device
+    });
+    (3..=4).for_each(|node| add_disk(&hosts, node));
+    for device in &lost {
+        hosts.ok(1, &["device", "remove", device, "--yes", "--no-wait"]);
+    }
+    hosts.ok(1, &["job", "resume", "moves"]);
+    eventually(180, "the pool has forgotten them", || match hosts.status(1) {
+        now if now["pools"][0]["away"] == json!([]) && now["volumes"][0]["redundancy"] == "lost" => Ok(()),
+        now => Err(now["reasons"].to_string()),
+    });
+    hosts.ok(1, &["volume", "create", "vm2", "--size", "16MiB", "--pool", "narrow"]);
+    hosts.connect(1, "vm2").await.expect("served").write(0, &[7; 4096], 0).await.expect("a write");
+    eventually(60, "another volume is whole", || match &hosts.status(1)["volumes"] {
+        volumes if volumes[0]["redundancy"] == "lost" && volumes[1]["redundancy"] == "whole" => Ok(()),
+        volumes => Err(volumes.to_string()),
+    });
+}
+
 fn add_disk(hosts: &Hosts, node: usize) {
     let disk = hosts.dir(node).join("new.img");
     std::fs::File::create(&disk).and_then(|file| file.set_len(256 * MIB)).expect("a blank file");

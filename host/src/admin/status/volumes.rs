@@ -99,7 +99,10 @@ pub(crate) fn doubts(facts: &Facts, name: &str) -> Vec<String> {
     let names = names_of_away(facts, &away.devices).join(", ");
     let silent = (away.needed > 0).then(|| format!("without {names} not all of it can be read"));
     let shared = known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin));
-    [shared, damage, silent].into_iter().flatten().collect()
+    let is_pinned = known.is_lost(volume) && !volume.register().pins.is_empty();
+    let pinned =
+        is_pinned.then(|| format!("its snapshots or clones may need what is lost: `xsan snapshot list {name}`"));
+    [shared, pinned, damage, silent].into_iter().flatten().collect()
 }
 
 /// Why an idle volume is not as its guests left it.
