@@ -173,17 +173,17 @@ async fn end_lost(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
     for (pool, epoch) in rebuilt_since(keeper, view, reports) {
         known.since(pool, epoch);
         let Some(pool) = view.pools.get(&pool) else { continue };
-        let conditions: Vec<Condition> = view.volumes_in(pool.id).map(|volume| known.condition(volume)).collect();
+        let volumes: Vec<_> = view.volumes_in(pool.id).map(|volume| (volume, known.condition(volume))).collect();
         let is_rebuilt = |device: &DeviceId| {
             let new_places = view.new_places_of(pool, *device);
             // A lost volume may need a device that is away. It gets nothing from one that was given up (RFC 0031).
-            let awaited = |condition: &&Condition| !(condition.is_lost() && view.is_given_up(*device));
-            conditions.iter().filter(awaited).all(|condition| lacks_nothing_at(&new_places, condition))
+            let waits_in_vain = |volume| view.is_given_up(*device) && known.is_beyond_repair(volume);
+            volumes.iter().all(|(volume, condition)| lacks_nothing_at(&new_places, condition) || waits_in_vain(volume))
         };
         for device in lost_places(keeper, view, pool, reports).into_iter().filter(is_rebuilt) {
             let command = Command::PlaceEmptied { pool: pool.id, map_epoch: pool.map_epoch, device };
             match keeper.propose(command).await {
-                Ok(_) => tracing::info!(pool = %pool.name, %device, "a lost device's data was rebuilt elsewhere"),
+                Ok(_) => tracing::info!(pool = %pool.name, %device, "the rebuild of a lost device has ended"),
                 Err(error) => tracing::debug!(pool = %pool.name, %device, %error, "not noted"),
             }
         }

@@ -327,10 +327,11 @@ async fn look_after(keeper: &dyn Keeper, id: VolumeId, seen: Seen) -> Result<boo
     Ok(copied > 0)
 }
 
-/// Whether all devices that answer have what they should have.
+/// Whether all devices that answer have what they should have, but for segments that are lost.
 fn is_done(volumes: &VolumeManager, attached: &Attached, finding: &Finding) -> bool {
     let present = volumes.pools().get(attached.pool()).map(|pool| pool.devices()).unwrap_or_default();
-    finding.fault.is_some() || finding.asked.is_some() && !finding.lacks.iter().any(|device| present.contains(device))
+    let only_losses_are_left = finding.fault.is_some() && finding.has_filled_all;
+    finding.asked.is_some() && (only_losses_are_left || !finding.lacks.iter().any(|device| present.contains(device)))
 }
 
 #[cfg(test)]

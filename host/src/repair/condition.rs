@@ -36,6 +36,9 @@ pub struct Finding {
     /// Why it could not be taken over, or what of it is lost.
     #[serde(default)]
     pub fault: Option<Fault>,
+    /// Devices were asked, and no more segments miss parts than are lost.
+    #[serde(default)]
+    pub has_filled_all: bool,
 }
 
 /// The map under which devices were asked.
@@ -130,12 +133,6 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// Whether a part of it is lost.
-    #[must_use]
-    pub fn is_lost(&self) -> bool {
-        matches!(self, Self::Closed(fault) if fault.is_lost)
-    }
-
     /// Whether it is known which devices lack parts of it, or that it is lost. Else nobody can say which losses it survives.
     #[must_use]
     pub fn is_known(&self) -> bool {
@@ -239,7 +236,15 @@ impl<'a> Known<'a> {
     /// Whether a part of it is lost.
     #[must_use]
     pub fn is_lost(&self, volume: &Volume) -> bool {
-        self.condition(volume).is_lost()
+        matches!(self.condition(volume), Condition::Closed(fault) if fault.is_lost)
+    }
+
+    /// Whether it is lost, and nothing more of it can be rebuilt.
+    #[must_use]
+    pub fn is_beyond_repair(&self, volume: &Volume) -> bool {
+        let Some(newest) = self.newest(volume).filter(|_| self.is_lost(volume)) else { return false };
+        let was_opened = newest.space.is_some();
+        !was_opened || newest.has_filled_all && self.lacks(volume, newest).is_some()
     }
 
     /// A volume that has lost data, and that this one is a clone of. A clone's owner does not check what it reads of others.
@@ -461,6 +466,7 @@ mod tests {
             is_last: true,
             space: Some(Space { live_bytes: 4096, stored_bytes: 8192, ..Space::default() }),
             fault: None,
+            has_filled_all: false,
         };
         NodeReport { findings: vec![finding], ..NodeReport::default() }
     }
@@ -521,6 +527,22 @@ mod tests {
         assert_eq!(missing(&state), (0, 0));
         state.apply(&Command::PlanMove { pool, holes_allowed: false }).expect("planned");
         assert_eq!(missing(&state), (1, 1), "new segments have parts there");
+    }
+
+    #[test]
+    fn a_lost_volume_is_beyond_repair_only_when_the_rest_of_it_is_at_the_present_places() {
+        let (state, id) = cluster();
+        let volume = &state.volumes[&id];
+        let is_beyond = |has_filled_all, planned: Epoch| {
+            let mut report = word(&state, id, &[2]);
+            report.findings[0].fault = Some(Fault { is_lost: true, why: String::new() });
+            report.findings[0].has_filled_all = has_filled_all;
+            let mut known = Known::new(&state, [&report]);
+            known.since(volume.pool, planned);
+            known.is_beyond_repair(volume)
+        };
+        let (now, later) = (state.epoch, Epoch(state.epoch.0 + 1));
+        assert_eq!([is_beyond(true, now), is_beyond(false, now), is_beyond(true, later)], [true, false, false]);
     }
 
     #[test]

@@ -94,6 +94,7 @@ impl Findings {
             is_last,
             space: Some(space(&status)),
             fault: lost,
+            has_filled_all: !status.unchecked && status.segments_with_holes <= status.segments_lost,
         }
     }
 
@@ -127,6 +128,7 @@ impl Findings {
             is_last: false,
             space: None,
             fault,
+            has_filled_all: false,
         });
     }
 
@@ -188,6 +190,7 @@ mod tests {
         let (minute, now) = (60_000, env.wall_millis());
         let findings = Findings::new(&env, Duration::from_millis(10 * minute));
         let finding = |noted_millis| Finding {
+            has_filled_all: false,
             volume,
             generation: Generation(0),
             asked: Some(Asked { epoch: Epoch(3), layout: 1 }),
