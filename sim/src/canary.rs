@@ -95,7 +95,7 @@ impl Canary {
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
         (Self::PositionsForgotten, 0xc),
-        (Self::NeverTurnsBack, 0x6a),
+        (Self::NeverTurnsBack, 0x3ef),
         (Self::NeverDiverts, 1),
         (Self::DamagedIsAbsent, 0x5),
     ];
