@@ -53,14 +53,14 @@ def wait_for(condition, what, limit, every=0.05):
 class Connection:
     """One NBD connection: fixed newstyle, NBD_OPT_GO, simple replies (docs of the protocol: NetworkBlockDevice/nbd)."""
 
-    def __init__(self, path, timeout):
+    def __init__(self, path, timeout, volume=VOLUME):
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.socket.settimeout(timeout)
         self.socket.connect(str(path))
         magic, option, _flags = struct.unpack(">8s8sH", self.take(18))
         if (magic, option) != (b"NBDMAGIC", b"IHAVEOPT"):
             raise OSError("not an NBD server")
-        name = VOLUME.encode()
+        name = volume.encode()
         data = struct.pack(">I", len(name)) + name + struct.pack(">H", 0)
         self.socket.sendall(struct.pack(">I", 3) + b"IHAVEOPT" + struct.pack(">II", 7, len(data)) + data)
         while True:
