@@ -393,7 +393,8 @@ impl Drop for Cluster {
                 return;
             }
         }
-        let _ = std::fs::remove_dir_all(&self.root);
+        // Nodes end after the process that started them, and may still make files.
+        let _ = (0..20).any(|_| std::fs::remove_dir_all(&self.root).is_ok());
         let panicked = log.lines().find(|line| line.contains("panicked"));
         if let Some(line) = panicked
             && !std::thread::panicking()
