@@ -30,7 +30,7 @@ pub struct Event {
     /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`,
     /// `volume_restored`, `volume_moved`, `volume_flattened`, `redundancy_lost`, `redundancy_back`,
     /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `data_lost`, `pool_set`, `volume_set`,
-    /// `rebuild_began`, `rebuild_ended`, `device_taken_in`, `maintenance`, `job`.
+    /// `rebuild_began`, `rebuild_ended`, `device_added`, `device_removed`, `device_taken_in`, `maintenance`, `job`.
     pub kind: String,
     /// The node, pool or volume.
     pub subject: String,
@@ -202,6 +202,7 @@ type Happened = (&'static str, String, String);
 fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
     let mut told = Vec::new();
     nodes(before, now, &mut told);
+    devices(before, now, &mut told);
     jobs(before, now, &mut told);
     pools(before, now, &mut told);
     volumes(before, now, &mut told);
@@ -227,6 +228,17 @@ fn nodes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
             let why = noted.map_or_else(String::new, |(_, reason)| format!(": {reason}"));
             let kind = if now.node(node.id).is_none() { "node_removed" } else { "node_state" };
             told.push((kind, name.clone(), format!("node {name} was {} and is {}{why}", old.state, node.state)));
+        }
+    }
+}
+
+fn devices(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    for (kind, what, with, without) in
+        [("device_added", "added", now, before), ("device_removed", "removed", before, now)]
+    {
+        for device in with.devices.values().filter(|device| !without.devices.contains_key(&device.id)) {
+            let node = with.nodes.get(&device.node).map_or_else(String::new, |node| node.name.to_string());
+            told.push((kind, node.clone(), format!("device {} of {node} was {what}", device.id)));
         }
     }
 }
@@ -402,6 +414,17 @@ mod tests {
             now.apply(&Command::SetDeviceState { device, state }).expect("set");
             assert_eq!(differences(&aside, &now).iter().any(|told| told.0 == "device_taken_in"), is_told);
         }
+    }
+
+    #[test]
+    fn disks_that_come_and_go_are_told_of() {
+        let mut without = MetaState::new(ClusterId(1), true);
+        let (name, host) = ("n1".parse().expect("a name"), "h".parse().expect("a name"));
+        without.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        let mut with = without.clone();
+        with.apply(&Command::AddDevice { device: DeviceId(1), node: NodeId(1), capacity: 1 << 30 }).expect("added");
+        let kinds = |before, now| differences(before, now).into_iter().map(|told| told.0).collect::<Vec<_>>();
+        assert_eq!([kinds(&without, &with), kinds(&with, &without)], [["device_added"], ["device_removed"]]);
     }
 
     #[tokio::test]
