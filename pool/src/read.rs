@@ -251,17 +251,12 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
     shared.stats.hedges.inc();
     let rebuilt = pin!(degraded::rebuild(reading, unit, Own::Pending, have));
     let waiting = pin!(first.wait(shared));
-    match select(waiting, rebuilt).await {
+    let (own, rebuilt) = match select(waiting, rebuilt).await {
         Either::Left((answer, rebuilt)) => {
             drop(late);
             match judge(unit, answer) {
-                Attempt::Good(buf) => Ok(buf),
-                Attempt::Wrong(wrong) => {
-                    let right = rebuilt.await?;
-                    repair::differences(reading, unit.index, unit.offset, Some(&wrong), &right);
-                    Ok(right)
-                }
-                _ => rebuilt.await,
+                Attempt::Good(buf) => return Ok(buf),
+                own => (own, rebuilt.await),
             }
         }
         Either::Right((Ok(buf), _)) => {
@@ -270,12 +265,19 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
             if let Some(started) = started {
                 load.record(shared.env.now().since(started));
             }
-            Ok(buf)
+            return Ok(buf);
         }
-        Either::Right((Err(error), waiting)) => match judge(unit, waiting.await) {
-            Attempt::Good(buf) => Ok(buf),
-            _ => Err(error),
-        },
+        Either::Right((failed, waiting)) => (judge(unit, waiting.await), failed),
+    };
+    match (own, rebuilt) {
+        (Attempt::Wrong(wrong), Ok(right)) => {
+            repair::differences(reading, unit.index, unit.offset, Some(&wrong), &right);
+            Ok(right)
+        }
+        (_, Ok(right)) => Ok(right),
+        (Attempt::Failed(NodeError::Unavailable), failed) => failed,
+        // That error counts the late device as away. It has answered since.
+        (own, Err(_)) => settle(reading, unit, own, have).await,
     }
 }
 
