@@ -4,7 +4,7 @@ use crate::error::ClusterError;
 use crate::events::Events;
 use crate::keeper::Reports;
 use crate::report::Facts;
-use crate::serving::export::LostParts;
+use crate::serving::losses::{LostParts, Unreadable};
 use raft_meta::format::ABSENCE_SINCE;
 use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome};
 use std::collections::BTreeMap;
@@ -52,6 +52,8 @@ pub trait Cluster: Send + Sync + 'static {
     fn resize(&self, name: String, size: u64) -> Done<'_, ()>;
     /// What of a volume is lost for good.
     fn lost(&self, name: String) -> Done<'_, LostParts>;
+    /// Reads a volume for a moment, from a byte on, to find exactly what is lost.
+    fn unreadable(&self, name: String, from: u64) -> Done<'_, Unreadable>;
     /// Makes a snapshot of each of these volumes, of one instant. They have no name yet.
     fn pin(&self, names: Vec<String>) -> Done<'_, Vec<raft_meta::PinId>>;
     /// Bytes that go with a snapshot of a volume alone, by the number of its root's segment.

@@ -10,7 +10,8 @@ use crate::keeper::{self, Keeper, Memory, Reports};
 use crate::peers::Peers;
 use crate::repair::scrub::{self, Scrubber};
 use crate::report::{Facts, NodeFacts, NodeReport};
-use crate::serving::export::{LostParts, export_key, kept_out, reconnect_clients};
+use crate::serving::export::{export_key, kept_out, reconnect_clients};
+use crate::serving::losses::{LostParts, Unreadable, find_unreadable};
 use crate::serving::pools::{self, Pools};
 use crate::serving::snapshots;
 use crate::serving::tiers;
@@ -616,8 +617,14 @@ impl Cluster for DevCluster {
             Ok(())
         })
     }
+    fn unreadable(&self, name: String, from: u64) -> Done<'_, Unreadable> {
+        Box::pin(async move {
+            let found = find_unreadable(&self.env, &*self.attached(&name).await?, from).await;
+            found.map_err(|why| ClusterError::Unread { name, why })
+        })
+    }
     fn lost(&self, name: String) -> Done<'_, LostParts> {
-        Box::pin(async move { Ok(LostParts::of(&*self.attached(&name).await?).await?) })
+        Box::pin(async move { Ok(LostParts::of(&self.env, &*self.attached(&name).await?).await?) })
     }
     fn pin(&self, names: Vec<String>) -> Done<'_, Vec<PinId>> {
         Box::pin(async move {

@@ -179,6 +179,14 @@ pub enum ClusterError {
     /// A node does not answer.
     #[error("{0} does not answer")]
     NoAnswer(NodeId),
+    /// A part of a volume could not be read, and need not be lost.
+    #[error("it is not known what of volume {name} is lost: {why}")]
+    Unread {
+        /// Which.
+        name: String,
+        /// What its server met.
+        why: String,
+    },
     /// Another process is this node.
     #[error("node {node} runs already, at {address}: this directory is a copy of its files")]
     Cloned {
@@ -327,7 +335,9 @@ impl ClusterError {
             Self::NoBucket { .. } | Self::TierInUse { .. } => ErrorKind::Invalid,
             Self::PoolExists(_) => ErrorKind::Exists,
             Self::InUse { .. } | Self::NodeCount { .. } | Self::Invalid(_) | Self::Name(_) => ErrorKind::Invalid,
-            Self::ServedElsewhere { .. } | Self::NoAnswer(_) | Self::HandOver(_) => ErrorKind::Unavailable,
+            Self::ServedElsewhere { .. } | Self::NoAnswer(_) | Self::Unread { .. } | Self::HandOver(_) => {
+                ErrorKind::Unavailable
+            }
             Self::NoMember(_) => ErrorKind::NotFound,
             Self::Lost { .. } => ErrorKind::Corrupt,
             Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) => ErrorKind::Exists,
@@ -408,6 +418,7 @@ impl ClusterError {
             Self::Lost { name, .. } => format!(
                 "if a host or disk that held it was put aside and not given up, bring it back; else delete it and restore it from a backup: `xsan volume delete {name}`"
             ),
+            Self::Unread { .. } => "`xsan health` tells what is away: bring it back or give it up, and ask again".into(),
             Self::NoAnswer(_) => "see `xsan status`".into(),
             Self::NoMember(_) => "make a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
             Self::Needed { node, .. } => {

@@ -16,7 +16,8 @@ use crate::repair::findings;
 use crate::repair::scrub::{self, Scrubber};
 use crate::report::{Facts, MetadataRole, NodeFacts, NodeReport, UnopenedDisk};
 use crate::serving::addresses::{self, Addresses};
-use crate::serving::export::{LostParts, export_key, kept_out};
+use crate::serving::export::{export_key, kept_out};
+use crate::serving::losses::{LostParts, Unreadable};
 use crate::serving::pools::{self, Pools};
 use crate::serving::snapshots;
 use crate::serving::standby::Grant;
@@ -561,6 +562,9 @@ impl Cluster for Host {
     }
     fn resize(&self, name: String, size: u64) -> Done<'_, ()> {
         Box::pin(async move { self.resize(&name, size).await })
+    }
+    fn unreadable(&self, name: String, from: u64) -> Done<'_, Unreadable> {
+        Box::pin(async move { self.unreadable_of(&name, from).await })
     }
     fn lost(&self, name: String) -> Done<'_, LostParts> {
         Box::pin(async move { self.lost_of(&name).await })

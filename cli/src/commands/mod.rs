@@ -11,6 +11,7 @@ mod host;
 mod image;
 mod jobs;
 mod log;
+mod lost;
 mod moves;
 mod output;
 mod policy;

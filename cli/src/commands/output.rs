@@ -7,8 +7,7 @@ use serde::Serialize;
 use std::io::{ErrorKind, Write};
 use time::OffsetDateTime;
 use xsan_host::admin::api::{
-    ApiError, ClusterStatus, DeviceInfo, LostData, LostRange, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem,
-    TokenInfo, VolumeInfo,
+    ApiError, ClusterStatus, DeviceInfo, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem, TokenInfo, VolumeInfo,
 };
 use xsan_host::admin::problems::in_words;
 use xsan_host::admin::snapshots::{SetSchedule, SnapshotInfo};
@@ -396,31 +395,6 @@ pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
     };
     let header = ["snapshot", "made", "size", "frees", "locked until", "clones"];
     table(&header, &[2, 3], snapshots.iter().map(row).collect());
-}
-
-pub(super) fn lost(name: &str, lost: &LostData) {
-    let LostData { ranges, unsure_segments, doubts } = lost;
-    for doubt in doubts {
-        line!("{doubt}");
-    }
-    if !doubts.is_empty() {
-        line!("whether more is lost shows when all of it is read: `xsan volume export {name} FILE`");
-    }
-    if *unsure_segments > 0 {
-        line!(
-            "{unsure_segments} segments of volume {name} miss parts: whether more is lost is known when all hosts are back and have been asked"
-        );
-    }
-    if ranges.is_empty() {
-        let is_sure = *unsure_segments == 0 && doubts.is_empty();
-        return line!("nothing of volume {name} is {}", if is_sure { "lost" } else { "known to be lost" });
-    }
-    let row = |range: &LostRange| vec![range.offset.to_string(), range.bytes.to_string(), format_bytes(range.bytes)];
-    table(&["OFFSET", "BYTES", "SIZE"], &[0, 1, 2], ranges.iter().map(row).collect());
-    line!(
-        "reading some or all of these bytes fails, the rest of volume {name} is served; what can still be read is right; the loss \
-         ends when all of them are written anew"
-    );
 }
 
 pub(super) fn volume(volume: &VolumeInfo) {

@@ -2,13 +2,11 @@
 
 use super::arguments::{name, size};
 use super::snapshot::{Which, which};
-use super::{Failure, Output, fetch, image, output, policy, trash};
+use super::{Failure, Output, fetch, image, lost, output, policy, trash};
 use clap::Subcommand;
 use hyper::Method;
 use std::io::{BufRead, IsTerminal, Write};
-use xsan_host::admin::api::{
-    ChangeVolume, CreateVolume, Done, LostData, SetAddress, SetQuota, ShareVolume, VolumeInfo,
-};
+use xsan_host::admin::api::{ChangeVolume, CreateVolume, Done, SetAddress, SetQuota, ShareVolume, VolumeInfo};
 use xsan_host::admin::client::Client;
 use xsan_host::admin::homes::{SetAck, SetPool};
 use xsan_host::admin::trash::DeleteVolume;
@@ -70,11 +68,14 @@ Without `set -o pipefail` a pipe ends well although `xz` has failed. How many by
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Tell which bytes of a volume are lost: too few hosts still have their part of them. Reading them fails; the rest is served.
+    /// Tell which bytes of a volume a loss has hit: too few hosts still have their part of them. The rest is served.
     Lost {
         /// Its name.
         #[arg(value_parser = name)]
         name: String,
+        /// Read all of it, and name exactly the bytes that cannot be read. Its guest may run meanwhile.
+        #[arg(long)]
+        read: bool,
     },
     /// Change a volume's size. Clients see the new size when they connect again.
     Resize {
@@ -283,13 +284,8 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
                 Output::Text => output::volume(&volume),
             }
         }
-        VolumeCommand::Lost { name } => {
-            let lost: LostData = client.call(Method::GET, &format!("/v1/volumes/{name}/lost"), &Done {}).await?;
-            match output {
-                Output::Json => output::json(&lost),
-                Output::Text => output::lost(&name, &lost),
-            }
-        }
+        VolumeCommand::Lost { name, read: false } => lost::tell(client, &name, output).await?,
+        VolumeCommand::Lost { name, read: true } => lost::read(client, &name, output).await?,
         VolumeCommand::Resize { name, size, shrink, reconnect } => {
             let request = ChangeVolume { size: Some(size), shrink, name: None };
             let done: Done = client.call(Method::PATCH, &format!("/v1/volumes/{name}"), &request).await?;

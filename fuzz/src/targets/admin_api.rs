@@ -15,7 +15,7 @@ use xsan_host::ClusterError;
 use xsan_host::admin::server::{Admin, Connections};
 use xsan_host::keeper::Reports;
 use xsan_host::report::NodeFacts;
-use xsan_host::serving::export::LostParts;
+use xsan_host::serving::losses::{LostParts, Unreadable};
 use xsan_host::{Cluster, Done as Doing, Events, Facts};
 use xsan_types::{ChangeToken, CheckpointRef, ClusterId, DeviceId, Generation, RegisterChange, VolumeId};
 
@@ -46,6 +46,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("POST /v1/volumes/db.main_1/standby", ""),
     ("POST /v1/volumes/db.main_1/address", r#"{"address":"fd00::7/64","interface":"eth0"}"#),
     ("POST /v1/volumes/db.main_1/shared", r#"{"shared":false}"#),
+    ("GET /v1/volumes/db.main_1/unreadable?from=4096", ""),
     ("GET /v1/snapshots", ""),
     ("POST /v1/snapshots", r#"{"volumes":["db.main_1"],"name":"s1","lock_seconds":60}"#),
     ("GET /v1/volumes/db.main_1/snapshots", ""),
@@ -166,6 +167,9 @@ impl Cluster for Paper {
     }
     fn resize(&self, name: String, size: u64) -> Doing<'_, ()> {
         now(self.volume(&name).and_then(|volume| self.register(volume, RegisterChange::Resize(size))))
+    }
+    fn unreadable(&self, name: String, from: u64) -> Doing<'_, Unreadable> {
+        now(self.volume(&name).map(|_| Unreadable { end: from, ..Unreadable::default() }))
     }
     fn lost(&self, name: String) -> Doing<'_, LostParts> {
         now(self.volume(&name).map(|_| LostParts { ranges: std::iter::once(0..4096).collect(), unsure: 1 }))

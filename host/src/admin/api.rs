@@ -4,6 +4,7 @@ use super::homes::PoolMove;
 use super::snapshots::SetSchedule;
 use crate::repair::scrub::ScrubReport;
 use crate::report::{MetadataRole, UnopenedDisk};
+pub use crate::serving::losses::{LostRange, Unreadable};
 use raft_meta::OnFull;
 use serde::{Deserialize, Serialize};
 use xsan_env::metrics::Distribution;
@@ -657,15 +658,6 @@ pub struct LostData {
     /// Other reasons why more may be lost, one sentence each. Only reading the volume tells.
     #[serde(default)]
     pub doubts: Vec<String>,
-}
-
-/// Bytes whose reading fails.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct LostRange {
-    /// Of the first one.
-    pub offset: u64,
-    /// How many.
-    pub bytes: u64,
 }
 
 /// Limits how much live data a volume may have.

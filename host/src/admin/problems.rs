@@ -295,8 +295,8 @@ impl Found {
         for ((name, device, left), count) in counts {
             let text = format!("volume {name}: {count} damaged part(s) on device {device} of {}: {left}", node.name);
             let advice = format!(
-                "bring back what is away; if it stays, also after `xsan scrub start`, read all of it (`xsan volume export {name} FILE`), and \
-                 restore from a backup only if that fails"
+                "bring back what is away; if it stays, also after `xsan scrub start`, `xsan volume lost {name} --read` says \
+                 whether anything has to be restored from a backup"
             );
             self.add("DATA_DAMAGED", "error", name, text, advice);
         }
@@ -659,7 +659,7 @@ impl Found {
                 ""
             };
             let advice = format!(
-                "if a host or disk that held it was put aside and not given up, bring it back; `xsan volume lost {name}` says what to restore from a backup{snapshots}"
+                "if a host or disk that held it was put aside and not given up, bring it back; `xsan volume lost {name} --read` says what to restore from a backup{snapshots}"
             );
             self.add("VOLUME_LOST", "error", name, text, advice);
         }

@@ -11,7 +11,7 @@ use crate::dev::default_scheme;
 use crate::error::ClusterError;
 use crate::events::Event;
 use crate::repair::what_if::outlook;
-use crate::serving::export::LostParts;
+use crate::serving::losses::{LostParts, Unreadable};
 use crate::{Cluster, moves};
 use axum::extract::{Path, Query, Request, State};
 use axum::http::StatusCode;
@@ -143,6 +143,7 @@ fn router(admin: Admin) -> Router {
         .route("/v1/volumes/{name}", patch(change_volume).delete(trash::delete_volume))
         .route("/v1/volumes/{name}/attach", post(attach_volume))
         .route("/v1/volumes/{name}/lost", get(lost_data))
+        .route("/v1/volumes/{name}/unreadable", get(unreadable))
         .route("/v1/volumes/{name}/standby", post(stand_by))
         .route("/v1/volumes/{name}/reconnect", post(reconnect_clients))
         .route("/v1/volumes/{name}/address", post(set_address))
@@ -386,8 +387,23 @@ async fn set_quota(
 async fn lost_data(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<LostData> {
     let LostParts { ranges, unsure } = admin.cluster.lost(name.clone()).await?;
     let doubts = super::status::doubts(&admin.cluster.facts().await, &name);
-    let ranges = ranges.into_iter().map(|range| LostRange { offset: range.start, bytes: range.end - range.start });
+    let ranges = ranges.into_iter().map(LostRange::from);
     Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts }))
+}
+
+/// Where reading begins.
+#[derive(serde::Deserialize)]
+struct UnreadableQuery {
+    #[serde(default)]
+    from: u64,
+}
+
+async fn unreadable(
+    State(admin): State<Admin>,
+    Path(name): Path<String>,
+    Query(query): Query<UnreadableQuery>,
+) -> Answer<Unreadable> {
+    Ok(Json(admin.cluster.unreadable(name, query.from).await?))
 }
 
 async fn reconnect_clients(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<Done> {

@@ -11,7 +11,7 @@ use crate::events::News;
 use crate::host::Host;
 use crate::moves::maps::answers;
 use crate::report::NodeReport;
-use crate::serving::export::LostParts;
+use crate::serving::losses::{LostParts, Unreadable};
 use crate::serving::shares::Pressure;
 use crate::serving::standby::Read;
 use raft_meta::ReplicaId;
@@ -41,6 +41,7 @@ const PIN: u16 = 13;
 const HELD: u16 = 14;
 const HOLD: u16 = 15;
 const PRESSURE: u16 = 16;
+const UNREADABLE: u16 = 17;
 
 /// Asks the owner of a volume to write a checkpoint, before it is asked to let the volume go.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -128,6 +129,15 @@ pub struct Lost {
     pub volume: VolumeId,
 }
 
+/// Asks the owner to read a volume for a moment, and to tell what cannot be read.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct FindUnreadable {
+    /// Which.
+    pub volume: VolumeId,
+    /// The first byte.
+    pub from: u64,
+}
+
 /// Asks the owner to have the clients of a volume connect again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Reconnect {
@@ -189,6 +199,7 @@ impl Service for MembershipService {
                     let lost: Lost = decode(&body)?;
                     encode(&host.lost_here(lost.volume).await.ok_or(ServiceError::Unavailable)?)
                 }
+                UNREADABLE => encode(&host.unreadable_here(decode(&body)?).await.ok_or(ServiceError::Unavailable)?),
                 PIN => {
                     let pin: Pin = decode(&body)?;
                     encode(&host.pin_here(pin.volume).await)
@@ -283,6 +294,16 @@ impl Host {
     /// Asks the owner of a volume what of it is lost; `None`: no answer in time, or it does not know the question.
     pub async fn ask_lost(&self, node: NodeId, lost: &Lost, patience: Duration) -> Option<LostParts> {
         self.ask(node, LOST, lost, patience).await
+    }
+
+    /// Asks the owner of a volume what of it cannot be read; `None`: no answer in time, or it does not know the question.
+    pub async fn ask_unreadable(
+        &self,
+        node: NodeId,
+        find: &FindUnreadable,
+        patience: Duration,
+    ) -> Option<Result<Unreadable, String>> {
+        self.ask(node, UNREADABLE, find, patience).await
     }
 
     /// Asks the owner of a volume for a snapshot without a name; `None`: no answer in time, or it does not know the question.

@@ -2,7 +2,7 @@
 
 use crate::error::ClusterError;
 use crate::host::Host;
-use crate::membership::{Lost, Reconnect, Reply};
+use crate::membership::{Reconnect, Reply};
 use crate::serving::limits;
 use crate::serving::snapshots::{parts_of, snapshot_info};
 use crate::serving::throttle;
@@ -11,7 +11,6 @@ use lsm_block::index::StatusRun;
 use lsm_block::{Piece, VolumeError};
 use raft_meta::MetaState;
 use serde::{Deserialize, Serialize};
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,9 +24,6 @@ use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
 /// Largest payload of one request: what every NBD client may send (32 MiB).
 const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
-
-/// How long the owner of a volume has to say what of it is lost.
-const LOST_FOR: Duration = Duration::from_secs(30);
 
 /// How long clients that are to connect again are answered first what they have asked for.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
@@ -77,25 +73,6 @@ impl Host {
         Ok(())
     }
 
-    /// What of a volume is lost. Whoever serves it knows.
-    pub(crate) async fn lost_of(&self, name: &str) -> Result<LostParts, ClusterError> {
-        let view = self.newest_view().await?;
-        let volume = view.volume_named(name).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?.id;
-        let owner = self.other_owner(&view, volume).filter(|_| self.volumes().serving(volume).is_none());
-        if let Some(owner) = owner.and_then(|owner| view.node(owner)) {
-            let told = self.ask_lost(owner.id, &Lost { volume }, LOST_FOR).await;
-            // It let the volume go meanwhile, or is of an older release.
-            let elsewhere = || ClusterError::ServedElsewhere { name: name.to_owned(), node: owner.name.to_string() };
-            return told.ok_or_else(elsewhere);
-        }
-        Ok(LostParts::of(&*self.volumes().attach(volume).await?).await?)
-    }
-
-    /// The same of a volume that this node serves; `None`: it does not.
-    pub async fn lost_here(&self, volume: VolumeId) -> Option<LostParts> {
-        LostParts::of(&*self.serving_for_others(volume).await?).await.ok()
-    }
-
     /// Those of a volume that this node serves. They find it as it was when this was asked, or newer.
     pub async fn reconnect_here(&self, volume: VolumeId) -> Reply {
         if let Err(error) = self.newest_view().await {
@@ -105,28 +82,6 @@ impl Host {
             reconnect_clients(gateway, volume).await;
         }
         Reply::Done
-    }
-}
-
-/// What of a volume is lost, as its server knows it. Travels between nodes as JSON: fields are added, never changed.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct LostParts {
-    /// Bytes whose reading fails.
-    pub ranges: Vec<Range<u64>>,
-    /// Segments that miss parts, or were not asked for yet: what of them is lost is not known.
-    pub unsure: usize,
-}
-
-impl LostParts {
-    /// What is known of a volume that is served here.
-    ///
-    /// # Errors
-    /// The volume's.
-    pub async fn of(attached: &Attached) -> Result<Self, VolumeError> {
-        let ranges = attached.volume.lost().await?;
-        let status = attached.volume.status();
-        let unsure = if status.unchecked { status.segments } else { status.segments_with_holes };
-        Ok(Self { ranges, unsure: unsure.saturating_sub(status.segments_lost) })
     }
 }
 

@@ -6,6 +6,7 @@ pub mod export;
 pub mod homes;
 pub mod latency;
 pub mod limits;
+pub mod losses;
 pub mod pools;
 mod registers;
 pub mod schedule;

@@ -20,6 +20,7 @@ mod holes;
 mod home;
 mod journal;
 mod losses;
+mod lost_bytes;
 mod memory;
 mod open;
 mod parts;
@@ -298,7 +299,17 @@ impl Volume {
     /// What misses parts and is still looked at is not among them.
     pub fn lost(&self) -> Outcome<Vec<Range<u64>>> {
         let shared = Arc::clone(&self.shared);
-        Box::pin(async move { read::lost(&shared).await })
+        Box::pin(async move { lost_bytes::in_lost_segments(&shared).await })
+    }
+
+    /// Reads the blocks of a range, and answers the bytes of those that are lost, in order.
+    /// It fails rather than waits if a host that is away may have one of them.
+    pub fn unreadable(&self, offset: u64, length: u64) -> Outcome<Vec<Range<u64>>> {
+        if let Err(error) = self.check(offset, length) {
+            return Box::pin(async move { Err(error) });
+        }
+        let blocks = offset / BLOCK_BYTES..(offset + length).div_ceil(BLOCK_BYTES);
+        Box::pin(lost_bytes::unreadable(Arc::clone(&self.shared), blocks))
     }
 
     /// Changes the size (a positive multiple of 4096). A shrink discards the tail first, flushed, so that a later grow shows zeroes (P2).

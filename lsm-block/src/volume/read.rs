@@ -10,7 +10,6 @@ use crate::index::{Found, Index, Place, SegmentRecord};
 use crate::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Buf;
@@ -20,8 +19,6 @@ use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version};
 const READ_BLOCKS_MAX: usize = 1024;
 /// Longer reads pass the cache by: they are seldom repeated, and to copy them would slow them down.
 const CACHED_BLOCKS_MAX: u64 = 16;
-/// Blocks that are looked up at a time when all are.
-const LOOKED_AT_ONCE: u64 = 1 << 16;
 /// How long to wait for nodes to come back before a read is tried again, if no change is reported.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -98,27 +95,8 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
     let mut waiting = None;
     loop {
         let mut changes = shared.store.changes();
-        // Names found under this token are not deleted while it is held (R5).
-        let token = shared.read_token();
-        let result = async {
-            let moves = shared.open.moves();
-            found.clear();
-            if !shared.index.try_lookup(range, &mut found) {
-                found.clear();
-                shared.index.lookup(range, &mut found).await?;
-            }
-            match shared.open.look(moves, |open| plan(&shared.index, open, &found)).flatten() {
-                Some(runs) => {
-                    fetch(runs, |run| read_stored(shared, run, range.count <= CACHED_BLOCKS_MAX)).await.map(Some)
-                }
-                None => Ok(None),
-            }
-        }
-        .await;
-        drop(token);
-        match result {
+        match try_range(shared, range, &mut found, range.count <= CACHED_BLOCKS_MAX).await {
             Ok(Some(pieces)) => return Ok((found, pieces)),
-            // A segment was sealed between two look-ups.
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if waits(&error) => {
                 if shared.env.now() >= deadline && !waits_for_long(&error) {
@@ -132,6 +110,27 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
             }
             Err(error) => return Err(error),
         }
+    }
+}
+
+/// One try. `None`: a segment was sealed between two look-ups.
+pub(super) async fn try_range(
+    shared: &Arc<Shared>,
+    range: BlockRange,
+    found: &mut Vec<Found>,
+    uses_cache: bool,
+) -> Result<Option<Vec<Piece>>, VolumeError> {
+    // Names found under this token are not deleted while it is held (R5).
+    let _token = shared.read_token();
+    let moves = shared.open.moves();
+    found.clear();
+    if !shared.index.try_lookup(range, found) {
+        found.clear();
+        shared.index.lookup(range, found).await?;
+    }
+    match shared.open.look(moves, |open| plan(&shared.index, open, found)).flatten() {
+        Some(runs) => fetch(runs, |run| read_stored(shared, run, uses_cache)).await.map(Some),
+        None => Ok(None),
     }
 }
 
@@ -194,8 +193,8 @@ fn extend(runs: &mut [Run], place: &Place) -> bool {
     }
 }
 
-/// Blocks of a guest's read: those that were read ahead, those of the cache if it `is_small`, else those of the store.
-fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf> {
+/// Blocks of a guest's read: those that were read ahead, those of the cache if it `uses_cache`, else those of the store.
+fn read_stored(shared: &Shared, run: Stored, uses_cache: bool) -> StoreResult<Buf> {
     let (segment, position, blocks) = (run.segment, run.position, run.crcs.len() as u64);
     // Whether a bucket has lost a segment is known only by reading it there.
     if run.is_cold {
@@ -206,7 +205,7 @@ fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf>
     if let Some(found) = ahead::find(shared, segment, position, &run.crcs) {
         return Box::pin(found.read(Arc::clone(&shared.decompressor), run));
     }
-    if !is_small {
+    if !uses_cache {
         return run.read(&shared.decompressor);
     }
     if let Some(bytes) = shared.blocks.get(segment, position, &run.crcs, &shared.buffers) {
@@ -263,32 +262,6 @@ pub(super) fn trim(pieces: Vec<Piece>, mut skip: u64, mut length: u64) -> Vec<Pi
         }
     }
     out
-}
-
-/// Which bytes lie in segments of which too little is left.
-pub(super) async fn lost(shared: &Arc<Shared>) -> Result<Vec<Range<u64>>, VolumeError> {
-    let segments = shared.losses.numbers();
-    let mut lost: Vec<Range<u64>> = Vec::new();
-    let end = if segments.is_empty() { 0 } else { shared.size() / BLOCK_BYTES };
-    let (mut at, mut found) = (0, Vec::new());
-    while at < end {
-        let range = BlockRange::between(at, end.min(at + LOOKED_AT_ONCE));
-        found.clear();
-        shared.index.lookup(range, &mut found).await?;
-        for (block, found) in (at..).zip(&found) {
-            if !matches!(found, Found::Data { place, .. } if segments.binary_search(&place.number).is_ok()) {
-                continue;
-            }
-            let (start, end) = (block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
-            match lost.last_mut() {
-                Some(last) if last.end == start => last.end = end,
-                _ => lost.push(start..end),
-            }
-        }
-        at = range.end().0;
-        xsan_env::yield_now().await;
-    }
-    Ok(lost)
 }
 
 /// Waits until every member of the serving set has confirmed within the window (P8). A member that refuses or is silent

@@ -28,6 +28,7 @@ mod idle;
 mod images;
 mod linear;
 mod living;
+mod lost;
 mod marks;
 mod metrics;
 mod moves;

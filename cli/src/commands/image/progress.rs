@@ -1,4 +1,4 @@
-//! How far a copy is: on a terminal, and nowhere else.
+//! How far long work is: on a terminal, and nowhere else.
 
 use std::convert::Infallible;
 use std::io::{IsTerminal, Write};
@@ -15,7 +15,7 @@ pub(in crate::commands) struct Progress {
 }
 
 impl Progress {
-    /// So many bytes are to be copied; 0: nobody knows.
+    /// So many bytes are to be done; 0: nobody knows.
     pub fn new(total: u64) -> Self {
         Self { done: AtomicU64::new(0), total: AtomicU64::new(total) }
     }
@@ -72,13 +72,13 @@ impl Drop for Line {
 
 fn sentence(done: u64, total: u64, time: Duration) -> String {
     let rate = (done as f64 / time.as_secs_f64().max(0.001)) as u64;
-    let (copied, speed) = (format_bytes(done), format_bytes(rate));
+    let (so_far, speed) = (format_bytes(done), format_bytes(rate));
     match total {
-        0 => format!("{copied} copied, {speed}/s"),
+        0 => format!("{so_far} done, {speed}/s"),
         _ => {
             let left = total.saturating_sub(done).checked_div(rate);
             let left = left.map_or_else(String::new, |seconds| format!(", {seconds} s left"));
-            format!("{copied} of {} copied, {speed}/s{left}", format_bytes(total))
+            format!("{so_far} of {} done, {speed}/s{left}", format_bytes(total))
         }
     }
 }
@@ -90,8 +90,8 @@ mod tests {
     #[test]
     fn the_time_left_follows_from_the_rate() {
         let (gib, seconds) = (1 << 30, Duration::from_secs(4));
-        assert_eq!(sentence(gib, 3 * gib, seconds), "1 GiB of 3 GiB copied, 256 MiB/s, 8 s left");
-        assert_eq!(sentence(gib, 0, seconds), "1 GiB copied, 256 MiB/s");
-        assert_eq!(sentence(0, gib, seconds), "0 B of 1 GiB copied, 0 B/s");
+        assert_eq!(sentence(gib, 3 * gib, seconds), "1 GiB of 3 GiB done, 256 MiB/s, 8 s left");
+        assert_eq!(sentence(gib, 0, seconds), "1 GiB done, 256 MiB/s");
+        assert_eq!(sentence(0, gib, seconds), "0 B of 1 GiB done, 0 B/s");
     }
 }

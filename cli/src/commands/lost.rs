@@ -1,0 +1,103 @@
+//! `xsan volume lost`.
+
+use super::image::Progress;
+use super::output::{self, line};
+use super::{Failure, Output};
+use hyper::Method;
+use serde::Serialize;
+use xsan_host::admin::api::{Done, LostData, LostRange, Unreadable};
+use xsan_host::admin::client::Client;
+use xsan_types::format_bytes;
+
+/// What is known after all of a volume was read.
+#[derive(Serialize)]
+struct Read {
+    #[serde(flatten)]
+    known: LostData,
+    unreadable: Vec<LostRange>,
+}
+
+/// Tells what is known without reading.
+pub(super) async fn tell(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
+    let known = ask(client, name).await?;
+    match output {
+        Output::Json => output::json(&known),
+        Output::Text => print_known(name, &known),
+    }
+    Ok(())
+}
+
+/// Has its server read all of a volume.
+pub(super) async fn read(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
+    let progress = Progress::new(0);
+    let unreadable = progress.during(find_unreadable(client, name, &progress)).await?;
+    let read = Read { known: ask(client, name).await?, unreadable };
+    match output {
+        Output::Json => output::json(&read),
+        Output::Text => print_read(name, &read),
+    }
+    Ok(())
+}
+
+async fn ask(client: &Client, name: &str) -> Result<LostData, Failure> {
+    Ok(client.call(Method::GET, &format!("/v1/volumes/{name}/lost"), &Done {}).await?)
+}
+
+async fn find_unreadable(client: &Client, name: &str, progress: &Progress) -> Result<Vec<LostRange>, Failure> {
+    let mut found = Unreadable::default();
+    loop {
+        let path = format!("/v1/volumes/{name}/unreadable?from={}", found.end);
+        found.append(client.call(Method::GET, &path, &Done {}).await?);
+        progress.set(found.end, found.size);
+        if found.end >= found.size {
+            return Ok(found.ranges);
+        }
+    }
+}
+
+fn print_known(name: &str, known: &LostData) {
+    let LostData { ranges, unsure_segments, doubts } = known;
+    for doubt in doubts {
+        line!("{doubt}");
+    }
+    if *unsure_segments > 0 {
+        line!(
+            "{unsure_segments} segments of volume {name} miss parts: whether more is lost is known when all hosts are back and have been asked"
+        );
+    }
+    if !ranges.is_empty() {
+        print_ranges(ranges);
+        line!(
+            "reading some or all of these bytes fails, the rest of volume {name} is served; what can still be read is right; the loss \
+             ends when all of them are written anew"
+        );
+    } else if *unsure_segments == 0 && doubts.is_empty() {
+        return line!("nothing of volume {name} is lost");
+    } else {
+        line!("nothing of volume {name} is known to be lost");
+    }
+    line!("to know exactly what cannot be read: `xsan volume lost {name} --read`");
+}
+
+fn print_read(name: &str, read: &Read) {
+    let bytes = |ranges: &[LostRange]| ranges.iter().map(|range| range.bytes).sum::<u64>();
+    if read.unreadable.is_empty() {
+        line!("all of volume {name} was read, and is right");
+    } else {
+        print_ranges(&read.unreadable);
+        let lost = format_bytes(bytes(&read.unreadable));
+        line!(
+            "{lost} of volume {name} cannot be read: restore these bytes from a backup; all others were read, and are right"
+        );
+    }
+    if bytes(&read.known.ranges) > bytes(&read.unreadable) {
+        line!(
+            "some bytes that were read have no redundancy until they are written anew: `xsan volume lost {name}` names them"
+        );
+    }
+}
+
+fn print_ranges(ranges: &[LostRange]) {
+    let row = |range: &LostRange| vec![range.offset.to_string(), range.bytes.to_string(), format_bytes(range.bytes)];
+    output::table(&["OFFSET", "BYTES", "SIZE"], &[0, 1, 2], ranges.iter().map(row).collect());
+}
