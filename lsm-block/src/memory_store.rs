@@ -15,8 +15,8 @@ pub use registers::{MemoryRegisters, RegisterFault};
 
 use crate::segment::Band;
 use crate::store::{
-    Check, Cooling, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError,
-    StoreResult, Turn, Work,
+    Check, Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore,
+    StoreError, StoreResult, Turn, Work,
 };
 use devices::{Device, Random, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,6 +122,7 @@ impl MemoryStore {
             incarnations: u64::from(config.devices),
             random: Random(config.seed),
             leaving: BTreeSet::new(),
+            group_loss: GroupLoss::Tolerated,
             home: Home { pool: PoolId(1), change: 0 },
             unreadable: BTreeMap::new(),
             before: BTreeMap::new(),
@@ -188,6 +189,11 @@ impl MemoryStore {
     /// The device is gone with everything on it. [`MemoryStore::start`] brings an empty one back under the same identity.
     pub fn lose(&self, device: DeviceId) {
         self.change(|state| state.lose(device));
+    }
+
+    /// What the map says of the disks of all groups.
+    pub fn set_group_loss(&self, loss: GroupLoss) {
+        self.change(|state| state.group_loss = loss);
     }
 
     /// From `offset` on nothing of a replica on this device can be read any more: bad sectors.
@@ -460,6 +466,10 @@ impl SegmentStore for MemoryStore {
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
         let answer = self.call(None, Box::new(move |state| Ok(state.lacks_band(segment, band))));
         Box::pin(async move { answer.await.unwrap_or(false) })
+    }
+
+    fn group_loss(&self, _: PgId) -> BoxFuture<'static, GroupLoss> {
+        Box::pin(std::future::ready(self.state().group_loss))
     }
 
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {

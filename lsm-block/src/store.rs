@@ -78,6 +78,17 @@ impl StoreError {
     }
 }
 
+/// How many disks of a placement group are known to be gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupLoss {
+    /// No more than its scheme tolerates.
+    Tolerated,
+    /// More, with those that have failed. This one of them may be read again.
+    Failed(DeviceId),
+    /// More were given up.
+    GivenUp,
+}
+
 /// A member as made by [`SegmentStore::create_member`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewMember {
@@ -219,6 +230,9 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Whether one of a row segment's positions says for sure that it never completed a band: then no
     /// write in it was acknowledged (P9). Not so if nobody who answers can tell.
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool>;
+
+    /// What has become of the disks of a group. It tells rows that are lost from rows that were never whole (P9).
+    fn group_loss(&self, pg: PgId) -> BoxFuture<'static, GroupLoss>;
 
     /// Devices for a new journal set: f+1 in different failure domains, fewer while domains are down (never fewer than 2, 1 only by
     /// explicit policy or scheme), none of `avoid`. Spread by volume.

@@ -4,8 +4,8 @@
 use crate::pool::Pool;
 use lsm_block::segment::Band;
 use lsm_block::store::{
-    Cooling, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult,
-    Turn, Work,
+    Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError,
+    StoreResult, Turn, Work,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -107,6 +107,10 @@ impl SegmentStore for HomeStore {
 
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
         self.of(segment.pg).lacks_band(segment, band)
+    }
+
+    fn group_loss(&self, pg: PgId) -> BoxFuture<'static, GroupLoss> {
+        self.of(pg).group_loss(pg)
     }
 
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {

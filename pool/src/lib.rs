@@ -23,6 +23,7 @@ mod error;
 mod holes;
 mod home;
 mod load;
+mod loss;
 mod members;
 mod plan;
 mod pool;

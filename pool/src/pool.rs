@@ -14,8 +14,8 @@ use crate::{holes, members, plan, read, rows, seal, task};
 use futures::future::join_all;
 use lsm_block::segment::Band;
 use lsm_block::store::{
-    Cooling, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult,
-    Turn, Work,
+    Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError,
+    StoreResult, Turn, Work,
 };
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -269,6 +269,10 @@ impl SegmentStore for Pool {
         });
         let infos = join_all(infos);
         Box::pin(async move { infos.await.into_iter().flatten().any(|info| info.open && info.bytes < shard_bytes) })
+    }
+
+    fn group_loss(&self, pg: PgId) -> BoxFuture<'static, GroupLoss> {
+        Box::pin(crate::loss::of_group(self.shared.view(), self.shared.scheme(), pg))
     }
 
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {

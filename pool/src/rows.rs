@@ -110,6 +110,9 @@ pub(crate) fn open(shared: &Arc<Shared>, segment: SegmentName) -> StoreResult<Ar
     let shared = Arc::clone(shared);
     let width = shared.scheme().width();
     let view = shared.view();
+    if !crate::loss::takes_rows(&view, shared.scheme(), segment.pg) {
+        return Box::pin(std::future::ready(Err(StoreError::TooFew { found: 0, needed: width })));
+    }
     let links: Vec<Arc<Link>> = (0..width).filter_map(|index| view.up_position(segment.pg, index).cloned()).collect();
     if links.len() < width {
         return Box::pin(std::future::ready(Err(StoreError::TooFew { found: links.len(), needed: width })));

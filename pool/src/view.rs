@@ -43,6 +43,8 @@ pub struct PoolView {
     /// While data moves: where it was, the newest table first, each in the shape of `table`. Reads that find nothing at a position's device
     /// try these (P11).
     pub before: Vec<Vec<Vec<Option<DeviceId>>>>,
+    /// While data moves: group and index of the positions that have a past place which was given up.
+    pub given_up: BTreeSet<(u32, usize)>,
     /// All devices of the pool, also those that hold no position.
     pub devices: BTreeMap<DeviceId, DeviceView>,
 }
@@ -136,6 +138,8 @@ pub(crate) struct View {
     groups: Vec<Box<[Option<u32>]>>,
     /// The same where data was, while it moves, the newest first.
     before: Vec<Vec<Box<[Option<u32>]>>>,
+    /// See [`PoolView::given_up`].
+    pub(crate) given_up: BTreeSet<(u32, usize)>,
     /// Ordered by device.
     links: Vec<Arc<Link>>,
     /// The groups with the most positions up, and how many those have.
@@ -193,7 +197,18 @@ impl View {
         domains.sort_unstable();
         domains.dedup();
         let domains = domains.len();
-        Ok(Self { epoch: map.epoch, pool, groups, before, links, best, best_up, nodes, domains })
+        Ok(Self {
+            epoch: map.epoch,
+            pool,
+            groups,
+            before,
+            given_up: map.given_up.clone(),
+            links,
+            best,
+            best_up,
+            nodes,
+            domains,
+        })
     }
 
     /// Devices, ordered by id.

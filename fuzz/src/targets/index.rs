@@ -8,7 +8,7 @@ use crate::streams::block_on;
 use crate::{Dice, Outcome, Target, shape_of};
 use lsm_block::index::{Change, Found, Index, IndexError, PageCache, Place, Upkeep};
 use lsm_block::segment::Band;
-use lsm_block::store::{Home, Need, Turn, Work};
+use lsm_block::store::{GroupLoss, Home, Need, Turn, Work};
 use lsm_block::{Holes, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult};
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -202,6 +202,10 @@ impl SegmentStore for Shelf {
     }
     fn lacks_band(&self, _: SegmentName, _: Band) -> BoxFuture<'static, bool> {
         Box::pin(ready(false))
+    }
+
+    fn group_loss(&self, _: PgId) -> BoxFuture<'static, GroupLoss> {
+        Box::pin(ready(GroupLoss::Tolerated))
     }
 
     fn plan_set(&self, _: VolumeId, _: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {

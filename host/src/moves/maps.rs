@@ -46,7 +46,13 @@ impl Maps {
             devices.insert(device.id, seen);
         }
         let table = pool.places().positions.clone();
-        Arc::new(PoolView { epoch: view.epoch, table, before: places_before(view, pool), devices })
+        Arc::new(PoolView {
+            epoch: view.epoch,
+            table,
+            before: places_before(view, pool),
+            given_up: given_up(view, pool),
+            devices,
+        })
     }
 
     /// Asks every node that should answer for its devices.
@@ -94,6 +100,16 @@ impl Maps {
             }
         }
     }
+}
+
+/// See [`PoolView::given_up`].
+fn given_up(view: &MetaState, pool: &raft_meta::Pool) -> BTreeSet<(u32, usize)> {
+    let mut positions = BTreeSet::new();
+    for (group, places) in view.tables_before(pool).into_iter().flat_map(|table| (0..).zip(&table.positions)) {
+        let is_gone = |index: &usize| places[*index].is_some_and(|device| view.is_given_up(device));
+        positions.extend((0..places.len()).filter(is_gone).map(|index| (group, index)));
+    }
+    positions
 }
 
 /// Whether a node in this state is asked anything.

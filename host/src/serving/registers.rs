@@ -57,7 +57,6 @@ mod tests {
     use super::*;
     use lsm_block::SegmentStore;
     use raft_meta::{AckPolicy, Command, HomeCommand, MetaError, Name, NodeState, Outcome};
-    use std::collections::BTreeMap;
     use std::sync::Mutex;
     use tokio::sync::watch;
     use xsan_env::BufPool;
@@ -94,7 +93,7 @@ mod tests {
     fn pool(number: u32, view: &MetaState) -> Arc<Pool> {
         let config = PoolConfig::new(PoolId(number), "p", Scheme::replica(1).expect("a scheme"));
         let table = vec![vec![None]];
-        let map = PoolView { epoch: view.epoch, table, before: Vec::new(), devices: BTreeMap::new() };
+        let map = PoolView { epoch: view.epoch, table, ..PoolView::default() };
         Arc::new(Pool::new(OsRuntime::current(), config, Arc::new(map), BufPool::new(0, 0)).expect("a pool"))
     }
 

@@ -3,7 +3,7 @@
 use super::bucket::Bucket;
 use super::rows::RowSegment;
 use super::{MemoryRegisters, shard_indexes};
-use crate::store::{HeldShard, Holes, Home, NewMember, SegmentRead, StoreError};
+use crate::store::{GroupLoss, HeldShard, Holes, Home, NewMember, SegmentRead, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::{Buf, BufMut};
 use xsan_types::{
@@ -164,6 +164,7 @@ pub(super) struct State {
     pub(super) random: Random,
     /// Devices that are being emptied.
     pub(super) leaving: BTreeSet<DeviceId>,
+    pub(super) group_loss: GroupLoss,
     pub(super) home: Home,
     /// From where on replicas on a device cannot be read.
     pub(super) unreadable: BTreeMap<DeviceId, u64>,
@@ -441,7 +442,7 @@ impl State {
         holes: &Holes,
     ) -> Result<Holes, StoreError> {
         self.fills += 1;
-        let sealed = self.segments.get(&segment).ok_or(StoreError::NotFound)?;
+        let sealed = self.segments.get(&segment).ok_or(StoreError::Corrupt { segment, offset: 0 })?;
         assert_eq!(sealed.body.len() as u64, segment_bytes, "{segment} has another length");
         if sealed.shards.len() < self.scheme.k() {
             // Whoever returns brings nothing.

@@ -189,6 +189,14 @@ impl Writer {
         self.checkpoint_within(EVACUATED_FOR);
     }
 
+    /// A taker reads every segment of the manifest. A lost one would keep all of the volume from opening.
+    pub(super) fn checkpoint_behind_losses(&mut self) {
+        let newest = self.shared.losses.numbers().pop();
+        if self.manifest.iter().any(|sealed| Some(sealed.name.number) <= newest) {
+            self.checkpoint_within(Duration::ZERO);
+        }
+    }
+
     /// Volumes that write little would never do it.
     pub(super) fn look_after_upkeep(&mut self) {
         if self.shared.index.upkeep_is_due() {
@@ -322,6 +330,7 @@ impl Writer {
         if !self.checkpoint.evacuated.is_empty() {
             self.checkpoint_within(EVACUATED_FOR);
         }
+        self.checkpoint_behind_losses();
         // What was trimmed while it was made.
         self.note_trimmed(0);
         if !names.is_empty() {

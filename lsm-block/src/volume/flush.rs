@@ -21,6 +21,8 @@ struct FlushRound {
     waiters: Vec<Done>,
     /// Acknowledged lengths when the round began.
     lengths: Vec<(u64, u64)>,
+    /// The same of row segments, in blocks.
+    row_blocks: Vec<(u64, usize)>,
     /// Segments whose names were on their way into the manifests: until every member has answered, neither its replica nor its
     /// manifest need outlive a loss of power.
     entering: Vec<u64>,
@@ -89,11 +91,13 @@ impl Writer {
         // What was flushed of these is not what the manifests will name.
         let elsewhere = self.row_segments.iter().filter(|(_, rows)| rows.failed_over()).map(|(&n, _)| n);
         let entering = segments.chain(elsewhere).collect();
+        let dirty = self.row_segments.iter().filter(|(_, rows)| rows.wants_flush());
+        let row_blocks = dirty.map(|(&number, rows)| (number, rows.acknowledged.len())).collect();
         let rows = self.row_flush_requests();
         let replicas: Vec<(SegmentName, u64)> =
             lengths.iter().map(|&(number, end)| (self.segments[&number].name, end)).collect();
         let flushed = lengths.is_empty() && rows.is_empty();
-        self.flushing.round = Some(FlushRound { waiters, lengths, entering, flushed });
+        self.flushing.round = Some(FlushRound { waiters, lengths, row_blocks, entering, flushed });
         if flushed {
             return self.end_flush_round();
         }
@@ -125,6 +129,9 @@ impl Writer {
                     if let Some(segment) = self.segments.get_mut(&number) {
                         segment.flushed = segment.flushed.max(end);
                     }
+                }
+                for &(number, blocks) in &round.row_blocks {
+                    self.row_segments.entry(number).and_modify(|rows| rows.flushed = blocks);
                 }
                 round.flushed = true;
                 self.flushing.round = Some(round);

@@ -147,6 +147,7 @@ impl Writer {
             self.shared.losses.has_shards(number);
         } else if matches!(filled, Err(StoreError::Corrupt { .. })) && self.shared.losses.lacks_shards(number) {
             tracing::error!(volume = %self.shared.id, number, "too little is left of a segment: its data is lost");
+            self.checkpoint_behind_losses();
         }
         if let (Ok(holes), Some(record)) = (filled, self.shared.index.segment(number)) {
             tracing::debug!(volume = %self.shared.id, number, missing = holes.0.len(), "positions of a segment were filled");

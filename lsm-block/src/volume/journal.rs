@@ -1,5 +1,6 @@
 //! What the writer keeps of its log: segments that are not sealed yet and the batches in flight.
 
+use super::footers::Moving;
 use super::memory::Held;
 use super::open::RecordMemory;
 use super::shared::Done;
@@ -94,6 +95,10 @@ pub(super) struct RowSegment {
     pub last: Band,
     /// Changes that are acknowledged: what its footer will tell, or what must be written elsewhere if this segment fails.
     pub acknowledged: Vec<Change>,
+    /// So many of the first of them are flushed on every position.
+    pub flushed: usize,
+    /// Blocks that could not be written elsewhere (RFC 0032).
+    pub lost: Vec<Moving>,
     /// Its bands of small writes. Devices that lose power may forget them, and the owner must not.
     pub held: Held,
     /// Acknowledged since the last flush round began.

@@ -1,6 +1,6 @@
 //! Which bytes of a volume a loss has hit: roughly by the index, exactly by reading.
 
-use super::read::{confirm, try_range};
+use super::read::{Stored, confirm, read_cold, try_range};
 use super::shared::Shared;
 use crate::error::VolumeError;
 use crate::index::Found;
@@ -60,9 +60,10 @@ pub(super) async fn unreadable(shared: Arc<Shared>, blocks: Range<u64>) -> Resul
 
 async fn are_readable(shared: &Arc<Shared>, blocks: Range<u64>) -> Result<bool, VolumeError> {
     let (range, mut found) = (BlockRange::between(blocks.start, blocks.end), Vec::new());
+    // Not from memory: what only a cache has is gone with the next start.
+    let read = |run: Stored| if run.is_cold { read_cold(shared, run) } else { run.read(&shared.decompressor) };
     loop {
-        // What only the cache has is gone with the next start.
-        match try_range(shared, range, &mut found, false).await {
+        match try_range(shared, range, &mut found, read).await {
             Ok(Some(_)) => return Ok(true),
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => return Ok(false),

@@ -21,6 +21,7 @@ mod home;
 mod journal;
 mod losses;
 mod lost_bytes;
+mod lost_rows;
 mod memory;
 mod open;
 mod parts;

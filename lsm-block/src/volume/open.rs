@@ -5,7 +5,7 @@ use crate::segment::Band;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
-use xsan_env::Buf;
+use xsan_env::{Buf, Moment};
 use xsan_types::{BLOCK_BYTES, SegmentName};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -27,7 +27,8 @@ pub(super) enum OpenSegment {
     /// In memory, by record.
     Journal { records: Vec<RecordMemory> },
     /// On the devices, in rows (P9). Bands of small writes are `kept` in memory as well, in their order.
-    Rows { name: SegmentName, segment_bytes: u64, kept: Vec<(Band, Buf)> },
+    /// It is `stranded` from when its seal fails to read it back.
+    Rows { name: SegmentName, segment_bytes: u64, kept: Vec<(Band, Buf)>, stranded: Option<Moment> },
 }
 
 impl OpenSegment {
@@ -85,6 +86,21 @@ impl OpenSegments {
             *segment_bytes = band.segment_bytes();
             kept.extend(bytes.map(|bytes| (band, bytes)));
         }
+    }
+
+    pub(super) fn note_stranded(&self, name: SegmentName, now: Moment) {
+        if let Some(OpenSegment::Rows { stranded, .. }) = self.segments().get_mut(&name.number) {
+            stranded.get_or_insert(now);
+        }
+    }
+
+    /// Row segments that are stranded, and since when. They count as missing every position.
+    pub(super) fn stranded(&self) -> Vec<(SegmentName, Moment)> {
+        let name = |segment: &OpenSegment| match segment {
+            OpenSegment::Rows { name, stranded: Some(since), .. } => Some((*name, *since)),
+            _ => None,
+        };
+        self.segments().values().filter_map(name).collect()
     }
 
     pub(super) fn remove(&self, number: u64) {

@@ -95,7 +95,8 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
     let mut waiting = None;
     loop {
         let mut changes = shared.store.changes();
-        match try_range(shared, range, &mut found, range.count <= CACHED_BLOCKS_MAX).await {
+        let read = |run| read_stored(shared, run, range.count <= CACHED_BLOCKS_MAX);
+        match try_range(shared, range, &mut found, read).await {
             Ok(Some(pieces)) => return Ok((found, pieces)),
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if waits(&error) => {
@@ -118,7 +119,7 @@ pub(super) async fn try_range(
     shared: &Arc<Shared>,
     range: BlockRange,
     found: &mut Vec<Found>,
-    uses_cache: bool,
+    read: impl Fn(Stored) -> StoreResult<Buf>,
 ) -> Result<Option<Vec<Piece>>, VolumeError> {
     // Names found under this token are not deleted while it is held (R5).
     let _token = shared.read_token();
@@ -129,7 +130,7 @@ pub(super) async fn try_range(
         shared.index.lookup(range, found).await?;
     }
     match shared.open.look(moves, |open| plan(&shared.index, open, found)).flatten() {
-        Some(runs) => fetch(runs, |run| read_stored(shared, run, uses_cache)).await.map(Some),
+        Some(runs) => fetch(runs, read).await.map(Some),
         None => Ok(None),
     }
 }
@@ -193,19 +194,17 @@ fn extend(runs: &mut [Run], place: &Place) -> bool {
     }
 }
 
-/// Blocks of a guest's read: those that were read ahead, those of the cache if it `uses_cache`, else those of the store.
-fn read_stored(shared: &Shared, run: Stored, uses_cache: bool) -> StoreResult<Buf> {
+/// Blocks of a guest's read: those that were read ahead, those of the cache if it `is_small`, else those of the store.
+fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf> {
     let (segment, position, blocks) = (run.segment, run.position, run.crcs.len() as u64);
     // Whether a bucket has lost a segment is known only by reading it there.
     if run.is_cold {
-        shared.note_cold_read();
-        let wanted = position..position.saturating_add(blocks as u32);
-        return shared.losses.watch(segment.number, wanted, run.read(&shared.decompressor));
+        return read_cold(shared, run);
     }
     if let Some(found) = ahead::find(shared, segment, position, &run.crcs) {
         return Box::pin(found.read(Arc::clone(&shared.decompressor), run));
     }
-    if !uses_cache {
+    if !is_small {
         return run.read(&shared.decompressor);
     }
     if let Some(bytes) = shared.blocks.get(segment, position, &run.crcs, &shared.buffers) {
@@ -215,6 +214,13 @@ fn read_stored(shared: &Shared, run: Stored, uses_cache: bool) -> StoreResult<Bu
     count(&shared.counters.cache_misses, blocks);
     let (cache, read) = (Arc::clone(&shared.blocks), run.read(&shared.decompressor));
     Box::pin(async move { read.await.inspect(|bytes| cache.insert(segment, position, bytes)) })
+}
+
+/// Blocks of a cold segment. It is noted whether the bucket has lost them.
+pub(super) fn read_cold(shared: &Shared, run: Stored) -> StoreResult<Buf> {
+    shared.note_cold_read();
+    let wanted = run.position..run.position.saturating_add(run.crcs.len() as u32);
+    shared.losses.watch(run.segment.number, wanted, run.read(&shared.decompressor))
 }
 
 /// The bytes of runs. `read` begins to get those that are stored.

@@ -90,6 +90,8 @@ impl Writer {
             writer,
             last: Band::new(self.shared.store.data_shards(name.pg), 0..0),
             acknowledged: Vec::new(),
+            flushed: 0,
+            lost: Vec::new(),
             held: Held::new(&self.shared.memory),
             dirty: false,
             pending: 0,
@@ -109,7 +111,7 @@ impl Writer {
     /// Readers learn of a row segment, before anything is written to it.
     fn publish_rows(&self, number: u64) {
         let Some(rows) = self.row_segments.get(&number) else { return };
-        let open = OpenSegment::Rows { name: rows.name, segment_bytes: 0, kept: Vec::new() };
+        let open = OpenSegment::Rows { name: rows.name, segment_bytes: 0, kept: Vec::new(), stranded: None };
         self.shared.open.insert(number, open);
     }
 

@@ -4,6 +4,7 @@
 use super::compression::compress;
 use super::footers::{Moving, changes_of, describe_moved, describe_rows, encode_footer, footer_of, newest_of_each};
 use super::journal::Stage;
+use super::lost_rows::OpenRows;
 use super::memory::Held;
 use super::open::RecordMemory;
 use super::shared::{Shared, count};
@@ -11,12 +12,13 @@ use super::writer::{Event, Writer, new_name};
 use crate::index::Change;
 use crate::segment::compressed::Saving;
 use crate::segment::{Band, Footer};
-use crate::store::{Check, Holes, RowWriter, SegmentRead, StoreError, StoreResult, WantedBy};
+use crate::store::{GroupLoss, Holes, RowWriter, StoreError};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, Crc32c, SealedSegment, SegmentName};
+use xsan_types::{BLOCK_BYTES, SealedSegment, SegmentName};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// How long to wait for nodes to come back before a seal is tried again, if no change is reported; doubles with every try.
@@ -24,6 +26,16 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(16);
 /// Blocks read at once when rows are written elsewhere.
 const EVACUATE_BLOCKS: usize = 256;
+
+/// A segment whose shards are written.
+pub(super) struct Written {
+    pub sealed: SealedSegment,
+    pub holes: Holes,
+    /// Where its blocks stand now, if that is not where they stood.
+    pub changes: Vec<Change>,
+    /// Blocks of rows that were lost before. It has zeroes in their place, which fail their checksums.
+    pub lost: Vec<Moving>,
+}
 
 impl Writer {
     /// Starts the seal of everything that can be sealed.
@@ -52,7 +64,9 @@ impl Writer {
                     (sealed, pieces)
                 };
                 match seal_until_done(&shared, sealed.name, &pieces).await {
-                    Some(holes) => Event::ShardsWritten { number, sealed, holes, changes },
+                    Some(holes) => {
+                        Event::ShardsWritten { number, written: Written { sealed, holes, changes, lost: Vec::new() } }
+                    }
                     None => Event::Nothing,
                 }
             });
@@ -66,7 +80,9 @@ impl Writer {
     fn seal_rows(&mut self, number: u64) {
         let rows = self.row_segments.get_mut(&number).expect("a row segment");
         rows.stage = Stage::Sealing;
+        let flushed = rows.acknowledged.iter().take(rows.flushed).copied().filter_map(Moving::of);
         let work = RowSeal {
+            flushed: flushed.map(|block| block.place.position).collect(),
             shared: Arc::clone(&self.shared),
             next_number: Arc::clone(&self.next_number),
             name: rows.name,
@@ -77,7 +93,7 @@ impl Writer {
         let failed = rows.failed;
         self.spawn_seal(number, async move {
             match work.run(failed).await {
-                Some((sealed, holes, changes)) => Event::ShardsWritten { number, sealed, holes, changes },
+                Some(written) => Event::ShardsWritten { number, written },
                 None => Event::Nothing,
             }
         });
@@ -138,7 +154,11 @@ fn sealed_body(shared: &Shared, mut footer: Footer, records: Vec<RecordMemory>) 
 /// Repeats what a seal needs until it is done, for as long as it takes: too few positions can be reached or there is no room,
 /// and the bytes are safe on the open replicas meanwhile. At once when nodes change, else after a pause that grows.
 /// `None`: the owner has stopped.
-async fn until_done<T>(shared: &Shared, segment: SegmentName, call: impl Fn() -> StoreResult<T>) -> Option<T> {
+async fn until_done<T, F: Future<Output = Result<T, StoreError>>>(
+    shared: &Shared,
+    segment: SegmentName,
+    call: impl Fn() -> F,
+) -> Option<T> {
     let mut pause = RETRY_AFTER;
     loop {
         let mut changes = shared.store.changes();
@@ -171,15 +191,19 @@ struct RowSeal {
     writer: Arc<dyn RowWriter>,
     /// Those that are acknowledged.
     blocks: Vec<Moving>,
+    /// The positions of those that are flushed.
+    flushed: BTreeSet<u32>,
 }
 
 impl RowSeal {
     /// `None`: the owner has stopped.
-    async fn run(mut self, failed: bool) -> Option<(SealedSegment, Holes, Vec<Change>)> {
+    async fn run(mut self, failed: bool) -> Option<Written> {
         self.blocks.sort_by_key(|block| block.place.position);
         if !failed {
             match self.finish().await {
-                Ok(sealed) => return Some((sealed, Holes::default(), Vec::new())),
+                Ok(sealed) => {
+                    return Some(Written { sealed, holes: Holes::default(), changes: Vec::new(), lost: Vec::new() });
+                }
                 Err(error) => tracing::warn!(segment = %self.name, %error, "finishing rows failed"),
             }
         }
@@ -201,39 +225,60 @@ impl RowSeal {
     /// Takes what is acknowledged from memory, or reads it back, and seals it under a new name, versions kept.
     /// The old name is never listed. It is deleted when a registered checkpoint has decided it, not before: until the new name
     /// stands in the manifests, a taker needs the rows (P7).
-    async fn evacuate(self) -> Option<(SealedSegment, Holes, Vec<Change>)> {
+    async fn evacuate(self) -> Option<Written> {
         let name = new_name(&self.shared, &self.next_number);
-        let mut body = Vec::new();
+        let (mut body, mut lost) = (Vec::new(), Vec::new());
         let mut held = Held::new(&self.shared.memory);
         let kept = |block: &Moving| self.shared.open.block(&block.place);
-        let goes_on =
-            |a: &Moving, b: &Moving| a.place.position + 1 == b.place.position && kept(a).or(kept(b)).is_none();
+        let is_flushed = |block: &Moving| self.flushed.contains(&block.place.position);
+        let goes_on = |a: &Moving, b: &Moving| {
+            a.place.position + 1 == b.place.position && is_flushed(a) == is_flushed(b) && kept(a).or(kept(b)).is_none()
+        };
         for chunk in self.blocks.chunk_by(goes_on).flat_map(|run| run.chunks(EVACUATE_BLOCKS)) {
             if let Some(bytes) = kept(&chunk[0]) {
                 body.push(bytes);
                 continue;
             }
             held.add(chunk.len() * BLOCK);
-            let crcs: Vec<Crc32c> = chunk.iter().map(|block| block.place.crc).collect();
-            body.push(self.read_rows(chunk[0].place.position, crcs).await?);
+            let is_loss_sure = is_flushed(&chunk[0]) || !lost.is_empty();
+            match until_done(&self.shared, self.name, || self.read_back(chunk, is_loss_sure)).await? {
+                Some(bytes) => body.push(bytes),
+                None => self.rescue(chunk, &mut body, &mut lost).await?,
+            }
         }
         let (footer, changes) = describe_moved(name, &self.blocks);
         let (tail, sealed) = encode_footer(&self.shared, &footer);
         body.push(tail);
         let holes = seal_until_done(&self.shared, name, &body).await?;
-        Some((sealed, holes, changes))
+        Some(Written { sealed, holes, changes, lost })
     }
 
-    async fn read_rows(&self, position: u32, crcs: Vec<Crc32c>) -> Option<Buf> {
-        let read = SegmentRead {
-            segment: self.name,
-            segment_bytes: self.last.segment_bytes(),
-            offset: u64::from(position) * BLOCK_BYTES,
-            length: crcs.len() as u32 * BLOCK_BYTES as u32,
-            check: Check::Blocks(crcs),
-            wanted_by: WantedBy::Engine,
-            may_be_cold: false,
-        };
-        until_done(&self.shared, self.name, || self.shared.store.read(read.clone())).await
+    fn rows(&self) -> OpenRows {
+        OpenRows { name: self.name, bytes: self.last.segment_bytes() }
+    }
+
+    /// `None`: they are gone with too many disks. Unless that is sure, they may have gone with the power (R7), which is left to a taker.
+    async fn read_back(&self, blocks: &[Moving], is_loss_sure: bool) -> Result<Option<Buf>, StoreError> {
+        let store = &*self.shared.store;
+        let read = self.rows().read(store, blocks).await;
+        if read.is_err() {
+            self.shared.open.note_stranded(self.name, self.shared.env.now());
+        }
+        match read {
+            Err(StoreError::NotFound) if is_loss_sure || store.group_loss(self.name.pg).await == GroupLoss::GivenUp => {
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    /// `None`: the owner has stopped.
+    async fn rescue(&self, blocks: &[Moving], body: &mut Vec<Buf>, lost: &mut Vec<Moving>) -> Option<()> {
+        for &block in blocks {
+            let left = until_done(&self.shared, self.name, || self.rows().rescue(&*self.shared.store, block)).await?;
+            lost.extend(left.is_none().then_some(block));
+            body.push(left.unwrap_or_else(|| self.shared.buffers.get_zeroed(BLOCK).freeze()));
+        }
+        Some(())
     }
 }

@@ -564,6 +564,9 @@ impl Shared {
             let reason = if is_refused { StoreError::NoSpace.to_string() } else { ROOM_IS_MADE.to_owned() };
             return Health::Waiting { since: at, reason };
         }
+        if let (Health::Serving, Some(&(_, since))) = (&health, self.open.stranded().first()) {
+            return Health::Waiting { since, reason: "its newest writes cannot be read back".to_owned() };
+        }
         let waiting = self.waiting_reads.lock().expect("waiting reads lock");
         if health != Health::Serving || waiting.count == 0 {
             return health;
@@ -602,6 +605,7 @@ impl Shared {
             true => (checked, BTreeSet::new()),
             false => self.asked.lock().expect("asked lock").clone(),
         };
+        lacks.extend(self.open.stranded().into_iter().flat_map(|(rows, _)| self.store.positions(rows.pg)).flatten());
         let missing = self.index.missing();
         let device = |(pg, index): (PgId, ShardIndex)| *self.store.positions(pg).get(usize::from(index.0))?;
         lacks.extend(missing.into_iter().filter_map(device));
@@ -649,7 +653,7 @@ impl Shared {
             members: set.members.iter().map(|member| member.at).collect(),
             members_wanted: self.store.set_size(),
             segments: self.index.segment_count(),
-            segments_with_holes: self.index.hole_count(),
+            segments_with_holes: self.open.stranded().len() + self.index.hole_count(),
             segments_lost: self.segments_lost(),
             repair_rate: self.fill_rate.lock().expect("rate lock").at(self.env.now()),
             repair_gives_way: self.store.gives_way(),

@@ -10,6 +10,7 @@ use super::graves::Burial;
 use super::holes::HoleFilling;
 use super::home::AtHome;
 use super::journal::{Batch, RowSegment, Segment, Stage};
+use super::lost_rows::list_as_lost;
 use super::open::OpenSegment;
 use super::pins::{Pinning, Wanted};
 use super::reconcile::Reconcile;
@@ -17,6 +18,7 @@ use super::recover::Recovered;
 use super::register::Purpose;
 use super::resize::Resizes;
 use super::room::{WORTH_BYTES, Want};
+use super::seal::Written;
 use super::set_change::{SetChanges, SetFailure};
 use super::shared::{Done, Request, ServingSet, Shared, count, count_time};
 use super::stall::Stall;
@@ -46,7 +48,7 @@ pub(super) enum Event {
     /// A row segment was opened.
     RowsOpened { name: SegmentName, result: Result<Arc<dyn RowWriter>, StoreError> },
     /// The shards of a segment are written (or of the one that stands for it).
-    ShardsWritten { number: u64, sealed: SealedSegment, holes: Holes, changes: Vec<crate::index::Change> },
+    ShardsWritten { number: u64, written: Written },
     /// A member entered a sealed name in its manifest.
     Entered { set: SetId, member: usize, number: u64, result: Result<(), StoreError> },
     /// A flush round ended.
@@ -316,9 +318,7 @@ impl Writer {
             }
             Event::RowsWritten { batch, result } => self.rows_written(batch, result),
             Event::RowsOpened { name, result } => self.rows_opened(name, result),
-            Event::ShardsWritten { number, sealed, holes, changes } => {
-                self.shards_written(number, sealed, holes, changes);
-            }
+            Event::ShardsWritten { number, written } => self.shards_written(number, written),
             Event::Entered { set, member, number, result } => self.entered(set, member, number, result),
             Event::Flushed { set, result } => self.flushed(set, result),
             Event::Fetched { parked, base } => self.fetched(parked, base),
@@ -626,20 +626,15 @@ impl Writer {
     }
 
     /// Shards of `number` are there: enter the name in the manifests (P6).
-    fn shards_written(
-        &mut self,
-        number: u64,
-        mut sealed: SealedSegment,
-        holes: Holes,
-        changes: Vec<crate::index::Change>,
-    ) {
+    fn shards_written(&mut self, number: u64, written: Written) {
+        let Written { mut sealed, holes, changes, lost } = written;
         count(&self.shared.counters.seals, 1);
         sealed.holes = holes.0.iter().fold(0, |bits, index| bits | 1 << index.0);
         let stage = Stage::Manifest { sealed, holes, changes, answered: 0 };
         if let Some(segment) = self.segments.get_mut(&number) {
             segment.stage = stage;
         } else if let Some(rows) = self.row_segments.get_mut(&number) {
-            rows.stage = stage;
+            (rows.stage, rows.lost) = (stage, lost);
         }
         self.send_sealed(number, sealed);
     }
@@ -680,8 +675,8 @@ impl Writer {
 
     /// The segment is sealed: readers find it in the store from now on.
     pub(super) fn sealed(&mut self, number: u64) {
-        let stage = match self.segments.remove(&number) {
-            Some(segment) => segment.stage,
+        let (stage, lost) = match self.segments.remove(&number) {
+            Some(segment) => (segment.stage, Vec::new()),
             None => {
                 let rows = self.row_segments.remove(&number).expect("a sealed segment was unsealed before");
                 for segment in self.segments.values_mut() {
@@ -690,13 +685,18 @@ impl Writer {
                 if rows.failed_over() {
                     self.note_evacuated(rows.name);
                 }
-                rows.stage
+                (rows.stage, rows.lost)
             }
         };
-        let Stage::Manifest { sealed, holes, changes, .. } = stage else { unreachable!("sealed after its manifests") };
-        let incomplete = !holes.0.is_empty();
+        let Stage::Manifest { sealed, holes, mut changes, .. } = stage else {
+            unreachable!("sealed after its manifests")
+        };
+        let incomplete = !holes.0.is_empty() || !lost.is_empty();
         // First the live list, then the open table: a reader that misses it here finds it there.
         self.shared.index.segment_sealed(sealed, holes.0);
+        if !lost.is_empty() {
+            changes.extend(list_as_lost(&self.shared.index, &*self.shared.store, self.new_name(), &lost));
+        }
         match changes.as_slice() {
             [] => self.shared.open.remove(number),
             changes => self.shared.open.replace(number, || self.shared.index.apply(changes)),

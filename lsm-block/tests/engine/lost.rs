@@ -2,11 +2,12 @@
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE, VOLUME};
+use lsm_block::store::GroupLoss;
 use lsm_block::{AckPolicy, Tuning, Volume};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{BLOCK_BYTES, Scheme, ShardIndex};
+use xsan_types::{BLOCK_BYTES, DeviceId, Scheme, ShardIndex};
 
 const BLOCKS: u64 = SIZE / BLOCK_BYTES;
 const MINUTE: Duration = Duration::from_secs(60);
@@ -57,5 +58,100 @@ fn a_segment_that_cannot_be_read_keeps_no_other_from_being_cleaned() {
         env.sleep(10 * MINUTE).await;
         assert!(volume.read(0, BLOCK_BYTES).await.is_err(), "it was not damaged");
         assert!((rig.store.used() as u64) < SIZE / 2, "{} bytes are used", rig.store.used());
+    });
+}
+
+/// What `until_rows` writes.
+const ROWS_BYTES: u64 = 512 << 10;
+
+/// A volume with rows that are not sealed, and one device more than it survives. None of these has a journal member.
+async fn with_open_rows(env: &Env) -> (Rig, Arc<Volume>, Vec<DeviceId>) {
+    let rig = Rig::new(env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+    let volume = rig.open_tuned(Tuning { segment_bytes: 4 << 20, ..Rig::tuning() }).await;
+    rig.until_rows(&volume).await;
+    let mut others = rig.store.devices();
+    others.retain(|device| volume.status().members.iter().all(|member| member.device != *device));
+    (rig, volume, others)
+}
+
+fn replace(rig: &Rig, devices: &[DeviceId]) {
+    devices.iter().for_each(|&device| rig.store.lose(device));
+    devices.iter().for_each(|&device| rig.store.start(device));
+}
+
+/// Also for the next owner, and until they are written anew.
+async fn assert_rows_stay_lost(env: &Env, rig: &Rig, mut volume: Arc<Volume>) {
+    for _ in 0..2 {
+        env.sleep(MINUTE).await;
+        assert_eq!(volume.lost().await.expect("the index"), vec![0..ROWS_BYTES]);
+        assert!(volume.read(0, BLOCK_BYTES).await.is_err(), "an older block is read");
+        rig.store.set_group_loss(GroupLoss::Tolerated);
+        volume.abandon();
+        volume = rig.open().await;
+    }
+    volume.write(0, Buf::copied(&vec![2; ROWS_BYTES as usize]), true).await.expect("a write");
+    env.sleep(MINUTE).await;
+    assert_eq!((volume.status().segments_lost, volume.status().segments_with_holes), (0, 0));
+}
+
+#[test]
+fn an_owner_calls_flushed_rows_lost_that_are_nowhere() {
+    in_jumping_time(async |env| {
+        let (rig, volume, others) = with_open_rows(&env).await;
+        volume.flush().await.expect("a flush");
+        replace(&rig, &others);
+        assert_rows_stay_lost(&env, &rig, volume).await;
+    });
+}
+
+#[test]
+fn an_owner_is_not_whole_without_unflushed_rows_and_calls_them_lost_when_their_disks_are_given_up() {
+    in_jumping_time(async |env| {
+        let (rig, volume, others) = with_open_rows(&env).await;
+        replace(&rig, &others);
+        env.sleep(MINUTE).await;
+        assert_eq!((volume.status().segments_lost, volume.status().segments_with_holes), (0, 1));
+        rig.store.set_group_loss(GroupLoss::GivenUp);
+        assert_rows_stay_lost(&env, &rig, volume).await;
+    });
+}
+
+#[test]
+fn a_taker_waits_for_rows_on_failed_disks_and_calls_them_lost_when_those_are_given_up() {
+    in_jumping_time(async |env| {
+        let (rig, volume, others) = with_open_rows(&env).await;
+        volume.flush().await.expect("a flush");
+        volume.abandon();
+        replace(&rig, &others);
+        rig.store.set_group_loss(GroupLoss::Failed(others[0]));
+        assert!(Volume::open(rig.config(Rig::tuning())).await.is_err(), "it goes on without them");
+        rig.store.set_group_loss(GroupLoss::GivenUp);
+        assert_rows_stay_lost(&env, &rig, rig.open().await).await;
+    });
+}
+
+#[test]
+fn rows_that_went_with_the_power_are_not_called_lost() {
+    in_jumping_time(async |env| {
+        let (rig, volume, others) = with_open_rows(&env).await;
+        volume.flush().await.expect("a flush");
+        volume.write(0, Buf::copied(&vec![2; ROWS_BYTES as usize]), false).await.expect("a write");
+        others.iter().for_each(|&device| rig.store.power_loss(device));
+        others.iter().for_each(|&device| rig.store.start(device));
+        env.sleep(MINUTE).await;
+        volume.abandon();
+        let image = rig.read_all(&rig.open().await).await;
+        assert!(image[..ROWS_BYTES as usize].iter().all(|byte| *byte == 1));
+    });
+}
+
+#[test]
+fn a_volume_still_opens_after_a_crash_when_a_segment_is_lost_that_no_checkpoint_had_listed() {
+    in_jumping_time(async |env| {
+        let (rig, volume, others) = with_open_rows(&env).await;
+        env.sleep(MINUTE).await;
+        assert_eq!((volume.status().open_segments, volume.status().counters.checkpoints), (0, 0));
+        replace(&rig, &others);
+        assert_rows_stay_lost(&env, &rig, volume).await;
     });
 }

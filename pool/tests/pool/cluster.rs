@@ -108,7 +108,7 @@ impl Cluster {
                 )
             })
             .collect();
-        let view = PoolView { epoch: Epoch(1), table, before: Vec::new(), devices };
+        let view = PoolView { epoch: Epoch(1), table, devices, ..PoolView::default() };
         let mut config = PoolConfig::new(PoolId(1), "test", scheme);
         adjust(&mut config);
         let bufs = BufPool::new(0, 4 << 20);

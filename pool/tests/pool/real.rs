@@ -56,7 +56,7 @@ impl Real {
             nodes.push(node);
         }
         let table = vec![(0..scheme.width()).map(|number| Some(device(number))).collect()];
-        let view = PoolView { epoch: Epoch(1), table, before: Vec::new(), devices };
+        let view = PoolView { epoch: Epoch(1), table, devices, ..PoolView::default() };
         let config = PoolConfig::new(PoolId(1), "real", scheme);
         let pool = Pool::new(env.clone(), config, Arc::new(view.clone()), BufPool::new(0, 4 << 20)).unwrap();
         Self { env, pool, disks, nodes, view }

@@ -22,6 +22,8 @@ rules! {
         OwnBand = "own-band", "P9: and says so of the record's own band, not of the rest of its stripe row";
         Superseded = "superseded", "P9: or another record that it has read has the same version or a newer one";
         AbsentIsSkipped = "absent-is-skipped", "P9: a record without its row is left out, the log does not end there";
+        LostIsTold = "lost-is-told", "P9: but if more than m of its nodes are lost, reading its block fails";
+        LostNeedsProof = "lost-needs-proof", "P9: and only then";
         SameVersion = "same-version", "P9: what is written again elsewhere keeps its version";
     }
 }
@@ -29,6 +31,8 @@ rules! {
 const NODES: u8 = 4;
 const K: u32 = 2;
 const RECORDS_MAX: usize = 4;
+/// In the place of a write: reading the block fails. That is never older than what a guest relies on.
+const FAILS: u8 = u8::MAX;
 /// Nodes of the journal set.
 const MEMBERS: [u8; 2] = [0, 3];
 
@@ -150,6 +154,8 @@ power losses of single nodes, lost nodes, blackout";
         (RowRule::OwnBand, "large=1 pc=2"),
         (RowRule::Superseded, "large=1 small=1 pc=1 lost=1"),
         (RowRule::AbsentIsSkipped, "large=1 small=1"),
+        (RowRule::LostIsTold, "large=1 flush=1 lost=2"),
+        (RowRule::LostNeedsProof, "large=1 flush=1 blackout=1"),
         (RowRule::SameVersion, "large=1 small=1 again=1"),
     ];
 
@@ -218,7 +224,8 @@ impl State {
     /// A serving taker must have everything that guests may rely on: it will never look for rows again.
     fn judge(&mut self) {
         if let Taker::Serving { write } = self.taker {
-            self.is_broken |= write < self.told;
+            let is_tolerated = self.nodes.iter().filter(|node| node.is_lost).count() <= 1;
+            self.is_broken |= write < self.told || write == FAILS && is_tolerated;
         }
     }
 }
@@ -456,6 +463,8 @@ impl Rows {
             }
             if is_there {
                 present.push(record);
+            } else if may_be_missed && self.is_called_lost(state, nodes) {
+                present.push(Record { write: FAILS, ..record });
             } else if !self.hold(RowRule::AbsentIsSkipped) {
                 break;
             }
@@ -464,6 +473,12 @@ impl Rows {
         let mut next = State { taker: Taker::Serving { write }, ..*state };
         next.judge();
         steps.add(next, || format!("the taker commits and serves with w{write}"));
+    }
+
+    /// Whether a row on these nodes that cannot be read counts as lost, and not as absent (RFC 0032).
+    fn is_called_lost(&self, state: &State, nodes: Bits) -> bool {
+        let left = nodes.iter().filter(|node| !state.node(*node).is_lost).count() as u32;
+        self.hold(RowRule::LostIsTold) && (left < K || !self.hold(RowRule::LostNeedsProof))
     }
 
     fn failure_steps(&self, state: &State, steps: &mut Steps<State>) {
@@ -561,6 +576,6 @@ impl Model for Rows {
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {
-        state.is_broken.then_some("a taker serves without a write that was acknowledged or flushed (R1, R7)")
+        state.is_broken.then_some("a taker serves without a write that was acknowledged or flushed, or fails a read though it need not (R1, R7)")
     }
 }

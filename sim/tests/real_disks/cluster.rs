@@ -65,7 +65,8 @@ impl Cluster {
         }
         let width = nodes.len();
         let group = |first: usize| (0..width).map(|at| Some(device((first + at) % width))).collect();
-        let view = PoolView { epoch: Epoch(1), table: (0..GROUPS).map(group).collect(), before: Vec::new(), devices };
+        let view =
+            PoolView { epoch: Epoch(1), table: (0..GROUPS).map(group).collect(), devices, ..PoolView::default() };
         let config = PoolConfig::new(PoolId(1), "default", scheme);
         let pool = Pool::new(env.clone(), config, Arc::new(view), BufPool::new(0, 4 << 20)).expect("a map that fits");
         Ok(Self { env: env.clone(), pool, nodes })

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use xsan_tests::damage::Damage;
-use xsan_tests::{Hosts, Random};
+use xsan_tests::{Hosts, Random, eventually};
 
 const BLOCK: usize = 4096;
 const BLOCKS: usize = 1024;
@@ -70,4 +70,57 @@ async fn a_block_whose_good_copy_is_away_is_not_called_lost() {
     hosts.restart(3);
     hosts.wait_until_whole(1, 60);
     assert_eq!(unreadable(&hosts, 1), json!([]));
+}
+
+/// Its node runs without it. A new disk takes its place.
+fn give_up_disk(hosts: &Hosts, node: usize) {
+    let told = || hosts.run(node, &["node", "show", &format!("n{node}")]);
+    eventually(60, "it runs without its disk", || match told() {
+        told if told.code == 0 && told.json()["state"] == "up" && told.json()["devices"][0]["missing"] == true => {
+            Ok(())
+        }
+        told => Err(told.stdout),
+    });
+    let (old, new) = (told().json()["device"].as_str().expect("an id").to_owned(), hosts.dir(node).join("new.img"));
+    std::fs::File::create(&new).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
+    hosts.ok(node, &["device", "replace", &old, &new.to_string_lossy(), "--yes", "--no-wait"]);
+}
+
+/// Two disks of three go while rows are open (RFC 0032).
+async fn the_newest_writes_are_lost_and_never_read_as_zeroes(killed: &[usize]) {
+    let mut hosts = Hosts::with_devices_of(3, "256MiB");
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "4MiB"]);
+    let (mut guest, all) =
+        (hosts.connect(1, "vm1").await.expect("served"), (0..BLOCKS).flat_map(content).collect::<Vec<_>>());
+    for (offset, piece) in (0..).step_by(256 << 10).zip(all.chunks(256 << 10)) {
+        guest.write(offset, piece, 0).await.expect("a write");
+    }
+    guest.flush().await.expect("a flush");
+    killed.iter().for_each(|&node| hosts.signal(node, "STOP"));
+    killed.iter().for_each(|&node| hosts.kill(node));
+    (2..=3).for_each(|node| std::fs::remove_file(hosts.dir(node).join("device.img")).expect("lost"));
+    killed.iter().for_each(|&node| hosts.restart(node));
+    (2..=3).for_each(|node| give_up_disk(&hosts, node));
+    eventually(180, "the volume is called lost, and the disks are forgotten", || match hosts.status(1) {
+        now if now["pools"][0]["away"] == json!([]) && now["volumes"][0]["redundancy"] == "lost" => Ok(()),
+        now => Err(now["reasons"].to_string()),
+    });
+    hosts.ok(2, &["volume", "attach", "vm1"]);
+    let lost = hosts.ok(1, &["volume", "lost", "vm1", "--read"]);
+    assert!(lost["ranges"] != json!([]) && lost["ranges"] == lost["unreadable"], "{lost}");
+    let mut guest = hosts.connect(2, "vm1").await.expect("served");
+    for block in 0..BLOCKS {
+        let read = guest.read((block * BLOCK) as u64, BLOCK as u64).await;
+        assert!(read.ok().is_none_or(|bytes| bytes == content(block)), "block {block} is wrong");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_outlives_too_many_disks_tells_that_the_newest_writes_are_lost() {
+    the_newest_writes_are_lost_and_never_read_as_zeroes(&[2, 3]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_take_over_after_too_many_lost_disks_tells_that_the_newest_writes_are_lost() {
+    the_newest_writes_are_lost_and_never_read_as_zeroes(&[1, 2, 3]).await;
 }

@@ -1,0 +1,44 @@
+//! Whether a placement group has lost more disks than its scheme tolerates (RFC 0032).
+
+use crate::view::View;
+use futures::future::join_all;
+use lsm_block::store::GroupLoss;
+use std::sync::Arc;
+use xsan_types::{DeviceId, PgId, Scheme};
+
+/// Positions none of whose places was given up.
+fn kept(view: &View, scheme: Scheme, pg: PgId) -> impl Iterator<Item = usize> {
+    (0..scheme.width()).filter(move |index| !view.given_up.contains(&(pg.index, *index)))
+}
+
+/// Whether rows may be opened in a group. A disk that was given up before they were written must not count against them.
+pub(crate) fn takes_rows(view: &View, scheme: Scheme, pg: PgId) -> bool {
+    kept(view, scheme, pg).count() == scheme.width()
+}
+
+/// See `SegmentStore::group_loss`.
+pub(crate) async fn of_group(view: Arc<View>, scheme: Scheme, pg: PgId) -> GroupLoss {
+    if kept(&view, scheme, pg).count() < scheme.k() {
+        return GroupLoss::GivenUp;
+    }
+    let failed = join_all(kept(&view, scheme, pg).map(|index| failed_place(&view, pg, index))).await;
+    let well = failed.iter().filter(|failed| failed.is_none()).count();
+    match failed.into_iter().flatten().next() {
+        Some(device) if well < scheme.k() => GroupLoss::Failed(device),
+        _ => GroupLoss::Tolerated,
+    }
+}
+
+/// A place of a position, present or past, whose node is up and does not say that its disk is well.
+async fn failed_place(view: &View, pg: PgId, index: usize) -> Option<DeviceId> {
+    let mut places = view.positions_before(pg, index);
+    places.extend(view.position(pg, index));
+    places.retain(|link| link.up);
+    for link in places {
+        let told = link.node.devices().await.unwrap_or_default();
+        if !told.iter().any(|status| status.device == link.device && !status.failed) {
+            return Some(link.device);
+        }
+    }
+    None
+}
