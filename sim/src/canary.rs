@@ -70,11 +70,17 @@ pub enum Canary {
     NeverDiverts,
     /// P11: a shard with a wrong block is taken for one that is not there, so nothing is salvaged.
     DamagedIsAbsent,
+    /// RFC 0029: no write ever seems old, so a disk whose writes hang is taken for well.
+    WritesNeverAge,
+    /// RFC 0030: nobody probes a disk.
+    NeverProbes,
+    /// RFC 0031: devices that were given up are taken for away.
+    GivenUpIsAway,
 }
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 23] = [
+    pub const SEEN: [(Self, u64); 26] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 0xa),
         (Self::CopyLies, 4),
@@ -98,7 +104,16 @@ impl Canary {
         (Self::NeverTurnsBack, 0x3ef),
         (Self::NeverDiverts, 1),
         (Self::DamagedIsAbsent, 0x5),
+        (Self::WritesNeverAge, 1),
+        (Self::NeverProbes, 1),
+        (Self::GivenUpIsAway, 1),
     ];
+
+    /// Whether only whole daemons have the rule.
+    #[must_use]
+    pub fn is_of_daemons(self) -> bool {
+        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway)
+    }
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.
     #[must_use]
@@ -133,6 +148,11 @@ impl Canary {
             Self::NeverTurnsBack => failure.what.contains("does not turn back"),
             Self::NeverDiverts => failure.what.contains("is not diverted"),
             Self::DamagedIsAbsent => failure.what.contains("is not mended"),
+            Self::WritesNeverAge => {
+                ["is not called down", "sees an error"].iter().any(|sign| failure.what.contains(sign))
+            }
+            Self::NeverProbes => failure.what.contains("is taken for well"),
+            Self::GivenUpIsAway => failure.what.contains("are still waited for"),
             _ => failure.is_of_data(),
         }
     }

@@ -144,6 +144,11 @@ impl HostStorage {
         (1..=4096).for_each(|nth| disk.fault_nth(operation, nth, Fault::Stall));
     }
 
+    /// Every request fails while the disk `is_dead`.
+    pub fn set_dead(&self, is_dead: bool) {
+        self.held().disk.set_dead(is_dead.then_some(EIO));
+    }
+
     /// The file system below the disk is full until [`HostStorage::mend`]. Its log has its room from the start.
     pub fn fill(&self) {
         let disk = self.held().disk.clone();

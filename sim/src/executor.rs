@@ -176,6 +176,18 @@ impl Executor {
         Env::new(Arc::new(Process { executor: self.clone(), owner, boot_id, clock, dice: Mutex::new(dice) }))
     }
 
+    /// The same with a clock that is a day ahead of all others.
+    pub(crate) fn env_ahead(&self, owner: Owner, boot_id: u128) -> Env {
+        let clock = Clock { ahead_nanos: 86_400 * 1_000_000_000, ..Clock::default() };
+        Env::new(Arc::new(Process {
+            executor: self.clone(),
+            owner,
+            boot_id,
+            clock,
+            dice: Mutex::new(Dice::new(owner.0)),
+        }))
+    }
+
     /// Simulated time since the start of the run.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
@@ -389,6 +401,7 @@ impl State {
 struct Clock {
     /// Billionths of a second gained in a second.
     gain: i64,
+    ahead_nanos: u64,
     wall_offset_millis: u64,
 }
 
@@ -400,14 +413,15 @@ const BEGINNING: u64 = 1_000_000_000;
 impl Clock {
     fn draw(dice: &mut Dice) -> Self {
         let gain = i64::try_from(dice.below(2 * GAIN_MAX as u64 + 1)).unwrap_or(GAIN_MAX) - GAIN_MAX;
-        Self { gain, wall_offset_millis: dice.skewed(4_000_000_000) }
+        Self { gain, ahead_nanos: 0, wall_offset_millis: dice.skewed(4_000_000_000) }
     }
 
     fn local(self, world: u64) -> u64 {
-        scale(world, i128::from(self.gain) + 1_000_000_000, 1_000_000_000)
+        scale(world, i128::from(self.gain) + 1_000_000_000, 1_000_000_000).saturating_add(self.ahead_nanos)
     }
 
     fn world(self, local: u64) -> u64 {
+        let local = local.saturating_sub(self.ahead_nanos);
         // Rounded up: who slept until then sees then.
         scale(local, 1_000_000_000, i128::from(self.gain) + 1_000_000_000).saturating_add(u64::from(self.gain != 0))
     }

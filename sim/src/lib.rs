@@ -46,5 +46,14 @@ pub use canary::Canary;
 pub use daemons::simulate_daemons;
 pub use executor::{Dice, Executor, Limits, Owner, Stuck};
 pub use model::{Broken, Model};
-pub use run::{Failure, Options, Report, first_seen, simulate};
+pub use run::{Failure, Options, Report, simulate};
 pub use shape::Shape;
+
+/// The first of these seeds in which a rule that is broken on purpose is seen.
+#[must_use]
+pub fn first_seen(canary: Canary, seeds: impl IntoIterator<Item = u64>) -> Option<Box<Failure>> {
+    let options = Options { faults: 8, canary, ..Options::default() };
+    let mut seeds = seeds.into_iter().filter(|seed| canary.matters_in(&Shape::draw(&mut Dice::new(*seed))));
+    let run = if canary.is_of_daemons() { simulate_daemons } else { simulate };
+    seeds.find_map(|seed| run(seed, options).err().filter(|failure| canary.is_seen_in(failure)))
+}

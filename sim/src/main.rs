@@ -32,7 +32,7 @@ xsan-sim: a cluster in one thread from one seed
   --daemons        whole daemons instead: who joins, who serves, and where guests find their volumes
   --keep-going     do not stop at the first failure
   --canaries       break each rule on purpose, and tell in which of N seeds it does harm
-  --canary NAME    ... this one alone
+  --canary NAME    ... this one alone; with --seed: in that run
 ";
 
 struct Arguments {
@@ -103,6 +103,10 @@ fn parse() -> Result<Arguments, String> {
             }
             _ => return Err(format!("unknown `{word}`\n\n{HELP}")),
         }
+    }
+    if arguments.seed.is_some() {
+        arguments.options.canary = arguments.canaries.drain(..).next().unwrap_or_default();
+        arguments.daemons |= arguments.options.canary.is_of_daemons();
     }
     Ok(arguments)
 }

@@ -6,7 +6,6 @@ use crate::compression;
 use crate::executor::{Dice, Executor, Limits};
 use crate::homes;
 use crate::planner::Planner;
-use crate::shape::Shape;
 use crate::snapshots;
 use crate::world::World;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -103,14 +102,6 @@ impl Failure {
             .iter()
             .any(|sign| self.what.contains(sign))
     }
-}
-
-/// The first of these seeds in which a rule that is broken on purpose is seen.
-#[must_use]
-pub fn first_seen(canary: Canary, seeds: impl IntoIterator<Item = u64>) -> Option<Box<Failure>> {
-    let options = Options { faults: 8, canary, ..Options::default() };
-    let mut seeds = seeds.into_iter().filter(|seed| canary.matters_in(&Shape::draw(&mut Dice::new(*seed))));
-    seeds.find_map(|seed| simulate(seed, options).err().filter(|failure| canary.is_seen_in(failure)))
 }
 
 const LIMITS: Limits = Limits { polls: 60_000_000, time: Duration::from_secs(1_000) };

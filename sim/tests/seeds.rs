@@ -67,7 +67,7 @@ fn compressed_data_holds_whatever_happens() {
 }
 
 #[test]
-fn guests_find_their_volumes_whatever_happens_to_daemons() {
+fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
     let options = Options { faults: 6, ..SMALL };
     let run = |seed| match simulate_daemons(seed, options) {
         Ok(report) => report,
@@ -117,7 +117,12 @@ fn are_seen(rules: impl Fn(Canary) -> bool) {
 
 #[test]
 fn broken_rules_are_seen() {
-    are_seen(|canary| canary.ordeal().is_none());
+    are_seen(|canary| canary.ordeal().is_none() && !canary.is_of_daemons());
+}
+
+#[test]
+fn broken_rules_of_daemons_are_seen() {
+    are_seen(Canary::is_of_daemons);
 }
 
 #[test]

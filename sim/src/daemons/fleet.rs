@@ -3,19 +3,22 @@
 use super::guest::Seat;
 use super::machine::{Daemon, Machine};
 use super::network::Cables;
+use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Owner, WORLD};
 use crate::shape::{Shape, VolumeShape};
 use crate::volume::TestVolume;
 use crate::world::Tally;
 use lsm_block::AckPolicy;
-use raft_meta::{Command, Consensus, NodeState, Outcome};
+use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_gateway::Transport;
-use xsan_types::{NodeId, Scheme};
+use xsan_host::admin::api::ClusterStatus;
+use xsan_host::admin::status::cluster_status;
+use xsan_types::{NodeId, Scheme, VolumeId};
 
 const HOSTS: u64 = 4;
 const VOLUMES: u64 = 3;
@@ -29,6 +32,7 @@ pub(super) struct Fleet {
     pub env: Env,
     pub tally: Tally,
     pub cables: Arc<Cables>,
+    pub canary: Canary,
     shape: Shape,
     /// Its pool was made by a release that knew less commands.
     pub is_upgraded: bool,
@@ -43,12 +47,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Fleet {
     /// A cluster whose hosts are up, with a pool, and volumes with a guest each.
-    pub(super) async fn found(executor: &Executor, dice: &mut Dice) -> Arc<Self> {
+    pub(super) async fn found(executor: &Executor, dice: &mut Dice, canary: Canary) -> Arc<Self> {
         let (shape, env) = (Shape::draw(dice), executor.env(WORLD, 1));
         let fleet = Arc::new(Self {
             executor: executor.clone(),
             cables: Cables::new(&env, Dice::new(dice.word())),
             env,
+            canary,
             tally: Tally::default(),
             shape: Shape { room: None, ..shape },
             is_upgraded: dice.chance(150),
@@ -69,7 +74,7 @@ impl Fleet {
             fleet.executor.fail("new hosts make no cluster");
         }
         for number in 0..VOLUMES {
-            fleet.make_volume(number).await;
+            fleet.seat_guest(number).await;
         }
         fleet
     }
@@ -85,6 +90,22 @@ impl Fleet {
     /// Any daemon that runs.
     pub(super) fn any(&self) -> Option<Daemon> {
         self.machines().iter().find_map(|machine| machine.daemon())
+    }
+
+    /// The metadata as any daemon knows it.
+    pub(super) fn view(&self) -> Arc<MetaState> {
+        self.any().expect("a daemon runs").host.view()
+    }
+
+    /// What `xsan status` says.
+    pub(super) async fn status(&self) -> ClusterStatus {
+        cluster_status(&*self.any().expect("a daemon runs").host, &[]).await
+    }
+
+    /// A person's word, while a majority answers.
+    pub(super) async fn command(&self, command: Command) -> Outcome {
+        let outcome = self.any().expect("a daemon runs").host.propose(command.clone()).await;
+        outcome.unwrap_or_else(|error| panic!("{command:?} is refused: {error}"))
     }
 
     /// What is missing before another host may be lost; `None`: nothing.
@@ -114,7 +135,7 @@ impl Fleet {
 
     /// One more host.
     pub(super) async fn join(&self) {
-        let machine = Arc::new(Machine::new(&self.env, self.machines().len() as u64 + 1, &self.shape));
+        let machine = Arc::new(Machine::new(&self.env, self.machines().len() as u64 + 1, &self.shape, self.canary));
         let maker = self.new_owner();
         let env = self.executor.env(maker, u128::from(machine.number));
         let cluster = self.any();
@@ -169,13 +190,16 @@ impl Fleet {
         made.map_err(|error| error.to_string())
     }
 
-    async fn make_volume(self: &Arc<Self>, number: u64) {
-        let daemon = self.any().expect("a daemon runs");
-        let pool = daemon.host.view().pool_named("pool").expect("it was made").id;
+    pub(super) async fn make_volume(&self, name: &str, size: u64) -> VolumeId {
+        let pool = self.view().pool_named("pool").expect("it was made").id;
+        let command = Command::CreateVolume { name: name.parse().expect("a name"), pool, size, ack: None };
+        let Outcome::Volume(id) = self.command(command).await else { panic!("a volume is made") };
+        id
+    }
+
+    async fn seat_guest(self: &Arc<Self>, number: u64) {
         let name = format!("vm{number}");
-        let command =
-            Command::CreateVolume { name: name.parse().expect("a name"), pool, size: VOLUME_BYTES, ack: None };
-        let Ok(Outcome::Volume(id)) = daemon.host.propose(command).await else { panic!("a volume is made") };
+        let id = self.make_volume(&name, VOLUME_BYTES).await;
         let shape = VolumeShape {
             pool: 0,
             bytes: VOLUME_BYTES,

@@ -1,6 +1,7 @@
 //! A host: what it keeps, and the daemon that runs there.
 
 use super::network::{Cables, Port};
+use crate::canary::Canary;
 use crate::disk::HostStorage;
 use crate::executor::{Dice, Executor, Owner};
 use crate::shape::Shape;
@@ -63,22 +64,24 @@ pub(super) struct Daemon {
 struct State {
     boot_id: u128,
     node: NodeId,
+    has_disk: bool,
     daemon: Option<Daemon>,
 }
 
 pub(super) struct Machine {
     pub number: u64,
     pub storage: HostStorage,
+    canary: Canary,
     files: MemoryDirectory,
     state: Mutex<State>,
 }
 
 impl Machine {
     /// A host that is of no cluster yet.
-    pub(super) fn new(world: &Env, number: u64, shape: &Shape) -> Self {
-        let state = State { boot_id: u128::from(number), node: NodeId(0), daemon: None };
+    pub(super) fn new(world: &Env, number: u64, shape: &Shape, canary: Canary) -> Self {
+        let state = State { boot_id: u128::from(number), node: NodeId(0), has_disk: true, daemon: None };
         let storage = HostStorage::new(world, number, shape);
-        Self { number, storage, files: MemoryDirectory::new(), state: Mutex::new(state) }
+        Self { number, storage, canary, files: MemoryDirectory::new(), state: Mutex::new(state) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -91,6 +94,10 @@ impl Machine {
 
     pub(super) fn address(&self) -> String {
         format!("h{}:7400", self.number)
+    }
+
+    pub(super) fn device(&self) -> DeviceId {
+        DeviceId(u128::from(self.number) << 64 | 0xd)
     }
 
     pub(super) fn daemon(&self) -> Option<Daemon> {
@@ -127,7 +134,7 @@ impl Machine {
     /// It was let in, with an empty disk.
     pub(super) async fn admitted(&self, world: &Env, node: NodeId) {
         self.state().node = node;
-        let identity = DeviceIdentity { cluster: CLUSTER, node, device: DeviceId(u128::from(self.number) << 64 | 0xd) };
+        let identity = DeviceIdentity { cluster: CLUSTER, node, device: self.device() };
         Node::format(world, &self.storage.open_disk(), identity).await.expect("a fresh disk");
     }
 
@@ -155,12 +162,13 @@ impl Machine {
         let group = group.map_err(|error| format!("the metadata of {} does not open: {error}", self.name()))?;
         let listener = cables.listen(&self.address());
         links.set_group(group.clone());
-        let device = self.storage.open();
-        let disk = Arc::clone(&device.disk);
+        let devices: Vec<_> = self.state().has_disk.then(|| self.storage.open()).into_iter().collect();
+        let probed = devices.iter().filter(|_| self.canary != Canary::NeverProbes);
+        let opened = probed.map(|device| (self.device(), Arc::clone(&device.disk))).collect();
         let config = NodeConfig::new(CLUSTER, node_id, buffers.clone()).awaiting_map();
-        let node = Node::open(&env, config, vec![device]).await;
+        let ahead = (self.canary == Canary::WritesNeverAge).then(|| executor.env_ahead(owner, boot_id));
+        let node = Node::open(ahead.as_ref().unwrap_or(&env), config, devices).await;
         let node = node.map_err(|error| format!("{} does not open: {error}", self.name()))?;
-        let device = DeviceId(u128::from(self.number) << 64 | 0xd);
         let parts = Parts {
             lock: None,
             // There is none: it has more to do after a start.
@@ -181,7 +189,7 @@ impl Machine {
             group,
             listener,
             node,
-            opened: BTreeMap::from([(device, disk)]),
+            opened,
             disks: Disks::default(),
             reach: Arc::new(|_| Err("nobody reaches a bucket from here".to_owned())),
         };
@@ -226,6 +234,11 @@ impl Machine {
         daemon.gateway.shutdown(std::time::Duration::from_secs(2)).await;
         daemon.host.close().await;
         self.kill(executor);
+    }
+
+    /// Its next daemon starts without a disk.
+    pub(super) fn lose_disk(&self) {
+        self.state().has_disk = false;
     }
 
     /// It loses power.

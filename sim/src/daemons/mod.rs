@@ -1,37 +1,52 @@
-//! Whole daemons, as `xsan node run` starts them: who joins, who is up, who serves, and where a guest finds its volume.
-//! They talk over
-//! simulated connections, by the bytes that travel between hosts.
+//! Whole daemons, as `xsan node run` starts them: who joins, who is up, who serves, and how a pool heals.
+//! They talk over simulated connections, by the bytes that travel between hosts.
 //!
 //! One thing at a time goes wrong, so that nothing may be lost, no guest may see an error, and each must go on soon.
+//! Only at the end more is lost than the pool survives.
 
 mod fleet;
 mod guest;
+mod healing;
+mod idle;
 mod machine;
 mod network;
 mod story;
 
+use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Limits};
 use crate::run::{Failure, Options, Report, run_one};
 use fleet::Fleet;
+use healing::Healing;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use story::Story;
 
-const LIMITS: Limits = Limits { polls: 60_000_000, time: Duration::from_secs(3_000) };
+const LIMITS: Limits = Limits { polls: 60_000_000, time: Duration::from_secs(5_000) };
+/// To heal a loss takes about as long as so many other faults.
+const FAULTS_PER_LOSS: u64 = 6;
 
-/// Runs one seed; of `options` only the number of faults and whether the story is told.
+/// Runs one seed; of `options` only the number of faults, the canary and whether the story is told.
 ///
 /// # Errors
 /// A promise was broken, a task panicked, or the run does not end.
 pub fn simulate_daemons(seed: u64, options: Options) -> Result<Report, Box<Failure>> {
-    run_one(seed, options.print, LIMITS, |executor| main(executor, seed, options.faults))
+    run_one(seed, options.print, LIMITS, |executor| main(executor, seed, options))
 }
 
-async fn main(executor: Executor, seed: u64, events: u64) -> Report {
+async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     let mut dice = Dice::new(seed);
-    let fleet: Arc<Fleet> = Fleet::found(&executor, &mut dice).await;
-    Story::new(&fleet, Dice::new(dice.word())).tell(events).await;
+    let fleet: Arc<Fleet> = Fleet::found(&executor, &mut dice, options.canary).await;
+    let mut story = Story::new(&fleet, Dice::new(dice.word()));
+    match options.canary {
+        Canary::WritesNeverAge => _ = story.disk_hangs().await,
+        Canary::NeverProbes => _ = Healing::begin(story).await.disk_dies_in_a_quiet_pool().await,
+        Canary::GivenUpIsAway => Healing::begin(story).await.too_many_disks_are_lost().await,
+        _ => {
+            story.tell(options.faults).await;
+            Healing::begin(story).await.tell(1 + options.faults / FAULTS_PER_LOSS).await;
+        }
+    }
     let of = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
     Report {
         time: executor.elapsed(),

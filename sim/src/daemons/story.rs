@@ -3,6 +3,7 @@
 use super::fleet::Fleet;
 use super::guest::{Guest, Seat};
 use super::machine::Machine;
+use crate::canary::Canary;
 use crate::executor::Dice;
 use crate::world::Tally;
 use raft_meta::NodeState;
@@ -29,8 +30,8 @@ const HOSTS_MAX: usize = 6;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) struct Story {
-    fleet: Arc<Fleet>,
-    dice: Dice,
+    pub fleet: Arc<Fleet>,
+    pub dice: Dice,
 }
 
 impl Story {
@@ -44,7 +45,7 @@ impl Story {
             let what = self.happen().await;
             self.all_go_on(what).await;
             self.all_is_whole(what).await;
-            let rest = self.some_time().await;
+            let rest = self.some_time();
             self.fleet.env.sleep(rest).await;
         }
         self.can_heal().await;
@@ -64,11 +65,11 @@ impl Story {
         }
     }
 
-    async fn some_time(&mut self) -> Duration {
+    pub(super) fn some_time(&mut self) -> Duration {
         Duration::from_millis(self.dice.skewed(AWAY_MS))
     }
 
-    fn machine(&mut self) -> Arc<Machine> {
+    pub(super) fn machine(&mut self) -> Arc<Machine> {
         let machines = self.fleet.machines();
         Arc::clone(&machines[self.dice.below(machines.len() as u64) as usize])
     }
@@ -78,7 +79,7 @@ impl Story {
         Arc::clone(&seats[self.dice.below(seats.len() as u64) as usize])
     }
 
-    fn note(&self, event: impl FnOnce() -> String) {
+    pub(super) fn note(&self, event: impl FnOnce() -> String) {
         self.fleet.executor.note(event);
     }
 
@@ -99,7 +100,7 @@ impl Story {
     }
 
     async fn daemon_is_killed(&mut self) -> &'static str {
-        let (machine, away) = (self.machine(), self.some_time().await);
+        let (machine, away) = (self.machine(), self.some_time());
         self.note(|| format!("the daemon of {} is killed, for {away:?}", machine.name()));
         machine.kill(&self.fleet.executor);
         self.fleet.env.sleep(away).await;
@@ -108,7 +109,7 @@ impl Story {
     }
 
     async fn daemon_is_restarted(&mut self) -> &'static str {
-        let (machine, away) = (self.machine(), self.some_time().await);
+        let (machine, away) = (self.machine(), self.some_time());
         self.note(|| format!("the daemon of {} is stopped, for {away:?}", machine.name()));
         machine.close(&self.fleet.executor).await;
         self.fleet.env.sleep(away).await;
@@ -116,25 +117,29 @@ impl Story {
         "after a daemon was restarted"
     }
 
-    /// Its guests start on another host.
     async fn host_loses_power(&mut self) -> &'static str {
-        let (machine, away) = (self.machine(), self.some_time().await);
+        let (machine, away) = (self.machine(), self.some_time());
         self.note(|| format!("{} loses power, for {away:?}", machine.name()));
-        let seats = self.fleet.seats();
-        let lost: Vec<_> = seats.into_iter().filter(|seat| seat.home().number == machine.number).collect();
-        lost.iter().for_each(|seat| seat.lose());
-        machine.power_off(&self.fleet.executor, &mut self.dice);
-        for seat in lost {
-            let home = self.other_than(&machine);
-            seat.boot(&self.fleet, home);
-        }
-        self.all_go_on("while a host is away").await;
+        self.power_off(&machine).await;
         self.fleet.env.sleep(away).await;
         self.fleet.start(&machine).await;
         "after a host lost power"
     }
 
-    fn other_than(&mut self, machine: &Machine) -> Arc<Machine> {
+    /// Its guests start on another host.
+    pub(super) async fn power_off(&mut self, machine: &Machine) {
+        let seats = self.fleet.seats();
+        let lost: Vec<_> = seats.into_iter().filter(|seat| seat.home().number == machine.number).collect();
+        lost.iter().for_each(|seat| seat.lose());
+        machine.power_off(&self.fleet.executor, &mut self.dice);
+        for seat in lost {
+            let home = self.other_than(machine);
+            seat.boot(&self.fleet, home);
+        }
+        self.all_go_on("while a host is away").await;
+    }
+
+    pub(super) fn other_than(&mut self, machine: &Machine) -> Arc<Machine> {
         loop {
             let other = self.machine();
             if other.number != machine.number {
@@ -144,7 +149,7 @@ impl Story {
     }
 
     async fn host_is_cut_off(&mut self) -> &'static str {
-        let (machine, away) = (self.machine(), self.some_time().await);
+        let (machine, away) = (self.machine(), self.some_time());
         self.note(|| format!("{} is cut off for {away:?}", machine.name()));
         self.fleet.cables.cut(&machine.address());
         self.fleet.env.sleep(away).await;
@@ -153,10 +158,11 @@ impl Story {
     }
 
     /// That of a guest's own host: it has a member of the guest's journal. A take-over meanwhile must not wait for it either.
-    async fn disk_hangs(&mut self) -> &'static str {
-        let (machine, away) = (self.seat().home(), self.some_time().await);
+    pub(super) async fn disk_hangs(&mut self) -> &'static str {
+        let (machine, away) = (self.seat().home(), self.some_time());
         // By a copy of the dice: seeds that were found before mean what they meant.
-        let what = if self.dice.clone().chance(400) { Operation::Write } else { Operation::Any };
+        let only_writes = self.dice.clone().chance(400) || self.fleet.canary == Canary::WritesNeverAge;
+        let what = if only_writes { Operation::Write } else { Operation::Any };
         self.note(|| {
             format!("the disk of {} hangs ({what:?}), for {away:?} and until all guests go on", machine.name())
         });
@@ -226,7 +232,7 @@ impl Story {
 
     /// By mistake, while its guest runs: somebody else wants it back.
     async fn volume_is_deleted(&mut self) -> &'static str {
-        let (seat, one, other, away) = (self.seat(), self.machine(), self.machine(), self.some_time().await);
+        let (seat, one, other, away) = (self.seat(), self.machine(), self.machine(), self.some_time());
         let name = &seat.volume.name;
         let (Some(one), Some(other)) = (one.daemon(), other.daemon()) else { return "" };
         let how = Deletion { force: true, ..Deletion::default() };
@@ -251,7 +257,7 @@ impl Story {
 
     /// The source's host is lost before the guest has moved. It starts where it was to go.
     async fn migration_is_cut_short(&mut self) -> &'static str {
-        let (seat, away) = (self.seat(), self.some_time().await);
+        let (seat, away) = (self.seat(), self.some_time());
         let source = seat.home();
         let target = self.other_than(&source);
         let Some(opened) = self.open_at_target(&seat, &target).await else { return "" };
@@ -287,7 +293,7 @@ impl Story {
         Some((guest, client))
     }
 
-    async fn host_joins(&mut self) -> &'static str {
+    pub(super) async fn host_joins(&mut self) -> &'static str {
         if self.fleet.machines().len() < HOSTS_MAX {
             self.fleet.join().await;
         }
@@ -295,7 +301,7 @@ impl Story {
     }
 
     /// Else the next thing that happens is one too many.
-    async fn all_is_whole(&self, when: &str) {
+    pub(super) async fn all_is_whole(&self, when: &str) {
         let is_whole = async {
             while self.fleet.lacks().is_some() {
                 self.fleet.env.sleep(LOOK_EVERY).await;
@@ -307,7 +313,7 @@ impl Story {
         }
     }
 
-    async fn all_go_on(&mut self, when: &str) {
+    pub(super) async fn all_go_on(&mut self, when: &str) {
         let seats = self.fleet.seats();
         let before: Vec<u64> = seats.iter().map(|seat| seat.answered.load(Ordering::Relaxed)).collect();
         for (seat, before) in seats.iter().zip(before) {

@@ -1,0 +1,74 @@
+//! A volume that is written once and has no guest. Nothing overwrites what a rebuild has left out of it.
+
+use super::fleet::Fleet;
+use crate::model::{SECTOR, content};
+use lsm_block::{Piece, Volume, VolumeError};
+use xsan_env::Buf;
+use xsan_host::serving::losses::Unreadable;
+use xsan_host::{Cluster, Host};
+use xsan_types::{ErrorKind, VolumeId};
+
+/// Bytes of one request.
+const PIECE_BYTES: u64 = 256 << 10;
+
+pub(super) struct Idle {
+    pub id: VolumeId,
+    bytes: u64,
+    pub name: String,
+}
+
+impl Idle {
+    /// All of it is flushed, and `host` still serves it.
+    pub(super) async fn written(fleet: &Fleet, host: &Host, name: String, bytes: u64) -> Self {
+        let idle = Self { id: fleet.make_volume(&name, bytes).await, bytes, name };
+        let attached = host.attach(&idle.name).await.expect("a new volume opens");
+        for offset in (0..bytes).step_by(PIECE_BYTES as usize) {
+            let data = Buf::copied(&content(offset, PIECE_BYTES, idle.id.0));
+            attached.volume.write(offset, data, false).await.expect("a write to a whole pool");
+        }
+        attached.volume.flush().await.expect("a flush in a whole pool");
+        idle
+    }
+
+    /// All of it is there.
+    pub(super) async fn check(&self, host: &Host) -> Result<(), String> {
+        let attached = host.attach(&self.name).await.map_err(|error| format!("it does not open: {error}"))?;
+        self.compare(&attached.volume, 0, self.bytes).await.map_err(|error| error.to_string())?;
+        host.release(self.id, true).await;
+        Ok(())
+    }
+
+    /// What is named as lost cannot be read, and all else can. `asked` need not serve it.
+    pub(super) async fn check_lost(&self, host: &Host, asked: &Host) -> Result<(), String> {
+        let attached = match host.attach(&self.name).await {
+            // Its index was hit.
+            Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(()),
+            attached => attached.map_err(|error| format!("it does not open: {error}"))?,
+        };
+        let mut lost = Unreadable::default();
+        while lost.end < self.bytes {
+            lost.append(asked.unreadable(self.name.clone(), lost.end).await.map_err(|error| error.to_string())?);
+        }
+        let not_named = |error| format!("more is lost than is named: {error}");
+        let mut at = 0;
+        for range in lost.ranges {
+            self.compare(&attached.volume, at, range.offset).await.map_err(not_named)?;
+            at = range.offset + range.bytes;
+            for edge in [range.offset, at - SECTOR] {
+                if self.compare(&attached.volume, edge, edge + SECTOR).await.is_ok() {
+                    return Err(format!("byte {edge} is called lost, and can be read"));
+                }
+            }
+        }
+        self.compare(&attached.volume, at, self.bytes).await.map_err(not_named)
+    }
+
+    async fn compare(&self, volume: &Volume, mut offset: u64, end: u64) -> Result<(), VolumeError> {
+        for piece in volume.read(offset, end - offset).await? {
+            let Piece::Data(data) = piece else { panic!("{} has a hole at {offset}", self.name) };
+            assert!(*data == *content(offset, data.len() as u64, self.id.0), "{} is wrong at {offset}", self.name);
+            offset += data.len() as u64;
+        }
+        Ok(())
+    }
+}
