@@ -204,6 +204,22 @@ pub enum ClusterError {
     /// A disk that should become a device holds something.
     #[error("{0} is not blank: it holds data, a file system or another device of a cluster")]
     Used(PathBuf),
+    /// A disk that should become a device is one of this node.
+    #[error("{path} is a device of this node already: {device}")]
+    AddedAlready {
+        /// The disk.
+        path: PathBuf,
+        /// Which.
+        device: DeviceId,
+    },
+    /// A disk that should become a device was one of this cluster.
+    #[error("{path} is not blank: it was device {device}, which was given up and is not taken back")]
+    GivenUp {
+        /// The disk.
+        path: PathBuf,
+        /// What it was.
+        device: DeviceId,
+    },
     /// A disk that should become a device is one that the cluster counts on.
     #[error("{path} is device {device} of node {node}, or a copy of it; nothing on it was changed")]
     Needed {
@@ -341,8 +357,8 @@ impl ClusterError {
             Self::NoMember(_) => ErrorKind::NotFound,
             Self::Lost { .. } => ErrorKind::Corrupt,
             Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) => ErrorKind::Exists,
-            Self::Used(_) | Self::Needed { .. } => ErrorKind::Exists,
-            Self::Join(_) => ErrorKind::Invalid,
+            Self::Used(_) | Self::GivenUp { .. } | Self::Needed { .. } => ErrorKind::Exists,
+            Self::Join(_) | Self::AddedAlready { .. } => ErrorKind::Invalid,
             Self::Closing | Self::Left => ErrorKind::Closed,
             Self::Busy(_) => ErrorKind::Unavailable,
             Self::Node { .. } => ErrorKind::Unavailable,
@@ -427,6 +443,12 @@ impl ClusterError {
             Self::Format(FormatError::Absent) => {
                 "bring the node's directory `meta` back; without it the node is lost: docs/hosts.md, \"When a host is lost\"".into()
             }
+            Self::AddedAlready { .. } => "to go on with a `device replace`, or to free the path of a failed disk: `xsan device remove OLD`".into(),
+            Self::GivenUp { path, .. } => format!(
+                "keep it if `xsan health` calls a volume lost: it may have parts that no other disk has; else wipe its start: \
+                 `dd if=/dev/zero of={} bs=1M count=8 conv=notrunc`",
+                path.display()
+            ),
             Self::Used(path) => {
                 format!(
                     "if nothing on it is needed, wipe its start: `dd if=/dev/zero of={} bs=1M count=8 conv=notrunc`",

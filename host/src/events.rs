@@ -250,7 +250,10 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         node.map_or_else(String::new, |node| node.name.to_string())
     };
     for device in now.set_aside.difference(&before.set_aside).filter(|device| before.is_placed(**device)) {
-        let text = format!("{} is away for too long: what its device {device} held is rebuilt on others", name(device));
+        let text = format!(
+            "device {device} of {} is away or failed for too long: what it held is rebuilt on others",
+            name(device)
+        );
         told.push(("rebuild_began", name(device), text));
     }
     let was_rebuilt = |device: &&DeviceId| before.is_placed(**device) && !now.is_placed(**device);

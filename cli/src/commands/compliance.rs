@@ -47,7 +47,9 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     let because = |state, why: String| (state, Some(why));
     let lacks = volume.lacks.join(", ");
     match volume.redundancy.as_str() {
-        "lost" => return because(State::NotCompliant, "a part of it is lost: `xsan volume lost NAME`".to_owned()),
+        "lost" => {
+            return because(State::NotCompliant, format!("a part of it is lost: `xsan volume lost {}`", volume.name));
+        }
         "waiting" => return because(State::NotCompliant, "requests for it may wait: see `xsan health`".to_owned()),
         "damaged" => return because(State::NotCompliant, format!("parts on {lacks} are damaged: see `xsan health`")),
         "lacking" => {

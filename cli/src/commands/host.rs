@@ -362,7 +362,9 @@ pub(super) fn how_to_reach(socket: &Path, error: &std::io::Error) -> String {
         "only the user that the daemon runs as may ask it: try sudo".into()
     } else if !dir.join(identity::FILE).exists() {
         let tried = socket.display();
-        format!("start it with `xsan dev --dir DIR`, or name its socket: --admin DIR/admin.sock (tried {tried})")
+        format!(
+            "start it with `xsan dev --dir DIR`, or name its socket: --admin DIR/admin.sock, with --processes DIR/n1/admin.sock (tried {tried})"
+        )
     } else if dir == Path::new(DIR) {
         "start this host's daemon: `systemctl start xsan`, or `xsan node run` where there is no systemd".into()
     } else {

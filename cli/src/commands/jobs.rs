@@ -104,7 +104,7 @@ pub(super) async fn scrub(client: &Client, command: ScrubCommand, output: Output
                 true => String::new(),
                 false => format!("; not by {}: away, or of an older release", started.silent.join(", ")),
             };
-            let text = format!("all data is being read{silent}: `xsan job watch`, then `xsan scrub report`");
+            let text = format!("all data will be read{silent}: `xsan job watch`, then `xsan scrub report`");
             output::done(output, &started, &text);
         }
         ScrubCommand::Report => {

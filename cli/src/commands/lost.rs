@@ -5,9 +5,15 @@ use super::output::{self, line};
 use super::{Failure, Output};
 use hyper::Method;
 use serde::Serialize;
+use std::time::Duration;
+use xsan_env::os::OsRuntime;
 use xsan_host::admin::api::{Done, LostData, LostRange, Unreadable};
-use xsan_host::admin::client::Client;
+use xsan_host::admin::client::{Client, ClientError};
 use xsan_types::format_bytes;
+
+/// A host that is restarted is not to end hours of reading.
+const TRIES: u32 = 4;
+const AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// What is known after all of a volume was read.
 #[derive(Serialize)]
@@ -47,11 +53,22 @@ async fn find_unreadable(client: &Client, name: &str, progress: &Progress) -> Re
     let mut found = Unreadable::default();
     loop {
         let path = format!("/v1/volumes/{name}/unreadable?from={}", found.end);
-        found.append(client.call(Method::GET, &path, &Done {}).await?);
+        found.append(ask_patiently(client, &path).await?);
         progress.set(found.end, found.size);
         if found.end >= found.size {
             return Ok(found.ranges);
         }
+    }
+}
+
+async fn ask_patiently(client: &Client, path: &str) -> Result<Unreadable, ClientError> {
+    let mut tries = 1;
+    loop {
+        match client.call(Method::GET, path, &Done {}).await {
+            Err(ClientError::Refused(error)) if error.kind == "unavailable" && tries < TRIES => tries += 1,
+            answer => return answer,
+        }
+        OsRuntime::current().sleep(AGAIN_AFTER).await;
     }
 }
 
@@ -80,17 +97,20 @@ fn print_known(name: &str, known: &LostData) {
 }
 
 fn print_read(name: &str, read: &Read) {
-    let bytes = |ranges: &[LostRange]| ranges.iter().map(|range| range.bytes).sum::<u64>();
     if read.unreadable.is_empty() {
-        line!("all of volume {name} was read, and is right");
+        line!("all of volume {name} can be read");
     } else {
         print_ranges(&read.unreadable);
-        let lost = format_bytes(bytes(&read.unreadable));
-        line!(
-            "{lost} of volume {name} cannot be read: restore these bytes from a backup; all others were read, and are right"
-        );
+        let lost = format_bytes(read.unreadable.iter().map(|range| range.bytes).sum());
+        line!("{lost} of volume {name} cannot be read: restore these bytes from a backup; all others can be read");
     }
-    if bytes(&read.known.ranges) > bytes(&read.unreadable) {
+    let is_unreadable = |known: &LostRange| {
+        let before = &read.unreadable[..read.unreadable.partition_point(|range| range.offset <= known.offset)];
+        before
+            .last()
+            .is_some_and(|range| known.bytes <= range.bytes.saturating_sub(known.offset.saturating_sub(range.offset)))
+    };
+    if !read.known.ranges.iter().all(is_unreadable) {
         line!(
             "some bytes that were read have no redundancy until they are written anew: `xsan volume lost {name}` names them"
         );

@@ -1,6 +1,6 @@
 //! What is not as it should be: what happened, what it means for guests, what to do.
 
-use super::api::{MoveStatus, NodeStatus, PoolStatus, Problem, Rebuild, VolumeInfo};
+use super::api::{DeviceInfo, MoveStatus, NodeStatus, PoolStatus, Problem, Rebuild, VolumeInfo};
 use super::policies::Reservable;
 use super::tiers::TierInfo;
 use crate::report::is_full;
@@ -362,9 +362,10 @@ impl Found {
             };
             self.warn("DEVICE_MISSING", name, text, advice);
         }
-        if node.failed {
-            let text = format!("a device of node {name} failed: it takes no more writes, or cannot be read");
-            let advice = "take it out with `xsan device replace DEVICE PATH`, or `xsan device remove DEVICE`";
+        for DeviceInfo { id, state, .. } in node.devices.iter().filter(|device| device.failed) {
+            let rest = if state == "empty" { "; others have all that it held" } else { "" };
+            let text = format!("device {id} of node {name} failed: it takes no more writes, or cannot be read{rest}");
+            let advice = format!("take it out with `xsan device replace {id} PATH`, or `xsan device remove {id}`");
             self.warn("DEVICE_FAILED", name, text, advice);
         }
         for full in node.devices.iter().filter(|device| device.lacks_room) {

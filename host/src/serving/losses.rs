@@ -105,11 +105,6 @@ pub(crate) async fn find_unreadable(env: &Env, attached: &Attached, from: u64) -
     Ok(found)
 }
 
-/// Its owner has let the volume go meanwhile, or is of an older release.
-fn not_told(name: &str, owner: &Node) -> ClusterError {
-    ClusterError::ServedElsewhere { name: name.to_owned(), node: owner.name.to_string() }
-}
-
 impl Host {
     /// A volume, and who has to be asked about it if not this node.
     async fn whom_to_ask(&self, name: &str) -> Result<(VolumeId, Option<Node>), ClusterError> {
@@ -125,7 +120,9 @@ impl Host {
         let Some(owner) = owner else {
             return Ok(LostParts::of(self.env(), &*self.volumes().attach(volume).await?).await?);
         };
-        self.ask_lost(owner.id, &Lost { volume }, ANSWERED_WITHIN).await.ok_or_else(|| not_told(name, &owner))
+        // It has let the volume go meanwhile, or is of an older release.
+        let elsewhere = || ClusterError::ServedElsewhere { name: name.to_owned(), node: owner.name.to_string() };
+        self.ask_lost(owner.id, &Lost { volume }, ANSWERED_WITHIN).await.ok_or_else(elsewhere)
     }
 
     /// The same of a volume that this node serves; `None`: it does not.
@@ -139,7 +136,7 @@ impl Host {
         let found = match owner {
             Some(owner) => {
                 let told = self.ask_unreadable(owner.id, &FindUnreadable { volume, from }, ANSWERED_WITHIN).await;
-                told.ok_or_else(|| not_told(name, &owner))?
+                told.unwrap_or_else(|| Err(format!("{} does not answer, or is of an older release", owner.name)))
             }
             None => find_unreadable(self.env(), &*self.volumes().attach(volume).await?, from).await,
         };

@@ -236,7 +236,7 @@ impl Host {
         let served = self.disks.lock().unwrap_or_else(PoisonError::into_inner).served.get(path).copied();
         if let Some(device) = served {
             return match self.view().devices.contains_key(&device) {
-                true => Err(ClusterError::Invalid(format!("{} is a device of this node already", path.display()))),
+                true => Err(ClusterError::AddedAlready { path: path.to_owned(), device }),
                 false => self.make_known(device).await,
             };
         }
@@ -320,6 +320,9 @@ impl Host {
             }
             // Its data is not all rebuilt yet: it is too early to wipe it.
             Some((known, _)) if view.is_in_use(known.device) => Err(MetaError::DeviceLost(known.device).into()),
+            Some((known, false)) if view.is_given_up(known.device) => {
+                Err(ClusterError::GivenUp { path: path.to_owned(), device: known.device })
+            }
             Some((known, is_new)) if known.node != node || !is_new => Err(ClusterError::Used(path.to_owned())),
             Some((known, _)) => Ok(known.device),
             None => {

@@ -32,7 +32,8 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
             let no_room = new_place_is_full(facts, pool, device);
             let no_place =
                 || new_place_is_away(facts, pool, device).or(no_room.clone()).filter(|_| is_away && rate == 0);
-            let waits_for = carry.waits_for.or(silent).or(stuck).or_else(no_place);
+            let no_owner = || volume_without_owner(facts, known, pool).filter(|_| is_away && rate == 0);
+            let waits_for = carry.waits_for.or(silent).or(stuck).or_else(no_place).or_else(no_owner);
             // What was brought quickly before says nothing of how long it waits.
             let rate = if waits_for.is_some() { 0 } else { rate };
             found.push(MoveStatus {
@@ -76,6 +77,16 @@ fn new_place_is_away(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) ->
     places.retain(|place| is_away(facts, *place));
     (!places.is_empty())
         .then(|| format!("a part is to go where nobody answers: {}", names_of_away(facts, &places).join(", ")))
+}
+
+/// The same because nobody rebuilds a volume before it is taken over.
+fn volume_without_owner(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool) -> Option<String> {
+    let is_down = |volume: &raft_meta::Volume| {
+        let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
+        server.is_some_and(|node| node.state == raft_meta::NodeState::Down)
+    };
+    let volume = facts.view.volumes_in(pool.id).find(|volume| known.lost_its_server(volume) && is_down(volume))?;
+    Some(format!("volume {} has lost its server, and is not taken over yet", volume.name))
 }
 
 /// The same for want of room.
