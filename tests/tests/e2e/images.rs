@@ -366,5 +366,5 @@ fn how_far_it_is_stands_on_terminals_only() {
         name(&program())
     );
     let seen = outcome(tool("script").args(["-qec", &import, "/dev/null"]));
-    assert!(seen.code == 0 && seen.stdout.contains("4 MiB copied, "), "{seen:?}");
+    assert!(seen.code == 0 && seen.stdout.contains("4 MiB done, "), "{seen:?}");
 }
