@@ -43,7 +43,7 @@ pub struct PoolView {
     /// While data moves: where it was, the newest table first, each in the shape of `table`. Reads that find nothing at a position's device
     /// try these (P11).
     pub before: Vec<Vec<Vec<Option<DeviceId>>>>,
-    /// While data moves: group and index of the positions that have a past place which was given up.
+    /// Group and index of the positions that have a place, present or past, which was given up.
     pub given_up: BTreeSet<(u32, usize)>,
     /// All devices of the pool, also those that hold no position.
     pub devices: BTreeMap<DeviceId, DeviceView>,

@@ -105,7 +105,9 @@ impl Maps {
 /// See [`PoolView::given_up`].
 fn given_up(view: &MetaState, pool: &raft_meta::Pool) -> BTreeSet<(u32, usize)> {
     let mut positions = BTreeSet::new();
-    for (group, places) in view.tables_before(pool).into_iter().flat_map(|table| (0..).zip(&table.positions)) {
+    // The present table, too: a disk is given up some seconds before its move is planned.
+    let before = view.tables_before(pool).into_iter().map(|table| &table.positions);
+    for (group, places) in before.chain([&pool.places().positions]).flat_map(|groups| (0..).zip(groups)) {
         let is_gone = |index: &usize| places[*index].is_some_and(|device| view.is_given_up(device));
         positions.extend((0..places.len()).filter(is_gone).map(|index| (group, index)));
     }
@@ -136,6 +138,24 @@ mod tests {
     use super::*;
     use raft_meta::Command;
     use xsan_types::ClusterId;
+
+    #[test]
+    fn a_disk_counts_as_given_up_before_its_move_is_planned() {
+        let mut state = MetaState::new(ClusterId(1), true);
+        let [name, host, pool] = ["n1", "h1", "p"].map(|text| text.parse().expect("a name"));
+        let (node, device, ack) = (NodeId(1), DeviceId(1), raft_meta::AckPolicy::Replicated);
+        let scheme = xsan_types::Scheme::replica(1).expect("a scheme");
+        for command in [
+            Command::AddNode { name, host, rack: None, zone: None },
+            Command::AddDevice { device, node, capacity: 1 << 30 },
+            Command::SetNodeState { node, state: NodeState::Up },
+            Command::CreatePool { name: pool, scheme, failure_domain: None, pg_count: Some(4), ack },
+            Command::LoseDevice { device },
+        ] {
+            state.apply(&command).expect("applied");
+        }
+        assert_eq!(given_up(&state, state.pool_named("p").expect("made")).len(), 4);
+    }
 
     #[test]
     fn journals_and_shards_agree_on_what_fails_together() {
