@@ -1,4 +1,4 @@
-//! Rows that were not sealed when too many disks were lost (RFC 0032). Their blocks must fail, and not read as what was there before.
+//! Rows that were not sealed when too many disks were lost (RFC 0032). Reading their blocks must fail.
 
 use super::footers::{Moving, describe_moved, sealed_line};
 use crate::index::{Change, Index};

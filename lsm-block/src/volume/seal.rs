@@ -257,7 +257,7 @@ impl RowSeal {
         OpenRows { name: self.name, bytes: self.last.segment_bytes() }
     }
 
-    /// `None`: they are gone with too many disks. Unless that is sure, they may have gone with the power (R7), which is left to a taker.
+    /// `None`: they are gone with too many disks. Rows that may have gone with the power (R7) are left to a taker.
     async fn read_back(&self, blocks: &[Moving], is_loss_sure: bool) -> Result<Option<Buf>, StoreError> {
         let store = &*self.shared.store;
         let read = self.rows().read(store, blocks).await;
