@@ -29,13 +29,13 @@ pub(crate) async fn of_group(view: Arc<View>, scheme: Scheme, pg: PgId) -> Group
     }
 }
 
-/// A place of a position, present or past, whose node is up and does not say that its disk is well.
+/// A place of a position, present or past, whose node does not say that its disk is well.
+/// One that is away counts: its node may have heard that it was given up before this map has.
 async fn failed_place(view: &View, pg: PgId, index: usize) -> Option<DeviceId> {
     let mut places = view.positions_before(pg, index);
     places.extend(view.position(pg, index));
-    places.retain(|link| link.up);
     for link in places {
-        let told = link.node.devices().await.unwrap_or_default();
+        let told = if link.up { link.node.devices().await.unwrap_or_default() } else { Vec::new() };
         if !told.iter().any(|status| status.device == link.device && !status.failed) {
             return Some(link.device);
         }

@@ -8,6 +8,7 @@ mod damage;
 mod fake;
 mod holes;
 mod late;
+mod loss;
 mod members;
 mod moves;
 mod read;
