@@ -99,8 +99,19 @@ pub(super) fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) 
     line!("{table}");
 }
 
+/// `stalled` stands for lost data as well, though nothing waits then.
+fn headline(status: &ClusterStatus) -> String {
+    let errors = status.problems.iter().filter(|problem| problem.severity == "error");
+    let (lost, waiting): (Vec<_>, Vec<_>) = errors.partition(|problem| problem.code == "VOLUME_LOST");
+    match (lost.is_empty(), waiting.is_empty()) {
+        (true, _) => status.health.to_uppercase(),
+        (false, true) => "DATA LOST".to_owned(),
+        (false, false) => "STALLED, DATA LOST".to_owned(),
+    }
+}
+
 pub(super) fn status(status: &ClusterStatus) {
-    line!("cluster {}  {}", &status.cluster[..8.min(status.cluster.len())], status.health.to_uppercase());
+    line!("cluster {}  {}", &status.cluster[..8.min(status.cluster.len())], headline(status));
     for reason in &status.reasons {
         line!("  - {reason}");
     }

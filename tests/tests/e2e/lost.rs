@@ -1,6 +1,8 @@
 //! Beyond what a pool survives: people are told exactly what is lost, and nothing is called lost that is only away.
 
 use serde_json::{Value, json};
+use std::process::Command;
+use xsan_tests::cluster::{outcome, program};
 use xsan_tests::damage::Damage;
 use xsan_tests::{Hosts, Random, eventually};
 
@@ -106,6 +108,9 @@ async fn the_newest_writes_are_lost_and_never_read_as_zeroes(killed: &[usize]) {
         now => Err(now["reasons"].to_string()),
     });
     hosts.ok(2, &["volume", "attach", "vm1"]);
+    let told =
+        outcome(Command::new(program()).arg("--admin").arg(hosts.dir(1).join("admin.sock")).arg("status")).stdout;
+    assert!(told.lines().next().is_some_and(|line| line.ends_with("DATA LOST")), "{told}");
     let lost = hosts.ok(1, &["volume", "lost", "vm1", "--read"]);
     assert!(lost["ranges"] != json!([]) && lost["ranges"] == lost["unreadable"], "{lost}");
     let mut guest = hosts.connect(2, "vm1").await.expect("served");
