@@ -1,6 +1,7 @@
 //! How a process reaches the storage of nodes: over the network, by a direct call, or through a simulated link.
 
 use std::sync::Arc;
+use xsan_pool::Helper;
 use xsan_types::NodeId;
 use xsan_wire::NodeApi;
 
@@ -11,6 +12,11 @@ pub trait Peers: Send + Sync + 'static {
 
     /// The node was started anew: a new handle makes owners look at their sets and holes.
     fn renew(&self, node: NodeId);
+
+    /// A node as a helper. `None`: it is in this process.
+    fn helper_at(&self, _node: NodeId) -> Option<Arc<dyn Helper>> {
+        None
+    }
 
     /// The node that this process is. `None`: it is none of them, or all.
     fn own(&self) -> Option<NodeId> {

@@ -717,6 +717,10 @@ impl SegmentStore for MemoryStore {
         (0..).zip(state.positions(pg.index)).filter(is_there).count().saturating_sub(state.scheme.k())
     }
 
+    fn fills_at_once(&self) -> usize {
+        4
+    }
+
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
         self.call(None, Box::new(move |state| state.fill_holes(segment, segment_bytes, &holes)))
     }

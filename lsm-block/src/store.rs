@@ -382,6 +382,9 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// How many more losses a segment of this group survives that has these holes. Devices that are away count as lost.
     fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize;
 
+    /// For how many segments at a time [`SegmentStore::fill_holes`] is worth calling now; one at least.
+    fn fills_at_once(&self) -> usize;
+
     /// Rebuilds missing positions of a segment that has holes; answers those that are still missing.
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;
 

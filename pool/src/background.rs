@@ -20,9 +20,11 @@ const SHARE_MIN: f64 = 1.0 / 16.0;
 /// The same for repair.
 const REPAIR_SHARE_MIN: f64 = 0.25;
 /// Repairs at a time, while no guest notices them; then one alone.
-const REPAIRS: u32 = 4;
+pub(crate) const REPAIRS: u32 = 4;
 /// Urgent repairs at a time, whatever guests notice.
 const URGENT_REPAIRS: usize = 4;
+/// Orders to helpers at a time, while no guest notices them; then one alone. As many urgent ones go beside them.
+pub(crate) const ORDERS: u32 = 64;
 /// Longest rest between two turns.
 const REST_MAX: Duration = Duration::from_secs(10);
 
@@ -74,15 +76,20 @@ impl Strain {
 struct Pace {
     share: f64,
     repair_rests: Moment,
+    order_rests: Moment,
     cleaning_rests: Moment,
     scrub_rests: Moment,
     cooling_rests: Moment,
+    /// Until then a helper may rest, by its last answer.
+    helper_rests: Moment,
 }
 
 /// Who works, and how long the others rest.
 pub(crate) struct Background {
     urgent_repairs: Arc<Semaphore>,
     repairs: Arc<Semaphore>,
+    urgent_orders: Arc<Semaphore>,
+    orders: Arc<Semaphore>,
     urgent_copies: Arc<Semaphore>,
     copies: Arc<Semaphore>,
     scrubs: Arc<Semaphore>,
@@ -96,6 +103,8 @@ impl Default for Background {
         Self {
             urgent_repairs: turns(URGENT_REPAIRS),
             repairs: turns(REPAIRS as usize),
+            urgent_orders: turns(ORDERS as usize),
+            orders: turns(ORDERS as usize),
             urgent_copies: turns(2),
             copies: turns(1),
             scrubs: turns(1),
@@ -103,9 +112,11 @@ impl Default for Background {
             pace: Mutex::new(Pace {
                 share: 1.0,
                 repair_rests: Moment::default(),
+                order_rests: Moment::default(),
                 cleaning_rests: Moment::default(),
                 scrub_rests: Moment::default(),
                 cooling_rests: Moment::default(),
+                helper_rests: Moment::default(),
             }),
         }
     }
@@ -117,61 +128,87 @@ impl Background {
     }
 
     /// Whether work that can wait rests between its turns.
-    fn gives_way(&self) -> bool {
+    pub(crate) fn gives_way(&self) -> bool {
         self.pace().share < 1.0
     }
 
-    /// Whether that is why repair is slow. Urgent repair never rests.
-    pub(crate) fn repair_gives_way(&self) -> bool {
-        self.gives_way() && self.urgent_repairs.available_permits() == URGENT_REPAIRS
+    /// Whether that is why repair is slow, here or at a helper. Urgent repair never rests.
+    pub(crate) fn repair_gives_way(&self, now: Moment) -> bool {
+        let is_urgent = self.urgent_repairs.available_permits() < URGENT_REPAIRS
+            || self.urgent_orders.available_permits() < ORDERS as usize;
+        !is_urgent && (self.gives_way() || now < self.pace().helper_rests)
+    }
+
+    /// A helper has said that it rests.
+    pub(crate) fn helper_gives_way(&self, now: Moment) {
+        self.pace().helper_rests = now.after(REST_MAX);
     }
 
     /// Until when work of this kind rests.
-    fn rests_until(&self, work: Work) -> Moment {
-        match work {
-            Work::UrgentRepair | Work::UrgentCleaning => Moment::default(),
-            Work::Repair => self.pace().repair_rests,
-            Work::Cleaning => self.pace().cleaning_rests,
-            Work::Scrub => self.pace().scrub_rests,
-            Work::Cooling => self.pace().cooling_rests,
+    fn rests_until(&self, kind: Kind) -> Moment {
+        match kind {
+            Kind::UrgentOrder | Kind::Own(Work::UrgentRepair | Work::UrgentCleaning) => Moment::default(),
+            Kind::Order => self.pace().order_rests,
+            Kind::Own(Work::Repair) => self.pace().repair_rests,
+            Kind::Own(Work::Cleaning) => self.pace().cleaning_rests,
+            Kind::Own(Work::Scrub) => self.pace().scrub_rests,
+            Kind::Own(Work::Cooling) => self.pace().cooling_rests,
         }
     }
+
+    /// The turns of a kind, and how many of them one piece of work takes now. With all of them it runs alone.
+    fn turns(&self, kind: Kind) -> (&Arc<Semaphore>, u32) {
+        let of = |all| if self.gives_way() { all } else { 1 };
+        match kind {
+            Kind::UrgentOrder => (&self.urgent_orders, 1),
+            Kind::Order => (&self.orders, of(ORDERS)),
+            Kind::Own(Work::UrgentRepair) => (&self.urgent_repairs, 1),
+            Kind::Own(Work::Repair) => (&self.repairs, of(REPAIRS)),
+            Kind::Own(Work::UrgentCleaning) => (&self.urgent_copies, 1),
+            Kind::Own(Work::Cleaning) => (&self.copies, 1),
+            Kind::Own(Work::Scrub) => (&self.scrubs, 1),
+            Kind::Own(Work::Cooling) => (&self.coolings, 1),
+        }
+    }
+}
+
+/// What a turn is for. Orders have turns and rests apart from repairs: else two hosts that help each other would hold
+/// what the other one waits for, and each would rest for the other's rests.
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    /// Work of this process.
+    Own(Work),
+    /// Repair by a helper. Guests here feel that, too: they share the devices.
+    Order,
+    /// The same where one more loss would lose data.
+    UrgentOrder,
 }
 
 /// A turn; dropped when the work is done.
 pub(crate) struct Turn {
     shared: Arc<Shared>,
-    work: Work,
+    kind: Kind,
     began: Moment,
     _permit: OwnedSemaphorePermit,
 }
 
 /// Waits for a turn.
-pub(crate) async fn turn(shared: Arc<Shared>, work: Work) -> Turn {
+pub(crate) async fn turn(shared: Arc<Shared>, kind: Kind) -> Turn {
     let background = &shared.background;
-    let turns = match work {
-        Work::UrgentRepair => &background.urgent_repairs,
-        Work::Repair => &background.repairs,
-        Work::UrgentCleaning => &background.urgent_copies,
-        Work::Cleaning => &background.copies,
-        Work::Scrub => &background.scrubs,
-        Work::Cooling => &background.coolings,
-    };
-    let is_alone = work == Work::Repair && background.gives_way();
-    let permits = Arc::clone(turns).acquire_many_owned(if is_alone { REPAIRS } else { 1 });
-    let permit = permits.await.expect("the turns are never closed");
-    while let rest = background.rests_until(work).since(shared.env.now())
+    let (turns, permits) = background.turns(kind);
+    let permit = Arc::clone(turns).acquire_many_owned(permits).await.expect("the turns are never closed");
+    while let rest = background.rests_until(kind).since(shared.env.now())
         && !rest.is_zero()
     {
         shared.env.sleep(rest).await;
     }
     shared.config.loads.turns.fetch_add(1, Ordering::Relaxed);
-    Turn { began: shared.env.now(), work, _permit: permit, shared }
+    Turn { began: shared.env.now(), kind, _permit: permit, shared }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let Self { shared, work, began, .. } = self;
+        let Self { shared, kind, began, .. } = self;
         shared.config.loads.turns.fetch_sub(1, Ordering::Relaxed);
         let view = shared.view();
         let strains = view.links().iter().flat_map(|link| [link.load.reads.take(), link.load.appends.take()]);
@@ -185,12 +222,13 @@ impl Drop for Turn {
         pace.share = share.clamp(SHARE_MIN, 1.0);
         let now = shared.env.now();
         let rest_of = |share: f64| now.after(now.since(*began).mul_f64(1.0 / share - 1.0).min(REST_MAX));
-        match work {
-            Work::UrgentRepair | Work::UrgentCleaning => {}
-            Work::Repair => pace.repair_rests = rest_of(pace.share.max(REPAIR_SHARE_MIN)),
-            Work::Cleaning => pace.cleaning_rests = rest_of(pace.share),
-            Work::Scrub => pace.scrub_rests = rest_of(pace.share),
-            Work::Cooling => pace.cooling_rests = rest_of(pace.share),
+        match kind {
+            Kind::UrgentOrder | Kind::Own(Work::UrgentRepair | Work::UrgentCleaning) => {}
+            Kind::Order => pace.order_rests = rest_of(pace.share.max(REPAIR_SHARE_MIN)),
+            Kind::Own(Work::Repair) => pace.repair_rests = rest_of(pace.share.max(REPAIR_SHARE_MIN)),
+            Kind::Own(Work::Cleaning) => pace.cleaning_rests = rest_of(pace.share),
+            Kind::Own(Work::Scrub) => pace.scrub_rests = rest_of(pace.share),
+            Kind::Own(Work::Cooling) => pace.cooling_rests = rest_of(pace.share),
         }
     }
 }

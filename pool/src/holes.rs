@@ -3,7 +3,7 @@
 //! Shards stream through in steps; only the rebuilt ones are held as a whole. Nothing of them is written before the hash
 //! of every source has been found right. If fewer than k shards are whole, all are read into memory and salvaged.
 
-use crate::background;
+use crate::background::{self, Kind};
 use crate::encode::Encoded;
 use crate::pool::Shared;
 use crate::put::{Claim, put};
@@ -31,10 +31,10 @@ pub(crate) fn survives(shared: &Shared, pg: PgId, holes: &[ShardIndex]) -> usize
 /// What one more loss would end does not rest for guests.
 async fn turn(shared: &Arc<Shared>, pg: PgId, holes: &[ShardIndex]) -> background::Turn {
     let work = if survives(shared, pg, holes) == 0 { Work::UrgentRepair } else { Work::Repair };
-    background::turn(Arc::clone(shared), work).await
+    background::turn(Arc::clone(shared), Kind::Own(work)).await
 }
 
-/// Rebuilds what it can of `holes`; see `SegmentStore::fill_holes`.
+/// Rebuilds what it can of `holes`, in this process.
 pub(crate) async fn fill(
     shared: Arc<Shared>,
     segment: SegmentName,

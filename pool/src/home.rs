@@ -286,6 +286,10 @@ impl SegmentStore for HomeStore {
         self.of(pg).survives(pg, holes)
     }
 
+    fn fills_at_once(&self) -> usize {
+        self.at_home().fills_at_once()
+    }
+
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
         self.of(segment.pg).fill_holes(segment, segment_bytes, holes)
     }

@@ -6,9 +6,9 @@
 //! - [`view`]: the map, resolved for quick look-ups. - [`plan`]: which devices and which placement group. - [`members`]:
 //!   journal calls, passed on. - [`seal`] with [`encode`] and [`put`]: segment to shards to devices. - [`read`] with
 //!   [`degraded`] and [`repair`]: one shard read when all is well, any k shards when not. - [`holes`]: missing positions
-//!   rebuilt from verified shards; [`salvage`] makes such out of damaged ones. - [`rows`]: large writes straight to k+m extents
-//!   (P9). - [`load`]: how quick each device answers, for hedges. - [`bucket`]: cold segments (P13). - [`home`]: all pools, as
-//!   one volume sees them.
+//!   rebuilt from verified shards; [`salvage`] makes such out of damaged ones; [`helper`] has other nodes do it. - [`rows`]: large
+//!   writes straight to k+m extents (P9). - [`load`]: how quick each device answers, for hedges. - [`bucket`]: cold segments (P13). -
+//!   [`home`]: all pools, as one volume sees them.
 //!
 //! Bounds: memory of seals, hole filling and repairs by [`PoolConfig::encode_bytes_max`]; reads and appends hold what their
 //! callers hold. Nothing is read on the write path: [`PoolStats::shard_reads`] proves it.
@@ -20,6 +20,7 @@ mod config;
 mod degraded;
 mod encode;
 mod error;
+mod helper;
 mod holes;
 mod home;
 mod load;
@@ -41,6 +42,7 @@ mod view;
 pub use bucket::{Answer, Bucket, Troubles};
 pub use config::{News, PoolConfig};
 pub use error::PoolError;
+pub use helper::{Filled, Helper, Order};
 pub use home::{HomeStore, Pools};
 pub use load::Loads;
 pub use pool::Pool;

@@ -1,9 +1,10 @@
 //! The pool itself: what it holds, and the trait it implements.
 
-use crate::background::{self, Background};
+use crate::background::{self, Background, Kind};
 use crate::bucket::{self, Bucket, Cold, Troubles};
 use crate::config::PoolConfig;
 use crate::error::PoolError;
+use crate::helper::{self, Filled, Order};
 use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
 use crate::room::{Full, MakingRoom};
@@ -100,6 +101,13 @@ impl Pool {
     pub async fn compute_shard(&self, shard: ShardId, bytes: u64) -> Result<(Vec<Buf>, [u8; 32]), StoreError> {
         let work = holes::compute(Arc::clone(&self.shared), shard, bytes);
         task::run_beside(&self.shared.env, "compute shard", work).await
+    }
+
+    /// Fills missing positions for an owner in another process. `None`: that has failed, has taken too long, or the owner
+    /// has another map.
+    pub async fn help(&self, order: Order) -> Option<Filled> {
+        let work = helper::help(Arc::clone(&self.shared), order);
+        task::run_beside(&self.shared.env, "help", async { Ok(work.await) }).await.ok()?
     }
 
     /// Goes on under another map; calls that have started may finish under the one before. A map of an older epoch than
@@ -386,7 +394,7 @@ impl SegmentStore for Pool {
     }
 
     fn gives_way(&self) -> bool {
-        self.shared.background.repair_gives_way()
+        self.shared.background.repair_gives_way(self.shared.env.now())
     }
 
     fn coolings(&self) -> watch::Receiver<u64> {
@@ -430,7 +438,7 @@ impl SegmentStore for Pool {
     }
 
     fn turn(&self, work: Work) -> BoxFuture<'static, Turn> {
-        let turn = background::turn(Arc::clone(&self.shared), work);
+        let turn = background::turn(Arc::clone(&self.shared), Kind::Own(work));
         Box::pin(async move { Box::new(turn.await) as Turn })
     }
 
@@ -469,8 +477,12 @@ impl SegmentStore for Pool {
         holes::survives(&self.shared, pg, holes)
     }
 
+    fn fills_at_once(&self) -> usize {
+        helper::fills_at_once(&self.shared)
+    }
+
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
-        let work = holes::fill(Arc::clone(&self.shared), segment, segment_bytes, holes);
+        let work = helper::fill(Arc::clone(&self.shared), segment, segment_bytes, holes);
         task::run_beside(&self.shared.env, "fill holes", work)
     }
 

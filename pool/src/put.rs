@@ -115,7 +115,7 @@ async fn while_up(
 }
 
 /// Waits for a map that is as new as the node's, but not for ever.
-async fn wait_for_epoch(shared: &Shared, epoch: xsan_types::Epoch) {
+pub(crate) async fn wait_for_epoch(shared: &Shared, epoch: xsan_types::Epoch) {
     let mut changes = shared.changes();
     let newer = async {
         while shared.view().epoch < epoch {

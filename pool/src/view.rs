@@ -1,6 +1,7 @@
 //! The map of a pool: which device holds which position, who is up. Swapped as a whole.
 
 use crate::error::PoolError;
+use crate::helper::Helper;
 use crate::load::{Load, Loads};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,6 +26,8 @@ pub struct DeviceView {
     pub is_full: bool,
     /// Whether the pool's user runs on its node.
     pub is_local: bool,
+    /// Its node as a helper. `None`: the pool's user computes the shards that it misses.
+    pub helper: Option<Arc<dyn Helper>>,
 }
 
 impl fmt::Debug for DeviceView {
@@ -72,6 +75,7 @@ pub(crate) struct Link {
     pub(crate) leaving: bool,
     pub(crate) free: u64,
     pub(crate) is_local: bool,
+    pub(crate) helper: Option<Arc<dyn Helper>>,
     pub(crate) load: Arc<Load>,
 }
 
@@ -173,6 +177,7 @@ impl View {
                     leaving: view.leaving,
                     free: view.free,
                     is_local: view.is_local,
+                    helper: view.helper.clone(),
                     load: loads.of(device),
                 })
             })
@@ -214,6 +219,11 @@ impl View {
     /// Devices, ordered by id.
     pub(crate) fn links(&self) -> &[Arc<Link>] {
         &self.links
+    }
+
+    /// Whether some node takes orders.
+    pub(crate) fn has_helpers(&self) -> bool {
+        self.links.iter().any(|link| link.helper.is_some())
     }
 
     /// A device, up or not.

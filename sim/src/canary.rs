@@ -56,6 +56,8 @@ pub enum Canary {
     ReplicaLies,
     /// RFC 0006, rule 5: what a lost device held counts as rebuilt, and is not.
     RebuiltLies,
+    /// RFC 0033: a helper says that it has filled positions, and has not.
+    HelperLies,
     /// P7: an owner hears nothing of pins, and keeps nothing for them.
     PinsForgotten,
     /// P13: a segment is called cold, and the bucket does not have it any more.
@@ -80,7 +82,7 @@ pub enum Canary {
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 26] = [
+    pub const SEEN: [(Self, u64); 27] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 2),
         (Self::CopyLies, 4),
@@ -97,6 +99,7 @@ impl Canary {
         (Self::LostIsEmpty, 4),
         (Self::AwayIsAbsent, 1),
         (Self::RebuiltLies, 0x6a),
+        (Self::HelperLies, 1),
         (Self::PinsForgotten, 3),
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
@@ -145,6 +148,7 @@ impl Canary {
             Self::PositionsForgotten => {
                 ["positions again", "sent it again"].iter().any(|sign| failure.what.contains(sign))
             }
+            Self::HelperLies => failure.what.contains("not on all positions"),
             Self::NeverTurnsBack => failure.what.contains("does not turn back"),
             Self::NeverDiverts => failure.what.contains("is not diverted"),
             Self::DamagedIsAbsent => failure.what.contains("is not mended"),

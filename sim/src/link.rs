@@ -20,6 +20,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
+use xsan_host::VolumeManager;
+use xsan_host::repair::orders;
+use xsan_pool::{Filled, Helper, Order};
 use xsan_types::{
     ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment, SegmentName,
     SetId, ShardId, VolumeId,
@@ -199,15 +202,23 @@ impl Way {
     }
 }
 
-/// What runs at the end of a link, with its process.
-type Behind = Option<(Env, Arc<dyn NodeApi>)>;
+/// What runs at the end of a link.
+#[derive(Clone)]
+pub struct Behind {
+    /// Its process.
+    pub env: Env,
+    /// Its storage.
+    pub node: Arc<dyn NodeApi>,
+    /// The pools with which it scrubs and helps, if it does.
+    pub volumes: Option<VolumeManager>,
+}
 
 /// A node as one process reaches it.
 pub struct NodeLink {
     caller: Owner,
     way: Arc<Way>,
     liar: Arc<Liar>,
-    behind: Arc<Mutex<Behind>>,
+    behind: Arc<Mutex<Option<Behind>>>,
     first_rows: Arc<Notify>,
 }
 
@@ -241,13 +252,13 @@ impl NodeLink {
         self.way.cuts().clear();
     }
 
-    fn behind(&self) -> MutexGuard<'_, Behind> {
+    fn behind(&self) -> MutexGuard<'_, Option<Behind>> {
         self.behind.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node runs, in the process of `env`.
-    pub fn start(&self, env: Env, node: Arc<dyn NodeApi>) {
-        *self.behind() = Some((env, node));
+    /// The node runs.
+    pub fn start(&self, behind: Behind) {
+        *self.behind() = Some(behind);
     }
 
     /// The node is gone.
@@ -268,7 +279,7 @@ impl NodeLink {
         call: impl FnOnce(&dyn NodeApi) -> NodeResult<T> + Send + 'static,
     ) -> NodeResult<T> {
         let (env, node) = match &*self.behind() {
-            Some((env, node)) => (Some(env.clone()), Some(Arc::clone(node))),
+            Some(Behind { env, node, .. }) => (Some(env.clone()), Some(Arc::clone(node))),
             None => (None, None),
         };
         let answer = self.way.call(self.caller, what, env, move || match node {
@@ -288,6 +299,17 @@ impl NodeLink {
         }
         let liar = Arc::clone(&self.liar);
         Box::pin(self.call("read_shard", read).map(move |answer| liar.looks_for(answer)))
+    }
+}
+
+impl Helper for NodeLink {
+    fn fill(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Filled>> {
+        if self.liar.canary == Canary::HelperLies {
+            return Box::pin(std::future::ready(Some(Filled { missing: Vec::new(), gives_way: false })));
+        }
+        let (env, volumes) = self.behind().clone().map(|behind| (behind.env, behind.volumes)).unzip();
+        let help = async move { orders::carry_out(&volumes??, order).await };
+        Box::pin(self.way.call(self.caller, "fill", env, || Box::pin(help)).map(Option::flatten))
     }
 }
 

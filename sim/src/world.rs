@@ -9,7 +9,7 @@ use crate::gateway::Gateway;
 use crate::heartbeat::{Listeners, Speaker};
 use crate::keeper::Replica;
 use crate::lag::Lagging;
-use crate::link::{MetaLink, NodeLink, Way, Weather};
+use crate::link::{Behind, MetaLink, NodeLink, Way, Weather};
 use crate::meta::{self, MetaGroup, REPLICAS};
 use crate::run::Options;
 use crate::shape::{Shape, VolumeShape};
@@ -34,6 +34,7 @@ use xsan_host::storage::probe::{self, DiskProbe};
 use xsan_host::{VolumeManager, keeper};
 use xsan_node::{DeviceIdentity, Node, NodeConfig};
 use xsan_placement::DeviceState;
+use xsan_pool::Helper;
 use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId, PoolId, SegmentName, VolumeId};
 use xsan_wire::node::NodeApi;
 
@@ -47,12 +48,22 @@ struct Reach {
     meta: Arc<dyn Consensus>,
     links: BTreeMap<String, NodeLink>,
     handles: Mutex<BTreeMap<NodeId, Arc<dyn NodeApi>>>,
+    has_helpers: bool,
+}
+
+impl Reach {
+    fn link(&self, node: NodeId) -> Arc<NodeLink> {
+        Arc::new(self.links[self.meta.view().nodes[&node].name.as_str()].from(self.owner))
+    }
 }
 
 impl Peers for Reach {
     fn storage_of(&self, node: NodeId) -> Arc<dyn NodeApi> {
-        let link = || Arc::new(self.links[self.meta.view().nodes[&node].name.as_str()].from(self.owner));
-        Arc::clone(lock(&self.handles).entry(node).or_insert_with(|| link()))
+        Arc::clone(lock(&self.handles).entry(node).or_insert_with(|| self.link(node)))
+    }
+
+    fn helper_at(&self, node: NodeId) -> Option<Arc<dyn Helper>> {
+        self.has_helpers.then(|| self.link(node) as _)
     }
 
     fn renew(&self, node: NodeId) {
@@ -161,6 +172,8 @@ pub struct World {
     pub canary: Canary,
     /// Snapshots are made as well.
     pub has_snapshots: bool,
+    /// Nodes take orders. Else owners rebuild alone, as in `xsan dev` and beside older hosts.
+    has_helpers: bool,
     /// Those that were made.
     pub album: Album,
     /// Where what nobody touches goes, in some of these runs.
@@ -201,7 +214,9 @@ impl World {
             // A checkpoint that it asks for would seal what the order of faults needs unsealed.
             shape.tuning.clean_after = Duration::from_secs(3600);
         }
-        executor.note(|| format!("{shape:?}"));
+        // Other canaries lie between owners and nodes, and are seen best where owners do all themselves.
+        let has_helpers = canary == Canary::HelperLies || (canary == Canary::Off && dice.clone().chance(750));
+        executor.note(|| format!("{shape:?}, helpers: {has_helpers}"));
         let env = executor.env(WORLD, 1);
         let weather = Arc::new(Weather::default());
         let way = |dice: &mut Dice, name: &str| Way::new(executor, &env, &weather, Dice::new(dice.word()), name);
@@ -230,6 +245,7 @@ impl World {
             env,
             // They take the room that a full pool must give back.
             has_snapshots: options.has_snapshots() && shape.room.is_none() && !beyond,
+            has_helpers,
             shape,
             volumes,
             idle,
@@ -394,14 +410,15 @@ impl World {
                 let (meta, peers) = self.reach(owner);
                 let meta: Arc<dyn Consensus> = Arc::new(Lagging::new(&env, meta, Dice::new(self.random())));
                 let follower = Arc::new(Follower::start(&env, id, &node, &meta, &peers));
-                if let Some(every) = self.shape.scrub_every {
-                    let gateway = self.make_gateway(owner, env.clone());
-                    let scrubber = Scrubber::new(&env, &node, &gateway.manager, None, |_| {}).every(every);
+                let needs_pools = self.has_helpers || self.shape.scrub_every.is_some();
+                let volumes = needs_pools.then(|| self.make_gateway(owner, env.clone()).manager.clone());
+                if let (Some(every), Some(volumes)) = (self.shape.scrub_every, &volumes) {
+                    let scrubber = Scrubber::new(&env, &node, volumes, None, |_| {}).every(every);
                     drop(env.spawn("scrub", scrub::run(Arc::new(scrubber))));
                 }
                 self.speak(&env, owner, &node, host.device(), &disk);
                 lock(&host.state).running = Some(Running { id, node: Arc::clone(&node), follower });
-                host.link.start(env, node as Arc<dyn NodeApi>);
+                host.link.start(Behind { env, node, volumes });
             }
             Err(error) => {
                 lock(&host.state).process = None;
@@ -433,7 +450,8 @@ impl World {
     fn reach(&self, owner: Owner) -> (Arc<dyn Consensus>, Arc<dyn Peers>) {
         let meta = Arc::new(self.meta.link().from(owner)) as Arc<dyn Consensus>;
         let links = self.hosts.iter().map(|host| (host.name(), host.link.from(owner))).collect();
-        let reach = Reach { owner, meta: Arc::clone(&meta), links, handles: Mutex::default() };
+        let reach =
+            Reach { owner, meta: Arc::clone(&meta), links, handles: Mutex::default(), has_helpers: self.has_helpers };
         (meta, Arc::new(reach))
     }
 

@@ -283,6 +283,9 @@ impl SegmentStore for Shelf {
     fn survives(&self, _: PgId, _: &[ShardIndex]) -> usize {
         0
     }
+    fn fills_at_once(&self) -> usize {
+        1
+    }
     fn fill_holes(&self, _: SegmentName, _: u64, _: Holes) -> StoreResult<Holes> {
         refuse()
     }

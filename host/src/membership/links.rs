@@ -1,6 +1,7 @@
 //! How this node reaches the others: addresses, which replica of the metadata runs where, and one peer for each.
 
 use crate::peers::Peers;
+use crate::repair::orders::RemoteHelper;
 use raft_meta::{RaftGroup, RaftTransport, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
@@ -8,6 +9,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWrite
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Stream};
+use xsan_pool::Helper;
 use xsan_types::NodeId;
 use xsan_wire::config::Endpoint;
 use xsan_wire::{
@@ -186,6 +188,10 @@ impl Peers for Neighbours {
         if node != self.own {
             self.links.renew(node);
         }
+    }
+
+    fn helper_at(&self, node: NodeId) -> Option<Arc<dyn Helper>> {
+        (node != self.own).then(|| Arc::new(RemoteHelper(self.links.peer(node))) as _)
     }
 
     fn own(&self) -> Option<NodeId> {

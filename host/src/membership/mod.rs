@@ -10,6 +10,7 @@ use crate::Cluster;
 use crate::events::News;
 use crate::host::Host;
 use crate::moves::maps::answers;
+use crate::repair::orders;
 use crate::report::NodeReport;
 use crate::serving::losses::{LostParts, Unreadable};
 use crate::serving::shares::Pressure;
@@ -42,6 +43,7 @@ const HELD: u16 = 14;
 const HOLD: u16 = 15;
 const PRESSURE: u16 = 16;
 const UNREADABLE: u16 = 17;
+pub(crate) const FILL: u16 = 18;
 
 /// Asks the owner of a volume to write a checkpoint, before it is asked to let the volume go.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -209,6 +211,11 @@ impl Service for MembershipService {
                     let of: Pin = decode(&body)?;
                     let attached = host.serving_for_others(of.volume).await.ok_or(ServiceError::Unavailable)?;
                     encode(&attached.volume.index().held().alone)
+                }
+                FILL => {
+                    let orders::Request(order) = decode(&body)?;
+                    let filled = orders::carry_out(host.volumes(), order).await;
+                    encode(&orders::Answer(filled.ok_or(ServiceError::Unavailable)?))
                 }
                 SCRUB => {
                     host.scrubber().hurry();

@@ -42,6 +42,7 @@ impl Maps {
                 free: status.map_or(0, DeviceStatus::free),
                 is_full: status.is_some_and(|status| !status.has_room()),
                 is_local: self.peers.own() == Some(node.id),
+                helper: self.peers.helper_at(node.id),
             };
             devices.insert(device.id, seen);
         }

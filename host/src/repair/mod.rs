@@ -4,6 +4,7 @@ pub mod absence;
 pub mod care;
 pub mod condition;
 pub mod findings;
+pub mod orders;
 pub mod scrub;
 mod unmended;
 pub mod what_if;

@@ -578,6 +578,12 @@ impl VolumeManager {
         self.0.waiting.end();
     }
 
+    /// Completes when [`VolumeManager::close`] has begun.
+    pub async fn closing(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.0.closing.subscribe().wait_for(|&closing| closing).await;
+    }
+
     /// Hands every volume over and refuses new clients.
     pub async fn close(&self) {
         self.0.closing.send_replace(true);

@@ -1,4 +1,4 @@
-//! Positions that listed segments miss: filled when their devices are back, a few segments at a time, least redundancy first.
+//! Positions that listed segments miss: filled when their devices are back, several segments at a time, least redundancy first.
 
 use super::writer::{Event, Writer};
 use crate::index::GroupHoles;
@@ -12,8 +12,6 @@ use xsan_types::ShardIndex;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// The same for those that are lost: each try reads and hashes all that is left of them.
 const RETRY_LOST_AFTER: Duration = Duration::from_secs(30);
-/// Segments whose positions are filled at a time.
-const AT_ONCE: usize = 4;
 
 /// After so long without a filled position the rate is measured anew.
 const RATE_ENDS_AFTER: Duration = Duration::from_secs(30);
@@ -111,7 +109,8 @@ impl Writer {
     }
 
     fn fill_next_holes(&mut self) {
-        while self.holes.filling.len() < AT_ONCE
+        let at_once = self.shared.store.fills_at_once();
+        while self.holes.filling.len() < at_once
             && let Some(number) = self.take_waiting()
         {
             // While it waited it may have been freed, or its shards found.

@@ -104,6 +104,7 @@ impl Cluster {
                         free: 1 << 40,
                         is_full: false,
                         is_local: false,
+                        helper: None,
                     },
                 )
             })

@@ -6,6 +6,7 @@ mod bucket;
 mod cluster;
 mod damage;
 mod fake;
+mod helpers;
 mod holes;
 mod late;
 mod loss;

@@ -50,7 +50,16 @@ impl Real {
             let domain = format!("host-{number}").into();
             devices.insert(
                 device(number),
-                DeviceView { node: api, domain, up: true, leaving: false, free: 0, is_full: false, is_local: false },
+                DeviceView {
+                    node: api,
+                    domain,
+                    up: true,
+                    leaving: false,
+                    free: 0,
+                    is_full: false,
+                    is_local: false,
+                    helper: None,
+                },
             );
             disks.push(disk);
             nodes.push(node);

@@ -58,8 +58,16 @@ impl Cluster {
             }
             let api = Arc::clone(&opened) as Arc<dyn NodeApi>;
             let domain = format!("n{}", number + 1).into();
-            let view =
-                DeviceView { node: api, domain, up: true, leaving: false, free: 0, is_full: false, is_local: false };
+            let view = DeviceView {
+                node: api,
+                domain,
+                up: true,
+                leaving: false,
+                free: 0,
+                is_full: false,
+                is_local: false,
+                helper: None,
+            };
             devices.insert(device(number), view);
             nodes.push(opened);
         }

@@ -93,6 +93,37 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_hosts_that_remain_share_the_rebuild_of_one_volume() {
+    let mut hosts = Hosts::started(7);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "256MiB"]);
+    let piece = |number: u64| vec![number as u8 + 1; 4 << 20];
+    let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
+    for number in 0..64 {
+        guest.write(number << 22, &piece(number), 0).await.expect("a write");
+    }
+    guest.flush().await.expect("a flush");
+    hosts.wait_until_whole(1, 60);
+    let computed = |hosts: &Hosts| {
+        let of = |node| crate::metrics::series(&hosts.dir(node))["xsan_pool_holes_filled_total{pool=\"default\"}"];
+        [1, 2, 3, 4, 5, 6].map(of)
+    };
+    let before = computed(&hosts);
+    hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "1s"]);
+    hosts.kill(7);
+    eventually(90, "what n7 held is on the others", || match &node(&hosts, "n7")["rebuild"] {
+        rebuild if rebuild["state"] == "done" => Ok(()),
+        rebuild => Err(rebuild.to_string()),
+    });
+    let after = computed(&hosts);
+    assert!((1..6).filter(|at| after[*at] > before[*at]).count() >= 2, "shards computed: {before:?}, then {after:?}");
+    hosts.kill(5);
+    hosts.kill(6);
+    for number in 0..64 {
+        assert!(guest.read(number << 22, 4 << 20).await.expect("a read") == piece(number), "piece {number}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_lost_disk_held_is_rebuilt_by_itself_while_its_host_goes_on() {
     let mut random = Random::of_test();
     let mut hosts = Hosts::started(5);

@@ -27,7 +27,7 @@ fn ask(mut stream: impl Read + Write, request: &str) -> String {
 }
 
 /// All series with their values, as a node or cluster in this directory tells them.
-fn series(dir: &Path) -> BTreeMap<String, f64> {
+pub fn series(dir: &Path) -> BTreeMap<String, f64> {
     let answer = ask(UnixStream::connect(dir.join("admin.sock")).expect("its socket"), "GET /metrics");
     let (_, text) = answer.split_once("\r\n\r\n").expect("a body");
     let lines = text.lines().filter(|line| !line.starts_with('#'));
