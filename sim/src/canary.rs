@@ -78,11 +78,13 @@ pub enum Canary {
     NeverProbes,
     /// RFC 0031: devices that were given up are taken for away.
     GivenUpIsAway,
+    /// RFC 0032: devices that are gone are taken for empty, so their rows count as never written.
+    GoneIsEmpty,
 }
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 27] = [
+    pub const SEEN: [(Self, u64); 28] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 2),
         (Self::CopyLies, 4),
@@ -110,12 +112,13 @@ impl Canary {
         (Self::WritesNeverAge, 1),
         (Self::NeverProbes, 1),
         (Self::GivenUpIsAway, 1),
+        (Self::GoneIsEmpty, 1),
     ];
 
     /// Whether only whole daemons have the rule.
     #[must_use]
     pub fn is_of_daemons(self) -> bool {
-        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway)
+        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway | Self::GoneIsEmpty)
     }
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.
@@ -157,6 +160,7 @@ impl Canary {
             }
             Self::NeverProbes => failure.what.contains("is taken for well"),
             Self::GivenUpIsAway => failure.what.contains("are still waited for"),
+            Self::GoneIsEmpty => failure.what.contains("fresh") && failure.what.contains("has a hole"),
             _ => failure.is_of_data(),
         }
     }

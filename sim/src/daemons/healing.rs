@@ -13,6 +13,7 @@ use std::time::Duration;
 use xsan_host::Host;
 use xsan_host::admin::api::ClusterStatus;
 use xsan_placement::DeviceState;
+use xsan_types::DeviceId;
 
 /// Each has several segments.
 const IDLE_VOLUMES: u64 = 3;
@@ -130,7 +131,27 @@ impl Healing {
         let lost = self.two_to_spare().await;
         self.stop_guests().await;
         self.lose_disks(&lost).await;
-        let devices = lost.map(|machine| machine.device());
+        if self.fleet.canary != Canary::GoneIsEmpty {
+            self.give_up(lost.map(|machine| machine.device())).await;
+        }
+        let is_known =
+            |status: &ClusterStatus| status.volumes.iter().all(|one| ["whole", "lost"].contains(&&*one.redundancy));
+        let status = self.until("volumes are neither whole nor lost", is_known).await;
+        let (host, asked) = (self.host(), self.host());
+        // Those with open rows first: a canary is to fail by them.
+        for idle in self.idle.iter().rev() {
+            let is_whole = status.volumes.iter().any(|one| one.name == idle.name && one.redundancy == "whole");
+            let checked = if is_whole { idle.check(&host).await } else { idle.check_lost(&host, &asked).await };
+            if let Err(why) = checked {
+                self.fleet
+                    .executor
+                    .fail(format!("{} after too many losses (called whole: {is_whole}): {why}", idle.name));
+            }
+        }
+    }
+
+    /// Until the map has forgotten them.
+    async fn give_up(&self, devices: [DeviceId; 2]) {
         if self.fleet.canary == Canary::GivenUpIsAway {
             self.fleet.command(Command::SetAside { devices: devices.into(), epoch: self.fleet.view().epoch }).await;
         } else {
@@ -140,19 +161,6 @@ impl Healing {
         }
         let are_forgotten = |_: &_| !devices.iter().any(|device| self.fleet.view().is_placed(*device));
         self.until("disks that were given up are still waited for", are_forgotten).await;
-        let is_known =
-            |status: &ClusterStatus| status.volumes.iter().all(|one| ["whole", "lost"].contains(&&*one.redundancy));
-        let status = self.until("volumes are neither whole nor lost", is_known).await;
-        let (host, asked) = (self.host(), self.host());
-        for idle in &self.idle {
-            let is_whole = status.volumes.iter().any(|one| one.name == idle.name && one.redundancy == "whole");
-            let checked = if is_whole { idle.check(&host).await } else { idle.check_lost(&host, &asked).await };
-            if let Err(why) = checked {
-                self.fleet
-                    .executor
-                    .fail(format!("{} after too many losses (called whole: {is_whole}): {why}", idle.name));
-            }
-        }
     }
 
     /// Both at once, in the middle of writes. Their daemons start without them.
@@ -164,9 +172,12 @@ impl Healing {
         for machine in machines {
             self.story.note(|| format!("the disk of {} is lost for good", machine.name()));
             machine.kill(&self.fleet.executor);
-            machine.lose_disk();
         }
         for machine in machines {
+            match self.fleet.canary {
+                Canary::GoneIsEmpty => machine.empty_disk(&self.fleet.env).await,
+                _ => machine.lose_disk(),
+            }
             self.fleet.start(machine).await;
         }
         self.fleet.env.sleep(QUIET_AFTER).await;

@@ -241,6 +241,13 @@ impl Machine {
         self.state().has_disk = false;
     }
 
+    /// It gets an empty disk that bears the name of the one before.
+    pub(super) async fn empty_disk(&self, world: &Env) {
+        let node = self.state().node;
+        self.storage.replace(self.storage.spare());
+        self.admitted(world, node).await;
+    }
+
     /// It loses power.
     pub(super) fn power_off(&self, executor: &Executor, dice: &mut Dice) {
         self.kill(executor);
