@@ -38,7 +38,8 @@ pub(super) fn seconds(text: &str) -> Result<u32, String> {
         "d" => 86400,
         _ => return Err(known()),
     };
-    number.parse::<u32>().ok().and_then(|number| number.checked_mul(unit)).filter(|time| *time > 0).ok_or_else(known)
+    let number = number.parse::<u32>().ok().filter(|number| *number > 0).ok_or_else(known)?;
+    number.checked_mul(unit).ok_or_else(|| format!("{text:?} is too long: say {}d at most", u32::MAX / 86400))
 }
 
 /// As [`seconds`], or `never`: 0.

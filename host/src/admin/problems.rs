@@ -320,9 +320,7 @@ impl Found {
     fn paused(&mut self, jobs: &[Job]) {
         for job in jobs {
             let text = match job {
-                Job::Moves => {
-                    "moves are paused: no data goes where hosts and disks want it, and what is lost is not rebuilt"
-                }
+                Job::Moves => "moves are paused: no move and no rebuild begins; a rebuild that runs goes on",
                 Job::Scrub => "scrubs are paused: damage is found when the data is needed",
             };
             self.add("JOB_PAUSED", "notice", &job.to_string(), text.to_owned(), format!("`xsan job resume {job}`"));

@@ -4,7 +4,6 @@ use super::carry::awaits_its_positions;
 use crate::Facts;
 use crate::error::ClusterError;
 use crate::report::NodeReport;
-use crate::words::names;
 use raft_meta::{MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -128,9 +127,12 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
     }
     let (leaves, missing) =
         (format_bytes(out.iter().map(|device| used(*device)).sum()), format_bytes(of_nodes.values().sum()));
+    // All are named: each of them needs room.
+    let nodes: Vec<&str> = of_nodes.into_keys().collect();
+    let together = if nodes.len() > 1 { " together" } else { "" };
     Err(format!(
-        "{leaves} would have to move, and at least {missing} more must be free on {}: add devices there first, or delete data \
+        "{leaves} would have to move, and at least {missing} more must be free on {}{together}: add devices there first, or delete data \
          (`xsan volume trash` lists deleted volumes that still take room)",
-        names(&of_nodes.keys().copied().collect::<Vec<_>>())
+        nodes.join(", ")
     ))
 }
