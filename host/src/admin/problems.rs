@@ -222,7 +222,10 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
             _ => "not all data can be read from the others".to_owned(),
         };
     }
+    let is_held_up =
+        seen.moves.iter().any(|told| told.node == node.name && told.is_rebuilt && told.waits_for.is_some());
     let rebuilt = match &node.rebuild {
+        None | Some(Rebuild::Runs) if is_held_up => ", and its rebuild on them waits".to_owned(),
         None => String::new(),
         Some(Rebuild::Waits { seconds }) => {
             format!(", and rebuilt on them in {}{}", in_words(*seconds), most_patient(seen.pools))
@@ -232,6 +235,28 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
         Some(Rebuild::ByHand { reason }) => format!(", and not rebuilt by itself: {reason}"),
     };
     format!("what it holds is read from the others{rebuilt}")
+}
+
+fn advice_for_down(node: &NodeStatus, volumes: &[VolumeInfo]) -> String {
+    let name = &node.name;
+    // A node that shares this process has no address of its own.
+    if node.address.is_empty() {
+        return format!("`xsan node start {name}`");
+    }
+    if is_drained(node) || node.rebuild == Some(Rebuild::Done) {
+        return format!("start it again; if it will not return: `xsan node remove {name}`");
+    }
+    let has_losses = volumes.iter().any(|volume| volume.redundancy == "lost");
+    let needed = if has_losses { ", if at all possible: it may have what the others have lost" } else { "" };
+    let rebuild = match node.devices.iter().all(|device| device.state != "in") {
+        true => format!("remove it when its rebuild is done (`xsan node remove {name}`)"),
+        false => format!("have its data rebuilt on the others if they have room (`xsan node drain {name}`)"),
+    };
+    format!(
+        "start it again{needed}; if it will not return, {rebuild}, or give its place to another host: \
+         `xsan node join TOKEN --peer HOST --replace --name {name} --host {}`",
+        node.host
+    )
 }
 
 impl Found {
@@ -257,23 +282,7 @@ impl Found {
             }
             "down" => {
                 let text = format!("node {name} is down for {seconds} s ({reason}); {}", fate(node, seen));
-                let is_needless = is_drained(node) || matches!(node.rebuild, Some(Rebuild::Done));
-                let has_losses = seen.volumes.iter().any(|volume| volume.redundancy == "lost");
-                let needed =
-                    if has_losses { ", if at all possible: it may have what the others have lost" } else { "" };
-                // A node that shares this process has no address of its own.
-                let advice = match (node.address.is_empty(), is_needless) {
-                    (true, _) => format!("`xsan node start {name}`"),
-                    (false, true) => {
-                        format!("start it again; if it will not return: `xsan node remove {name}`")
-                    }
-                    (false, false) => format!(
-                        "start it again{needed}; if it will not return, have its data rebuilt on the others if they have room (`xsan node drain \
-                         {name}`), or give its place to another host: `xsan node join TOKEN --peer HOST --replace --name {name} --host {}`",
-                        node.host
-                    ),
-                };
-                self.warn("NODE_DOWN", name, text, advice);
+                self.warn("NODE_DOWN", name, text, advice_for_down(node, seen.volumes));
             }
             state => {
                 let text = format!("node {name} is {state} and does not answer");
