@@ -153,16 +153,17 @@ async fn three_lost_nodes_make_io_wait_and_resume() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!(reading.is_finished() && writing.is_finished()), "three lost of 4+2: neither read nor write waits");
 
-    start(&cluster, &["n2"]);
+    // The last to go. A segment that was sealed between the stops has nothing on the other two.
+    start(&cluster, &["n3"]);
     let read = within(30, "the read ends when a node returns", reading).await.expect("no panic");
     let bytes = read.unwrap_or_else(|error| panic!("a read that waits is no error: {error}"));
     ledger.lock().expect("ledger").check(32 << 20, &bytes).expect("right bytes");
     let written = within(30, "the write ends when a node returns", writing).await.expect("no panic");
     written.unwrap_or_else(|error| panic!("a write that waits is no error: {error}"));
     let mut guest = cluster.guest("vm1").await;
-    read_all_back(&mut guest, &ledger, "with n2 back").await;
+    read_all_back(&mut guest, &ledger, "with n3 back").await;
     assert_eq!(cluster.status()["health"], "degraded");
-    start(&cluster, &["n1", "n3"]);
+    start(&cluster, &["n1", "n2"]);
     cluster.wait_until_whole(60);
 }
 
