@@ -185,7 +185,7 @@ async fn a_raw_block_device_stores_like_a_file() {
     hosts.restart(2);
     hosts.wait_until_whole(1, 60);
     let found = device(&hosts, 1, &raw).expect("listed");
-    // Half of what is sealed. A third of what was written may still be in the journal, on the two other nodes.
+    // Only sealed data has to be on this device. How much is sealed by now varies: its share is about 15 MiB.
     assert!(found["used"].as_u64().is_some_and(|used| used > 8 << 20), "it holds its share: {found}");
     let used = hosts.run(2, &["device", "add", &disk.path]);
     assert!(used.code != 0, "it is a device already: {used:?}");

@@ -153,7 +153,7 @@ async fn three_lost_nodes_make_io_wait_and_resume() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!(reading.is_finished() && writing.is_finished()), "three lost of 4+2: neither read nor write waits");
 
-    // The last to go. A segment that was sealed between the stops has nothing on the other two.
+    // n3 stopped last. A segment that was sealed between the stops has nothing on n1 and n2.
     start(&cluster, &["n3"]);
     let read = within(30, "the read ends when a node returns", reading).await.expect("no panic");
     let bytes = read.unwrap_or_else(|error| panic!("a read that waits is no error: {error}"));

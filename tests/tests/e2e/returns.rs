@@ -347,7 +347,7 @@ async fn a_rebuild_that_lacks_room_says_so_and_goes_on_with_new_disks() {
         told if told.contains("where there is no room") && told.contains("add a host") => Ok(()),
         told => Err(told),
     });
-    eventually(60, "nor is it said to run, or to need a drain", || match hosts.run(1, &["health"]).stdout {
+    eventually(60, "NODE_DOWN says that the rebuild waits", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("its rebuild on them waits") && !told.contains("node drain n4") => Ok(()),
         told => Err(told),
     });
