@@ -9,6 +9,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use tokio::net::TcpSocket;
 use xsan_gateway::client::ClientError;
 
 /// How long all nodes may take to be up.
@@ -24,13 +25,15 @@ pub struct Hosts {
     network: Option<Network>,
     /// By node, if faults of the machine are made.
     machines: BTreeMap<usize, Machine>,
+    /// The nodes' ports, once `xsan dev` does not keep them any more.
+    ports: Vec<TcpSocket>,
 }
 
 impl Hosts {
     fn new(nodes: usize, device_size: &str) -> Self {
         let nodes = nodes.to_string();
         let cluster = Cluster::new(&["--processes", "--nodes", &nodes, "--device-size", device_size]);
-        Self { cluster, restarted: BTreeMap::new(), network: None, machines: BTreeMap::new() }
+        Self { cluster, restarted: BTreeMap::new(), network: None, machines: BTreeMap::new(), ports: Vec::new() }
     }
 
     /// `nodes` nodes of 2 GiB, all up, with their default pool.
@@ -119,6 +122,7 @@ impl Hosts {
             restarted: BTreeMap::new(),
             network: Some(network),
             machines: BTreeMap::new(),
+            ports: Vec::new(),
         };
         let mut token = String::new();
         for node in 1..=nodes {
@@ -187,7 +191,15 @@ impl Hosts {
         if self.network.is_some() || !self.machines.is_empty() {
             (1..=self.count()).for_each(|node| self.restart(node));
         } else {
+            // Until it says so, `xsan dev` ends all nodes if one of them is killed.
+            let readies = |cluster: &Cluster| cluster.log().matches("processes ready").count();
+            let before = readies(&self.cluster);
             self.cluster.start();
+            eventually(UP_SECONDS, "all processes are ready", || match self.cluster.runs() {
+                _ if readies(&self.cluster) > before => Ok(()),
+                true => Err(self.run(1, &["health"]).stdout),
+                false => panic!("xsan dev has ended:\n{}", self.cluster.log()),
+            });
         }
         self.wait_until_whole(1, UP_SECONDS);
     }
@@ -205,7 +217,20 @@ impl Hosts {
         }
         if self.cluster.is_started() {
             self.cluster.stop();
+            self.keep_ports();
         }
+    }
+
+    /// Another test would else be given one of them. A node can bind a port that is bound and not listened on.
+    fn keep_ports(&mut self) {
+        let keep = |node| {
+            let socket = TcpSocket::new_v4().ok()?;
+            socket.set_reuseaddr(true).ok()?;
+            socket.bind(self.setting(node, "listen").parse().ok()?).ok()?;
+            Some(socket)
+        };
+        self.ports =
+            (1..=self.count()).filter(|&node| self.dir(node).join("xsan.toml").exists()).filter_map(keep).collect();
     }
 
     /// SIGKILL to all of them at once.
@@ -217,6 +242,7 @@ impl Hosts {
         }
         if self.cluster.is_started() {
             self.cluster.kill();
+            self.keep_ports();
         }
     }
 
@@ -471,8 +497,8 @@ impl Drop for Hosts {
             for node in (1..).take_while(|&node| self.dir(node).exists()) {
                 let log = std::fs::read_to_string(self.dir(node).join("xsan.log")).unwrap_or_default();
                 let tail: Vec<&str> = log.lines().rev().take(25).collect();
-                println!("--- the last lines of n{node}");
-                tail.iter().rev().for_each(|line| println!("{line}"));
+                eprintln!("--- the last lines of n{node}");
+                tail.iter().rev().for_each(|line| eprintln!("{line}"));
             }
         }
     }

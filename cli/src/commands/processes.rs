@@ -7,10 +7,11 @@ use super::serve::Signals;
 use super::{Failure, host, log, output};
 use hyper::Method;
 use raft_meta::OnFull;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
+use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStdin, Command};
 use xsan_env::os_disk::Backend;
 use xsan_env::{Env, os};
@@ -31,6 +32,24 @@ struct Process {
     number: usize,
     child: Child,
     pipe: Option<ChildStdin>,
+}
+
+/// The nodes' ports, kept for them before they listen and while they are killed.
+///
+/// Each is bound and not listened on. Linux lets a node bind it too, and does not hand it out as a free port.
+#[derive(Default)]
+struct Ports(Vec<TcpSocket>);
+
+impl Ports {
+    /// Port 0 is any free one.
+    fn keep(&mut self, address: SocketAddr) -> std::io::Result<SocketAddr> {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        let kept = socket.local_addr()?;
+        self.0.push(socket);
+        Ok(kept)
+    }
 }
 
 pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
@@ -57,11 +76,11 @@ pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
     if !(1..=NODES_MAX).contains(&count) {
         return Err(ClusterError::Invalid(format!("a development cluster has 1 to {NODES_MAX} nodes")).into());
     }
-    let mut children = Vec::new();
+    let (mut children, mut ports) = (Vec::new(), Ports::default());
     let started = tokio::select! {
         biased;
         () = signals.wait() => None,
-        made = make(&env, &dir, &wanted, members, count, &mut children) => Some(made),
+        made = make(&env, &dir, &wanted, members, count, &mut children, &mut ports) => Some(made),
     };
     match started {
         Some(Ok(())) => {
@@ -112,11 +131,12 @@ async fn make(
     members: usize,
     count: usize,
     children: &mut Vec<Process>,
+    ports: &mut Ports,
 ) -> Result<(), Failure> {
-    let place = |number: usize| -> Result<Place, Failure> {
+    let place = |number: usize, ports: &mut Ports| -> Result<Place, Failure> {
         Ok(Place {
             dir: node_dir(dir, number),
-            settings: new_settings(number, wanted)?,
+            settings: new_settings(number, wanted, ports)?,
             device_bytes: wanted.device_size,
             sharers: count,
             backend: Backend::Auto,
@@ -124,7 +144,7 @@ async fn make(
     };
     let mut token = None;
     if members == 0 {
-        token = Some(join::found(env, &place(1)?, true, u32::try_from(count).unwrap_or(u32::MAX)).await?);
+        token = Some(join::found(env, &place(1, ports)?, true, u32::try_from(count).unwrap_or(u32::MAX)).await?);
     }
     for number in 1..=members.max(1) {
         let file = node_dir(dir, number).join(settings::FILE);
@@ -132,10 +152,12 @@ async fn make(
         if wanted.change(number, &mut settings) {
             settings.write(&file)?;
         }
+        // If it is taken, the node ends and says so.
+        let _ = ports.keep(settings.listen);
         children.push(spawn(dir, number)?);
     }
     for number in 1..=members.max(1) {
-        host::wait_until(env, &node_dir(dir, number), |_| true).await?;
+        unless_one_ends(dir, children, host::wait_until(env, &node_dir(dir, number), |_| true)).await?;
     }
     let client = Client::new(env.clone(), node_dir(dir, 1).join("admin.sock"));
     if members < count {
@@ -150,12 +172,12 @@ async fn make(
         };
         let peer = Settings::read(&node_dir(dir, 1).join(settings::FILE))?.address;
         for number in members.max(1) + 1..=count {
-            join::join(env, &place(number)?, &token, std::slice::from_ref(&peer), false).await?;
+            join::join(env, &place(number, ports)?, &token, std::slice::from_ref(&peer), false).await?;
             children.push(spawn(dir, number)?);
         }
     }
     let up = |status: &ClusterStatus| status.nodes.iter().filter(|node| node.state == "up" && node.answers).count();
-    host::wait_until(env, &node_dir(dir, 1), |status| up(status) >= count).await?;
+    unless_one_ends(dir, children, host::wait_until(env, &node_dir(dir, 1), |status| up(status) >= count)).await?;
     let status: ClusterStatus = client.call(Method::GET, "/v1/status", &Done {}).await?;
     if status.pools.is_empty() && !dir.join("made").exists() {
         let (name, scheme) = (Some("default".into()), default_scheme(count));
@@ -191,10 +213,8 @@ impl DevArgs {
     }
 }
 
-fn new_settings(number: usize, wanted: &DevArgs) -> Result<Settings, Failure> {
-    // The port is free now; whoever takes it before the node does makes the start fail, and the next one choose again.
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(ClusterError::io("a free port"))?;
-    let listen = listener.local_addr().map_err(ClusterError::io("a free port"))?;
+fn new_settings(number: usize, wanted: &DevArgs, ports: &mut Ports) -> Result<Settings, Failure> {
+    let listen = ports.keep((Ipv4Addr::LOCALHOST, 0).into()).map_err(ClusterError::io("a free port"))?;
     let mut settings = Settings::new(&format!("n{number}"), "localhost", listen, &listen.to_string());
     wanted.change(number, &mut settings);
     Ok(settings)
@@ -222,19 +242,37 @@ fn spawn(dir: &Path, number: usize) -> Result<Process, Failure> {
     Ok(Process { number, child, pipe })
 }
 
+/// The number of the next process that ends, and how it ended. There must be one.
+async fn next_end(children: &mut [Process]) -> (usize, String) {
+    let ends = children.iter_mut().map(|process| Box::pin(async { (process.number, process.child.wait().await) }));
+    let ((number, how), _, _) = futures::future::select_all(ends).await;
+    (number, how.map_or_else(|error| error.to_string(), |status| status.to_string()))
+}
+
+/// A cluster does not get ready without one of its processes.
+async fn unless_one_ends(
+    dir: &Path,
+    children: &mut [Process],
+    waiting: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    tokio::select! {
+        biased;
+        done = waiting => done,
+        (number, how) = next_end(children) => {
+            let log = node_dir(dir, number).join(log::FILE);
+            Err(Failure::Usage(format!("n{number} ended at its start ({how})"), Some(format!("see {}", log.display()))))
+        }
+    }
+}
+
 /// Until a signal; tells of processes that end before.
 async fn watch(signals: &mut Signals, children: &mut Vec<Process>) {
     loop {
-        let ends = children.iter_mut().map(|process| {
-            let number = process.number;
-            Box::pin(async move { (number, process.child.wait().await) })
-        });
         let (ended, how) = tokio::select! {
             biased;
             () = signals.wait() => return,
-            ((number, how), _, _) = futures::future::select_all(ends) => (number, how),
+            end = next_end(children) => end,
         };
-        let how = how.map_or_else(|error| error.to_string(), |status| status.to_string());
         output::announce!(
             "xsan: n{ended} has ended ({how}); start it again: xsan node run --config DIR/n{ended}/xsan.toml"
         );

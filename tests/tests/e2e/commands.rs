@@ -2,11 +2,12 @@
 
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::process::{Command, Stdio};
 use xsan_tests::cluster::{outcome, program};
-use xsan_tests::{Cluster, Outcome};
+use xsan_tests::{Cluster, Hosts, Outcome};
 
 const INVALID: i32 = 2;
 const NOT_FOUND: i32 = 4;
@@ -171,6 +172,20 @@ fn nodes_that_are_processes_get_the_options_of_the_gateway() {
     let refused = outcome(Command::new(program()).args(["dev", "--dir"]).arg(cluster.dir()).args(tls));
     assert_refused(&refused, INVALID, "clear text where TLS was asked for");
     assert!(refused.stderr.contains("--tls-cert"), "{refused:?}");
+}
+
+#[test]
+fn the_port_of_a_killed_node_is_kept_and_one_that_is_taken_ends_the_start() {
+    let mut hosts = Hosts::started(1);
+    let port: SocketAddr = hosts.setting(1, "listen").parse().expect("an address");
+    hosts.kill(1);
+    let bound = tokio::net::TcpSocket::new_v4().and_then(|socket| socket.bind(port));
+    assert_eq!(bound.map_err(|error| error.kind()), Err(std::io::ErrorKind::AddrInUse));
+    hosts.stop();
+    let _taken = TcpListener::bind(port).expect("it may be named");
+    let dir = hosts.dir(1).parent().expect("the cluster's").to_owned();
+    let refused = outcome(Command::new(program()).args(["dev", "--processes", "--dir"]).arg(dir));
+    assert!(refused.code == INVALID && refused.stderr.contains("n1 ended at its start"), "{refused:?}");
 }
 
 #[test]
