@@ -386,10 +386,11 @@ impl Drop for Cluster {
         let log = self.log();
         if std::thread::panicking() {
             let tail: Vec<&str> = log.lines().rev().take(60).collect();
-            println!("--- the last lines of the log");
-            tail.iter().rev().for_each(|line| println!("{line}"));
+            // Behind the reason of the failure: long output is cut off.
+            eprintln!("--- the last lines of the log");
+            tail.iter().rev().for_each(|line| eprintln!("{line}"));
             if std::env::var_os("XSAN_TEST_KEEP").is_some() {
-                println!("--- kept: {}", self.root.display());
+                eprintln!("--- kept: {}", self.root.display());
                 return;
             }
         }
