@@ -102,17 +102,19 @@ async fn guests_read_cold_data_whatever_an_s3_server_does() {
     cluster.ok(&["pool", "set", "default", "--tier", &place, "--cold-after", "1s"]);
     // What is not there for sure stays on devices.
     proxy.fail(Fault::Lying, 0..4);
-    let tier = || cluster.ok(&["tier", "status"])[0].clone();
-    let all = faults.len() as u64 * 12 * MIB;
-    eventually(180, "nearly all is in the bucket", || {
-        if tier()["live_bytes"].as_u64() >= Some(all * 9 / 10) { Ok(()) } else { Err(tier().to_string()) }
+    // Shards serve reads until they are freed, which may be long after the bucket has their segment.
+    eventually(180, "devices hold less than one volume needs", || match cluster.used_bytes() {
+        used if used < 12 * MIB * 6 / 4 => Ok(()),
+        used => Err(format!("{used} bytes; {}", cluster.ok(&["tier", "status"]))),
     });
     for fault in faults {
         let volume = format!("{fault:?}");
         let mut guest = cluster.guest(&volume).await;
-        proxy.fail(fault, 0..3);
+        // A read that gets wrong bytes three times fails.
+        proxy.fail(fault, 0..if fault == Fault::Lying { 2 } else { 3 });
         let found = within(150, &volume, guest.read(0, 12 * MIB)).await.expect("a read");
-        assert!(found == content && proxy.met() > 0, "{volume}");
+        assert!(found == content, "{volume}: wrong bytes");
+        assert!(proxy.met() > 0, "{volume}: the server was not asked");
     }
     proxy.fail(Fault::Forbidden, 0..0);
     for fault in faults {
