@@ -201,6 +201,10 @@ fn is_drained(node: &NodeStatus) -> bool {
     !node.devices.is_empty() && node.devices.iter().all(|device| device.state == "empty")
 }
 
+fn holds_nothing(node: &NodeStatus) -> bool {
+    node.devices.is_empty() || is_drained(node)
+}
+
 /// Which pool a rebuild waits for, if those that miss something differ in that.
 fn most_patient(pools: &[PoolStatus]) -> String {
     let waiting = || pools.iter().filter(|pool| !pool.away.is_empty());
@@ -211,7 +215,7 @@ fn most_patient(pools: &[PoolStatus]) -> String {
 
 /// What becomes of the data of a node, or of its device, while that is away.
 fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
-    if is_drained(node) && !matches!(node.rebuild, Some(Rebuild::Done)) {
+    if holds_nothing(node) && !matches!(node.rebuild, Some(Rebuild::Done)) {
         return "it holds no data".to_owned();
     }
     if seen.pools.iter().any(|pool| is_stalled(pool, seen.volumes)) {
@@ -243,7 +247,7 @@ fn advice_for_down(node: &NodeStatus, volumes: &[VolumeInfo]) -> String {
     if node.address.is_empty() {
         return format!("`xsan node start {name}`");
     }
-    if is_drained(node) || node.rebuild == Some(Rebuild::Done) {
+    if holds_nothing(node) || node.rebuild == Some(Rebuild::Done) {
         return format!("start it again; if it will not return: `xsan node remove {name}`");
     }
     let has_losses = volumes.iter().any(|volume| volume.redundancy == "lost");
