@@ -17,7 +17,6 @@ struct OrderFields {
     segment_bytes: u64,
     missing: Vec<ShardIndex>,
     epoch: Epoch,
-    gives_way: bool,
 }
 
 /// The same of [`Filled`].
@@ -68,7 +67,7 @@ mod tests {
 
     #[test]
     fn orders_and_their_answers_travel_as_they_always_did() {
-        let request = r#"{"segment":{"volume":7,"generation":2,"number":9,"pg":{"pool":1,"index":3}},"segment_bytes":4096,"missing":[1,5],"epoch":12,"gives_way":false}"#;
+        let request = r#"{"segment":{"volume":7,"generation":2,"number":9,"pg":{"pool":1,"index":3}},"segment_bytes":4096,"missing":[1,5],"epoch":12}"#;
         let read: Request = serde_json::from_str(request).expect("an order");
         assert_eq!((read.0.segment.number, read.0.segment_bytes, read.0.epoch), (9, 4096, Epoch(12)));
         assert_eq!(serde_json::to_string(&read).expect("JSON"), request);
