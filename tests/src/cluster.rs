@@ -386,7 +386,7 @@ impl Drop for Cluster {
         let log = self.log();
         if std::thread::panicking() {
             let tail: Vec<&str> = log.lines().rev().take(60).collect();
-            // Behind the reason of the failure: long output is cut off.
+            // On stderr the log follows the reason of the failure. So the reason stays when long output is cut off.
             eprintln!("--- the last lines of the log");
             tail.iter().rev().for_each(|line| eprintln!("{line}"));
             if std::env::var_os("XSAN_TEST_KEEP").is_some() {

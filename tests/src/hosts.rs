@@ -191,7 +191,7 @@ impl Hosts {
         if self.network.is_some() || !self.machines.is_empty() {
             (1..=self.count()).for_each(|node| self.restart(node));
         } else {
-            // Until it says so, `xsan dev` ends all nodes if one of them is killed.
+            // A node that is killed before `xsan dev` is ready makes it end all the others.
             let readies = |cluster: &Cluster| cluster.log().matches("processes ready").count();
             let before = readies(&self.cluster);
             self.cluster.start();
@@ -221,7 +221,7 @@ impl Hosts {
         }
     }
 
-    /// Another test would else be given one of them. A node can bind a port that is bound and not listened on.
+    /// Keeps other tests from getting the nodes' ports. A node can still bind its own: nobody listens there.
     fn keep_ports(&mut self) {
         let keep = |node| {
             let socket = TcpSocket::new_v4().ok()?;

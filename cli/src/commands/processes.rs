@@ -249,7 +249,7 @@ async fn next_end(children: &mut [Process]) -> (usize, String) {
     (number, how.map_or_else(|error| error.to_string(), |status| status.to_string()))
 }
 
-/// A cluster does not get ready without one of its processes.
+/// Fails as soon as a process ends: the cluster needs all of them to get ready.
 async fn unless_one_ends(
     dir: &Path,
     children: &mut [Process],
