@@ -30,6 +30,8 @@ pub struct Order {
     pub missing: Vec<ShardIndex>,
     /// The owner's map. Under another one the order is void.
     pub epoch: Epoch,
+    /// The owner rests between its turns, for its guests. They share the devices that the helper reads.
+    pub gives_way: bool,
 }
 
 /// What a helper answers.
@@ -63,7 +65,7 @@ pub(crate) async fn fill(
     holes: Holes,
 ) -> Result<Holes, StoreError> {
     let mut changes = shared.changes();
-    let fill_here = || holes::fill(Arc::clone(&shared), segment, bytes, holes.clone());
+    let fill_here = || holes::fill(Arc::clone(&shared), segment, bytes, holes.clone(), false);
     if !shared.view().has_helpers() {
         return fill_here().await;
     }
@@ -96,7 +98,8 @@ async fn order(shared: &Arc<Shared>, segment: SegmentName, bytes: u64, holes: &H
     let helper = choose(shared, &view, segment, holes)?;
     let kind = if is_urgent(shared, segment, holes) { Kind::UrgentOrder } else { Kind::Order };
     let _turn = background::turn(Arc::clone(shared), kind).await;
-    let order = Order { segment, segment_bytes: bytes, missing: holes.0.clone(), epoch: view.epoch };
+    let gives_way = shared.background.gives_way();
+    let order = Order { segment, segment_bytes: bytes, missing: holes.0.clone(), epoch: view.epoch, gives_way };
     let filled = helper.fill(order, ANSWERS_WITHIN).await?;
     if filled.gives_way {
         shared.background.helper_gives_way(shared.env.now());
@@ -115,10 +118,11 @@ fn choose(shared: &Shared, view: &View, segment: SegmentName, holes: &Holes) -> 
 
 /// See [`crate::Pool::help`].
 pub(crate) async fn help(shared: Arc<Shared>, order: Order) -> Option<Filled> {
-    let Order { segment, segment_bytes, missing, epoch } = order;
+    let Order { segment, segment_bytes, missing, epoch, gives_way } = order;
     let fill = async {
         wait_for_epoch(&shared, epoch).await;
-        under_map(&shared, epoch, holes::fill(Arc::clone(&shared), segment, segment_bytes, Holes(missing))).await
+        let fill = holes::fill(Arc::clone(&shared), segment, segment_bytes, Holes(missing), gives_way);
+        under_map(&shared, epoch, fill).await
     };
     let left = shared.env.timeout(HELPS_FOR, fill).await??.ok()?;
     Some(Filled { missing: left.0, gives_way: shared.background.repair_gives_way(shared.env.now()) })

@@ -18,8 +18,14 @@ use xsan_erasure::Stripe;
 use xsan_types::{PgId, SEGMENT_BYTES_MAX, SegmentName, ShardId, ShardIndex};
 use xsan_wire::node::NodeError;
 
-/// Bytes of each shard read at once.
-const STEP_BYTES: u64 = 64 << 10;
+/// Bytes of each shard read at once. A request costs more than the work on 64 KiB does. Devices cut longer reads into slices.
+const STEP_BYTES: u64 = 512 << 10;
+/// The same while guests notice repair: they wait behind less.
+const SHORT_STEP_BYTES: u64 = 64 << 10;
+
+fn step_bytes(gives_way: bool) -> u64 {
+    if gives_way { SHORT_STEP_BYTES } else { STEP_BYTES }
+}
 
 /// See `SegmentStore::survives`.
 pub(crate) fn survives(shared: &Shared, pg: PgId, holes: &[ShardIndex]) -> usize {
@@ -34,12 +40,13 @@ async fn turn(shared: &Arc<Shared>, pg: PgId, holes: &[ShardIndex]) -> backgroun
     background::turn(Arc::clone(shared), Kind::Own(work)).await
 }
 
-/// Rebuilds what it can of `holes`, in this process.
+/// Rebuilds what it can of `holes`, in this process. `owner_gives_way`: guests of the host that has ordered it notice repair.
 pub(crate) async fn fill(
     shared: Arc<Shared>,
     segment: SegmentName,
     segment_bytes: u64,
     holes: Holes,
+    owner_gives_way: bool,
 ) -> Result<Holes, StoreError> {
     let stripe = shared.stripe(segment_bytes)?;
     let wanted: BTreeSet<usize> = holes.0.iter().map(|index| usize::from(index.0)).collect();
@@ -58,12 +65,13 @@ pub(crate) async fn fill(
     }
     if !possible.is_empty() {
         let _turn = turn(&shared, segment.pg, &holes.0).await;
-        let held = possible.len() as u64 * stripe.shard_bytes() + stripe.k() as u64 * STEP_BYTES;
+        let step = step_bytes(owner_gives_way || shared.background.gives_way());
+        let held = possible.len() as u64 * stripe.shard_bytes() + stripe.k() as u64 * step;
         let _memory = shared.encode_memory(held).await;
         let reading =
             Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
         let mut damaged = Vec::new();
-        let rebuilt = rebuild(&reading, &stripe, &wanted, &possible, &mut damaged).await;
+        let rebuilt = rebuild(&reading, &stripe, step, &wanted, &possible, &mut damaged).await;
         have_checked(&reading, damaged);
         let shards = match rebuilt {
             Err(lost @ StoreError::Corrupt { .. }) => {
@@ -108,11 +116,12 @@ pub(crate) async fn compute(
         return Err(StoreError::Internal);
     }
     let _turn = turn(&shared, shard.segment.pg, &[shard.index]).await;
-    let _memory = shared.encode_memory(bytes + stripe.k() as u64 * STEP_BYTES).await;
+    let step = step_bytes(shared.background.gives_way());
+    let _memory = shared.encode_memory(bytes + stripe.k() as u64 * step).await;
     let (view, segment) = (shared.view(), shard.segment);
     let reading = Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
     let mut damaged = Vec::new();
-    let computed = rebuild(&reading, &stripe, &BTreeSet::from([index]), &[index], &mut damaged).await?;
+    let computed = rebuild(&reading, &stripe, step, &BTreeSet::from([index]), &[index], &mut damaged).await?;
     // Not after a failure: nodes whose shards of one segment cannot be mended would have each other try for ever.
     have_checked(&reading, damaged);
     let Encoded { hash, data } = computed.into_iter().next().ok_or(StoreError::Internal)?;
@@ -150,6 +159,7 @@ enum Failure {
 async fn rebuild(
     reading: &Reading,
     stripe: &Stripe,
+    step: u64,
     except: &BTreeSet<usize>,
     wanted: &[usize],
     damaged: &mut Vec<usize>,
@@ -158,7 +168,7 @@ async fn rebuild(
     let (mut sources, mut away) = find_sources(reading, stripe, except).await;
     let were_enough = sources.len() >= k;
     while let Some(chosen) = sources.get(..k) {
-        match rebuild_from(reading, stripe, chosen, wanted).await {
+        match rebuild_from(reading, stripe, step, chosen, wanted).await {
             Ok(shards) => return Ok(shards),
             Err(Failure::Away(at)) => {
                 sources.remove(at);
@@ -170,7 +180,7 @@ async fn rebuild(
     }
     if were_enough
         && let Some(salvaged) = salvage_sources(reading, stripe, except.clone()).await
-        && let Ok(shards) = rebuild_from(reading, stripe, &salvaged, wanted).await
+        && let Ok(shards) = rebuild_from(reading, stripe, step, &salvaged, wanted).await
     {
         return Ok(shards);
     }
@@ -211,7 +221,8 @@ async fn salvage_sources(reading: &Reading, stripe: &Stripe, except: BTreeSet<us
 async fn read_as_it_is(reading: &Reading, stripe: &Stripe, source: &Source) -> Found {
     let mut bytes = vec![0; stripe.shard_bytes() as usize];
     let (mut unreadable, mut is_away) = (Vec::new(), false);
-    for (offset, step) in (0..).step_by(STEP_BYTES as usize).zip(bytes.chunks_mut(STEP_BYTES as usize)) {
+    // Short steps: less is missing of one that cannot be read.
+    for (offset, step) in (0..).step_by(SHORT_STEP_BYTES as usize).zip(bytes.chunks_mut(SHORT_STEP_BYTES as usize)) {
         // Each question to a silent device would cost a timeout.
         let read = if is_away { Err(NodeError::Unavailable) } else { source.read(reading, offset, step.len()).await };
         match read {
@@ -304,6 +315,7 @@ impl Rebuilding {
 async fn rebuild_from(
     reading: &Reading,
     stripe: &Stripe,
+    step: u64,
     sources: &[Source],
     wanted: &[usize],
 ) -> Result<Vec<Encoded>, Failure> {
@@ -315,16 +327,16 @@ async fn rebuild_from(
     };
     let mut offset = 0;
     while offset < stripe.shard_bytes() {
-        let bytes = STEP_BYTES.min(stripe.shard_bytes() - offset) as usize;
+        let bytes = step.min(stripe.shard_bytes() - offset) as usize;
         let columns = read_step(reading, sources, offset, bytes).await?;
         let copies = if columns.len() == 1 { 0 } else { wanted.len() };
         let room = (0..copies).map(|_| reading.shared.bufs.get(bytes)).collect();
-        let step = move || {
+        let work = move || {
             let done = rebuilding.step(&columns, room);
             // Buffers are given back by the caller: that takes a lock.
             (rebuilding, columns, done)
         };
-        let (continued, _columns, done) = reading.shared.env.behind(step).await;
+        let (continued, _columns, done) = reading.shared.env.behind(work).await;
         done.map_err(Failure::Store)?;
         rebuilding = continued;
         offset += bytes as u64;

@@ -17,6 +17,8 @@ struct OrderFields {
     segment_bytes: u64,
     missing: Vec<ShardIndex>,
     epoch: Epoch,
+    #[serde(default)]
+    gives_way: bool,
 }
 
 /// The same of [`Filled`].
@@ -67,11 +69,18 @@ mod tests {
 
     #[test]
     fn orders_and_their_answers_travel_as_they_always_did() {
-        let request = r#"{"segment":{"volume":7,"generation":2,"number":9,"pg":{"pool":1,"index":3}},"segment_bytes":4096,"missing":[1,5],"epoch":12}"#;
+        let request = r#"{"segment":{"volume":7,"generation":2,"number":9,"pg":{"pool":1,"index":3}},"segment_bytes":4096,"missing":[1,5],"epoch":12,"gives_way":false}"#;
         let read: Request = serde_json::from_str(request).expect("an order");
         assert_eq!((read.0.segment.number, read.0.segment_bytes, read.0.epoch), (9, 4096, Epoch(12)));
         assert_eq!(serde_json::to_string(&read).expect("JSON"), request);
         let answer = Answer(Filled { missing: vec![ShardIndex(5)], gives_way: true });
         assert_eq!(serde_json::to_string(&answer).expect("JSON"), r#"{"missing":[5],"gives_way":true}"#);
+    }
+
+    #[test]
+    fn an_order_that_does_not_say_whether_to_give_way_is_understood() {
+        let request = r#"{"segment":{"volume":7,"generation":2,"number":9,"pg":{"pool":1,"index":3}},"segment_bytes":4096,"missing":[1],"epoch":12}"#;
+        let Request(order) = serde_json::from_str(request).expect("an order");
+        assert!(!order.gives_way);
     }
 }

@@ -25,11 +25,11 @@ async fn work_in_one_pool_makes_way_for_the_guests_of_another_on_the_same_device
     rests_when_it_slows_guests(&pool(), &pool()).await;
 }
 
-/// Guests read of `cluster`, and `working` cleans.
-async fn rests_when_it_slows_guests(cluster: &Cluster, working: &Cluster) {
+/// Guests read of `cluster`, and `working` cleans. Answers how long that waited for its last turn.
+pub(crate) async fn slow_guests_down(cluster: &Cluster, working: &Cluster) -> Duration {
     let body = Dice(1).bytes(1 << 20);
-    cluster.seal(segment(1), &body).await.unwrap();
-    let read = || join_all((0..READS).map(|_| cluster.read_blocks(segment(1), &body, 0, 4096)));
+    cluster.seal(segment(9), &body).await.unwrap();
+    let read = || join_all((0..READS).map(|_| cluster.read_blocks(segment(9), &body, 0, 4096)));
     read().await;
     let mut waited = Duration::ZERO;
     for _ in 0..4 {
@@ -46,6 +46,11 @@ async fn rests_when_it_slows_guests(cluster: &Cluster, working: &Cluster) {
         assert!(found.iter().all(Result::is_ok));
         drop(turn);
     }
+    waited
+}
+
+async fn rests_when_it_slows_guests(cluster: &Cluster, working: &Cluster) {
+    let waited = slow_guests_down(cluster, working).await;
     assert!(waited > SLOW * 2, "it rested {waited:?}");
     let urgent = cluster.env.timeout(SLOW / 2, working.pool.turn(Work::UrgentCleaning)).await;
     assert!(urgent.is_some(), "what guests wait for does not rest");

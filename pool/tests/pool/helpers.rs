@@ -1,5 +1,6 @@
 //! Nodes compute the shards that they miss, and the owner does what they do not (RFC 0033).
 
+use crate::background::slow_guests_down;
 use crate::cluster::{Cluster, Dice, device, segment};
 use futures::future::join_all;
 use lsm_block::store::{Holes, SegmentStore, StoreError};
@@ -121,7 +122,7 @@ async fn a_new_map_ends_an_order_and_only_a_segment_that_is_urgent_then_keeps_it
 async fn a_helper_writes_nothing_under_another_map_or_for_an_order_that_makes_no_sense() {
     let cluster = with_holes(1).await;
     let epoch = cluster.view.epoch;
-    let order = Order { segment: segment(1), segment_bytes: BYTES, missing: missing().0, epoch };
+    let order = Order { segment: segment(1), segment_bytes: BYTES, missing: missing().0, epoch, gives_way: false };
     for wrong in [
         Order { epoch: Epoch(epoch.0 - 1), ..order.clone() },
         Order { epoch: epoch.next(), ..order.clone() },
@@ -163,4 +164,17 @@ async fn the_owner_tells_that_a_helper_gives_way() {
     assert!(!cluster.pool.gives_way());
     cluster.pool.fill_holes(segment(1), BYTES, missing()).await.unwrap();
     assert!(cluster.pool.gives_way());
+}
+
+#[tokio::test]
+async fn a_helper_reads_in_short_steps_only_while_guests_of_the_owner_notice_repair() {
+    let cluster = with_holes(2).await;
+    let helper = cluster.other_pool();
+    cluster.set_helper(&cluster.pool, Taking(carried_out_by(&helper)));
+    cluster.pool.fill_holes(segment(1), BYTES, missing()).await.unwrap();
+    assert_eq!(helper.stats().shard_reads, 4, "one for each source");
+    slow_guests_down(&cluster, &cluster).await;
+    cluster.pool.fill_holes(segment(2), BYTES, missing()).await.unwrap();
+    assert_eq!(helper.stats().shard_reads, 4 + 2 * 4);
+    assert!(cluster.is_filled(1) && cluster.is_filled(2));
 }

@@ -122,7 +122,8 @@ async fn a_hole_is_filled_beside_damage_as_long_as_every_block_has_k_right_shard
 async fn a_source_that_fails_on_the_way_is_replaced() {
     for call in 2..6 {
         let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-        let body = Dice(4).bytes(4 << 20);
+        // Each source is read in more steps than there are calls to fail.
+        let body = Dice(4).bytes(12 << 20);
         cluster.take_down(&[4]);
         let holes = cluster.seal(segment(1), &body).await.unwrap();
         cluster.bring_up_all();
