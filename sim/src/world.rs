@@ -664,11 +664,9 @@ impl World {
                 },
                 Err(error) => {
                     self.executor.note(|| format!("gateway {} cannot take over: {error}", gateway.owner.0));
-                    // A taker that was overtaken itself may find anything gone.
-                    let alone = lock(&self.gateways).len() == 1;
                     let may_wait =
                         matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Fenced | ErrorKind::Closed);
-                    if alone && !may_wait {
+                    if !may_wait {
                         self.missing(format!("{} does not open: {error}", volume.name));
                         return None;
                     }

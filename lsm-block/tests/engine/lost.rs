@@ -2,12 +2,13 @@
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE, VOLUME};
+use lsm_block::memory_store::Fault;
 use lsm_block::store::GroupLoss;
-use lsm_block::{AckPolicy, Tuning, Volume};
+use lsm_block::{AckPolicy, Tuning, Volume, VolumeError};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{BLOCK_BYTES, DeviceId, Scheme, ShardIndex};
+use xsan_types::{BLOCK_BYTES, DeviceId, ErrorKind, Scheme, ShardIndex};
 
 const BLOCKS: u64 = SIZE / BLOCK_BYTES;
 const MINUTE: Duration = Duration::from_secs(60);
@@ -42,6 +43,63 @@ fn what_is_lost_is_seldom_tried_again_and_not_called_lost_when_it_is_back() {
         env.sleep(MINUTE).await;
         assert_eq!(volume.status().segments_lost, 0);
         assert_eq!(volume.lost().await.expect("the index"), []);
+    });
+}
+
+/// Found by simulated clusters (seed 0x164003004).
+#[test]
+fn a_taker_that_was_overtaken_does_not_call_lost_what_its_successor_freed() {
+    in_jumping_time(async |env| {
+        let block = || Buf::copied(&[2; BLOCK_BYTES as usize]);
+        for stalled_call in 0.. {
+            let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+            let first = rig.open().await;
+            first.write(0, block(), false).await.expect("a write");
+            first.checkpoint().await.expect("a checkpoint");
+            first.write(BLOCK_BYTES, block(), true).await.expect("a write");
+            first.abandon();
+            env.sleep(MINUTE).await;
+
+            rig.store.plan(stalled_call, Fault::Stall);
+            let mut slow = Box::pin(Volume::open(rig.config(Rig::tuning())));
+            if env.timeout(Duration::from_secs(2), &mut slow).await.is_some() {
+                // The others answered in its place, or the take-over has fewer calls.
+                match rig.store.planned_faults() {
+                    0 => continue,
+                    _ => return assert!(stalled_call > 5, "only {stalled_call} calls"),
+                }
+            }
+            let newer = rig.open().await;
+            for at in [0, BLOCK_BYTES] {
+                newer.write(at, block(), false).await.expect("a write");
+            }
+            newer.checkpoint().await.expect("a checkpoint");
+            env.sleep(Duration::from_secs(10)).await;
+            rig.store.release();
+            let ended = slow.await.map(drop);
+            assert!(matches!(ended, Ok(()) | Err(VolumeError::Fenced(_))), "call {stalled_call}: {ended:?}");
+            newer.abandon();
+        }
+    });
+}
+
+#[test]
+fn a_taker_calls_a_volume_lost_only_when_the_register_says_that_it_still_has_it() {
+    in_jumping_time(async |env| {
+        let (rig, volume) = full_volume(&env).await;
+        volume.close().await.expect("a clean hand-over");
+        let root = rig.registers.get(VOLUME).and_then(|register| register.checkpoint).expect("a checkpoint").segment;
+        let bytes = rig.store.body(root).expect("its segment").len() as u64;
+        (0..bytes).step_by(64).for_each(|offset| rig.store.damage(root, offset));
+        let open = || Box::pin(async { Volume::open(rig.config(Rig::tuning())).await.map(drop) });
+        assert_eq!(open().await.map_err(|error| error.kind()), Err(ErrorKind::Corrupt));
+
+        rig.store.plan(0, Fault::Stall);
+        let mut taker = open();
+        assert!(env.timeout(Duration::from_secs(1), &mut taker).await.is_none());
+        rig.registers.set_down(true);
+        rig.store.release();
+        assert!(matches!(taker.await, Err(VolumeError::TimedOut)));
     });
 }
 

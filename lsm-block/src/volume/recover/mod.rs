@@ -54,11 +54,16 @@ fn empty_index(config: &VolumeConfig) -> Arc<Index> {
 
 pub(super) async fn take_over(config: &VolumeConfig, told: WaitReason) -> Result<Recovered, VolumeError> {
     let mut recovery = Recovery::begin(config, told).await?;
-    let (journal, found) = recovery.collect().await?;
-    let checkpoint = match found {
-        true => Some(recovery.checkpoint(None).await?),
-        false => recovery.register.checkpoint,
-    };
+    let read = async {
+        let (journal, found) = recovery.collect().await?;
+        let checkpoint = match found {
+            true => Some(recovery.checkpoint(None).await?),
+            false => recovery.register.checkpoint,
+        };
+        Ok((journal, found, checkpoint))
+    }
+    .await;
+    let (journal, found, checkpoint) = recovery.confirm_loss(read).await?;
     let set = recovery.create_set().await?;
     recovery.commit(&set, checkpoint).await?;
     recovery.outlast_reads(&journal).await;
@@ -83,12 +88,16 @@ pub(super) async fn roll_back(
     if ![to, kept].iter().all(|pin| recovery.register.pins.contains(pin)) {
         return Err(VolumeError::Invalid);
     }
-    let (journal, found) = recovery.collect().await?;
-    // Guests may have come until now. What the last owner left in its journal is in no checkpoint.
-    if found || !recovery.is_kept_by(kept).await? {
-        return Err(VolumeError::Written);
+    let read = async {
+        let (journal, found) = recovery.collect().await?;
+        // Guests may have come until now. What the last owner left in its journal is in no checkpoint.
+        if found || !recovery.is_kept_by(kept).await? {
+            return Err(VolumeError::Written);
+        }
+        Ok((journal, recovery.checkpoint(Some(to)).await?))
     }
-    let checkpoint = recovery.checkpoint(Some(to)).await?;
+    .await;
+    let (journal, checkpoint) = recovery.confirm_loss(read).await?;
     // The next owner finds no members to close, and waits for nobody.
     recovery.outlast_reads(&journal).await;
     let Register { generation, version, .. } = recovery.register;
@@ -170,6 +179,28 @@ impl<'a> Recovery<'a> {
             }
             // No answer, no news.
             _ => Ok(()),
+        }
+    }
+
+    /// Data that is gone counts as lost only if the volume is still this taker's afterwards. A newer owner frees what it has replaced.
+    async fn confirm_loss<T>(&self, read: Result<T, VolumeError>) -> Result<T, VolumeError> {
+        if !read.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Corrupt)) {
+            return read;
+        }
+        let VolumeConfig { env, registers, id, tuning, .. } = self.config;
+        let answered = async {
+            loop {
+                match registers.read(*id).await {
+                    Err(RegisterError::NoAnswer) => env.sleep(REPEAT_AFTER).await,
+                    answer => return answer,
+                }
+            }
+        };
+        let register = env.timeout(tuning.io_timeout, answered).await.ok_or(VolumeError::TimedOut)??;
+        if register.generation > self.register.generation {
+            Err(VolumeError::Fenced(register.generation))
+        } else {
+            read
         }
     }
 
