@@ -70,9 +70,7 @@ impl Index {
     /// The name of a segment that the installed checkpoint calls cold: its shards may go.
     #[must_use]
     pub fn listed_cold(&self, number: u64) -> Option<SegmentName> {
-        let mut state = self.state();
-        let is_listed = state.segments.line_mut(number).is_some_and(|line| line.is_cold && line.stored);
-        is_listed.then(|| state.segments.get(number)).flatten().map(|record| record.sealed.name)
+        self.segment(number).filter(|record| !record.needs_shards).map(|record| record.sealed.name)
     }
 
     /// Cold segments of which guests have read, or `all` of them that have live data: the first ones with about so many

@@ -90,8 +90,10 @@ pub struct SegmentRecord {
     pub holes: Vec<ShardIndex>,
     /// What it holds.
     pub kind: SegmentKind,
-    /// The pool's bucket has it, and devices need not (P13).
+    /// The pool's bucket has it.
     pub is_cold: bool,
+    /// No registered checkpoint calls it cold: devices must have it, and it is repaired (P13).
+    pub needs_shards: bool,
 }
 
 /// A run of blocks that are alike.

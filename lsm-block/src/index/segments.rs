@@ -36,6 +36,8 @@ pub(super) struct Line {
     pub is_read: bool,
     /// The pool's bucket has it.
     pub is_cold: bool,
+    /// The installed root does not call it cold: the next owner may know nothing of the bucket.
+    pub needs_shards: bool,
     /// The installed root holds this very line.
     pub stored: bool,
     /// Entered after the last freeze: the next checkpoint knows nothing about it.
@@ -135,6 +137,7 @@ impl Segments {
             let [number, generation, pool, group, bytes, footer_offset, crc, live, holes, touched, cold, held, _] =
                 *row;
             let is_aged = root.has_ages && touched != UNKNOWN;
+            let is_cold = is_aged && cold == COLD;
             let pg = PgId { pool: PoolId(pool as u32), index: group as u32 };
             segments.note_missing(number, pg, holes);
             let mut line = Line {
@@ -148,7 +151,8 @@ impl Segments {
                 held: if root.holds { held } else { 0 },
                 touched: if is_aged { touched } else { 0 },
                 is_read: false,
-                is_cold: is_aged && cold == COLD,
+                is_cold,
+                needs_shards: !is_cold,
                 stored: false,
                 fresh: false,
             };
@@ -306,7 +310,7 @@ impl Segments {
             line.footer_offset,
             line.footer_crc.0.into(),
             line.live,
-            self.missing.get(line.number),
+            if line.is_cold { 0 } else { self.missing.get(line.number) },
             if line.touched > 0 { line.touched } else { UNKNOWN },
             if line.is_cold { COLD } else { UNKNOWN },
             line.held,
@@ -346,11 +350,10 @@ impl Segments {
         Some(&mut self.lines[at])
     }
 
-    /// The pool's bucket has a segment: what devices lack of it is missing no more.
+    /// The pool's bucket has a segment. What devices lack of it is missing until a checkpoint says so.
     pub fn note_cold(&mut self, number: u64) {
         if let Some(line) = self.line_mut(number) {
             (line.is_cold, line.is_read, line.stored) = (true, false, false);
-            self.missing.remove(number);
             self.add_up();
         }
     }
@@ -379,6 +382,7 @@ impl Segments {
             touched: 0,
             is_read: false,
             is_cold: false,
+            needs_shards: true,
             stored: false,
             fresh: true,
         };
@@ -400,8 +404,7 @@ impl Segments {
             segment.holes = mask;
             segment.name.pg
         } else if let Ok(at) = self.position(number) {
-            if self.lines[at].is_cold {
-                // Devices need not have it.
+            if !self.lines[at].needs_shards {
                 return;
             }
             self.lines[at].stored = false;
@@ -423,7 +426,14 @@ impl Segments {
                 footer_crc: Crc32c(0),
                 holes: missing,
             };
-            return Some(SegmentRecord { sealed, live: one.live, holes, kind: SegmentKind::Index, is_cold: false });
+            return Some(SegmentRecord {
+                sealed,
+                live: one.live,
+                holes,
+                kind: SegmentKind::Index,
+                is_cold: false,
+                needs_shards: true,
+            });
         }
         let line = &self.lines[self.position(number).ok()?];
         let sealed = SealedSegment {
@@ -433,7 +443,8 @@ impl Segments {
             footer_crc: line.footer_crc,
             holes: missing,
         };
-        Some(SegmentRecord { sealed, live: line.live, holes, kind: SegmentKind::Data, is_cold: line.is_cold })
+        let Line { live, is_cold, needs_shards, .. } = *line;
+        Some(SegmentRecord { sealed, live, holes, kind: SegmentKind::Data, is_cold, needs_shards })
     }
 
     pub(super) fn missing(&self) -> &Missing {
@@ -489,6 +500,10 @@ impl Segments {
             while built.next_if(|(line, _)| line.number < number).is_some() {}
             if let Some((line, row)) = built.next_if(|(line, _)| line.number == number) {
                 (self.lines[at].live, self.lines[at].held) = (line.live, line.held);
+                if line.is_cold {
+                    self.lines[at].needs_shards = false;
+                    self.missing.remove(number);
+                }
                 // Holes may have changed while the checkpoint was built.
                 self.lines[at].stored = self.row(&self.lines[at]) == *row;
             }

@@ -106,7 +106,8 @@ impl Writer {
         // What is sealed from here on may be told in part, and says nothing.
         let listed = self.shared.index.segments();
         // Those of other volumes are for their owners. Cold ones are in the bucket.
-        let own = listed.into_iter().filter(|record| record.sealed.name.volume == self.shared.id && !record.is_cold);
+        let own =
+            listed.into_iter().filter(|record| record.sealed.name.volume == self.shared.id && record.needs_shards);
         self.reconcile.held = own.map(|record| (record.sealed.name.number, 0)).collect();
         self.reconcile.asked.clear();
         self.ask_for_names();
@@ -223,7 +224,7 @@ impl Writer {
         let mut silent = BTreeSet::new();
         for (number, bits) in held {
             // One that has become cold meanwhile misses nothing.
-            let record = self.shared.index.segment(number).filter(|record| !record.is_cold);
+            let record = self.shared.index.segment(number).filter(|record| record.needs_shards);
             let Some(record) = record else { continue };
             let positions = (0..64).zip(self.shared.store.positions(record.sealed.name.pg));
             complete &= positions.clone().all(|(index, device)| device.is_some() || bits >> index & 1 == 1);

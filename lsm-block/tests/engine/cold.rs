@@ -7,7 +7,7 @@ use lsm_block::{AckPolicy, Health, Tuning, Volume};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{BLOCK_BYTES, Scheme};
+use xsan_types::{BLOCK_BYTES, Scheme, ShardIndex};
 
 const AFTER: Duration = Duration::from_secs(3600);
 const BLOCKS: u64 = SIZE / BLOCK_BYTES;
@@ -17,8 +17,8 @@ fn tuning() -> Tuning {
     Tuning { segment_bytes: 256 << 10, ..Rig::tuning() }
 }
 
-/// A full volume, nearly all of it in the bucket, and what it holds.
-async fn cold_volume(env: &Env) -> (Rig, Arc<Volume>, Vec<u8>) {
+/// A full volume whose pool has a bucket.
+async fn full_volume(env: &Env) -> (Rig, Arc<Volume>) {
     let rig = Rig::new(env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
     rig.store.set_cooling(Cooling::After(AFTER));
     let volume = rig.open_tuned(tuning()).await;
@@ -26,6 +26,12 @@ async fn cold_volume(env: &Env) -> (Rig, Arc<Volume>, Vec<u8>) {
         let bytes = vec![block as u8 | 1; BLOCK_BYTES as usize];
         volume.write(block * BLOCK_BYTES, Buf::copied(&bytes), false).await.expect("a write");
     }
+    (rig, volume)
+}
+
+/// A full volume, nearly all of it in the bucket, and what it holds.
+async fn cold_volume(env: &Env) -> (Rig, Arc<Volume>, Vec<u8>) {
+    let (rig, volume) = full_volume(env).await;
     let image = rig.read_all(&volume).await;
     assert!(rig.store.objects().is_empty(), "nothing is old yet");
     // From the first look on, which may take as long.
@@ -46,6 +52,37 @@ fn a_volume_of_which_nine_tenths_are_in_a_bucket_gives_every_byte_back() {
         assert!(rig.read_all(&volume).await == image);
         let whole = volume.status();
         assert_eq!((whole.segments_with_holes, whole.segments_lost), (0, 0), "nothing is missing");
+    });
+}
+
+/// Found by simulated clusters (seed 0x16000300f): the next owner knows only what a checkpoint says.
+#[test]
+fn a_segment_in_the_bucket_is_repaired_until_a_checkpoint_calls_it_cold() {
+    in_jumping_time(async |env| {
+        let (rig, volume) = full_volume(&env).await;
+        rig.store.set_bucket_away(true);
+        env.sleep(AFTER * 3).await;
+        rig.registers.set_down(true);
+        rig.store.set_bucket_away(false);
+        env.sleep(AFTER).await;
+        let stored = rig.store.objects();
+        assert!(!stored.is_empty());
+
+        rig.store.lose_position(ShardIndex(0));
+        env.sleep(Duration::from_secs(60)).await;
+        let filled = rig.store.filled();
+        assert!(stored.iter().all(|name| filled.contains(name)), "of {stored:?} only {filled:?}");
+
+        // With too little left nothing is filled, and the volume says so.
+        [1, 2, 3].into_iter().for_each(|index| rig.store.lose_position(ShardIndex(index)));
+        env.sleep(Duration::from_secs(60)).await;
+        let with_holes = volume.status().segments_with_holes;
+        assert!(with_holes >= stored.len(), "{with_holes} of {}", stored.len());
+        [1, 2, 3].into_iter().for_each(|index| rig.store.find_position(ShardIndex(index)));
+        rig.registers.set_down(false);
+        env.sleep(Duration::from_secs(60)).await;
+        assert_eq!(volume.status().segments_with_holes, 0);
+        assert!((rig.store.used() as u64) < SIZE / 10, "{} bytes are still on devices", rig.store.used());
     });
 }
 
