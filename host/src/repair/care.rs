@@ -7,6 +7,7 @@ use crate::keeper::{Keeper, Reports};
 use crate::moves;
 use crate::repair::absence;
 use crate::repair::condition::{Finding, Known};
+use crate::repair::what_if::survives_at_most;
 use crate::report::space;
 use crate::serving::volumes::{Attached, VolumeManager};
 use lsm_block::SegmentStore;
@@ -50,12 +51,20 @@ pub struct Turns {
     epoch: Epoch,
 }
 
-/// A volume that needs somebody.
+/// What is known of a volume that needs somebody.
+#[derive(Clone, Copy, Default)]
+pub struct Need {
+    seen: Seen,
+    /// How many more losses it survives.
+    survives: usize,
+}
+
+/// A volume that waits.
 #[derive(Clone, Copy)]
 struct Turn {
     due: Moment,
     pause: Duration,
-    seen: Seen,
+    need: Need,
     /// The generation that it has after its last turn, at most.
     left_at: Option<Generation>,
 }
@@ -75,32 +84,33 @@ impl Seen {
 
 impl Turns {
     /// These volumes need somebody now, under this map, and no others.
-    pub fn learn(&mut self, now: Moment, epoch: Epoch, needy: &BTreeMap<VolumeId, Seen>) {
+    pub fn learn(&mut self, now: Moment, epoch: Epoch, needy: &BTreeMap<VolumeId, Need>) {
         self.waiting.retain(|id, _| needy.contains_key(id) || self.running.contains(id));
         // Whoever has come back may be what was missing.
         let is_changed = std::mem::replace(&mut self.epoch, epoch) != epoch;
         let soon = now.after(IDLE_FOR);
-        for (id, &seen) in needy {
-            let first = Turn { due: soon, pause: AGAIN_AFTER, seen, left_at: None };
+        for (id, &need) in needy {
+            let first = Turn { due: soon, pause: AGAIN_AFTER, need, left_at: None };
             let turn = self.waiting.entry(*id).or_insert(first);
             // Somebody else has had it since: what it needs now is not what was tried in vain.
-            if turn.left_at.is_some_and(|left_at| seen.generation > left_at) && !self.running.contains(id) {
+            if turn.left_at.is_some_and(|left_at| need.seen.generation > left_at) && !self.running.contains(id) {
                 *turn = first;
             }
-            turn.seen = seen;
+            turn.need = need;
             if is_changed {
                 turn.due = turn.due.min(soon);
             }
         }
     }
 
-    /// The volume that is to be looked after next, if one may be now.
+    /// The volume that is to be looked after next, if one may be now: least redundancy first.
     pub fn next(&mut self, now: Moment) -> Option<(VolumeId, Seen)> {
         let due = self.waiting.iter_mut().filter(|(id, turn)| turn.due <= now && !self.running.contains(id));
-        let (&id, turn) = due.min_by_key(|(_, turn)| turn.due).filter(|_| self.running.len() < AT_ONCE)?;
+        let first = due.min_by_key(|(_, turn)| (turn.need.survives, turn.due));
+        let (&id, turn) = first.filter(|_| self.running.len() < AT_ONCE)?;
         self.running.insert(id);
-        turn.left_at = Some(turn.seen.generation.next());
-        Some((id, turn.seen))
+        turn.left_at = Some(turn.need.seen.generation.next());
+        Some((id, turn.need.seen))
     }
 
     /// A volume was looked after: if it still needs somebody, others come first, and the longer the less it `got_on`.
@@ -248,7 +258,8 @@ async fn look(keeper: &dyn Keeper, turns: &Mutex<Turns>, watch: &mut Watch, sile
     let wants_one = |volume: &Volume| !known.is_served(volume) && has_work(volume);
     let needs_one = |volume: &Volume| known.needs_owner(volume) || wants_one(volume);
     let needy = volumes().filter(|volume| needs_one(volume) && !may_have_one(volume));
-    let needy = needy.map(|volume| (volume.id, Seen::of(&view, volume))).collect();
+    let need = |volume| Need { seen: Seen::of(&view, volume), survives: survives_at_most(&view, &known, volume) };
+    let needy = needy.map(|volume| (volume.id, need(volume))).collect();
     lock(turns).learn(now, view.epoch, &needy);
     let any_away = keeper.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
     any_away || volumes().any(|volume| volume.register().set.is_some())
@@ -347,7 +358,7 @@ mod tests {
     #[test]
     fn many_volumes_have_their_turn_a_few_at_a_time() {
         let mut turns = Turns::default();
-        let mut needy: BTreeMap<VolumeId, Seen> = (1..=30).map(|id| (VolumeId(id), Seen::default())).collect();
+        let mut needy: BTreeMap<VolumeId, Need> = (1..=30).map(|id| (VolumeId(id), Need::default())).collect();
         turns.learn(at(0), Epoch(1), &needy);
         assert_eq!(turns.next(at(1)), None, "guests that start again come first");
         let mut running = Vec::new();
@@ -365,8 +376,18 @@ mod tests {
     }
 
     #[test]
+    fn volumes_with_the_least_redundancy_have_their_turn_first() {
+        let need = |id, survives| (VolumeId(id), Need { survives, ..Need::default() });
+        let mut turns = Turns::default();
+        turns.learn(at(0), Epoch(1), &BTreeMap::from([need(1, 2), need(2, 1)]));
+        turns.learn(at(1), Epoch(1), &BTreeMap::from([need(1, 2), need(2, 1), need(3, 0)]));
+        let order: Vec<_> = std::iter::from_fn(|| turns.next(at(6))).map(|(id, _)| id.0).collect();
+        assert_eq!(order, [3, 2, 1]);
+    }
+
+    #[test]
     fn a_volume_that_cannot_be_mended_is_tried_ever_more_rarely_and_at_once_when_a_host_returns() {
-        let (mut turns, needy) = (Turns::default(), BTreeMap::from([(VolumeId(1), Seen::default())]));
+        let (mut turns, needy) = (Turns::default(), BTreeMap::from([(VolumeId(1), Need::default())]));
         let mut due = Vec::new();
         for second in 0..600 {
             turns.learn(at(second), Epoch(1), &needy);
@@ -383,7 +404,7 @@ mod tests {
     #[test]
     fn a_turn_that_fails_is_noticed_though_nothing_else_happens() {
         let mut turns = Turns::default();
-        turns.learn(at(0), Epoch(1), &BTreeMap::from([(VolumeId(1), Seen::default())]));
+        turns.learn(at(0), Epoch(1), &BTreeMap::from([(VolumeId(1), Need::default())]));
         let (id, _) = turns.next(at(5)).expect("its turn");
         assert_eq!(turns.next_look(at(5)), Some(LOOK_EVERY));
         turns.ended(at(6), id, true);
@@ -394,8 +415,8 @@ mod tests {
     /// The pause grows for one need that cannot be met, not for new ones.
     #[test]
     fn a_volume_that_somebody_else_has_had_meanwhile_is_not_kept_waiting() {
-        let needy =
-            |generation| BTreeMap::from([(VolumeId(1), Seen { server: None, generation: Generation(generation) })]);
+        let seen = |generation| Seen { server: None, generation: Generation(generation) };
+        let needy = |generation| BTreeMap::from([(VolumeId(1), Need { seen: seen(generation), survives: 0 })]);
         let mut turns = Turns::default();
         turns.learn(at(0), Epoch(1), &needy(3));
         let (id, _) = turns.next(at(5)).expect("its turn");
