@@ -1,6 +1,6 @@
-//! Right shards out of damaged ones, when fewer than k are whole and the damage lies in different blocks.
+//! Right shards out of damaged ones, when fewer than k are whole and the damage lies in different places.
 //!
-//! The same block of any k shards says what that block of all others is. Where the shards disagree, those that most agree on
+//! The same range of any k shards says what that range of all others is. Where the shards disagree, those that most agree on
 //! are believed. If that leaves a choice, every one is tried. A shard is used only if it then has its hash (R6).
 
 use crate::degraded::{SETS_MAX, first_set, next_set};
@@ -12,6 +12,9 @@ use tokio::sync::Semaphore;
 use xsan_erasure::Codec;
 use xsan_types::ShardIndex;
 
+/// Bytes that are compared at once, tried in this order. Blocks leave few choices where sectors are wrong, and small steps where
+/// bits are.
+const STEPS: [usize; 2] = [BLOCK, 64];
 /// Choices that are tried. Each costs the hash of a shard at most.
 const CHOICES_MAX: usize = 1024;
 /// Failures that are remembered. Then all are forgotten.
@@ -28,7 +31,7 @@ pub(crate) struct Found {
     pub(crate) unreadable: Vec<Range<usize>>,
 }
 
-/// Blocks next to each other in which the same shards disagree.
+/// Ranges next to each other in which the same shards disagree.
 struct Dispute {
     range: Range<usize>,
     /// Largest sets of shards that agree, as bits over the shards. Each is tried.
@@ -90,17 +93,7 @@ impl Salvages {
 fn salvage(codec: &Codec, k: usize, shards: &[Found], except: &BTreeSet<usize>) -> Option<Vec<(usize, Vec<u8>)>> {
     let whole = bits(shards, |shard| blake3::hash(&shard.bytes) == shard.hash);
     let salvage = Salvage { codec, k, shards, whole };
-    let disputes = salvage.disputes()?;
-    let mut untried = (0..shards.len()).filter(|at| !except.contains(&shards[*at].index));
-    let mut right = Vec::new();
-    while right.len() < k {
-        if right.len() + untried.clone().count() < k {
-            return None;
-        }
-        let at = untried.next()?;
-        right.extend(salvage.mend(at, &disputes).map(|bytes| (at, bytes)));
-    }
-    Some(right)
+    STEPS.into_iter().find_map(|step| salvage.mend_enough(&salvage.disputes(step)?, except))
 }
 
 fn bits(shards: &[Found], is_meant: impl Fn(&Found) -> bool) -> u64 {
@@ -112,11 +105,11 @@ fn has(set: u64, at: usize) -> bool {
 }
 
 impl Salvage<'_> {
-    /// `None`: of some block fewer than k shards can be right, or there are too many choices.
-    fn disputes(&self) -> Option<Vec<Dispute>> {
+    /// `None`: of some range fewer than k shards can be right, or there are too many choices.
+    fn disputes(&self, step: usize) -> Option<Vec<Dispute>> {
         let (mut disputes, mut choices) = (Vec::<Dispute>::new(), 1);
-        for start in (0..self.shards.first()?.bytes.len()).step_by(BLOCK) {
-            let range = start..start + BLOCK;
+        for start in (0..self.shards.first()?.bytes.len()).step_by(step) {
+            let range = start..start + step;
             let sides = self.sides(&range);
             match (sides.first()?.count_ones() as usize == self.shards.len(), disputes.last_mut()) {
                 (true, _) => {}
@@ -130,9 +123,9 @@ impl Salvage<'_> {
         Some(disputes)
     }
 
-    /// The largest sets of shards that agree in a block. A set that leaves out a whole shard is wrong.
-    fn sides(&self, block: &Range<usize>) -> Vec<u64> {
-        let readable = bits(self.shards, |shard| !shard.unreadable.iter().any(|range| range.contains(&block.start)));
+    /// The largest sets of shards that agree in a range. A set that leaves out a whole shard is wrong.
+    fn sides(&self, range: &Range<usize>) -> Vec<u64> {
+        let readable = bits(self.shards, |shard| !shard.unreadable.iter().any(|bad| bad.contains(&range.start)));
         let sets = std::iter::successors(Some(first_set(self.k)), |set| next_set(*set, self.shards.len()));
         let is_possible = |side: &u64| self.whole & readable & !side == 0;
         let mut sides: Vec<u64> = Vec::new();
@@ -142,7 +135,7 @@ impl Salvage<'_> {
             }
             let others = (0..self.shards.len()).filter(|at| has(readable & !set, *at));
             let agrees =
-                |at: &usize| self.compute(set, *at, block).as_deref() == self.shards[*at].bytes.get(block.clone());
+                |at: &usize| self.compute(set, *at, range).as_deref() == self.shards[*at].bytes.get(range.clone());
             let side = others.filter(agrees).fold(set, |side, at| side | 1 << at);
             // Two sides share fewer than k shards, so no other one can be as large.
             if is_possible(&side) && 2 * side.count_ones() as usize >= readable.count_ones() as usize + self.k {
@@ -165,6 +158,20 @@ impl Salvage<'_> {
         let mut bytes = vec![0; range.len()];
         self.codec.reconstruct(&sources, &mut [(index(&self.shards[at]), &mut bytes)]).ok()?;
         Some(bytes)
+    }
+
+    /// k shards that are not of the positions `except`, mended.
+    fn mend_enough(&self, disputes: &[Dispute], except: &BTreeSet<usize>) -> Option<Vec<(usize, Vec<u8>)>> {
+        let mut untried = (0..self.shards.len()).filter(|at| !except.contains(&self.shards[*at].index));
+        let mut right = Vec::new();
+        while right.len() < self.k {
+            if right.len() + untried.clone().count() < self.k {
+                return None;
+            }
+            let at = untried.next()?;
+            right.extend(self.mend(at, disputes).map(|bytes| (at, bytes)));
+        }
+        Some(right)
     }
 
     /// A shard's bytes by the first choice of sides that gives them its hash.

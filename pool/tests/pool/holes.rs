@@ -78,19 +78,33 @@ fn shard_id(index: usize) -> ShardId {
     ShardId { segment: segment(1), index: ShardIndex(index as u8) }
 }
 
+/// Flips bits of a sealed segment at these positions and offsets, and asks for each of its shards.
+async fn assert_all_shards_are_computed(scheme: Scheme, flips: impl Iterator<Item = (usize, usize)>) {
+    let cluster = Cluster::new(scheme, 0);
+    cluster.seal(segment(1), &Dice(8).bytes(2_000_000)).await.unwrap();
+    let right: Vec<_> = (0..scheme.width()).map(|index| cluster.shard(segment(1), index).unwrap()).collect();
+    flips.for_each(|(index, offset)| cluster.damage(segment(1), index, offset));
+    for (index, right) in right.iter().enumerate() {
+        let computed = cluster.pool.compute_shard(shard_id(index), right.bytes.len() as u64).await;
+        let (pieces, hash) = computed.unwrap_or_else(|error| panic!("{scheme}, shard {index}: {error}"));
+        let bytes: Vec<u8> = pieces.iter().flat_map(|piece| piece.iter().copied()).collect();
+        assert!(bytes == right.bytes && hash == right.hash, "{scheme}, shard {index}");
+    }
+}
+
+#[tokio::test]
+async fn every_shard_is_computed_though_many_blocks_have_flipped_bits_in_several_shards() {
+    // Two in each block leave too many choices. Three leave no right one.
+    for shards in [2_usize, 3] {
+        let in_block = |block: usize| (0..shards).map(move |nth| ((block + nth) % 6, block * 4096 + nth * 100));
+        assert_all_shards_are_computed(Scheme::rs(4, 2).unwrap(), (0..6).flat_map(in_block)).await;
+    }
+}
+
 #[tokio::test]
 async fn every_shard_is_computed_though_all_are_damaged_in_different_blocks() {
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
-        let cluster = Cluster::new(scheme, 0);
-        cluster.seal(segment(1), &Dice(8).bytes(2_000_000)).await.unwrap();
-        let right: Vec<_> = (0..scheme.width()).map(|index| cluster.shard(segment(1), index).unwrap()).collect();
-        (0..scheme.width()).for_each(|index| cluster.damage(segment(1), index, index * 8192 + 5));
-        for (index, right) in right.iter().enumerate() {
-            let computed = cluster.pool.compute_shard(shard_id(index), right.bytes.len() as u64).await;
-            let (pieces, hash) = computed.unwrap_or_else(|error| panic!("{scheme}, shard {index}: {error}"));
-            let bytes: Vec<u8> = pieces.iter().flat_map(|piece| piece.iter().copied()).collect();
-            assert!(bytes == right.bytes && hash == right.hash, "{scheme}, shard {index}");
-        }
+        assert_all_shards_are_computed(scheme, (0..scheme.width()).map(|index| (index, index * 8192 + 5))).await;
     }
 }
 

@@ -25,13 +25,13 @@ async fn written() -> Hosts {
     hosts
 }
 
-/// Flips a bit wherever a node has one of these blocks.
+/// Flips bits wherever a node has one of these blocks: so many that damaged copies cannot be put together.
 fn damage(hosts: &Hosts, node: usize, blocks: &[usize], random: &mut Random) {
     let path = hosts.dir(node).join("device.img");
     let contents: Vec<Vec<u8>> = blocks.iter().copied().map(content).collect();
     for (at, found) in (0..).step_by(BLOCK).zip(std::fs::read(&path).expect("the device").chunks(BLOCK)) {
         if contents.iter().any(|content| content == found) {
-            Damage::flip(&path, at..at + BLOCK as u64, 1, random);
+            Damage::flip(&path, at..at + BLOCK as u64, 500, random);
         }
     }
 }
