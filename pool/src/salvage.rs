@@ -12,9 +12,8 @@ use tokio::sync::Semaphore;
 use xsan_erasure::Codec;
 use xsan_types::ShardIndex;
 
-/// Bytes that are compared at once, tried in this order. Blocks leave few choices where sectors are wrong, and small steps where
-/// bits are.
-const STEPS: [usize; 2] = [BLOCK, 64];
+/// Bytes that are compared at once, tried in this order. Long ranges suit wrong sectors. Short ones keep flipped bits apart.
+const RANGE_BYTES: [usize; 2] = [BLOCK, 64];
 /// Choices that are tried. Each costs the hash of a shard at most.
 const CHOICES_MAX: usize = 1024;
 /// Failures that are remembered. Then all are forgotten.
@@ -93,7 +92,7 @@ impl Salvages {
 fn salvage(codec: &Codec, k: usize, shards: &[Found], except: &BTreeSet<usize>) -> Option<Vec<(usize, Vec<u8>)>> {
     let whole = bits(shards, |shard| blake3::hash(&shard.bytes) == shard.hash);
     let salvage = Salvage { codec, k, shards, whole };
-    STEPS.into_iter().find_map(|step| salvage.mend_enough(&salvage.disputes(step)?, except))
+    RANGE_BYTES.into_iter().find_map(|bytes| salvage.mend_enough(&salvage.disputes(bytes)?, except))
 }
 
 fn bits(shards: &[Found], is_meant: impl Fn(&Found) -> bool) -> u64 {
@@ -106,10 +105,10 @@ fn has(set: u64, at: usize) -> bool {
 
 impl Salvage<'_> {
     /// `None`: of some range fewer than k shards can be right, or there are too many choices.
-    fn disputes(&self, step: usize) -> Option<Vec<Dispute>> {
+    fn disputes(&self, range_bytes: usize) -> Option<Vec<Dispute>> {
         let (mut disputes, mut choices) = (Vec::<Dispute>::new(), 1);
-        for start in (0..self.shards.first()?.bytes.len()).step_by(step) {
-            let range = start..start + step;
+        for start in (0..self.shards.first()?.bytes.len()).step_by(range_bytes) {
+            let range = start..start + range_bytes;
             let sides = self.sides(&range);
             match (sides.first()?.count_ones() as usize == self.shards.len(), disputes.last_mut()) {
                 (true, _) => {}

@@ -105,7 +105,7 @@ impl Writer {
         self.reconcile.has_met_silence = false;
         // What is sealed from here on may be told in part, and says nothing.
         let listed = self.shared.index.segments();
-        // Those of other volumes are for their owners. Cold ones are in the bucket.
+        // Those of other volumes are for their owners. Those that a checkpoint calls cold are in the bucket.
         let own =
             listed.into_iter().filter(|record| record.sealed.name.volume == self.shared.id && record.needs_shards);
         self.reconcile.held = own.map(|record| (record.sealed.name.number, 0)).collect();
@@ -223,7 +223,7 @@ impl Writer {
         let (mut found, mut complete) = (false, true);
         let mut silent = BTreeSet::new();
         for (number, bits) in held {
-            // One that has become cold meanwhile misses nothing.
+            // A checkpoint may have called it cold meanwhile. Then it misses nothing.
             let record = self.shared.index.segment(number).filter(|record| record.needs_shards);
             let Some(record) = record else { continue };
             let positions = (0..64).zip(self.shared.store.positions(record.sealed.name.pg));
