@@ -7,7 +7,7 @@ use crate::keeper::{Keeper, Reports};
 use crate::moves;
 use crate::repair::absence;
 use crate::repair::condition::{Finding, Known};
-use crate::repair::what_if::survives_at_most;
+use crate::repair::what_if::likely_survives;
 use crate::report::space;
 use crate::serving::volumes::{Attached, VolumeManager};
 use lsm_block::SegmentStore;
@@ -29,6 +29,8 @@ const SILENT_FOR: Duration = Duration::from_secs(60);
 /// Pause before a volume is taken over again that is still not whole; doubles each time.
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(960);
+/// How long a volume lets others go first, for each loss that it survives. Not for ever: those others may never become whole.
+const YIELDS_FOR: Duration = Duration::from_secs(300);
 /// Nodes are not asked more often than this: owners write to the metadata all the time.
 const LOOK_AFTER: Duration = Duration::from_secs(1);
 /// How often they are asked while volumes are served, or need somebody: a server may end and start again before anybody calls it down.
@@ -103,17 +105,17 @@ impl Turns {
         }
     }
 
-    /// The volume that is to be looked after next, if one may be now: least redundancy first.
+    /// The volume that is to be looked after next, if one may be now: least redundancy first, unless others have waited long.
     pub fn next(&mut self, now: Moment) -> Option<(VolumeId, Seen)> {
         let due = self.waiting.iter_mut().filter(|(id, turn)| turn.due <= now && !self.running.contains(id));
-        let first = due.min_by_key(|(_, turn)| (turn.need.survives, turn.due));
+        let first = due.min_by_key(|(_, turn)| turn.due.after(YIELDS_FOR * turn.need.survives as u32));
         let (&id, turn) = first.filter(|_| self.running.len() < AT_ONCE)?;
         self.running.insert(id);
         turn.left_at = Some(turn.need.seen.generation.next());
         Some((id, turn.need.seen))
     }
 
-    /// A volume was looked after: if it still needs somebody, others come first, and the longer the less it `got_on`.
+    /// A volume was looked after: if it still needs somebody it pauses, and the longer the less it `got_on`.
     pub fn ended(&mut self, now: Moment, id: VolumeId, got_on: bool) {
         self.running.remove(&id);
         if let Some(turn) = self.waiting.get_mut(&id) {
@@ -258,7 +260,7 @@ async fn look(keeper: &dyn Keeper, turns: &Mutex<Turns>, watch: &mut Watch, sile
     let wants_one = |volume: &Volume| !known.is_served(volume) && has_work(volume);
     let needs_one = |volume: &Volume| known.needs_owner(volume) || wants_one(volume);
     let needy = volumes().filter(|volume| needs_one(volume) && !may_have_one(volume));
-    let need = |volume| Need { seen: Seen::of(&view, volume), survives: survives_at_most(&view, &known, volume) };
+    let need = |volume| Need { seen: Seen::of(&view, volume), survives: likely_survives(&view, &known, volume) };
     let needy = needy.map(|volume| (volume.id, need(volume))).collect();
     lock(turns).learn(now, view.epoch, &needy);
     let any_away = keeper.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
@@ -383,6 +385,18 @@ mod tests {
         turns.learn(at(1), Epoch(1), &BTreeMap::from([need(1, 2), need(2, 1), need(3, 0)]));
         let order: Vec<_> = std::iter::from_fn(|| turns.next(at(6))).map(|(id, _)| id.0).collect();
         assert_eq!(order, [3, 2, 1]);
+    }
+
+    #[test]
+    fn many_volumes_that_cannot_be_mended_keep_no_other_from_its_turn() {
+        let need = |id| (VolumeId(id), Need { survives: if id == 0 { 2 } else { 0 }, ..Need::default() });
+        let (mut turns, needy) = (Turns::default(), (0..=200).map(need).collect());
+        let has_its_turn = |second| {
+            turns.running.clone().into_iter().for_each(|id| turns.ended(at(second), id, false));
+            turns.learn(at(second), Epoch(1), &needy);
+            std::iter::from_fn(|| turns.next(at(second))).any(|(id, _)| id == VolumeId(0))
+        };
+        assert!((0..3600).step_by(PATIENCE.as_secs() as usize).any(has_its_turn));
     }
 
     #[test]

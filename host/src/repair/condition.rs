@@ -264,6 +264,12 @@ impl<'a> Known<'a> {
         self.damaged.get(&volume.id).cloned().unwrap_or_default()
     }
 
+    /// Devices that lacked parts of a volume by the newest finding, however old that is.
+    #[must_use]
+    pub fn last_lacked(&self, volume: &Volume) -> BTreeSet<DeviceId> {
+        self.newest(volume).map(|newest| newest.lacks.clone()).unwrap_or_default()
+    }
+
     /// Whether a device takes what is missing on it.
     #[must_use]
     pub fn is_present(&self, device: DeviceId) -> bool {
@@ -416,7 +422,7 @@ impl<'a> Known<'a> {
 mod tests {
     use super::*;
     use crate::admin::api::EngineStatus;
-    use crate::repair::what_if::{outlook, parts_missing};
+    use crate::repair::what_if::{likely_survives, outlook, parts_missing};
     use raft_meta::{Command, NodeState, Outcome, SnapshotCommand};
     use xsan_types::{
         ChangeToken, CheckpointRef, ClusterId, Crc32c, Incarnation, JournalSet, NodeId, PgId, RegisterChange, Scheme,
@@ -527,6 +533,20 @@ mod tests {
         assert_eq!(missing(&state), (0, 0));
         state.apply(&Command::PlanMove { pool, holes_allowed: false }).expect("planned");
         assert_eq!(missing(&state), (1, 1), "new segments have parts there");
+    }
+
+    #[test]
+    fn a_volume_that_is_to_be_checked_anew_is_ranked_by_what_it_lacked_and_by_who_is_away() {
+        let (state, id) = cluster();
+        let volume = &state.volumes[&id];
+        let survives = |lacks: &[u128], present: &[u128]| {
+            let report = word(&state, id, lacks);
+            let mut known = Known::new(&state, [&report]);
+            known.present.extend(present.iter().copied().map(DeviceId));
+            known.since(volume.pool, Epoch(state.epoch.0 + 1));
+            likely_survives(&state, &known, volume)
+        };
+        assert_eq!([survives(&[], &[1, 2, 3]), survives(&[2], &[1, 2, 3]), survives(&[], &[1, 2])], [1, 0, 0]);
     }
 
     #[test]

@@ -42,15 +42,13 @@ pub fn parts_missing(view: &MetaState, known: &Known<'_>, pool: &Pool, lost: &BT
     (most_in(old, old, &surely).max(most_in(new, new, &surely)), most_in(old, new, &(&gone | &lacking)))
 }
 
-/// How many more losses a volume survives at most, by what devices are known to lack of it.
+/// How many more losses an idle volume is likely to survive. It orders work, and is told to nobody: an outdated finding counts, too.
 #[must_use]
-pub fn survives_at_most(view: &MetaState, known: &Known<'_>, volume: &Volume) -> usize {
+pub fn likely_survives(view: &MetaState, known: &Known<'_>, volume: &Volume) -> usize {
     let Some(pool) = view.pools.get(&volume.pool) else { return 0 };
-    let missing = match known.condition(volume) {
-        Condition::Lacks(devices) => most_in(&pool.table, pool.places(), &devices),
-        _ => 0,
-    };
-    pool.scheme.tolerates().saturating_sub(missing)
+    let away = view.devices.keys().copied().filter(|device| !known.is_present(*device));
+    let without = away.chain(known.last_lacked(volume)).collect();
+    pool.scheme.tolerates().saturating_sub(most_in(&pool.table, pool.places(), &without))
 }
 
 fn is_there(node: &NodeFacts) -> bool {
