@@ -611,8 +611,10 @@ async fn maintenance(client: &Client, name: String, time: Option<u32>, output: O
         output::done(output, &done, &format!("node {name} is in no maintenance any more"));
         return Ok(());
     }
-    let outlook: Outlook = client.call(Method::POST, "/v1/what-if", &WhatIf { lose: vec![name.clone()] }).await?;
-    if outlook.survives == Some(true) {
+    let mut outlook: Outlook = client.call(Method::POST, "/v1/what-if", &WhatIf { lose: vec![name.clone()] }).await?;
+    let guests = moves::guests_left(&fetch(client).await?, &name);
+    outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
+    if outlook.survives == Some(true) && guests.is_none() {
         output::done(output, &outlook, &format!("node {name} may be stopped; what it holds is not rebuilt meanwhile"));
         return Ok(());
     }

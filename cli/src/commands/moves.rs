@@ -49,18 +49,21 @@ pub(super) async fn drain(
 
 /// What may be done with a node that holds no data any more.
 fn emptied(status: &ClusterStatus, name: &str) -> String {
-    // Those with an address are moved by the cluster.
+    match guests_left(status, name) {
+        None => "is empty and may be unplugged".to_owned(),
+        Some(guests) => format!("holds no data any more, but {guests}"),
+    }
+}
+
+/// What to do about the guests that would wait without a node. The cluster moves only volumes with an address.
+pub(super) fn guests_left(status: &ClusterStatus, name: &str) -> Option<String> {
     let is_used =
         |volume: &&VolumeInfo| volume.clients > 0 && volume.address.is_none() && volume.node.as_deref() == Some(name);
-    let used = status.volumes.iter().filter(is_used);
-    let used: Vec<&str> = used.map(|volume| volume.name.as_str()).collect();
-    match used[..] {
-        [] => "is empty and may be unplugged".to_owned(),
-        [first, ..] => format!(
-            "holds no data any more, but still serves {} to guests: move these to another host before it is unplugged (there: `xsan volume attach {first}`)",
-            used.join(", ")
-        ),
-    }
+    let used: Vec<&str> = status.volumes.iter().filter(is_used).map(|volume| volume.name.as_str()).collect();
+    let (first, all) = (used.first()?, used.join(", "));
+    Some(format!(
+        "still serves {all} to guests: move these to another host first (there: `xsan volume attach {first}`)"
+    ))
 }
 
 pub(super) async fn device(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {

@@ -322,7 +322,7 @@ impl Found {
             let text = format!("node {name} is in maintenance: what it holds is not rebuilt for {time} after it goes");
             let advice = match serves(node) {
                 true => format!(
-                    "stop it if `xsan what-if --lose {name}` allows that; if it stays: `xsan node maintenance {name} --end`"
+                    "stop it once `xsan node maintenance {name} --for {seconds}s` allows that; if it stays: `xsan node maintenance {name} --end`"
                 ),
                 false => format!("start it again; to have its data rebuilt now: `xsan node maintenance {name} --end`"),
             };

@@ -195,6 +195,26 @@ fn nobody_is_told_to_stop_a_host_that_the_cluster_cannot_do_without() {
     assert_eq!((told.code, &told.json()["survives"]), (3, &false.into()), "{}", told.stdout);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_is_told_to_stop_a_host_whose_guests_would_wait() {
+    let hosts = Hosts::started(3);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
+    let _guest = hosts.connect(2, "vm1").await.expect("n2 serves");
+    let begin = || hosts.run(1, &["node", "maintenance", "n2", "--for", "5m"]);
+    eventually(60, "only its guests keep it", || match begin() {
+        told if told.json()["survives"] == true => {
+            assert!(told.code == 3 && told.stdout.contains("n2 still serves vm1 to guests"), "{told:?}");
+            Ok(())
+        }
+        told => Err(told.stdout + &told.stderr),
+    });
+    hosts.ok(3, &["volume", "attach", "vm1"]);
+    eventually(60, "it may be stopped", || match begin() {
+        told if told.code == 0 => Ok(()),
+        told => Err(told.stdout + &told.stderr),
+    });
+}
+
 #[test]
 fn a_host_in_maintenance_counts_as_away_when_the_next_one_is_to_go() {
     let hosts = Hosts::started(3);
