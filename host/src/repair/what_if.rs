@@ -42,7 +42,8 @@ pub fn parts_missing(view: &MetaState, known: &Known<'_>, pool: &Pool, lost: &BT
     (most_in(old, old, &surely).max(most_in(new, new, &surely)), most_in(old, new, &(&gone | &lacking)))
 }
 
-/// How many more losses an idle volume is likely to survive. It orders work, and is told to nobody: an outdated finding counts, too.
+/// How many more losses an idle volume is likely to survive.
+/// This only orders work, so an outdated finding counts, too.
 #[must_use]
 pub fn likely_survives(view: &MetaState, known: &Known<'_>, volume: &Volume) -> usize {
     let Some(pool) = view.pools.get(&volume.pool) else { return 0 };
