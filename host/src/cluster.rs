@@ -125,6 +125,7 @@ pub async fn create_pool(
             Command::AllowBands,
             Command::RememberPositions,
             Command::TurnBack { pool },
+            Command::Safeguard(raft_meta::SafeguardCommand::Enable),
         ] {
             let _ = cluster.propose(command).await;
         }

@@ -84,6 +84,7 @@ impl MetaState {
                 let writer = Writer { generation: *generation, version: *version, token: *token, digest };
                 self.change_register(*volume, writer, &RegisterChange::Unpin(vec![segment.number]))
             }
+            Command::Safeguard(command) => self.apply_safeguard(command),
             Command::Snapshot(command) => self.apply_snapshot(command),
             Command::Trash(command) => self.apply_trash(command),
             Command::ServiceAddress(command) => self.apply_address(command),
@@ -367,6 +368,7 @@ impl MetaState {
             self.quotas.remove(&id);
             self.policies.of_volumes.remove(&id);
             self.leaving.remove(&id);
+            self.safeguards.suspects.remove(&id);
         }
         Ok(Outcome::Register(register))
     }

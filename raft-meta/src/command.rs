@@ -3,14 +3,15 @@
 use crate::absence::Job;
 use crate::addresses::AddressCommand;
 use crate::format::{
-    ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SHARED_SINCE,
-    SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
+    ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE,
+    SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
 use crate::limits::OnFull;
 use crate::name::Name;
 use crate::policies::PolicyCommand;
+use crate::safeguards::SafeguardCommand;
 use crate::snapshots::SnapshotCommand;
 use crate::state::{AckPolicy, NodeState};
 use crate::tiers::Tier;
@@ -325,6 +326,8 @@ pub enum Command {
         /// Devices that have room. Those that have positions of the pool are left out.
         to: BTreeSet<DeviceId>,
     },
+    /// Suspect volumes, and the other safeguards of version 18.
+    Safeguard(SafeguardCommand),
 }
 
 impl Command {
@@ -350,6 +353,7 @@ impl Command {
             Self::AllowBands => BANDS_SINCE,
             Self::RememberPositions => RETURNS_SINCE,
             Self::TurnBack { .. } | Self::Divert { .. } => TURN_BACK_SINCE,
+            Self::Safeguard(_) => SAFEGUARDS_SINCE,
             _ => SNAPSHOT_VERSION_UNTOLD,
         }
     }

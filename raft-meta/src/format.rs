@@ -11,6 +11,7 @@ use crate::homes::Leaving;
 use crate::hosts::Hosts;
 use crate::moves::SharedTable;
 use crate::policies::Policies;
+use crate::safeguards::Safeguards;
 use crate::single::{LOG_FILE, SNAPSHOT_FILE};
 use crate::snapshots::{PinId, PinRecord, Schedule};
 use crate::state::MetaState;
@@ -25,7 +26,7 @@ pub const COMMAND_VERSION: u16 = 1;
 /// Newest version of the log file.
 pub const LOG_VERSION: u16 = 1;
 /// Newest version of a snapshot. [`MetaState::version`] says which one a state is written in.
-pub const SNAPSHOT_VERSION: u16 = 17;
+pub const SNAPSHOT_VERSION: u16 = 18;
 /// What hosts know that do not say what they know (RFC 0011): nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
@@ -54,6 +55,8 @@ pub const BANDS_SINCE: u16 = 15;
 pub const RETURNS_SINCE: u16 = 16;
 /// The version that brought moves that turn back, or are diverted.
 pub const TURN_BACK_SINCE: u16 = 17;
+/// The version that brought [`Safeguards`].
+pub const SAFEGUARDS_SINCE: u16 = 18;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;
@@ -326,6 +329,10 @@ pub fn encode_snapshot(state: &MetaState, last_index: u64) -> Vec<u8> {
 /// Appends the state, in the version that it says.
 pub(crate) fn put_state(bytes: Vec<u8>, state: &MetaState) -> Vec<u8> {
     let mut bytes = postcard::to_extend(state, bytes).expect("every state can be encoded");
+    if state.version() < SAFEGUARDS_SINCE {
+        let safeguards = postcard::to_allocvec(&state.safeguards).expect("every state can be encoded");
+        bytes.truncate(bytes.len() - safeguards.len());
+    }
     // What a version does not have is empty in such a state, and an empty collection or a 0 is one byte.
     let missing = match state.version() {
         ..SHARED_SINCE => 20,
@@ -350,7 +357,7 @@ pub(crate) fn put_state(bytes: Vec<u8>, state: &MetaState) -> Vec<u8> {
 /// devices, version 4 before shared volumes, version 5 before limits, version 6 before absences, version 7 before moves
 /// that are redirected, version 8 before snapshots, version 9 before the trash and buckets,
 /// version 10 before policies, version 11 before volumes that change their pool, version 12 before reservations,
-/// versions 13 to 15 before former positions: nothing was known of any.
+/// versions 13 to 15 before former positions, versions 16 and 17 before safeguards: nothing was known of any.
 pub(crate) fn decode_state(payload: &[u8], version: u16) -> Option<MetaState> {
     let mut whole = std::borrow::Cow::Borrowed(payload);
     if version < 2 {
@@ -399,6 +406,9 @@ pub(crate) fn decode_state(payload: &[u8], version: u16) -> Option<MetaState> {
     }
     if version < RETURNS_SINCE {
         whole = postcard::to_extend(&BTreeMap::<PoolId, FormerPositions>::new(), whole.into_owned()).ok()?.into();
+    }
+    if version < SAFEGUARDS_SINCE {
+        whole = postcard::to_extend(&Safeguards::default(), whole.into_owned()).ok()?.into();
     }
     let (mut state, rest): (MetaState, &[u8]) = postcard::take_from_bytes(&whole).ok()?;
     state.version = version.max(SNAPSHOT_VERSION_UNTOLD);

@@ -302,6 +302,9 @@ impl MetaState {
         }
         let id = self.new_volume(|id| Volume { id, name: name.clone(), pool, ack, register })?;
         self.origins.insert(id, origins);
+        if let Some(reason) = self.suspicion(parent) {
+            self.mark_suspect(id, &format!("it was cloned from a suspect volume: {reason}"));
+        }
         Ok(Outcome::Volume(id))
     }
 }

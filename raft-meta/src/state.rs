@@ -9,6 +9,7 @@ use crate::moves::SharedTable;
 use crate::name::Name;
 use crate::policies::Policies;
 use crate::register::VolumeRegister;
+use crate::safeguards::Safeguards;
 use crate::snapshots::{PinId, PinRecord, Schedule};
 use crate::tiers::Tier;
 use crate::trash::Trashed;
@@ -260,6 +261,8 @@ pub struct MetaState {
     pub reservable_iops: u64,
     /// What devices held when they were set aside. One that returns stays listed, without positions, while its share moves back.
     pub(crate) former_positions: BTreeMap<PoolId, FormerPositions>,
+    /// What version 18 adds.
+    pub safeguards: Safeguards,
     /// See [`Self::version`]. A snapshot says it in its header.
     #[serde(skip)]
     pub(crate) version: u16,
@@ -304,6 +307,7 @@ impl MetaState {
             leaving: BTreeMap::new(),
             reservable_iops: 0,
             former_positions: BTreeMap::new(),
+            safeguards: Safeguards::default(),
             version: SNAPSHOT_VERSION_UNTOLD,
         }
     }

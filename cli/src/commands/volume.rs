@@ -68,6 +68,12 @@ Without `set -o pipefail` a pipe ends well although `xz` has failed. How many by
         #[arg(value_parser = name)]
         name: String,
     },
+    /// Remove the suspect mark from a volume, after its data has been checked or restored.
+    ClearSuspect {
+        /// Its name.
+        #[arg(value_parser = name)]
+        name: String,
+    },
     /// Tell which bytes of a volume a loss has hit: too few hosts still have their part of them. The rest is served.
     Lost {
         /// Its name.
@@ -283,6 +289,10 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
                 Output::Json => output::json(&volume),
                 Output::Text => output::volume(&volume),
             }
+        }
+        VolumeCommand::ClearSuspect { name } => {
+            let done: Done = client.call(Method::DELETE, &format!("/v1/volumes/{name}/suspect"), &Done {}).await?;
+            output::done(output, &done, &format!("volume {name} is not marked as suspect"));
         }
         VolumeCommand::Lost { name, read: false } => lost::tell(client, &name, output).await?,
         VolumeCommand::Lost { name, read: true } => lost::read(client, &name, output).await?,

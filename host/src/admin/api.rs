@@ -384,6 +384,9 @@ pub struct VolumeInfo {
     /// `damaged` (a scrub could not mend a part) or `lost`.
     #[serde(default)]
     pub redundancy: String,
+    /// Why it may lack flushed writes although reads succeed; `None`: it is not suspect.
+    #[serde(default)]
+    pub suspect: Option<String>,
     /// Nodes that lack parts of it.
     #[serde(default)]
     pub lacks: Vec<String>,

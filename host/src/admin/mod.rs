@@ -11,5 +11,6 @@ pub mod problems;
 pub mod server;
 pub mod snapshots;
 pub mod status;
+mod suspects;
 pub mod tiers;
 pub mod trash;

@@ -115,6 +115,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.stalled_pools(seen);
     found.waiting_volumes(seen);
     found.silent_metadata(seen);
+    found.0.extend(super::suspects::problems(seen.volumes));
     found.lost(seen.volumes);
     found.0
 }

@@ -159,6 +159,7 @@ fn router(admin: Admin) -> Router {
         .route("/v1/nodes/{name}/stop", post(stop_node))
         .route("/v1/nodes/{name}/start", post(start_node))
         .merge(super::snapshots::routes())
+        .merge(super::suspects::routes())
         .merge(trash::routes())
         .merge(super::tiers::routes())
         .merge(super::policies::routes())
@@ -386,7 +387,9 @@ async fn set_quota(
 
 async fn lost_data(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<LostData> {
     let LostParts { ranges, unsure } = admin.cluster.lost(name.clone()).await?;
-    let doubts = super::status::doubts(&admin.cluster.facts().await, &name);
+    let facts = admin.cluster.facts().await;
+    let mut doubts = super::status::doubts(&facts, &name);
+    doubts.extend(super::suspects::doubt(&facts.view, &name));
     let ranges = ranges.into_iter().map(LostRange::from);
     Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts }))
 }

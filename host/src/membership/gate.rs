@@ -3,8 +3,8 @@
 
 use crate::error::ClusterError;
 use crate::host::Host;
-use raft_meta::format::{BANDS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, TURN_BACK_SINCE};
-use raft_meta::{Command, MetaState, NodeState};
+use raft_meta::format::{BANDS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, TURN_BACK_SINCE};
+use raft_meta::{Command, MetaState, NodeState, SafeguardCommand};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ pub async fn open_early(host: Arc<Host>) {
         open(&host, BANDS_SINCE, |_| Some(Command::AllowBands)),
         open(&host, RETURNS_SINCE, |_| Some(Command::RememberPositions)),
         open(&host, TURN_BACK_SINCE, turn_back),
+        open(&host, SAFEGUARDS_SINCE, |_| Some(Command::Safeguard(SafeguardCommand::Enable))),
     );
 }
 

@@ -480,9 +480,9 @@ fn what_a_newer_release_wrote_is_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(decode_raft_log(&bytes), Err(FormatError::Version { file: "raft.log", found: 2, newest: 1 })));
     let mut bytes = encode_raft_snapshot(&machine());
-    bytes[8] = 18;
+    bytes[8] = 19;
     let error = decode_raft_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 18, newest: 17 }));
+    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 19, newest: 18 }));
     let mut bytes = encode(&messages()[0]);
     bytes[0] = 9;
     assert_eq!(decode(&bytes), Err(MessageError::Version { found: 9 }));

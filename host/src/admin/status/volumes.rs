@@ -167,6 +167,7 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) ->
                 let snapshots: Vec<_> = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
                 late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)
             }),
+            suspect: view.suspicion(volume.id).map(str::to_owned),
             quota_bytes: view.quota(volume.id),
             policy: view.policy_of(volume.id).map(|(name, _)| name.to_string()),
             ack: volume.ack.to_string(),

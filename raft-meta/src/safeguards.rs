@@ -1,0 +1,64 @@
+//! What metadata version 18 adds: the state and the commands that keep a loss from being silent.
+
+use crate::command::Outcome;
+use crate::error::MetaError;
+use crate::hosts::TEXT_BYTES_MAX;
+use crate::state::MetaState;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use xsan_types::VolumeId;
+
+/// The state. Stored in snapshots: see docs/format/meta.md before changing a field.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Safeguards {
+    /// Volumes that may lack flushed writes, each with the reason.
+    pub(crate) suspects: BTreeMap<VolumeId, String>,
+}
+
+/// The commands. Stored in the log: new variants go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SafeguardCommand {
+    /// Records that every host knows version 18. It changes nothing but the version.
+    Enable,
+    /// Marks a volume as suspect. An earlier reason is kept.
+    MarkSuspect {
+        /// The volume.
+        volume: VolumeId,
+        /// What happened, for the operator. It is cut to 255 bytes.
+        reason: String,
+    },
+    /// Removes the mark: the operator has checked or restored the volume.
+    ClearSuspect {
+        /// The volume.
+        volume: VolumeId,
+    },
+}
+
+impl MetaState {
+    /// Why a volume may lack flushed writes; `None` if it is not suspect.
+    #[must_use]
+    pub fn suspicion(&self, volume: VolumeId) -> Option<&str> {
+        self.safeguards.suspects.get(&volume).map(String::as_str)
+    }
+
+    pub(crate) fn apply_safeguard(&mut self, command: &SafeguardCommand) -> Result<Outcome, MetaError> {
+        match command {
+            SafeguardCommand::Enable => {}
+            SafeguardCommand::MarkSuspect { volume, reason } => {
+                self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
+                self.mark_suspect(*volume, reason);
+            }
+            SafeguardCommand::ClearSuspect { volume } => {
+                self.open_volume(*volume)?;
+                self.safeguards.suspects.remove(volume);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// A long reason is cut, not refused: the mark matters more than its text.
+    pub(crate) fn mark_suspect(&mut self, volume: VolumeId, reason: &str) {
+        let end = (0..=TEXT_BYTES_MAX.min(reason.len())).rfind(|end| reason.is_char_boundary(*end)).unwrap_or(0);
+        self.safeguards.suspects.entry(volume).or_insert_with(|| reason[..end].to_owned());
+    }
+}
