@@ -1,6 +1,7 @@
 //! One host's daemon: a replica of the metadata, the storage node, the pools, the volumes it serves, and its place among the
 //! other hosts (RFC 0005). Layout of the directory: see [`crate::join`].
 
+use crate::connectivity::probe::{self, ProbeService};
 use crate::error::ClusterError;
 use crate::events::News;
 use crate::join::identity::Identity;
@@ -50,7 +51,7 @@ const CATCH_UP_FOR: Duration = Duration::from_secs(1);
 /// Hosts look after volumes that nobody serves since the release that brought this version of the metadata.
 const CARE_SINCE: u16 = 5;
 /// A busy disk may take seconds for a flush. Guests' requests fail after a minute.
-const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
+pub(crate) const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
 /// Most hosts that are called down do not answer, and every status waits this long for them.
 const DOWN_ANSWERS_WITHIN: Duration = Duration::from_millis(250);
 /// How long requests of other nodes may take to end at shutdown.
@@ -215,6 +216,7 @@ impl Host {
             ),
             self.env.spawn("findings", findings::keep(Arc::clone(self))),
             self.env.spawn("heartbeat", membership::beat(Arc::clone(self))),
+            self.env.spawn("link probes", probe::run(Arc::clone(self))),
             self.env.spawn("detector", detection::lead(Arc::clone(self) as _, Options::default(), heard)),
             self.env.spawn("replicas", membership::bring_in(Arc::clone(self))),
             self.env.spawn("gate", gate::open_early(Arc::clone(self))),
@@ -389,6 +391,8 @@ impl Host {
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
         report.tiers = self.pools.tiers_told();
+        report.links = self.link_report();
+        report.slow_disks = self.probes.lock().unwrap_or_else(PoisonError::into_inner).slow(&self.node);
         report.away = self.memory.away(self.env.now());
         report.kept_out = self.gateway.get().map_or_else(Vec::new, |gateway| kept_out(gateway, &self.volumes));
         report.addresses = self.addresses.reports();
@@ -662,6 +666,7 @@ fn services(
     Services::new()
         .with_node(storage)
         .with(ServiceId::META, Arc::new(MetaService(Arc::clone(links))))
+        .with(ServiceId::PROBE, Arc::new(ProbeService(Weak::clone(host))))
         .with(ServiceId::MEMBERSHIP, Arc::new(MembershipService(Weak::clone(host))))
         .with_join(Arc::new(crate::join::JoinDesk(Weak::clone(host))))
         .with_admission(Arc::new(admission))

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`join`] | how a host becomes a node, and who it is then |
 //! | [`membership`] | who is up, how others are reached, what they are asked |
+//! | [`connectivity`] | which hosts can exchange full-size messages |
 //! | [`storage`] | the devices of this host, and what room pools have |
 //! | [`serving`] | volumes that this process serves, and where clients find them |
 //! | [`keeper`] | what the process does that leads the metadata |
@@ -27,6 +28,7 @@ pub mod admin;
 #[cfg(feature = "canary")]
 pub mod canary;
 pub mod cluster;
+pub mod connectivity;
 pub mod dev;
 pub mod error;
 pub mod events;

@@ -13,6 +13,11 @@ pub trait Peers: Send + Sync + 'static {
     /// The node was started anew: a new handle makes owners look at their sets and holes.
     fn renew(&self, node: NodeId);
 
+    /// Whether the link to a node is known to carry no data. Its devices are then offline for this process.
+    fn is_cut_off(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// A node as a helper. `None`: it is in this process.
     fn helper_at(&self, _node: NodeId) -> Option<Arc<dyn Helper>> {
         None

@@ -148,6 +148,12 @@ pub struct NodeReport {
     /// For how many seconds devices are away, if it leads.
     #[serde(default)]
     pub away: BTreeMap<DeviceId, u64>,
+    /// Its links to other hosts.
+    #[serde(default)]
+    pub links: crate::connectivity::LinkReport,
+    /// Its disks that answer too slowly.
+    #[serde(default)]
+    pub slow_disks: Vec<crate::storage::probe::SlowDisk>,
 }
 
 /// Cleaning leaves garbage of this part of the live data.

@@ -259,6 +259,12 @@ impl Node {
         self.all().into_iter().filter_map(|device| device.unanswered.oldest()).min()
     }
 
+    /// The same of one of its devices.
+    #[must_use]
+    pub fn oldest_unanswered_of(&self, device: DeviceId) -> Option<xsan_env::Moment> {
+        self.device(device).ok()?.unanswered.oldest()
+    }
+
     /// Stops taking calls and flushes everything.
     pub async fn close(&self) {
         for device in self.all() {

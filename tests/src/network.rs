@@ -98,6 +98,27 @@ impl Network {
         lost.expect("a neighbour that is nobody");
     }
 
+    /// All hosts and switch ports use jumbo frames. Connections that exist keep their smaller packets.
+    ///
+    /// # Panics
+    /// The system refuses.
+    pub fn use_jumbo_frames(&self) {
+        for host in 1..=self.hosts {
+            // One segment to a packet, so that the switch sees the sizes that a wire would carry.
+            let set = ip(&["-n", &self.space(host), "link", "set", "eth0", "mtu", "9000", "gso_max_segs", "1"]);
+            set.expect("jumbo frames");
+            self.set_port_mtu(host, 9000);
+        }
+    }
+
+    /// The switch port of a host silently drops larger packets.
+    ///
+    /// # Panics
+    /// The system refuses.
+    pub fn set_port_mtu(&self, host: usize, mtu: u32) {
+        ip(&["-n", &self.switch(), "link", "set", &format!("p{host}"), "mtu", &mtu.to_string()]).expect("an MTU");
+    }
+
     /// Nothing passes between two groups any more.
     pub fn split(&self, one: &[usize], other: &[usize]) {
         for &a in one {

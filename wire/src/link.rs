@@ -124,6 +124,13 @@ impl Link {
         self.0.state().link.clone()
     }
 
+    pub(crate) fn end_backoff(&self) {
+        let mut state = self.0.state();
+        if matches!(state.link, LinkState::Down { .. }) {
+            state.link = LinkState::Idle;
+        }
+    }
+
     /// Whether calls that came after the first release would be sent in vain.
     pub(crate) fn is_older(&self) -> bool {
         self.0.state().is_older

@@ -10,6 +10,7 @@ use crate::transport::Connect;
 use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use xsan_env::runtime::BoxFuture;
@@ -21,6 +22,7 @@ pub struct Peer {
     pub(crate) endpoint: Endpoint,
     node: NodeId,
     links: [Link; 3],
+    is_isolated: AtomicBool,
 }
 
 impl fmt::Debug for Peer {
@@ -34,7 +36,7 @@ impl Peer {
     #[must_use]
     pub fn new(endpoint: &Endpoint, node: NodeId, connect: &Arc<dyn Connect>) -> Arc<Self> {
         let links = Class::ALL.map(|class| Link::new(endpoint, node, class, connect));
-        Arc::new(Self { endpoint: endpoint.clone(), node, links })
+        Arc::new(Self { endpoint: endpoint.clone(), node, links, is_isolated: AtomicBool::new(false) })
     }
 
     /// Which node it is.
@@ -56,6 +58,22 @@ impl Peer {
     #[must_use]
     pub fn state(&self, class: Class) -> LinkState {
         self.link(class).state()
+    }
+
+    /// While a peer is isolated, calls of its storage fail at once, as if it were dead. Services are still reached.
+    pub fn set_isolated(&self, is_isolated: bool) {
+        self.is_isolated.store(is_isolated, Ordering::Relaxed);
+    }
+
+    /// See [`Peer::set_isolated`].
+    #[must_use]
+    pub fn is_isolated(&self) -> bool {
+        self.is_isolated.load(Ordering::Relaxed)
+    }
+
+    /// The peer is known to run: the next call connects at once, however many attempts have failed.
+    pub fn end_backoff(&self) {
+        self.links.iter().for_each(Link::end_backoff);
     }
 
     /// Asks a service. Sent at once, in the order of the calls of that class; the future only waits. The outcome is

@@ -47,6 +47,9 @@ impl RemoteNode {
         mut request: NodeRequest,
         pick: impl FnOnce(NodeAnswer) -> Option<T> + Send + 'static,
     ) -> NodeResult<T> {
+        if self.peer.is_isolated() {
+            return Box::pin(ready(Err(NodeError::Unavailable)));
+        }
         let class = self.class.unwrap_or_else(|| class_of(&request));
         let link = self.peer.link(class);
         let mut older = request.older();

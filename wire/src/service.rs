@@ -22,6 +22,8 @@ impl ServiceId {
     pub const META: Self = Self(2);
     /// Heartbeats, joining, reports on peers.
     pub const MEMBERSHIP: Self = Self(3);
+    /// Probes that show whether a link carries full-size messages.
+    pub const PROBE: Self = Self(4);
 }
 
 /// The other end of a connection, as the handshake established it.

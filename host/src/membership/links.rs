@@ -1,11 +1,12 @@
 //! How this node reaches the others: addresses, which replica of the metadata runs where, and one peer for each.
 
+use crate::connectivity::Monitor;
 use crate::peers::Peers;
 use crate::repair::orders::RemoteHelper;
 use raft_meta::{RaftGroup, RaftTransport, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Stream};
@@ -45,6 +46,8 @@ pub struct Links {
     endpoint: Endpoint,
     network: Arc<dyn Network>,
     book: RwLock<Book>,
+    /// Locked before `book`, never after it.
+    monitor: Mutex<Monitor>,
     group: OnceLock<RaftGroup>,
     me: Weak<Links>,
 }
@@ -63,7 +66,7 @@ impl Links {
     #[must_use]
     pub fn new(endpoint: Endpoint, network: Arc<dyn Network>) -> Arc<Self> {
         let (book, group) = (RwLock::default(), OnceLock::new());
-        Arc::new_cyclic(|me| Self { endpoint, network, book, group, me: Weak::clone(me) })
+        Arc::new_cyclic(|me| Self { endpoint, network, book, monitor: Mutex::default(), group, me: Weak::clone(me) })
     }
 
     fn book(&self) -> RwLockReadGuard<'_, Book> {
@@ -72,6 +75,18 @@ impl Links {
 
     fn book_mut(&self) -> RwLockWriteGuard<'_, Book> {
         self.book.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What the probes of the links have found.
+    pub(crate) fn monitor(&self) -> MutexGuard<'_, Monitor> {
+        self.monitor.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the link to a node loses large messages. Neither heartbeats nor metadata use it then: they would keep
+    /// that node up, or in the lead, although it moves no data.
+    #[must_use]
+    pub fn is_isolated(&self, node: NodeId) -> bool {
+        self.book().peers.get(&node).is_some_and(|peer| peer.is_isolated())
     }
 
     /// Messages of other replicas go to `group`.
@@ -156,7 +171,7 @@ impl Links {
         self.book().peers.values().any(|peer| refuses(peer))
     }
 
-    /// Nodes whose connections fail at `now`. One that nobody has tried for a while says nothing: it may be back.
+    /// Nodes whose link is broken, or whose connections fail at `now`. An older failure says nothing: it may be back.
     #[must_use]
     pub fn unreachable(&self, now: Moment) -> Vec<NodeId> {
         let fails = |peer: &Peer| {
@@ -165,7 +180,14 @@ impl Links {
                 _ => false,
             })
         };
-        self.book().peers.iter().filter(|(_, peer)| fails(peer)).map(|(&node, _)| node).collect()
+        let monitor = self.monitor();
+        let is_broken = |node: NodeId| monitor.fault(node).is_some();
+        self.book()
+            .peers
+            .iter()
+            .filter(|(node, peer)| is_broken(**node) || fails(peer))
+            .map(|(&node, _)| node)
+            .collect()
     }
 }
 
@@ -188,6 +210,10 @@ impl Peers for Neighbours {
         if node != self.own {
             self.links.renew(node);
         }
+    }
+
+    fn is_cut_off(&self, node: NodeId) -> bool {
+        self.links.monitor().fault(node).is_some()
     }
 
     fn helper_at(&self, node: NodeId) -> Option<Arc<dyn Helper>> {
@@ -218,7 +244,7 @@ impl RaftTransport for MetaTransport {
     fn send(&self, to: ReplicaId, message: Vec<u8>) {
         let links = &self.0;
         let Some(node) = links.book().replicas.get(&to).copied() else { return };
-        let Some(group) = links.group.get() else { return };
+        let Some(group) = links.group.get().filter(|_| !links.is_isolated(node)) else { return };
         let body = [&group.replica().0.to_le_bytes()[..], &message].concat();
         // Lost, as messages may be: it is said again.
         let _ = links.peer(node).send(Class::Control, ServiceId::META, RAFT_MESSAGE, &body);
@@ -242,7 +268,7 @@ impl Service for MetaService {
     fn message(&self, from: &PeerInfo, operation: u16, body: &[u8]) {
         let Some((replica, message)) = body.split_first_chunk::<8>() else { return };
         let (replica, links) = (ReplicaId(u64::from_le_bytes(*replica)), &self.0);
-        if operation != RAFT_MESSAGE {
+        if operation != RAFT_MESSAGE || links.is_isolated(from.node) {
             return;
         }
         // A replica that is known to run elsewhere is not spoken for; an unknown one may be the first to write to us.

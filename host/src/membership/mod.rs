@@ -235,6 +235,7 @@ impl Service for MembershipService {
     fn message(&self, from: &PeerInfo, operation: u16, body: &[u8]) {
         let Some(host) = self.0.upgrade() else { return };
         match operation {
+            HEARTBEAT if host.links().is_isolated(from.node) => {}
             HEARTBEAT => {
                 if let Ok(beat) = decode(body) {
                     host.beats.push(from.node, from.instance, host.env().now(), beat);
@@ -384,7 +385,7 @@ impl Host {
     pub fn send_beat(&self, leaving: bool) {
         let status = self.group().status().borrow().clone();
         let leader = status.leader.and_then(|leader| status.members.get(&leader)).map(|member| member.node);
-        let Some(leader) = leader else { return };
+        let Some(leader) = leader.filter(|leader| !self.links().is_isolated(*leader)) else { return };
         let mut unreachable = self.links().unreachable(self.env().now());
         // The beat itself disproves it, if it arrives.
         unreachable.retain(|node| *node != leader);

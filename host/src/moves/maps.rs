@@ -37,7 +37,7 @@ impl Maps {
             let seen = DeviceView {
                 node: self.peers.storage_of(node.id),
                 domain: Arc::from(domain(node, device.id, pool.failure_domain)),
-                up: answers(node.state) && !absent.contains(&device.id),
+                up: answers(node.state) && !absent.contains(&device.id) && !self.peers.is_cut_off(node.id),
                 leaving: device.state == DeviceState::Out,
                 free: status.map_or(0, DeviceStatus::free),
                 is_full: status.is_some_and(|status| !status.has_room()),

@@ -173,6 +173,11 @@ impl Probes {
         std::mem::take(&mut self.0).into_values().for_each(|(_, task)| task.abort());
     }
 
+    /// The disks that answer too slowly.
+    pub(crate) fn slow(&self, node: &Node) -> Vec<probe::SlowDisk> {
+        self.0.iter().filter_map(|(device, (probe, _))| probe.slowness(node, *device)).collect()
+    }
+
     /// Age of the oldest request that is out.
     pub(crate) fn silent_for(&self) -> Duration {
         self.0.values().map(|(probe, _)| probe.silent_for()).max().unwrap_or_default()

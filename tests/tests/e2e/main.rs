@@ -27,6 +27,7 @@ mod hosts;
 mod idle;
 mod images;
 mod linear;
+mod links;
 mod living;
 mod lost;
 mod marks;

@@ -41,7 +41,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
         .filter_map(|kept_out| Some((view.volume(kept_out.volume)?.name.as_str(), kept_out)))
         .collect();
     let tiers = super::tiers::infos(&facts);
-    let problems = problems::all(&Seen {
+    let mut problems = problems::all(&Seen {
         nodes: &nodes,
         pools: &pools,
         filling: &filling,
@@ -54,6 +54,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
         metadata_answers: facts.metadata_answers,
         now_millis: cluster.env().wall_millis(),
     });
+    crate::connectivity::problems::add_to(&mut problems, &facts);
     let has = |severity: &str| problems.iter().any(|problem| problem.severity == severity);
     let health = match (has("error"), has("warning"), problems.is_empty()) {
         (true, ..) => "stalled",

@@ -1,0 +1,203 @@
+//! Decides which links to probe, and which are broken. Pure: results of probes and the time come in.
+//!
+//! A verdict needs evidence, and elapsed time alone is none: a process that was stalled must not blame its links.
+
+use super::{FaultReport, LinkFault, LinkReport};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use xsan_env::Moment;
+use xsan_types::NodeId;
+
+/// One link is probed this often without cause, whatever the size of the cluster.
+const ROUTINE_EVERY: Duration = Duration::from_secs(1);
+/// Large messages are lost when this many pings were answered during probes that failed. One probe sends at most 12
+/// before its connection counts as lost, so a single stalled connection is no verdict.
+const PINGS_MIN: u32 = 16;
+/// A peer is unreachable when it has answered nothing for this long, in at least [`SILENT_PROBES_MIN`] probes.
+const SILENT_FOR: Duration = Duration::from_secs(4);
+const SILENT_PROBES_MIN: u32 = 3;
+/// How long a sign of life counts. Less than [`SILENT_FOR`], so that a dead peer is not both unreachable and running.
+const RUNNING_FOR: Duration = Duration::from_secs(3);
+
+/// The result of one probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Probed {
+    /// The large message was answered.
+    Passed,
+    /// It waited behind other requests on a connection that works.
+    Busy,
+    /// Its connection was lost, or could not be made.
+    Failed {
+        /// Small messages that were answered meanwhile.
+        pings: u32,
+    },
+}
+
+/// The probes that have failed since the last one that passed.
+#[derive(Clone, Copy, Debug, Default)]
+struct Failures {
+    pings: u32,
+    /// When the probes without any answer began, and how many there were.
+    silent: Option<(Moment, u32)>,
+    verdict: Option<(LinkFault, Moment)>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Link {
+    /// When the last probe began; `None`: the next one is due now.
+    probed_at: Option<Moment>,
+    is_probing: bool,
+    heard_at: Option<Moment>,
+    /// The process of the peer that last sent a probe.
+    instance: Option<u64>,
+    failures: Option<Failures>,
+}
+
+/// The links of one host.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    links: BTreeMap<NodeId, Link>,
+    routine_at: Moment,
+}
+
+impl Monitor {
+    /// The peers to probe now: new ones, those whose connections or probes fail, and one more in turn.
+    /// Each gets one probe at a time. Links to nodes that are not among `peers` are forgotten.
+    pub(super) fn due(&mut self, peers: &[NodeId], failing: &[NodeId], now: Moment) -> Vec<NodeId> {
+        self.links = peers.iter().map(|peer| (*peer, self.links.get(peer).copied().unwrap_or_default())).collect();
+        let mut routine = None;
+        if now >= self.routine_at {
+            self.routine_at = now.after(ROUTINE_EVERY);
+            let healthy = self.links.iter().filter(|(_, link)| !link.is_probing && link.failures.is_none());
+            routine = healthy.min_by_key(|(_, link)| link.probed_at).map(|(peer, _)| *peer);
+        }
+        let mut due = Vec::new();
+        for (&peer, link) in self.links.iter_mut().filter(|(_, link)| !link.is_probing) {
+            if link.probed_at.is_none() || link.failures.is_some() || failing.contains(&peer) || routine == Some(peer) {
+                (link.probed_at, link.is_probing) = (Some(now), true);
+                due.push(peer);
+            }
+        }
+        due
+    }
+
+    /// A probe has ended.
+    pub(super) fn record(&mut self, peer: NodeId, probed: Probed, now: Moment) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.is_probing = false;
+        let pings = match probed {
+            Probed::Busy => return,
+            Probed::Passed => return (link.heard_at, link.failures) = (Some(now), None),
+            Probed::Failed { pings } => pings,
+        };
+        let failures = link.failures.get_or_insert_default();
+        let fault = if pings > 0 {
+            link.heard_at = Some(now);
+            (failures.pings, failures.silent) = (failures.pings.saturating_add(pings), None);
+            (failures.pings >= PINGS_MIN).then_some(LinkFault::LargeMessagesLost)
+        } else {
+            let (since, probes) = failures.silent.get_or_insert((link.probed_at.unwrap_or(now), 0));
+            *probes = probes.saturating_add(1);
+            (*probes >= SILENT_PROBES_MIN && now.since(*since) >= SILENT_FOR).then_some(LinkFault::Unreachable)
+        };
+        let Some(fault) = fault.filter(|fault| failures.verdict.is_none_or(|(known, _)| known != *fault)) else {
+            return;
+        };
+        failures.verdict = Some((fault, now));
+        match fault {
+            LinkFault::Unreachable => failures.pings = 0,
+            // The cause may be this host's own port, and then all its links are affected.
+            LinkFault::LargeMessagesLost => self.links.values_mut().for_each(|link| link.probed_at = None),
+        }
+    }
+
+    /// A probe of the process `instance` of a peer has arrived. Answers whether this host's probes of that peer fail.
+    pub(super) fn heard(&mut self, peer: NodeId, instance: u64, now: Moment) -> bool {
+        let was_unreachable = self.fault(peer) == Some(LinkFault::Unreachable);
+        let Some(link) = self.links.get_mut(&peer) else { return false };
+        let fails = link.failures.is_some();
+        link.heard_at = Some(now);
+        if link.instance.replace(instance) != Some(instance) && was_unreachable {
+            // It was not running, which says nothing about the link.
+            link.failures = Some(Failures::default());
+        }
+        fails
+    }
+
+    /// What is wrong with the link to a peer.
+    pub(crate) fn fault(&self, peer: NodeId) -> Option<LinkFault> {
+        Some(self.links.get(&peer)?.failures?.verdict?.0)
+    }
+
+    /// The state of all links.
+    pub(crate) fn report(&self, now: Moment) -> LinkReport {
+        let faults = self.links.iter().filter_map(|(&peer, link)| {
+            let (fault, since) = link.failures?.verdict?;
+            Some((peer, FaultReport { fault, seconds: now.since(since).as_secs() }))
+        });
+        let running = self.links.iter().filter(|(_, link)| link.heard_at.is_some_and(|at| now.since(at) < RUNNING_FOR));
+        LinkReport { faults: faults.collect(), running: running.map(|(&peer, _)| peer).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: NodeId = NodeId(2);
+
+    fn at(seconds: u64) -> Moment {
+        Moment::default().after(Duration::from_secs(seconds))
+    }
+
+    /// Probes of one peer, each with the second at which it ends.
+    fn after(probes: &[(u64, Probed)]) -> Monitor {
+        let (mut monitor, mut now) = (Monitor::default(), at(0));
+        for &(end, probed) in probes {
+            assert_eq!(monitor.due(&[PEER], &[PEER], now), [PEER]);
+            now = at(end);
+            monitor.record(PEER, probed, now);
+        }
+        monitor
+    }
+
+    #[test]
+    fn a_healthy_host_sends_one_probe_a_second_and_reaches_every_peer_in_turn() {
+        let (mut monitor, peers) = (Monitor::default(), (2..=100).map(NodeId).collect::<Vec<_>>());
+        let mut probed = Vec::new();
+        for second in 0..100 {
+            let due = monitor.due(&peers, &[], at(second));
+            assert_eq!(due.len(), if second == 0 { peers.len() } else { 1 });
+            due.iter().for_each(|peer| monitor.record(*peer, Probed::Passed, at(second)));
+            probed.extend(due);
+        }
+        assert_eq!(probed[peers.len()..], peers);
+    }
+
+    #[test]
+    fn stalls_and_busy_connections_break_no_link() {
+        let (stalled, frozen) = (Probed::Failed { pings: 12 }, Probed::Failed { pings: 0 });
+        assert_eq!(after(&[(3, stalled), (13, Probed::Busy), (23, Probed::Busy)]).fault(PEER), None);
+        assert_eq!(after(&[(3, stalled), (4, Probed::Passed), (7, stalled)]).fault(PEER), None);
+        assert_eq!(after(&[(60, frozen), (120, frozen)]).fault(PEER), None);
+    }
+
+    #[test]
+    fn a_link_that_loses_large_messages_is_broken_until_one_passes() {
+        let failed = Probed::Failed { pings: 12 };
+        let mut monitor = after(&[(3, failed), (6, failed)]);
+        monitor.heard(PEER, 1, at(6));
+        assert_eq!(monitor.fault(PEER), Some(LinkFault::LargeMessagesLost));
+        assert_eq!(after(&[(3, failed), (6, failed), (7, Probed::Passed)]).fault(PEER), None);
+    }
+
+    #[test]
+    fn a_restarted_peer_is_not_unreachable() {
+        let silent = Probed::Failed { pings: 0 };
+        let mut monitor = after(&[(1, silent), (2, silent), (4, silent)]);
+        assert_eq!(monitor.fault(PEER), Some(LinkFault::Unreachable));
+        assert!(monitor.report(at(4)).running.is_empty());
+        assert!(monitor.heard(PEER, 1, at(5)));
+        assert_eq!(monitor.fault(PEER), None);
+    }
+}

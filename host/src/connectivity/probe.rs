@@ -1,0 +1,134 @@
+//! Sends and answers the probes of links.
+
+use super::monitor::{Monitor, Probed};
+use super::{LinkFault, LinkReport};
+use crate::host::Host;
+use futures::stream::{FuturesUnordered, StreamExt};
+use raft_meta::{Consensus, NodeState};
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use xsan_env::runtime::BoxFuture;
+use xsan_types::NodeId;
+use xsan_wire::{CallError, Class, PeerInfo, Service, ServiceError, ServiceId};
+
+/// The only operation of [`ServiceId::PROBE`]: the answer is the request.
+const ECHO: u16 = 1;
+/// More than two jumbo frames, so that at least one packet has the full size.
+static LARGE: [u8; 20 << 10] = [0; 20 << 10];
+/// How often probes are started.
+const TICK: Duration = Duration::from_millis(500);
+/// Longer than a bulk connection may be silent: a probe that takes this long is waiting on a live connection.
+const PROBE_FOR: Duration = Duration::from_secs(10);
+const PING_EVERY: Duration = Duration::from_millis(250);
+const PING_FOR: Duration = Duration::from_secs(1);
+
+/// Answers the probes of other hosts.
+pub(crate) struct ProbeService(pub Weak<Host>);
+
+impl Service for ProbeService {
+    fn request(
+        &self,
+        from: &PeerInfo,
+        operation: u16,
+        body: &[u8],
+        _deadline: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, ServiceError>> {
+        if let Some(host) = self.0.upgrade()
+            && host.update_link(from.node, |monitor| monitor.heard(from.node, from.instance, host.env().now()))
+        {
+            host.links().peer(from.node).end_backoff();
+        }
+        let answer = if operation == ECHO { Ok(body.to_vec()) } else { Err(ServiceError::NotOffered) };
+        Box::pin(std::future::ready(answer))
+    }
+
+    fn message(&self, _from: &PeerInfo, _operation: u16, _body: &[u8]) {}
+}
+
+/// Probes this host's links until it is aborted.
+pub(crate) async fn run(host: Arc<Host>) {
+    // At most one for each peer.
+    let mut probes = FuturesUnordered::new();
+    loop {
+        let (view, now) = (host.view(), host.env().now());
+        let peers = view.nodes.values().filter(|node| node.state != NodeState::Removed && node.id != host.node_id());
+        let peers: Vec<NodeId> = peers.map(|node| node.id).collect();
+        if peers.is_empty() {
+            // A single host has nothing to probe until another one joins.
+            let mut applied = host.group().subscribe();
+            if host.view().nodes.len() == view.nodes.len() && applied.changed().await.is_err() {
+                return;
+            }
+        }
+        drop(view);
+        let failing = host.links().unreachable(now);
+        let due = host.links().monitor().due(&peers, &failing, now);
+        probes.extend(due.into_iter().map(|peer| probe(&host, peer)));
+        let record = async {
+            while let Some((peer, probed)) = probes.next().await {
+                host.update_link(peer, |monitor| monitor.record(peer, probed, host.env().now()));
+            }
+            std::future::pending::<()>().await;
+        };
+        host.env().timeout(TICK, record).await;
+    }
+}
+
+/// Sends a large message on the connection that carries shards. While it is unanswered, pings on the connection that
+/// carries heartbeats show whether the peer is responsive.
+async fn probe(host: &Host, node: NodeId) -> (NodeId, Probed) {
+    let (env, peer) = (host.env(), host.links().peer(node));
+    let echo =
+        |class: Class, body: &[u8], patience: Duration| peer.request(class, ServiceId::PROBE, ECHO, body, patience);
+    // An older release refuses the probe, but only after it has received all of it.
+    let is_answer = |answer: &Result<Vec<u8>, CallError>| matches!(answer, Ok(_) | Err(CallError::NotOffered));
+    let (began, mut pings) = (env.now(), 0);
+    let mut large = pin!(echo(Class::Bulk, &LARGE, PROBE_FOR));
+    loop {
+        let answer = env.timeout(PING_EVERY, large.as_mut()).await;
+        match &answer {
+            Some(answer) if is_answer(answer) => return (node, Probed::Passed),
+            Some(Err(CallError::Full)) => return (node, Probed::Busy),
+            Some(_) if env.now().since(began) >= PROBE_FOR => return (node, Probed::Busy),
+            _ => pings += u32::from(is_answer(&echo(Class::Control, &[], PING_FOR).await)),
+        }
+        if answer.is_some() {
+            return (node, Probed::Failed { pings });
+        }
+    }
+}
+
+impl Host {
+    /// The state of this host's links.
+    #[must_use]
+    pub fn link_report(&self) -> LinkReport {
+        self.links().monitor().report(self.env().now())
+    }
+
+    /// Updates what is known of the link to `peer`, and acts on a changed verdict.
+    fn update_link<T>(&self, peer: NodeId, update: impl FnOnce(&mut Monitor) -> T) -> T {
+        let mut monitor = self.links().monitor();
+        let before = monitor.fault(peer);
+        let updated = update(&mut monitor);
+        let fault = monitor.fault(peer);
+        if fault == before {
+            return updated;
+        }
+        // Under the lock, so that the flag follows the newest verdict.
+        self.links().peer(peer).set_isolated(fault == Some(LinkFault::LargeMessagesLost));
+        drop(monitor);
+        match fault {
+            Some(LinkFault::LargeMessagesLost) => {
+                tracing::warn!(node = %peer, "the link to a node loses large messages and is not used; check the MTU");
+            }
+            Some(LinkFault::Unreachable) => tracing::info!(node = %peer, "a node is unreachable"),
+            None => tracing::info!(node = %peer, "a node is reachable again"),
+        }
+        if let Err(error) = self.pools().follow(&self.view()) {
+            tracing::error!(%error, "a pool cannot be served");
+        }
+        self.pools().look();
+        updated
+    }
+}
