@@ -32,17 +32,18 @@ pub struct Road {
     pub world: Env,
     /// How long bytes take.
     pub weather: Arc<Weather>,
-    /// Nothing comes through now; what was sent arrives later.
-    pub is_closed: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// Whether a piece of so many bytes is lost now. It arrives later, and nothing overtakes it.
+    pub is_closed: Arc<dyn Fn(usize) -> bool + Send + Sync>,
 }
 
-/// Until a closed road is looked at again.
-const CLOSED_FOR: Duration = Duration::from_millis(10);
+/// Until a lost piece is sent again; doubled each time, as TCP does.
+const RESEND_MIN: Duration = Duration::from_millis(10);
+const RESEND_MAX: Duration = Duration::from_millis(640);
 
 /// Two ends of a TCP connection through the network of `world`.
 #[must_use]
 pub fn tcp(world: &Env, weather: &Arc<Weather>, dice: &mut Dice) -> (Stream, Stream) {
-    through(&Road { world: world.clone(), weather: Arc::clone(weather), is_closed: Arc::new(|| false) }, dice)
+    through(&Road { world: world.clone(), weather: Arc::clone(weather), is_closed: Arc::new(|_| false) }, dice)
 }
 
 /// The same, over a road that may be closed for a while.
@@ -71,8 +72,10 @@ impl Departure {
         let mut last = Moment::default();
         let Road { world, weather, is_closed } = &self.road;
         while let Ok(length @ 1..) = from.read(&mut piece).await {
-            while is_closed() {
-                world.sleep(CLOSED_FOR).await;
+            let mut resend_after = RESEND_MIN;
+            while is_closed(length) {
+                world.sleep(resend_after).await;
+                resend_after = (resend_after * 2).min(RESEND_MAX);
             }
             let most = weather.delay_us.load(Ordering::Relaxed).max(1);
             let delay = Duration::from_micros(self.dice.skewed(most));

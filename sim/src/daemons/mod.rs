@@ -8,6 +8,7 @@ mod fleet;
 mod guest;
 mod healing;
 mod idle;
+mod links;
 mod machine;
 mod network;
 mod story;

@@ -1,4 +1,4 @@
-//! The network between hosts: who listens where, and who is cut off.
+//! The network between hosts: who listens where, who is cut off, and which links are broken.
 
 use crate::executor::Dice;
 use crate::link::Weather;
@@ -14,6 +14,20 @@ use xsan_host::membership::links::Network;
 /// Connections that wait to be accepted.
 const BACKLOG: usize = 64;
 
+/// The largest piece that passes a link with too small an MTU.
+const SMALL_BYTES: usize = 1400;
+
+/// What is wrong with the link from one host to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Breakage {
+    /// Nothing passes.
+    Blocked,
+    /// A firewall blocks the connections that the first host makes; those of the second one work.
+    OneWay,
+    /// Only small packets pass.
+    SmallMtu,
+}
+
 /// The cables between all hosts.
 pub(super) struct Cables {
     world: Env,
@@ -21,6 +35,7 @@ pub(super) struct Cables {
     dice: Mutex<Dice>,
     listeners: Mutex<BTreeMap<String, mpsc::Sender<Stream>>>,
     cut_off: Mutex<BTreeSet<String>>,
+    broken: Mutex<Vec<(String, String, Breakage)>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -35,6 +50,7 @@ impl Cables {
             dice: Mutex::new(dice),
             listeners: Mutex::default(),
             cut_off: Mutex::default(),
+            broken: Mutex::default(),
         })
     }
 
@@ -50,13 +66,28 @@ impl Cables {
         lock(&self.cut_off).insert(address.to_owned());
     }
 
-    pub(super) fn mend(&self) {
-        lock(&self.cut_off).clear();
+    /// One link is broken until [`Cables::mend`].
+    pub(super) fn break_link(&self, one: &str, other: &str, breakage: Breakage) {
+        lock(&self.broken).push((one.to_owned(), other.to_owned(), breakage));
     }
 
-    fn is_cut(&self, one: &str, other: &str) -> bool {
+    pub(super) fn mend(&self) {
+        lock(&self.cut_off).clear();
+        lock(&self.broken).clear();
+    }
+
+    /// Whether a piece is lost on a connection that `from` has made.
+    fn loses(&self, from: &str, to: &str, bytes: usize) -> bool {
+        let is_lost = |(one, other, breakage): &(String, String, Breakage)| {
+            let (is_forward, is_back) = (one == from && other == to, one == to && other == from);
+            match breakage {
+                Breakage::Blocked => is_forward || is_back,
+                Breakage::OneWay => is_forward,
+                Breakage::SmallMtu => (is_forward || is_back) && bytes > SMALL_BYTES,
+            }
+        };
         let cut_off = lock(&self.cut_off);
-        one != other && (cut_off.contains(one) || cut_off.contains(other))
+        from != to && (cut_off.contains(from) || cut_off.contains(to) || lock(&self.broken).iter().any(is_lost))
     }
 }
 
@@ -70,7 +101,7 @@ impl Network for Port {
     fn connect(&self, to: String) -> BoxFuture<'static, io::Result<Stream>> {
         let (cables, from) = (Arc::clone(&self.cables), self.address.clone());
         Box::pin(async move {
-            if cables.is_cut(&from, &to) {
+            if cables.loses(&from, &to, 0) {
                 // No answer comes.
                 return std::future::pending().await;
             }
@@ -80,7 +111,7 @@ impl Network for Port {
             let road = Road {
                 world: cables.world.clone(),
                 weather: Arc::clone(&cables.weather),
-                is_closed: Arc::new(move || way.is_cut(&from, &to)),
+                is_closed: Arc::new(move |bytes| way.loses(&from, &to, bytes)),
             };
             let (ours, theirs) = socket::through(&road, &mut lock(&cables.dice));
             listener.send(theirs).await.map_err(|_| refused())?;

@@ -45,6 +45,7 @@ impl Story {
             let what = self.happen().await;
             self.all_go_on(what).await;
             self.all_is_whole(what).await;
+            self.no_link_is_blamed(what).await;
             let rest = self.some_time();
             self.fleet.env.sleep(rest).await;
         }
@@ -84,7 +85,7 @@ impl Story {
     }
 
     async fn happen(&mut self) -> &'static str {
-        match self.dice.below(11) {
+        match self.dice.below(13) {
             0 => self.daemon_is_killed().await,
             1 => self.daemon_is_restarted().await,
             2 => self.host_loses_power().await,
@@ -95,6 +96,8 @@ impl Story {
             7 => self.volume_is_wanted_twice().await,
             8 => self.volume_is_deleted().await,
             9 => self.disk_hangs().await,
+            10 => self.link_breaks().await,
+            11 => self.port_drops_large_packets().await,
             _ => self.host_joins().await,
         }
     }
@@ -128,15 +131,17 @@ impl Story {
 
     /// Its guests start on another host.
     pub(super) async fn power_off(&mut self, machine: &Machine) {
-        let seats = self.fleet.seats();
-        let lost: Vec<_> = seats.into_iter().filter(|seat| seat.home().number == machine.number).collect();
-        lost.iter().for_each(|seat| seat.lose());
         machine.power_off(&self.fleet.executor, &mut self.dice);
-        for seat in lost {
+        self.restart_guests_elsewhere(machine);
+        self.all_go_on("while a host is away").await;
+    }
+
+    pub(super) fn restart_guests_elsewhere(&mut self, machine: &Machine) {
+        for seat in self.fleet.seats().into_iter().filter(|seat| seat.home().number == machine.number) {
+            seat.lose();
             let home = self.other_than(machine);
             seat.boot(&self.fleet, home);
         }
-        self.all_go_on("while a host is away").await;
     }
 
     pub(super) fn other_than(&mut self, machine: &Machine) -> Arc<Machine> {
