@@ -354,6 +354,9 @@ impl MetaState {
     }
 
     fn change_register(&mut self, id: VolumeId, writer: Writer, change: &RegisterChange) -> Result<Outcome, MetaError> {
+        if self.is_held(id) {
+            return Err(RegisterError::Invalid.into());
+        }
         let volume = self.volumes.get_mut(&id).ok_or(RegisterError::NotFound)?;
         let register = volume.register.change(id, writer, change)?.clone();
         let is_named = self.volume_names.get(&volume.name) == Some(&id);

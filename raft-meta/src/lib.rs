@@ -26,6 +26,7 @@ pub mod moves;
 pub mod name;
 pub mod policies;
 pub mod raft;
+pub mod recover;
 pub mod register;
 mod reservations;
 pub mod safeguards;

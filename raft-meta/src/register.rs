@@ -77,6 +77,16 @@ impl VolumeRegister {
         self.register.pins.clear();
     }
 
+    /// Continues under `generation` after a cluster recovery, with the journal set that was found on the disks, if any.
+    pub(crate) fn recover(&mut self, generation: Generation, adopted: Option<JournalSet>) {
+        self.register.generation = generation;
+        self.last = None;
+        if let Some(set) = adopted {
+            self.newest_set = self.newest_set.max(set.id);
+            self.register.set = Some(set);
+        }
+    }
+
     /// The register.
     #[must_use]
     pub fn get(&self) -> &Register {

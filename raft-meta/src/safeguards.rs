@@ -3,6 +3,7 @@
 use crate::command::Outcome;
 use crate::error::MetaError;
 use crate::hosts::TEXT_BYTES_MAX;
+use crate::recover::Recoveries;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -13,6 +14,8 @@ use xsan_types::VolumeId;
 pub struct Safeguards {
     /// Volumes that may lack flushed writes, each with the reason.
     pub(crate) suspects: BTreeMap<VolumeId, String>,
+    /// What cluster recoveries have left.
+    pub(crate) recoveries: Recoveries,
 }
 
 /// The commands. Stored in the log: new variants go to the end.
@@ -51,6 +54,7 @@ impl MetaState {
             SafeguardCommand::ClearSuspect { volume } => {
                 self.open_volume(*volume)?;
                 self.safeguards.suspects.remove(volume);
+                self.safeguards.recoveries.held.remove(volume);
             }
         }
         Ok(Outcome::Done)

@@ -259,7 +259,7 @@ async fn look(keeper: &dyn Keeper, turns: &Mutex<Turns>, watch: &mut Watch, sile
     let has_work = |volume: &Volume| wants_owner(&view, volume.id) || is_to_cool(volume) || known.changes_pool(volume);
     let wants_one = |volume: &Volume| !known.is_served(volume) && has_work(volume);
     let needs_one = |volume: &Volume| known.needs_owner(volume) || wants_one(volume);
-    let needy = volumes().filter(|volume| needs_one(volume) && !may_have_one(volume));
+    let needy = volumes().filter(|volume| needs_one(volume) && !may_have_one(volume) && !view.is_held(volume.id));
     let need = |volume| Need { seen: Seen::of(&view, volume), survives: likely_survives(&view, &known, volume) };
     let needy = needy.map(|volume| (volume.id, need(volume))).collect();
     lock(turns).learn(now, view.epoch, &needy);

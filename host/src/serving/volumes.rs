@@ -307,6 +307,9 @@ impl VolumeManager {
         if let Some(attached) = served {
             return Ok(attached);
         }
+        if let Some(reason) = view.suspicion(id).filter(|_| view.is_held(id)) {
+            return Err(ClusterError::Invalid(format!("volume {name} cannot be opened: {reason}; see `xsan health`")));
+        }
         let store = self.store(record)?;
         let mut config = self.config(record, Arc::clone(&store));
         if in_care {

@@ -86,6 +86,9 @@ async fn follow_registers(node: Arc<Node>, meta: Arc<dyn Consensus>) {
     loop {
         applied.borrow_and_update();
         for volume in meta.view().volumes.values() {
+            if meta.view().is_held(volume.id) {
+                continue;
+            }
             let register = volume.register_view();
             // A volume that was never owned has nothing to free.
             let is_owned = register.generation > Generation::default() || register.deleted;

@@ -6,6 +6,7 @@ mod golden;
 mod homes;
 mod hosts;
 mod policies;
+mod recover;
 mod registers;
 mod snapshots;
 mod state;

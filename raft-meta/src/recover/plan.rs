@@ -1,0 +1,297 @@
+//! Makes the metadata of the recovered cluster from the newest that has survived.
+
+use super::survey::{Metadata, Survey};
+use super::verdict::{Evidence, Newer, Verdict};
+use crate::format::{NUMBER_MAX, SAFEGUARDS_SINCE};
+use crate::hosts::Authority;
+use crate::raft::{Configuration, Machine, Member, ReplicaId};
+use crate::state::{MetaState, NodeState, Volume};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_types::{DeviceId, Generation, NodeId, VolumeId};
+
+/// Generations, epochs and volume ids that are skipped when hosts that were not surveyed may have used some.
+const SKIPPED: u64 = 1 << 20;
+/// The same for the ids of nodes and pools.
+const SKIPPED_IDS: u32 = 1 << 10;
+
+/// Why there is no plan.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// More surveys may change that.
+    #[error("no host has reported any metadata yet")]
+    NoMetadata,
+    /// These nodes have neither reported nor been left out.
+    #[error("waiting for {}", .0.join(", "))]
+    Waiting(Vec<String>),
+    /// Recovery is not needed.
+    #[error(
+        "the cluster still has quorum: the metadata replicas of {} are intact. Start the daemon there, and bring lost hosts \
+         back with `xsan node join --replace`",
+        .0.join(", ")
+    )]
+    HasQuorum(Vec<String>),
+    /// A name that was to be left out.
+    #[error("--without {0}: the cluster has no node of that name")]
+    UnknownNode(String),
+    /// A node that was to be left out.
+    #[error("--without {0}: that node takes part in the recovery")]
+    TakesPart(String),
+    /// The first survey is of no current node.
+    #[error("this host is not a member of the cluster: run the command on one that is")]
+    NoMember,
+    /// Damage that no checksum has found.
+    #[error("the recovered metadata would be inconsistent: {0}")]
+    Inconsistent(String),
+}
+
+/// What a recovery will do, for the operator.
+#[derive(Clone, Debug, Serialize)]
+pub struct Summary {
+    /// The node that has the newest metadata.
+    pub source: String,
+    /// Whether that is its intact replica. Otherwise it is a copy.
+    pub source_is_replica: bool,
+    /// Index of its last log entry.
+    pub source_index: u64,
+    /// Nodes of the recovered cluster.
+    pub members: Vec<String>,
+    /// Nodes that are fenced.
+    pub left_out: Vec<String>,
+    /// Devices that were not surveyed, each with its node.
+    pub missing_devices: BTreeMap<DeviceId, String>,
+    /// All volumes.
+    pub volumes: Vec<VolumeSummary>,
+    /// Volumes that have data on the disks and are not in the metadata. That data is kept.
+    pub unknown_volumes: BTreeSet<VolumeId>,
+}
+
+/// What becomes of one volume.
+#[derive(Clone, Debug, Serialize)]
+pub struct VolumeSummary {
+    /// Its name.
+    pub name: String,
+    /// What is known of it.
+    pub state: Verdict,
+    /// Why it is suspect.
+    pub reason: Option<String>,
+}
+
+/// A recovery that has not been carried out.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// For the operator.
+    pub summary: Summary,
+    /// Names and addresses of the nodes that are left out.
+    pub left_out: Vec<(String, String)>,
+    state: MetaState,
+    /// The coordinator first.
+    members: Vec<(ReplicaId, NodeId)>,
+}
+
+impl Plan {
+    /// The first snapshot of the new Raft group, under a new certificate authority. The coordinator is its only voter; it
+    /// promotes the others when they run.
+    #[must_use]
+    pub fn machine(&self, authority: Authority) -> Machine {
+        let mut state = self.state.clone();
+        state.hosts.authority = Some(authority);
+        let mut voters: Vec<ReplicaId> = self.members.iter().map(|(replica, _)| *replica).collect();
+        let learners = voters.split_off(1);
+        let configuration = Configuration { voters, learners, ..Configuration::default() };
+        let members = self.members.iter().map(|&(replica, node)| (replica, Member { node, since: 1 })).collect();
+        Machine { index: 1, term: 1, configuration, members, ..Machine::new(state) }
+    }
+}
+
+/// Plans a recovery. The first survey is the coordinator's, and no node has two. `without` names the nodes that will not report.
+///
+/// # Errors
+/// [`Refusal`].
+pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<Plan, Refusal> {
+    let sources = surveys.iter().filter_map(|survey| Some((survey.node, survey.metadata.as_ref()?)));
+    let (origin, source) = sources.rev().max_by_key(|(_, metadata)| metadata.rank()).ok_or(Refusal::NoMetadata)?;
+    let old = &source.state;
+    let left_out = left_out(old, surveys, without)?;
+    refuse_quorum(source, surveys)?;
+    let members: Vec<&Survey> = surveys.iter().filter(|survey| old.hosts.nodes.contains_key(&survey.node)).collect();
+    if members.first().map(|first| first.node) != surveys.first().map(|first| first.node) {
+        return Err(Refusal::NoMember);
+    }
+    let evidence = Evidence::new(old, surveys);
+    let is_outdated = evidence.is_outdated();
+    let is_complete = evidence.unseen.is_empty() && !is_outdated;
+    let mut state = old.clone();
+    state.version = state.version.max(SAFEGUARDS_SINCE);
+    renew_members(&mut state, surveys, &members, &left_out, now_millis);
+    raise_counters(&mut state, &evidence, surveys, is_complete).ok_or_else(exhausted)?;
+    let mut volumes = Vec::new();
+    for volume in old.volumes.values().filter(|volume| !volume.is_deleted()) {
+        let newer = evidence.newer(volume);
+        let newest = volume.register().generation.max(evidence.generation(volume.id));
+        let generation = newest.0.checked_add(if is_complete { 1 } else { SKIPPED });
+        let generation = Generation(generation.filter(|next| *next <= NUMBER_MAX).ok_or_else(exhausted)?);
+        let doubt = doubt(old, &evidence, volume, &newer, is_outdated);
+        volumes.push(recover_volume(&mut state, volume, generation, newer, doubt));
+    }
+    state.check().map_err(|rule| Refusal::Inconsistent(rule.to_string()))?;
+    let owner = |device: &DeviceId| name(old, old.devices[device].node);
+    let address = |node: &NodeId| old.hosts.nodes.get(node).map(|record| record.address.clone()).unwrap_or_default();
+    let summary = Summary {
+        source: name(old, origin),
+        source_is_replica: source.replica().is_some(),
+        source_index: source.index,
+        members: members.iter().map(|survey| name(old, survey.node)).collect(),
+        left_out: left_out.iter().map(|node| name(old, *node)).collect(),
+        missing_devices: evidence.missing.iter().map(|device| (*device, owner(device))).collect(),
+        volumes,
+        unknown_volumes: evidence.all().map(|(id, _)| id).filter(|id| !old.volumes.contains_key(id)).collect(),
+    };
+    Ok(Plan {
+        summary,
+        left_out: left_out.iter().map(|node| (name(old, *node), address(node))).collect(),
+        state,
+        members: members.iter().map(|survey| (ReplicaId(survey.replica), survey.node)).collect(),
+    })
+}
+
+fn name(state: &MetaState, node: NodeId) -> String {
+    state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
+}
+
+fn exhausted() -> Refusal {
+    Refusal::Inconsistent("an id or a generation is out of range".to_owned())
+}
+
+fn refuse_quorum(source: &Metadata, surveys: &[Survey]) -> Result<(), Refusal> {
+    // An interrupted recovery leaves a voter of the new group beside hosts that it has fenced. That must be repeatable.
+    let recoveries = |survey: &Survey| survey.metadata.as_ref().map_or(0, |metadata| metadata.state.recoveries());
+    if surveys.iter().any(|survey| recoveries(survey) != source.state.recoveries()) {
+        return Ok(());
+    }
+    let votes = |survey: &&Survey| {
+        survey.metadata.as_ref().and_then(Metadata::replica).is_some_and(|replica| source.voters().contains(&replica))
+    };
+    let intact: Vec<String> = surveys.iter().filter(votes).map(|survey| name(&source.state, survey.node)).collect();
+    if intact.len() * 2 > source.voters().len() { Err(Refusal::HasQuorum(intact)) } else { Ok(()) }
+}
+
+/// The nodes that have not reported, if all of them were named.
+fn left_out(state: &MetaState, surveys: &[Survey], without: &[String]) -> Result<Vec<NodeId>, Refusal> {
+    let has_reported = |node: NodeId| surveys.iter().any(|survey| survey.node == node);
+    let absent = state.hosts.nodes.keys().copied().filter(|node| !has_reported(*node));
+    let (left_out, awaited): (Vec<NodeId>, Vec<NodeId>) =
+        absent.partition(|node| without.contains(&name(state, *node)));
+    // First, because a host that has yet to report may have newer metadata, with more names.
+    if !awaited.is_empty() {
+        return Err(Refusal::Waiting(awaited.into_iter().map(|node| name(state, node)).collect()));
+    }
+    for name in without {
+        match state.node_named(name) {
+            Some(node) if has_reported(node.id) => return Err(Refusal::TakesPart(name.clone())),
+            Some(_) => {}
+            None => return Err(Refusal::UnknownNode(name.clone())),
+        }
+    }
+    Ok(left_out)
+}
+
+/// Nothing that admitted a host before the recovery does so afterwards.
+fn renew_members(state: &mut MetaState, surveys: &[Survey], members: &[&Survey], left_out: &[NodeId], now_millis: u64) {
+    let recoveries = &mut state.safeguards.recoveries;
+    recoveries.count = recoveries.count.saturating_add(1);
+    let known = surveys.iter().filter_map(|survey| survey.metadata.as_ref());
+    recoveries
+        .fenced
+        .extend(known.flat_map(|metadata| metadata.state.hosts.nodes.values()).map(|record| record.replica));
+    state.hosts.tokens.clear();
+    state.hosts.served.clear();
+    for survey in members {
+        if let Some(record) = state.hosts.nodes.get_mut(&survey.node) {
+            record.address = survey.address.clone().unwrap_or_else(|| record.address.clone());
+            record.public_key.clone_from(&survey.public_key);
+            record.replica = survey.replica;
+        }
+    }
+    for id in left_out {
+        if let (Some(node), Some(record)) = (state.nodes.get_mut(id), state.hosts.nodes.get_mut(id))
+            && node.state != NodeState::Joining
+        {
+            node.state = NodeState::Down;
+            record.since_millis = now_millis;
+            "it was left out of a recovery, and must join again".clone_into(&mut record.reason);
+        }
+    }
+}
+
+/// No id on any disk is given out again. `None`: one is out of range.
+fn raise_counters(state: &mut MetaState, evidence: &Evidence<'_>, surveys: &[Survey], is_complete: bool) -> Option<()> {
+    let (skipped, skipped_ids) = if is_complete { (0, 0) } else { (SKIPPED, SKIPPED_IDS) };
+    let volume = evidence.all().map(|(volume, _)| volume.0).max().unwrap_or(0);
+    let pools = evidence.all().flat_map(|(_, traces)| traces.segments.values()).map(|segment| segment.pool.0);
+    let node = surveys.iter().map(|survey| survey.node.0).max().unwrap_or(0);
+    state.next_volume.0 = state.next_volume.0.max(volume.checked_add(1)?).checked_add(skipped)?;
+    state.next_pool.0 = state.next_pool.0.max(pools.max().unwrap_or(0).checked_add(1)?).checked_add(skipped_ids)?;
+    state.next_node.0 = state.next_node.0.max(node.checked_add(1)?).checked_add(skipped_ids)?;
+    state.epoch.0 = state.epoch.0.checked_add(skipped + 1)?;
+    Some(())
+}
+
+/// Why the volume is suspect, if it is.
+fn doubt(
+    state: &MetaState,
+    evidence: &Evidence<'_>,
+    volume: &Volume,
+    newer: &Newer,
+    is_outdated: bool,
+) -> Option<String> {
+    if *newer == Newer::Ambiguous {
+        Some(
+            "recovery found newer data on the disks than the metadata describes, and keeps the volume closed"
+                .to_owned(),
+        )
+    } else if is_outdated || *newer != Newer::Nothing {
+        Some("it was recovered from outdated metadata: recent snapshots or a change of size may be missing".to_owned())
+    } else if !evidence.covers(volume) {
+        let unseen: Vec<String> = evidence.unseen.iter().map(|node| name(state, *node)).collect();
+        Some(format!(
+            "recovery cannot rule out newer changes, because disks or metadata of {} were missing",
+            unseen.join(", ")
+        ))
+    } else {
+        None
+    }
+}
+
+fn recover_volume(
+    state: &mut MetaState,
+    volume: &Volume,
+    generation: Generation,
+    newer: Newer,
+    doubt: Option<String>,
+) -> VolumeSummary {
+    let id = volume.id;
+    let adopted = match newer {
+        Newer::Nothing => None,
+        Newer::Set(set) => Some(set),
+        Newer::Ambiguous => {
+            state.safeguards.recoveries.held.insert(id);
+            // The new reason explains why it is closed.
+            state.safeguards.suspects.remove(&id);
+            None
+        }
+    };
+    if let Some(volume) = state.volumes.get_mut(&id) {
+        volume.register.recover(generation, adopted);
+    }
+    if let Some(reason) = doubt {
+        state.mark_suspect(id, &reason);
+    }
+    let reason = state.suspicion(id).map(str::to_owned);
+    let verdict = match reason {
+        _ if state.is_held(id) => Verdict::Held,
+        Some(_) => Verdict::Suspect,
+        None => Verdict::Current,
+    };
+    VolumeSummary { name: volume.name.to_string(), state: verdict, reason }
+}

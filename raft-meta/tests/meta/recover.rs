@@ -1,0 +1,225 @@
+//! The plan of a cluster recovery: which metadata it takes, and what it concludes from the disks.
+
+use crate::support::*;
+use raft_meta::raft::format::{HardState, LogHeader, encode_log};
+use raft_meta::raft::{Configuration, LogEntry, Machine, Member, Origin, Payload};
+use raft_meta::recover::{Metadata, Plan, Refusal, SegmentTrace, Survey, Traces, Verdict, new_replica_files, plan};
+use raft_meta::{Authority, Command, HostRecord, MetaState, NodeState, Outcome, ReplicaId, SafeguardCommand};
+use xsan_types::{Generation, Incarnation, JournalSet, NodeId, PoolId, RegisterChange, VolumeId};
+
+/// Three hosts. The volume is served by n1 under generation 1, with set 1 and a checkpoint in segment 5.
+fn cluster(scheme: &str) -> MetaState {
+    let mut commands = nodes(3);
+    commands.extend([
+        create_pool("p", scheme),
+        create_volume("vm1"),
+        change(0, 0, 1, RegisterChange::Take),
+        change(1, 1, 2, RegisterChange::Commit { set: set(1, 1), checkpoint: Some(checkpoint(1, 5, 5)) }),
+        Command::VolumeServed { volume: VOLUME, generation: Generation(1), node: Some(NodeId(1)) },
+    ]);
+    let mut state = state_after(&commands);
+    for node in 1..=3 {
+        let (address, reason) = (format!("n{node}:7400"), String::new());
+        let record = HostRecord { address, public_key: vec![1], replica: node.into(), since_millis: 0, reason };
+        state.hosts.nodes.insert(NodeId(node), record);
+    }
+    state
+}
+
+/// A host that has lost its system disk: it has a copy of the metadata, and what the register names.
+fn survey(state: &MetaState, node: u32) -> Survey {
+    let mut survey = Survey {
+        cluster: CLUSTER,
+        node: NodeId(node),
+        address: None,
+        public_key: vec![2],
+        replica: u64::from(node) + 100 * (1 + state.recoveries()),
+        metadata: Some(Metadata::of_copy(state.clone(), 2, 10)),
+        disks: [(device(node), [(VOLUME, Traces::default())].into())].into(),
+    };
+    add_set(&mut survey, &set(1, 1));
+    add_segment(&mut survey, 1, 5, false);
+    survey
+}
+
+fn surveys(state: &MetaState) -> Vec<Survey> {
+    (1..=3).map(|node| survey(state, node)).collect()
+}
+
+fn traces(survey: &mut Survey) -> &mut Traces {
+    survey.disks.values_mut().next().unwrap().get_mut(&VOLUME).unwrap()
+}
+
+fn add_set(survey: &mut Survey, set: &JournalSet) {
+    traces(survey).sets.insert(set.id, Incarnation(7));
+}
+
+fn add_segment(survey: &mut Survey, generation: u64, number: u64, is_data: bool) {
+    traces(survey).segments.insert((Generation(generation), number), SegmentTrace { pool: PoolId(1), is_data });
+}
+
+/// The replica of a node, at index 10 of term 2, with `tail` behind that. Nothing of the tail is known to be committed.
+fn replica(state: &MetaState, node: u64, tail: &[Command]) -> Option<Metadata> {
+    let configuration = Configuration { voters: (1..=3).map(ReplicaId).collect(), ..Configuration::default() };
+    let members = (1..=3).map(|node| (ReplicaId(node.into()), Member { node: NodeId(node), since: 1 })).collect();
+    let machine = Machine { index: 10, term: 2, configuration, members, ..Machine::new(state.clone()) };
+    let entry = |(index, command)| {
+        let origin = Origin { replica: ReplicaId(node), start: 1, sequence: index };
+        LogEntry {
+            index,
+            term: 2,
+            payload: Payload::Command { origin, envelope: raft_meta::format::encode_command(command) },
+        }
+    };
+    let entries: Vec<LogEntry> = (11..).zip(tail).map(entry).collect();
+    let header = LogHeader { cluster: CLUSTER, replica: ReplicaId(node), start: 1, base_index: 10, base_term: 2 };
+    let log = encode_log(&header, &HardState { term: 2, vote: 0, commit: 10 }, &entries);
+    let [_, (_, snapshot)] = new_replica_files(&machine, ReplicaId(node));
+    Metadata::of_replica(&snapshot, Some(&log)).unwrap()
+}
+
+fn machine(plan: &Plan) -> Machine {
+    plan.machine(Authority { certificate: "new".into(), key: "new".into() })
+}
+
+fn recover(surveys: &[Survey], without: &[&str]) -> (Verdict, MetaState) {
+    let without: Vec<String> = without.iter().map(ToString::to_string).collect();
+    let plan = plan(surveys, &without, 0).unwrap();
+    (plan.summary.volumes[0].state, MetaState::clone(&machine(&plan).state))
+}
+
+fn generation(state: &MetaState) -> u64 {
+    state.volumes[&VOLUME].register().generation.0
+}
+
+#[test]
+fn complete_surveys_recover_a_volume_as_it_was_and_fence_every_old_replica() {
+    let old = cluster("2+1");
+    let mut surveys = surveys(&old);
+    // Guest data behind the checkpoint: one disk that can tell is enough.
+    surveys.iter_mut().for_each(|survey| add_segment(survey, 1, 6, survey.node == NodeId(2)));
+    // Neither of these can have been complete.
+    add_segment(&mut surveys[0], 1, 7, false);
+    add_set(&mut surveys[0], &set(1, 2));
+    let (verdict, new) = recover(&surveys, &[]);
+    assert_eq!((verdict, generation(&new), new.recoveries()), (Verdict::Current, 2, 1));
+    let (before, after) = (old.volumes[&VOLUME].register(), new.volumes[&VOLUME].register());
+    assert_eq!((&before.set, before.checkpoint), (&after.set, after.checkpoint));
+    assert_eq!(new.fenced_replicas().collect::<Vec<_>>(), [1, 2, 3]);
+}
+
+#[test]
+fn uncommitted_entries_count_unless_a_later_term_has_replaced_them() {
+    let state = cluster("2+1");
+    let mut surveys = surveys(&state);
+    surveys[0].metadata = replica(&state, 1, &[create_volume("late"), create_volume("later")]);
+    assert!(recover(&surveys, &[]).1.volume_named("later").is_some());
+    surveys[1].metadata = Some(Metadata::of_copy(state, 3, 11));
+    assert!(recover(&surveys, &[]).1.volume_named("late").is_none());
+}
+
+#[test]
+fn a_volume_with_a_newer_checkpoint_is_held_until_its_suspicion_is_cleared() {
+    let mut surveys = surveys(&cluster("2+1"));
+    surveys[1..].iter_mut().for_each(|survey| add_segment(survey, 4, 9, false));
+    let (verdict, mut state) = recover(&surveys, &[]);
+    assert_eq!(verdict, Verdict::Held);
+    assert!(generation(&state) > 4);
+    assert!(state.suspicion(VOLUME).unwrap().contains("newer data"));
+    for refused in [RegisterChange::Take, RegisterChange::Retire] {
+        assert!(ask(&mut state, change(0, 0, 9, refused)).is_err());
+    }
+    ask(&mut state, Command::Safeguard(SafeguardCommand::ClearSuspect { volume: VOLUME })).unwrap();
+    ask(&mut state, change(0, 0, 9, RegisterChange::Take)).unwrap();
+}
+
+#[test]
+fn the_owners_log_proves_that_a_checkpoint_or_set_was_never_registered() {
+    let state = cluster("2+1");
+    let traces: [fn(&mut Survey); 2] =
+        [|survey| add_segment(survey, 1, 9, false), |survey| add_set(survey, &set(1, 2))];
+    for leave_trace in traces {
+        for (survivor, expected) in [(1, Verdict::Current), (2, Verdict::Held)] {
+            let mut surveys = surveys(&state);
+            surveys.iter_mut().for_each(leave_trace);
+            surveys[survivor - 1].metadata = replica(&state, survivor as u64, &[]);
+            assert_eq!(recover(&surveys, &[]).0, expected);
+        }
+    }
+}
+
+#[test]
+fn all_disk_copies_prove_the_same_unless_a_disk_shows_otherwise() {
+    let mut state = cluster("2+1");
+    state.apply(&Command::Safeguard(SafeguardCommand::Enable)).unwrap();
+    let mut surveys = surveys(&state);
+    surveys.iter_mut().for_each(|survey| add_segment(survey, 1, 9, false));
+    assert_eq!(recover(&surveys, &[]).0, Verdict::Current);
+    assert_eq!(recover(&surveys[..2], &["n3"]).0, Verdict::Held);
+    let signs: [fn(&mut Traces); 2] = [|traces| traces.trimmed = 9, |traces| traces.sets.clear()];
+    for leave_sign in signs {
+        let mut surveys = surveys.clone();
+        leave_sign(traces(&mut surveys[1]));
+        assert_eq!(recover(&surveys, &[]).0, Verdict::Held);
+    }
+}
+
+#[test]
+fn the_only_successor_of_a_freed_journal_set_is_adopted_if_no_disk_is_missing() {
+    let mut surveys = surveys(&cluster("2+1"));
+    for survey in &mut surveys {
+        traces(survey).sets.clear();
+        add_set(survey, &set(3, 1));
+    }
+    let (verdict, state) = recover(&surveys, &[]);
+    assert_eq!((verdict, &state.volumes[&VOLUME].register().set), (Verdict::Suspect, &Some(set(3, 1))));
+    assert_eq!(recover(&surveys[..2], &["n3"]).0, Verdict::Held);
+    surveys[..2].iter_mut().for_each(|survey| add_set(survey, &set(3, 2)));
+    assert_eq!(recover(&surveys, &[]).0, Verdict::Held);
+}
+
+#[test]
+fn a_volume_is_suspect_if_missing_hosts_could_have_changed_it() {
+    let coded = surveys(&cluster("2+1"));
+    assert_eq!(recover(&coded[..2], &["n3"]).0, Verdict::Current);
+    let (verdict, state) = recover(&coded[..1], &["n2", "n3"]);
+    assert_eq!((verdict, state.is_held(VOLUME)), (Verdict::Suspect, false));
+    assert!(generation(&state) > 1 << 16, "the missing hosts may have used the next generations");
+    assert_eq!(state.nodes[&NodeId(2)].state, NodeState::Down);
+    assert_eq!(recover(&surveys(&cluster("replica(3)"))[..2], &["n3"]).0, Verdict::Suspect);
+}
+
+#[test]
+fn the_id_of_a_volume_that_only_the_disks_know_is_not_reused() {
+    let mut surveys = surveys(&cluster("2+1"));
+    let unknown = VolumeId(1 << 40);
+    surveys[2].disks.values_mut().next().unwrap().insert(unknown, Traces::default());
+    assert_eq!(plan(&surveys, &[], 0).unwrap().summary.unknown_volumes, [unknown].into());
+    let (verdict, mut state) = recover(&surveys, &[]);
+    assert_eq!(verdict, Verdict::Suspect);
+    assert!(matches!(ask(&mut state, create_volume("new")), Ok(Outcome::Volume(id)) if id > unknown));
+}
+
+#[test]
+fn recovery_is_refused_with_quorum_or_with_hosts_unaccounted_for() {
+    let state = cluster("2+1");
+    let mut surveys = surveys(&state);
+    let refusal = |surveys: &[Survey], without: &str| plan(surveys, &[without.to_owned()], 0).unwrap_err();
+    assert_eq!(refusal(&surveys[..1], "n3"), Refusal::Waiting(vec!["n2".into()]));
+    assert_eq!(refusal(&surveys, "n3"), Refusal::TakesPart("n3".into()));
+    assert_eq!(refusal(&surveys, "n4"), Refusal::UnknownNode("n4".into()));
+    (surveys[0].metadata, surveys[1].metadata) = (replica(&state, 1, &[]), replica(&state, 2, &[]));
+    assert_eq!(refusal(&surveys[..2], "n3"), Refusal::HasQuorum(vec!["n1".into(), "n2".into()]));
+}
+
+#[test]
+fn a_recovery_that_reached_only_the_coordinator_can_be_repeated() {
+    let mut surveys = surveys(&cluster("2+1"));
+    let first = machine(&plan(&surveys, &[], 0).unwrap());
+    let [(_, log), (_, snapshot)] = new_replica_files(&first, ReplicaId(surveys[0].replica));
+    surveys[0].metadata = Metadata::of_replica(&snapshot, Some(&log)).unwrap();
+    surveys.iter_mut().for_each(|survey| survey.replica += 100);
+    let (verdict, state) = recover(&surveys, &[]);
+    assert_eq!((verdict, state.recoveries(), generation(&state)), (Verdict::Current, 2, 3));
+    assert!(state.fenced_replicas().any(|replica| replica == 101));
+}
