@@ -10,7 +10,7 @@ groups:
           summary: "Data is lost or damaged. `xsan health` says of which volumes, `xsan volume lost NAME` what to restore."
 
       - alert: XsanGuestsWait
-        expr: sum by (code) (xsan_health_problems{code=~"POOL_STALLED|VOLUME_WAITS|METADATA_SILENT"}) > 0
+        expr: sum by (code) (xsan_health_problems{code=~"POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT"}) > 0
         for: 1m
         labels:
           severity: critical

@@ -187,4 +187,7 @@ pub enum OpenError {
     /// It exists but cannot be served now, and why, for people.
     #[error("the export cannot be served now: {0}")]
     Unavailable(String),
+    /// It may exist, and is expected to be served later. The client waits, and the gateway asks again.
+    #[error("the export cannot be served yet: {0}")]
+    NotYet(String),
 }

@@ -173,6 +173,9 @@ pub enum ClusterError {
         /// What became of it.
         why: String,
     },
+    /// A command would discard data that no other device is known to hold. The text names the volumes.
+    #[error("{0}")]
+    WouldLoseData(String),
     /// A volume could not be handed over in time: its next owner recovers it.
     #[error("volume {0:?} could not be handed over in time")]
     HandOver(String),
@@ -356,6 +359,7 @@ impl ClusterError {
             }
             Self::NoMember(_) => ErrorKind::NotFound,
             Self::Lost { .. } => ErrorKind::Corrupt,
+            Self::WouldLoseData(_) => ErrorKind::Invalid,
             Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) => ErrorKind::Exists,
             Self::Used(_) | Self::GivenUp { .. } | Self::Needed { .. } => ErrorKind::Exists,
             Self::Join(_) | Self::AddedAlready { .. } => ErrorKind::Invalid,
@@ -435,6 +439,9 @@ impl ClusterError {
                 "if a host or disk that held it was put aside and not given up, bring it back; else delete it and restore it from a backup: `xsan volume delete {name}`"
             ),
             Self::Unread { .. } => "`xsan health` tells what is away: bring it back or give it up, and ask again".into(),
+            Self::WouldLoseData(_) => {
+                "nothing was given up; bring back the hosts and disks that `xsan health` names, or pass --accept-data-loss".into()
+            }
             Self::NoAnswer(_) => "see `xsan status`".into(),
             Self::NoMember(_) => "make a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
             Self::Needed { node, .. } => {

@@ -14,6 +14,7 @@
 //! | [`peers`] | how a process reaches the storage of nodes |
 //! | [`moves`] | where data should be, and bringing it there |
 //! | [`repair`] | what is known of redundancy, and care for volumes that nobody serves |
+//! | [`survival`] | what can be read after a failure, and what a command would lose |
 //! | [`report`], [`events`] | what is, and what happened |
 //! | [`snapshots`], [`trash`] | what administrators do with snapshots, clones and deleted volumes |
 //! | [`admin`] | the same as an API |
@@ -45,6 +46,7 @@ pub mod serving;
 pub mod settings;
 pub mod snapshots;
 pub mod storage;
+pub mod survival;
 pub mod tiers;
 pub mod trash;
 mod words;

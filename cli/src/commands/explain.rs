@@ -163,6 +163,9 @@ fn stops<'a>(problems: &'a [Problem], volume: &'a VolumeInfo) -> impl Iterator<I
         "METADATA_SILENT" => true,
         "POOL_STALLED" | "TIER_SILENT" => volume.has_data_in(&problem.subject),
         "VOLUME_WAITS" | "VOLUME_LOST" | "QUOTA_REACHED" => problem.subject == volume.name,
+        "VOLUME_UNAVAILABLE" => {
+            volume.redundancy == "waiting" && (problem.subject == volume.name || problem.subject == volume.pool)
+        }
         _ => false,
     };
     problems.iter().filter(concerns_it).map(|problem| problem.message.clone())

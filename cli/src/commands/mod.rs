@@ -4,6 +4,7 @@ mod address;
 mod arguments;
 mod backup;
 mod compliance;
+mod consent;
 mod debug;
 mod dev;
 mod explain;
@@ -13,6 +14,7 @@ mod jobs;
 mod log;
 mod lost;
 mod moves;
+mod outlook;
 mod output;
 mod policy;
 mod processes;
@@ -87,7 +89,7 @@ enum Command {
     Dev(dev::DevArgs),
     /// Show what is up, what is degraded, since when and why. Exits 0 once the cluster can serve, 3 before and while guests wait.
     Status,
-    /// List what is not as it should be, with codes and advice. Exits 0 if nothing is, 3 otherwise.
+    /// List what is not as it should be, with codes and advice. Exits 0 if nothing is listed but INFO, 3 otherwise.
     Health,
     /// Tell what happened in the cluster, as the node that is asked learned it since its start.
     Events {
@@ -279,6 +281,9 @@ enum DeviceCommand {
         /// Give a missing device up without being asked.
         #[arg(long)]
         yes: bool,
+        /// Give it up even if that loses data. `--yes` is not enough for that.
+        #[arg(long)]
+        accept_data_loss: bool,
         /// Do not wait until its data has moved; give the command again later.
         #[arg(long)]
         no_wait: bool,
@@ -292,6 +297,9 @@ enum DeviceCommand {
         /// Give a missing device up without being asked.
         #[arg(long)]
         yes: bool,
+        /// Give it up even if that loses data. `--yes` is not enough for that.
+        #[arg(long)]
+        accept_data_loss: bool,
         /// Do not wait until its data has moved.
         #[arg(long)]
         no_wait: bool,
@@ -600,7 +608,7 @@ async fn health(client: &Client, output: Output) -> Result<(), Failure> {
         Output::Json => output::json(&status.problems),
         Output::Text => output::problems(&status.problems),
     }
-    if status.problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy) }
+    if status.problems.iter().any(|problem| problem.affects_health()) { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 
 /// Begins a node's maintenance, or ends it. Scripts stop the node after exit code 0. So it fails if guests would then wait.
@@ -611,16 +619,7 @@ async fn maintenance(client: &Client, name: String, time: Option<u32>, output: O
         output::done(output, &done, &format!("node {name} is in no maintenance any more"));
         return Ok(());
     }
-    let mut outlook: Outlook = client.call(Method::POST, "/v1/what-if", &WhatIf { lose: vec![name.clone()] }).await?;
-    let guests = moves::guests_left(&fetch(client).await?, &name);
-    outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
-    if outlook.survives == Some(true) && guests.is_none() {
-        output::done(output, &outlook, &format!("node {name} may be stopped; what it holds is not rebuilt meanwhile"));
-        return Ok(());
-    }
-    let text = format!("node {name} is in maintenance, but do not stop it yet: {}", outlook.reasons.join("; "));
-    output::done(output, &outlook, &text);
-    Err(Failure::Unhealthy)
+    outlook::may_stop(client, &name, output).await
 }
 
 async fn what_if(client: &Client, mut lose: Vec<String>, output: Output) -> Result<(), Failure> {
@@ -703,18 +702,7 @@ async fn pool(client: &Client, command: PoolCommand, output: Output) -> Result<(
             let CreatePoolArgs { name, failure_domain, on_full, rebuild_after, .. } = args;
             let request = CreatePool { name, scheme, failure_domain, on_full, rebuild_after_seconds: rebuild_after };
             let made: CreatedPool = client.call(Method::POST, "/v1/pools", &request).await?;
-            let pools = fetch(client).await?.pools;
-            let domain = pools
-                .iter()
-                .find(|pool| pool.name == made.name)
-                .map_or(FailureDomain::Node, |pool| pool.failure_domain);
-            let told = match scheme.tolerates() {
-                0 => "\nwarning: one copy of everything: what is on a lost disk is lost".to_owned(),
-                1 => format!(", survives the loss of any {domain}"),
-                count => format!(", survives the loss of any {count} {domain}s"),
-            };
-            output::done(output, &made, &format!("pool {} created: {scheme}{told}", made.name));
-            Ok(())
+            outlook::pool_created(client, &made, output).await
         }
         PoolCommand::Set { name, on_full, rebuild_after, tier: place, cold_after, no_tier, policy, no_policy } => {
             let request = ChangePool { on_full, rebuild_after_seconds: rebuild_after };

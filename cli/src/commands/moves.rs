@@ -1,15 +1,16 @@
 //! `xsan node drain` and `xsan device add|remove|replace`: data that moves, watched until it is there.
 
-use super::{DeviceCommand, Failure, Output, fetch, output, volume, warn_of};
+use super::{DeviceCommand, Failure, Output, consent, fetch, outlook, output, volume, warn_of};
 use hyper::Method;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 use xsan_env::os;
 use xsan_host::ClusterError;
 use xsan_host::admin::api::{
-    AddDevice, AddedDevice, ClusterStatus, DeviceInfo, Done, DrainNode, RemoveDevice, RemovedDevice, VolumeInfo,
+    AddDevice, AddedDevice, ClusterStatus, DeviceInfo, Done, DrainNode, Outlook, RemoveDevice, RemovedDevice,
+    VolumeInfo,
 };
-use xsan_host::admin::client::Client;
+use xsan_host::admin::client::{Client, ClientError};
 
 /// How often progress is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -41,15 +42,18 @@ pub(super) async fn drain(
     }
     let text = match no_wait {
         true => "is being emptied: watch it with `xsan status`".to_owned(),
-        false => emptied(&fetch(client).await?, name),
+        false => emptied(&fetch(client).await?, &outlook::without(client, name).await?, name),
     };
     output::done(output, &done, &format!("node {name} {text}"));
     Ok(())
 }
 
 /// What may be done with a node that holds no data any more.
-fn emptied(status: &ClusterStatus, name: &str) -> String {
+fn emptied(status: &ClusterStatus, outlook: &Outlook, name: &str) -> String {
     match guests_left(status, name) {
+        None if outlook.quorum == Some(false) => {
+            "holds no data any more, but do not stop it yet: the metadata would lose its quorum".to_owned()
+        }
         None => "is empty and may be unplugged".to_owned(),
         Some(guests) => format!("holds no data any more, but {guests}"),
     }
@@ -74,20 +78,21 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
             let added = add(client, path, None).await?;
             output::done(output, &added, &format!("device {} added; its share of the data moves there", added.device));
         }
-        DeviceCommand::Remove { device, yes, no_wait } => {
+        DeviceCommand::Remove { device, yes, accept_data_loss, no_wait } => {
             let (_, found) = find(client, &device).await?;
-            let outcome = remove(client, &found.id, give_up(client, &found, yes).await?, no_wait).await?;
+            let outcome =
+                remove(client, &found.id, give_up(client, &found, yes, accept_data_loss).await?, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => format!("device {device} removed; its disk may be taken out"),
                 RemovedDevice::Leaving => format!("device {device} is being emptied: give the command again later"),
             };
             output::done(output, &outcome, &text);
         }
-        DeviceCommand::Replace { device, path, yes, no_wait } => {
+        DeviceCommand::Replace { device, path, yes, accept_data_loss, no_wait } => {
             let (old_node, found) = find(client, &device).await?;
-            let (lost, old) = (give_up(client, &found, yes).await?, found.id);
+            let (request, old) = (give_up(client, &found, yes, accept_data_loss).await?, found.id);
             let added = add(client, path, Some(old.clone())).await?;
-            let outcome = remove(client, &old, lost, no_wait).await?;
+            let outcome = remove(client, &old, request, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
                     let (node, _) = find(client, &added.device).await?;
@@ -107,28 +112,35 @@ async fn add(client: &Client, path: std::path::PathBuf, replaces: Option<String>
     Ok(client.call(Method::POST, "/v1/devices", &AddDevice { path, replaces }).await?)
 }
 
-/// Whether the device is to be given up: if it is missing, and that is what is wanted.
-async fn give_up(client: &Client, device: &DeviceInfo, yes: bool) -> Result<bool, Failure> {
-    if device.missing {
-        for pool in fetch(client).await?.pools.iter().filter(|pool| pool.worst_down > pool.tolerates) {
-            let (name, away) = (&pool.name, pool.away.join(", "));
-            output::remark(&format!(
-                "warning: without {away}, pool {name} lacks data: it is lost if these are given up"
-            ));
+/// How a device is to be removed. A missing one is given up, if that is what is wanted.
+async fn give_up(client: &Client, device: &DeviceInfo, yes: bool, accepted: bool) -> Result<RemoveDevice, Failure> {
+    let (id, mut request) = (&device.id, RemoveDevice { lost: device.missing, accept_data_loss: accepted });
+    if device.missing && !accepted {
+        match consent::loss_without(client, id).await? {
+            Some(loss) => {
+                consent::accept_data_loss(&loss)?;
+                request.accept_data_loss = true;
+            }
+            None => volume::confirm(
+                yes,
+                &format!("Give device {id} up? It is missing, and is not taken back if it returns."),
+            )?,
         }
-        let id = &device.id;
-        volume::confirm(
-            yes,
-            &format!("Give device {id} up? It is missing; what only it holds is lost, also if it returns."),
-        )?;
     }
-    Ok(device.missing)
+    Ok(request)
 }
 
-async fn remove(client: &Client, device: &str, lost: bool, no_wait: bool) -> Result<RemovedDevice, Failure> {
+async fn remove(client: &Client, device: &str, request: RemoveDevice, no_wait: bool) -> Result<RemovedDevice, Failure> {
     let path = format!("/v1/devices/{device}");
     loop {
-        let outcome: RemovedDevice = client.call(Method::DELETE, &path, &RemoveDevice { lost }).await?;
+        let outcome: RemovedDevice = match client.call(Method::DELETE, &path, &request).await {
+            // The end of a move has volumes checked again, and the daemon refuses until that is done.
+            Err(ClientError::Refused(_)) if request.lost && !request.accept_data_loss => {
+                consent::loss_without(client, device).await?;
+                client.call(Method::DELETE, &path, &request).await?
+            }
+            outcome => outcome?,
+        };
         if outcome == RemovedDevice::Removed || no_wait {
             return Ok(outcome);
         }

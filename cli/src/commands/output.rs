@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use xsan_host::admin::api::{
     ApiError, ClusterStatus, DeviceInfo, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem, TokenInfo, VolumeInfo,
 };
-use xsan_host::admin::problems::in_words;
+use xsan_host::admin::problems::{in_words, unusable_capacity};
 use xsan_host::admin::snapshots::{SetSchedule, SnapshotInfo};
 use xsan_host::events::Event;
 use xsan_types::format_bytes;
@@ -101,9 +101,11 @@ pub(super) fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) 
 
 /// `stalled` stands for lost data as well, though nothing waits then.
 fn headline(status: &ClusterStatus) -> String {
-    let errors = status.problems.iter().filter(|problem| problem.severity == "error");
-    let (lost, waiting): (Vec<_>, Vec<_>) = errors.partition(|problem| problem.code == "VOLUME_LOST");
+    let stalls = status.problems.iter().filter(|problem| problem.stalls());
+    let (lost, waiting): (Vec<_>, Vec<_>) = stalls.partition(|problem| problem.code == "VOLUME_LOST");
+    let is_suspect = status.problems.iter().any(|problem| problem.code == "VOLUME_SUSPECT");
     match (lost.is_empty(), waiting.is_empty()) {
+        (true, _) if is_suspect => format!("{}, DATA SUSPECT", status.health.to_uppercase()),
         (true, _) => status.health.to_uppercase(),
         (false, true) => "DATA LOST".to_owned(),
         (false, false) => "STALLED, DATA LOST".to_owned(),
@@ -114,6 +116,9 @@ pub(super) fn status(status: &ClusterStatus) {
     line!("cluster {}  {}", &status.cluster[..8.min(status.cluster.len())], headline(status));
     for reason in &status.reasons {
         line!("  - {reason}");
+    }
+    for limit in status.problems.iter().filter(|problem| !problem.affects_health()) {
+        line!("  {}", limit.message);
     }
     if status.single_host {
         line!("  one host: nodes are failure domains here, the host itself is not protected against");
@@ -239,10 +244,14 @@ fn known(bytes: Option<u64>) -> String {
 
 fn survives(pool: &PoolStatus) -> String {
     let domain = pool.failure_domain;
-    match pool.survives {
+    let data = match pool.survives {
         Some(count) if count == pool.tolerates => format!("{count} {domain}(s)"),
         Some(count) => format!("{count} {domain}(s) now, {} when whole", pool.tolerates),
         None => format!("{} {domain}(s) if all is found", pool.tolerates.saturating_sub(pool.worst_down)),
+    };
+    match pool.quorum_survives.filter(|quorum| *quorum < pool.survives.unwrap_or(pool.tolerates)) {
+        Some(quorum) => format!("{data}; the quorum only {quorum}"),
+        None => data,
     }
 }
 
@@ -254,6 +263,9 @@ pub(super) fn outlook(lost: &str, outlook: &Outlook) {
     }
     for reason in &outlook.reasons {
         line!("  - {reason}");
+    }
+    for volume in outlook.volumes.iter().filter(|volume| !volume.waits_for.is_empty()) {
+        line!("volume {} would wait for {}", volume.name, volume.waits_for.join(", "));
     }
     if !outlook.moves.is_empty() {
         line!("served there now: {}", outlook.moves.join(", "));
@@ -304,6 +316,7 @@ pub(super) fn pool_list(pools: &[PoolStatus]) {
         "free",
     ];
     table(&header, &[4, 5, 6, 7, 8, 9, 10, 11], pools.iter().map(row).collect());
+    pools.iter().filter_map(unusable_capacity).for_each(|note| line!("{note}"));
 }
 
 pub(super) fn pool(pool: &PoolStatus) {
@@ -314,6 +327,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     line!("state      {}", pool.state);
     line!("raw        {}", known(room.raw_bytes));
     line!("reserved   {}", known(room.reserved_bytes));
+    line!("unusable   {}", known(room.unusable_bytes));
     line!("usable     {}", known(room.usable_bytes));
     line!("live       {}", known(room.live_bytes));
     if let Some(bytes) = room.saved_bytes.filter(|bytes| *bytes > 0) {

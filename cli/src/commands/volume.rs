@@ -267,9 +267,13 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
     match command {
         VolumeCommand::Create { name, size, pool, ack, address, interface, shared, quota: quota_bytes, policy } => {
             let address = address.map(|address| SetAddress { address: Some(address), interface });
+            let is_default_pool = pool.is_none() && policy.is_none();
             let request = CreateVolume { name: name.clone(), size, pool, ack, address, shared, quota_bytes, policy };
             let _: Done = client.call(Method::POST, "/v1/volumes", &request).await?;
             let volume = find_and_warn(client, &name).await?;
+            if is_default_pool {
+                super::outlook::warn_of_one_copy(client, &volume).await?;
+            }
             let (size, pool) = (format_bytes(volume.size), &volume.pool);
             let told = format!("volume {name} of {size} created in pool {pool}: {}", volume.uri);
             output::done(output, &volume, &told);

@@ -25,6 +25,8 @@ const OPTION_BYTES_MAX: u32 = 64 << 10;
 const OPTION_BYTES_SKIPPED: u32 = 4 << 20;
 /// How long the goodbye of a finished connection may take.
 const GOODBYE_FOR: Duration = Duration::from_secs(2);
+/// Pause between two attempts to open an export that cannot be served yet.
+const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The connection ends here; nothing is left to do for it.
 struct Closed;
@@ -152,7 +154,7 @@ impl Haggling<'_> {
                     self.send(stream, &bytes).await?;
                 }
                 Step::Export(name) => {
-                    let Ok((export, info)) = self.open(&name).await? else { return Err(Closed) };
+                    let Ok((export, info)) = self.open(stream, &name).await? else { return Err(Closed) };
                     let bytes = self.state.export_name_reply(&name, &info);
                     self.send(stream, &bytes).await?;
                     return Ok(Agreed::Serve(export, self.state.rules(&name, &info)));
@@ -194,7 +196,7 @@ impl Haggling<'_> {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
-        let (export, info) = match self.open(&query.name).await? {
+        let (export, info) = match self.open(stream, &query.name).await? {
             Ok(found) => found,
             Err(absent) => {
                 let bytes = self.state.info_reply(query, Err(absent));
@@ -208,16 +210,38 @@ impl Haggling<'_> {
     }
 
     /// Opens an export and waits until this connection may have it.
-    async fn open(&self, name: &str) -> Result<Result<(Arc<dyn Export>, ExportInfo), Absent>, Closed> {
+    async fn open<S: AsyncRead + Unpin + Send>(
+        &mut self,
+        stream: &mut S,
+        name: &str,
+    ) -> Result<Result<(Arc<dyn Export>, ExportInfo), Absent>, Closed> {
         let Some(name) = self.resolve(name).await else { return Ok(Err(Absent::Unknown)) };
-        let opened = self.shared.exports.open(&name, self.guard.peer().transport);
-        let export = match self.unless_ended(opened).await? {
-            Ok(export) => export,
-            Err(OpenError::NotFound) => return Ok(Err(Absent::Unknown)),
-            Err(OpenError::Unavailable(why)) => {
-                tracing::info!(export = name, why, "export not opened");
-                return Ok(Err(Absent::Unavailable(why)));
+        let began = self.shared.env.now();
+        let opened = loop {
+            let opened = self.shared.exports.open(&name, self.guard.peer().transport);
+            match self.unless_ended(opened).await? {
+                Ok(export) => break Ok(export),
+                Err(OpenError::NotFound) => break Err(Absent::Unknown),
+                Err(OpenError::Unavailable(why)) => {
+                    tracing::info!(export = name, why, "export not opened");
+                    break Err(Absent::Unavailable(why));
+                }
+                Err(OpenError::NotYet(why)) => {
+                    tracing::debug!(export = name, why, "a client waits for its export");
+                    // A client sends nothing while it waits for this reply, so a read ends only when it has left.
+                    let mut byte = [0];
+                    let has_left = self.shared.env.timeout(OPEN_AGAIN_AFTER, stream.read(&mut byte));
+                    if self.unless_ended(has_left).await?.is_some() {
+                        return Err(Closed);
+                    }
+                }
             }
+        };
+        // The server's own delay does not count against the client's time.
+        self.deadline = self.deadline.after(self.shared.env.now().since(began));
+        let export = match opened {
+            Ok(export) => export,
+            Err(absent) => return Ok(Err(absent)),
         };
         let info = export.info();
         if let Err(turned) = self.guard.enter(&export.key(), info.multi_conn).await {

@@ -117,7 +117,8 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
     let export = match guard.unless_ended(opened).await {
         Ok(Ok(export)) => export,
         Ok(Err(OpenError::NotFound)) | Err(_) => return,
-        Ok(Err(OpenError::Unavailable(why))) => {
+        // QEMU connects again by itself.
+        Ok(Err(OpenError::Unavailable(why) | OpenError::NotYet(why))) => {
             tracing::info!(volume = name, why, "not served as a virtio disk");
             return;
         }

@@ -131,8 +131,8 @@ pub struct ScrubStarted {
 pub struct Problem {
     /// What kind, for programs, as `NODE_DOWN`. All are listed in docs/protocol/admin.md.
     pub code: String,
-    /// `notice` (nothing is wrong: it passes by itself), `warning` (served, with less redundancy or soon not) or `error` (some I/O waits or
-    /// fails).
+    /// `info` (a lasting limit of the configuration; the cluster is still `ok`), `notice` (nothing is wrong: it passes by itself), `warning`
+    /// (served, with less redundancy or soon not) or `error` (some I/O waits or fails, or data is at risk).
     pub severity: String,
     /// What it is about.
     pub subject: String,
@@ -140,6 +140,30 @@ pub struct Problem {
     pub message: String,
     /// What to do, for people.
     pub advice: String,
+}
+
+impl Problem {
+    /// Whether it keeps the cluster from being `ok`.
+    #[must_use]
+    pub fn affects_health(&self) -> bool {
+        self.severity != "info"
+    }
+
+    /// Whether requests wait or fail because of it. Other errors put data at risk while it is served.
+    #[must_use]
+    pub fn stalls(&self) -> bool {
+        matches!(
+            self.code.as_str(),
+            "DATA_DAMAGED"
+                | "METADATA_SILENT"
+                | "NODE_REMOVED"
+                | "POOL_STALLED"
+                | "VOLUME_LOST"
+                | "VOLUME_UNAVAILABLE"
+                | "VOLUME_WAITS"
+                | "WRITES_WAIT_FOR_REDUNDANCY"
+        )
+    }
 }
 
 /// A node.
@@ -272,6 +296,9 @@ pub struct PoolStatus {
     /// Failure domains that may be lost now; null: not known before its volumes have been checked.
     #[serde(default)]
     pub survives: Option<usize>,
+    /// Failure domains that may be lost now before the metadata loses its quorum; null: all nodes share a process.
+    #[serde(default)]
+    pub quorum_survives: Option<usize>,
     /// How it is, for people: `whole`, or what is not.
     #[serde(default)]
     pub state: String,
@@ -298,6 +325,8 @@ pub struct PoolRoom {
     pub raw_bytes: Option<u64>,
     /// Of them what guests' data never fills.
     pub reserved_bytes: Option<u64>,
+    /// Of them what stays empty when the pool is full, because its failure domains differ in size.
+    pub unusable_bytes: Option<u64>,
     /// What finds room in it while it is empty.
     pub usable_bytes: Option<u64>,
     /// What guests have written and not discarded, at most; not known if that of a volume is not.
@@ -632,7 +661,7 @@ pub struct CreateVolume {
     pub name: String,
     /// Bytes; rounded up to 4096.
     pub size: u64,
-    /// Its pool; `None`: the only or the default one.
+    /// Its pool; `None`: the one called `default`, else the oldest with redundancy, else the oldest.
     pub pool: Option<String>,
     /// `replicated` or `persisted`; `None`: the pool's.
     pub ack: Option<String>,
@@ -751,6 +780,23 @@ pub struct Outlook {
     pub moves: Vec<String>,
     /// Why the others could not hold all data again; null: they can.
     pub no_rebuild: Option<String>,
+    /// Whether the metadata keeps its quorum; null: answered by an older release.
+    #[serde(default)]
+    pub quorum: Option<bool>,
+    /// Volumes that are not known to stay readable.
+    #[serde(default)]
+    pub volumes: Vec<VolumeOutlook>,
+}
+
+/// What the loss of nodes would mean for a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeOutlook {
+    /// Its name.
+    pub name: String,
+    /// `unknown`, `waits` or `lost`.
+    pub fate: crate::survival::Fate,
+    /// The nodes and disks that it would wait for.
+    pub waits_for: Vec<String>,
 }
 
 /// Empties a node.
@@ -785,6 +831,9 @@ pub struct RemoveDevice {
     /// taken back.
     #[serde(default)]
     pub lost: bool,
+    /// Give it up even if that loses data.
+    #[serde(default)]
+    pub accept_data_loss: bool,
 }
 
 /// What became of a device that is to be removed.

@@ -1,11 +1,17 @@
 //! What is not as it should be: what happened, what it means for guests, what to do.
 
+mod outage;
+
+pub use outage::unusable_capacity;
+
 use super::api::{DeviceInfo, MoveStatus, NodeStatus, PoolStatus, Problem, Rebuild, VolumeInfo};
 use super::policies::Reservable;
 use super::tiers::TierInfo;
+use crate::Facts;
 use crate::report::is_full;
 use crate::serving::export::KeptOut;
 use crate::storage::growth::Growth;
+use crate::survival::Survival;
 use crate::words::names;
 use lsm_block::StoreError;
 use raft_meta::{Job, NodeState, OnFull};
@@ -14,6 +20,10 @@ use xsan_types::format_bytes;
 
 /// What there is to be judged.
 pub struct Seen<'a> {
+    /// What the statuses below were computed from.
+    pub facts: &'a Facts,
+    /// What can be read at present.
+    pub survival: &'a Survival,
     /// Nodes.
     pub nodes: &'a [NodeStatus],
     /// Pools.
@@ -90,6 +100,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
         found.removed(&removed.name);
         return found.0;
     }
+    found.single_voter(seen);
     for node in seen.nodes {
         found.node(node, seen);
         found.devices(node, seen);
@@ -102,17 +113,19 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
         found.drained(seen.nodes);
     }
     found.nearly_full(seen.filling);
+    found.unusable_capacity(seen);
     found.quotas(seen.volumes);
     found.reservations(seen.volumes, seen.reservable);
     found.tiers(seen.tiers);
     found.late_snapshots(seen.volumes);
     found.addresses(seen.volumes);
-    found.redundancy(seen.volumes, seen.nodes);
+    found.redundancy(seen);
     found.moves(seen);
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);
     found.unserved(seen);
     found.stalled_pools(seen);
+    found.unavailable_volumes(seen);
     found.waiting_volumes(seen);
     found.silent_metadata(seen);
     found.0.extend(super::suspects::problems(seen.volumes));
@@ -143,10 +156,7 @@ fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> String {
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
     match away.first() {
         Some(first) if nodes.iter().all(|node| node.address.is_empty()) => format!("`xsan node start {first}`"),
-        Some(first) => format!(
-            "start {} again, or give a place to another host: `xsan node join TOKEN --peer HOST --replace --name {first}`",
-            away.join(", ")
-        ),
+        Some(_) => format!("bring back {}; the problem of each node says how, and how to replace it", away.join(", ")),
         None => "a disk there is missing, failed or full (`xsan device list`): bring it back, replace it, or make room"
             .to_owned(),
     }
@@ -157,10 +167,9 @@ fn volume_names(volumes: &[&VolumeInfo]) -> String {
 }
 
 /// What guests notice of a volume that does not go on.
-fn effect(volume: &VolumeInfo, is_refused: bool, metadata_answers: bool) -> &'static str {
+fn effect(volume: &VolumeInfo, is_refused: bool) -> &'static str {
     match (volume.clients, is_refused) {
         (_, true) => "writes are refused",
-        (0, _) if volume.state == "idle" && !metadata_answers => "guests that connect are refused",
         (0, _) => "guests that connect wait",
         (_, false) => "guests wait",
     }
@@ -195,7 +204,9 @@ pub fn in_words(seconds: u64) -> String {
 
 /// Whether more is away than a pool survives. One without volumes keeps nobody waiting.
 fn is_stalled(pool: &PoolStatus, volumes: &[VolumeInfo]) -> bool {
-    pool.needed_back > 0 && volumes.iter().any(|volume| volume.has_data_in(&pool.name))
+    pool.needed_back > 0
+        && pool.worst_down > pool.tolerates
+        && volumes.iter().any(|volume| volume.has_data_in(&pool.name))
 }
 
 fn is_drained(node: &NodeStatus) -> bool {
@@ -227,6 +238,10 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
             _ => "not all data can be read from the others".to_owned(),
         };
     }
+    let needy = seen.volumes_that_need(node);
+    if !needy.is_empty() {
+        return format!("{} cannot do without it", these(&needy));
+    }
     let is_held_up =
         seen.moves.iter().any(|told| told.node == node.name && told.is_rebuilt && told.waits_for.is_some());
     let rebuilt = match &node.rebuild {
@@ -239,29 +254,12 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
         Some(Rebuild::Done) => ", which have all of it again".to_owned(),
         Some(Rebuild::ByHand { reason }) => format!(", and not rebuilt by itself: {reason}"),
     };
-    format!("what it holds is read from the others{rebuilt}")
-}
-
-fn advice_for_down(node: &NodeStatus, volumes: &[VolumeInfo]) -> String {
-    let name = &node.name;
-    // A node that shares this process has no address of its own.
-    if node.address.is_empty() {
-        return format!("`xsan node start {name}`");
-    }
-    if holds_nothing(node) || node.rebuild == Some(Rebuild::Done) {
-        return format!("start it again; if it will not return: `xsan node remove {name}`");
-    }
-    let has_losses = volumes.iter().any(|volume| volume.redundancy == "lost");
-    let needed = if has_losses { ", if at all possible: it may have what the others have lost" } else { "" };
-    let rebuild = match node.devices.iter().all(|device| device.state != "in") {
-        true => format!("remove it when its rebuild is done (`xsan node remove {name}`)"),
-        false => format!("have its data rebuilt on the others if they have room (`xsan node drain {name}`)"),
+    let unchecked = seen.volumes_unchecked_without(node);
+    let doubt = match unchecked.is_empty() {
+        true => String::new(),
+        false => format!("; whether they have enough of {} is not checked yet", these(&unchecked)),
     };
-    format!(
-        "start it again{needed}; if it will not return, {rebuild}, or give its place to another host: \
-         `xsan node join TOKEN --peer HOST --replace --name {name} --host {}`",
-        node.host
-    )
+    format!("what it holds is read from the others{rebuilt}{doubt}")
 }
 
 impl Found {
@@ -287,7 +285,11 @@ impl Found {
             }
             "down" => {
                 let text = format!("node {name} is down for {seconds} s ({reason}); {}", fate(node, seen));
-                self.warn("NODE_DOWN", name, text, advice_for_down(node, seen.volumes));
+                self.warn("NODE_DOWN", name, text, outage::advice_for_down(node, seen));
+            }
+            state if !seen.metadata_answers => {
+                let text = format!("node {name} does not answer; it was {state} when the metadata last had a quorum");
+                self.warn("NODE_SILENT", name, text, "start it again, or look at its host and network");
             }
             state => {
                 let text = format!("node {name} is {state} and does not answer");
@@ -365,19 +367,17 @@ impl Found {
                 format!(
                     "it was given up, and is not taken back; `xsan device remove {id}` forgets it once nothing needs it"
                 )
-            } else if seen.pools.iter().any(|pool| pool.worst_down > pool.tolerates) {
-                format!(
-                    "{back}; more is away than a pool survives, so `xsan device replace` or `remove` may lose data for good"
-                )
+            } else if let Some(loss) = seen.loss_without(id) {
+                format!("{back}; `xsan device replace` or `remove` may lose data for good: {loss}")
             } else {
-                format!("{back}, `xsan device replace {id} PATH` with a blank one, or `xsan device remove {id}`")
+                format!("{back}, or `xsan device replace {id} PATH` with a blank one{}", seen.or_remove(id))
             };
             self.warn("DEVICE_MISSING", name, text, advice);
         }
         for DeviceInfo { id, state, .. } in node.devices.iter().filter(|device| device.failed) {
             let rest = if state == "empty" { "; others have all that it held" } else { "" };
             let text = format!("device {id} of node {name} failed: it takes no more writes, or cannot be read{rest}");
-            let advice = format!("take it out with `xsan device replace {id} PATH`, or `xsan device remove {id}`");
+            let advice = format!("take it out on {name} with `xsan device replace {id} PATH`{}", seen.or_remove(id));
             self.warn("DEVICE_FAILED", name, text, advice);
         }
         for full in node.devices.iter().filter(|device| device.lacks_room) {
@@ -510,7 +510,8 @@ impl Found {
     }
 
     /// Many volumes have the same trouble at once: it is told once for each set of nodes.
-    fn redundancy(&mut self, volumes: &[VolumeInfo], nodes: &[NodeStatus]) {
+    fn redundancy(&mut self, seen: &Seen<'_>) {
+        let Seen { volumes, nodes, .. } = *seen;
         let mut groups: BTreeMap<(&str, &[String]), Vec<&VolumeInfo>> = BTreeMap::new();
         for volume in volumes {
             groups.entry((&volume.redundancy, &volume.lacks)).or_default().push(volume);
@@ -526,7 +527,7 @@ impl Found {
                         volumes.len(),
                         volume_names(&group)
                     );
-                    let advice = "nothing: it takes some seconds, after the loss of a host up to two minutes, and guests do not notice";
+                    let advice = "nothing: it takes some seconds, after the loss of a host up to two minutes";
                     self.add("POSITIONS_UNCHECKED", "notice", subject, text, advice);
                 }
                 "mending" => {
@@ -593,7 +594,7 @@ impl Found {
                 true => {
                     "guests that connect again are served by any host; those of a lost host must be started elsewhere"
                 }
-                false => "bring nodes back: guests that connect are refused until the metadata answers",
+                false => "bring nodes back: guests that connect wait until the metadata answers",
             };
             self.warn("VOLUME_UNSERVED", subject(&group), text, advice);
         }
@@ -628,7 +629,7 @@ impl Found {
             let reason = volume.reason.as_deref().unwrap_or("too few nodes");
             let lacks_room = reason == StoreError::NoSpace.to_string();
             let refuses = |pool: &PoolStatus| pool.name == volume.pool && pool.on_full == OnFull::Error;
-            let effect = effect(volume, lacks_room && seen.pools.iter().any(refuses), seen.metadata_answers);
+            let effect = effect(volume, lacks_room && seen.pools.iter().any(refuses));
             let waits_for_nodes = !away.is_empty() && !lacks_room;
             let text = match waits_for_nodes {
                 false => format!("volume {}: {effect}: {reason}", volume.name),
@@ -656,8 +657,7 @@ impl Found {
     fn silent_metadata(&mut self, seen: &Seen<'_>) {
         if !seen.metadata_answers {
             let text = "the metadata does not answer: too few of its voters are up; what is told here may be old";
-            let advice = "bring nodes back: served volumes go on unless a host of their journal is lost; \
-                          the others cannot be opened, and nothing can be moved or made";
+            let advice = outage::advice_for_quorum(seen);
             self.add("METADATA_SILENT", "error", "metadata", text.to_owned(), advice);
         }
     }
@@ -672,7 +672,7 @@ impl Found {
                 ""
             };
             let advice = format!(
-                "if a host or disk that held it was put aside and not given up, bring it back; `xsan volume lost {name} --read` says what to restore from a backup{snapshots}"
+                "if a host or disk that held it was put aside and not given up, bring it back; `xsan volume lost {name} --read` says what to restore from a backup, and `xsan volume salvage {name} {name}-salvaged` copies what can be read into a new volume{snapshots}"
             );
             self.add("VOLUME_LOST", "error", name, text, advice);
         }

@@ -12,6 +12,7 @@ use crate::error::ClusterError;
 use crate::events::Event;
 use crate::repair::what_if::outlook;
 use crate::serving::losses::{LostParts, Unreadable};
+use crate::survival::{self, AtRisk};
 use crate::{Cluster, moves};
 use axum::extract::{Path, Query, Request, State};
 use axum::http::StatusCode;
@@ -156,6 +157,7 @@ fn router(admin: Admin) -> Router {
         .route("/v1/nodes/{name}/maintenance", post(set_maintenance))
         .route("/v1/devices", post(add_device))
         .route("/v1/devices/{id}", axum::routing::delete(remove_device))
+        .route("/v1/devices/{id}/data-loss", get(data_loss))
         .route("/v1/nodes/{name}/stop", post(stop_node))
         .route("/v1/nodes/{name}/start", post(start_node))
         .merge(super::snapshots::routes())
@@ -264,7 +266,10 @@ async fn create_volume(State(admin): State<Admin>, Json(request): Json<CreateVol
     };
     let pool = match &request.pool {
         Some(name) => view.pool_named(name).ok_or_else(|| ClusterError::NoPool(name.clone()))?,
-        None => view.pool_named("default").unwrap_or(first),
+        None => {
+            let redundant = || view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
+            view.pool_named("default").or_else(redundant).unwrap_or(first)
+        }
     };
     let ack = request.ack.as_deref().map(super::homes::ack_of).transpose()?;
     let size = volume_bytes(request.size)?;
@@ -597,6 +602,11 @@ async fn add_device(State(admin): State<Admin>, Json(request): Json<AddDevice>) 
     Ok(Json(AddedDevice { device: device.to_string() }))
 }
 
+async fn data_loss(State(admin): State<Admin>, Path(id): Path<String>) -> Answer<Vec<AtRisk>> {
+    let facts = admin.cluster.facts().await;
+    Ok(Json(survival::data_loss(&facts, &BTreeSet::from([find_device(&admin, &id)?]))))
+}
+
 async fn remove_device(
     State(admin): State<Admin>,
     Path(id): Path<String>,
@@ -619,6 +629,7 @@ async fn remove_device(
             return Err(ClusterError::Invalid(text).into());
         }
         moves::room::check_without(&facts, &BTreeSet::from([device]))?;
+        survival::check_consent(&facts, &BTreeSet::from([device]), request.accept_data_loss)?;
         admin.cluster.propose(Command::LoseDevice { device }).await?;
     } else if !is_out || facts.view.set_aside.contains(&device) {
         moves::room::check_without(&facts, &BTreeSet::from([device]))?;

@@ -122,7 +122,7 @@ pub fn answers(state: NodeState) -> bool {
 }
 
 /// What fails together with a device; the same as for placement.
-fn domain(node: &Node, device: DeviceId, level: FailureDomain) -> String {
+pub(crate) fn domain(node: &Node, device: DeviceId, level: FailureDomain) -> String {
     // Where nobody named one, all are in the same.
     let text = |name: &Option<Name>| name.as_ref().map_or_else(String::new, ToString::to_string);
     match level {

@@ -39,6 +39,10 @@ pub struct Finding {
     /// Devices were asked, and no more segments miss parts than are lost.
     #[serde(default)]
     pub has_filled_all: bool,
+    /// For each placement group with missing shards, the devices of those positions. While data moves they are the old places, so a
+    /// rebuild in progress can be told from a second gap. `None`: too many combinations, or an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gaps: Option<BTreeSet<BTreeSet<DeviceId>>>,
 }
 
 /// The map under which devices were asked.
@@ -270,6 +274,14 @@ impl<'a> Known<'a> {
         self.newest(volume).map(|newest| newest.lacks.clone()).unwrap_or_default()
     }
 
+    /// The [`Finding::gaps`] of a volume whose condition is [`Condition::Lacks`].
+    #[must_use]
+    pub fn gaps(&self, volume: &Volume) -> Option<&'a BTreeSet<BTreeSet<DeviceId>>> {
+        let own = || self.told(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
+        let finding = if self.is_served(volume) { own() } else { self.last_word(volume) };
+        finding?.gaps.as_ref()
+    }
+
     /// Whether a device takes what is missing on it.
     #[must_use]
     pub fn is_present(&self, device: DeviceId) -> bool {
@@ -421,8 +433,7 @@ impl<'a> Known<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::api::EngineStatus;
-    use crate::repair::what_if::{likely_survives, outlook, parts_missing};
+    use crate::repair::what_if::{likely_survives, parts_missing};
     use raft_meta::{Command, NodeState, Outcome, SnapshotCommand};
     use xsan_types::{
         ChangeToken, CheckpointRef, ClusterId, Crc32c, Incarnation, JournalSet, NodeId, PgId, RegisterChange, Scheme,
@@ -473,6 +484,7 @@ mod tests {
             space: Some(Space { live_bytes: 4096, stored_bytes: 8192, ..Space::default() }),
             fault: None,
             has_filled_all: false,
+            gaps: None,
         };
         NodeReport { findings: vec![finding], ..NodeReport::default() }
     }
@@ -498,29 +510,6 @@ mod tests {
             border: 1,
         };
         change(state, id, RegisterChange::Checkpoint(checkpoint));
-    }
-
-    #[test]
-    fn no_loss_is_called_harmless_before_it_is_known_who_lacks_parts() {
-        let (state, id) = cluster();
-        let survives = |is_asked: bool, segments_with_holes| {
-            let mut report = word(&state, id, &[]);
-            report.findings[0].is_last = false;
-            report.findings[0].asked.take_if(|_| !is_asked);
-            let engine = EngineStatus { segments_with_holes, ..EngineStatus::default() };
-            let served = serde_json::json!({ "state": "serving", "size": 4096, "clients": 0, "engine": engine });
-            report.volumes.insert(id, serde_json::from_value(served).expect("a report"));
-            let facts = crate::Facts {
-                view: state.clone().into(),
-                metadata_answers: true,
-                nodes: Vec::new(),
-                unplaced: Some(report),
-                io_backend: "",
-                dir: "".into(),
-            };
-            outlook(&facts, &BTreeSet::new()).survives
-        };
-        assert_eq!([survives(true, 0), survives(false, 0), survives(false, 3)], [Some(true), None, None]);
     }
 
     #[test]

@@ -7,18 +7,21 @@ use crate::report::space;
 use crate::serving::volumes::Attached;
 use lsm_block::VolumeStatus;
 use raft_meta::MetaState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::Env;
-use xsan_types::{Epoch, ErrorKind, Generation, PoolId, VolumeId};
+use xsan_placement::PgTable;
+use xsan_types::{DeviceId, Epoch, ErrorKind, Generation, PgId, PoolId, VolumeId};
 
 /// Name of the file in a node's directory.
 const FILE: &str = "findings.json";
 /// Until something new is written down: a host that starts has news of many volumes.
 const WRITTEN_AFTER: Duration = Duration::from_secs(10);
+/// Most combinations of devices in a finding's gaps. More are not reported, which keeps reports small.
+const GAPS_MAX: usize = 32;
 
 /// All of them.
 pub struct Findings {
@@ -29,6 +32,8 @@ pub struct Findings {
     last: Mutex<BTreeMap<VolumeId, Finding>>,
     /// Where data of pools lies, and the version of the map since which it does.
     layouts: Mutex<BTreeMap<PoolId, Asked>>,
+    /// The tables from which those layouts were computed.
+    tables: Mutex<BTreeMap<PoolId, Arc<PgTable>>>,
     /// Something is to be written down.
     news: Notify,
 }
@@ -57,13 +62,21 @@ impl Findings {
     /// Nothing is known yet. What was found counts for so long; then somebody has to look again.
     #[must_use]
     pub fn new(env: &Env, believed_for: Duration) -> Self {
-        Self { env: env.clone(), believed_for, last: Mutex::default(), layouts: Mutex::default(), news: Notify::new() }
+        Self {
+            env: env.clone(),
+            believed_for,
+            last: Mutex::default(),
+            layouts: Mutex::default(),
+            tables: Mutex::default(),
+            news: Notify::new(),
+        }
     }
 
     /// To be called with every new map, before pools work by it.
     pub fn follow(&self, view: &MetaState) {
         let mut layouts = lock(&self.layouts);
         layouts.retain(|id, _| view.pools.contains_key(id));
+        *lock(&self.tables) = view.pools.values().map(|pool| (pool.id, Arc::clone(&pool.table))).collect();
         for pool in view.pools.values() {
             let now = Asked { epoch: view.epoch, layout: layout(view, pool) };
             let known = layouts.entry(pool.id).or_insert(now);
@@ -95,7 +108,18 @@ impl Findings {
             space: Some(space(&status)),
             fault: lost,
             has_filled_all: !status.unchecked && status.segments_with_holes <= status.segments_lost,
+            gaps: self.gaps(attached),
         }
+    }
+
+    fn gaps(&self, attached: &Attached) -> Option<BTreeSet<BTreeSet<DeviceId>>> {
+        let (missing, tables) = (attached.volume.index().missing(), lock(&self.tables));
+        let mut groups: BTreeMap<PgId, BTreeSet<DeviceId>> = BTreeMap::new();
+        for (pg, index) in missing {
+            let group = tables.get(&pg.pool)?.positions.get(pg.index as usize)?;
+            groups.entry(pg).or_default().extend(*group.get(usize::from(index.0))?);
+        }
+        Some(groups.into_values().collect::<BTreeSet<_>>()).filter(|gaps| gaps.len() <= GAPS_MAX)
     }
 
     /// Takes a last word down, this process's or another's.
@@ -129,6 +153,7 @@ impl Findings {
             space: None,
             fault,
             has_filled_all: false,
+            gaps: None,
         });
     }
 
@@ -191,6 +216,7 @@ mod tests {
         let findings = Findings::new(&env, Duration::from_millis(10 * minute));
         let finding = |noted_millis| Finding {
             has_filled_all: false,
+            gaps: None,
             volume,
             generation: Generation(0),
             asked: Some(Asked { epoch: Epoch(3), layout: 1 }),

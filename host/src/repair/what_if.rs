@@ -1,10 +1,13 @@
 //! What the loss of nodes would mean. Nothing is done: it is worked out from what is known now.
 
 use crate::Facts;
-use crate::admin::api::Outlook;
+use crate::admin::api::{Outlook, VolumeOutlook};
+use crate::admin::status::names_of_away;
 use crate::moves::{maps::answers, room::check_without};
 use crate::repair::condition::{Condition, Known};
-use crate::report::{MetadataRole, NodeFacts};
+use crate::report::NodeFacts;
+use crate::survival::{self, Fate, Scenario, Survival, Verdict};
+use crate::words::names;
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_placement::PgTable;
@@ -27,19 +30,7 @@ fn most_in(one: &PgTable, other: &PgTable, devices: &BTreeSet<DeviceId>) -> usiz
 /// anything counts as lost until it has it.
 #[must_use]
 pub fn parts_missing(view: &MetaState, known: &Known<'_>, pool: &Pool, lost: &BTreeSet<DeviceId>) -> (usize, usize) {
-    let (mut lacking, mut gone) = (BTreeSet::new(), lost.clone());
-    for volume in view.volumes_in(pool.id) {
-        if let Condition::Lacks(devices) = known.condition(volume) {
-            lacking.extend(devices);
-        }
-        gone.extend(known.damaged(volume));
-    }
-    // Devices that a rebuild fills lack those parts. It is not known whether they lack others, too.
-    let filled: BTreeSet<DeviceId> = lost.iter().flat_map(|device| view.new_places_of(pool, *device)).collect();
-    let surely = &gone | &(&lacking - &filled);
-    // While data moves, older segments lie at the old places and newer ones at the new places.
-    let (old, new) = (&pool.table, pool.places());
-    (most_in(old, old, &surely).max(most_in(new, new, &surely)), most_in(old, new, &(&gone | &lacking)))
+    survival::shards_missing(view, known, pool, lost)
 }
 
 /// How many more losses an idle volume is likely to survive.
@@ -68,17 +59,26 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
     let devices: BTreeSet<DeviceId> =
         gone.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).chain(missing).collect();
     let known = Known::new(view, facts.reports());
+    let survival = survival::assess_with(facts, &known, &Scenario { stopped: lost.clone(), ..Scenario::default() });
     let (mut fatal, mut unknown): (Vec<String>, Vec<String>) =
-        (metadata_ends(facts, lost).into_iter().collect(), Vec::new());
+        (metadata_ends(facts, &survival).into_iter().collect(), Vec::new());
     let mut costs: Vec<String> =
         leaving.iter().map(|node| format!("node {} is in maintenance, and counts as away", node.name)).collect();
-    for pool in view.pools.values() {
+    for ends in &survival.broken_links {
+        let [one, other] = ends.map(|end| view.node(end).map_or_else(|| end.to_string(), |node| node.name.to_string()));
+        costs.push(format!("{one} and {other} cannot exchange data: see `xsan health`"));
+    }
+    for (pool, verdict) in view.pools.values().filter_map(|pool| Some((pool, survival.pools.get(&pool.id)?))) {
         let volumes: Vec<&Volume> = view.volumes_in(pool.id).collect();
-        // While data moves more may be missing: that is told below.
-        let (missing, _) = parts_missing(view, &known, pool, &devices);
-        fatal.extend(pool_ends(pool, &volumes, missing, &devices));
-        if pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) && !volumes.is_empty()
-        {
+        if volumes.is_empty() {
+            continue;
+        }
+        let ends = pool_ends(pool, verdict, &volumes, &survival);
+        if ends.is_empty() && verdict.spare == Some(0) && pool.scheme.tolerates() > 0 {
+            costs.push(format!("pool {}: survives no further failure meanwhile", pool.name));
+        }
+        fatal.extend(ends);
+        if pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) {
             // RFC 0013: no copy may take the place of what has more redundancy.
             costs.push(format!(
                 "pool {}: what is overwritten or trimmed meanwhile takes room until all are back",
@@ -88,18 +88,31 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         if volumes.iter().any(|volume| known.is_lost(volume) && !view.is_trashed(volume.id)) {
             fatal.push(format!("pool {}: data is lost already: see `xsan health`", pool.name));
         }
-        unknown.extend(doubt(&known, pool, &volumes));
+        unknown.extend(doubt(&known, pool, &volumes, &survival));
+    }
+    let affected = view.volume_names.iter().filter_map(|(name, id)| {
+        let verdict = survival.volumes.get(id).filter(|verdict| verdict.fate != Fate::Readable)?;
+        let waits_for = names_of_away(facts, &verdict.waits_for);
+        Some(VolumeOutlook { name: name.to_string(), fate: verdict.fate, waits_for })
+    });
+    let volumes: Vec<VolumeOutlook> = affected.collect();
+    let stopped: Vec<&str> = volumes.iter().filter(|it| it.fate >= Fate::Waits).map(|it| it.name.as_str()).collect();
+    if fatal.is_empty() && !stopped.is_empty() {
+        fatal.push(format!("not every request to {} would be answered: see `xsan health`", names(&stopped)));
     }
     Outlook {
         survives: if fatal.is_empty() { unknown.is_empty().then_some(true) } else { Some(false) },
         reasons: fatal.into_iter().chain(unknown).chain(costs).collect(),
         moves: served_by(facts, asked),
         no_rebuild: check_without(facts, &devices).err().map(|error| error.to_string()),
+        quorum: Some(survival.quorum.holds && facts.metadata_answers),
+        volumes,
     }
 }
 
 /// Why it is not known what a pool survives.
-fn doubt(known: &Known<'_>, pool: &Pool, volumes: &[&Volume]) -> Option<String> {
+fn doubt(known: &Known<'_>, pool: &Pool, volumes: &[&Volume], survival: &Survival) -> Option<String> {
+    let is_unknown = |volume: &&Volume| survival.volumes.get(&volume.id).is_some_and(|it| it.fate == Fate::Unknown);
     let mut conditions = volumes.iter().map(|volume| (volume, known.condition(volume)));
     let what = match conditions.find(|(_, condition)| !condition.is_known()) {
         Some((volume, Condition::Closed(fault))) => {
@@ -107,26 +120,35 @@ fn doubt(known: &Known<'_>, pool: &Pool, volumes: &[&Volume]) -> Option<String> 
         }
         Some(_) => "its volumes are being checked",
         None if pool.next.is_some() => "its data moves",
+        None if volumes.iter().any(is_unknown) => "its volumes are being checked",
         None => return None,
     };
     Some(format!("pool {}: {what}: ask again when that is done", pool.name))
 }
 
 /// Why not everything of a pool would be served.
-fn pool_ends(pool: &Pool, volumes: &[&Volume], missing: usize, devices: &BTreeSet<DeviceId>) -> Vec<String> {
-    let (name, tolerates, count) = (&pool.name, pool.scheme.tolerates(), volumes.len());
-    if count > 0 && missing > tolerates {
+fn pool_ends(pool: &Pool, verdict: &Verdict, volumes: &[&Volume], survival: &Survival) -> Vec<String> {
+    let (name, tolerates, missing) = (&pool.name, pool.scheme.tolerates(), verdict.missing);
+    let those = |test: fn(&Verdict) -> bool| -> Vec<&str> {
+        let matches = |volume: &&&Volume| survival.volumes.get(&volume.id).is_some_and(test);
+        volumes.iter().filter(matches).map(|volume| volume.name.as_str()).collect()
+    };
+    if missing > tolerates {
+        // Empty volumes have nothing to lose, but cannot be written to.
+        let with_data = those(|verdict| verdict.fate >= Fate::Waits);
+        let affected = if with_data.is_empty() { those(|_| true) } else { with_data };
         return vec![format!(
-            "pool {name}: up to {missing} parts of some data would be missing, and it does without {tolerates}: guests of {count} volume(s) would \
-             wait, and lose data if the nodes never return"
+            "pool {name}: up to {missing} parts of some data would be missing, and it does without {tolerates}: guests of {} would \
+             wait, and lose data if the nodes never return",
+            names(&affected)
         )];
     }
-    let is_cut_off = |volume: &&&Volume| {
-        let set = volume.register().set.as_ref().filter(|set| !set.members.is_empty());
-        set.is_some_and(|set| set.members.iter().all(|member| devices.contains(&member.device)))
-    };
-    let cut_off = volumes.iter().filter(is_cut_off);
-    cut_off.map(|volume| format!("volume {}: its newest writes are on no other node", volume.name)).collect()
+    if verdict.lacks_domains {
+        let domain = pool.failure_domain;
+        return vec![format!("pool {name}: its guests would wait, because a journal needs two {domain}s")];
+    }
+    let cut_off = those(|verdict| verdict.lacks_journal).into_iter();
+    cut_off.map(|volume| format!("volume {volume}: its newest writes are on no other node")).collect()
 }
 
 /// Volumes that other hosts would have to serve. (Nodes that share a process have no address, and its volumes stay.)
@@ -137,14 +159,13 @@ fn served_by(facts: &Facts, lost: &BTreeSet<NodeId>) -> Vec<String> {
 }
 
 /// Why nothing could be decided any more.
-fn metadata_ends(facts: &Facts, lost: &BTreeSet<NodeId>) -> Option<String> {
-    let votes = |node: &&NodeFacts| matches!(node.metadata, Some(MetadataRole::Leader | MetadataRole::Voter));
-    let voters: Vec<&NodeFacts> = facts.nodes.iter().filter(votes).collect();
-    let left = voters.iter().filter(|node| is_there(node) && !lost.contains(&node.id)).count();
-    (left * 2 <= voters.len() && !voters.is_empty()).then(|| {
-        format!(
-            "{left} of {} voters of the metadata would be left: served volumes would stop if their journal is on one of the lost nodes, and nothing could be moved or made",
-            voters.len()
-        )
-    })
+fn metadata_ends(facts: &Facts, survival: &Survival) -> Option<String> {
+    let (left, voters) = (survival.quorum.running.len(), survival.quorum.voters.len());
+    if survival.quorum.holds {
+        return (!facts.metadata_answers).then(|| "the metadata has no quorum now: see `xsan health`".to_owned());
+    }
+    let links = if left * 2 > voters { ", and too few of them reach each other" } else { "" };
+    Some(format!(
+        "{left} of {voters} voters of the metadata would be left{links}: served volumes would stop if their journal is on one of the lost nodes, and nothing could be moved or made"
+    ))
 }

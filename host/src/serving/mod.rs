@@ -51,7 +51,7 @@ const MOVES_MAX: u32 = 10;
 const KEPT_FOR: Duration = Duration::from_secs(6);
 /// A resize waits for what is being written.
 const RESIZE_FOR: Duration = Duration::from_secs(30);
-/// How long a client waits for the newest metadata before it is told that there is none.
+/// How long a client waits for the newest metadata in one attempt.
 const NEWEST_FOR: Duration = Duration::from_secs(5);
 /// The note of who serves is worth no longer wait at shutdown.
 const NOTE_FOR: Duration = Duration::from_secs(1);
@@ -573,8 +573,11 @@ impl Exports for HostExports {
         Box::pin(async move {
             if parts_of(&name).is_some() {
                 // By an old view one that was just made is unknown here.
-                let _ = host.env().timeout(NEWEST_FOR, host.newest_view()).await;
-                return host.volumes().open_snapshot(&name, transport).await;
+                let has_quorum = matches!(host.env().timeout(NEWEST_FOR, host.newest_view()).await, Some(Ok(_)));
+                return match host.volumes().open_snapshot(&name, transport).await {
+                    Err(error) if !has_quorum => Err(OpenError::NotYet(error.to_string())),
+                    opened => opened,
+                };
             }
             match host.open_for_client(&name).await {
                 Ok(attached) => Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>),
@@ -585,7 +588,11 @@ impl Exports for HostExports {
                         return Ok(export);
                     }
                     tracing::warn!(volume = name, %error, "cannot serve the volume");
-                    Err(OpenError::Unavailable(error.to_string()))
+                    // Clients take a refusal for "no such export", and give up.
+                    match error.kind() == ErrorKind::Unavailable && !elsewhere {
+                        true => Err(OpenError::NotYet(error.to_string())),
+                        false => Err(OpenError::Unavailable(error.to_string())),
+                    }
                 }
             }
         })

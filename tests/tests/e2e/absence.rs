@@ -266,7 +266,7 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     assert!(explained["findings"][0].as_str().is_some_and(|first| first.contains(without)), "{explained}");
     assert!(hosts.run(1, &["health"]).stdout.contains("may lose data for good"));
     let asked = hosts.run(1, &["device", "remove", node(&hosts, "n3")["device"].as_str().expect("an id")]);
-    assert!(asked.code != 0 && asked.stderr.contains("it is lost if these are given up"), "{asked:?}");
+    assert!(asked.code != 0 && asked.stderr.contains("may lose data of volume vm1"), "{asked:?}");
 
     // One is back where it was, the other one under another name.
     std::fs::rename(hosts.dir(2).join("aside"), hosts.dir(2).join("device.img")).expect("brought back");

@@ -85,7 +85,7 @@ fn give_up_disk(hosts: &Hosts, node: usize) {
     });
     let (old, new) = (told().json()["device"].as_str().expect("an id").to_owned(), hosts.dir(node).join("new.img"));
     std::fs::File::create(&new).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
-    hosts.ok(node, &["device", "replace", &old, &new.to_string_lossy(), "--yes", "--no-wait"]);
+    hosts.ok(node, &["device", "replace", &old, &new.to_string_lossy(), "--accept-data-loss", "--no-wait"]);
 }
 
 /// Two disks of three go while rows are open (RFC 0032).

@@ -44,6 +44,7 @@ mod snapshots;
 mod space;
 mod standby;
 mod strangers;
+mod survival;
 mod tools;
 mod trash;
 mod upgrade;

@@ -261,7 +261,7 @@ async fn a_lost_volume_keeps_no_disk_from_being_replaced_and_no_other_volume_fro
     });
     (3..=4).for_each(|node| add_disk(&hosts, node));
     for device in &lost {
-        hosts.ok(1, &["device", "remove", device, "--yes", "--no-wait"]);
+        hosts.ok(1, &["device", "remove", device, "--accept-data-loss", "--no-wait"]);
     }
     hosts.ok(1, &["job", "resume", "moves"]);
     eventually(180, "the pool has forgotten them", || match hosts.status(1) {

@@ -2,6 +2,7 @@
 
 use crate::Facts;
 use crate::repair::condition::Known;
+use crate::survival::Verdict;
 use std::collections::BTreeSet;
 use xsan_types::DeviceId;
 
@@ -17,34 +18,28 @@ pub(super) fn is_away(facts: &Facts, device: DeviceId) -> bool {
     facts.is_missing(device) || facts.nodes.iter().any(|facts| Some(facts.id) == node && facts.report.is_none())
 }
 
-/// What is away of a pool, or of all that a volume has data in.
-#[derive(Default)]
+/// What is away of all that a volume has data in.
 pub(super) struct Away {
-    /// Devices that have a position or are getting one, and that nobody can count on.
+    /// The devices that it waits for; if there are none, all that nobody can count on.
     pub(super) devices: BTreeSet<DeviceId>,
     /// So many of them must return before every request is answered.
     pub(super) needed: usize,
 }
 
 impl Away {
-    pub(super) fn of(facts: &Facts, pool: &raft_meta::Pool) -> Self {
-        let all = || facts.view.devices.keys().copied();
-        let silent: BTreeSet<_> = all().filter(|device| is_away(facts, *device)).collect();
-        let gone = all().filter(|device| silent.contains(device) || facts.has_failed(*device));
-        let devices = gone.filter(|device| pool.table.holds(*device) || pool.places().holds(*device)).collect();
-        let tolerates = pool.scheme.tolerates();
-        let needed_by = |group: &Vec<Option<DeviceId>>| {
-            let away = || group.iter().flatten().filter(|device| silent.contains(device));
-            // If too many were given up, the data is lost: no request waits for it.
-            let is_lost = away().filter(|device| facts.view.is_given_up(**device)).count() > tolerates;
-            if is_lost { 0 } else { away().count().saturating_sub(tolerates) }
-        };
-        Self { needed: pool.table.positions.iter().map(needed_by).max().unwrap_or(0), devices }
+    /// Of a volume with this verdict, in whose pools `offline` are.
+    pub(super) fn of(verdict: Option<&Verdict>, offline: BTreeSet<DeviceId>) -> Self {
+        match verdict.filter(|verdict| verdict.needed_back > 0) {
+            Some(verdict) => Self { devices: verdict.waits_for.clone(), needed: verdict.needed_back },
+            None => Self { devices: offline, needed: 0 },
+        }
     }
+}
 
-    pub(super) fn and(self, other: &Self) -> Self {
-        Self { devices: &self.devices | &other.devices, needed: self.needed.max(other.needed) }
-    }
+/// Devices that have a position in a pool or are getting one, and that nobody can count on.
+pub(super) fn offline_devices(facts: &Facts, pool: &raft_meta::Pool) -> BTreeSet<DeviceId> {
+    let gone = facts.view.devices.keys().copied().filter(|device| is_away(facts, *device) || facts.has_failed(*device));
+    gone.filter(|device| pool.table.holds(*device) || pool.places().holds(*device)).collect()
 }
 
 /// The nodes of these devices, each once.
@@ -55,7 +50,7 @@ pub(super) fn names_of_nodes(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec
 }
 
 /// Devices that are away, for people: `n2`, or `a disk of n3` if its node answers.
-pub(super) fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
+pub(crate) fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
     let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device) || facts.has_failed(**device));
     let disks = names_of_nodes(facts, &missing).into_iter().map(|node| format!("a disk of {node}"));
     names_of_nodes(facts, &silent).into_iter().chain(disks).collect()

@@ -6,14 +6,16 @@ mod nodes;
 mod pools;
 mod volumes;
 
+pub(crate) use away::names_of_away;
 pub(crate) use volumes::doubts;
 
-use super::api::{ClusterStatus, NodeStatus, ProcessCounters};
+use super::api::{ClusterStatus, NodeStatus, Problem, ProcessCounters};
 use super::jobs;
 use super::problems::{self, Filling, Seen};
 use crate::repair::condition::Known;
 use crate::serving::export::KeptOut;
 use crate::storage::room::Room;
+use crate::survival::{Scenario, assess_with};
 use crate::{Cluster, Facts};
 use moves::move_statuses;
 use nodes::{node_status, tell_rebuilds};
@@ -28,9 +30,10 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
     let known = Known::new(view, facts.reports());
     let mut nodes: Vec<NodeStatus> = facts.nodes.iter().map(|node| node_status(&facts, node)).collect();
     tell_rebuilds(&facts, &mut nodes);
-    let volumes = volume_infos(&facts, &known, cluster.env().wall_millis());
+    let survival = assess_with(&facts, &known, &Scenario::default());
+    let volumes = volume_infos(&facts, &known, &survival, cluster.env().wall_millis());
     let rooms: Vec<Room> = view.pools.values().map(|pool| Room::of(view, &known, pool)).collect();
-    let pools = pool_statuses(&facts, &known, &volumes, &rooms);
+    let pools = pool_statuses(&facts, &known, &survival, &volumes, &rooms);
     let filling: Vec<Filling<'_>> =
         view.pools.values().zip(&rooms).map(|(pool, room)| filling(&facts, pool, room)).collect();
     let moves = move_statuses(&facts, &known);
@@ -42,6 +45,8 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
         .collect();
     let tiers = super::tiers::infos(&facts);
     let mut problems = problems::all(&Seen {
+        facts: &facts,
+        survival: &survival,
         nodes: &nodes,
         pools: &pools,
         filling: &filling,
@@ -56,7 +61,9 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
     });
     crate::connectivity::problems::add_to(&mut problems, &facts);
     let has = |severity: &str| problems.iter().any(|problem| problem.severity == severity);
-    let health = match (has("error"), has("warning"), problems.is_empty()) {
+    let reasons = problems.iter().filter(|problem| problem.affects_health());
+    let reasons: Vec<String> = reasons.map(|problem| problem.message.clone()).collect();
+    let health = match (problems.iter().any(Problem::stalls), has("error") || has("warning"), reasons.is_empty()) {
         (true, ..) => "stalled",
         (_, true, _) => "degraded",
         (.., false) => "settling",
@@ -64,7 +71,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
     };
     ClusterStatus {
         health: health.to_owned(),
-        reasons: problems.iter().map(|problem| problem.message.clone()).collect(),
+        reasons,
         problems,
         cluster: view.cluster.to_string(),
         single_host: view.single_host,

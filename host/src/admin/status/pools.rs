@@ -1,14 +1,13 @@
 //! The status of pools: their room, and how many more losses they survive.
 
-use super::away::{Away, has_too_few_shards, names_of_away};
+use super::away::{has_too_few_shards, names_of_away, offline_devices};
 use crate::Facts;
 use crate::admin::api::{PoolRoom, PoolStatus, VolumeInfo};
 use crate::admin::problems::Filling;
 use crate::repair::condition::Known;
-use crate::repair::what_if::{most_of_a_group, parts_missing};
+use crate::repair::what_if::most_of_a_group;
 use crate::storage::room::Room;
-use std::collections::BTreeSet;
-use xsan_types::DeviceId;
+use crate::survival::Survival;
 
 pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room) -> Filling<'a> {
     // A leader before this one may have measured for longer.
@@ -26,11 +25,13 @@ pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room)
     }
 }
 
-fn pool_room(room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> PoolRoom {
+fn pool_room(pool: &raft_meta::Pool, room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> PoolRoom {
     let volume_bytes = volumes.iter().map(|volume| volume.size).sum::<u64>();
+    let filled_bytes = (room.usable_bytes / pool.scheme.k() as u64).saturating_mul(pool.scheme.width() as u64);
     PoolRoom {
         raw_bytes: Some(room.raw_bytes),
         reserved_bytes: Some(room.reserved_bytes),
+        unusable_bytes: Some(room.raw_bytes.saturating_sub(room.reserved_bytes).saturating_sub(filled_bytes)),
         usable_bytes: Some(room.usable_bytes),
         // What clones share is there once.
         live_bytes: room.volumes.map(|space| space.live_bytes.saturating_sub(space.borrowed_bytes)),
@@ -48,12 +49,15 @@ fn pool_room(room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> 
 pub(super) fn pool_statuses(
     facts: &Facts,
     known: &Known<'_>,
+    survival: &Survival,
     volumes: &[VolumeInfo],
     rooms: &[Room],
 ) -> Vec<PoolStatus> {
     let view = &facts.view;
     let status = |(pool, room): (&raft_meta::Pool, &Room)| {
-        let Away { devices: away, needed } = Away::of(facts, pool);
+        let (away, verdict) = (offline_devices(facts, pool), survival.pools.get(&pool.id).cloned().unwrap_or_default());
+        let has_losses = view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume));
+        let waits_for = names_of_away(facts, &verdict.waits_for);
         let names = names_of_away(facts, &away);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
@@ -69,39 +73,27 @@ pub(super) fn pool_statuses(
             positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),
             positions: pool.table.positions.iter().flatten().count(),
             volumes: own.len(),
-            survives: survives(facts, known, pool, &away),
-            state: pool_state(&names, needed > 0, &with_leaving, with_leaving.len() - own.len()),
+            survives: if has_losses { Some(0) } else { verdict.spare },
+            quorum_survives: survival.quorum.spare(view, pool.failure_domain),
+            state: pool_state(&names, &waits_for, &with_leaving, with_leaving.len() - own.len()),
             away: names,
-            needed_back: needed,
+            needed_back: verdict.needed_back,
             on_full: view.on_full(pool.id),
             policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
-            room: pool_room(room, &own, trash_bytes),
+            room: pool_room(pool, room, &own, trash_bytes),
         }
     };
     view.pools.values().zip(rooms).map(status).collect()
 }
 
-/// How many more failure domains a pool may lose, if that is known.
-fn survives(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool, away: &BTreeSet<DeviceId>) -> Option<usize> {
-    let view = &facts.view;
-    if view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume)) {
-        return Some(0);
-    }
-    let (surely, possibly) = parts_missing(view, known, pool, away);
-    let [most, least] = [surely, possibly].map(|missing| pool.scheme.tolerates().saturating_sub(missing));
-    let mut named = view.volumes_in(pool.id).filter(|volume| !view.is_trashed(volume.id));
-    let is_checked = named.all(|volume| known.condition(volume).is_known());
-    (most == 0 || is_checked && least == most).then_some(least)
-}
-
 /// How a pool is, for people.
-fn pool_state(away: &[String], is_stalled: bool, volumes: &[&VolumeInfo], leaving: usize) -> String {
+fn pool_state(away: &[String], waits_for: &[String], volumes: &[&VolumeInfo], leaving: usize) -> String {
     let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
     let of_all = |some: usize, what: &str| format!("{some} of {} volumes {what}", volumes.len());
     match (count("lost"), away, count("mending"), count("unchecked")) {
         (lost @ 1.., ..) => of_all(lost, "lost"),
-        _ if is_stalled && !volumes.is_empty() => format!("waits for {}", away.join(", ")),
+        _ if !waits_for.is_empty() && !volumes.is_empty() => format!("waits for {}", waits_for.join(", ")),
         _ if count("damaged") > 0 => of_all(count("damaged"), "damaged"),
         (_, [_, ..], ..) => format!("without {}", away.join(", ")),
         (_, _, 0, _) if count("lacking") > 0 => "a disk is full, or failed".to_owned(),

@@ -1,6 +1,6 @@
 //! The status of volumes: their redundancy, who serves them, and why one is not served.
 
-use super::away::{Away, names_of_away, names_of_nodes};
+use super::away::{Away, names_of_away, names_of_nodes, offline_devices};
 use crate::Facts;
 use crate::admin::api::{AddressInfo, VolumeInfo};
 use crate::admin::homes::pool_move;
@@ -9,6 +9,7 @@ use crate::repair::condition::{Condition, Fault, Known};
 use crate::report::NodeFacts;
 use crate::serving::addresses::NBD_PORT;
 use crate::serving::schedule::late_by;
+use crate::survival::{Scenario, Survival, assess_with};
 use raft_meta::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::{DeviceId, NodeId};
@@ -94,8 +95,7 @@ pub(crate) fn doubts(facts: &Facts, name: &str) -> Vec<String> {
     let known = Known::new(&facts.view, facts.reports());
     let damaged = names_of_nodes(facts, &known.damaged(volume)).join(", ");
     let damage = (!damaged.is_empty()).then(|| format!("parts on {damaged} are damaged, and could not be mended"));
-    let pools = facts.view.pools_of(volume).filter_map(|pool| facts.view.pools.get(&pool));
-    let away = pools.map(|pool| Away::of(facts, pool)).fold(Away::default(), |all, one| all.and(&one));
+    let away = Away::of(assess_with(facts, &known, &Scenario::default()).volumes.get(&volume.id), BTreeSet::new());
     let names = names_of_away(facts, &away.devices).join(", ");
     let silent = (away.needed > 0).then(|| format!("without {names} not all of it can be read"));
     let shared = known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin));
@@ -123,10 +123,10 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
     })
 }
 
-pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) -> Vec<VolumeInfo> {
+pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, survival: &Survival, now_millis: u64) -> Vec<VolumeInfo> {
     let view = &facts.view;
     let socket = facts.dir.join("nbd.sock");
-    let away: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, Away::of(facts, pool))).collect();
+    let offline: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, offline_devices(facts, pool))).collect();
     let info = |volume: &raft_meta::Volume| {
         let name = volume.name.as_str().to_owned();
         // What is only looked after is nobody's.
@@ -135,7 +135,8 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, now_millis: u64) ->
         let fault = origin_fault(known, volume).or_else(waits);
         let condition = fault.map_or_else(|| known.condition(volume), Condition::Closed);
         let space = known.space(volume);
-        let away = view.pools_of(volume).filter_map(|pool| away.get(&pool)).fold(Away::default(), Away::and);
+        let offline = view.pools_of(volume).filter_map(|pool| offline.get(&pool)).flatten().copied();
+        let away = Away::of(survival.volumes.get(&volume.id), offline.collect());
         let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), |device| intake(known, device));
         let server = facts.nodes.iter().find(|node| {
             node.told()

@@ -1,0 +1,168 @@
+//! Problems and advice that follow from what survives (RFC 0042).
+
+use super::{Found, Seen, holds_nothing, subject, these};
+use crate::admin::api::{NodeStatus, PoolStatus, Rebuild, VolumeInfo};
+use crate::admin::status::names_of_away;
+use crate::moves::room::check_without;
+use crate::survival::{AtRisk, Fate, Verdict, data_loss};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_types::{DeviceId, NodeId, VolumeId, format_bytes};
+
+/// A pool is reported if it cannot use this much of its devices, in percent.
+const UNUSABLE_PERCENT: u64 = 20;
+
+impl Seen<'_> {
+    fn devices_of(&self, node: &NodeStatus) -> BTreeSet<DeviceId> {
+        self.facts.view.devices_of(NodeId(node.id)).map(|device| device.id).collect()
+    }
+
+    fn volumes_where(&self, test: impl Fn(&Verdict) -> bool) -> Vec<&VolumeInfo> {
+        let matches = |volume: &&VolumeInfo| self.survival.volumes.get(&VolumeId(volume.id)).is_some_and(&test);
+        self.volumes.iter().filter(matches).collect()
+    }
+
+    /// Volumes that cannot be read in full, or opened, while devices of a node are offline.
+    pub(super) fn volumes_that_need(&self, node: &NodeStatus) -> Vec<&VolumeInfo> {
+        let devices = self.devices_of(node);
+        self.volumes_where(|verdict| {
+            !verdict.waits_for.is_disjoint(&devices)
+                || verdict.fate == Fate::Waits && verdict.needed_back == 0 && !verdict.relies_on.is_disjoint(&devices)
+        })
+    }
+
+    /// Volumes that may need them.
+    pub(super) fn volumes_unchecked_without(&self, node: &NodeStatus) -> Vec<&VolumeInfo> {
+        let devices = self.devices_of(node);
+        self.volumes_where(|verdict| verdict.fate == Fate::Unknown && !verdict.relies_on.is_disjoint(&devices))
+    }
+
+    fn device(&self, id: &str) -> BTreeSet<DeviceId> {
+        self.facts.view.devices.keys().copied().filter(|device| device.to_string() == id).collect()
+    }
+
+    /// What giving up a device would lose, if anything.
+    pub(super) fn loss_without(&self, id: &str) -> Option<String> {
+        AtRisk::describe(&data_loss(self.facts, &self.device(id)))
+    }
+
+    /// The alternative to replacing a device, if the others have space for its data.
+    pub(super) fn or_remove(&self, id: &str) -> String {
+        let fits = check_without(self.facts, &self.device(id)).is_ok();
+        if fits { format!(", or `xsan device remove {id}`") } else { String::new() }
+    }
+
+    /// The command with which another host, or the same one after a reinstallation, takes the place of a node.
+    fn replace_command(&self, node: &NodeStatus) -> String {
+        let peer = self.nodes.iter().find(|peer| super::serves(peer)).map_or("HOST", |peer| peer.address.as_str());
+        let devices = " --device PATH".repeat(node.devices.len().max(1));
+        format!(
+            "`xsan node join TOKEN --peer {peer} --replace --name {} --host {}{devices}` (TOKEN: `xsan cluster token`)",
+            node.name, node.host
+        )
+    }
+}
+
+/// What to do about a node that is down. It names only commands that would be accepted now.
+pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
+    let name = &node.name;
+    // A node that shares this process has no address of its own.
+    if node.address.is_empty() {
+        return format!("`xsan node start {name}`");
+    }
+    if !seen.metadata_answers {
+        return "start it again; it cannot be replaced or removed while the metadata has no quorum".to_owned();
+    }
+    if holds_nothing(node) || node.rebuild == Some(Rebuild::Done) {
+        return format!("start it again; if it will not return: `xsan node remove {name}`");
+    }
+    let (devices, replace) = (seen.devices_of(node), seen.replace_command(node));
+    let at_risk = data_loss(seen.facts, &devices);
+    if let Some(loss) = AtRisk::describe(&at_risk) {
+        return format!(
+            "start it again, and keep its data disks; if its system disk is lost, join again with those disks: {replace}. \
+             Do not use blank disks instead: {loss}"
+        );
+    }
+    let rebuild = if node.devices.iter().all(|device| device.state != "in") {
+        format!("remove it when its rebuild is done (`xsan node remove {name}`), or ")
+    } else if check_without(seen.facts, &devices).is_ok() {
+        format!("have its data rebuilt on the others (`xsan node drain {name}`), or ")
+    } else {
+        String::new()
+    };
+    format!("start it again; if it will not return, {rebuild}replace it, with its data disks or blank ones: {replace}")
+}
+
+/// What to do while the metadata has no quorum.
+pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
+    let effect = "until then, served volumes go on unless a host of their journal is lost, guests that connect wait, and nothing \
+                  can be changed";
+    if !seen.survival.broken_links.is_empty() {
+        return format!("repair the broken links, and start the hosts that are down; {effect}");
+    }
+    format!(
+        "start the hosts that are down; {effect}. If they are lost for good: stop the daemon on every surviving host, then run \
+         `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
+    )
+}
+
+impl Found {
+    /// Volumes that need offline devices, whether or not a request waits at the moment.
+    pub(super) fn unavailable_volumes(&mut self, seen: &Seen<'_>) {
+        let mut groups: BTreeMap<(&str, &BTreeSet<DeviceId>, usize), Vec<&VolumeInfo>> = BTreeMap::new();
+        for volume in seen.volumes.iter().filter(|volume| volume.redundancy != "lost") {
+            if let Some(verdict) = seen.survival.volumes.get(&VolumeId(volume.id)).filter(|it| it.needed_back > 0) {
+                groups.entry((&volume.pool, &verdict.waits_for, verdict.needed_back)).or_default().push(volume);
+            }
+        }
+        for ((_, devices, needed), group) in groups {
+            let names = names_of_away(seen.facts, devices);
+            let which = if needed < names.len() { format!("at least {needed} of ") } else { String::new() };
+            let (verb, names) = (if group.len() == 1 { "needs" } else { "need" }, names.join(", "));
+            let text = format!("{} {verb} {which}{names}: requests that depend on them wait", these(&group));
+            let advice =
+                format!("bring back {names}, and do not wipe or give up their disks: nothing is lost by waiting");
+            self.add("VOLUME_UNAVAILABLE", "error", subject(&group), text, advice);
+        }
+    }
+
+    /// A pool promises redundancy, and the metadata has none.
+    pub(super) fn single_voter(&mut self, seen: &Seen<'_>) {
+        let voters = &seen.survival.quorum.voters;
+        let Some(voter) = seen.nodes.iter().find(|node| voters.len() == 1 && voters.contains(&NodeId(node.id))) else {
+            return;
+        };
+        if seen.pools.iter().any(|pool| pool.tolerates > 0) {
+            let text = format!(
+                "{} is the only voter of the metadata: if it is lost, the cluster stops until `xsan cluster recover` is run",
+                voter.name
+            );
+            let advice =
+                "add a third host (`xsan cluster token`); with two, guests also wait while either host is down";
+            self.add("SINGLE_VOTER", "info", &voter.name, text, advice);
+        }
+    }
+
+    /// Explains why a pool is nearly full although some of its devices are not.
+    pub(super) fn unusable_capacity(&mut self, seen: &Seen<'_>) {
+        for (pool, _) in seen.pools.iter().zip(seen.filling).filter(|(_, filling)| filling.is_nearly_full()) {
+            if let Some(text) = unusable_capacity(pool) {
+                let advice = format!("add devices to the smaller {}s: `xsan device add PATH`", pool.failure_domain);
+                self.add("CAPACITY_UNUSABLE", "info", &pool.name, text, advice);
+            }
+        }
+    }
+}
+
+/// Says so if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
+#[must_use]
+pub fn unusable_capacity(pool: &PoolStatus) -> Option<String> {
+    let (raw, unusable) = (pool.room.raw_bytes?, pool.room.unusable_bytes?);
+    (unusable > raw / 100 * UNUSABLE_PERCENT).then(|| {
+        let (name, width, domain) = (&pool.name, pool.scheme.width(), pool.failure_domain);
+        let (raw, unusable) = (format_bytes(raw), format_bytes(unusable));
+        format!(
+            "pool {name} cannot use {unusable} of its {raw}: every segment needs {width} different {domain}s, and the smaller ones fill first"
+        )
+    })
+}

@@ -1,0 +1,89 @@
+//! Which volumes lose data if the contents of devices are discarded. Commands that discard them ask here first.
+
+use super::{Fate, Scenario, assess_with};
+use crate::Facts;
+use crate::admin::status::names_of_away;
+use crate::error::ClusterError;
+use crate::repair::condition::{Condition, Known};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_types::{DeviceId, VolumeId};
+
+/// A volume that may have data which only the discarded devices hold.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AtRisk {
+    /// Its identity.
+    pub id: VolumeId,
+    /// Its name.
+    pub name: String,
+    /// No device that is offline now could prevent the loss.
+    pub is_certain: bool,
+    /// It is listed only because it has not been checked yet: ask again later.
+    pub is_pending: bool,
+    /// The reason, for people.
+    pub why: String,
+}
+
+impl AtRisk {
+    /// One sentence that names every volume; `None`: there are none.
+    #[must_use]
+    pub fn describe(volumes: &[Self]) -> Option<String> {
+        let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        volumes.iter().for_each(|volume| by_reason.entry(&volume.why).or_default().push(&volume.name));
+        let describe = |(why, names): (&&str, &Vec<&str>)| {
+            format!("{} {} ({why})", if names.len() == 1 { "volume" } else { "volumes" }, names.join(", "))
+        };
+        let all: Vec<String> = by_reason.iter().map(describe).collect();
+        let verb = if volumes.iter().any(|volume| volume.is_certain) { "would" } else { "may" };
+        (!all.is_empty()).then(|| format!("this {verb} lose data of {}", all.join("; ")))
+    }
+}
+
+/// The volumes that are not known to be readable without the contents of `destroyed`.
+#[must_use]
+pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
+    let view = &facts.view;
+    let destroyed: BTreeSet<DeviceId> = destroyed.iter().copied().filter(|device| !view.is_given_up(*device)).collect();
+    let known = Known::new(view, facts.reports());
+    let survival = assess_with(facts, &known, &Scenario { destroyed: destroyed.clone(), ..Scenario::default() });
+    let affected = survival.volumes.iter().filter(|(_, verdict)| !verdict.relies_on.is_disjoint(&destroyed));
+    let at_risk = affected.filter_map(|(&id, verdict)| {
+        let volume = view.volume(id)?;
+        let others = names_of_away(facts, &verdict.waits_for).join(", ");
+        let is_short = verdict.lacks_journal
+            || view.pools.get(&volume.pool).is_some_and(|pool| verdict.missing > pool.scheme.tolerates());
+        let (why, is_certain, is_pending) = match (known.condition(volume), verdict.fate) {
+            _ if known.is_lost(volume) => ("data is lost already, and more may be lost".to_owned(), false, false),
+            (_, Fate::Lost) if verdict.lacks_journal => {
+                ("the newest writes are on no other disk".to_owned(), true, false)
+            }
+            (_, Fate::Lost) => ("too few shards are on other disks".to_owned(), true, false),
+            (_, Fate::Waits) if is_short && !others.is_empty() => {
+                (format!("too little is on the disks that are online; also offline: {others}"), false, false)
+            }
+            (Condition::Closed(fault), _) => (format!("not checked yet: {}", fault.why), false, true),
+            _ => ("not checked yet, which takes up to two minutes after a host is lost".to_owned(), false, true),
+        };
+        Some(AtRisk { id, name: volume.name.to_string(), is_certain, is_pending, why })
+    });
+    at_risk.collect()
+}
+
+/// Refuses to discard the contents of `destroyed` if that may lose data, unless the operator has accepted the loss.
+///
+/// # Errors
+/// [`ClusterError::WouldLoseData`], which names the volumes.
+pub fn check_consent(
+    facts: &Facts,
+    destroyed: &BTreeSet<DeviceId>,
+    accept_data_loss: bool,
+) -> Result<(), ClusterError> {
+    match AtRisk::describe(&data_loss(facts, destroyed)) {
+        Some(loss) if accept_data_loss => {
+            tracing::warn!(devices = ?destroyed, loss, "data loss was accepted");
+            Ok(())
+        }
+        Some(loss) => Err(ClusterError::WouldLoseData(loss)),
+        None => Ok(()),
+    }
+}
