@@ -300,6 +300,14 @@ pub enum ClusterError {
     /// Metadata refused.
     #[error(transparent)]
     Meta(#[from] MetaError),
+    /// The metadata replica is damaged, and no other host can repair it.
+    #[error("the metadata replica in {} is damaged or missing ({damage}), and no other host is known to have one", path.display())]
+    ReplicaDamaged {
+        /// Its directory.
+        path: PathBuf,
+        /// What is wrong with it.
+        damage: String,
+    },
     /// Stored metadata cannot be opened.
     #[error("the metadata cannot be opened: {0}")]
     Format(#[from] FormatError),
@@ -368,6 +376,7 @@ impl ClusterError {
             Self::Node { .. } => ErrorKind::Unavailable,
             Self::Meta(error) => error.kind(),
             Self::Format(error) => error.kind(),
+            Self::ReplicaDamaged { .. } => ErrorKind::Corrupt,
             Self::Volume(error) => error.kind(),
             Self::Register(error) => error.kind(),
             Self::Store(error) => error.kind(),
@@ -447,8 +456,8 @@ impl ClusterError {
             Self::Needed { node, .. } => {
                 format!("do not wipe it: if `xsan device list` calls it missing, put it back into the host of {node} and add it there")
             }
-            Self::Format(FormatError::Absent) => {
-                "bring the node's directory `meta` back; without it the node is lost: docs/hosts.md, \"When a host is lost\"".into()
+            Self::ReplicaDamaged { .. } => {
+                "its files are unchanged, and the data disks hold a copy: restore it with `xsan cluster recover` (docs/recover/metadata-replica.md)".into()
             }
             Self::AddedAlready { .. } => "to go on with a `device replace`, or to free the path of a failed disk: `xsan device remove OLD`".into(),
             Self::GivenUp { path, .. } => format!(

@@ -10,6 +10,7 @@ use crate::membership::detection::{self, Beats};
 use crate::membership::links::{Links, MetaService, Neighbours};
 use crate::membership::{self, MembershipService};
 use crate::membership::{gate, introduction};
+use crate::metadata_copy::{CopiedConsensus, Copies};
 use crate::moves::maps::answers;
 use crate::parts::Parts;
 use crate::peers::Peers;
@@ -90,6 +91,7 @@ pub struct Host {
     links: Arc<Links>,
     group: RaftGroup,
     consensus: Arc<dyn Consensus>,
+    pub(crate) copies: Arc<Copies>,
     node: Arc<Node>,
     pub(crate) probes: Mutex<Probes>,
     pub(crate) disks: Mutex<Disks>,
@@ -138,7 +140,8 @@ impl Host {
     /// A pool of the metadata cannot be served.
     pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
         let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
-        let consensus: Arc<dyn Consensus> = Arc::new(group.clone());
+        let copies = Copies::new(env, &group, &node);
+        let consensus: Arc<dyn Consensus> = Arc::new(CopiedConsensus::new(env, identity.node, &group, &copies, &links));
         let caches = CacheSizes { page_bytes: page_cache_bytes, block_bytes: settings.block_cache_bytes()? };
         let volumes = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&consensus), tuning);
         let (beats, heard) = Beats::new();
@@ -166,6 +169,7 @@ impl Host {
             links,
             group,
             consensus,
+            copies,
             probes: Mutex::default(),
             disks: Mutex::new(parts.disks),
             changing_devices: tokio::sync::Mutex::default(),
@@ -199,6 +203,8 @@ impl Host {
         let mut tasks = vec![
             self.env.spawn("nodes", async move { server.serve(listener).await }),
             self.env.spawn("metadata", follow(Arc::clone(self))),
+            self.env.spawn("metadata copy", Arc::clone(&self.copies).run()),
+            self.env.spawn("rejoin", membership::rejoin::run(Arc::clone(self))),
             self.env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(&self.consensus))),
             self.env.spawn("devices", pools::ask_devices(Arc::clone(&self.pools))),
             self.env.spawn(
@@ -390,6 +396,7 @@ impl Host {
         report.nbd_socket = Some(self.dir.join("nbd.sock"));
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
+        report.system_disk = crate::system_disk::SystemDiskReport::of(self).await;
         report.tiers = self.pools.tiers_told();
         report.links = self.link_report();
         report.slow_disks = self.probes.lock().unwrap_or_else(PoisonError::into_inner).slow(&self.node);
@@ -451,6 +458,7 @@ impl Host {
         self.give_volumes_up().await;
         self.volumes.findings().save(&self.dir, &self.view());
         self.hand_lead_over().await;
+        self.copies.any_holds(self.group.position()).await;
         // To whoever leads now.
         self.send_beat(true);
         for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {

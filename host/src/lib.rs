@@ -8,6 +8,7 @@
 //! | [`membership`] | who is up, how others are reached, what they are asked |
 //! | [`connectivity`] | which hosts can exchange full-size messages |
 //! | [`storage`] | the devices of this host, and what room pools have |
+//! | [`metadata_copy`], [`system_disk`] | the metadata on the data disks; problems of the disk that holds the replica |
 //! | [`serving`] | volumes that this process serves, and where clients find them |
 //! | [`keeper`] | what the process does that leads the metadata |
 //! | [`parts`] | what a daemon is made of: from the machine, or from the simulator |
@@ -37,6 +38,7 @@ pub mod host;
 pub mod join;
 pub mod keeper;
 pub mod membership;
+pub mod metadata_copy;
 pub mod moves;
 pub mod parts;
 pub mod peers;
@@ -47,6 +49,7 @@ pub mod settings;
 pub mod snapshots;
 pub mod storage;
 pub mod survival;
+pub mod system_disk;
 pub mod tiers;
 pub mod trash;
 mod words;

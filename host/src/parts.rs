@@ -4,11 +4,13 @@ use crate::error::ClusterError;
 use crate::host::HostOptions;
 use crate::join::identity::Identity;
 use crate::membership::links::{Links, MetaTransport, Tcp};
+use crate::membership::rejoin;
+use crate::metadata_copy;
 use crate::serving::tiers::{self, Reach};
 use crate::settings::Settings;
 use crate::storage::devices::{Disks, open_devices};
 use crate::storage::{Storage, lock_directory};
-use raft_meta::{Consensus, GroupOptions, MetaState, RaftGroup};
+use raft_meta::{Consensus, FormatError, GroupOptions, MetaState, RaftGroup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -78,7 +80,7 @@ impl Parts {
             links.learn_address(node, address);
         }
         // Its replica says nothing and hears nothing before `set_group`.
-        let group = open_group(env, dir, &links).await?;
+        let group = open_group(env, dir, &identity, &links).await?;
         if let Err(error) = refuse_clone(env, &links, &group.view(), &identity, &settings).await {
             group.close().await;
             return Err(error);
@@ -89,6 +91,11 @@ impl Parts {
         links.set_group(group.clone());
         let node = storage.open_node(identity.cluster, identity.node).await?;
         let (opened, disks) = open_devices(&storage, dir, &settings, &identity, &node).await?;
+        if let Err(error) = prepare_repair(dir, &identity, &group, &opened).await {
+            node.close().await;
+            group.close().await;
+            return Err(error);
+        }
         let dir = dir.to_owned();
         Ok(Self {
             lock,
@@ -109,12 +116,52 @@ impl Parts {
     }
 }
 
-async fn open_group(env: &Env, dir: &Path, links: &Arc<Links>) -> Result<RaftGroup, ClusterError> {
+async fn open_group(env: &Env, dir: &Path, identity: &Identity, links: &Arc<Links>) -> Result<RaftGroup, ClusterError> {
     let path = dir.join("meta");
     let files = xsan_env::file::OsDirectory::open(env, &path).await;
     let files = files.map_err(ClusterError::io(format!("cannot open {}", path.display())))?;
     let transport = Arc::new(MetaTransport(Arc::clone(links)));
-    Ok(RaftGroup::open(env, Arc::new(files), transport, GroupOptions::default()).await?)
+    match RaftGroup::open_or_replace(env, Arc::new(files), transport, GroupOptions::default(), identity.cluster).await {
+        Err(FormatError::Io(error)) => {
+            Err(ClusterError::io(format!("cannot open the metadata replica in {}", path.display()))(error))
+        }
+        opened => Ok(opened?),
+    }
+}
+
+/// Gives an empty replica the newest copy on the data disks as its view: it has the addresses of the hosts that can repair it.
+///
+/// # Errors
+/// The replica is damaged, and no other host is known.
+async fn prepare_repair(
+    dir: &Path,
+    identity: &Identity,
+    group: &RaftGroup,
+    disks: &BTreeMap<DeviceId, Arc<dyn Disk>>,
+) -> Result<(), ClusterError> {
+    if group.status().borrow().applied > 0 {
+        return Ok(());
+    }
+    for disk in disks.values() {
+        match metadata_copy::read(disk).await {
+            Ok(Some(copy)) if copy.state.hosts.nodes.contains_key(&identity.node) => {
+                group.preload_view(copy.position, copy.state);
+            }
+            Ok(_) => {}
+            Err(error) => tracing::warn!(%error, "a metadata copy cannot be read"),
+        }
+    }
+    let Some(damage) = group.condition().damage else { return Ok(()) };
+    let path = dir.join("meta");
+    if rejoin::peers(&group.view(), identity).is_empty() {
+        return Err(ClusterError::ReplicaDamaged { path, damage });
+    }
+    tracing::error!(
+        path = %path.display(), damage,
+        "the metadata replica is damaged or missing; it is repaired as soon as the other hosts have a quorum. \
+         If they cannot reach one, stop the daemons and use `xsan cluster recover`"
+    );
+    Ok(())
 }
 
 /// A copy of a node's directory is that node, with its vote and its devices:

@@ -154,6 +154,9 @@ pub struct NodeReport {
     /// Its disks that answer too slowly.
     #[serde(default)]
     pub slow_disks: Vec<crate::storage::probe::SlowDisk>,
+    /// What is wrong with its system disk or its metadata replica, if anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system_disk: Option<crate::system_disk::SystemDiskReport>,
 }
 
 /// Cleaning leaves garbage of this part of the live data.

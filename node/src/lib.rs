@@ -16,6 +16,7 @@ mod flush;
 pub mod format;
 mod journal;
 mod log;
+pub mod metadata_copy;
 pub mod node;
 pub mod places;
 mod rebuild;

@@ -6,11 +6,13 @@ use crate::device::Device;
 use crate::error::NodeOpenError;
 use crate::format::{DEVICE_BYTES_MIN, LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
 use crate::log::{read_superblock, write_superblocks};
+use crate::metadata_copy::CopyWriter;
 use crate::places::Assignment;
 use crate::shard_index::ShardIndex;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock};
+use tokio::sync::watch;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_types::{
     ClosedMember, ClusterId, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, NodeId, RegisterView,
@@ -69,6 +71,8 @@ pub struct Node {
     config: NodeConfig,
     incarnation: Incarnation,
     devices: RwLock<BTreeMap<DeviceId, Arc<Device>>>,
+    /// Signals that a device was added.
+    added: watch::Sender<()>,
     /// For devices that come later, and for those that are not here.
     map: RwLock<Option<Arc<dyn Assignment>>>,
     damaged: Arc<Damaged>,
@@ -132,6 +136,7 @@ impl Node {
             config,
             incarnation,
             devices: RwLock::default(),
+            added: watch::Sender::default(),
             map: RwLock::default(),
             damaged: Arc::default(),
         };
@@ -161,6 +166,7 @@ impl Node {
             return Err(NodeOpenError::AlreadyOpen(id));
         }
         devices.insert(id, device);
+        self.added.send_replace(());
         Ok(id)
     }
 
@@ -175,6 +181,26 @@ impl Node {
 
     fn all(&self) -> Vec<Arc<Device>> {
         self.devices.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+
+    /// The devices that are open.
+    #[must_use]
+    pub fn device_ids(&self) -> Vec<DeviceId> {
+        self.devices.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+    }
+
+    /// Changes whenever a device is added.
+    #[must_use]
+    pub fn device_changes(&self) -> watch::Receiver<()> {
+        self.added.subscribe()
+    }
+
+    /// Opens the metadata copy of a device for writing.
+    ///
+    /// # Errors
+    /// Not a device of this node.
+    pub async fn copy_writer(&self, device: DeviceId) -> Result<CopyWriter, NodeError> {
+        Ok(CopyWriter::open(self.device(device)?).await)
     }
 
     /// Which device a disk is, and whether it was never opened; `None`: none that can be read.

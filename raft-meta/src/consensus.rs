@@ -38,6 +38,12 @@ pub trait Consensus: Send + Sync + 'static {
     /// # Errors
     /// `NoAnswer`: the old log goes on.
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>>;
+
+    /// Completes when this host's data disks hold the current view, as far as they take writes (RFC 0039). Called before data is
+    /// freed because of that view. Completes at once where the disks keep no copy.
+    fn copy_barrier(&self) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
 /// The volume registers in the words of a volume's owner; implementing `lsm-block`'s `Registers` with it is delegation.

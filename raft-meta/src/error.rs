@@ -211,7 +211,7 @@ pub enum FormatError {
     #[error("the log is missing beside its snapshot")]
     LogMissing,
     /// The snapshot is gone beside a log that was in use: acknowledged commands may be lost.
-    #[error("{file} is missing beside its log; restore it, or remove this replica and let the node join again")]
+    #[error("{file} is missing beside its log")]
     SnapshotMissing {
         /// Which file.
         file: &'static str,

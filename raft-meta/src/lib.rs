@@ -15,6 +15,7 @@ pub mod addresses;
 mod apply;
 pub mod command;
 pub mod consensus;
+pub mod copy;
 pub mod detector;
 pub mod error;
 pub mod format;

@@ -3,11 +3,12 @@
 use crate::command::Outcome;
 use crate::error::MetaError;
 use crate::hosts::TEXT_BYTES_MAX;
+use crate::raft::ReplicaId;
 use crate::recover::Recoveries;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use xsan_types::VolumeId;
+use xsan_types::{NodeId, VolumeId};
 
 /// The state. Stored in snapshots: see docs/format/meta.md before changing a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +36,13 @@ pub enum SafeguardCommand {
         /// The volume.
         volume: VolumeId,
     },
+    /// Registers the empty replica that replaces a node's damaged one (RFC 0038).
+    ReplaceReplica {
+        /// The node.
+        node: NodeId,
+        /// Its new replica.
+        replica: ReplicaId,
+    },
 }
 
 impl MetaState {
@@ -47,6 +55,9 @@ impl MetaState {
     pub(crate) fn apply_safeguard(&mut self, command: &SafeguardCommand) -> Result<Outcome, MetaError> {
         match command {
             SafeguardCommand::Enable => {}
+            SafeguardCommand::ReplaceReplica { node, replica } => {
+                self.hosts.nodes.get_mut(node).ok_or(MetaError::NoNode(*node))?.replica = replica.0;
+            }
             SafeguardCommand::MarkSuspect { volume, reason } => {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
                 self.mark_suspect(*volume, reason);

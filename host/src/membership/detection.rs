@@ -59,8 +59,9 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
     let mut status = keeper.group().status();
     let mut former = None;
     loop {
-        let own = keeper.group().replica();
         let leads = |status: &Status| {
+            // It changes when a damaged replica is replaced.
+            let own = status.replica;
             let other = status.leader.filter(|leader| *leader != own).and_then(|leader| status.members.get(&leader));
             former = other.map(|member| member.node).or(former);
             status.leader == Some(own)
@@ -80,7 +81,7 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
         }
         loop {
             let term = match status.borrow_and_update() {
-                status if status.leader == Some(own) => status.term,
+                status if status.leads() => status.term,
                 _ => break,
             };
             let now = keeper.env().now();

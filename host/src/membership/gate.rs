@@ -29,10 +29,10 @@ pub async fn open_early(host: Arc<Host>) {
 
 /// Proposes a command of `version` when all hosts have known that for a while.
 async fn open(host: &Host, version: u16, command: fn(&MetaState) -> Option<Command>) {
-    let (mut status, own) = (host.group().status(), host.group().replica());
+    let mut status = host.group().status();
     let mut asked = 0;
     while host.view().version() < version {
-        if status.wait_for(|status| status.leader == Some(own)).await.is_err() {
+        if status.wait_for(|status| status.leads()).await.is_err() {
             return;
         }
         host.env().sleep(ASK_EVERY).await;

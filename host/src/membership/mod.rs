@@ -4,6 +4,7 @@ pub mod detection;
 pub mod gate;
 pub(crate) mod introduction;
 pub mod links;
+pub(crate) mod rejoin;
 
 use self::detection::Heartbeat;
 use crate::Cluster;
@@ -44,6 +45,8 @@ const HOLD: u16 = 15;
 const PRESSURE: u16 = 16;
 const UNREADABLE: u16 = 17;
 pub(crate) const FILL: u16 = 18;
+pub(crate) const COPY_BARRIER: u16 = 24;
+const REJOIN: u16 = 25;
 
 /// Asks the owner of a volume to write a checkpoint, before it is asked to let the volume go.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -217,6 +220,8 @@ impl Service for MembershipService {
                     let filled = orders::carry_out(host.volumes(), order).await;
                     encode(&orders::Answer(filled.ok_or(ServiceError::Unavailable)?))
                 }
+                COPY_BARRIER => encode(&host.copies.any_holds(decode(&body)?).await),
+                REJOIN => encode(&host.register_replica(from, decode(&body)?).await),
                 SCRUB => {
                     host.scrubber().hurry();
                     encode(&Reply::Done)
@@ -411,8 +416,7 @@ pub async fn beat(host: Arc<Host>) {
 /// While this node's replica leads: replicas of nodes that were admitted and are no members yet join the group.
 pub async fn bring_in(host: Arc<Host>) {
     let mut status = host.group().status();
-    let own = host.group().replica();
-    while status.wait_for(|status| status.leader == Some(own)).await.is_ok() {
+    while status.wait_for(|status| status.leads()).await.is_ok() {
         bring_in_now(&host).await;
         host.env().sleep(Options::default().beat_every).await;
     }

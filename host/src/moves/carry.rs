@@ -272,6 +272,7 @@ impl Carrying<'_> {
     /// Frees what belongs elsewhere, each shard after it was seen there. What the pool is moving stays.
     async fn free(&self) -> Result<(), String> {
         let node = &self.carrier.node;
+        self.carrier.meta.copy_barrier().await;
         // Rows that are open in another's place end without being listed here; their shards are looked for next time.
         node.settle(self.device).await.map_err(|error| error.to_string())?;
         let mut pages = self.pages();

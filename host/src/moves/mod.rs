@@ -32,8 +32,7 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
     let mut tried: BTreeMap<PoolId, (Epoch, usize)> = BTreeMap::new();
     loop {
         applied.borrow_and_update();
-        let own = keeper.group().replica();
-        if status.wait_for(|status| status.leader == Some(own)).await.is_err() {
+        if status.wait_for(|status| status.leads()).await.is_err() {
             return;
         }
         let (view, now) = (keeper.group().view(), keeper.env().now());

@@ -85,8 +85,10 @@ async fn follow_registers(node: Arc<Node>, meta: Arc<dyn Consensus>) {
     let mut told: BTreeMap<VolumeId, RegisterView> = BTreeMap::new();
     loop {
         applied.borrow_and_update();
-        for volume in meta.view().volumes.values() {
-            if meta.view().is_held(volume.id) {
+        let view = meta.view();
+        meta.copy_barrier().await;
+        for volume in view.volumes.values() {
+            if view.is_held(volume.id) {
                 continue;
             }
             let register = volume.register_view();

@@ -77,8 +77,7 @@ pub enum Write {
 pub enum Fault {
     /// The disk of this replica has lost entries that it had confirmed.
     #[error(
-        "the leader knows entry {confirmed} to be here, but the log ends at {last}: the disk lost what was flushed; \
-         remove this replica and let the node join again"
+        "the log ends at entry {last}, but this replica has confirmed entry {confirmed}: the disk lost flushed data"
     )]
     LogLost {
         /// What the leader knows.
@@ -87,9 +86,7 @@ pub enum Fault {
         last: u64,
     },
     /// Two replicas have agreed on different entries.
-    #[error(
-        "entry {index} was agreed on, and the leader has another one; remove this replica and let the node join again"
-    )]
+    #[error("committed entry {index} differs from the leader's")]
     Conflict {
         /// Where.
         index: u64,
@@ -149,6 +146,14 @@ pub struct Status {
     pub faulty: bool,
 }
 
+impl Status {
+    /// Whether this replica leads, as far as it knows.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.leader == Some(self.replica)
+    }
+}
+
 /// The core of a replica.
 pub struct Core {
     pub(super) cluster: ClusterId,
@@ -168,6 +173,8 @@ pub struct Core {
     pub(super) writing: Option<(Ready, Vec<RaftMessage>)>,
     pub(super) outbox: Vec<(ReplicaId, Vec<u8>)>,
     pub(super) answers: Vec<Answer>,
+    /// Commands that changed the state, by index, until the owner takes them. `None` stands for an installed snapshot.
+    pub(super) changes: Vec<(u64, Option<Vec<u8>>)>,
     pub(super) fault: Option<Fault>,
     /// The snapshot on disk, for followers that need it.
     pub(super) snapshot: Arc<[u8]>,
@@ -240,6 +247,7 @@ impl Core {
             writing: None,
             outbox: Vec::new(),
             answers: Vec::new(),
+            changes: Vec::new(),
             fault: None,
             outgoing: BTreeMap::new(),
             incoming: None,

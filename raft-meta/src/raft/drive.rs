@@ -116,7 +116,12 @@ impl Core {
         }
         for entry in entries.iter().map(from_entry) {
             match self.machine.apply(&entry) {
-                Ok(applied) => self.after(applied),
+                Ok(applied) => {
+                    if let (Applied::Command(_, Ok(_)), Payload::Command { envelope, .. }) = (&applied, entry.payload) {
+                        self.changes.push((entry.index, Some(envelope)));
+                    }
+                    self.after(applied);
+                }
                 Err(source) => return self.fail(Fault::Entry { index: entry.index, source }),
             }
         }
@@ -343,6 +348,7 @@ impl Core {
         }
         let (index, received) = (machine.index, bytes.len() as u64);
         (self.machine, self.snapshot) = (machine, bytes);
+        self.changes.push((index, None));
         self.node.advance_apply_to(index);
         self.answer_reads();
         self.send(from, Body::ChunkAck { index, received });

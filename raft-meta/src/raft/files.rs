@@ -6,8 +6,8 @@ use crate::format::{decode_command, decode_log, decode_snapshot};
 use crate::raft::core::Stored;
 use crate::raft::entry::{LogEntry, ReplicaId};
 use crate::raft::format::{
-    HardState, LogHeader, RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE, RaftLog, decode_raft_log, decode_raft_snapshot,
-    encode_frames, encode_log, encode_raft_snapshot,
+    HardState, LogHeader, RAFT_LOG_FILE, RAFT_LOG_HEADER_BYTES, RAFT_SNAPSHOT_FILE, RaftLog, decode_raft_log,
+    decode_raft_snapshot, encode_frames, encode_log, encode_raft_snapshot, is_intact,
 };
 use crate::raft::machine::{Configuration, Machine, Member};
 use crate::single::{LOG_FILE, SNAPSHOT_FILE};
@@ -16,13 +16,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use xsan_env::{AppendFile, Directory};
-use xsan_types::{ClusterId, NodeId};
+use xsan_types::{ClusterId, ErrorKind, NodeId};
 
 /// The open log.
 pub(crate) struct Files {
     directory: Arc<dyn Directory>,
     header: LogHeader,
-    log: Box<dyn AppendFile>,
+    /// `None` while the directory still holds the files of a damaged replica.
+    log: Option<Box<dyn AppendFile>>,
     frames: u64,
 }
 
@@ -30,6 +31,33 @@ impl Files {
     /// Where they are.
     pub(crate) fn directory(&self) -> &Arc<dyn Directory> {
         &self.directory
+    }
+
+    /// Whether the files in the directory belong to this replica.
+    pub(crate) fn exist(&self) -> bool {
+        self.log.is_some()
+    }
+
+    /// Unless the files exist: keeps those of the damaged replica as `NAME.damaged`, and creates those of this empty one.
+    ///
+    /// # Errors
+    /// The file system's. The directory then holds the damaged replica, no replica, or the empty one.
+    pub(crate) async fn create(&mut self) -> io::Result<()> {
+        if self.exist() {
+            return Ok(());
+        }
+        for name in [RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE] {
+            if let Some(bytes) = self.directory.read(name).await? {
+                self.directory.replace_atomic(&format!("{name}.damaged"), bytes).await?;
+            }
+        }
+        // Removed first and written last, so that no crash leaves one file of each replica.
+        self.directory.remove(RAFT_SNAPSHOT_FILE).await?;
+        let (log, frames) = replace_log(&self.directory, &self.header, &HardState::default(), &[]).await?;
+        let snapshot = encode_raft_snapshot(&empty_machine(self.header.cluster));
+        self.directory.replace_atomic(RAFT_SNAPSHOT_FILE, snapshot).await?;
+        (self.log, self.frames) = (Some(log), frames);
+        Ok(())
     }
 
     /// A leader's snapshot, then a log that starts behind it. A crash in between leaves a log that does not reach or fit the
@@ -44,6 +72,7 @@ impl Files {
         state: &HardState,
         entries: &[LogEntry],
     ) -> io::Result<()> {
+        self.create().await?;
         store_snapshot(Arc::clone(&self.directory), snapshot).await?;
         let header = LogHeader { base_index, base_term, ..self.header };
         self.replace(&header, state, entries).await
@@ -54,9 +83,11 @@ impl Files {
     /// # Errors
     /// The file system's. The log on disk ends where it ended, or somewhere in what should have been added.
     pub(crate) async fn append(&mut self, state: &HardState, entries: &[LogEntry]) -> io::Result<()> {
+        self.create().await?;
+        let log = self.log.as_mut().expect("the files were created");
         for frame in encode_frames(self.frames + 1, state, entries) {
-            self.log.append(frame).await?;
-            self.log.sync().await?;
+            log.append(frame).await?;
+            log.sync().await?;
             self.frames += 1;
         }
         Ok(())
@@ -72,14 +103,14 @@ impl Files {
         state: &HardState,
         entries: &[LogEntry],
     ) -> io::Result<()> {
-        (self.log, self.frames) = replace_log(&self.directory, header, state, entries).await?;
-        self.header = *header;
+        let (log, frames) = replace_log(&self.directory, header, state, entries).await?;
+        (self.log, self.frames, self.header) = (Some(log), frames, *header);
         Ok(())
     }
 
     /// Bytes of the log.
     pub(crate) fn bytes(&self) -> u64 {
-        self.log.bytes()
+        self.log.as_ref().map_or(0, |log| log.bytes())
     }
 }
 
@@ -119,7 +150,31 @@ pub(crate) async fn create_joining(
     cluster: ClusterId,
 ) -> Result<(), FormatError> {
     refuse_existing(directory).await?;
-    write_new(directory, Machine::new(MetaState::new(cluster, false)), replica).await
+    write_new(directory, empty_machine(cluster), replica).await
+}
+
+fn empty_machine(cluster: ClusterId) -> Machine {
+    Machine::new(MetaState::new(cluster, false))
+}
+
+/// An empty replica in place of a damaged one. The directory is not changed before [`Files::create`] or the first write.
+pub(crate) fn replacement(directory: Arc<dyn Directory>, replica: ReplicaId, cluster: ClusterId) -> (Files, Stored) {
+    let header = LogHeader { cluster, replica, start: 1, base_index: 0, base_term: 0 };
+    let (machine, state) = (empty_machine(cluster), HardState::default());
+    let stored = Stored { replica, start: header.start, machine, base: (0, 0), state, entries: Vec::new() };
+    (Files { directory, header, log: None, frames: 0 }, stored)
+}
+
+/// Whether an error of [`open`] means that the files are damaged or missing, and not of a newer release or inaccessible.
+pub(crate) async fn is_damage(directory: &Arc<dyn Directory>, error: &FormatError) -> bool {
+    match error {
+        FormatError::Io(_) => false,
+        FormatError::Absent | FormatError::Magic { .. } | FormatError::Cluster { .. } => true,
+        FormatError::Version { file, .. } => {
+            matches!(directory.read(file).await, Ok(Some(bytes)) if !is_intact(file, &bytes))
+        }
+        other => other.kind() == ErrorKind::Corrupt,
+    }
 }
 
 fn first_machine(replica: ReplicaId, node: NodeId, state: MetaState, index: u64) -> Machine {
@@ -175,6 +230,10 @@ pub(crate) async fn open(directory: Arc<dyn Directory>) -> Result<(Files, Stored
     };
     let machine = decode_raft_snapshot(&snapshot)?;
     let log = decode_raft_log(&log.ok_or(FormatError::LogMissing)?)?;
+    if log.frames == 0 {
+        // The first frame is written atomically with the header, so it cannot be torn. Without it the vote would be forgotten.
+        return Err(FormatError::Damaged { file: RAFT_LOG_FILE, offset: RAFT_LOG_HEADER_BYTES as u64 });
+    }
     if log.header.cluster != machine.state.cluster {
         return Err(FormatError::Cluster { log: log.header.cluster, snapshot: machine.state.cluster });
     }
@@ -185,7 +244,7 @@ pub(crate) async fn open(directory: Arc<dyn Directory>) -> Result<(Files, Stored
     remove_single(&directory).await?;
     let base = (header.base_index, header.base_term);
     let stored = Stored { replica: header.replica, start: header.start, machine, base, state, entries };
-    Ok((Files { directory, header, log, frames }, stored))
+    Ok((Files { directory, header, log: Some(log), frames }, stored))
 }
 
 /// The log as it continues the snapshot.

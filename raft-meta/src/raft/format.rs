@@ -101,6 +101,12 @@ fn crc_holds(bytes: &[u8], crc_at: usize) -> bool {
     bytes.get(crc_at..crc_at + 4) == Some(&crc_without(bytes, crc_at).0.to_le_bytes()[..])
 }
 
+/// Whether the checksum of a snapshot, or of a log's header, holds. It distinguishes a newer version from a damaged version field.
+pub(crate) fn is_intact(file: &str, bytes: &[u8]) -> bool {
+    let covered = if file == RAFT_LOG_FILE { bytes.get(..RAFT_LOG_HEADER_BYTES) } else { Some(bytes) };
+    covered.is_some_and(|covered| crc_holds(covered, CRC_AT))
+}
+
 /// A log with the entries it starts with: the content of a new file.
 #[must_use]
 pub fn encode_log(header: &LogHeader, state: &HardState, entries: &[LogEntry]) -> Vec<u8> {

@@ -5,19 +5,22 @@
 
 use crate::command::{Command, Outcome};
 use crate::consensus::Consensus;
+use crate::copy::{History, Position, Update};
 use crate::error::{FormatError, MetaError};
 use crate::format::{COMMAND_BYTES_MAX, encode_command};
-use crate::raft::core::{Answer, Core, Fault, MembershipError, Status, Ticks, Write};
+use crate::raft::core::{self, Answer, Core, Fault, MembershipError, Status, Ticks, Write};
 use crate::raft::entry::{ReplicaId, Role, Step};
 use crate::raft::files::{self, Files};
 use crate::raft::format::encode_raft_snapshot;
 use crate::raft::machine::Machine;
-use crate::raft::message::decode;
+use crate::raft::message::{MessageError, decode};
 use crate::raft::requests::Ticket;
 use crate::state::MetaState;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
@@ -69,10 +72,19 @@ impl Default for GroupOptions {
     }
 }
 
+/// What keeps a replica from working; the default means nothing. Sent between nodes as JSON: fields are added, never changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Condition {
+    /// The damage because of which it was replaced by an empty replica that the leader has not filled yet.
+    pub damage: Option<String>,
+    /// It waits for free space on its file system.
+    pub is_out_of_space: bool,
+}
+
 /// A replica of the group; clones share it. Ends when [`RaftGroup::close`] was called or the last clone is gone.
 #[derive(Clone)]
 pub struct RaftGroup {
-    replica: ReplicaId,
     requests: mpsc::Sender<Request>,
     messages: mpsc::Sender<(ReplicaId, Vec<u8>)>,
     shared: Arc<Shared>,
@@ -80,9 +92,35 @@ pub struct RaftGroup {
 
 /// What readers see without asking the task.
 struct Shared {
-    view: Mutex<Arc<MetaState>>,
+    /// Changes when a damaged replica is replaced.
+    replica: AtomicU64,
+    view: Mutex<View>,
     applied: watch::Sender<u64>,
     status: watch::Sender<Status>,
+    condition: Mutex<Condition>,
+}
+
+/// The state that readers see. It never goes back: while an empty replica catches up, the last known state stays.
+struct View {
+    position: Position,
+    state: Arc<MetaState>,
+    history: History,
+}
+
+impl View {
+    fn new(position: Position, state: Arc<MetaState>) -> Self {
+        Self { position, state, history: History::new(position.index) }
+    }
+}
+
+impl Shared {
+    fn view(&self) -> MutexGuard<'_, View> {
+        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn condition(&self) -> MutexGuard<'_, Condition> {
+        self.condition.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 type ProposalAnswer = oneshot::Sender<Result<Outcome, MetaError>>;
@@ -141,7 +179,43 @@ impl RaftGroup {
         transport: Arc<dyn RaftTransport>,
         options: GroupOptions,
     ) -> Result<Self, FormatError> {
-        let (files, stored) = files::open(directory).await?;
+        let opened = files::open(directory).await?;
+        Ok(Self::start(env, opened, transport, options, false).await)
+    }
+
+    /// As [`RaftGroup::open`], but a replica that is damaged or missing, or that turns out later to have lost entries, is replaced
+    /// by an empty one of `cluster` (RFC 0038). The replacement has a new id, because the old one may have forgotten a vote. Its
+    /// [`Status::applied`] is 0 until the leader has made it a learner; files that could not be opened are unchanged until then.
+    ///
+    /// # Errors
+    /// The files are of a newer release, or the file system refused.
+    pub async fn open_or_replace(
+        env: &Env,
+        directory: Arc<dyn Directory>,
+        transport: Arc<dyn RaftTransport>,
+        options: GroupOptions,
+        cluster: ClusterId,
+    ) -> Result<Self, FormatError> {
+        let damage = match files::open(Arc::clone(&directory)).await {
+            Ok(opened) => return Ok(Self::start(env, opened, transport, options, true).await),
+            Err(error) => error,
+        };
+        if !files::is_damage(&directory, &damage).await {
+            return Err(damage);
+        }
+        let replacement = files::replacement(directory, draw_replica(env), cluster);
+        let group = Self::start(env, replacement, transport, options, true).await;
+        group.shared.condition().damage = Some(damage.to_string());
+        Ok(group)
+    }
+
+    async fn start(
+        env: &Env,
+        (files, stored): (Files, core::Stored),
+        transport: Arc<dyn RaftTransport>,
+        options: GroupOptions,
+        replaces_damaged: bool,
+    ) -> Self {
         let core = Core::new(stored, options.ticks, env.random(), options.automatic_voters);
         let (requests, request_queue) = mpsc::channel(QUEUE_REQUESTS_MAX);
         let (messages, message_queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
@@ -149,7 +223,9 @@ impl RaftGroup {
         let replica = status.replica;
         tracing::info!(%replica, index = status.applied, term = status.term, "opened a replica of the metadata");
         let shared = Arc::new(Shared {
-            view: Mutex::new(Arc::clone(&core.machine().state)),
+            replica: AtomicU64::new(replica.0),
+            view: Mutex::new(View::new(Position::of(core.machine()), Arc::clone(&core.machine().state))),
+            condition: Mutex::default(),
             applied: watch::Sender::new(status.applied),
             status: watch::Sender::new(status),
         });
@@ -168,10 +244,11 @@ impl RaftGroup {
             snapshot_answers: Vec::new(),
             storing: None,
             closing: None,
+            replaces_damaged,
         };
         shell.drive().await;
         env.spawn("meta raft", shell.run());
-        Ok(Self { replica, requests, messages, shared })
+        Self { requests, messages, shared }
     }
 
     /// Opens what is there; what a [`crate::SingleReplica`] left becomes a group of one voter on `node`, for good.
@@ -189,10 +266,44 @@ impl RaftGroup {
         Self::open(env, directory, transport, options).await
     }
 
-    /// This replica.
+    /// This replica. The id changes when a damaged replica is replaced.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
-        self.replica
+        ReplicaId(self.shared.replica.load(Ordering::Relaxed))
+    }
+
+    /// What keeps this replica from working.
+    #[must_use]
+    pub fn condition(&self) -> Condition {
+        self.shared.condition().clone()
+    }
+
+    /// The position of the view.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.shared.view().position
+    }
+
+    /// What a copy at position `stored` lacks; `None` if it is at least as new as the view.
+    #[must_use]
+    pub fn update_after(&self, stored: Position) -> Option<Update> {
+        let view = self.shared.view();
+        (view.position > stored).then(|| Update {
+            position: view.position,
+            state: Arc::clone(&view.state),
+            commands: view.history.after(stored.index).filter(|_| stored.recoveries == view.position.recoveries),
+        })
+    }
+
+    /// Uses a state that this node applied earlier as the view, until the replica has passed it. It tells the node of an empty
+    /// replica where the other hosts are.
+    pub fn preload_view(&self, position: Position, state: MetaState) {
+        let mut view = self.shared.view();
+        if position > view.position {
+            *view = View::new(position, Arc::new(state));
+            drop(view);
+            self.shared.applied.send_replace(position.index);
+        }
     }
 
     /// A message from `from`, as the connection it came on tells. Never waits: dropped when too many wait.
@@ -280,7 +391,7 @@ impl Consensus for RaftGroup {
     }
 
     fn view(&self) -> Arc<MetaState> {
-        Arc::clone(&self.shared.view.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.shared.view().state)
     }
 
     fn subscribe(&self) -> watch::Receiver<u64> {
@@ -318,6 +429,8 @@ struct Shell {
     /// Size of the log at which the next snapshot is due.
     snapshot_at_bytes: u64,
     closing: Option<oneshot::Sender<()>>,
+    /// Whether a replica that has lost entries is replaced by an empty one, instead of staying stopped.
+    replaces_damaged: bool,
 }
 
 enum Event {
@@ -348,8 +461,41 @@ impl Shell {
                 Event::Request(request) => self.take_requests(request),
             }
             self.drive().await;
+            if let Some(damage) = self.repairable_fault().map(ToString::to_string) {
+                self.replace(damage).await;
+            }
         }
         self.end().await;
+    }
+
+    fn repairable_fault(&self) -> Option<&Fault> {
+        let is_damage = |fault: &&Fault| matches!(fault, Fault::LogLost { .. } | Fault::Conflict { .. });
+        self.core.fault().filter(is_damage).filter(|_| self.replaces_damaged)
+    }
+
+    /// Continues as an empty replica under a new id.
+    async fn replace(&mut self, damage: String) {
+        if let Some(storing) = self.storing.take() {
+            storing.await.ok();
+        }
+        self.refuse_snapshots();
+        let directory = Arc::clone(self.files.directory());
+        let (mut files, stored) = files::replacement(directory, draw_replica(&self.env), self.core.cluster);
+        // The old files can still be opened. They must be gone before the group learns the new id and removes the old one.
+        while let Err(error) = files.create().await {
+            tracing::error!(%error, "cannot replace the damaged metadata replica");
+            if !self.survive(error).await {
+                self.replaces_damaged = false;
+                return self.give_out();
+            }
+        }
+        self.core = Core::new(stored, self.options.ticks, self.env.random(), self.options.automatic_voters);
+        self.snapshot_at_bytes = files.bytes() + self.options.log_bytes_max;
+        self.files = files;
+        tracing::warn!(replica = %self.core.replica, damage, "replaced the damaged metadata replica by an empty one");
+        *self.shared.condition() = Condition { damage: Some(damage), ..Condition::default() };
+        self.shared.replica.store(self.core.replica.0, Ordering::Relaxed);
+        self.shared.status.send_replace(self.core.status());
     }
 
     /// The clock goes first: messages without end must not stop it.
@@ -371,9 +517,11 @@ impl Shell {
             batch.push(message);
         }
         for (from, bytes) in batch {
-            let taken = decode(&bytes).and_then(|message| self.core.deliver(from, message));
-            if let Err(error) = taken {
-                tracing::warn!(%from, %error, "dropped a message");
+            match decode(&bytes).and_then(|message| self.core.deliver(from, message)) {
+                Ok(()) => {}
+                // The group writes to a replaced replica until it has removed it.
+                Err(error @ MessageError::Recipient(_)) => tracing::debug!(%from, %error, "dropped a message"),
+                Err(error) => tracing::warn!(%from, %error, "dropped a message"),
             }
         }
     }
@@ -423,17 +571,17 @@ impl Shell {
 
     /// Shows the new state, answers, sends: in this order.
     fn give_out(&mut self) {
-        let machine = self.core.machine();
-        if *self.shared.applied.borrow() != machine.index {
-            *self.shared.view.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&machine.state);
-            self.shared.applied.send_replace(machine.index);
-        }
+        self.publish_view();
         // Who the members are changes with the index only.
         let changed = {
             let shown = self.shared.status.borrow();
             (shown.term, shown.leader, shown.applied, shown.faulty) != self.core.glance()
         };
-        if changed {
+        // A fault that will be repaired is not published: the daemon would exit.
+        if changed && self.repairable_fault().is_none() {
+            if self.core.machine().index > 0 && self.shared.condition().damage.take().is_some() {
+                tracing::info!(replica = %self.core.replica, "the metadata replica was repaired");
+            }
             self.shared.status.send_replace(self.core.status());
         }
         for answer in self.core.take_answers() {
@@ -455,6 +603,20 @@ impl Shell {
         }
     }
 
+    fn publish_view(&mut self) {
+        let position = Position::of(self.core.machine());
+        let mut view = self.shared.view();
+        if position <= view.position {
+            return;
+        }
+        for (index, envelope) in self.core.changes.drain(..) {
+            view.history.push(index, envelope);
+        }
+        (view.position, view.state) = (position, Arc::clone(&self.core.machine.state));
+        drop(view);
+        self.shared.applied.send_replace(position.index);
+    }
+
     /// Makes a write durable, however long the file system is full; `false`: the replica has stopped.
     async fn persist(&mut self, write: &Write) -> bool {
         if matches!(write, Write::Install { .. }) {
@@ -474,7 +636,10 @@ impl Shell {
                 }
             };
             match result {
-                Ok(()) => return true,
+                Ok(()) => {
+                    self.shared.condition().is_out_of_space = false;
+                    return true;
+                }
                 Err(error) => {
                     if !self.survive(error).await {
                         return false;
@@ -487,7 +652,9 @@ impl Shell {
     /// After a failed write: a full file system is waited for, with all callers told that nobody knows; anything else stops
     /// the replica, because what the disk holds is not known any more. Answers whether to try again.
     async fn survive(&mut self, error: io::Error) -> bool {
-        if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+        let is_out_of_space = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        self.shared.condition().is_out_of_space = is_out_of_space;
+        if !is_out_of_space {
             self.core.fail(Fault::Log(error));
             self.give_out();
             return false;
@@ -528,10 +695,10 @@ impl Shell {
     fn start_snapshot(&mut self) {
         let asked = !self.snapshot_answers.is_empty() || self.core.wants_snapshot();
         let due = self.files.bytes() >= self.snapshot_at_bytes;
-        if self.storing.is_some() || !(asked || due) || self.core.fault().is_some() {
-            if self.core.fault().is_some() {
-                self.refuse_snapshots();
-            }
+        if self.core.fault().is_some() || !self.files.exist() {
+            return self.refuse_snapshots();
+        }
+        if self.storing.is_some() || !(asked || due) {
             return;
         }
         // If this fails, try again only after as much log again.
@@ -568,6 +735,7 @@ impl Shell {
             let (header, state, entries) = self.core.shorter_log(keep);
             match self.files.replace(&header, &state, &entries).await {
                 Ok(()) => {
+                    self.shared.condition().is_out_of_space = false;
                     self.core.log_cut(header.base_index);
                     self.snapshot_at_bytes = self.files.bytes() + self.options.log_bytes_max;
                     for answer in self.snapshot_answers.drain(..) {

@@ -22,7 +22,7 @@ pub mod voters;
 
 pub use self::core::{Answer, Core, Fault, MembershipError, Status, Stored, Ticks, Write};
 pub use entry::{LogEntry, Origin, Payload, ReplicaId, Role, Step};
-pub use group::{GroupOptions, RaftGroup, RaftTransport};
+pub use group::{Condition, GroupOptions, RaftGroup, RaftTransport};
 pub use machine::{Configuration, Machine, Member};
 pub use message::{Message, MessageError};
 pub use requests::Ticket;

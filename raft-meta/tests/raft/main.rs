@@ -1,11 +1,13 @@
 //! Promises of the replicated log: lives of whole groups from seeds, stored formats, messages, the choice of voters, the shell.
 
+mod copy;
 mod disk;
 mod executor;
 mod formats;
 mod life;
 mod lives;
 mod order;
+mod repair;
 mod shell;
 mod verdicts;
 mod voters;

@@ -92,7 +92,7 @@ fn a_disk_that_lost_what_was_confirmed_stops_its_replica() {
     let mut core = core(&[1, 2, 3], &[]);
     deliver(&mut core, 2, Agreement { term: 5, commit: 40, ..Agreement::new(Kind::Heartbeat) });
     let fault = core.fault().expect("the leader knows more than is here").to_string();
-    assert!(fault.contains("entry 40") && fault.contains("join again"), "{fault}");
+    assert!(fault.contains("entry 40") && fault.contains("lost flushed data"), "{fault}");
     core.propose(1, add_node("n1"));
     assert_eq!(core.poll(), None);
     assert_eq!(core.take_answers().len(), 1);

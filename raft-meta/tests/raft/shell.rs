@@ -17,20 +17,20 @@ use xsan_env::file::{FaultAt, MemoryDirectory};
 use xsan_env::{Directory, Env};
 use xsan_types::{ClusterId, NodeId};
 
-const CLUSTER: ClusterId = ClusterId(0xc1);
-const NODE: NodeId = NodeId(1);
+pub const CLUSTER: ClusterId = ClusterId(0xc1);
+pub const NODE: NodeId = NodeId(1);
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
 /// Nobody is at the other end.
-struct Nowhere;
+pub struct Nowhere;
 
 impl RaftTransport for Nowhere {
     fn send(&self, _: ReplicaId, _: Vec<u8>) {}
 }
 
 /// Runs `test` in a world of its own, on virtual time.
-fn in_a_world<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Env) -> F) -> Executor {
+pub fn in_a_world<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Env) -> F) -> Executor {
     let executor = Executor::new(1);
     let main = test(executor.env(1));
     executor.run(main, || Ok(())).unwrap();
@@ -42,7 +42,7 @@ fn genesis() -> MetaState {
     MetaState::new(CLUSTER, false)
 }
 
-async fn create(env: &Env, disk: &MemoryDirectory) -> Result<RaftGroup, FormatError> {
+pub async fn create(env: &Env, disk: &MemoryDirectory) -> Result<RaftGroup, FormatError> {
     let options = GroupOptions { log_bytes_max: 600, ..GroupOptions::default() };
     RaftGroup::create(env, Arc::new(disk.clone()), Arc::new(Nowhere), options, NODE, genesis()).await
 }
@@ -52,7 +52,7 @@ async fn open(env: &Env, disk: &MemoryDirectory) -> Result<RaftGroup, FormatErro
     RaftGroup::open(env, Arc::new(disk.clone()), Arc::new(Nowhere), options).await
 }
 
-fn add_node(number: u32) -> Command {
+pub fn add_node(number: u32) -> Command {
     let name = |letter: char| format!("{letter}{number}").parse().unwrap();
     Command::AddNode { name: name('n'), host: name('h'), rack: None, zone: None }
 }

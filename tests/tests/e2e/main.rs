@@ -37,6 +37,7 @@ mod nodes;
 mod objects;
 mod policies;
 mod power;
+mod replicas;
 mod returns;
 mod room;
 mod s3;

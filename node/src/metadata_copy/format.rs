@@ -1,0 +1,106 @@
+//! Bytes of the metadata copy: slot headers and frames. Specified in docs/format/metadata-copy.md.
+
+use crate::format::{Extent, Unreadable};
+use serde::{Deserialize, Serialize};
+use xsan_types::{DeviceId, crc32c};
+
+/// Size of a slot header, and the unit to which frames are padded.
+pub const BLOCK_BYTES: u64 = 4096;
+/// Where the two slots start.
+pub const SLOT_OFFSETS: [u64; 2] = [128 << 10, 576 << 10];
+/// Size of a slot, including its header.
+pub const SLOT_BYTES: u64 = 448 << 10;
+/// So many extents fit a header, wherever they lie.
+pub const EXTENTS_MAX: usize = 192;
+
+const VERSION: u16 = 1;
+const HEADER_MAGIC: &[u8; 8] = b"XSANCOPY";
+const FRAME_MAGIC: &[u8; 4] = b"XCPY";
+const FRAME_HEADER_BYTES: usize = 48;
+
+/// The version of the metadata that a frame leads to, most significant number first.
+pub type Position = [u64; 3];
+
+/// The first block of a slot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    /// The device that it was written to.
+    pub device: DeviceId,
+    /// Drawn at random for each base. Bytes with another salt are left over from an earlier use of the space.
+    pub salt: u64,
+    /// Where the frames continue when the slot is full.
+    pub extents: Vec<Extent>,
+}
+
+impl Header {
+    /// Encodes the block. The header has at most [`EXTENTS_MAX`] extents.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let payload = postcard::to_allocvec(self).unwrap_or_default();
+        let length = (payload.len() as u32).to_le_bytes();
+        let mut block = [&HEADER_MAGIC[..], &VERSION.to_le_bytes(), &[0; 2], &length, &payload].concat();
+        block.resize(BLOCK_BYTES as usize - 4, 0);
+        let crc = crc32c(&block).0;
+        block.extend_from_slice(&crc.to_le_bytes());
+        block
+    }
+
+    /// Decodes the block.
+    ///
+    /// # Errors
+    /// [`Unreadable`].
+    pub fn decode(block: &[u8]) -> Result<Self, Unreadable> {
+        if !block.starts_with(HEADER_MAGIC) {
+            return Err(Unreadable::Absent);
+        }
+        let (body, crc) = block.split_last_chunk::<4>().ok_or(Unreadable::Damaged)?;
+        if crc32c(body).0 != u32::from_le_bytes(*crc) {
+            return Err(Unreadable::Damaged);
+        }
+        match array_at(body, 8).map(u16::from_le_bytes).ok_or(Unreadable::Damaged)? {
+            VERSION => {}
+            version => return Err(Unreadable::Version(version)),
+        }
+        let length = array_at(body, 12).map(u32::from_le_bytes).ok_or(Unreadable::Damaged)? as usize;
+        let payload = body.get(16..).and_then(|rest| rest.get(..length)).ok_or(Unreadable::Damaged)?;
+        postcard::from_bytes(payload).map_err(|_| Unreadable::Damaged)
+    }
+}
+
+/// Size on disk of a frame with `payload` bytes.
+#[must_use]
+pub fn frame_bytes(payload: usize) -> u64 {
+    ((FRAME_HEADER_BYTES + payload) as u64).next_multiple_of(BLOCK_BYTES)
+}
+
+/// Encodes a frame, padded to whole blocks.
+#[must_use]
+pub fn encode_frame(salt: u64, position: Position, payload: &[u8]) -> Vec<u8> {
+    let mut frame = [&FRAME_MAGIC[..], &[0; 4]].concat();
+    for number in [salt, payload.len() as u64].into_iter().chain(position) {
+        frame.extend_from_slice(&number.to_le_bytes());
+    }
+    frame.extend_from_slice(payload);
+    let crc = crc32c(&frame[8..]).0;
+    frame[4..8].copy_from_slice(&crc.to_le_bytes());
+    frame.resize(frame_bytes(payload.len()) as usize, 0);
+    frame
+}
+
+/// Decodes the frame at the start of `bytes`; `None` unless it is complete and has this salt.
+#[must_use]
+pub fn decode_frame(bytes: &[u8], salt: u64) -> Option<(Position, &[u8])> {
+    let number = |at| array_at(bytes, at).map(u64::from_le_bytes);
+    if !bytes.starts_with(FRAME_MAGIC) || number(8)? != salt {
+        return None;
+    }
+    let end = usize::try_from(number(16)?).ok()?.checked_add(FRAME_HEADER_BYTES)?;
+    if crc32c(bytes.get(8..end)?).0 != u32::from_le_bytes(array_at(bytes, 4)?) {
+        return None;
+    }
+    Some(([number(24)?, number(32)?, number(40)?], bytes.get(FRAME_HEADER_BYTES..end)?))
+}
+
+fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}

@@ -1,0 +1,233 @@
+//! Stores the copy of the cluster's metadata on a device (RFC 0039). The content is opaque here: a base and a list of updates.
+//!
+//! A device has two slots. Updates are appended to the current one. A new base goes to the other one, so a crash leaves one complete.
+
+pub mod format;
+
+use self::format::{BLOCK_BYTES, EXTENTS_MAX, Header, Position, SLOT_BYTES, SLOT_OFFSETS};
+use self::format::{decode_frame, encode_frame, frame_bytes};
+use crate::allocator::{self, Tenant, sum};
+use crate::device::{Device, Running};
+use crate::finish::spawned;
+use crate::format::{Extent, LogRecord, Unreadable};
+use crate::state::map_range;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use xsan_env::{BufPool, Disk};
+use xsan_types::{DeviceId, ErrorKind, Generation, PgId, SegmentName, ShardId, ShardIndex, VolumeId};
+use xsan_wire::node::{NodeError, Room};
+
+/// Largest size of a slot with its extents.
+const AREA_BYTES_MAX: u64 = 1 << 30;
+/// Bytes of one read or write: guest requests do not wait long behind it.
+const REQUEST_BYTES: u64 = 64 << 10;
+
+/// A copy as it was read from a disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredCopy {
+    /// The position of the last update, or of the base if there is none.
+    pub position: Position,
+    /// The base.
+    pub base: Vec<u8>,
+    /// The updates, oldest first.
+    pub updates: Vec<Vec<u8>>,
+}
+
+/// Reads the newest copy of `device` from its disk, which need not be open as a device. Writes nothing.
+///
+/// Damage ends a copy early: the result is then an older version, with the position of that version.
+///
+/// # Errors
+/// The copy was written in a newer format.
+pub async fn read(disk: &Arc<dyn Disk>, device: DeviceId) -> Result<Option<StoredCopy>, Unreadable> {
+    let mut newest: Option<StoredCopy> = None;
+    for slot in 0..SLOT_OFFSETS.len() {
+        match read_slot(disk, device, slot).await {
+            Ok(copy) if newest.as_ref().is_none_or(|known| known.position < copy.position) => newest = Some(copy),
+            Err(newer @ Unreadable::Version(_)) => return Err(newer),
+            _ => {}
+        }
+    }
+    Ok(newest)
+}
+
+async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> Result<StoredCopy, Unreadable> {
+    let buffers = BufPool::new(0, 0);
+    let block = disk.read(SLOT_OFFSETS[slot], buffers.get(BLOCK_BYTES as usize)).await;
+    let header = Header::decode(&block.map_err(|_| Unreadable::Damaged)?)?;
+    if header.device != device {
+        return Err(Unreadable::Absent);
+    }
+    let end = disk.geometry().bytes;
+    let is_inside = |extent: &Extent| extent.bytes <= AREA_BYTES_MAX && extent.offset <= end;
+    if !header.extents.iter().all(is_inside) || sum(&header.extents) > AREA_BYTES_MAX {
+        return Err(Unreadable::Damaged);
+    }
+    let mut image = Vec::new();
+    for request in requests(&area(slot, &header.extents)) {
+        let Ok(bytes) = disk.read(request.offset, buffers.get(request.bytes as usize)).await else { break };
+        image.extend_from_slice(&bytes);
+    }
+    let mut at = BLOCK_BYTES as usize;
+    let mut frames = std::iter::from_fn(|| {
+        let (position, payload) = decode_frame(image.get(at..)?, header.salt)?;
+        at += frame_bytes(payload.len()) as usize;
+        Some((position, payload.to_vec()))
+    });
+    let (position, base) = frames.next().ok_or(Unreadable::Damaged)?;
+    let mut copy = StoredCopy { position, base, updates: Vec::new() };
+    for (position, update) in frames {
+        copy.position = position;
+        copy.updates.push(update);
+    }
+    Ok(copy)
+}
+
+/// The space of a slot: its fixed part, then its extents.
+fn area(slot: usize, extents: &[Extent]) -> Vec<Extent> {
+    [&[Extent { offset: SLOT_OFFSETS[slot], bytes: SLOT_BYTES }], extents].concat()
+}
+
+/// Splits ranges into requests.
+fn requests(ranges: &[Extent]) -> Vec<Extent> {
+    let split = |&Extent { offset, bytes }: &Extent| {
+        let starts = (0..bytes).step_by(REQUEST_BYTES as usize);
+        starts.map(move |from| Extent { offset: offset + from, bytes: REQUEST_BYTES.min(bytes - from) })
+    };
+    ranges.iter().flat_map(split).collect()
+}
+
+/// The name under which the device log reserves the extents of a slot: an open shard of volume 0. No volume has that id, so no
+/// release lists, moves, scrubs or frees it.
+fn reservation(slot: usize) -> ShardId {
+    let segment =
+        SegmentName { volume: VolumeId(0), generation: Generation(0), number: slot as u64, pg: PgId::default() };
+    ShardId { segment, index: ShardIndex(0) }
+}
+
+/// Where the next update goes.
+struct Tail {
+    area: Vec<Extent>,
+    salt: u64,
+    offset: u64,
+}
+
+/// Writes the copy of one device. A device has at most one writer at a time.
+pub struct CopyWriter {
+    device: Arc<Device>,
+    /// The slot with the newest copy, and its position.
+    newest: Option<(usize, Position)>,
+    /// `None` until this writer has stored a base, and after an error: nothing is appended behind a frame that may be torn.
+    tail: Option<Tail>,
+}
+
+impl CopyWriter {
+    /// Finds the newest copy on the device.
+    pub(crate) async fn open(device: Arc<Device>) -> Self {
+        let mut newest = None;
+        for slot in 0..SLOT_OFFSETS.len() {
+            if let Ok(copy) = read_slot(&device.disk, device.id, slot).await
+                && newest.is_none_or(|(_, known)| known < copy.position)
+            {
+                newest = Some((slot, copy.position));
+            }
+        }
+        Self { device, newest, tail: None }
+    }
+
+    /// The position of the newest copy on stable storage; `None` if there is none.
+    #[must_use]
+    pub fn position(&self) -> Option<Position> {
+        self.newest.map(|(_, position)| position)
+    }
+
+    /// Appends an update and flushes it. Returns `false`, without writing, if a new base is needed instead.
+    ///
+    /// # Errors
+    /// The device takes no writes, or the file system below it is full. The previous copy is intact.
+    pub async fn append(&mut self, position: Position, update: &[u8]) -> Result<bool, NodeError> {
+        let (Some(tail), Some((slot, _))) = (self.tail.take(), self.newest) else { return Ok(false) };
+        let bytes = frame_bytes(update.len());
+        let Some(ranges) = map_range(&tail.area, tail.offset, bytes) else { return Ok(false) };
+        self.device.store_copy(ranges, encode_frame(tail.salt, position, update)).await?;
+        self.newest = Some((slot, position));
+        self.tail = Some(Tail { offset: tail.offset + bytes, ..tail });
+        Ok(true)
+    }
+
+    /// Stores a new base and flushes it. `position` is greater than [`CopyWriter::position`].
+    ///
+    /// # Errors
+    /// The device takes no writes, or has no space for the base. The previous copy is intact.
+    pub async fn replace(&mut self, position: Position, base: &[u8]) -> Result<(), NodeError> {
+        self.tail = None;
+        let slot = self.newest.map_or(0, |(slot, _)| slot ^ 1);
+        let bytes = BLOCK_BYTES + frame_bytes(base.len());
+        let extents = self.device.reserve_for_copy(slot, bytes).await?;
+        let area = area(slot, &extents);
+        let ranges = map_range(&area, 0, bytes).ok_or(NodeError::NoSpace)?;
+        let header = Header { device: self.device.id, salt: self.device.env.random(), extents };
+        self.device.store_copy(ranges, [header.encode(), encode_frame(header.salt, position, base)].concat()).await?;
+        self.newest = Some((slot, position));
+        self.tail = Some(Tail { area, salt: header.salt, offset: bytes });
+        Ok(())
+    }
+}
+
+impl Device {
+    /// Returns the extents of a slot, after growing them if a base of `bytes` would leave little space for updates. The space for
+    /// updates grows with the base, so the cost of new bases is a constant for each update.
+    async fn reserve_for_copy(self: &Arc<Self>, slot: usize, bytes: u64) -> Result<Vec<Extent>, NodeError> {
+        let (device, running) = (Arc::clone(self), Running::new(self));
+        let reserve = async move {
+            let _running = running;
+            device.check_writable()?;
+            let shard = reservation(slot);
+            let known = device.lock().state.open_shards.get(&shard).map(|open| open.space.extents.clone());
+            let known = known.unwrap_or_default();
+            if known.len() > EXTENTS_MAX {
+                return Err(NodeError::Corrupt);
+            }
+            let size = SLOT_BYTES + sum(&known);
+            let may_grow = known.len() + allocator::EXTENTS_MAX <= EXTENTS_MAX && 2 * bytes <= AREA_BYTES_MAX;
+            if size >= bytes + bytes / 2 || !may_grow {
+                return Ok(known);
+            }
+            // From the reserve as well: a pool that is full of guest data still needs its metadata.
+            let taken = Self::take_space(&mut device.lock(), Tenant::Shard, 2 * bytes - size, Room::Reserve);
+            let Ok(extents) = taken else { return Ok(known) };
+            let all = [&known[..], &extents].concat();
+            let (boot, incarnation) = (device.boot, device.incarnation);
+            device.commit(vec![LogRecord::OpenShardGrew { shard, boot, incarnation, extents }]).await.map(drop)?;
+            // No header may name extents that a power loss would free again.
+            device.flush().await?;
+            Ok(all)
+        };
+        spawned(&self.env, reserve).await
+    }
+
+    /// Writes and flushes bytes of the copy. A failed write does not fail the device: no data depends on it.
+    async fn store_copy(self: &Arc<Self>, ranges: Vec<Extent>, bytes: Vec<u8>) -> Result<(), NodeError> {
+        let (device, running) = (Arc::clone(self), Running::new(self));
+        let store = async move {
+            let _running = running;
+            let mut at = 0;
+            for request in requests(&ranges) {
+                device.check_writable()?;
+                if device.unreadable.load(Ordering::Relaxed) {
+                    return Err(NodeError::DeviceFailed);
+                }
+                let data = device.buffers.copy_of(&bytes[at..at + request.bytes as usize]);
+                at += data.len();
+                device.disk.write(request.offset, data).await.map_err(|error| write_error(&error))?;
+            }
+            device.flush().await
+        };
+        spawned(&self.env, store).await
+    }
+}
+
+fn write_error(error: &io::Error) -> NodeError {
+    if xsan_env::error::kind(error) == ErrorKind::NoSpace { NodeError::NoSpace } else { NodeError::DeviceFailed }
+}

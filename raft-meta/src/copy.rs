@@ -1,0 +1,130 @@
+//! The content of the metadata copy on the data disks (RFC 0039): a base state and the commands applied since, without secrets.
+//! Bytes: docs/format/metadata-copy.md.
+
+use crate::command::Command;
+use crate::error::FormatError;
+use crate::format::{decode_command, decode_snapshot, encode_snapshot};
+use crate::raft::Machine;
+use crate::state::MetaState;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Bytes of commands kept for disks that lag behind. A disk that lags further gets a new base.
+const HISTORY_BYTES_MAX: usize = 1 << 20;
+
+/// Identifies a version of the metadata. Of two versions, the one with the greater position is newer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    /// How often the cluster was recovered. Terms and indexes start again after a recovery.
+    pub recoveries: u64,
+    /// The term of the last applied entry.
+    pub term: u64,
+    /// The index of the last applied entry; 0 if nothing was applied.
+    pub index: u64,
+}
+
+impl Position {
+    /// The position of what a replica has applied.
+    #[must_use]
+    pub fn of(machine: &Machine) -> Self {
+        Self { recoveries: machine.state.recoveries(), term: machine.term, index: machine.index }
+    }
+}
+
+/// What a copy needs to catch up with a replica.
+#[derive(Clone, Debug)]
+pub struct Update {
+    /// The replica's position.
+    pub position: Position,
+    /// The state at that position, for a new base.
+    pub state: Arc<MetaState>,
+    /// The encoded commands that lead from the copy to that state; `None` if the copy needs a new base.
+    pub commands: Option<Vec<u8>>,
+}
+
+/// Whether a command carries or depends on what admits a host. Such a command is never stored on a data disk.
+fn has_secret(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::SetAuthority(_) | Command::AddToken { .. } | Command::RevokeToken { .. } | Command::AdmitNode(_)
+    )
+}
+
+/// Encodes a base: the state without the key of the certificate authority and without join tokens.
+#[must_use]
+pub fn encode_base(state: &MetaState, position: Position) -> Vec<u8> {
+    let mut public = state.clone();
+    public.hosts.tokens.clear();
+    if let Some(authority) = &mut public.hosts.authority {
+        authority.key.clear();
+    }
+    encode_snapshot(&public, position.index)
+}
+
+/// Decodes a base and applies the [`Update::commands`] that were stored after it.
+///
+/// # Errors
+/// The bytes are invalid or of a newer release, or a command does not apply to the state.
+pub fn decode(base: &[u8], updates: &[Vec<u8>]) -> Result<MetaState, FormatError> {
+    let (mut state, _) = decode_snapshot(base)?;
+    for update in updates {
+        let mut rest = update.as_slice();
+        while !rest.is_empty() {
+            let offset = (update.len() - rest.len()) as u64;
+            let invalid = || FormatError::Content { file: "the metadata copy", offset };
+            let (length, body) = rest.split_first_chunk::<4>().ok_or_else(invalid)?;
+            let (envelope, next) = body.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(invalid)?;
+            // Only commands that succeeded are stored.
+            state.apply(&decode_command(envelope, offset)?).map_err(|_| invalid())?;
+            rest = next;
+        }
+    }
+    Ok(state)
+}
+
+/// The most recent commands that changed the state of a replica.
+pub(crate) struct History {
+    /// Every command with a greater index is in `commands`.
+    complete_after: u64,
+    commands: VecDeque<(u64, Vec<u8>)>,
+    bytes: usize,
+}
+
+impl History {
+    /// An empty history of a replica that has applied entry `index`.
+    pub(crate) fn new(index: u64) -> Self {
+        Self { complete_after: index, commands: VecDeque::new(), bytes: 0 }
+    }
+
+    /// Records the command of entry `index`. `None` means that a snapshot replaced the state.
+    pub(crate) fn push(&mut self, index: u64, envelope: Option<Vec<u8>>) {
+        let is_public = |envelope: &Vec<u8>| decode_command(envelope, index).is_ok_and(|command| !has_secret(&command));
+        let Some(envelope) = envelope.filter(is_public) else {
+            *self = Self::new(index);
+            return;
+        };
+        self.bytes += envelope.len();
+        self.commands.push_back((index, envelope));
+        while self.bytes > HISTORY_BYTES_MAX
+            && let Some((dropped, envelope)) = self.commands.pop_front()
+        {
+            self.complete_after = dropped;
+            self.bytes -= envelope.len();
+        }
+    }
+
+    /// The encoded commands after entry `index`; `None` if some are not known.
+    pub(crate) fn after(&self, index: u64) -> Option<Vec<u8>> {
+        if index < self.complete_after {
+            return None;
+        }
+        let first = self.commands.partition_point(|(at, _)| *at <= index);
+        let mut bytes = Vec::new();
+        for (_, envelope) in self.commands.range(first..) {
+            bytes.extend_from_slice(&(envelope.len() as u32).to_le_bytes());
+            bytes.extend_from_slice(envelope);
+        }
+        Some(bytes)
+    }
+}

@@ -1,0 +1,106 @@
+//! The content of the metadata copy (RFC 0039).
+
+use crate::shell::{CLUSTER, NODE, Nowhere, add_node, create, in_a_world};
+use raft_meta::copy::{Position, decode, encode_base};
+use raft_meta::{AckPolicy, Authority, Command, Consensus, GroupOptions, MetaState, NodeState, RaftGroup, TokenRecord};
+use std::sync::Arc;
+use xsan_env::file::MemoryDirectory;
+use xsan_types::{DeviceId, PoolId};
+
+/// A copy in memory.
+#[derive(Default)]
+struct Stored {
+    position: Position,
+    base: Vec<u8>,
+    updates: Vec<Vec<u8>>,
+}
+
+impl Stored {
+    /// Catches up with `group`, and returns the bytes that this added.
+    fn follow(&mut self, group: &RaftGroup) -> Vec<u8> {
+        let update = group.update_after(self.position).expect("the group is ahead");
+        self.position = update.position;
+        assert!(group.update_after(self.position).is_none());
+        match update.commands {
+            Some(commands) => self.updates.push(commands),
+            None => (self.base, self.updates) = (encode_base(&update.state, update.position), Vec::new()),
+        }
+        self.updates.last().unwrap_or(&self.base).clone()
+    }
+
+    fn state(&self) -> MetaState {
+        decode(&self.base, &self.updates).expect("a valid copy")
+    }
+}
+
+#[test]
+fn a_copy_equals_the_state_except_for_the_secrets() {
+    in_a_world(|env| async move {
+        let group = create(&env, &MemoryDirectory::new()).await.unwrap();
+        let (key, secret_hash) = ("the private key", [0x5a; 32]);
+        let authority = Authority { certificate: "the certificate".into(), key: key.into() };
+        let token = TokenRecord { secret_hash, expires_millis: 9, uses_left: 1 };
+        let commands = [
+            add_node(1),
+            Command::SetAuthority(authority),
+            add_node(2),
+            Command::AddToken { number: 1, token, now_millis: 1 },
+            // Refused.
+            add_node(2),
+            add_node(3),
+            Command::RevokeToken { number: 1 },
+            add_node(4),
+        ];
+        // One copy follows every command, the other every third.
+        let (mut eager, mut lazy) = (Stored::default(), Stored::default());
+        for (number, command) in commands.into_iter().enumerate() {
+            group.propose(command).await.ok();
+            let mut expected = MetaState::clone(&group.view());
+            expected.hosts.tokens.clear();
+            expected.hosts.authority.iter_mut().for_each(|authority| authority.key.clear());
+            for copy in [Some(&mut eager), (number % 3 == 2).then_some(&mut lazy)].into_iter().flatten() {
+                let written = copy.follow(&group);
+                for secret in [key.as_bytes(), &secret_hash] {
+                    assert!(!written.windows(secret.len()).any(|bytes| bytes == secret), "command {number}");
+                }
+                assert_eq!(copy.state(), expected, "command {number}");
+            }
+        }
+        assert_eq!(eager.updates.len(), 1, "an ordinary command needs no new base");
+    });
+}
+
+#[test]
+fn a_change_among_ten_thousand_volumes_adds_only_its_command() {
+    let volume = |number: u32| Command::CreateVolume {
+        name: format!("volume-{number}").parse().unwrap(),
+        pool: PoolId(1),
+        size: 1 << 30,
+        ack: None,
+    };
+    let setup = [
+        add_node(1),
+        Command::AddDevice { device: DeviceId(1), node: NODE, capacity: 1 << 40 },
+        Command::SetNodeState { node: NODE, state: NodeState::Up },
+        Command::CreatePool {
+            name: "p".parse().unwrap(),
+            scheme: xsan_types::Scheme::replica(1).unwrap(),
+            failure_domain: None,
+            pg_count: None,
+            ack: AckPolicy::Replicated,
+        },
+    ];
+    let mut state = MetaState::new(CLUSTER, false);
+    for command in setup.into_iter().chain((1..10_000).map(volume)) {
+        state.apply(&command).unwrap();
+    }
+    in_a_world(|env| async move {
+        let (files, options) = (Arc::new(MemoryDirectory::new()), GroupOptions::default());
+        let group = RaftGroup::create(&env, files, Arc::new(Nowhere), options, NODE, state).await.unwrap();
+        let mut copy = Stored::default();
+        copy.follow(&group);
+        group.propose(volume(10_000)).await.unwrap();
+        assert!(copy.follow(&group).len() < 40);
+        assert!(copy.state() == *group.view());
+    });
+}
