@@ -293,6 +293,10 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
             let text = format!("pool {name}: on full: {}", now.on_full(pool.id));
             told.push(("pool_set", name.clone(), text));
         }
+        if before.unprotected_writes(pool.id) != now.unprotected_writes(pool.id) {
+            let text = format!("pool {name}: unprotected writes: {}", now.unprotected_writes(pool.id));
+            told.push(("pool_set", name.clone(), text));
+        }
         if before.tiers.get(&pool.id) != now.tiers.get(&pool.id) {
             let cold = match now.tiers.get(&pool.id) {
                 None => "stays on its hosts".to_owned(),

@@ -1,6 +1,9 @@
 //! What a volume needs from the layer below: journal members and segments. `lsm-block` owns the trait, `pool` implements it.
 
+pub mod stand_ins;
+
 use crate::segment::Band;
+use stand_ins::StandIn;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Buf;
@@ -299,7 +302,8 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// multiples of 4096 in length except the last; memory alignment is not required (unaligned pieces are copied).
     ///
     /// # Errors
-    /// `TooFew` with fewer than k positions; the caller waits and repeats.
+    /// `TooFew` with fewer than k positions, or if the segment would survive no further failure. `NoSpace` if the pool
+    /// requires stand-ins for its holes and has no space for them (RFC 0035). The caller waits and repeats.
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes>;
 
     /// The same for what can be given up: it neither waits for room nor takes another one's.
@@ -387,6 +391,14 @@ pub trait SegmentStore: Send + Sync + 'static {
 
     /// Rebuilds missing positions of a segment that has holes; answers those that are still missing.
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;
+
+    /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (RFC 0035).
+    fn note_holes(&self, _segment: SegmentName, _holes: Holes, _stand_ins: Vec<StandIn>) {}
+
+    /// Whether data may lose redundancy so that writes can continue in a pool that is short of space.
+    fn allows_unprotected(&self) -> bool {
+        true
+    }
 
     /// Opens a segment for writing by rows (P9).
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>>;

@@ -78,7 +78,7 @@ impl<'a> Sources<'a> {
             if let Some(column) = have.iter().find(covers) {
                 let from = (offset - column.offset) as usize;
                 sources.found.push((index, column.buf.slice(from..from + bytes)));
-            } else if let Some(places) = reading.view.readable(reading.segment.pg, index) {
+            } else if let Some((places, _)) = reading.source(index) {
                 let link = places.first;
                 // Data shards before parity; among copies the least busy one.
                 let busy = if reading.shared.scheme().is_replica() { link.load.inflight() } else { 0 };

@@ -9,10 +9,13 @@ use crate::pool::Shared;
 use crate::put::{Claim, put};
 use crate::read::{Reading, ShardRead};
 use crate::salvage::Found;
+use crate::stand_ins::{self, Failed};
 use futures::future::join_all;
-use lsm_block::store::{Holes, StoreError, WantedBy, Work};
+use lsm_block::store::stand_ins::original;
+use lsm_block::store::{Holes, StoreError, Work};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tokio::sync::SemaphorePermit;
 use xsan_env::{Buf, BufMut};
 use xsan_erasure::Stripe;
 use xsan_types::{PgId, SEGMENT_BYTES_MAX, SegmentName, ShardId, ShardIndex};
@@ -68,8 +71,7 @@ pub(crate) async fn fill(
         let step = step_bytes(owner_gives_way || shared.background.gives_way());
         let held = possible.len() as u64 * stripe.shard_bytes() + stripe.k() as u64 * step;
         let _memory = shared.encode_memory(held).await;
-        let reading =
-            Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
+        let reading = Reading { view, ..Reading::in_background(&shared, segment) };
         let mut damaged = Vec::new();
         let rebuilt = rebuild(&reading, &stripe, step, &wanted, &possible, &mut damaged).await;
         have_checked(&reading, damaged);
@@ -102,12 +104,43 @@ async fn without_arrived(reading: &Reading, stripe: &Stripe, mut holes: Holes) -
     (holes.0.len() < noted).then_some(holes)
 }
 
-/// One shard of `bytes`, computed from others, and its hash. Where it lies is not asked.
+/// Whether k positions say that they hold their shards, so that a segment can be read without its stand-ins.
+pub(crate) async fn has_k_shards(shared: &Shared, segment: SegmentName) -> bool {
+    let view = shared.view();
+    let infos = (0..shared.scheme().width()).filter_map(|index| {
+        let shard = ShardId { segment, index: ShardIndex(index as u8) };
+        Some(view.readable(segment.pg, index)?.ask(move |link| link.node.shard_info(link.device, shard)))
+    });
+    let infos: Vec<_> = infos.collect();
+    join_all(infos).await.into_iter().flatten().filter(|info| !info.open).count() >= shared.scheme().k()
+}
+
+/// The shards `wanted` of a segment with these `holes`, and the memory that they count against.
+pub(crate) async fn compute_missing<'a>(
+    shared: &'a Arc<Shared>,
+    segment: SegmentName,
+    stripe: &Stripe,
+    holes: &[ShardIndex],
+    wanted: &[ShardIndex],
+) -> Result<(Vec<Encoded>, SemaphorePermit<'a>), StoreError> {
+    let _turn = background::turn(Arc::clone(shared), Kind::Own(Work::Repair)).await;
+    let step = step_bytes(shared.background.gives_way());
+    let memory = shared.encode_memory(wanted.len() as u64 * stripe.shard_bytes() + stripe.k() as u64 * step).await;
+    let except = holes.iter().map(|hole| usize::from(hole.0)).collect();
+    let wanted: Vec<usize> = wanted.iter().map(|index| usize::from(index.0)).collect();
+    let (reading, mut damaged) = (Reading::in_background(shared, segment), Vec::new());
+    let shards = rebuild(&reading, stripe, step, &except, &wanted, &mut damaged).await;
+    have_checked(&reading, damaged);
+    Ok((shards?, memory))
+}
+
+/// One shard or stand-in of `bytes`, computed from others, and its hash. Where it lies is not asked.
 pub(crate) async fn compute(
     shared: Arc<Shared>,
     shard: ShardId,
     bytes: u64,
 ) -> Result<(Vec<Buf>, [u8; 32]), StoreError> {
+    let shard = original(shard.segment).unwrap_or(shard);
     let index = usize::from(shard.index.0);
     // Of all segments with such shards the longest: a full one may not fill them.
     let longest = bytes.saturating_mul(shared.scheme().k() as u64).min(SEGMENT_BYTES_MAX);
@@ -118,8 +151,7 @@ pub(crate) async fn compute(
     let _turn = turn(&shared, shard.segment.pg, &[shard.index]).await;
     let step = step_bytes(shared.background.gives_way());
     let _memory = shared.encode_memory(bytes + stripe.k() as u64 * step).await;
-    let (view, segment) = (shared.view(), shard.segment);
-    let reading = Reading { shared: Arc::clone(&shared), view, segment, offset: 0, wanted_by: WantedBy::Background };
+    let reading = Reading::in_background(&shared, shard.segment);
     let mut damaged = Vec::new();
     let computed = rebuild(&reading, &stripe, step, &BTreeSet::from([index]), &[index], &mut damaged).await?;
     // Not after a failure: nodes whose shards of one segment cannot be mended would have each other try for ever.
@@ -155,8 +187,29 @@ enum Failure {
     Store(StoreError),
 }
 
-/// The shards `wanted`, all of them whole; nothing of `except` serves as a source. Sources that are `damaged` are added there.
+/// The shards `wanted`, all of them whole; no position of `except` serves as a source, but its stand-ins may. Positions that are
+/// `damaged` are added there.
 async fn rebuild(
+    reading: &Reading,
+    stripe: &Stripe,
+    step: u64,
+    except: &BTreeSet<usize>,
+    wanted: &[usize],
+    damaged: &mut Vec<usize>,
+) -> Result<Vec<Encoded>, StoreError> {
+    let error = match rebuild_once(reading, stripe, step, except, wanted, damaged).await {
+        Ok(shards) => return Ok(shards),
+        Err(error) => error,
+    };
+    let failed = Failed { segment: reading.segment, error, may_be_outdated: false, may_have_stand_ins: true };
+    let attempt = |substitutes| async move {
+        let reading = Reading { substitutes, ..reading.clone() };
+        rebuild_once(&reading, stripe, step, except, wanted, &mut Vec::new()).await
+    };
+    Box::pin(stand_ins::retry(&reading.shared, failed, attempt)).await
+}
+
+async fn rebuild_once(
     reading: &Reading,
     stripe: &Stripe,
     step: u64,
@@ -238,12 +291,10 @@ async fn read_as_it_is(reading: &Reading, stripe: &Stripe, source: &Source) -> F
 
 /// The positions that hold a finished shard of the right length; and how many could not be asked.
 async fn find_sources(reading: &Reading, stripe: &Stripe, except: &BTreeSet<usize>) -> (Vec<Source>, usize) {
-    let candidates = (0..stripe.scheme().width()).filter(|index| !except.contains(index));
-    let infos = candidates.map(|index| async move {
-        let Some(places) = reading.view.readable(reading.segment.pg, index) else {
-            return (index, Err(NodeError::Unavailable));
-        };
-        let shard = ShardId { segment: reading.segment, index: ShardIndex(index as u8) };
+    let may_serve = |index: &usize| !except.contains(index) || reading.substitutes.iter().any(|(of, _)| of == index);
+    let candidates: Vec<usize> = (0..stripe.scheme().width()).filter(may_serve).collect();
+    let infos = candidates.into_iter().map(|index| async move {
+        let Some((places, shard)) = reading.source(index) else { return (index, Err(NodeError::Unavailable)) };
         (index, places.ask(move |link| link.node.shard_info(link.device, shard)).await)
     });
     let (mut sources, mut away) = (Vec::new(), 0);
@@ -302,9 +353,14 @@ impl Rebuilding {
     fn compute(&mut self, columns: &[Buf], mut room: Vec<BufMut>) -> Result<(), StoreError> {
         let present: Vec<(ShardIndex, &[u8])> =
             self.sources.iter().zip(columns).map(|((index, _), column)| (*index, &**column)).collect();
-        let outputs = self.outputs.iter().zip(&mut room);
-        let mut wanted: Vec<(ShardIndex, &mut [u8])> =
-            outputs.map(|(output, piece)| (ShardIndex(output.index as u8), &mut **piece)).collect();
+        let mut wanted: Vec<(ShardIndex, &mut [u8])> = Vec::new();
+        for (output, piece) in self.outputs.iter().zip(&mut room) {
+            let index = ShardIndex(output.index as u8);
+            match present.iter().find(|(source, _)| *source == index) {
+                Some((_, stand_in)) => piece.copy_from_slice(stand_in),
+                None => wanted.push((index, &mut **piece)),
+            }
+        }
         self.shared.codec.reconstruct(&present, &mut wanted).map_err(|_| StoreError::Internal)?;
         self.outputs.iter_mut().zip(room).for_each(|(output, piece)| output.data.push(piece.freeze()));
         Ok(())

@@ -2,7 +2,10 @@
 //! Every pool knows all devices, so what concerns devices alone is asked of the home.
 
 use crate::pool::Pool;
+use crate::put::Claim;
+use crate::stand_ins::{self, Ledger, Protection};
 use lsm_block::segment::Band;
+use lsm_block::store::stand_ins::StandIn;
 use lsm_block::store::{
     Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError,
     StoreResult, Turn, Work,
@@ -49,13 +52,20 @@ impl Pools {
 pub struct HomeStore {
     pools: Pools,
     home: RwLock<(Home, Arc<Pool>)>,
+    ledger: Arc<Ledger>,
 }
 
 impl HomeStore {
     /// New data goes to `home`, as the map of version `since` says.
     #[must_use]
     pub fn new(pools: Pools, home: Arc<Pool>, since: Epoch) -> Self {
-        Self { pools, home: RwLock::new((Home { pool: home.id(), change: since.0 }, home)) }
+        Self { pools, home: RwLock::new((Home { pool: home.id(), change: since.0 }, home)), ledger: Arc::default() }
+    }
+
+    /// How safe the volume's segments with holes are. It covers all of them once the volume has asked the devices (P7).
+    #[must_use]
+    pub fn protection(&self) -> Protection {
+        stand_ins::protection(&self.ledger, self.at_home().shared(), |pg| Arc::clone(self.of(pg).shared()))
     }
 
     /// New data goes to this pool from now on, if the map that says so is no older than what is known. The volume is told.
@@ -80,7 +90,9 @@ impl HomeStore {
         if home.id() == pg.pool { home } else { self.pools.get(pg.pool).unwrap_or(home) }
     }
 
-    fn by_pool(&self, segments: Vec<SegmentName>) -> impl Iterator<Item = (Arc<Pool>, Vec<SegmentName>)> {
+    /// What to free in each pool for these segments: their names and those of their stand-ins.
+    fn by_pool(&self, mut segments: Vec<SegmentName>) -> impl Iterator<Item = (Arc<Pool>, Vec<SegmentName>)> {
+        segments.extend(stand_ins::forget(&self.ledger, &segments));
         let mut by_pool: BTreeMap<PoolId, Vec<SegmentName>> = BTreeMap::new();
         segments.into_iter().for_each(|name| by_pool.entry(name.pg.pool).or_default().push(name));
         by_pool.into_iter().map(|(pool, names)| (self.of(PgId { pool, index: 0 }), names))
@@ -184,11 +196,11 @@ impl SegmentStore for HomeStore {
     }
 
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        self.of(segment.pg).seal(segment, body)
+        self.of(segment.pg).seal_for(Arc::clone(&self.ledger), segment, body, Claim::Insisting)
     }
 
     fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        self.of(segment.pg).seal_if_room(segment, body)
+        self.of(segment.pg).seal_for(Arc::clone(&self.ledger), segment, body, Claim::Copy)
     }
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
@@ -267,7 +279,11 @@ impl SegmentStore for HomeStore {
     }
 
     fn room(&self) -> BoxFuture<'static, ()> {
-        self.at_home().room()
+        let (home, ledger) = (self.at_home(), Arc::clone(&self.ledger));
+        Box::pin(async move {
+            stand_ins::release_space(home.shared(), &ledger).await;
+            home.room().await;
+        })
     }
 
     fn map_epoch(&self) -> Epoch {
@@ -291,7 +307,15 @@ impl SegmentStore for HomeStore {
     }
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
-        self.of(segment.pg).fill_holes(segment, segment_bytes, holes)
+        self.of(segment.pg).fill_for(Arc::clone(&self.ledger), segment, segment_bytes, holes)
+    }
+
+    fn note_holes(&self, segment: SegmentName, holes: Holes, stand_ins: Vec<StandIn>) {
+        stand_ins::note_found(&self.ledger, segment, holes.0, stand_ins);
+    }
+
+    fn allows_unprotected(&self) -> bool {
+        self.at_home().allows_unprotected()
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {

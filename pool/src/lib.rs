@@ -8,7 +8,7 @@
 //!   [`degraded`] and [`repair`]: one shard read when all is well, any k shards when not. - [`holes`]: missing positions
 //!   rebuilt from verified shards; [`salvage`] makes such out of damaged ones; [`helper`] has other nodes do it. - [`rows`]: large
 //!   writes straight to k+m extents (P9). - [`load`]: how quick each device answers, for hedges. - [`bucket`]: cold segments (P13). -
-//!   [`home`]: all pools, as one volume sees them.
+//!   [`stand_ins`]: copies of shards whose positions are offline. - [`home`]: all pools, as one volume sees them.
 //!
 //! Bounds: memory of seals, hole filling and repairs by [`PoolConfig::encode_bytes_max`]; reads and appends hold what their
 //! callers hold. Nothing is read on the write path: [`PoolStats::shard_reads`] proves it.
@@ -35,6 +35,7 @@ mod room;
 mod rows;
 mod salvage;
 mod seal;
+mod stand_ins;
 mod stats;
 mod task;
 mod view;
@@ -46,5 +47,6 @@ pub use helper::{Filled, Helper, Order};
 pub use home::{HomeStore, Pools};
 pub use load::Loads;
 pub use pool::Pool;
+pub use stand_ins::{Protection, StandIns};
 pub use stats::PoolStats;
 pub use view::{DeviceView, PoolView};

@@ -9,11 +9,13 @@ use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
 use crate::room::{Full, MakingRoom};
 use crate::salvage::Salvages;
+use crate::stand_ins::{self, Ledger, StandIns};
 use crate::stats::{PoolStats, Stats};
 use crate::view::{PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
 use futures::future::join_all;
 use lsm_block::segment::Band;
+use lsm_block::store::stand_ins::original;
 use lsm_block::store::{
     Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError,
     StoreResult, Turn, Work,
@@ -165,6 +167,38 @@ impl Pool {
 
     pub(crate) fn tell_changes(&self) {
         self.shared.tell_changes();
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// Seals a segment, and records its stand-ins in the `ledger` of its volume.
+    pub(crate) fn seal_for(
+        &self,
+        ledger: Arc<Ledger>,
+        segment: SegmentName,
+        body: Vec<Buf>,
+        claim: Claim,
+    ) -> StoreResult<Holes> {
+        let name = if claim == Claim::Copy { "copy" } else { "seal" };
+        task::run_beside(&self.shared.env, name, seal::seal(Arc::clone(&self.shared), segment, body, claim, ledger))
+    }
+
+    /// Fills holes, and looks after their stand-ins.
+    pub(crate) fn fill_for(
+        &self,
+        ledger: Arc<Ledger>,
+        segment: SegmentName,
+        bytes: u64,
+        holes: Holes,
+    ) -> StoreResult<Holes> {
+        let shared = Arc::clone(&self.shared);
+        task::run_beside(&self.shared.env, "fill holes", async move {
+            let left = helper::fill(Arc::clone(&shared), segment, bytes, holes.clone()).await?;
+            stand_ins::after_fill(&shared, &ledger, (segment, bytes), &holes.0, &left.0).await;
+            Ok(left)
+        })
     }
 
     pub(crate) fn has_bucket(&self) -> bool {
@@ -369,27 +403,26 @@ impl SegmentStore for Pool {
     }
 
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        task::run_beside(
-            &self.shared.env,
-            "seal",
-            seal::seal(Arc::clone(&self.shared), segment, body, Claim::Insisting),
-        )
+        self.seal_for(Arc::default(), segment, body, Claim::Insisting)
     }
 
     fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        task::run_beside(&self.shared.env, "copy", seal::seal(Arc::clone(&self.shared), segment, body, Claim::Copy))
+        self.seal_for(Arc::default(), segment, body, Claim::Copy)
     }
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
-        match self.shared.cold.bucket().filter(|_| read.may_be_cold) {
-            None => read::read(&self.shared, read),
-            Some(bucket) => bucket::read(&self.shared, bucket, read),
-        }
+        let bucket = self.shared.cold.bucket().filter(|_| read.may_be_cold);
+        let has_bucket = bucket.is_some();
+        let first = match bucket {
+            None => read::read(&self.shared, read.clone()),
+            Some(bucket) => bucket::read(&self.shared, bucket, read.clone()),
+        };
+        read::or_stand_ins(&self.shared, read, has_bucket, first)
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
         let deleted = members::delete(&self.shared, &segments);
-        bucket::delete(&self.shared, segments);
+        bucket::delete(&self.shared, segments.into_iter().filter(|name| original(*name).is_none()).collect());
         deleted
     }
 
@@ -482,8 +515,11 @@ impl SegmentStore for Pool {
     }
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
-        let work = helper::fill(Arc::clone(&self.shared), segment, segment_bytes, holes);
-        task::run_beside(&self.shared.env, "fill holes", work)
+        self.fill_for(Arc::default(), segment, segment_bytes, holes)
+    }
+
+    fn allows_unprotected(&self) -> bool {
+        self.shared.view().stand_ins != StandIns::Required
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {

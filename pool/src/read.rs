@@ -6,8 +6,10 @@ use crate::degraded::{self, Column, Own};
 use crate::load::{InFlight, Late, Load};
 use crate::pool::Shared;
 use crate::repair;
-use crate::view::View;
+use crate::stand_ins::{self, Failed, Substitutes};
+use crate::view::{Places, View};
 use futures::future::{Either, join_all, select};
+use lsm_block::store::stand_ins::id_of;
 use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::future::poll_fn;
 use std::ops::Range;
@@ -26,6 +28,7 @@ const HEDGE_ROUNDS_MAX: usize = 16;
 pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
 
 /// What all parts of one read share.
+#[derive(Clone)]
 pub(crate) struct Reading {
     pub(crate) shared: Arc<Shared>,
     pub(crate) view: Arc<View>,
@@ -34,6 +37,25 @@ pub(crate) struct Reading {
     pub(crate) offset: u64,
     /// Who waits for it.
     pub(crate) wanted_by: WantedBy,
+    /// Holders of stand-ins. Empty at the first attempt.
+    pub(crate) substitutes: Substitutes,
+}
+
+impl Reading {
+    /// Of a whole segment, for repair.
+    pub(crate) fn in_background(shared: &Arc<Shared>, segment: SegmentName) -> Self {
+        let (view, wanted_by) = (shared.view(), WantedBy::Background);
+        Self { shared: Arc::clone(shared), view, segment, offset: 0, wanted_by, substitutes: Vec::new() }
+    }
+
+    /// Whom to ask for the shard of a position, and under which id; `None`: none of them is up.
+    pub(crate) fn source(&self, index: usize) -> Option<(Places<'_>, ShardId)> {
+        let (segment, position) = (self.segment, ShardIndex(index as u8));
+        match self.substitutes.iter().find(|(of, _)| *of == index) {
+            Some((_, holder)) => Some((Places::only(holder, self.view.epoch), id_of(segment, position))),
+            None => Some((self.view.readable(segment.pg, index)?, ShardId { segment, index: position })),
+        }
+    }
 }
 
 /// How the bytes of one unit prove themselves.
@@ -115,14 +137,13 @@ pub(crate) struct ShardRead {
 impl ShardRead {
     /// Asks the device of a position, or where the position was before it moved; `None`: none of them is up.
     pub(crate) fn start(reading: &Reading, index: usize, offset: u64, bytes: usize) -> Option<Self> {
-        let places = reading.view.readable(reading.segment.pg, index)?;
+        let (places, shard) = reading.source(index)?;
         let (shared, link) = (&reading.shared, places.first);
         shared.stats.shard_reads.inc();
         shared.stats.shard_read_bytes.add(bytes as u64);
         // Background reads wait behind whole shards: their times say nothing of the device.
         let is_bulk = reading.wanted_by == WantedBy::Background;
         let started = (!is_bulk && link.load.is_sampled()).then(|| shared.env.now());
-        let shard = ShardId { segment: reading.segment, index: ShardIndex(index as u8) };
         // A read has at most a segment's 64 MiB.
         let answer = places.ask(move |link| match is_bulk {
             true => link.node.read_shard_in_bulk(link.device, shard, offset, bytes as u32),
@@ -285,6 +306,33 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
 pub(crate) fn read(shared: &Arc<Shared>, read: SegmentRead) -> StoreResult<Buf> {
     shared.stats.reads.inc();
     shared.hedges.earn();
+    read_from(shared, read, Vec::new())
+}
+
+/// The answer of `first`, or else of the same read with stand-ins. `has_asked_bucket`: `first` includes the pool's bucket.
+pub(crate) fn or_stand_ins(
+    shared: &Arc<Shared>,
+    read: SegmentRead,
+    has_asked_bucket: bool,
+    first: StoreResult<Buf>,
+) -> StoreResult<Buf> {
+    let shared = Arc::clone(shared);
+    Box::pin(async move {
+        let error = match first.await {
+            Ok(buf) => return Ok(buf),
+            Err(error) => error,
+        };
+        // The bucket calls a segment corrupt that is nowhere.
+        let may_be_outdated =
+            error == StoreError::NotFound || has_asked_bucket && matches!(error, StoreError::Corrupt { .. });
+        // Open rows are never cold, and are read by blocks: pages and footers have one checksum.
+        let may_have_stand_ins = read.may_be_cold || matches!(read.check, Check::Whole(_));
+        let failed = Failed { segment: read.segment, error, may_be_outdated, may_have_stand_ins };
+        Box::pin(stand_ins::retry(&shared, failed, |substitutes| read_from(&shared, read.clone(), substitutes))).await
+    })
+}
+
+fn read_from(shared: &Arc<Shared>, read: SegmentRead, substitutes: Substitutes) -> StoreResult<Buf> {
     let stripe = match validate(shared, &read) {
         Ok(stripe) => stripe,
         Err(error) => return Box::pin(std::future::ready(Err(error))),
@@ -295,6 +343,7 @@ pub(crate) fn read(shared: &Arc<Shared>, read: SegmentRead) -> StoreResult<Buf> 
         segment: read.segment,
         offset: read.offset,
         wanted_by: read.wanted_by,
+        substitutes,
     };
     let bytes = (read.length as usize).next_multiple_of(BLOCK);
     // Shards are padded to whole blocks; the geometry ends with the segment.
@@ -333,7 +382,7 @@ fn position_of(reading: &Reading, piece: &Piece) -> usize {
     // A block stays with one copy while nobody is busy, so that a device's own cache sees it again.
     let start = crate::plan::hash(reading.segment.number, piece.shard_offset >> 16) as usize % width;
     let busy = |index: usize| {
-        let link = reading.view.readable(reading.segment.pg, index)?.first;
+        let link = reading.source(index)?.0.first;
         Some((link.load.is_late(), link.load.inflight()))
     };
     let around = (0..width).map(|step| (start + step) % width);

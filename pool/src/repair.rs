@@ -3,7 +3,6 @@
 use crate::read::{BLOCK, Reading};
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{ShardId, ShardIndex};
 
 /// Rewrites the blocks of shard `index` from `offset` in which `wrong` (nothing: unreadable) is not `right`. Lengths are
 /// multiples of 4096, `right` is aligned.
@@ -28,8 +27,7 @@ fn rewrite(reading: &Reading, index: usize, offset: u64, data: Buf) {
     let shared = &reading.shared;
     let blocks = (data.len() / BLOCK) as u64;
     shared.stats.damaged_blocks.add(blocks);
-    let segment = reading.segment;
-    let Some(places) = reading.view.readable(segment.pg, index) else {
+    let Some((places, shard)) = reading.source(index) else {
         shared.stats.repairs_failed.add(blocks);
         return;
     };
@@ -38,7 +36,6 @@ fn rewrite(reading: &Reading, index: usize, offset: u64, data: Buf) {
         return;
     };
     let shared = Arc::clone(shared);
-    let shard = ShardId { segment, index: ShardIndex(index as u8) };
     let device = places.first.device;
     let repair = places.ask(move |link| link.node.repair_shard(link.device, shard, offset, data.clone()));
     reading.shared.env.spawn("repair", async move {

@@ -1,8 +1,9 @@
-//! Writing a whole segment (P6): shards computed from memory, put on every reachable position at once.
+//! Writing a whole segment (P6): shards computed from memory, put on every reachable position at once. The others get stand-ins.
 
 use crate::encode::{self, Body};
 use crate::pool::Shared;
 use crate::put::{Claim, PutFailure, put};
+use crate::stand_ins::{self, Ledger, Sealed};
 use futures::stream::{FuturesUnordered, StreamExt};
 use lsm_block::store::{Holes, StoreError};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ pub(crate) async fn seal(
     segment: SegmentName,
     body: Vec<Buf>,
     claim: Claim,
+    ledger: Arc<Ledger>,
 ) -> Result<Holes, StoreError> {
     let body = Body::new(body);
     let length = body.length();
@@ -54,6 +56,9 @@ pub(crate) async fn seal(
         return Err(if is_full { StoreError::NoSpace } else { StoreError::TooFew { found: written, needed: k } });
     }
     holes.sort_unstable();
+    let shard = |hole: &ShardIndex| Some((*hole, encode::shard_of(&shards, hole.0.into())?.clone()));
+    let (shard_bytes, missing) = (stripe.shard_bytes(), holes.iter().filter_map(shard).collect());
+    stand_ins::complete(&shared, &ledger, Sealed { segment, shard_bytes, missing, is_full, claim }).await?;
     if !holes.is_empty() {
         tracing::warn!(%segment, holes = holes.len(), "sealed with positions missing");
     }

@@ -3,6 +3,7 @@
 use crate::error::PoolError;
 use crate::helper::Helper;
 use crate::load::{Load, Loads};
+use crate::stand_ins::StandIns;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -50,6 +51,8 @@ pub struct PoolView {
     pub given_up: BTreeSet<(u32, usize)>,
     /// All devices of the pool, also those that hold no position.
     pub devices: BTreeMap<DeviceId, DeviceView>,
+    /// Whether shards that their positions cannot store are kept elsewhere.
+    pub stand_ins: StandIns,
 }
 
 impl PoolView {
@@ -61,6 +64,7 @@ impl PoolView {
         self.epoch != other.epoch
             || self.table != other.table
             || self.before != other.before
+            || self.stand_ins != other.stand_ins
             || !self.devices.keys().eq(other.devices.keys())
             || !self.devices.values().zip(other.devices.values()).all(|(a, b)| same_device(a, b))
     }
@@ -91,7 +95,12 @@ pub(crate) struct Places<'a> {
     epoch: Epoch,
 }
 
-impl Places<'_> {
+impl<'a> Places<'a> {
+    /// One device and no other.
+    pub(crate) fn only(first: &'a Arc<Link>, epoch: Epoch) -> Self {
+        Self { first, others: Vec::new(), other_is_away: false, epoch }
+    }
+
     /// Puts a question about a shard, to the first device at once. The answer is `NotFound` only if the shard is nowhere.
     pub(crate) fn ask<T: Send + 'static>(
         &self,
@@ -153,6 +162,7 @@ pub(crate) struct View {
     pub(crate) nodes: Vec<Arc<dyn NodeApi>>,
     /// Failure domains that are not leaving, up or not.
     pub(crate) domains: usize,
+    pub(crate) stand_ins: StandIns,
 }
 
 impl View {
@@ -213,6 +223,7 @@ impl View {
             best_up,
             nodes,
             domains,
+            stand_ins: map.stand_ins,
         })
     }
 

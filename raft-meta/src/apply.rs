@@ -288,6 +288,7 @@ impl MetaState {
         self.redirected.remove(&id);
         self.former_positions.remove(&id);
         self.waiting_pools.remove(&id);
+        self.safeguards.protected_pools.remove(&id);
         self.tiers.remove(&id);
         self.policies.of_pools.remove(&id);
         self.rebuild_after.remove(&id);

@@ -36,6 +36,7 @@ pub mod snapshots;
 pub mod state;
 pub mod tiers;
 pub mod trash;
+mod unprotected;
 
 pub use absence::Job;
 pub use addresses::{AddressCommand, AddressRecord, ServiceAddress};
@@ -56,3 +57,4 @@ pub use snapshots::{PinId, PinRecord, Schedule, Snapshot, SnapshotCommand};
 pub use state::{AckPolicy, DeviceRecord, MetaState, Node, NodeState, Pool, VOLUME_BYTES_MAX, Volume};
 pub use tiers::Tier;
 pub use trash::{TrashCommand, Trashed};
+pub use unprotected::UnprotectedWrites;

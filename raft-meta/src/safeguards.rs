@@ -6,9 +6,10 @@ use crate::hosts::TEXT_BYTES_MAX;
 use crate::raft::ReplicaId;
 use crate::recover::Recoveries;
 use crate::state::MetaState;
+use crate::unprotected::UnprotectedWrites;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use xsan_types::{NodeId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_types::{NodeId, PoolId, VolumeId};
 
 /// The state. Stored in snapshots: see docs/format/meta.md before changing a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +18,8 @@ pub struct Safeguards {
     pub(crate) suspects: BTreeMap<VolumeId, String>,
     /// What cluster recoveries have left.
     pub(crate) recoveries: Recoveries,
+    /// Pools whose writes wait rather than lose redundancy.
+    pub(crate) protected_pools: BTreeSet<PoolId>,
 }
 
 /// The commands. Stored in the log: new variants go to the end.
@@ -43,6 +46,13 @@ pub enum SafeguardCommand {
         /// Its new replica.
         replica: ReplicaId,
     },
+    /// Sets what a pool does with writes that find no space for their redundancy during an outage.
+    SetUnprotectedWrites {
+        /// The pool.
+        pool: PoolId,
+        /// The setting.
+        to: UnprotectedWrites,
+    },
 }
 
 impl MetaState {
@@ -58,6 +68,7 @@ impl MetaState {
             SafeguardCommand::ReplaceReplica { node, replica } => {
                 self.hosts.nodes.get_mut(node).ok_or(MetaError::NoNode(*node))?.replica = replica.0;
             }
+            SafeguardCommand::SetUnprotectedWrites { pool, to } => return self.set_unprotected_writes(*pool, *to),
             SafeguardCommand::MarkSuspect { volume, reason } => {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
                 self.mark_suspect(*volume, reason);

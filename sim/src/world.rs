@@ -757,7 +757,7 @@ async fn make_pools(meta: &dyn Consensus, shape: &Shape) -> Vec<PoolId> {
         pools.push(pool);
     }
     // The newest version: it allows bands and former positions, too.
-    meta.propose(Command::TurnBack { pool: pools[0] }).await.expect("all know the command");
+    meta.propose(Command::Safeguard(raft_meta::SafeguardCommand::Enable)).await.expect("all know the command");
     // The device's figures are asked for once, so that a node that does not answer them is seen at once.
     assert!(meta.read_barrier().now_or_never().is_none_or(|done| done.is_ok()), "the metadata answers");
     pools

@@ -1,7 +1,7 @@
 //! Words of a command line that several commands take.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use raft_meta::{Name, OnFull};
+use raft_meta::{Name, OnFull, UnprotectedWrites};
 use xsan_types::parse_bytes;
 
 /// A number without a unit is bytes, as in other tools. So few of them nobody means.
@@ -25,6 +25,12 @@ pub(super) fn name(text: &str) -> Result<String, String> {
 /// What becomes of writes while a pool is full.
 pub(super) fn on_full() -> impl TypedValueParser<Value = OnFull> {
     PossibleValuesParser::new(["error", "wait"]).map(|text| if text == "wait" { OnFull::Wait } else { OnFull::Error })
+}
+
+/// What becomes of writes during an outage that find no space for their redundancy.
+pub(super) fn unprotected_writes() -> impl TypedValueParser<Value = UnprotectedWrites> {
+    let setting = |text: String| if text == "wait" { UnprotectedWrites::Wait } else { UnprotectedWrites::Allow };
+    PossibleValuesParser::new(["allow", "wait"]).map(setting)
 }
 
 /// A time in seconds, for example `90s`, `10m` or `2h`.

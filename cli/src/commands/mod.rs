@@ -33,7 +33,7 @@ use self::arguments::{name, on_full, seconds, seconds_or_never};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use hyper::Method;
-use raft_meta::OnFull;
+use raft_meta::{OnFull, UnprotectedWrites};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -181,7 +181,7 @@ enum PoolCommand {
     /// Change what becomes of writes while a pool is full, of its data while hosts or disks are away, and of data that nobody touches.
     #[command(
         group = ArgGroup::new("change").required(true).multiple(true).args([
-            "on_full", "rebuild_after", "tier", "cold_after", "no_tier", "policy", "no_policy",
+            "on_full", "unprotected_writes", "rebuild_after", "tier", "cold_after", "no_tier", "policy", "no_policy",
         ]),
         after_help = "Examples:
   xsan pool set default --on-full wait           guests wait until there is room
@@ -198,6 +198,10 @@ enum PoolCommand {
         /// `error`: writes are refused with ENOSPC. `wait`: they wait until there is room, for as long as it takes.
         #[arg(long, value_parser = on_full())]
         on_full: Option<OnFull>,
+        /// What happens during an outage when there is no space for extra copies of new data. `allow`: writes continue with
+        /// less redundancy. `wait`: the pool counts as full.
+        #[arg(long, value_parser = arguments::unprotected_writes())]
+        unprotected_writes: Option<UnprotectedWrites>,
         /// How long a host or disk may be away before its data is rebuilt on the others: 90s, 10m, 2h, or never. If pools share
         /// disks, the longest time counts.
         #[arg(long, value_name = "TIME", value_parser = seconds_or_never)]
@@ -247,6 +251,10 @@ struct CreatePoolArgs {
     /// What becomes of writes while it is full: `error` (refused with ENOSPC) or `wait` (they wait until there is room).
     #[arg(long, default_value = "error", value_parser = on_full())]
     on_full: OnFull,
+    /// What happens during an outage when there is no space for extra copies of new data. `allow` (the default): writes
+    /// continue with less redundancy. `wait`: the pool counts as full.
+    #[arg(long, value_parser = arguments::unprotected_writes())]
+    unprotected_writes: Option<UnprotectedWrites>,
     /// How long a host or disk may be away before its data is rebuilt on the others: 90s, 10m (if left out), 2h, or never.
     #[arg(long, value_name = "TIME", value_parser = seconds_or_never)]
     rebuild_after: Option<u32>,
@@ -699,13 +707,25 @@ async fn pool(client: &Client, command: PoolCommand, output: Output) -> Result<(
                 (None, Some(n)) => Scheme::replica(n).map_err(|error| Failure::Usage(error.to_string(), None))?,
                 (None, None) => return Err(Failure::Usage("say --ec K+M or --replicas N".into(), None)),
             };
-            let CreatePoolArgs { name, failure_domain, on_full, rebuild_after, .. } = args;
-            let request = CreatePool { name, scheme, failure_domain, on_full, rebuild_after_seconds: rebuild_after };
+            let CreatePoolArgs { name, failure_domain, on_full, unprotected_writes, .. } = args;
+            let rebuild_after_seconds = args.rebuild_after;
+            let request =
+                CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds };
             let made: CreatedPool = client.call(Method::POST, "/v1/pools", &request).await?;
             outlook::pool_created(client, &made, output).await
         }
-        PoolCommand::Set { name, on_full, rebuild_after, tier: place, cold_after, no_tier, policy, no_policy } => {
-            let request = ChangePool { on_full, rebuild_after_seconds: rebuild_after };
+        PoolCommand::Set {
+            name,
+            on_full,
+            unprotected_writes,
+            rebuild_after,
+            tier: place,
+            cold_after,
+            no_tier,
+            policy,
+            no_policy,
+        } => {
+            let request = ChangePool { on_full, unprotected_writes, rebuild_after_seconds: rebuild_after };
             let done: Done = client.call(Method::PATCH, &format!("/v1/pools/{name}"), &request).await?;
             let cold = match no_tier || place.is_some() || cold_after.is_some() {
                 true => Some(tier::set(client, &name, place, cold_after.filter(|_| !no_tier), no_tier).await?),
@@ -723,7 +743,8 @@ async fn pool(client: &Client, command: PoolCommand, output: Output) -> Result<(
                 0 => "what is away is rebuilt when somebody says so".to_owned(),
                 _ => format!("what is away for {seconds} s is rebuilt on the others, unless another pool waits longer"),
             });
-            let told: Vec<String> = full.into_iter().chain(away).chain(cold).chain(held).collect();
+            let unprotected = unprotected_writes.map(|to| format!("unprotected writes: {to}"));
+            let told: Vec<String> = full.into_iter().chain(unprotected).chain(away).chain(cold).chain(held).collect();
             output::done(output, &done, &format!("pool {name}: {}", told.join("; ")));
             Ok(())
         }

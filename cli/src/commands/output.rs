@@ -345,6 +345,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     line!("volumes    {} of {} together", pool.volumes, known(room.volume_bytes));
     line!("committed  {} of what is usable", committed(pool));
     line!("on full    {}", pool.on_full);
+    line!("outages    unprotected writes: {}", pool.unprotected_writes);
     if let Some(policy) = &pool.policy {
         line!("policy     {policy} (of volumes that have none of their own)");
     }

@@ -157,7 +157,14 @@ async fn pool_with(client: &Client, scheme: Scheme, domain: Option<FailureDomain
         return Ok(pool.name);
     }
     let on_full = OnFull::default();
-    let request = CreatePool { name: None, scheme, failure_domain: domain, on_full, rebuild_after_seconds: None };
+    let request = CreatePool {
+        name: None,
+        scheme,
+        failure_domain: domain,
+        on_full,
+        unprotected_writes: None,
+        rebuild_after_seconds: None,
+    };
     let made: CreatedPool = client.call(Method::POST, "/v1/pools", &request).await?;
     Ok(made.name)
 }

@@ -181,8 +181,14 @@ async fn make(
     let status: ClusterStatus = client.call(Method::GET, "/v1/status", &Done {}).await?;
     if status.pools.is_empty() && !dir.join("made").exists() {
         let (name, scheme) = (Some("default".into()), default_scheme(count));
-        let request =
-            CreatePool { name, scheme, failure_domain: None, on_full: OnFull::default(), rebuild_after_seconds: None };
+        let request = CreatePool {
+            name,
+            scheme,
+            failure_domain: None,
+            on_full: OnFull::default(),
+            unprotected_writes: None,
+            rebuild_after_seconds: None,
+        };
         let _: Done = client.call(Method::POST, "/v1/pools", &request).await?;
     }
     std::fs::write(dir.join("made"), "").map_err(ClusterError::io("cannot write"))?;

@@ -5,7 +5,7 @@ use super::snapshots::SetSchedule;
 use crate::repair::scrub::ScrubReport;
 use crate::report::{MetadataRole, UnopenedDisk};
 pub use crate::serving::losses::{LostRange, Unreadable};
-use raft_meta::OnFull;
+use raft_meta::{OnFull, UnprotectedWrites};
 use serde::{Deserialize, Serialize};
 use xsan_env::metrics::Distribution;
 use xsan_placement::FailureDomain;
@@ -305,6 +305,9 @@ pub struct PoolStatus {
     /// `error` (writes are refused while it is full) or `wait` (they wait).
     #[serde(default)]
     pub on_full: OnFull,
+    /// `allow` or `wait`: what becomes of writes during an outage that find no space for their redundancy.
+    #[serde(default)]
+    pub unprotected_writes: UnprotectedWrites,
     /// What its volumes are held to that have no policy of their own; null: nothing.
     #[serde(default)]
     pub policy: Option<String>,
@@ -624,6 +627,9 @@ pub struct CreatePool {
     /// What becomes of writes while it is full.
     #[serde(default)]
     pub on_full: OnFull,
+    /// What becomes of writes during an outage that find no space for their redundancy; `None`: they are allowed.
+    #[serde(default)]
+    pub unprotected_writes: Option<UnprotectedWrites>,
     /// How long nodes and disks may be away before their data is rebuilt on others. 0: until somebody says so; `None`: 600, if all
     /// hosts know it.
     #[serde(default)]
@@ -636,6 +642,8 @@ pub struct CreatePool {
 pub struct ChangePool {
     /// What becomes of writes while it is full.
     pub on_full: Option<OnFull>,
+    /// What becomes of writes during an outage that find no space for their redundancy.
+    pub unprotected_writes: Option<UnprotectedWrites>,
     /// As for a new one.
     pub rebuild_after_seconds: Option<u32>,
 }

@@ -14,3 +14,4 @@ pub mod status;
 mod suspects;
 pub mod tiers;
 pub mod trash;
+mod unprotected;

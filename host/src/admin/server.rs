@@ -210,10 +210,17 @@ async fn create_pool(State(admin): State<Admin>, Json(request): Json<CreatePool>
         // Before a pool is made for it.
         admin.cluster.check_all_know(LIMITS_SINCE).await?;
     }
+    let unprotected_writes = request.unprotected_writes.filter(|to| *to != Default::default());
+    if unprotected_writes.is_some() {
+        admin.cluster.check_all_know(raft_meta::format::SAFEGUARDS_SINCE).await?;
+    }
     let CreatePool { scheme, failure_domain, rebuild_after_seconds, .. } = request;
     crate::create_pool(&*admin.cluster, &name, scheme, failure_domain, rebuild_after_seconds).await?;
     if request.on_full != OnFull::default() {
         set_on_full(&admin, &name, request.on_full).await?;
+    }
+    if let Some(to) = unprotected_writes {
+        super::unprotected::set(&admin, &name, to).await?;
     }
     Ok(Json(CreatedPool { name }))
 }
@@ -232,6 +239,9 @@ async fn change_pool(
     Path(name): Path<String>,
     Json(request): Json<ChangePool>,
 ) -> Answer<Done> {
+    if let Some(to) = request.unprotected_writes {
+        super::unprotected::set(&admin, &name, to).await?;
+    }
     if let Some(on_full) = request.on_full {
         set_on_full(&admin, &name, on_full).await?;
     }

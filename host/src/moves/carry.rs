@@ -3,8 +3,10 @@
 //! Nothing is remembered: a node that starts looks at its shards and at the map. Bounds: two shards of a device in memory at a
 //! time, one page of names.
 
+use crate::moves::maps::stand_in_successor;
 use crate::peers::Peers;
 use crate::storage::follow::hear_newest;
+use lsm_block::store::stand_ins::original;
 use raft_meta::{Command, Consensus, Job, MetaError, MetaState, Pool};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_node::{Assignment, Node};
+use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, Epoch, NodeId, PgId, PoolId, ShardId, ShardIndex, VolumeId};
 use xsan_wire::node::{HoldShard, NodeApi, NodeError, PutShard, Room, ShardInfo};
 
@@ -230,7 +233,7 @@ impl Carrying<'_> {
         info.is_ok_and(|info| !info.open)
     }
 
-    /// The sealed shards that this device holds and that belong elsewhere.
+    /// The sealed shards that this device holds and that belong elsewhere; its stand-ins too, if it is drained (RFC 0035).
     fn pages(&self) -> Pages<'_> {
         let volumes = self.view.volumes_in(self.pool);
         Pages { of: self, volumes: volumes.map(|volume| volume.id).collect(), after: None }
@@ -240,7 +243,11 @@ impl Carrying<'_> {
     async fn bring(&self, info: &ShardInfo) -> Result<Brought, String> {
         let ShardInfo { shard, hash, bytes, .. } = *info;
         let (view, node) = (self.view, &self.carrier.node);
-        let place = place(view, shard.segment.pg, shard.index).ok_or("a position has no place")?;
+        let place = match original(shard.segment).map(|missing| stand_in_successor(view, self.device, missing)) {
+            Some(Some(successor)) => successor,
+            Some(None) => return Err("no online device can take its stand-ins".to_owned()),
+            None => place(view, shard.segment.pg, shard.index).ok_or("a position has no place")?,
+        };
         let record = view.devices.get(&place).ok_or("a place is not known")?;
         let there = self.carrier.peers.storage_of(record.node);
         let away = |error: &NodeError| {
@@ -278,7 +285,9 @@ impl Carrying<'_> {
         let mut pages = self.pages();
         while let Some(page) = pages.next().await? {
             let mut there = Vec::with_capacity(page.len());
-            for info in page.iter().filter(|info| is_settled(self.view, info.shard)) {
+            // Stand-ins are freed by the volume's owner.
+            let shards = page.iter().filter(|info| original(info.shard.segment).is_none());
+            for info in shards.filter(|info| is_settled(self.view, info.shard)) {
                 if let Brought::There = self.bring(info).await? {
                     there.push(info.shard);
                 }
@@ -318,7 +327,12 @@ impl Pages<'_> {
                 continue;
             }
             let map = HostMap(Arc::clone(view));
-            page.retain(|info| !info.open && map.is_elsewhere(device, info.shard));
+            let is_drained = view.devices.get(&device).is_some_and(|record| record.state == DeviceState::Out);
+            let must_leave = |shard: ShardId| match original(shard.segment) {
+                Some(_) => is_drained && shard.segment.pg.pool == self.of.pool,
+                None => map.is_elsewhere(device, shard),
+            };
+            page.retain(|info| !info.open && must_leave(info.shard));
             return Ok(Some(page));
         }
         Ok(None)

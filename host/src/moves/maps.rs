@@ -2,12 +2,13 @@
 
 use crate::moves::carry::places_before;
 use crate::peers::Peers;
-use raft_meta::{MetaState, Name, Node, NodeState};
+use raft_meta::format::SAFEGUARDS_SINCE;
+use raft_meta::{MetaState, Name, Node, NodeState, UnprotectedWrites};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use xsan_placement::{DeviceState, FailureDomain};
-use xsan_pool::{DeviceView, PoolView};
-use xsan_types::{DeviceId, NodeId};
+use xsan_pool::{DeviceView, PoolView, StandIns};
+use xsan_types::{DeviceId, NodeId, PoolId, ShardId};
 use xsan_wire::node::DeviceStatus;
 
 /// Devices as they were heard of last, and how their nodes are reached.
@@ -53,6 +54,7 @@ impl Maps {
             before: places_before(view, pool),
             given_up: given_up(view, pool),
             devices,
+            stand_ins: stand_ins(view, pool.id),
         })
     }
 
@@ -101,6 +103,34 @@ impl Maps {
             }
         }
     }
+}
+
+/// Whether a pool writes stand-ins: not before every host can read them.
+pub(crate) fn stand_ins(view: &MetaState, pool: PoolId) -> StandIns {
+    match view.unprotected_writes(pool) {
+        _ if view.version() < SAFEGUARDS_SINCE => StandIns::Off,
+        UnprotectedWrites::Allow => StandIns::IfSpace,
+        UnprotectedWrites::Wait => StandIns::Required,
+    }
+}
+
+/// Where a stand-in for `shard` goes when its holder is drained: with the holder's own position of that group, else to a failure
+/// domain that has none, else to any other position. `None`: no such device is online.
+pub(crate) fn stand_in_successor(view: &MetaState, holder: DeviceId, shard: ShardId) -> Option<DeviceId> {
+    let pg = shard.segment.pg;
+    let pool = view.pools.get(&pg.pool)?;
+    let places = pool.places().group(pg)?;
+    let node_of = |device: DeviceId| view.node(view.devices.get(&device)?.node);
+    let domain_of = |device: DeviceId| Some(domain(node_of(device)?, device, pool.failure_domain));
+    let taken: Vec<Option<String>> = places.iter().map(|place| domain_of((*place)?)).collect();
+    let before = view.tables_before(pool).into_iter().filter_map(|table| table.group(pg));
+    let followed = before.filter_map(|group| *places.get(group.iter().position(|place| *place == Some(holder))?)?);
+    let spare = view.devices.keys().copied().filter(|device| !taken.contains(&domain_of(*device)));
+    let hole = places.get(usize::from(shard.index.0)).copied().flatten();
+    followed.chain(spare).chain(places.iter().flatten().copied()).find(|&device| {
+        let stays = view.devices.get(&device).is_some_and(|record| record.state != DeviceState::Out);
+        stays && Some(device) != hole && node_of(device).is_some_and(|node| answers(node.state))
+    })
 }
 
 /// See [`PoolView::given_up`].

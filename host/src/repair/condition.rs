@@ -5,6 +5,7 @@
 //! lies where it lay then ([`layout`]). A host that was merely away is no change: what it missed its owner knows.
 
 use crate::moves::maps::answers;
+use crate::repair::protection::Protection;
 use crate::report::{DeviceReport, NodeReport, Space, VolumeReport};
 use raft_meta::{MetaState, Pool, Tier, Volume};
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,9 @@ pub struct Finding {
     /// rebuild in progress can be told from a second gap. `None`: too many combinations, or an older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gaps: Option<BTreeSet<BTreeSet<DeviceId>>>,
+    /// What stand-ins make up for.
+    #[serde(default)]
+    pub protection: Protection,
 }
 
 /// The map under which devices were asked.
@@ -485,6 +489,7 @@ mod tests {
             fault: None,
             has_filled_all: false,
             gaps: None,
+            protection: Protection::default(),
         };
         NodeReport { findings: vec![finding], ..NodeReport::default() }
     }

@@ -3,6 +3,7 @@
 
 use crate::host::Host;
 use crate::repair::condition::{Asked, Fault, Finding, Silent, layout};
+use crate::repair::protection::Protection;
 use crate::report::space;
 use crate::serving::volumes::Attached;
 use lsm_block::VolumeStatus;
@@ -100,6 +101,7 @@ impl Findings {
         Finding {
             volume: attached.id,
             generation: status.generation,
+            protection: Protection::of(attached.protection(), &status, asked.is_some()),
             asked: asked.as_ref().map(|&(epoch, _)| Asked { epoch, ..since }),
             lacks: asked.map(|(_, lacks)| lacks).unwrap_or_default(),
             silent: (!devices.is_empty()).then_some(Silent { epoch, devices }),
@@ -154,6 +156,7 @@ impl Findings {
             fault,
             has_filled_all: false,
             gaps: None,
+            protection: Protection::default(),
         });
     }
 
@@ -215,6 +218,7 @@ mod tests {
         let (minute, now) = (60_000, env.wall_millis());
         let findings = Findings::new(&env, Duration::from_millis(10 * minute));
         let finding = |noted_millis| Finding {
+            protection: Protection::default(),
             has_filled_all: false,
             gaps: None,
             volume,

@@ -5,6 +5,7 @@ pub mod care;
 pub mod condition;
 pub mod findings;
 pub mod orders;
+pub mod protection;
 pub mod scrub;
 mod unmended;
 pub mod what_if;

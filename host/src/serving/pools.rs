@@ -1,17 +1,17 @@
 //! The pools of a process: there, and with the map, as the metadata and the nodes say.
 
 use crate::error::ClusterError;
-use crate::moves::maps::Maps;
+use crate::moves::maps::{Maps, stand_ins};
 use crate::peers::Peers;
 use crate::serving::tiers::{Reach, TierReport, Tiers};
-use crate::serving::volumes::VolumeManager;
+use crate::serving::volumes::{Attached, VolumeManager};
 use raft_meta::{Consensus, MetaState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::{BufPool, Env, Registry};
-use xsan_pool::{Loads, News, Pool, PoolConfig};
+use xsan_pool::{Loads, News, Pool, PoolConfig, Protection};
 use xsan_types::PoolId;
 
 /// How often devices are asked how full they are, while volumes are served.
@@ -112,6 +112,13 @@ impl Pools {
     }
 }
 
+impl Attached {
+    /// What its pools know of its segments that miss shards.
+    pub(crate) fn protection(&self) -> Protection {
+        self.store.protection()
+    }
+}
+
 fn tell(outcome: Result<(), ClusterError>) {
     if let Err(error) = outcome {
         tracing::error!(%error, "a pool cannot be served");
@@ -125,7 +132,8 @@ pub async fn follow(pools: Arc<Pools>, meta: Arc<dyn Consensus>) {
     loop {
         applied.borrow_and_update();
         let view = meta.view();
-        let map = (view.epoch, view.pools.len(), view.tiers.clone());
+        let modes: Vec<_> = view.pools.keys().map(|&pool| stand_ins(&view, pool)).collect();
+        let map = (view.epoch, modes, view.tiers.clone());
         if followed.as_ref() != Some(&map) {
             followed = Some(map);
             tell(pools.follow(&view));

@@ -390,18 +390,22 @@ impl Writer {
         let positions = store.positions(pg);
         let (wanted, there) = (positions.iter().flatten(), positions.iter().flatten().filter(|it| up.contains(it)));
         let there = there.count();
-        there == wanted.count() || (self.cleaning.need.part > 0.0 && there > store.data_shards(pg))
+        there == wanted.count() || (self.may_lose_redundancy() && there > store.data_shards(pg))
+    }
+
+    fn may_lose_redundancy(&self) -> bool {
+        self.cleaning.need.part > 0.0 && self.shared.store.allows_unprotected()
     }
 
     /// A source goes only when its copy has every position that has a device. Where room is short, those of devices that are
-    /// away may be missing if one more can be lost. They are filled when the devices come back.
+    /// away may be missing if one more can be lost and the pool allows it. They are filled when the devices come back.
     fn may_miss(&self, copy: &Copy) -> bool {
         let store = &self.shared.store;
         let (width, up) = (store.positions(copy.sealed.name.pg).len(), store.devices());
         let one_more = width.saturating_sub(copy.holes.0.len()) > store.data_shards(copy.sealed.name.pg);
         let missing = self.missing(copy);
-        let is_short = self.cleaning.need.part > 0.0;
-        missing.is_empty() || (is_short && one_more && missing.iter().all(|device| !up.contains(device)))
+        let are_offline = missing.iter().all(|device| !up.contains(device));
+        missing.is_empty() || (self.may_lose_redundancy() && one_more && are_offline)
     }
 
     /// Devices that should have a part of the copy and do not.

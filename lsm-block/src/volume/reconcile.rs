@@ -10,7 +10,8 @@
 
 use super::Tuning;
 use super::writer::{Event, Writer};
-use crate::store::{Cooling, HeldShard, StoreError};
+use crate::store::stand_ins::{self, StandIn};
+use crate::store::{Cooling, HeldShard, Holes, StoreError};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -41,6 +42,8 @@ pub(super) struct Reconcile {
     held: BTreeMap<u64, u64>,
     /// Positions whose place has rows of a segment that was sealed without it. Readers get those, and ask no past place.
     hidden: BTreeSet<(u64, ShardIndex)>,
+    /// Stand-ins of listed segments (RFC 0035).
+    stand_ins: BTreeMap<SegmentName, Vec<StandIn>>,
     /// Devices that have told all their names.
     asked: BTreeSet<DeviceId>,
     /// The map under which it began.
@@ -128,7 +131,8 @@ impl Writer {
     }
 
     fn delete_garbage(&mut self, mut names: Vec<SegmentName>) {
-        names.retain(|name| self.is_garbage(name));
+        // A stand-in goes with its segment.
+        names.retain(|name| self.is_garbage(&stand_ins::original(*name).map_or(*name, |shard| shard.segment)));
         if !names.is_empty() {
             tracing::info!(volume = %self.shared.id, names = names.len(), "segments that were left behind are deleted");
             self.delete_behind_reads(names);
@@ -197,6 +201,12 @@ impl Writer {
 
     fn note_held(&mut self, device: DeviceId, page: &[HeldShard]) {
         for &HeldShard { shard, open } in page {
+            if let Some(ShardId { segment, index }) = stand_ins::original(shard.segment) {
+                if self.lists(&segment) {
+                    self.reconcile.stand_ins.entry(segment).or_default().push(StandIn { index, device });
+                }
+                continue;
+            }
             let (index, number) = (usize::from(shard.index.0), shard.segment.number);
             if index >= 64 || !self.lists(&shard.segment) {
                 continue;
@@ -213,6 +223,23 @@ impl Writer {
         }
     }
 
+    /// Passes on what a segment misses, and adds the names of stand-ins whose positions were `found` to `unneeded`.
+    fn note_stand_ins(
+        &mut self,
+        name: SegmentName,
+        found: u64,
+        missing: &[ShardIndex],
+        unneeded: &mut BTreeSet<SegmentName>,
+    ) {
+        let stand_ins = self.reconcile.stand_ins.remove(&name).unwrap_or_default();
+        let is_needed = |one: &StandIn| found >> one.index.0 & 1 == 0 || missing.contains(&one.index);
+        let (needed, replaced): (Vec<StandIn>, Vec<StandIn>) = stand_ins.into_iter().partition(is_needed);
+        unneeded.extend(replaced.iter().map(|one| stand_ins::id_of(name, one.index).segment));
+        // A root cannot record the holes of its own segment. Its stand-ins show them.
+        let holes: BTreeSet<ShardIndex> = missing.iter().copied().chain(needed.iter().map(|one| one.index)).collect();
+        self.shared.store.note_holes(name, Holes(holes.into_iter().collect()), needed);
+    }
+
     /// Takes over what the devices told of the positions of listed segments.
     fn note_missing(&mut self) {
         let mut held = std::mem::take(&mut self.reconcile.held);
@@ -221,7 +248,7 @@ impl Writer {
         }
         let asked = std::mem::take(&mut self.reconcile.asked);
         let (mut found, mut complete) = (false, true);
-        let mut silent = BTreeSet::new();
+        let (mut silent, mut unneeded) = (BTreeSet::new(), BTreeSet::new());
         for (number, bits) in held {
             // A checkpoint may have called it cold meanwhile. Then it misses nothing.
             let record = self.shared.index.segment(number).filter(|record| record.needs_shards);
@@ -237,8 +264,9 @@ impl Writer {
                 })
                 .map(|(index, _)| ShardIndex(index))
                 .collect();
+            let name = record.sealed.name;
+            self.note_stand_ins(name, bits, &missing, &mut unneeded);
             if missing != record.holes {
-                let name = record.sealed.name;
                 tracing::warn!(volume = %self.shared.id, segment = %name, ?missing, known = ?record.holes, "positions are missing");
                 found |= !missing.is_empty();
                 if record.holes.iter().any(|hole| !missing.contains(hole)) {
@@ -247,6 +275,15 @@ impl Writer {
                 }
                 self.shared.index.set_holes(number, missing);
             }
+        }
+        // These were listed too late for this pass, or no longer need shards.
+        for (name, stand_ins) in std::mem::take(&mut self.reconcile.stand_ins) {
+            if self.shared.index.segment(name.number).is_none_or(|record| !record.needs_shards) {
+                unneeded.extend(stand_ins.iter().map(|one| stand_ins::id_of(name, one.index).segment));
+            }
+        }
+        if !unneeded.is_empty() {
+            self.delete_behind_reads(unneeded.into_iter().collect());
         }
         complete &= silent.is_empty();
         *self.shared.asked.lock().expect("asked lock") = (self.reconcile.epoch, silent);

@@ -320,8 +320,15 @@ impl NodeApi for FakeNode {
         )
     }
 
-    fn list_shards(&self, _: DeviceId, _: VolumeId, _: Option<ShardId>, _: u32) -> NodeResult<Vec<ShardInfo>> {
-        self.call(|_| false, |_| Ok(Vec::new()))
+    fn list_shards(&self, _: DeviceId, _: VolumeId, after: Option<ShardId>, limit: u32) -> NodeResult<Vec<ShardInfo>> {
+        let info = |(&shard, found): (&ShardId, &Shard)| ShardInfo {
+            shard,
+            bytes: found.bytes.len() as u64,
+            hash: found.hash,
+            open: found.open,
+        };
+        let is_behind = |info: &ShardInfo| Some(info.shard) > after;
+        self.call(|_| false, |state| Ok(state.shards.iter().map(info).filter(is_behind).take(limit as usize).collect()))
     }
 
     fn append_shard(

@@ -16,3 +16,4 @@ mod read;
 mod real;
 mod rows;
 mod seal;
+mod stand_ins;

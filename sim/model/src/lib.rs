@@ -10,5 +10,6 @@ pub mod plans;
 pub mod reconnect;
 pub mod rows;
 pub mod rules;
+pub mod stand_ins;
 pub mod tier;
 pub mod volume;

@@ -11,6 +11,7 @@ use xsan_model::plans::Plans;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules, judge};
+use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
 use xsan_model::volume::Volume;
 
@@ -49,6 +50,7 @@ fn main() -> ExitCode {
         Pins::NAME => run::<Pins>(&request),
         Plans::NAME => run::<Plans>(&request),
         Reconnect::NAME => run::<Reconnect>(&request),
+        StandIns::NAME => run::<StandIns>(&request),
         Tier::NAME => run::<Tier>(&request),
         "help" | "--help" | "-h" => {
             help();
@@ -99,6 +101,7 @@ fn help() {
     help_for::<Pins>();
     help_for::<Plans>();
     help_for::<Reconnect>();
+    help_for::<StandIns>();
     help_for::<Tier>();
 }
 

@@ -7,6 +7,7 @@ use xsan_model::plans::Plans;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, judge};
+use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
 use xsan_model::volume::Volume;
 
@@ -48,6 +49,11 @@ fn every_rule_of_rows_is_needed() {
 #[test]
 fn every_rule_of_pins_is_needed() {
     every_rule_is_needed::<Pins>();
+}
+
+#[test]
+fn every_rule_of_stand_ins_is_needed() {
+    every_rule_is_needed::<StandIns>();
 }
 
 #[test]

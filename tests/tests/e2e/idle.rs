@@ -193,7 +193,10 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
 
     // n3 and n2 have what is written now; then both are lost, one after the other, before anything can be mended.
     write(&hosts, 2, "vm1").await;
-    restart_in_order(&mut hosts, 2);
+    hosts.signal(2, "TERM");
+    hosts.reap(2);
+    std::fs::remove_file(hosts.dir(2).join("device.img")).expect("lost");
+    hosts.restart(2);
     eventually(20, "n1 is down", || match hosts.state(2, 1) {
         state if state == "down" => Ok(()),
         state => Err(state),
@@ -205,6 +208,14 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
         state => Err(state),
     });
     replace(&mut hosts, 3, 1);
+    eventually(30, "n3 is up", || match hosts.state(2, 3) {
+        state if state == "up" => Ok(()),
+        state => Err(state),
+    });
+    let old = hosts.ok(2, &["node", "show", "n2"])["device"].as_str().expect("an id").to_owned();
+    let new = hosts.dir(2).join("new.img");
+    std::fs::File::create(&new).and_then(|file| file.set_len(2 << 30)).expect("a blank file");
+    hosts.ok(2, &["device", "replace", &old, &new.to_string_lossy(), "--accept-data-loss", "--no-wait"]);
     eventually(90, "the volume is called lost", || {
         let health = hosts.run(1, &["health"]).stdout;
         if health.contains("VOLUME_LOST") && health.contains("vm1") { Ok(()) } else { Err(health) }

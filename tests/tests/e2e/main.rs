@@ -35,6 +35,7 @@ mod metrics;
 mod moves;
 mod nodes;
 mod objects;
+mod outage_writes;
 mod policies;
 mod power;
 mod replicas;

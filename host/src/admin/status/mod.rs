@@ -61,6 +61,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
     });
     crate::connectivity::problems::add_to(&mut problems, &facts);
     crate::system_disk::add_problems(&facts, &mut problems);
+    problems.extend(super::unprotected::problems(&facts));
     let has = |severity: &str| problems.iter().any(|problem| problem.severity == severity);
     let reasons = problems.iter().filter(|problem| problem.affects_health());
     let reasons: Vec<String> = reasons.map(|problem| problem.message.clone()).collect();

@@ -79,6 +79,7 @@ pub(super) fn pool_statuses(
             away: names,
             needed_back: verdict.needed_back,
             on_full: view.on_full(pool.id),
+            unprotected_writes: view.unprotected_writes(pool.id),
             policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
             room: pool_room(pool, room, &own, trash_bytes),

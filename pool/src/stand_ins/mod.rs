@@ -1,0 +1,350 @@
+//! Stand-ins (RFC 0035): a shard that its position cannot store is kept on other devices until the position has it.
+//!
+//! [`layout`] says where they go, [`lookup`] finds them for reads and repairs, [`ledger`] is what a volume's owner knows of them.
+
+mod layout;
+mod ledger;
+mod lookup;
+
+pub(crate) use ledger::Ledger;
+pub(crate) use lookup::{Failed, Substitutes, retry};
+
+use crate::encode::Encoded;
+use crate::pool::Shared;
+use crate::put::{Claim, PutFailure};
+use crate::view::Link;
+use crate::{holes, members};
+use futures::future::join_all;
+use layout::Layout;
+use ledger::Entry;
+use lsm_block::store::StoreError;
+use lsm_block::store::stand_ins::{StandIn, id_of};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_types::{DeviceId, PgId, SegmentName, ShardIndex};
+use xsan_wire::node::{NodeError, PutShard, Room, room_bytes};
+
+/// Unless they are required, stand-ins leave this fraction of a device to guests.
+const GUEST_SHARE_DIVISOR: u64 = 10;
+/// When the pool is full all the same, this fraction of a volume's segments give up their stand-ins at a time, and at least so many.
+const RELEASED_DIVISOR: usize = 8;
+const RELEASED_MIN: usize = 2;
+/// Between two attempts to add the stand-ins that a segment lacks.
+const TRY_AGAIN_AFTER: Duration = Duration::from_secs(30);
+
+/// Whether a pool writes stand-ins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StandIns {
+    /// No: some host may run a release that cannot find them.
+    #[default]
+    Off,
+    /// While there is space. After that, seals succeed without them, and guests get the space that they take.
+    IfSpace,
+    /// A seal waits until there is space for them.
+    Required,
+}
+
+/// How safe the segments with holes of one volume are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Protection {
+    /// Each of them can be read after the loss of any so many failure domains. `None`: there is none, or one is lost.
+    pub survives: Option<usize>,
+    /// How many lack stand-ins because there was no space.
+    pub unprotected: usize,
+    /// Writes wait for space for stand-ins.
+    pub is_waiting: bool,
+}
+
+/// Which space stand-ins may take.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Space {
+    Plenty,
+    Free,
+    Reserve,
+}
+
+/// Stand-ins of one segment that are being written.
+struct Placing<'a> {
+    shared: &'a Shared,
+    segment: SegmentName,
+    shard_bytes: u64,
+    layout: Layout,
+    /// The holes to write them for.
+    wanted: Vec<ShardIndex>,
+    refused: BTreeMap<DeviceId, PutFailure>,
+}
+
+impl Placing<'_> {
+    fn plan(&self, counts: impl Fn(PutFailure) -> bool) -> Vec<(ShardIndex, Arc<Link>)> {
+        let refused = self.refused.iter().filter(|(_, why)| counts(**why)).map(|(device, _)| *device).collect();
+        self.layout.plan(&self.shared.view(), self.shared.scheme(), &self.wanted, &refused)
+    }
+
+    /// Whether more would be written if devices had space.
+    fn lacks_space(&self) -> bool {
+        !self.plan(|why| why != PutFailure::NoSpace).is_empty()
+    }
+
+    /// The next stand-ins to write, on devices that say that they have the space. Empty when no more can be written.
+    async fn next_targets(&mut self, space: Space) -> Vec<(ShardIndex, Arc<Link>)> {
+        loop {
+            let targets = self.plan(|_| true);
+            let checks = targets.iter().map(|(_, link)| check_space(self.shared, link, self.shard_bytes, space));
+            let answers = join_all(checks).await;
+            if answers.iter().all(Result::is_ok) {
+                return targets;
+            }
+            let refusals =
+                targets.iter().zip(answers).filter_map(|((_, link), answer)| Some((link.device, answer.err()?)));
+            self.refused.extend(refusals);
+        }
+    }
+
+    /// Writes as many as it can. Each round stores a stand-in or excludes a device, so it ends.
+    async fn write(&mut self, shards: &BTreeMap<ShardIndex, Encoded>, space: Space) {
+        loop {
+            let targets = self.next_targets(space).await;
+            if targets.is_empty() {
+                return;
+            }
+            let (shared, segment) = (self.shared, self.segment);
+            let puts = targets.iter().map(|(index, link)| put(shared, segment, *index, link, &shards[index], space));
+            for ((index, link), answer) in targets.iter().zip(join_all(puts).await) {
+                match answer {
+                    Ok(()) => drop(self.layout.stand_ins.insert(StandIn { index: *index, device: link.device })),
+                    Err(why) => drop(self.refused.insert(link.device, why)),
+                }
+            }
+        }
+    }
+}
+
+/// A node's answer, or `Unavailable` as soon as the map says that the device is offline.
+async fn unless_offline<T>(
+    shared: &Shared,
+    device: DeviceId,
+    answer: impl Future<Output = Result<T, NodeError>>,
+) -> Result<T, NodeError> {
+    let mut changes = shared.changes();
+    let is_up = || shared.view().link(device).is_some_and(|link| link.up);
+    tokio::select! {
+        biased;
+        answer = answer => answer,
+        () = async { while is_up() && changes.changed().await.is_ok() {} } => Err(NodeError::Unavailable),
+    }
+}
+
+async fn check_space(shared: &Shared, link: &Link, bytes: u64, space: Space) -> Result<(), PutFailure> {
+    let asked = async { shared.ask_for_room(link).await.ok_or(NodeError::Unavailable) };
+    let status = unless_offline(shared, link.device, asked).await.ok().filter(|status| !status.failed);
+    let status = status.ok_or(PutFailure::Away)?;
+    let has_space = match space {
+        Space::Plenty => room_bytes(status.capacity, status.used) >= bytes + status.capacity / GUEST_SHARE_DIVISOR,
+        Space::Free => status.takes(bytes),
+        Space::Reserve => status.free() >= bytes,
+    };
+    if has_space { Ok(()) } else { Err(PutFailure::NoSpace) }
+}
+
+async fn put(
+    shared: &Shared,
+    segment: SegmentName,
+    index: ShardIndex,
+    link: &Link,
+    shard: &Encoded,
+    space: Space,
+) -> Result<(), PutFailure> {
+    let (device, room) = (link.device, if space == Space::Reserve { Room::Reserve } else { Room::Free });
+    let (epoch, data) = (shared.view().epoch, shard.data.clone());
+    let request = PutShard { device, shard: id_of(segment, index), epoch, hash: shard.hash, data, room };
+    match unless_offline(shared, device, link.node.put_shard(request)).await {
+        Ok(()) => {
+            shared.stats.shard_write_bytes.add(shard.data.iter().map(|piece| piece.len() as u64).sum());
+            Ok(())
+        }
+        Err(error) => {
+            tracing::warn!(%segment, %index, %device, %error, "a stand-in was not written");
+            Err(if error == NodeError::NoSpace { PutFailure::NoSpace } else { PutFailure::Away })
+        }
+    }
+}
+
+/// Deletes the stand-ins of positions that have their shards. Reconcile repeats what is lost.
+fn free(shared: &Arc<Shared>, segment: SegmentName, positions: &[ShardIndex]) {
+    if positions.is_empty() {
+        return;
+    }
+    let names: Vec<SegmentName> = positions.iter().map(|&index| id_of(segment, index).segment).collect();
+    let deleted = members::delete(shared, &names);
+    drop(shared.env.spawn("free stand-ins", async move { drop(deleted.await) }));
+}
+
+/// The outcome of a seal's writes to the positions.
+pub(crate) struct Sealed {
+    pub(crate) segment: SegmentName,
+    pub(crate) shard_bytes: u64,
+    /// The shards that their positions did not store.
+    pub(crate) missing: BTreeMap<ShardIndex, Encoded>,
+    /// One of those positions had no space.
+    pub(crate) is_full: bool,
+    pub(crate) claim: Claim,
+}
+
+/// Completes a seal by writing the stand-ins of its holes.
+///
+/// # Errors
+/// The source of the segment must be kept: `NoSpace` if stand-ins are required, `TooFew` if it would survive no failure.
+pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Sealed) -> Result<(), StoreError> {
+    let Sealed { segment, shard_bytes, missing, is_full, claim } = sealed;
+    let (mode, scheme) = (shared.view().stand_ins, shared.scheme());
+    if mode == StandIns::Off {
+        return Ok(());
+    }
+    let holes: Vec<ShardIndex> = missing.keys().copied().collect();
+    let layout = Layout { pg: segment.pg, holes: holes.clone(), stand_ins: BTreeSet::new() };
+    let mut placing = Placing { shared, segment, shard_bytes, layout, wanted: holes.clone(), refused: BTreeMap::new() };
+    let is_required = mode == StandIns::Required;
+    placing.write(&missing, if is_required { Space::Free } else { Space::Plenty }).await;
+    if is_required && claim == Claim::Insisting && placing.lacks_space() {
+        placing.refused.retain(|_, why| *why != PutFailure::NoSpace);
+        placing.write(&missing, Space::Reserve).await;
+    }
+    let view = shared.view();
+    let survives = placing.layout.survives(&view, scheme).unwrap_or(0);
+    let is_exposed = !holes.is_empty() && survives == 0;
+    // Only a shortage makes the cleaner accept a copy that is less safe than its sources (P7).
+    let misses_device = holes.iter().any(|hole| view.position(segment.pg, hole.0.into()).is_some());
+    let is_weaker_copy = claim == Claim::Copy && misses_device && survives < scheme.tolerates();
+    let lacks_space =
+        placing.lacks_space() || is_exposed && is_full || is_weaker_copy && shared.need().await.part > 0.0;
+    let waits = lacks_space && is_required;
+    let entry = Entry { layout: placing.layout, is_unprotected: lacks_space && !waits, tried: None };
+    let previous = {
+        let mut entries = ledger.lock();
+        if claim == Claim::Insisting {
+            entries.is_waiting = waits;
+        }
+        entries.replace(segment, entry)
+    };
+    // An earlier attempt may have missed other positions.
+    let mut stored = previous.map(|entry| entry.layout.holes).unwrap_or_default();
+    stored.retain(|index| !holes.contains(index));
+    free(shared, segment, &stored);
+    if waits {
+        Err(StoreError::NoSpace)
+    } else if is_exposed && !lacks_space && !shared.config.single_member {
+        Err(StoreError::TooFew { found: scheme.k(), needed: scheme.k() + 1 })
+    } else {
+        Ok(())
+    }
+}
+
+/// Follows an attempt to fill the holes `asked`, of which `left` remain: frees the stand-ins of the others, and adds those that are missing.
+pub(crate) async fn after_fill(
+    shared: &Arc<Shared>,
+    ledger: &Ledger,
+    (segment, segment_bytes): (SegmentName, u64),
+    asked: &[ShardIndex],
+    left: &[ShardIndex],
+) {
+    let view = shared.view();
+    if view.stand_ins == StandIns::Off {
+        return;
+    }
+    let filled: Vec<ShardIndex> = asked.iter().copied().filter(|hole| !left.contains(hole)).collect();
+    if !filled.is_empty() {
+        let filled = ledger.lock().note_filled(segment, filled);
+        free(shared, segment, &filled);
+    }
+    // An online position is about to get its shard.
+    let is_offline = |hole: &ShardIndex| view.up_position(segment.pg, hole.0.into()).is_none();
+    let wanted: Vec<ShardIndex> = left.iter().copied().filter(is_offline).collect();
+    let Some(stripe) = shared.stripe(segment_bytes).ok().filter(|_| !wanted.is_empty()) else { return };
+    let known = ledger.lock().get(segment).cloned();
+    if known.as_ref().and_then(|entry| entry.tried).is_some_and(|at| shared.env.now().since(at) < TRY_AGAIN_AFTER) {
+        return;
+    }
+    let was_known = known.is_some();
+    let stand_ins = known.map(|entry| entry.layout.stand_ins).unwrap_or_default();
+    let layout = Layout { pg: segment.pg, holes: left.to_vec(), stand_ins };
+    let shard_bytes = stripe.shard_bytes();
+    let mut placing = Placing { shared, segment, shard_bytes, layout, wanted, refused: BTreeMap::new() };
+    if placing.plan(|_| true).is_empty() {
+        return;
+    }
+    placing.layout.stand_ins = lookup::find(shared, segment).await.stand_ins;
+    if !placing.next_targets(Space::Plenty).await.is_empty()
+        && let Ok((shards, _memory)) = holes::compute_missing(shared, segment, &stripe, left, &placing.wanted).await
+    {
+        let shards = placing.wanted.iter().copied().zip(shards).collect();
+        placing.write(&shards, Space::Plenty).await;
+    }
+    let lacks_any = !placing.plan(|_| false).is_empty();
+    let is_unprotected = placing.plan(|_| true).is_empty() && placing.lacks_space();
+    let entry = Entry { layout: placing.layout, is_unprotected, tried: lacks_any.then(|| shared.env.now()) };
+    let mut entries = ledger.lock();
+    // Otherwise it was deleted meanwhile. Reconcile finds what was written after that.
+    if !was_known || entries.get(segment).is_some() {
+        entries.replace(segment, entry);
+    }
+}
+
+/// Gives guests the space of a volume's newest stand-ins, if the pool is full and does not require them.
+pub(crate) async fn release_space(shared: &Arc<Shared>, ledger: &Ledger) {
+    if shared.view().stand_ins != StandIns::IfSpace || ledger.lock().layouts().all(|one| one.stand_ins.is_empty()) {
+        return;
+    }
+    shared.look_for_room().await;
+    if !shared.full.is_everywhere() {
+        return;
+    }
+    let segments = ledger.lock().with_stand_ins(shared.config.id);
+    let count = (segments.len() / RELEASED_DIVISOR).max(RELEASED_MIN);
+    for segment in segments.into_iter().take(count) {
+        // After a second failure they are not redundancy but data.
+        if !holes::has_k_shards(shared, segment).await {
+            continue;
+        }
+        let mut entries = ledger.lock();
+        let Some(Entry { layout, .. }) = entries.remove(segment) else { continue };
+        tracing::warn!(%segment, "the pool is full: stand-ins are freed, and the segment loses redundancy");
+        free(shared, segment, &layout.holes);
+        let layout = Layout { stand_ins: BTreeSet::new(), ..layout };
+        entries.replace(segment, Entry { layout, is_unprotected: true, tried: Some(shared.env.now()) });
+    }
+}
+
+/// Takes over what reconcile has found.
+pub(crate) fn note_found(ledger: &Ledger, segment: SegmentName, holes: Vec<ShardIndex>, stand_ins: Vec<StandIn>) {
+    let layout = Layout { pg: segment.pg, holes, stand_ins: stand_ins.into_iter().collect() };
+    let mut entries = ledger.lock();
+    let is_unprotected = entries.get(segment).is_some_and(|entry| entry.is_unprotected);
+    entries.replace(segment, Entry { layout, is_unprotected, tried: None });
+}
+
+/// Forgets segments whose shards are being freed, and returns the names of their stand-ins.
+pub(crate) fn forget(ledger: &Ledger, segments: &[SegmentName]) -> Vec<SegmentName> {
+    let mut entries = ledger.lock();
+    let mut names = Vec::new();
+    for &segment in segments {
+        let holes = entries.remove(segment).into_iter().flat_map(|entry| entry.layout.holes);
+        names.extend(holes.map(|hole| id_of(segment, hole).segment));
+    }
+    names
+}
+
+/// Sums up a ledger. `home` takes the volume's new data; `pool_of` gives the pool of any of its segments.
+pub(crate) fn protection(ledger: &Ledger, home: &Shared, pool_of: impl Fn(PgId) -> Arc<Shared>) -> Protection {
+    let entries = ledger.lock();
+    let survives = |layout: &Layout| {
+        let pool = pool_of(layout.pg);
+        layout.survives(&pool.view(), pool.scheme())
+    };
+    let is_full = home.full.is_everywhere() && entries.layouts().any(|layout| !layout.stand_ins.is_empty());
+    Protection {
+        survives: entries.layouts().map(survives).min().flatten(),
+        unprotected: entries.unprotected(),
+        is_waiting: home.view().stand_ins == StandIns::Required && (entries.is_waiting || is_full),
+    }
+}

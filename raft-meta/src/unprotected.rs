@@ -1,0 +1,50 @@
+//! What a pool does when writes during an outage find no space for their redundancy (RFC 0035).
+
+use crate::command::Outcome;
+use crate::error::MetaError;
+use crate::state::MetaState;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use xsan_types::PoolId;
+
+/// The setting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum UnprotectedWrites {
+    /// They continue with less redundancy.
+    #[default]
+    Allow,
+    /// They wait.
+    Wait,
+}
+
+impl fmt::Display for UnprotectedWrites {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Allow => "allow",
+            Self::Wait => "wait",
+        })
+    }
+}
+
+impl MetaState {
+    /// The setting of a pool.
+    #[must_use]
+    pub fn unprotected_writes(&self, pool: PoolId) -> UnprotectedWrites {
+        match self.safeguards.protected_pools.contains(&pool) {
+            true => UnprotectedWrites::Wait,
+            false => UnprotectedWrites::Allow,
+        }
+    }
+
+    pub(crate) fn set_unprotected_writes(&mut self, pool: PoolId, to: UnprotectedWrites) -> Result<Outcome, MetaError> {
+        if !self.pools.contains_key(&pool) {
+            return Err(MetaError::NoPool(pool));
+        }
+        match to {
+            UnprotectedWrites::Allow => self.safeguards.protected_pools.remove(&pool),
+            UnprotectedWrites::Wait => self.safeguards.protected_pools.insert(pool),
+        };
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,152 @@
+//! Writes keep their redundancy while a host is offline (RFC 0035).
+
+use xsan_tests::{Guest, Hosts, eventually};
+
+const MIB: u64 = 1 << 20;
+
+/// Each MiB of each round has other bytes.
+fn content(round: u8, mib: u64) -> Vec<u8> {
+    format!("round {round:>3} {mib:>5} ").repeat(MIB as usize / 16).into_bytes()
+}
+
+async fn write(guest: &mut Guest, round: u8, mibs: std::ops::Range<u64>) {
+    for mib in mibs {
+        guest.write(mib * MIB, &content(round, mib), 0).await.expect("a write");
+    }
+    guest.flush().await.expect("a flush");
+}
+
+async fn compare(hosts: &Hosts, node: usize, round: u8, mibs: std::ops::Range<u64>) {
+    let mut guest = hosts.connect(node, "vm1").await.expect("served");
+    for mib in mibs {
+        assert!(guest.read(mib * MIB, MIB).await.expect("a read") == content(round, mib), "MiB {mib}");
+    }
+}
+
+fn wait_until_down(hosts: &Hosts, at: usize, node: usize) {
+    eventually(60, "the host is down", || match hosts.state(at, node) {
+        state if state == "down" => Ok(()),
+        state => Err(state),
+    });
+}
+
+fn stop(hosts: &mut Hosts, node: usize) {
+    hosts.signal(node, "TERM");
+    hosts.reap(node);
+    wait_until_down(hosts, 1, node);
+}
+
+fn wait_for_error(hosts: &Hosts, code: &str) {
+    eventually(60, code, || {
+        let problems = hosts.status(1)["problems"].clone();
+        let mut listed = problems.as_array().into_iter().flatten();
+        let is_listed = listed.any(|problem| problem["code"] == code && problem["severity"] == "error");
+        if is_listed { Ok(()) } else { Err(problems.to_string()) }
+    });
+}
+
+/// A blank host takes the place of a dead one, without consent to any loss.
+fn replace(hosts: &mut Hosts, node: usize) {
+    let (listen, peer, dir) = (hosts.setting(node, "listen"), hosts.setting(1, "address"), hosts.dir(node));
+    std::fs::remove_dir_all(&dir).expect("wiped");
+    let token = hosts.ok(1, &["cluster", "token"])["token"].as_str().expect("a token").to_owned();
+    let (name, path) = (format!("n{node}"), dir.to_string_lossy().into_owned());
+    let place = ["--dir", &path, "--name", &name, "--host", "localhost", "--listen", &listen, "--address", &listen];
+    let how = ["--device-size", "256MiB", "--replace", "--no-start"];
+    eventually(60, "the successor is admitted", || {
+        let joined = hosts.run(1, &[&["node", "join", &token, "--peer", &peer][..], &place, &how].concat());
+        if joined.code == 0 { Ok(()) } else { Err(joined.stderr) }
+    });
+    hosts.restart(node);
+}
+
+/// Three hosts at 2+1, and a guest at n1.
+async fn cluster(device_size: &str) -> (Hosts, Guest) {
+    let hosts = Hosts::with_devices_of(3, device_size);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "1GiB"]);
+    let guest = hosts.connect(1, "vm1").await.expect("served");
+    (hosts, guest)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_from_before_a_maintenance_survive_the_loss_of_another_host() {
+    let (mut hosts, mut guest) = cluster("256MiB").await;
+    write(&mut guest, 1, 0..12).await;
+    hosts.ok(1, &["node", "maintenance", "n3", "--for", "1h"]);
+    stop(&mut hosts, 3);
+    eventually(60, "the open rows are sealed without n3", || match hosts.status(1)["volumes"][0]["engine"].clone() {
+        engine if engine["open_segments"] == 0 && engine["segments_with_holes"] != 0 => Ok(()),
+        engine => Err(engine.to_string()),
+    });
+    hosts.kill(2);
+    hosts.restart(3);
+    wait_until_down(&hosts, 1, 2);
+    replace(&mut hosts, 2);
+    hosts.wait_until_whole(1, 90);
+    eventually(60, "the stand-ins are freed", || {
+        let nodes = hosts.status(1)["nodes"].clone();
+        let shards = [0, 1, 2].map(|node| nodes[node]["shards"].as_u64().expect("a count"));
+        if shards == [shards[2]; 3] { Ok(()) } else { Err(format!("{shards:?}")) }
+    });
+    compare(&hosts, 1, 1, 0..12).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_is_replaced_during_an_outage_passes_its_stand_ins_on() {
+    let (mut hosts, mut guest) = cluster("256MiB").await;
+    stop(&mut hosts, 3);
+    write(&mut guest, 1, 0..8).await;
+    hosts.ok(1, &["snapshot", "create", "vm1", "--name", "sealed"]);
+    let old = hosts.ok(2, &["node", "show", "n2"])["device"].as_str().expect("an id").to_owned();
+    let new = hosts.dir(2).join("new.img");
+    std::fs::File::create(&new).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
+    hosts.ok(2, &["device", "replace", &old, &new.to_string_lossy()]);
+    hosts.kill(1);
+    hosts.restart(3);
+    wait_until_down(&hosts, 2, 1);
+    compare(&hosts, 2, 1, 0..8).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_during_an_outage_survive_the_loss_of_their_server() {
+    let (mut hosts, mut guest) = cluster("256MiB").await;
+    write(&mut guest, 1, 0..4).await;
+    stop(&mut hosts, 3);
+    write(&mut guest, 2, 2..22).await;
+    // Its take-over and the snapshot write index segments during the outage.
+    hosts.ok(2, &["volume", "attach", "vm1"]);
+    hosts.ok(2, &["snapshot", "create", "vm1", "--name", "during"]);
+    write(&mut hosts.connect(2, "vm1").await.expect("served"), 3, 22..24).await;
+    hosts.kill(2);
+    hosts.restart(3);
+    wait_until_down(&hosts, 1, 2);
+    for (round, mibs) in [(1, 0..2), (2, 2..22), (3, 22..24)] {
+        compare(&hosts, 3, round, mibs).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pool_without_space_for_redundancy_waits_or_continues_and_reports_an_error() {
+    let (mut hosts, mut guest) = cluster("128MiB").await;
+    assert_eq!(hosts.ok(1, &["pool", "stat", "default"])["unprotected_writes"], "allow");
+    hosts.ok(1, &["pool", "set", "default", "--unprotected-writes", "wait"]);
+    stop(&mut hosts, 3);
+    let mut written = 0;
+    while guest.write(written * MIB, &content(1, written), 0).await.is_ok() {
+        written += 1;
+        assert!(written < 128, "a device holds less than two shards of this much");
+    }
+    wait_for_error(&hosts, "WRITES_WAIT_FOR_REDUNDANCY");
+
+    hosts.ok(1, &["pool", "set", "default", "--unprotected-writes", "allow"]);
+    write(&mut guest, 1, written..written + 16).await;
+    wait_for_error(&hosts, "WRITES_UNPROTECTED");
+    hosts.restart(3);
+    eventually(90, "the error ends with the outage", || match hosts.status(1) {
+        now if now["volumes"][0]["engine"]["segments_with_holes"] == 0 && !now.to_string().contains("WRITES_") => {
+            Ok(())
+        }
+        now => Err(now["reasons"].to_string()),
+    });
+    compare(&hosts, 1, 1, 0..written + 16).await;
+}
