@@ -231,7 +231,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn rows_possible(&self) -> bool;
 
     /// Whether one of a row segment's positions says for sure that it never completed a band: then no
-    /// write in it was acknowledged (P9). Not so if nobody who answers can tell.
+    /// write in it was acknowledged (P9). Not so if nobody who answers can tell. Only records of older releases need this.
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool>;
 
     /// What has become of the disks of a group. It tells rows that are lost from rows that were never whole (P9).
@@ -435,4 +435,10 @@ pub trait Registers: Send + Sync + 'static {
         token: ChangeToken,
         change: RegisterChange,
     ) -> BoxFuture<'static, Result<Register, RegisterError>>;
+
+    /// Records that a volume may lack writes although its reads succeed (P10). `NoAnswer`: repeat it. `Invalid`: these registers cannot
+    /// store the mark.
+    fn mark_suspect(&self, _volume: VolumeId, _reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
+        Box::pin(async { Err(RegisterError::Invalid) })
+    }
 }

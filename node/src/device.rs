@@ -1,7 +1,7 @@
 //! One device of a running node: its disk, log, state, free space and shard index, and what every call is made of.
 
 use crate::allocator::{Allocator, Tenant, sum};
-use crate::announced::Announced;
+
 use crate::counters::{Counters, count, count_time};
 use crate::error::NodeOpenError;
 use crate::finish::spawned;
@@ -66,7 +66,7 @@ pub(crate) struct Inner {
     pub(crate) closed_below: BTreeMap<VolumeId, Generation>,
     /// Whose positions are whose (P11).
     pub(crate) places: Places,
-    pub(crate) announced: Announced,
+
     locations: Locations,
     /// Records whose effect is in `state` already, in the order of that; the next log frame begins with them. Several
     /// growths of one replica run at a time: read back in another order, its bytes would be found in the wrong places.
@@ -204,7 +204,7 @@ impl Device {
             space,
             closed_below: BTreeMap::new(),
             places: Places::default(),
-            announced: Announced::default(),
+
             locations: Locations::default(),
             unlogged: Vec::new(),
             index_changes: 0,

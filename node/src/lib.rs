@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod allocator;
-mod announced;
+
 pub mod counters;
 mod damaged;
 pub mod device;

@@ -209,16 +209,12 @@ impl Device {
 
     pub(crate) async fn shard_info(self: &Arc<Self>, shard: ShardId) -> Calls<ShardInfo> {
         self.check_alive()?;
-        let is_announced = {
-            let inner = self.lock();
-            if let Some(open) = inner.state.open_shards.get(&shard) {
-                return Ok(self.open_info(shard, open));
-            }
-            inner.announced.has(shard)
-        };
+        if let Some(open) = self.lock().state.open_shards.get(&shard) {
+            return Ok(self.open_info(shard, open));
+        }
         match self.locate(shard).await? {
             Some(entry) => Ok(ShardInfo { shard, bytes: entry.bytes, hash: entry.hash, open: false }),
-            None if is_announced => Ok(ShardInfo { shard, bytes: 0, hash: [0; 32], open: true }),
+
             None => Err(self.absent(shard)),
         }
     }
@@ -406,7 +402,7 @@ impl Device {
         {
             let mut inner = self.lock();
             inner.closed_below.insert(volume, xsan_types::Generation(u64::MAX));
-            inner.announced.forget(volume);
+
             for ((of, _), member) in &mut inner.state.members {
                 member.closed |= *of == volume;
             }
@@ -483,28 +479,11 @@ impl Device {
         data: Vec<Buf>,
         room: Room,
     ) -> NodeResult<u64> {
-        if offset == 0 && data.is_empty() {
-            return Box::pin(std::future::ready(self.announce(incarnation, shard).map(|()| 0)));
-        }
         count(&self.counters.shard_appends, 1);
         match self.start_shard_append(incarnation, shard, offset, data, room) {
             Ok(append) => append,
             Err(error) => Box::pin(async move { Err(error) }),
         }
-    }
-
-    /// Notes that rows will come.
-    fn announce(&self, incarnation: Incarnation, shard: ShardId) -> Calls<()> {
-        self.check_writable()?;
-        if incarnation != self.incarnation {
-            return Err(NodeError::NotLive { current: self.incarnation });
-        }
-        let mut inner = self.lock();
-        if inner.state.open_shards.contains_key(&shard) {
-            return Err(NodeError::Invalid);
-        }
-        inner.announced.add(shard);
-        Ok(())
     }
 
     fn start_shard_append(
@@ -552,9 +531,7 @@ impl Device {
                 in_flight: 0,
                 finishing: false,
             };
-            if reserved == 0 {
-                inner.announced.begin(shard);
-            }
+
             let open = inner.state.open_shards.entry(shard).or_insert(fresh);
             open.space.grow(grown.clone());
             open.in_flight += 1;

@@ -24,7 +24,7 @@ use xsan_env::{Buf, BufMut};
 use xsan_types::{
     BLOCK_BYTES, DeviceId, FlushRequest, Incarnation, SEGMENT_BYTES_MAX, Scheme, SegmentName, ShardId, ShardIndex,
 };
-use xsan_wire::node::{NodeError, Room};
+use xsan_wire::node::NodeError;
 
 /// Rows written but not hashed, beyond which hashing goes before writing more.
 const HASH_BYTES_MAX: usize = 16 << 20;
@@ -93,19 +93,15 @@ struct Waiting {
     done: Done,
 }
 
-/// Announces a shard to its position, and asks for the incarnation that must not change until it is finished.
-async fn announce(link: Arc<Link>, shard: ShardId) -> Result<Position, StoreError> {
+/// Asks a position for the incarnation that must not change until its shard is finished.
+async fn position(link: Arc<Link>) -> Result<Position, StoreError> {
     let device = link.device;
     let status = link.node.devices().await.ok().and_then(|all| all.into_iter().find(|status| status.device == device));
     let incarnation = status.filter(|status| !status.failed).ok_or(StoreError::Unavailable { device })?.incarnation;
-    match link.node.append_shard(device, incarnation, shard, 0, Vec::new(), Room::Free).await {
-        // An older release knows no announcements, and takes rows all the same.
-        Ok(_) | Err(NodeError::Invalid) => Ok(Position { link, incarnation }),
-        Err(_) => Err(StoreError::Unavailable { device }),
-    }
+    Ok(Position { link, incarnation })
 }
 
-/// Opens a segment. From then on each position can tell a taker that it never had a row, the first one included.
+/// Opens a segment.
 pub(crate) fn open(shared: &Arc<Shared>, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
     let shared = Arc::clone(shared);
     let width = shared.scheme().width();
@@ -118,9 +114,7 @@ pub(crate) fn open(shared: &Arc<Shared>, segment: SegmentName) -> StoreResult<Ar
         return Box::pin(std::future::ready(Err(StoreError::TooFew { found: links.len(), needed: width })));
     }
     Box::pin(async move {
-        let shards = (0..).map(|index| ShardId { segment, index: ShardIndex(index) });
-        let announced = links.into_iter().zip(shards).map(|(link, shard)| announce(link, shard));
-        let positions = join_all(announced).await.into_iter().collect::<Result<_, _>>()?;
+        let positions = join_all(links.into_iter().map(position)).await.into_iter().collect::<Result<_, _>>()?;
         let state = State {
             queue: VecDeque::new(),
             last: Band::new(shared.scheme().k(), 0..0),

@@ -1,7 +1,7 @@
 //! Rules of the protocol that are broken on purpose, between a gateway and those it asks. The simulator must see each
 //! by the harm it does, or it proves nothing. `C` and `H` number the counterexamples of `sim/model/README.md`.
 
-use raft_meta::{Command, MetaError, MetaState, Outcome, Volume};
+use raft_meta::{Command, MetaError, MetaState, Outcome, SafeguardCommand, Volume};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use xsan_env::Buf;
@@ -78,13 +78,11 @@ pub enum Canary {
     NeverProbes,
     /// RFC 0031: devices that were given up are taken for away.
     GivenUpIsAway,
-    /// RFC 0032: devices that are gone are taken for empty, so their rows count as never written.
-    GoneIsEmpty,
 }
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 28] = [
+    pub const SEEN: [(Self, u64); 27] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 2),
         (Self::CopyLies, 4),
@@ -112,13 +110,12 @@ impl Canary {
         (Self::WritesNeverAge, 1),
         (Self::NeverProbes, 1),
         (Self::GivenUpIsAway, 1),
-        (Self::GoneIsEmpty, 1),
     ];
 
     /// Whether only whole daemons have the rule.
     #[must_use]
     pub fn is_of_daemons(self) -> bool {
-        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway | Self::GoneIsEmpty)
+        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway)
     }
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.
@@ -160,7 +157,6 @@ impl Canary {
             }
             Self::NeverProbes => failure.what.contains("is taken for well"),
             Self::GivenUpIsAway => failure.what.contains("are still waited for"),
-            Self::GoneIsEmpty => failure.what.contains("fresh") && failure.what.contains("has a hole"),
             _ => failure.is_of_data(),
         }
     }
@@ -318,8 +314,12 @@ impl Liar {
         }
         // An older version of the metadata, which knows no such rule.
         match (self.canary, command) {
-            (Canary::PositionsForgotten, Command::TurnBack { .. }) => Command::AllowBands,
-            (Canary::NeverTurnsBack, Command::TurnBack { .. }) => Command::RememberPositions,
+            (Canary::PositionsForgotten, Command::TurnBack { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
+                Command::AllowBands
+            }
+            (Canary::NeverTurnsBack, Command::TurnBack { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
+                Command::RememberPositions
+            }
             (_, command) => command,
         }
     }

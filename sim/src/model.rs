@@ -6,6 +6,7 @@
 //! - After power loss everywhere only durable writes displace older ones.
 //! - What a taker of the volume reads when it starts counts from then on ([`Model::settle`]). Recovery makes it durable
 //!   before it serves (P10), so nothing else may ever come back.
+//! - Beyond the budget of failures only durable writes displace older ones, and none do on a volume that is marked suspect.
 
 use xsan_env::memory::mix;
 
@@ -36,15 +37,17 @@ struct Sector {
     versions: Vec<Version>,
     /// Writes (by their beginning) that a take-over found missing: they may not be acknowledged any more.
     lost: Vec<u64>,
-    /// Every content it ever had; kept only if nothing but honesty is judged.
+    /// Every content it ever had; kept only beyond the budget.
     ever: Vec<u64>,
 }
 
 /// What is known of a volume.
 pub struct Model {
     sectors: Vec<Sector>,
-    /// More fails than the promises cover. Any content that a sector ever had will do, but nothing else.
-    honest_only: bool,
+    /// More fails than the scheme tolerates. A read may fail, or miss writes that were not flushed.
+    beyond: bool,
+    /// The cluster has marked the volume: beyond the budget any content that a sector ever had will do, but nothing else.
+    is_suspect: bool,
     clock: u64,
     /// Reads under way: versions they may still return are kept.
     reads: u64,
@@ -82,13 +85,13 @@ pub struct Broken {
 }
 
 impl Model {
-    /// A fresh volume: zeroes in `bytes`. `honest_only`: what may be lost is not judged, only what is given.
+    /// A fresh volume: zeroes in `bytes`. `beyond`: more may fail than the scheme tolerates.
     #[must_use]
-    pub fn new(bytes: u64, honest_only: bool) -> Self {
+    pub fn new(bytes: u64, beyond: bool) -> Self {
         let zero = Version { stamp: 0, begun: 0, acknowledged: Some(1), ended: None, durable: true };
         let sector = Sector { versions: vec![zero], lost: Vec::new(), ever: Vec::new() };
         let sectors = vec![sector; (bytes / SECTOR) as usize];
-        Self { sectors, honest_only, clock: 1, reads: 0, power_lost: false, settled: 0 }
+        Self { sectors, beyond, is_suspect: false, clock: 1, reads: 0, power_lost: false, settled: 0 }
     }
 
     /// Bytes it knows of.
@@ -123,9 +126,8 @@ impl Model {
     fn begin_stamped(&mut self, offset: u64, length: u64, stamp: u64) -> Ticket {
         let begun = self.tick();
         for sector in &mut self.sectors[range(offset, length)] {
-            if self.honest_only {
+            if self.beyond {
                 sector.ever.push(stamp);
-                continue;
             }
             sector.versions.push(Version { stamp, begun, acknowledged: None, ended: None, durable: false });
         }
@@ -138,7 +140,8 @@ impl Model {
     /// A take-over has found before that it is not there.
     pub fn acknowledge(&mut self, ticket: Ticket, durable: bool) -> Result<(), Broken> {
         let now = self.tick();
-        if self.honest_only {
+        if self.beyond && ticket.begun < self.settled {
+            // The take-over may have lost it, and no later flush covers it.
             return Ok(());
         }
         let reads = self.reads;
@@ -206,7 +209,7 @@ impl Model {
     }
 
     fn judge(&mut self, ticket: &ReadTicket, offset: u64, bytes: &[u8]) -> Result<(), Broken> {
-        if self.honest_only {
+        if self.beyond {
             return self.honest(offset, bytes);
         }
         if ticket.began < self.settled {
@@ -245,8 +248,17 @@ impl Model {
                 let what = format!("{stamp:?} ({:02x?} ...) was never written there", &found[..16]);
                 return Err(Broken { offset, what });
             }
+            // Versions that a durable write has displaced are forgotten.
+            if !self.is_suspect {
+                self.sectors[first + index].find(offset, found)?;
+            }
         }
         Ok(())
+    }
+
+    /// The cluster has marked the volume as suspect.
+    pub fn mark_suspect(&mut self) {
+        self.is_suspect = true;
     }
 
     /// All hosts lose power: until the next take-over only what is durable must be there.
@@ -255,12 +267,19 @@ impl Model {
     }
 
     /// What a new owner of the volume reads, all of it: what is there now is what counts.
+    /// Beyond the budget `image` may be only the start of the volume, or empty.
     ///
     /// # Errors
     /// The first sector that holds what it must not.
     pub fn settle(&mut self, image: &[u8]) -> Result<(), Broken> {
         let now = self.tick();
-        if self.honest_only {
+        if self.beyond {
+            // What was not flushed may be gone, so a flush of the new owner does not make it durable.
+            for version in self.sectors.iter_mut().flat_map(|sector| &mut sector.versions).filter(|one| !one.durable) {
+                version.ended = Some(version.latest().min(now));
+                version.acknowledged = None;
+            }
+            self.settled = now;
             return self.honest(0, image);
         }
         let power_lost = self.power_lost;
@@ -438,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_what_is_promised_only_what_was_never_written_is_wrong() {
+    fn beyond_what_is_promised_unflushed_writes_may_vanish_but_nothing_is_made_up() {
         let mut model = Model::new(2 * SECTOR, true);
         let (first, _second) = (written(&mut model), written(&mut model));
         let image = [content(0, SECTOR, first.stamp), vec![0; 512]].concat();
@@ -448,6 +467,25 @@ mod tests {
         assert!(model.settle(&elsewhere).is_err(), "it was written to the first sector");
         let misplaced = [vec![0; 512], content(0, SECTOR, first.stamp)].concat();
         assert!(model.settle(&misplaced).is_err());
+    }
+
+    #[test]
+    fn beyond_what_is_promised_a_flushed_write_reverts_only_on_a_suspect_volume() {
+        let mut model = Model::new(SECTOR, true);
+        let flush = |model: &mut Model| {
+            let began = model.flushing();
+            model.flushed(began);
+        };
+        let first = written(&mut model);
+        flush(&mut model);
+        written(&mut model);
+        for _ in 0..2 {
+            model.settle(&content(0, SECTOR, first.stamp)).expect("the second was not flushed by its owner");
+            flush(&mut model);
+        }
+        assert!(model.settle(&[0; 512]).is_err());
+        model.mark_suspect();
+        model.settle(&[0; 512]).expect("the operator was warned");
     }
 
     #[test]

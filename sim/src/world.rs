@@ -35,7 +35,7 @@ use xsan_host::{VolumeManager, keeper};
 use xsan_node::{DeviceIdentity, Node, NodeConfig};
 use xsan_placement::DeviceState;
 use xsan_pool::Helper;
-use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId, PoolId, SegmentName, VolumeId};
+use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId, PoolId, SegmentName, UNIT_BYTES, VolumeId};
 use xsan_wire::node::NodeApi;
 
 /// Until what the metadata was not told, or refused, is tried again.
@@ -657,7 +657,7 @@ impl World {
                     Ok(()) => return Some(attached),
                     // Whoever comes back, this cannot be had any more.
                     Err(error) if error.kind() == ErrorKind::Corrupt && lock(&self.gateways).len() == 1 => {
-                        self.missing(format!("the last read of {} fails: {error}", volume.name));
+                        self.executor.fail(format!("the last read of {} fails: {error}", volume.name));
                         return None;
                     }
                     Err(error) => self.executor.note(|| format!("gateway {}: {error}", gateway.owner.0)),
@@ -680,7 +680,13 @@ impl World {
     }
 
     async fn settle(&self, gateway: &Gateway, volume: &TestVolume, attached: &Attached) -> Result<(), VolumeError> {
-        let mut image = read_bytes(&attached.volume, 0, attached.volume.size()).await?;
+        if self.meta.link().view().suspicion(volume.id).is_some() {
+            volume.model().mark_suspect();
+        }
+        let mut image = match read_bytes(&attached.volume, 0, attached.volume.size()).await {
+            Err(error) if self.beyond && is_loss(&error) => return self.settle_by_pieces(volume, attached).await,
+            read => read?,
+        };
         // What lies behind the end shows zeroes when the volume grows again (P2).
         image.resize(volume.shape.bytes as usize, 0);
         let generation = attached.volume.status().generation;
@@ -692,6 +698,33 @@ impl World {
         }
         Ok(())
     }
+
+    /// Beyond the budget a read is right or an error. One piece that fails excuses no other.
+    async fn settle_by_pieces(&self, volume: &TestVolume, attached: &Attached) -> Result<(), VolumeError> {
+        self.executor.note(|| format!("lost: a part of {}", volume.name));
+        let mut judged = volume.model().settle(&[]);
+        let size = attached.volume.size();
+        for offset in (0..size).step_by(UNIT_BYTES as usize) {
+            match read_bytes(&attached.volume, offset, UNIT_BYTES.min(size - offset)).await {
+                Ok(bytes) => {
+                    // No guest writes yet, so the read needs no ticket while it runs.
+                    let mut model = volume.model();
+                    let ticket = model.reading(offset);
+                    judged = judged.and(model.read(&ticket, &bytes));
+                }
+                Err(error) if is_loss(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if let Err(broken) = judged {
+            self.executor.fail(format!("{}: {broken}", volume.name));
+        }
+        Ok(())
+    }
+}
+
+fn is_loss(error: &VolumeError) -> bool {
+    matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound)
 }
 
 /// Reads, with holes as zeroes.
@@ -758,6 +791,7 @@ async fn make_pools(meta: &dyn Consensus, shape: &Shape) -> Vec<PoolId> {
     }
     // The newest version: it allows bands and former positions, too.
     meta.propose(Command::Safeguard(raft_meta::SafeguardCommand::Enable)).await.expect("all know the command");
+    meta.propose(Command::Safeguard(raft_meta::SafeguardCommand::Enable)).await.expect("all know the command");
     // The device's figures are asked for once, so that a node that does not answer them is seen at once.
     assert!(meta.read_barrier().now_or_never().is_none_or(|done| done.is_ok()), "the metadata answers");
     pools
@@ -768,13 +802,13 @@ async fn make_volumes(
     kind: &str,
     shapes: &[VolumeShape],
     pools: &[PoolId],
-    honest_only: bool,
+    beyond: bool,
 ) -> Vec<Arc<TestVolume>> {
     let mut volumes = Vec::new();
     for (number, &shape) in shapes.iter().enumerate() {
         let name = format!("{kind}{number}");
         let id = make_volume(meta, &name, &shape, pools[shape.pool]).await;
-        volumes.push(Arc::new(TestVolume::new(id, name, shape, honest_only)));
+        volumes.push(Arc::new(TestVolume::new(id, name, shape, beyond)));
     }
     volumes
 }

@@ -313,7 +313,9 @@ impl Hosts {
                 removed.expect("wiped");
             }
         }
-        self.machine(node).forget_disks();
+        if let Some(machine) = self.machines.get_mut(&node) {
+            machine.forget_disks();
+        }
         let name = format!("n{node}");
         let mut token = None;
         eventually(UP_SECONDS, "a wiped host is let in under its old name", || {

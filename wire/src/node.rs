@@ -312,10 +312,6 @@ pub trait NodeApi: Send + Sync + 'static {
 
     /// Appends to an open shard (P9), which is made by its first append; answers the contiguous length completed. A restart
     /// closes open shards: later appends get `NotLive`.
-    ///
-    /// No data at offset 0 announces the shard, and takes no room.
-    /// `shard_info` calls it open and empty until its first bytes come, or the process ends.
-    /// The caller waits for the answer before it appends. Older releases answer `Invalid`.
     fn append_shard(
         &self,
         device: DeviceId,

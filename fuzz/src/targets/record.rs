@@ -50,11 +50,8 @@ fn run(bytes: &[u8]) -> Outcome {
     if let Ok(header) = &read {
         assert!(header.crcs.len() <= RECORD_BLOCKS_MAX && header.record_bytes() >= 96);
         let mut again = vec![0; header.header_bytes as usize];
-        RecordBuilder { segment: SEGMENT, offset: OFFSET, first_block: header.first_block, rows: header.rows }.encode(
-            &header.entries,
-            &header.crcs,
-            &mut again,
-        );
+        RecordBuilder { segment: SEGMENT, offset: OFFSET, first_block: header.first_block, rows: header.rows }
+            .encode_with(header.durability, &header.entries, &header.crcs, &mut again);
         assert_eq!(RecordHeader::parse(&again, SEGMENT, OFFSET).as_ref(), Ok(header));
     }
     Outcome::of(&read)

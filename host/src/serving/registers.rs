@@ -1,14 +1,17 @@
 //! Volume registers (P2) as the owner of a volume sees them here.
 
 use lsm_block::Registers;
-use raft_meta::{Consensus, MetaState, RegisterClient};
-use std::sync::Arc;
+use raft_meta::format::SAFEGUARDS_SINCE;
+use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand};
+use std::sync::{Arc, Weak};
+use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_pool::{HomeStore, Pools};
 use xsan_types::{ChangeToken, Generation, Register, RegisterChange, RegisterError, VolumeId};
 
 /// Those of raft-meta.
 pub(super) struct MetaRegisters {
+    pub env: Env,
     pub meta: Arc<dyn Consensus>,
     pub pools: Pools,
     /// Of the volume whose owner asks.
@@ -50,13 +53,46 @@ impl Registers for MetaRegisters {
             Ok(register)
         })
     }
+
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
+        let command = Command::Safeguard(SafeguardCommand::MarkSuspect { volume, reason: reason.to_owned() });
+        // An older host would stop at the command (RFC 0011). The view is current: the taker has just read the register.
+        if self.meta.view().version() < SAFEGUARDS_SINCE {
+            drop(self.env.spawn("mark-suspect", propose_after_upgrade(Arc::downgrade(&self.meta), command)));
+            return Box::pin(async { Err(RegisterError::Invalid) });
+        }
+        let answer = self.meta.propose(command);
+        Box::pin(async move {
+            match answer.await {
+                Ok(_) => Ok(()),
+                Err(MetaError::NoVolume(_)) => Err(RegisterError::NotFound),
+                Err(_) => Err(RegisterError::NoAnswer),
+            }
+        })
+    }
+}
+
+/// Proposes a command of version 18 once every host knows it. It does not keep the metadata open meanwhile.
+async fn propose_after_upgrade(meta: Weak<dyn Consensus>, command: Command) {
+    let Some(mut changes) = meta.upgrade().map(|meta| meta.subscribe()) else { return };
+    loop {
+        let upgraded = meta.upgrade().filter(|meta| meta.view().version() >= SAFEGUARDS_SINCE);
+        if let Some(answer) = upgraded.map(|meta| meta.propose(command.clone()))
+            && !matches!(answer.await, Err(MetaError::NoAnswer))
+        {
+            return;
+        }
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use lsm_block::SegmentStore;
-    use raft_meta::{AckPolicy, Command, HomeCommand, MetaError, Name, NodeState, Outcome};
+    use raft_meta::{AckPolicy, HomeCommand, Name, NodeState, Outcome};
     use std::sync::Mutex;
     use tokio::sync::watch;
     use xsan_env::BufPool;
@@ -122,7 +158,12 @@ mod tests {
         let pools = Pools::default();
         [1, 2].into_iter().for_each(|number| pools.add(pool(number, &before)));
         let store = Arc::new(HomeStore::new(pools.clone(), pool(1, &before), before.epoch));
-        let registers = MetaRegisters { meta: Arc::clone(&meta), pools: pools.clone(), store: Arc::clone(&store) };
+        let registers = MetaRegisters {
+            env: OsRuntime::current(),
+            meta: Arc::clone(&meta),
+            pools: pools.clone(),
+            store: Arc::clone(&store),
+        };
         let take = |token| registers.change(volume, Generation(0), 0, ChangeToken(token), RegisterChange::Take);
         meta.propose(HomeCommand::Change { volume, pool: PoolId(2) }.into()).await.expect("it moves");
         assert_eq!(store.home().pool, PoolId(1), "nobody has told this host");

@@ -378,6 +378,7 @@ impl VolumeManager {
             env: self.0.env.clone(),
             buffers: self.0.buffers.clone(),
             registers: Arc::new(MetaRegisters {
+                env: self.0.env.clone(),
                 meta: Arc::clone(&self.0.meta),
                 pools: self.0.pools.clone(),
                 store: Arc::clone(&store),

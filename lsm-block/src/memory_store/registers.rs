@@ -32,6 +32,7 @@ struct State {
     changes: u64,
     planned: BTreeMap<u64, RegisterFault>,
     down: bool,
+    suspects: BTreeMap<VolumeId, String>,
 }
 
 /// The registers; cheap to clone, all clones are the same.
@@ -103,6 +104,12 @@ impl MemoryRegisters {
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.state().changes
+    }
+
+    /// Why a volume was marked as suspect, if it was.
+    #[must_use]
+    pub fn suspicion(&self, volume: VolumeId) -> Option<String> {
+        self.state().suspects.get(&volume).cloned()
     }
 
     /// While down nothing is decided and nothing is answered.
@@ -214,6 +221,15 @@ fn check_checkpoint(volume: VolumeId, register: &Register, next: &CheckpointRef)
 }
 
 impl Registers for MemoryRegisters {
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
+        let mut state = self.state();
+        if state.down {
+            return Box::pin(async { Err(RegisterError::NoAnswer) });
+        }
+        state.suspects.entry(volume).or_insert_with(|| reason.to_owned());
+        Box::pin(async { Ok(()) })
+    }
+
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
         let state = self.state();
         let result = match state.volumes.get(&volume) {

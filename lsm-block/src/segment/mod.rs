@@ -9,7 +9,7 @@ pub mod record;
 
 pub use band::Band;
 pub use footer::{Footer, FooterEntry, FooterError};
-pub use record::{Entry, EntryKind, RecordBuilder, RecordError, RecordHeader, RowsRef};
+pub use record::{Durability, Entry, EntryKind, FlushMark, RecordBuilder, RecordError, RecordHeader, RowsRef};
 
 /// Logical bytes a sealed segment aims at, footer included: 16 MiB.
 pub const SEGMENT_BYTES: u64 = 16 << 20;

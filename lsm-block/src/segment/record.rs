@@ -17,6 +17,10 @@ pub const RECORD_VERSION: u16 = 1;
 pub const RECORD_VERSION_BANDS: u16 = 2;
 /// Flag: the blocks lie in rows of another segment; a [`RowsRef`] follows the fixed part.
 pub const FLAG_ROWS: u16 = 1;
+/// Flag: see [`Durability::follows_rows`].
+const FLAG_FOLLOWS_ROWS: u16 = 2;
+/// Flag: the header carries a [`FlushMark`].
+const FLAG_MARK: u16 = 4;
 
 const FIXED_BYTES: usize = 96;
 const CRC_AT: usize = 88;
@@ -76,6 +80,26 @@ pub struct RowsRef {
     pub is_whole_rows: bool,
 }
 
+/// States that every position of a row segment has flushed the start of its shard (P9).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FlushMark {
+    /// Number of the row segment; volume and generation are the record's.
+    pub number: u64,
+    /// Flushed blocks of each shard.
+    pub shard_blocks: u32,
+}
+
+/// What the owner knew to be stored when it wrote a record (RFC 0034). Older releases write zeroes here and ignore these fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Durability {
+    /// All k+m positions had stored the record's rows.
+    pub follows_rows: bool,
+    /// Bytes of this segment that every member had flushed.
+    pub flushed_bytes: u32,
+    /// Rows that were flushed.
+    pub mark: Option<FlushMark>,
+}
+
 /// A verified header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordHeader {
@@ -89,6 +113,8 @@ pub struct RecordHeader {
     pub first_block: u32,
     /// Where the data lies if not inline.
     pub rows: Option<RowsRef>,
+    /// What was stored before it.
+    pub durability: Durability,
     /// The writes.
     pub entries: Vec<Entry>,
     /// One per data block, in order of the entries.
@@ -148,6 +174,18 @@ impl RecordHeader {
         Ok(header)
     }
 
+    /// Whether `bytes` begin with the header of this record, intact or not. Two of magic, name and offset must match.
+    /// An intact header of another segment, which a reused extent may hold, does not count.
+    #[must_use]
+    pub fn is_remnant(bytes: &[u8], segment: SegmentName, offset: u64) -> bool {
+        let has = |at: usize, field: &[u8]| bytes.get(at..at + field.len()) == Some(field);
+        let matches =
+            [has(0, &RECORD_MAGIC.to_le_bytes()), has(24, &segment.to_bytes()), has(56, &offset.to_le_bytes())];
+        let intact = || Self::fields(bytes.get(..Self::peek_header_bytes(bytes)?)?);
+        matches.into_iter().filter(|matches| *matches).count() >= 2
+            && intact().is_none_or(|(_, header)| (header.segment, header.offset) == (segment, offset))
+    }
+
     /// All fields, the CRC checked before anything is believed.
     fn fields(bytes: &[u8]) -> Option<(u16, Self)> {
         let stored = Reader::new(bytes.get(CRC_AT..)?).u32()?;
@@ -167,7 +205,14 @@ impl RecordHeader {
         let segment = SegmentName::from_bytes(&reader.array::<SEGMENT_NAME_BYTES>()?);
         let offset = reader.u64()?;
         let base_sequence = reader.u64()?;
-        reader.take(FIXED_BYTES - 72)?;
+        let flushed_bytes = reader.u32()?;
+        let mark = FlushMark { shard_blocks: reader.u32()?, number: reader.u64()? };
+        let durability = Durability {
+            follows_rows: flags & FLAG_FOLLOWS_ROWS != 0,
+            flushed_bytes,
+            mark: (flags & FLAG_MARK != 0).then_some(mark),
+        };
+        reader.take(FIXED_BYTES - CRC_AT)?;
         if block_count > RECORD_BLOCKS_MAX || entry_count > bytes.len() / ENTRY_BYTES {
             return None;
         }
@@ -202,7 +247,7 @@ impl RecordHeader {
             return None;
         }
         let crcs = (0..block_count).map(|_| reader.u32().map(Crc32c)).collect::<Option<Vec<_>>>()?;
-        Some((version, Self { segment, offset, header_bytes, first_block, rows, entries, crcs }))
+        Some((version, Self { segment, offset, header_bytes, first_block, rows, durability, entries, crcs }))
     }
 }
 
@@ -232,13 +277,25 @@ impl RecordBuilder {
     /// # Panics
     /// When `out` is too short or the sequences of the entries span more than 2^24: bugs of the batch builder.
     pub fn encode(&self, entries: &[Entry], crcs: &[Crc32c], out: &mut [u8]) {
+        self.encode_with(Durability::default(), entries, crcs, out);
+    }
+
+    /// As [`RecordBuilder::encode`], with what is known to be stored.
+    ///
+    /// # Panics
+    /// As there.
+    pub fn encode_with(&self, durability: Durability, entries: &[Entry], crcs: &[Crc32c], out: &mut [u8]) {
         let length = u32::try_from(out.len()).expect("a header is small");
         let base = entries.iter().map(|entry| entry.sequence.0).min().unwrap_or(0);
         out.fill(0);
         put(out, 0, &RECORD_MAGIC.to_le_bytes());
         let is_known_to_all = self.rows.is_none_or(|rows| rows.is_whole_rows);
         put(out, 4, &if is_known_to_all { RECORD_VERSION } else { RECORD_VERSION_BANDS }.to_le_bytes());
-        put(out, 6, &if self.rows.is_some() { FLAG_ROWS } else { 0 }.to_le_bytes());
+        let flag = |is_set: bool, flag: u16| if is_set { flag } else { 0 };
+        let flags = flag(self.rows.is_some(), FLAG_ROWS)
+            | flag(durability.follows_rows, FLAG_FOLLOWS_ROWS)
+            | flag(durability.mark.is_some(), FLAG_MARK);
+        put(out, 6, &flags.to_le_bytes());
         put(out, 8, &length.to_le_bytes());
         put(out, 12, &(entries.len() as u32).to_le_bytes());
         put(out, 16, &(crcs.len() as u32).to_le_bytes());
@@ -246,6 +303,11 @@ impl RecordBuilder {
         put(out, 24, &self.segment.to_bytes());
         put(out, 56, &self.offset.to_le_bytes());
         put(out, 64, &base.to_le_bytes());
+        put(out, 72, &durability.flushed_bytes.to_le_bytes());
+        if let Some(mark) = durability.mark {
+            put(out, 76, &mark.shard_blocks.to_le_bytes());
+            put(out, 80, &mark.number.to_le_bytes());
+        }
         let mut at = FIXED_BYTES;
         if let Some(rows) = self.rows {
             put(out, at, &rows.number.to_le_bytes());
@@ -343,6 +405,21 @@ mod tests {
     }
 
     #[test]
+    fn durability_uses_only_bytes_that_older_releases_ignore() {
+        let mark = Some(FlushMark { number: 0x0102, shard_blocks: 0x30 });
+        let durability = Durability { follows_rows: true, flushed_bytes: 0x0400, mark };
+        let builder = RecordBuilder { segment: name(), offset: 8192, first_block: 9, rows: None };
+        let (mut bytes, mut expected) = (vec![0; 512], vec![0; 512]);
+        builder.encode_with(durability, &[], &[], &mut bytes);
+        assert_eq!(RecordHeader::parse(&bytes, name(), 8192).unwrap().durability, durability);
+        builder.encode(&[], &[], &mut expected);
+        expected[6] = 6;
+        expected[72..88].copy_from_slice(&[0, 4, 0, 0, 0x30, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
+        expected[CRC_AT..CRC_AT + 4].copy_from_slice(&bytes[CRC_AT..CRC_AT + 4]);
+        assert_eq!(bytes, expected);
+    }
+
+    #[test]
     fn a_header_that_names_blocks_beyond_any_volume_is_no_record() {
         for (lba, is_record) in [(LBA_MAX - 2, true), (LBA_MAX - 1, false), (u64::MAX - 2, false)] {
             let entries = [Entry { kind: EntryKind::Zero, lba: Lba(lba), count: 2, sequence: Sequence(1) }];
@@ -357,7 +434,10 @@ mod tests {
         fn damaged_headers_are_refused(at in 0usize..512, bit in 0u8..8) {
             let (_, _, mut bytes) = sample();
             bytes[at] ^= 1 << bit;
+            let other = SegmentName { number: 41, ..name() };
+            prop_assert!(!RecordHeader::is_remnant(&sample().2, other, 8192));
             prop_assert!(RecordHeader::parse(&bytes, name(), 8192).is_err());
+            prop_assert!(RecordHeader::is_remnant(&bytes, name(), 8192));
         }
 
         #[test]

@@ -1,6 +1,8 @@
 //! Flushes (P4): who waits for stable media, and the one round that is under way for those who came before it began.
+//! Rows are flushed in an earlier stage ([`super::row_flush`]).
 
-use super::journal::{RowSegment, Segment};
+use super::journal::Segment;
+use super::row_flush::RowFlush;
 use super::shared::{Done, count, count_time};
 use super::writer::{Event, Writer};
 use crate::store::StoreError;
@@ -8,21 +10,11 @@ use std::time::Duration;
 use xsan_env::Moment;
 use xsan_types::{FlushRequest, SegmentName, SetId};
 
-/// What failed in a flush round.
-pub(super) struct FlushFailure {
-    /// The journal member that failed, if it was one.
-    pub member: Option<(usize, StoreError)>,
-    /// A row segment's device failed.
-    pub rows: bool,
-}
-
 /// A flush round in progress.
 struct FlushRound {
     waiters: Vec<Done>,
     /// Acknowledged lengths when the round began.
     lengths: Vec<(u64, u64)>,
-    /// The same of row segments, in blocks.
-    row_blocks: Vec<(u64, usize)>,
     /// Segments whose names were on their way into the manifests: until every member has answered, neither its replica nor its
     /// manifest need outlive a loss of power.
     entering: Vec<u64>,
@@ -30,32 +22,36 @@ struct FlushRound {
     flushed: bool,
 }
 
-/// Who waits for stable media.
+/// Who waits for stable media. A request passes the fields in their order.
 #[derive(Default)]
 pub(super) struct Flushing {
-    waiters: Vec<Done>,
+    /// Their rows may not be flushed yet.
+    pub before_rows: Vec<Done>,
+    pub rows: Option<RowFlush>,
+    /// Their rows are flushed, and every member has the marks.
+    pub waiters: Vec<Done>,
     round: Option<FlushRound>,
 }
 
 impl Flushing {
     pub(super) fn is_idle(&self) -> bool {
-        self.waiters.is_empty() && self.round.is_none()
+        self.before_rows.is_empty() && self.rows.is_none() && self.waiters.is_empty() && self.round.is_none()
+    }
+
+    fn queues(&mut self) -> impl Iterator<Item = &mut Vec<Done>> {
+        let rows = self.rows.as_mut().map(|rows| &mut rows.waiters);
+        let round = self.round.as_mut().map(|round| &mut round.waiters);
+        [&mut self.before_rows, &mut self.waiters].into_iter().chain(rows).chain(round)
     }
 
     /// All who wait; nothing is flushed for them any more.
-    pub(super) fn take_waiters(&mut self) -> impl Iterator<Item = Done> + use<> {
-        let round = self.round.take().into_iter().flat_map(|round| round.waiters);
-        std::mem::take(&mut self.waiters).into_iter().chain(round)
+    pub(super) fn take_waiters(&mut self) -> Vec<Done> {
+        self.queues().flat_map(std::mem::take).collect()
     }
 
     /// Those who have waited for `limit`.
     pub(super) fn take_late(&mut self, now: Moment, limit: Duration) -> Vec<Done> {
-        let is_late = |done: &mut Done| now.since(done.since) >= limit;
-        let mut late: Vec<Done> = self.waiters.extract_if(.., is_late).collect();
-        if let Some(round) = &mut self.round {
-            late.extend(round.waiters.extract_if(.., is_late));
-        }
-        late
+        self.queues().flat_map(|queue| queue.extract_if(.., move |done| now.since(done.since) >= limit)).collect()
     }
 }
 
@@ -63,16 +59,12 @@ impl Writer {
     /// From now on the request waits for stable media alone.
     pub(super) fn await_flush(&mut self, mut done: Done) {
         done.since = self.shared.env.now();
-        self.flushing.waiters.push(done);
+        self.flushing.before_rows.push(done);
     }
 
     /// Starts a flush round if somebody waits and none runs. Only what was acknowledged before the round began counts.
     pub(super) fn start_flush_round(&mut self) {
         if self.flushing.waiters.is_empty() || self.flushing.round.is_some() || self.sets.is_changing() {
-            return;
-        }
-        // Rows that failed are on their way into a sealed segment; until then a flush of them means nothing.
-        if self.row_segments.values().any(|rows| rows.failed && rows.dirty) {
             return;
         }
         let lengths: Vec<(u64, u64)> = self
@@ -82,7 +74,7 @@ impl Writer {
             .map(|(&number, segment)| (number, segment.acknowledged))
             .collect();
         // In vain: a member that failed flushes nothing. The next set goes on with it.
-        if self.sets.has_failed() && (!lengths.is_empty() || self.row_segments.values().any(RowSegment::wants_flush)) {
+        if self.sets.has_failed() && !lengths.is_empty() {
             return;
         }
         let waiters = std::mem::take(&mut self.flushing.waiters);
@@ -91,13 +83,10 @@ impl Writer {
         // What was flushed of these is not what the manifests will name.
         let elsewhere = self.row_segments.iter().filter(|(_, rows)| rows.failed_over()).map(|(&n, _)| n);
         let entering = segments.chain(elsewhere).collect();
-        let dirty = self.row_segments.iter().filter(|(_, rows)| rows.wants_flush());
-        let row_blocks = dirty.map(|(&number, rows)| (number, rows.acknowledged.len())).collect();
-        let rows = self.row_flush_requests();
         let replicas: Vec<(SegmentName, u64)> =
             lengths.iter().map(|&(number, end)| (self.segments[&number].name, end)).collect();
-        let flushed = lengths.is_empty() && rows.is_empty();
-        self.flushing.round = Some(FlushRound { waiters, lengths, row_blocks, entering, flushed });
+        let flushed = lengths.is_empty();
+        self.flushing.round = Some(FlushRound { waiters, lengths, entering, flushed });
         if flushed {
             return self.end_flush_round();
         }
@@ -110,18 +99,15 @@ impl Writer {
             shards: Vec::new(),
         });
         let members: Vec<_> = members.map(|request| self.shared.store.flush(request)).collect();
-        let rows: Vec<_> = rows.into_iter().map(|request| self.shared.store.flush(request)).collect();
         let set = self.set.id;
         self.events.push(Box::pin(async move {
-            let (members, rows) = futures::join!(futures::future::join_all(members), futures::future::join_all(rows));
-            let member = members.into_iter().enumerate().find_map(|(i, result)| Some((i, result.err()?)));
-            let rows = rows.iter().any(Result::is_err);
-            let failed = member.is_some() || rows;
-            Event::Flushed { set, result: if failed { Err(FlushFailure { member, rows }) } else { Ok(()) } }
+            let members = futures::future::join_all(members).await;
+            let failed = members.into_iter().enumerate().find_map(|(i, result)| Some((i, result.err()?)));
+            Event::Flushed { set, result: failed.map_or(Ok(()), Err) }
         }));
     }
 
-    pub(super) fn flushed(&mut self, set: SetId, result: Result<(), FlushFailure>) {
+    pub(super) fn flushed(&mut self, set: SetId, result: Result<(), (usize, StoreError)>) {
         let mut round = self.flushing.round.take().expect("a round runs");
         match result {
             Ok(()) if set == self.set.id && !self.sets.is_changing() => {
@@ -130,20 +116,14 @@ impl Writer {
                         segment.flushed = segment.flushed.max(end);
                     }
                 }
-                for &(number, blocks) in &round.row_blocks {
-                    self.row_segments.entry(number).and_modify(|rows| rows.flushed = blocks);
-                }
                 round.flushed = true;
                 self.flushing.round = Some(round);
                 self.end_flush_round();
             }
             Ok(()) => self.flushing.waiters.extend(round.waiters),
-            Err(failure) => {
+            Err((member, error)) => {
                 self.flushing.waiters.extend(round.waiters);
-                if failure.rows {
-                    self.row_flush_failed();
-                }
-                if let (Some((member, error)), true) = (failure.member, set == self.set.id) {
+                if set == self.set.id {
                     self.member_failed(member, &error);
                 }
             }

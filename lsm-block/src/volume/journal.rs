@@ -5,7 +5,7 @@ use super::memory::Held;
 use super::open::RecordMemory;
 use super::shared::Done;
 use crate::index::Change;
-use crate::segment::{Band, FooterEntry};
+use crate::segment::{Band, Entry, FooterEntry};
 use crate::store::{Holes, RowWriter};
 use std::sync::Arc;
 use xsan_env::{Buf, Moment};
@@ -46,9 +46,9 @@ pub(super) struct Segment {
     pub held: Held,
     /// Contiguous length each member answered (P4).
     pub contiguous: Vec<u64>,
-    /// Batches not acknowledged yet.
+    /// Batches not acknowledged yet, and flush marks that not every member has yet.
     pub pending: usize,
-    /// Grows no more.
+    /// Takes no more batches. Records of pending ones may still follow their rows.
     pub frozen: bool,
     pub stage: Stage,
     /// Row segments that records here point to and that are not sealed yet: this segment is sealed after them, else its
@@ -81,6 +81,11 @@ impl Segment {
         self.frozen && matches!(self.stage, Stage::Open) && self.pending == 0 && self.rows.is_empty()
     }
 
+    /// Whether every member has the bytes up to `end` (P4).
+    pub(super) fn is_on_members(&self, end: u64) -> bool {
+        self.contiguous.iter().copied().min().unwrap_or(0) >= end
+    }
+
     /// Whether its replicas still hold what only they hold.
     pub(super) fn needs_members(&self) -> bool {
         !matches!(self.stage, Stage::Manifest { .. })
@@ -95,7 +100,9 @@ pub(super) struct RowSegment {
     pub last: Band,
     /// Changes that are acknowledged: what its footer will tell, or what must be written elsewhere if this segment fails.
     pub acknowledged: Vec<Change>,
-    /// So many of the first of them are flushed on every position.
+    /// Blocks of each shard that hold them.
+    pub acknowledged_blocks: u32,
+    /// So many of the first changes are flushed on every position.
     pub flushed: usize,
     /// Blocks that could not be written elsewhere (RFC 0032).
     pub lost: Vec<Moving>,
@@ -112,7 +119,7 @@ pub(super) struct RowSegment {
 impl RowSegment {
     /// Whether a flush round has something to do for it.
     pub(super) fn wants_flush(&self) -> bool {
-        self.dirty && !self.failed && !matches!(self.stage, Stage::Manifest { .. })
+        self.dirty && !self.failed && !self.failed_over()
     }
 
     /// Whether its content was sealed under another name.
@@ -133,8 +140,11 @@ pub(super) struct RowsPart {
     pub band: Band,
     /// The blocks, concatenated; kept until acknowledged so that they can be written elsewhere.
     pub pieces: Vec<Buf>,
-    /// Since when all k+m positions have them.
-    pub written: Option<Moment>,
+    /// What its record lists.
+    pub entries: Vec<Entry>,
+    pub crcs: Vec<Crc32c>,
+    /// All k+m positions have them.
+    pub is_written: bool,
 }
 
 impl RowsPart {
@@ -156,13 +166,13 @@ pub(super) struct Batch {
     pub id: u64,
     /// Journal segment of the record.
     pub number: u64,
-    /// Where the record ends in it.
-    pub end: u64,
+    /// Where the record ends in it. `None`: the record waits for its rows (P9).
+    pub end: Option<u64>,
     pub changes: Vec<Change>,
     /// Guest requests that are complete with this batch, and whether they ask for stable media.
     pub requests: Vec<(Done, bool)>,
     pub rows: Option<RowsPart>,
-    /// When it was sent to the members.
+    /// When its rows or its record were sent.
     pub sent: Moment,
     /// The next batch was built with this one.
     pub more: bool,

@@ -34,6 +34,7 @@ mod register;
 mod replay;
 mod resize;
 mod room;
+mod row_flush;
 mod rows;
 mod seal;
 mod set_change;

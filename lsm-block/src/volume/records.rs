@@ -10,7 +10,7 @@ use crate::index::{Change, Place};
 use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::footer::footer_bytes;
 use crate::segment::record::header_bytes;
-use crate::segment::{Band, Entry, FooterEntry, RecordBuilder, RowsRef};
+use crate::segment::{Band, Durability, Entry, FlushMark, FooterEntry, RecordBuilder, RowsRef};
 use std::sync::Arc;
 use xsan_env::{Buf, BufMut, BufPool};
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version, crc32c};
@@ -18,6 +18,14 @@ use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version, crc
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// Memory of an open segment grows in chunks of this size.
 const CHUNK_BYTES: usize = 1 << 20;
+
+/// What a record carries besides its entries.
+#[derive(Clone, Copy)]
+enum Payload<'a> {
+    Inline(&'a [&'a Buf]),
+    Rows(RowsRef),
+    Mark(FlushMark),
+}
 
 impl Writer {
     /// Lays the parts out as records and sends them; the last one carries the requests.
@@ -67,7 +75,7 @@ impl Writer {
     fn send_band(&mut self, band: Band, parts: Vec<Part>, is_kept: bool, requests: Vec<(Done, bool)>) {
         let number = self.rows.expect("rows were ready");
         let rows = self.row_segments.get_mut(&number).expect("the open row segment");
-        let (name, writer) = (rows.name, Arc::clone(&rows.writer));
+        let writer = Arc::clone(&rows.writer);
         let (entries, crcs, changes) = describe(&parts, self.shared.generation, number, band.positions());
         rows.pending += 1;
         rows.last = band;
@@ -89,10 +97,48 @@ impl Writer {
         let append = writer.append(band, pieces.clone());
         let id = self.next_batch;
         self.events.push(Box::pin(async move { Event::RowsWritten { batch: id, result: append.await } }));
-        let reference =
-            RowsRef { number, pg: name.pg, first_block: band.first_block(), is_whole_rows: band.is_whole_rows() };
-        let part = RowsPart { number, band, pieces, written: None };
-        self.append_record(&entries, &crcs, Some(reference), &[], changes, requests, Some(part));
+        // The segment is chosen now, so that the batch stays on its side of a checkpoint's cut.
+        let journal = self.segment_for_rows(number, entries.len());
+        let part = RowsPart { number, band, pieces, entries, crcs, is_written: false };
+        self.push_batch(journal, None, changes, requests, Some(part));
+    }
+
+    /// Appends, in order, the records of bands that all k+m positions have stored. Such a record proves that its rows were complete (P9).
+    pub(super) fn append_row_records(&mut self) {
+        for index in 0..self.in_flight.len() {
+            let batch = &mut self.in_flight[index];
+            let Some(rows) = batch.rows.as_mut().filter(|_| batch.end.is_none()) else { continue };
+            if !rows.is_written {
+                return;
+            }
+            let (entries, crcs) = (std::mem::take(&mut rows.entries), std::mem::take(&mut rows.crcs));
+            let reference = RowsRef {
+                number: rows.number,
+                pg: self.row_segments[&rows.number].name.pg,
+                first_block: rows.band.first_block(),
+                is_whole_rows: rows.band.is_whole_rows(),
+            };
+            let number = batch.number;
+            self.in_flight[index].end = Some(self.append_record(number, &entries, &crcs, Payload::Rows(reference)));
+        }
+    }
+
+    /// Appends a flush mark, and returns its segment and its end. The segment counts it as pending.
+    pub(super) fn append_mark(&mut self, mark: FlushMark) -> (u64, u64) {
+        let number = self.segment_for_rows(mark.number, 0);
+        self.segments.get_mut(&number).expect("current segment").pending += 1;
+        (number, self.append_record(number, &[], &[], Payload::Mark(mark)))
+    }
+
+    /// The journal segment for a record about the row segment `rows`. It is not sealed before that one.
+    fn segment_for_rows(&mut self, rows: u64, entries: usize) -> u64 {
+        self.ensure_open(entries, 0);
+        let number = self.current.expect("a segment is open");
+        let segment = self.segments.get_mut(&number).expect("current segment");
+        if !segment.rows.contains(&rows) {
+            segment.rows.push(rows);
+        }
+        number
     }
 
     fn send_inline(&mut self, parts: &[Part], mut requests: Vec<(Done, bool)>) {
@@ -130,30 +176,28 @@ impl Writer {
             })
             .collect();
         self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
-        self.append_record(&entries, &crcs, None, &data, changes, requests, None);
+        let end = self.append_record(number, &entries, &crcs, Payload::Inline(&data));
+        self.push_batch(number, Some(end), changes, requests, None);
     }
 
-    /// Writes one record into the open segment's memory and appends it to every member.
-    #[allow(clippy::too_many_arguments)] // The parts of one record; a struct of them would be built and taken apart once.
-    fn append_record(
-        &mut self,
-        entries: &[Entry],
-        crcs: &[Crc32c],
-        rows: Option<RowsRef>,
-        data: &[&Buf],
-        changes: Vec<Change>,
-        requests: Vec<(Done, bool)>,
-        rows_part: Option<RowsPart>,
-    ) {
-        if rows.is_some() {
-            self.ensure_open(entries.len(), 0);
-        }
+    /// Writes one record into the memory of segment `number` and appends it to every member. Returns its end.
+    fn append_record(&mut self, number: u64, entries: &[Entry], crcs: &[Crc32c], payload: Payload) -> u64 {
+        let (data, rows, mark) = match payload {
+            Payload::Inline(data) => (data, None, None),
+            Payload::Rows(rows) => (&[][..], Some(rows), None),
+            Payload::Mark(mark) => (&[][..], None, Some(mark)),
+        };
         let header = header_bytes(entries.len(), crcs.len(), rows.is_some(), self.sector);
         let inline: usize = data.iter().map(|data| data.len()).sum();
-        let mut memory = carve(&mut self.chunk, &self.shared.buffers, header + inline);
-        let segment = self.segments.get_mut(&self.current.expect("a segment is open")).expect("current segment");
+        let mut memory = match self.current == Some(number) {
+            true => carve(&mut self.chunk, &self.shared.buffers, header + inline),
+            // A new chunk would stay allocated while the volume is idle.
+            false => self.shared.buffers.get(header + inline),
+        };
+        let segment = self.segments.get_mut(&number).expect("a batch's segment is unsealed");
         let builder = RecordBuilder { segment: segment.name, offset: segment.end, first_block: segment.blocks, rows };
-        builder.encode(entries, crcs, &mut memory[..header]);
+        let durability = Durability { follows_rows: rows.is_some(), flushed_bytes: segment.flushed as u32, mark };
+        builder.encode_with(durability, entries, crcs, &mut memory[..header]);
         copy_together(data.iter().copied(), &mut memory[header..]);
         let bytes = memory.freeze();
         let offset = segment.end;
@@ -162,33 +206,32 @@ impl Writer {
         segment.records.push(record.clone());
         segment.end += bytes.len() as u64;
         segment.held.add(bytes.len());
-        segment.pending += 1;
-        if let Some(rows) = rows {
-            if !segment.rows.contains(&rows.number) {
-                segment.rows.push(rows.number);
-            }
-        } else {
+        if rows.is_none() {
             segment.blocks += crcs.len() as u32;
             segment.entries.extend(footer_entries(entries, self.shared.generation));
             segment.crcs.extend_from_slice(crcs);
         }
         let (name, end) = (segment.name, segment.end);
-        self.shared.open.push_record(name.number, record);
-        count(&self.shared.counters.batches, 1);
+        self.shared.open.push_record(number, record);
         count(&self.shared.counters.journal_bytes, bytes.len() as u64);
-        let id = self.next_batch;
-        self.next_batch += 1;
-        self.in_flight.push_back(Batch {
-            id,
-            number: name.number,
-            end,
-            changes,
-            requests,
-            rows: rows_part,
-            sent: self.shared.env.now(),
-            more: false,
-        });
         self.append_to_members(name, offset, &bytes);
+        end
+    }
+
+    /// Queues a batch of journal segment `number` for its acknowledgement.
+    fn push_batch(
+        &mut self,
+        number: u64,
+        end: Option<u64>,
+        changes: Vec<Change>,
+        requests: Vec<(Done, bool)>,
+        rows: Option<RowsPart>,
+    ) {
+        self.segments.get_mut(&number).expect("current segment").pending += 1;
+        count(&self.shared.counters.batches, 1);
+        let (id, sent) = (self.next_batch, self.shared.env.now());
+        self.next_batch += 1;
+        self.in_flight.push_back(Batch { id, number, end, changes, requests, rows, sent, more: false });
     }
 
     /// Appends a record to every member; while the set changes, later.

@@ -10,6 +10,8 @@ use xsan_types::{BLOCK_BYTES, DeviceId, ErrorKind, SegmentName, SetId, crc32c};
 
 /// Bytes read ahead from a member.
 const WINDOW_BYTES: u64 = 2 << 20;
+/// Records begin at multiples of this.
+const SECTOR_BYTES: u64 = 512;
 
 /// A closed member's replica.
 pub(super) struct Source {
@@ -26,6 +28,14 @@ pub(super) struct Replayed {
     pub header: RecordHeader,
     /// Its inline blocks; empty for rows.
     pub data: Buf,
+}
+
+/// What follows the last valid record of a replica.
+pub(super) struct Tail {
+    /// Sources that have traces of a further record, or cannot be read there.
+    pub damaged: usize,
+    /// A later header proves that the log was flushed beyond its end.
+    pub was_flushed: bool,
 }
 
 /// Walks the records of one segment.
@@ -74,9 +84,38 @@ impl<'a> Scan<'a> {
         Ok(None)
     }
 
+    /// Where the next record begins; after the last one, where the log ends.
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Examines the rest of every source, after [`Scan::next`] has found the end.
+    pub(super) async fn tail(&mut self) -> Result<Tail, VolumeError> {
+        let mut tail = Tail { damaged: 0, was_flushed: false };
+        for source in 0..self.sources.len() {
+            let (length, mut is_damaged) = (self.sources[source].0.length, false);
+            for offset in (self.offset..length).step_by(SECTOR_BYTES as usize) {
+                let Some(first) = self.bytes(source, offset, SECTOR_BYTES).await? else {
+                    // A bad sector further on may never have been written.
+                    is_damaged |= offset == self.offset;
+                    break;
+                };
+                let header = match RecordHeader::peek_header_bytes(&first) {
+                    Some(bytes) => self.bytes(source, offset, bytes as u64).await?.unwrap_or(first),
+                    None => first,
+                };
+                is_damaged |= RecordHeader::is_remnant(&header, self.segment, offset);
+                tail.was_flushed |= RecordHeader::parse(&header, self.segment, offset)
+                    .is_ok_and(|header| u64::from(header.durability.flushed_bytes) > self.offset);
+            }
+            tail.damaged += usize::from(is_damaged);
+        }
+        Ok(tail)
+    }
+
     /// The record at the current offset, if this source has it whole.
     async fn record_from(&mut self, source: usize) -> Result<Option<Replayed>, VolumeError> {
-        let Some(first) = self.bytes(source, self.offset, 512).await? else { return Ok(None) };
+        let Some(first) = self.bytes(source, self.offset, SECTOR_BYTES).await? else { return Ok(None) };
         let Some(header_bytes) = RecordHeader::peek_header_bytes(&first) else { return Ok(None) };
         let Some(header) = self.bytes(source, self.offset, header_bytes as u64).await? else { return Ok(None) };
         let header = match RecordHeader::parse(&header, self.segment, self.offset) {

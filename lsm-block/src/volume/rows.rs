@@ -1,6 +1,6 @@
 //! Writes that go straight to their shards (P9): row segments, their failures, and what a flush must name of them.
 
-use super::journal::{RowSegment, Stage};
+use super::journal::{RowSegment, RowsPart, Stage};
 use super::memory::{Held, SMALL_SEGMENT_BYTES};
 use super::open::OpenSegment;
 use super::parts::ROWS_BLOCKS_MAX;
@@ -90,6 +90,7 @@ impl Writer {
             writer,
             last: Band::new(self.shared.store.data_shards(name.pg), 0..0),
             acknowledged: Vec::new(),
+            acknowledged_blocks: 0,
             flushed: 0,
             lost: Vec::new(),
             held: Held::new(&self.shared.memory),
@@ -146,7 +147,7 @@ impl Writer {
         match result {
             Ok(()) => {
                 if let Some(rows) = &mut self.in_flight[index].rows {
-                    rows.written = Some(self.shared.env.now());
+                    rows.is_written = true;
                 }
                 // Opened ahead, so that the next large write finds rows ready.
                 if self.rows.is_some() && self.rows_room() == 0 {
@@ -163,8 +164,9 @@ impl Writer {
         }
     }
 
-    pub(super) fn rows_acknowledged(&mut self, number: u64, changes: &[Change]) {
-        if let Some(rows) = self.row_segments.get_mut(&number) {
+    pub(super) fn rows_acknowledged(&mut self, part: &RowsPart, changes: &[Change]) {
+        if let Some(rows) = self.row_segments.get_mut(&part.number) {
+            rows.acknowledged_blocks = part.band.shard_blocks().end;
             rows.pending -= 1;
             rows.dirty = true;
             rows.acknowledged.extend_from_slice(changes);
@@ -174,7 +176,7 @@ impl Writer {
     /// A device of a row segment did not flush. What the round marked clean is not stable: a flush waits until it is sealed
     /// elsewhere.
     pub(super) fn row_flush_failed(&mut self) {
-        for rows in self.row_segments.values_mut().filter(|rows| !matches!(rows.stage, Stage::Manifest { .. })) {
+        for rows in self.row_segments.values_mut() {
             rows.dirty = true;
             // A seal that runs ends well, flushed, or evacuates.
             rows.failed |= matches!(rows.stage, Stage::Sealing);

@@ -5,7 +5,7 @@ use super::batch::{Base, Queued};
 use super::checkpoint::Checkpoints;
 use super::clean::{Cleaning, Step};
 use super::cooling::CoolingDown;
-use super::flush::{FlushFailure, Flushing};
+use super::flush::Flushing;
 use super::graves::Burial;
 use super::holes::HoleFilling;
 use super::home::AtHome;
@@ -51,8 +51,10 @@ pub(super) enum Event {
     ShardsWritten { number: u64, written: Written },
     /// A member entered a sealed name in its manifest.
     Entered { set: SetId, member: usize, number: u64, result: Result<(), StoreError> },
-    /// A flush round ended.
-    Flushed { set: SetId, result: Result<(), FlushFailure> },
+    /// The positions of unflushed rows answered a flush.
+    RowsFlushed { has_failed: bool },
+    /// A flush round of the journal ended; the error names the member that failed.
+    Flushed { set: SetId, result: Result<(), (usize, StoreError)> },
     /// The old content of a partial block arrived.
     Fetched { parked: u64, base: Result<Base, VolumeError> },
     /// An index build ended.
@@ -320,6 +322,7 @@ impl Writer {
             Event::RowsOpened { name, result } => self.rows_opened(name, result),
             Event::ShardsWritten { number, written } => self.shards_written(number, written),
             Event::Entered { set, member, number, result } => self.entered(set, member, number, result),
+            Event::RowsFlushed { has_failed } => self.rows_flushed(has_failed),
             Event::Flushed { set, result } => self.flushed(set, result),
             Event::Fetched { parked, base } => self.fetched(parked, base),
             Event::CheckpointBuilt(result) => self.checkpoint_built(result),
@@ -383,7 +386,9 @@ impl Writer {
 
     /// Restores the invariants after any change.
     fn advance(&mut self) {
+        self.append_row_records();
         self.acknowledge();
+        self.end_row_flush();
         self.renew_set();
         while self.takes_requests() && !self.backlog.is_empty() {
             // Those that have come since go with the ones that waited.
@@ -397,6 +402,7 @@ impl Writer {
         self.ask_while_writing();
         self.start_seals();
         self.end_flush_round();
+        self.start_row_flush();
         self.start_flush_round();
         self.advance_checkpoint();
         self.register_size();
@@ -423,7 +429,7 @@ impl Writer {
         }
     }
 
-    /// Acknowledges, in order, what all members (and all rows) have: batches that were built together at once. Among those a later one may
+    /// Acknowledges, in order, what all members have: batches that were built together at once. Among those a later one may
     /// have the older version of a block, and who merges with what is on its way must find both of them or neither.
     fn acknowledge(&mut self) {
         while let Some(batches) = self.complete_batches() {
@@ -435,39 +441,26 @@ impl Writer {
     }
 
     /// How many of the first batches are acknowledged next, if they can be now.
-    fn complete_batches(&mut self) -> Option<usize> {
+    fn complete_batches(&self) -> Option<usize> {
         if self.sets.is_changing() {
             return None;
         }
         let count = self.in_flight.iter().position(|batch| !batch.more)? + 1;
-        let mut written = None;
-        for batch in self.in_flight.range(..count) {
-            let segment = self.segments.get(&batch.number).expect("a batch's segment is unsealed");
-            if segment.contiguous.iter().copied().min().unwrap_or(0) < batch.end {
-                return None;
-            }
-            if let Some(rows) = &batch.rows {
-                written = written.max(Some(rows.written?));
-            }
-        }
-        if written.is_some_and(|written| !self.set.confirmed_since(written)) {
-            self.confirm_set();
-            return None;
-        }
-        Some(count)
+        let is_complete = |batch: &Batch| batch.end.is_some_and(|end| self.segments[&batch.number].is_on_members(end));
+        self.in_flight.range(..count).all(is_complete).then_some(count)
     }
 
     fn acknowledge_front(&mut self) {
         let batch = self.in_flight.pop_front().expect("just counted");
         let segment = self.segments.get_mut(&batch.number).expect("a batch's segment is unsealed");
         // (What was written again may lie behind the batches that follow it.)
-        segment.acknowledged = segment.acknowledged.max(batch.end);
+        segment.acknowledged = segment.acknowledged.max(batch.end.expect("a complete batch has its record"));
         segment.pending -= 1;
         self.moved();
         self.shared.index.apply(&batch.changes);
         self.ways.note_acknowledged(batch.changes.len() as u64 * BLOCK_BYTES);
         if let Some(rows) = &batch.rows {
-            self.rows_acknowledged(rows.number, &batch.changes);
+            self.rows_acknowledged(rows, &batch.changes);
         }
         let now = self.shared.env.now();
         for (mut done, fua) in batch.requests {
@@ -482,9 +475,7 @@ impl Writer {
         }
     }
 
-    /// Asks every member whether it is live. The rows of a batch are written to devices that know nothing of the set: a taker that
-    /// closed the members and found the record may have looked for its rows before they came, and counted it as absent. A member
-    /// that is live after they came was closed later, and the taker looks later still (P9).
+    /// Asks every member whether it is live.
     /// A set that has failed is not asked. The next one is confirmed when it is made.
     fn confirm_set(&mut self) {
         if self.confirming == Some(self.set.id) || self.sets.has_failed() {

@@ -154,7 +154,7 @@ fn a_taker_does_not_wait_for_a_failed_band_whose_blocks_were_written_again() {
             let rig = rig(&env, rs42());
             let (volume, others) = with_one_band(&rig).await;
             let before = volume.status().counters.row_bytes;
-            // It lacks the band on its way, and cannot say so: what it knew of the segment has ended with its process.
+            // The band on its way fails there, and gets no record.
             let restart = async {
                 while volume.status().counters.row_bytes == before {
                     tokio::task::yield_now().await;

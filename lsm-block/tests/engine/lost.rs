@@ -200,6 +200,72 @@ fn rows_that_went_with_the_power_are_not_called_lost() {
         volume.abandon();
         let image = rig.read_all(&rig.open().await).await;
         assert!(image[..ROWS_BYTES as usize].iter().all(|byte| *byte == 1));
+        assert!(rig.registers.suspicion(VOLUME).is_some(), "the journal's hosts kept running, and the guest may have");
+    });
+}
+
+#[test]
+fn a_taker_calls_flushed_rows_lost_whose_hosts_were_replaced() {
+    in_jumping_time(async |env| {
+        for all_lose_power in [false, true] {
+            let (mut rig, volume, others) = with_open_rows(&env).await;
+            volume.flush().await.expect("a flush");
+            volume.abandon();
+            if all_lose_power {
+                rig.store.power_loss_everywhere();
+                rig.restart_all();
+            }
+            replace(&rig, &others);
+            assert_rows_stay_lost(&env, &rig, rig.open().await).await;
+            assert_eq!(rig.registers.suspicion(VOLUME), None, "the loss is known exactly");
+        }
+    });
+}
+
+#[test]
+fn a_power_loss_at_any_step_of_a_flush_fails_no_read_and_marks_no_volume() {
+    in_jumping_time(async |env| {
+        let mut outcomes = std::collections::BTreeSet::new();
+        // Six positions flush, three members take the mark, three flush. Every call from the given one on is held up.
+        for stalled in 0..=12 {
+            let (mut rig, volume, _) = with_open_rows(&env).await;
+            volume.flush().await.expect("a flush");
+            volume.write(0, Buf::copied(&vec![2; ROWS_BYTES as usize]), false).await.expect("a write");
+            (stalled..12).for_each(|call| rig.store.plan(call, Fault::Stall));
+            let is_flushed = env.timeout(Duration::from_millis(100), volume.flush()).await.is_some();
+            assert_eq!(is_flushed, stalled == 12);
+            volume.abandon();
+            rig.store.power_loss_everywhere();
+            rig.restart_all();
+            rig.store.release();
+            let first = rig.read_all(&rig.open().await).await[0];
+            assert!(first == 2 || (first == 1 && !is_flushed), "call {stalled}: {first}");
+            assert_eq!(rig.registers.suspicion(VOLUME), None, "call {stalled}");
+            outcomes.insert(first);
+        }
+        assert_eq!(outcomes.len(), 2);
+    });
+}
+
+#[test]
+fn no_take_over_commits_before_the_suspect_mark_is_stored() {
+    in_jumping_time(async |env| {
+        for stalled_call in 0.. {
+            let (rig, volume, others) = with_open_rows(&env).await;
+            volume.abandon();
+            replace(&rig, &others);
+            rig.store.plan(stalled_call, Fault::Stall);
+            // The taker crashes at this call.
+            let opened = env.timeout(Duration::from_secs(1), Volume::open(rig.config(Rig::tuning()))).await;
+            let is_past_the_end = rig.store.planned_faults() > 0;
+            drop(opened);
+            rig.store.clear_plans();
+            rig.open().await;
+            assert!(rig.registers.suspicion(VOLUME).is_some(), "call {stalled_call}");
+            if is_past_the_end {
+                return assert!(stalled_call > 5, "only {stalled_call} calls");
+            }
+        }
     });
 }
 

@@ -20,6 +20,7 @@ mod moving;
 mod repair;
 mod rig;
 mod silence;
+mod silent_loss;
 mod slow_register;
 mod snapshots;
 mod stall;

@@ -279,6 +279,7 @@ impl Rig {
     pub async fn check(&mut self, volume: &Arc<Volume>, power_lost: bool, context: &str) {
         let image = self.read_all(volume).await;
         self.oracle.settle(&image, power_lost, context);
+        assert_eq!(self.registers.suspicion(VOLUME), None, "{context}");
         let mut mapped = 0;
         for run in volume.allocation(0, SIZE, 100_000).await.expect("a map") {
             let bytes = &image[mapped as usize..(mapped + run.blocks * BLOCK_BYTES) as usize];

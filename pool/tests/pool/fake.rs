@@ -340,10 +340,6 @@ impl NodeApi for FakeNode {
         data: Vec<Buf>,
         _: Room,
     ) -> NodeResult<u64> {
-        if data.is_empty() {
-            // As the first release, which knows no announcements.
-            return self.call(|_| false, |_| Err(NodeError::Invalid));
-        }
         self.call(
             |stall| stall.appends,
             |state| {

@@ -230,27 +230,16 @@ async fn a_restarted_node_ends_a_segment_of_rows() {
     real.check_reads(segment(1), &body[..2 * UNIT], &mut Dice(5), "after the restart").await;
 }
 
-/// What a successor asks when the host that wrote the rows is dead (P9).
+/// What recovery asks about a record of an older release (P9).
 #[tokio::test]
-async fn a_position_that_never_had_the_first_row_says_so_as_long_as_its_process_runs() {
-    let mut real = Real::new(Scheme::rs(2, 1).unwrap()).await;
+async fn a_position_denies_a_band_only_if_it_has_a_shorter_shard() {
+    let real = Real::new(Scheme::rs(2, 1).unwrap()).await;
     let row = Band::new(2, 0..16);
-    assert!(!real.pool.lacks_band(segment(1), row).await, "nobody has heard of it");
-    let _unused = real.pool.open_rows(segment(1)).await.unwrap();
-    assert!(real.pool.lacks_band(segment(1), row).await);
-    assert_eq!(real.nodes[0].devices().await.unwrap()[0].used, 0, "an announcement takes no room");
-
-    let writer = real.pool.open_rows(segment(2)).await.unwrap();
+    let writer = real.pool.open_rows(segment(1)).await.unwrap();
+    assert!(!real.pool.lacks_band(segment(1), row).await, "the disks may have been replaced");
     writer.append(row, vec![aligned(&Dice(4).bytes(2 * UNIT))]).await.unwrap();
-    assert!(!real.pool.lacks_band(segment(2), row).await);
-    real.pool.delete(vec![segment(2)]).await.unwrap();
-    assert!(!real.pool.lacks_band(segment(2), row).await, "they had it");
-
-    for number in 0..3 {
-        real.kill(number, false).await;
-        real.restart(number).await;
-    }
-    assert!(!real.pool.lacks_band(segment(1), row).await, "new processes cannot know");
+    assert!(!real.pool.lacks_band(segment(1), row).await);
+    assert!(real.pool.lacks_band(segment(1), row.next(16)).await);
 }
 
 #[tokio::test]

@@ -160,9 +160,9 @@ async fn a_caller_who_leaves_harms_nobody() {
 async fn whatever_fails_fails_the_segment_and_says_it_is_a_device_not_the_owner() {
     let body = Dice(7).bytes(2 * 4 * UNIT);
     for failing in 0..6 {
-        for call in 3..=5 {
+        for call in 2..=4 {
             let cluster = Cluster::new(rs42(), 0);
-            // Calls of a node: devices, announcement, append, append, footer, finish.
+            // Calls of a node: devices, append, append, footer, finish.
             cluster.nodes[failing].state().fail_call = Some((call, NodeError::Closed));
             let writer = open(&cluster, 1).await;
             let mut results = Vec::new();
@@ -173,22 +173,13 @@ async fn whatever_fails_fails_the_segment_and_says_it_is_a_device_not_the_owner(
             }
             results.push(writer.finish(aligned(&[1; 4096])).await);
             let device = cluster.nodes[failing].device;
-            let failed_from = call as usize - 3;
+            let failed_from = call as usize - 2;
             for (at, result) in results.into_iter().enumerate() {
                 let expected = if at < failed_from { Ok(()) } else { Err(StoreError::Unavailable { device }) };
                 assert_eq!(result, expected, "node {failing} call {call} result {at}");
             }
         }
     }
-}
-
-/// It may still arrive behind the rows. The position would deny them then.
-#[tokio::test]
-async fn no_rows_follow_an_announcement_without_an_answer() {
-    let cluster = Cluster::new(rs42(), 0);
-    cluster.nodes[3].state().fail_call = Some((2, NodeError::Unavailable));
-    let refused = cluster.pool.open_rows(segment(1)).await.err();
-    assert_eq!(refused, Some(StoreError::Unavailable { device: cluster.nodes[3].device }));
 }
 
 #[tokio::test]
@@ -297,7 +288,7 @@ async fn a_torn_row_is_wrong_not_late_once_all_have_answered() {
     assert!(matches!(error, StoreError::TooFew { .. }), "{error:?}");
 }
 
-/// What a successor asks when the host that wrote the rows is dead (P9).
+/// What recovery asks about a record of an older release (P9).
 #[tokio::test]
 async fn a_position_that_never_had_a_row_says_so() {
     let (cluster, row) = (Cluster::new(rs42(), 0), rs42().k() * UNIT);

@@ -1,8 +1,8 @@
-//! Rows and bands (P9), both called rows here: they go straight to k + m devices, a small record goes through the
-//! journal, and a take-over looks for the rows.
+//! Rows and bands (P9), both called rows here: they go straight to k + m devices, a small record follows them through
+//! the journal, a FLUSH leaves a mark there, and a take-over looks for the rows.
 //!
 //! One block, one owner and one taker, f = 1. The journal set is on n0 and n3. The rows of a write go to n0, n1 and n2
-//! (k = 2, m = 1), or, written again elsewhere, to n1, n2 and n3. Devices of rows know of no generation: a row may
+//! (k = 2, m = 1); a write whose rows fail is repeated inline. Devices of rows know of no generation: a row may
 //! arrive after the take-over. There is no crash of the owner: to do nothing any more is one of the ways it can go on.
 
 use crate::bits::Bits;
@@ -12,58 +12,61 @@ use crate::rules::{Ruled, Rules, read_words, rules};
 rules! {
     /// Rules of large writes.
     RowRule {
-        AllRows = "all-rows", "P9: acknowledged when all k + m rows are there, not k of them";
-        RecordToo = "record-too", "P4, P9: and the record is on every member";
-        ConfirmAfterRows = "confirm-after-rows", "P9: and every member has answered to something sent after the rows were there";
+        RecordAfterRows = "record-after-rows", "P9: the record is appended after its rows are stored";
+        AllRows = "all-rows", "P9: on all k + m positions, not on k of them";
+        RecordToo = "record-too", "P4, P9: acknowledged when the record is on every member";
         FlushRows = "flush-rows", "P9: FLUSH flushes the rows too";
         RowIncarnations = "row-incarnations", "P9: a flush of rows names the process that stored them";
+        MarkAfterFlush = "mark-after-flush", "P9: the flush mark is appended after the rows are flushed";
+        FlushMark = "flush-mark", "P9: FLUSH completes when the mark is flushed";
         WaitForUnits = "wait-for-units", "P9: a taker waits for rows that it cannot reach";
-        PowerForgets = "power-forgets", "P9: unless a node says that a row was never there, and has not lost power";
-        OwnBand = "own-band", "P9: and says so of the record's own band, not of the rest of its stripe row";
-        Superseded = "superseded", "P9: or another record that it has read has the same version or a newer one";
+        Superseded = "superseded", "P9: unless another record that it has read has the same version or a newer one";
         AbsentIsSkipped = "absent-is-skipped", "P9: a record without its row is left out, the log does not end there";
-        LostIsTold = "lost-is-told", "P9: but if more than m of its nodes are lost, reading its block fails";
-        LostNeedsProof = "lost-needs-proof", "P9: and only then";
-        SameVersion = "same-version", "P9: what is written again elsewhere keeps its version";
+        LostIsTold = "lost-is-told", "P9: but under a flush mark, reading its block fails";
+        LostNeedsProof = "lost-needs-proof", "P9: without one, only if more than m of its nodes were given up";
+        DoubtIsTold = "doubt-is-told", "P9: else the volume is marked suspect";
+        PowerExplains = "power-explains", "P9: unless every member has lost power";
+        SameVersion = "same-version", "P9: what is written again keeps its version";
     }
 }
 
 const NODES: u8 = 4;
 const K: u32 = 2;
-const RECORDS_MAX: usize = 4;
+const ATTEMPTS_MAX: usize = 4;
+const LOG_MAX: usize = 8;
 /// In the place of a write: reading the block fails. That is never older than what a guest relies on.
 const FAILS: u8 = u8::MAX;
 /// Nodes of the journal set.
 const MEMBERS: [u8; 2] = [0, 3];
 
-/// Where a record's blocks are.
+/// One attempt to store a guest's write.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-enum Blocks {
-    #[default]
-    InRecord,
-    /// In rows on these nodes.
-    InRows(Bits),
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-struct Record {
-    /// The guest's write.
+struct Attempt {
     write: u8,
     /// What orders it.
     version: u8,
-    blocks: Blocks,
+    /// Nodes of its rows; none if the block is in the record.
+    nodes: Bits,
     /// Nodes that hold its row, and that keep it without power.
     stored: Bits,
     durable: Bits,
     /// Nodes that answered for its row, and for a flush of it.
     answered: Bits,
     flushed: Bits,
-    /// Members that answered to something sent after all rows were there.
-    confirmed: Bits,
-    /// It was written again elsewhere; what was sent may still arrive, but nobody waits for it.
+    /// It was written again; what was sent may still arrive, but nobody waits for it.
     is_given_up: bool,
     /// More failed than the scheme tolerates since it was sent.
     is_at_risk: bool,
+}
+
+/// An entry of the journal.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Entry {
+    #[default]
+    Unused,
+    Record(u8),
+    /// The rows of these attempts are flushed.
+    Mark(Bits),
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -76,11 +79,20 @@ struct Node {
     lost_power: bool,
     /// The taker closed the member here.
     is_closed: bool,
-    /// Records of the member here.
-    stored: Bits,
-    durable: Bits,
-    answered: Bits,
-    flushed: Bits,
+    /// Entries that the member here has, has flushed, and has answered for. Gaps are left to the model of a volume.
+    stored: u8,
+    durable: u8,
+    answered: u8,
+}
+
+/// The stage of a FLUSH that covers these attempts.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Flush {
+    #[default]
+    Idle,
+    Rows(Bits),
+    /// The members flush so many entries.
+    Journal(Bits, u8),
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -88,13 +100,16 @@ enum Taker {
     #[default]
     Away,
     Closing,
-    /// Looks for the rows of these records.
+    /// Looks for the rows of so many entries. `is_intact`: it has read a member that kept its power.
     Looking {
-        found: Bits,
+        entries: u8,
+        is_intact: bool,
     },
     /// Serves with this write.
     Serving {
         write: u8,
+        is_intact: bool,
+        is_suspect: bool,
     },
 }
 
@@ -107,28 +122,41 @@ struct Budget {
     crashes: u8,
     power_losses: u8,
     nodes_lost: u8,
+    rots: u8,
     blackouts: u8,
 }
 
-/// Everything; sets of records or nodes.
+/// Everything; sets of attempts or nodes.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct State {
-    records: [Record; RECORDS_MAX],
-    record_count: u8,
+    attempts: [Attempt; ATTEMPTS_MAX],
+    attempt_count: u8,
+    log: [Entry; LOG_MAX],
+    log_length: u8,
     nodes: [Node; NODES as usize],
     owner_is_gone: bool,
     acknowledged: Bits,
-    flushing: Bits,
+    flush: Flush,
     taker: Taker,
-    /// Nodes that told the taker which rows they hold, and for which records.
+    /// Nodes that reported their rows to the taker, and for each attempt those that have its row.
     asked: Bits,
-    seen: [Bits; RECORDS_MAX],
-    /// The newest write that was acknowledged, or flushed; 0 is none.
-    told: u8,
-    told_flushed: u8,
+    seen: [Bits; ATTEMPTS_MAX],
+    /// The newest write that R7 promises, that was acknowledged, and that was flushed; 0 is none.
+    promised: u8,
+    newest_acknowledged: u8,
+    newest_flushed: u8,
+    /// Nodes that count among the f of R7, and those of them that lost flushed data.
     failed: Bits,
+    damaged: Bits,
     left: Budget,
-    is_broken: bool,
+    broken: Option<Broken>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Broken {
+    Reverts,
+    NeedlessAlarm,
+    NeedlessWait,
 }
 
 /// The model with its bounds.
@@ -141,21 +169,23 @@ impl Ruled for Rows {
     type Rule = RowRule;
     const NAME: &'static str = "rows";
     const WORDS: &'static str = "\
-large and small writes, again (rows and record written elsewhere after a failure), flush, pc crashes of nodes' processes,
-power losses of single nodes, lost nodes, blackout";
+large and small writes, again (a large write repeated inline after a failure), flush, pc crashes of nodes' processes,
+power losses of single nodes, lost nodes, rot (a node's rows vanish unnoticed, as when it is replaced), blackout";
     const NEEDED: &'static [(RowRule, &'static str)] = &[
+        (RowRule::RecordAfterRows, "large=1 pc=2"),
         (RowRule::AllRows, "large=1 lost=1"),
         (RowRule::RecordToo, "large=1"),
-        (RowRule::ConfirmAfterRows, "large=1"),
         (RowRule::FlushRows, "large=1 flush=1 blackout=1"),
         (RowRule::RowIncarnations, "large=1 flush=1 power=1 lost=1"),
+        (RowRule::MarkAfterFlush, "large=1 flush=1 blackout=1"),
+        (RowRule::FlushMark, "large=1 flush=1 blackout=1 rot=2"),
         (RowRule::WaitForUnits, "large=1 pc=2"),
-        (RowRule::PowerForgets, "large=1 power=1 pc=1"),
-        (RowRule::OwnBand, "large=1 pc=2"),
-        (RowRule::Superseded, "large=1 small=1 pc=1 lost=1"),
-        (RowRule::AbsentIsSkipped, "large=1 small=1"),
-        (RowRule::LostIsTold, "large=1 flush=1 lost=2"),
+        (RowRule::Superseded, "large=1 small=1 rot=2"),
+        (RowRule::AbsentIsSkipped, "large=1 small=1 flush=1 blackout=1"),
+        (RowRule::LostIsTold, "large=1 flush=1 rot=2"),
         (RowRule::LostNeedsProof, "large=1 flush=1 blackout=1"),
+        (RowRule::DoubtIsTold, "large=1 rot=2"),
+        (RowRule::PowerExplains, "large=1 flush=1 blackout=1"),
         (RowRule::SameVersion, "large=1 small=1 again=1"),
     ];
 
@@ -170,6 +200,7 @@ power losses of single nodes, lost nodes, blackout";
                 "pc" => &mut budget.crashes,
                 "power" => &mut budget.power_losses,
                 "lost" => &mut budget.nodes_lost,
+                "rot" => &mut budget.rots,
                 "blackout" => &mut budget.blackouts,
                 _ => return None,
             };
@@ -180,18 +211,9 @@ power losses of single nodes, lost nodes, blackout";
     }
 }
 
-impl Record {
-    fn row_nodes(&self) -> Bits {
-        match self.blocks {
-            Blocks::InRecord => Bits::NONE,
-            Blocks::InRows(nodes) => nodes,
-        }
-    }
-}
-
 impl State {
-    fn record(&self, id: u8) -> &Record {
-        &self.records[usize::from(id)]
+    fn attempt(&self, id: u8) -> &Attempt {
+        &self.attempts[usize::from(id)]
     }
 
     fn node(&self, node: u8) -> &Node {
@@ -199,7 +221,7 @@ impl State {
     }
 
     fn ids(&self) -> impl Iterator<Item = u8> + use<> {
-        0..self.record_count
+        0..self.attempt_count
     }
 
     /// Whether the member takes anything: the process that it was made in, not closed.
@@ -208,24 +230,37 @@ impl State {
         !is_down && !has_restarted && !is_closed
     }
 
-    fn add(&mut self, record: Record) -> Option<u8> {
-        let id = self.record_count;
-        *self.records.get_mut(usize::from(id))? = record;
-        self.record_count += 1;
-        Some(id)
+    /// The length of the log up to and including the record of an attempt.
+    fn record_end(&self, id: u8) -> Option<u8> {
+        (1..).zip(self.log).find_map(|(end, entry)| (entry == Entry::Record(id)).then_some(end))
     }
 
-    /// A guest may rely on this write from now on.
-    fn tell(&mut self, write: u8) {
-        self.told = self.told.max(write);
-        self.judge();
+    fn append(mut self, entry: Entry) -> Option<Self> {
+        *self.log.get_mut(usize::from(self.log_length))? = entry;
+        self.log_length += 1;
+        Some(self)
+    }
+
+    /// An inline attempt has its record at once.
+    fn begin(mut self, attempt: Attempt) -> Option<Self> {
+        let id = self.attempt_count;
+        *self.attempts.get_mut(usize::from(id))? = attempt;
+        self.attempt_count += 1;
+        if attempt.nodes.is_empty() { self.append(Entry::Record(id)) } else { Some(self) }
     }
 
     /// A serving taker must have everything that guests may rely on: it will never look for rows again.
     fn judge(&mut self) {
-        if let Taker::Serving { write } = self.taker {
-            let is_tolerated = self.nodes.iter().filter(|node| node.is_lost).count() <= 1;
-            self.is_broken |= write < self.told || write == FAILS && is_tolerated;
+        let Taker::Serving { write, is_intact, is_suspect } = self.taker else { return };
+        // Only a power loss of the whole set may drop an acknowledged write without a mark.
+        let is_silent = write < self.newest_acknowledged && is_intact && !is_suspect;
+        let is_plain_blackout = self.owner_is_gone && self.damaged.is_empty();
+        if write < self.promised.max(self.newest_flushed) || is_silent {
+            self.broken = Some(Broken::Reverts);
+        } else if write == FAILS && self.damaged.count() <= 1
+            || is_suspect && (self.failed.count() <= 1 || is_plain_blackout)
+        {
+            self.broken = Some(Broken::NeedlessAlarm);
         }
     }
 }
@@ -236,150 +271,148 @@ impl Rows {
     }
 
     fn owner_steps(&self, state: &State, steps: &mut Steps<State>) {
-        let writes = state.ids().map(|id| state.record(id).write).max().unwrap_or(0);
-        let new = Record { write: writes + 1, version: writes + 1, ..Record::default() };
-        if state.left.small > 0 {
-            let mut next = *state;
+        let write = state.ids().map(|id| state.attempt(id).write).max().unwrap_or(0) + 1;
+        let new = Attempt { write, version: write, ..Attempt::default() };
+        if state.left.small > 0
+            && let Some(mut next) = state.begin(new)
+        {
             next.left.small -= 1;
-            if let Some(id) = next.add(new) {
-                steps.add(next, || format!("the owner sends the small write w{}, record {id}", new.write));
-            }
+            steps.add(next, || format!("the owner sends the small write w{write}"));
         }
-        if state.left.large > 0 {
-            let mut next = *state;
+        if state.left.large > 0
+            && let Some(mut next) = state.begin(Attempt { nodes: Bits::below(3), ..new })
+        {
             next.left.large -= 1;
-            if let Some(id) = next.add(Record { blocks: Blocks::InRows([0, 1, 2].into_iter().collect()), ..new }) {
-                steps.add(next, || format!("the owner sends the rows and the record {id} of w{}", new.write));
-            }
+            steps.add(next, || format!("the owner sends the rows of w{write}"));
         }
-        for id in state.ids() {
+        for id in state.ids().filter(|id| !state.attempt(*id).is_given_up && !state.acknowledged.has(*id)) {
+            self.append_record(state, id, steps);
             self.write_again(state, id, steps);
             self.acknowledge(state, id, steps);
         }
         self.flush(state, steps);
     }
 
-    /// A unit failed, or is only silent: row and record go elsewhere.
+    fn has_rows(&self, attempt: &Attempt) -> bool {
+        match self.hold(RowRule::AllRows) {
+            true => attempt.answered.covers(attempt.nodes),
+            false => attempt.answered.count() >= K.min(attempt.nodes.count()),
+        }
+    }
+
+    fn append_record(&self, state: &State, id: u8, steps: &mut Steps<State>) {
+        let attempt = state.attempt(id);
+        if state.record_end(id).is_none()
+            && (self.has_rows(attempt) || !self.hold(RowRule::RecordAfterRows))
+            && let Some(next) = state.append(Entry::Record(id))
+        {
+            steps.add(next, || format!("the owner appends the record of w{}", attempt.write));
+        }
+    }
+
+    /// A position failed, or is only silent: the block goes through the journal.
     fn write_again(&self, state: &State, id: u8, steps: &mut Steps<State>) {
-        let record = *state.record(id);
-        let is_large = record.blocks != Blocks::InRecord;
-        if is_large && !record.is_given_up && state.left.rewrites > 0 && !state.acknowledged.has(id) {
-            let newest = state.ids().map(|id| state.record(id).version).max().unwrap_or(0);
-            let version = if self.hold(RowRule::SameVersion) { record.version } else { newest + 1 };
-            let again = Record {
-                write: record.write,
-                version,
-                blocks: Blocks::InRows([1, 2, 3].into_iter().collect()),
-                ..Record::default()
-            };
-            let mut next = *state;
+        let attempt = *state.attempt(id);
+        let newest = state.ids().map(|id| state.attempt(id).version).max().unwrap_or(0);
+        let version = if self.hold(RowRule::SameVersion) { attempt.version } else { newest + 1 };
+        if !attempt.nodes.is_empty()
+            && state.left.rewrites > 0
+            && let Some(mut next) = state.begin(Attempt { write: attempt.write, version, ..Attempt::default() })
+        {
             next.left.rewrites -= 1;
-            next.records[usize::from(id)].is_given_up = true;
-            next.records[usize::from(id)].confirmed = Bits::NONE;
-            if let Some(new) = next.add(again) {
-                steps.add(next, || format!("the owner writes w{} again on other nodes, record {new}", record.write));
-            }
+            next.attempts[usize::from(id)].is_given_up = true;
+            steps.add(next, || format!("the owner writes w{} again, inline", attempt.write));
         }
     }
 
     fn acknowledge(&self, state: &State, id: u8, steps: &mut Steps<State>) {
-        let record = state.record(id);
-        // Contiguous lengths: the records before it are there too. Their rows need not be.
-        let log = Bits::below(id + 1);
-        let has_records = MEMBERS.iter().all(|node| state.node(*node).answered.covers(log));
-        let rows = self.has_rows(record);
-        let is_confirmed = record.confirmed.count() == 2 || record.blocks == Blocks::InRecord;
-        let may = (has_records || !self.hold(RowRule::RecordToo))
-            && rows
-            && (is_confirmed || !self.hold(RowRule::ConfirmAfterRows));
-        if may && !record.is_given_up && !state.acknowledged.has(id) {
+        let attempt = state.attempt(id);
+        let is_on_members = |end| MEMBERS.iter().all(|node| state.node(*node).answered >= end);
+        if self.has_rows(attempt) && (state.record_end(id).is_some_and(is_on_members) || !self.hold(RowRule::RecordToo))
+        {
             let mut next = *state;
             next.acknowledged.add(id);
-            if !record.is_at_risk {
-                next.tell(record.write);
+            next.newest_acknowledged = next.newest_acknowledged.max(attempt.write);
+            if !attempt.is_at_risk {
+                next.promised = next.promised.max(attempt.write);
             }
-            steps.add(next, || format!("the owner acknowledges w{}", record.write));
-        }
-    }
-
-    fn has_rows(&self, record: &Record) -> bool {
-        match self.hold(RowRule::AllRows) {
-            true => record.answered.covers(record.row_nodes()),
-            false => record.answered.count() >= K.min(record.row_nodes().count()),
+            next.judge();
+            steps.add(next, || format!("the owner acknowledges w{}", attempt.write));
         }
     }
 
     fn flush(&self, state: &State, steps: &mut Steps<State>) {
-        if state.flushing.is_empty() {
-            if state.left.flushes > 0 && !state.acknowledged.is_empty() {
-                let mut next = *state;
-                next.left.flushes -= 1;
-                next.flushing = state.acknowledged;
-                steps.add(next, || "the owner sends FLUSH".to_owned());
-            }
-            return;
-        }
-        let has_flushed = |id: u8| {
-            let rows = state.record(id).flushed.covers(state.record(id).row_nodes()) || !self.hold(RowRule::FlushRows);
-            rows && MEMBERS.iter().all(|node| state.node(*node).flushed.has(id))
+        let mark = |covered: Bits, is_due: bool| {
+            let rows: Bits = covered.iter().filter(|id| !state.attempt(*id).nodes.is_empty()).collect();
+            if is_due && !rows.is_empty() { state.append(Entry::Mark(rows)) } else { Some(*state) }
         };
-        if state.flushing.iter().all(has_flushed) {
-            let mut next = State { flushing: Bits::NONE, ..*state };
-            for id in state.flushing.iter() {
-                let write = state.record(id).write;
-                next.told_flushed = next.told_flushed.max(write);
-                next.tell(write);
+        let marks_last = self.hold(RowRule::MarkAfterFlush);
+        match state.flush {
+            Flush::Idle => {
+                if state.left.flushes > 0
+                    && !state.acknowledged.is_empty()
+                    && let Some(mut next) = mark(state.acknowledged, !marks_last)
+                {
+                    next.left.flushes -= 1;
+                    next.flush = Flush::Rows(state.acknowledged);
+                    steps.add(next, || "the owner begins FLUSH".to_owned());
+                }
             }
-            steps.add(next, || "the owner completes FLUSH".to_owned());
+            Flush::Rows(covered) => {
+                let is_flushed = |id: u8| state.attempt(id).flushed.covers(state.attempt(id).nodes);
+                if (covered.iter().all(is_flushed) || !self.hold(RowRule::FlushRows))
+                    && let Some(mut next) = mark(covered, marks_last)
+                {
+                    let entries = if self.hold(RowRule::FlushMark) { next.log_length } else { state.log_length };
+                    next.flush = Flush::Journal(covered, entries);
+                    steps.add(next, || "the owner has flushed the rows, and flushes the journal".to_owned());
+                }
+            }
+            Flush::Journal(covered, entries) => {
+                if MEMBERS.iter().all(|node| state.node(*node).durable >= entries) {
+                    let mut next = State { flush: Flush::Idle, ..*state };
+                    let writes = covered.iter().map(|id| state.attempt(id).write);
+                    next.newest_flushed = writes.fold(state.newest_flushed, u8::max);
+                    next.judge();
+                    steps.add(next, || "the owner completes FLUSH".to_owned());
+                }
+            }
         }
     }
 
     fn node_steps(&self, state: &State, node: u8, steps: &mut Steps<State>) {
         let place = usize::from(node);
-        let is_member = MEMBERS.contains(&node) && state.accepts(node);
-        for id in state.ids() {
-            let record = state.record(id);
-            let is_row = record.row_nodes().has(node);
-            let Node { is_down, has_restarted, answered, flushed, .. } = *state.node(node);
-            // An owner that is gone may still have sent it.
-            if is_row && !is_down && !has_restarted && !record.answered.has(node) {
+        let Node { is_down, has_restarted, stored, durable, .. } = *state.node(node);
+        if MEMBERS.contains(&node) && state.accepts(node) {
+            if stored < state.log_length {
                 let mut next = *state;
-                let row = &mut next.records[usize::from(id)];
-                row.stored.add(node);
-                row.answered.add(node);
-                steps.add(next, || format!("n{node} stores its row of record {id}, answers"));
+                (next.nodes[place].stored, next.nodes[place].answered) = (stored + 1, stored + 1);
+                steps.add(next, || format!("n{node} stores entry {stored}, answers"));
             }
-            // In the order of the log: what gaps do is looked at in the model of a volume.
-            if is_member && !answered.has(id) && answered.covers(Bits::below(id)) {
+            // In either stage: a cache may write the journal back before the rows.
+            if state.flush != Flush::Idle && durable < stored {
                 let mut next = *state;
-                next.nodes[place].stored.add(id);
-                next.nodes[place].answered.add(id);
-                steps.add(next, || format!("n{node} stores record {id}, answers"));
-            }
-            let is_waited_for = !record.is_given_up && !state.acknowledged.has(id);
-            let has_rows = is_member && record.blocks != Blocks::InRecord && self.has_rows(record);
-            if has_rows && is_waited_for && !record.confirmed.has(node) {
-                let mut next = *state;
-                next.records[usize::from(id)].confirmed.add(node);
-                steps
-                    .add(next, || format!("n{node} answers to what was sent after the rows of record {id} were there"));
-            }
-            if !state.flushing.has(id) {
-                continue;
-            }
-            if is_member && answered.has(id) && !flushed.has(id) {
-                let mut next = *state;
-                next.nodes[place].durable |= state.node(node).stored;
-                next.nodes[place].flushed |= answered;
+                next.nodes[place].durable = stored;
                 steps.add(next, || format!("n{node} flushes its member, answers"));
             }
-            let knows_row = !has_restarted || !self.hold(RowRule::RowIncarnations);
-            if is_row && !is_down && knows_row && !record.flushed.has(node) {
+        }
+        for id in state.ids().filter(|id| !is_down && state.attempt(*id).nodes.has(node)) {
+            let attempt = state.attempt(id);
+            // An owner that is gone may still have sent it.
+            if !has_restarted && !attempt.answered.has(node) {
                 let mut next = *state;
-                let row = &mut next.records[usize::from(id)];
+                let row = &mut next.attempts[usize::from(id)];
+                row.stored.add(node);
+                row.answered.add(node);
+                steps.add(next, || format!("n{node} stores its row of w{}, answers", attempt.write));
+            }
+            let is_asked = matches!(state.flush, Flush::Rows(covered) if covered.has(id));
+            if is_asked && (!has_restarted || !self.hold(RowRule::RowIncarnations)) && !attempt.flushed.has(node) {
+                let mut next = *state;
+                let row = &mut next.attempts[usize::from(id)];
                 row.durable |= row.stored & Bits::one(node);
                 row.flushed.add(node);
-                steps.add(next, || format!("n{node} flushes its row of record {id}, answers"));
+                steps.add(next, || format!("n{node} flushes its row of w{}, answers", attempt.write));
             }
         }
     }
@@ -398,135 +431,146 @@ impl Rows {
                         steps.add(next, || format!("n{node} closes its member"));
                     }
                 }
-                self.read_members(state, steps);
+                read_members(state, steps);
             }
-            Taker::Looking { found } => {
-                for node in 0..NODES {
-                    if !state.node(node).is_down && !state.asked.has(node) {
-                        let mut next = *state;
-                        next.asked.add(node);
-                        for id in found.iter().filter(|id| state.record(*id).stored.has(node)) {
-                            next.seen[usize::from(id)].add(node);
-                        }
-                        steps.add(next, || format!("n{node} tells the taker which rows it holds"));
-                    }
+            Taker::Looking { entries, is_intact } => {
+                let mut unasked = (0..3).filter(|node| !state.node(*node).is_down && !state.asked.has(*node));
+                // One order will do: failures may come between any two answers.
+                let Some(node) = unasked.next() else { return self.commit(state, entries, is_intact, steps) };
+                let mut next = *state;
+                next.asked.add(node);
+                for id in state.ids().filter(|id| state.attempt(*id).stored.has(node)) {
+                    next.seen[usize::from(id)].add(node);
                 }
-                self.commit(state, found, steps);
+                steps.add(next, || format!("n{node} reports its rows to the taker"));
             }
             Taker::Serving { .. } => {}
         }
     }
 
-    /// P10.3: one whole member, or all that are left.
-    fn read_members(&self, state: &State, steps: &mut Steps<State>) {
-        let answers = |node: &u8| state.node(*node).is_closed && !state.node(*node).is_down;
-        let log = |stored: Bits| state.ids().take_while(|id| stored.has(*id)).collect::<Bits>();
-        let mut read = |found: Bits, from: &str| {
-            let next = State { taker: Taker::Looking { found }, ..*state };
-            steps.add(next, || format!("the taker reads {from}: records {found}"));
-        };
-        let mut has_whole = false;
-        for node in MEMBERS.iter().filter(|node| answers(node) && !state.node(**node).lost_power) {
-            has_whole = true;
-            read(log(state.node(*node).stored), &format!("n{node}"));
-        }
-        let heard_all = MEMBERS.iter().all(|node| answers(node) || state.node(*node).is_lost);
-        let left = MEMBERS.iter().filter(|node| answers(node));
-        if !has_whole && heard_all && left.clone().count() > 0 {
-            read(log(left.fold(Bits::NONE, |all, node| all | state.node(*node).stored)), "what is left");
-        }
-    }
-
-    fn commit(&self, state: &State, found: Bits, steps: &mut Steps<State>) {
-        let can_read =
-            |id: &u8| state.record(*id).blocks == Blocks::InRecord || state.seen[usize::from(*id)].count() >= K;
-        let newest = found.iter().filter(can_read).map(|id| state.record(id).version).max();
-        let mut present: Vec<Record> = Vec::new();
-        for id in found.iter() {
-            let record = *state.record(id);
-            let is_there = can_read(&id);
-            let is_superseded =
-                newest.is_some_and(|newest| newest >= record.version || !self.hold(RowRule::Superseded));
-            let nodes = record.row_nodes();
-            let silent = |node: u8| !state.asked.has(node) && !state.node(node).is_lost;
-            let knows = |node: u8| {
-                // The rest of a band's stripe row need not have been written anywhere.
-                let lacks = !state.seen[usize::from(id)].has(node) || !self.hold(RowRule::OwnBand);
-                let lacks_it = state.asked.has(node) && lacks;
-                lacks_it && (!state.node(node).lost_power || !self.hold(RowRule::PowerForgets))
-            };
-            let up = |node: u8| silent(node) && !state.node(node).is_down;
-            let away = |node: u8| silent(node) && state.node(node).is_down && self.hold(RowRule::WaitForUnits);
-            let may_be_missed = !is_superseded && !nodes.iter().any(knows);
-            if !is_there && (nodes.iter().any(up) || nodes.iter().any(away) && may_be_missed) {
-                return;
-            }
-            if is_there {
-                present.push(record);
-            } else if may_be_missed && self.is_called_lost(state, nodes) {
-                present.push(Record { write: FAILS, ..record });
-            } else if !self.hold(RowRule::AbsentIsSkipped) {
-                break;
+    /// Every node that is online has answered.
+    fn commit(&self, state: &State, entries: u8, is_intact: bool, steps: &mut Steps<State>) {
+        let (mut found, mut marked) = (Vec::new(), Bits::NONE);
+        for entry in &state.log[..usize::from(entries)] {
+            match *entry {
+                Entry::Record(id) => found.push(id),
+                Entry::Mark(rows) => marked |= rows,
+                Entry::Unused => {}
             }
         }
-        let write = present.iter().max_by_key(|record| record.version).map_or(0, |record| record.write);
-        let mut next = State { taker: Taker::Serving { write }, ..*state };
-        next.judge();
-        steps.add(next, || format!("the taker commits and serves with w{write}"));
-    }
-
-    /// Whether a row on these nodes that cannot be read counts as lost, and not as absent (RFC 0032).
-    fn is_called_lost(&self, state: &State, nodes: Bits) -> bool {
-        let left = nodes.iter().filter(|node| !state.node(*node).is_lost).count() as u32;
-        self.hold(RowRule::LostIsTold) && (left < K || !self.hold(RowRule::LostNeedsProof))
-    }
-
-    fn failure_steps(&self, state: &State, steps: &mut Steps<State>) {
-        for node in 0..NODES {
-            let place = usize::from(node);
-            if state.node(node).is_down {
-                if !state.node(node).is_lost {
-                    let mut next = *state;
-                    next.nodes[place].is_down = false;
-                    steps.add(next, || format!("n{node} starts again"));
-                }
+        let can_read = |id: u8| state.attempt(id).nodes.is_empty() || state.seen[usize::from(id)].count() >= K;
+        let newest = found.iter().filter(|id| can_read(**id)).map(|id| state.attempt(*id).version).max();
+        let given_up: Bits = (0..NODES).filter(|node| state.node(*node).is_lost).collect();
+        let may_be_owed = is_intact || !self.hold(RowRule::PowerExplains);
+        let (mut present, mut is_suspect) = (Vec::new(), false);
+        for id in found {
+            let attempt = *state.attempt(id);
+            if can_read(id) {
+                present.push(attempt);
                 continue;
             }
-            if state.left.crashes > 0 {
-                let mut next = *state;
-                next.left.crashes -= 1;
-                stop(&mut next, node, false);
-                steps.add_failure(next, || format!("the process of n{node} crashes"));
+            if !self.hold(RowRule::AbsentIsSkipped) && !is_intact && !marked.has(id) {
+                break;
             }
-            if state.left.power_losses > 0 {
-                let mut next = *state;
-                next.left.power_losses -= 1;
-                stop(&mut next, node, true);
-                count_failure(&mut next, Bits::one(node));
-                steps.add_failure(next, || format!("n{node} loses power and what was not flushed"));
+            if newest.is_some_and(|newest| newest >= attempt.version || !self.hold(RowRule::Superseded)) {
+                continue;
             }
-            if state.left.nodes_lost > 0 {
-                let mut next = *state;
-                next.left.nodes_lost -= 1;
-                stop(&mut next, node, false);
-                next.nodes[place].is_lost = true;
-                count_failure(&mut next, Bits::one(node));
-                steps.add_failure(next, || format!("n{node} is lost for ever"));
+            let offline = attempt.nodes - state.asked - given_up;
+            if !offline.is_empty() && (marked.has(id) || may_be_owed) && self.hold(RowRule::WaitForUnits) {
+                if (offline | state.failed).count() <= 1 {
+                    let next = State { broken: Some(Broken::NeedlessWait), ..*state };
+                    steps.add(next, || format!("the taker waits for {offline}"));
+                }
+                return;
             }
+            let is_proven = marked.has(id) || (attempt.nodes - given_up).count() < K;
+            if self.hold(RowRule::LostIsTold) && (is_proven || !self.hold(RowRule::LostNeedsProof)) {
+                present.push(Attempt { write: FAILS, ..attempt });
+                continue;
+            }
+            is_suspect |= may_be_owed && self.hold(RowRule::DoubtIsTold);
         }
-        if state.left.blackouts > 0 {
+        let write = present.iter().max_by_key(|attempt| attempt.version).map_or(0, |attempt| attempt.write);
+        let mut next = State { taker: Taker::Serving { write, is_intact, is_suspect }, ..*state };
+        next.judge();
+        steps.add(next, || format!("the taker commits and serves with w{write}, suspect: {is_suspect}"));
+    }
+}
+
+/// P10.3: one whole member, or all that are left.
+fn read_members(state: &State, steps: &mut Steps<State>) {
+    let answers = |node: &u8| state.node(*node).is_closed && !state.node(*node).is_down;
+    let mut read = |entries: u8, is_intact: bool, from: &str| {
+        let next = State { taker: Taker::Looking { entries, is_intact }, ..*state };
+        steps.add(next, || format!("the taker reads {from}: {entries} entries"));
+    };
+    let mut has_whole = false;
+    for node in MEMBERS.iter().filter(|node| answers(node) && !state.node(**node).lost_power) {
+        has_whole = true;
+        read(state.node(*node).stored, true, &format!("n{node}"));
+    }
+    let heard_all = MEMBERS.iter().all(|node| answers(node) || state.node(*node).is_lost);
+    let longest = MEMBERS.iter().filter(|node| answers(node)).map(|node| state.node(*node).stored).max();
+    if let Some(entries) = longest.filter(|_| !has_whole && heard_all) {
+        read(entries, false, "what is left");
+    }
+}
+
+fn failure_steps(state: &State, steps: &mut Steps<State>) {
+    for node in 0..NODES {
+        let place = usize::from(node);
+        if state.node(node).is_down {
+            if !state.node(node).is_lost {
+                let mut next = *state;
+                next.nodes[place].is_down = false;
+                steps.add(next, || format!("n{node} starts again"));
+            }
+            continue;
+        }
+        if state.left.crashes > 0 {
             let mut next = *state;
-            next.left.blackouts -= 1;
-            (0..NODES).for_each(|node| stop(&mut next, node, true));
-            next.owner_is_gone = true;
-            next.flushing = Bits::NONE;
-            if !matches!(next.taker, Taker::Serving { .. }) {
-                next.taker = Taker::Away;
-                (next.asked, next.seen) = (Bits::NONE, Default::default());
-            }
-            count_failure(&mut next, Bits::below(NODES));
-            steps.add_failure(next, || "everything loses power and what was not flushed".to_owned());
+            next.left.crashes -= 1;
+            stop(&mut next, node, false);
+            steps.add_failure(next, || format!("the process of n{node} crashes"));
         }
+        if state.left.power_losses > 0 {
+            let mut next = *state;
+            next.left.power_losses -= 1;
+            stop(&mut next, node, true);
+            count_failure(&mut next, Bits::one(node));
+            steps.add_failure(next, || format!("n{node} loses power and what was not flushed"));
+        }
+        if state.left.nodes_lost > 0 {
+            let mut next = *state;
+            next.left.nodes_lost -= 1;
+            stop(&mut next, node, false);
+            next.nodes[place].is_lost = true;
+            next.damaged.add(node);
+            count_failure(&mut next, Bits::one(node));
+            steps.add_failure(next, || format!("n{node} is lost for ever"));
+        }
+        if state.left.rots > 0 && state.attempts.iter().any(|attempt| attempt.stored.has(node)) {
+            let mut next = *state;
+            next.left.rots -= 1;
+            for attempt in &mut next.attempts {
+                attempt.stored.remove(node);
+                attempt.durable.remove(node);
+            }
+            next.damaged.add(node);
+            count_failure(&mut next, Bits::one(node));
+            steps.add_failure(next, || format!("the rows of n{node} vanish"));
+        }
+    }
+    if state.left.blackouts > 0 {
+        let mut next = *state;
+        next.left.blackouts -= 1;
+        (0..NODES).for_each(|node| stop(&mut next, node, true));
+        next.owner_is_gone = true;
+        next.flush = Flush::Idle;
+        next.taker = Taker::Away;
+        (next.asked, next.seen) = (Bits::NONE, Default::default());
+        count_failure(&mut next, Bits::below(NODES));
+        steps.add_failure(next, || "everything loses power and what was not flushed".to_owned());
     }
 }
 
@@ -537,8 +581,8 @@ fn stop(state: &mut State, node: u8, loses_power: bool) {
     if loses_power {
         stopped.lost_power = true;
         stopped.stored = stopped.durable;
-        for record in &mut state.records {
-            record.stored -= Bits::one(node) - record.durable;
+        for attempt in &mut state.attempts {
+            attempt.stored -= Bits::one(node) - attempt.durable;
         }
     }
 }
@@ -547,8 +591,8 @@ fn stop(state: &mut State, node: u8, loses_power: bool) {
 fn count_failure(state: &mut State, nodes: Bits) {
     state.failed |= nodes;
     if state.failed.count() > 1 {
-        state.told = state.told_flushed;
-        state.records.iter_mut().for_each(|record| record.is_at_risk = true);
+        state.promised = 0;
+        state.attempts.iter_mut().for_each(|attempt| attempt.is_at_risk = true);
     }
 }
 
@@ -571,11 +615,15 @@ impl Model for Rows {
         self.taker_steps(state, steps);
         if !is_over {
             // Later failures take nothing from a taker that has re-sealed what it found.
-            self.failure_steps(state, steps);
+            failure_steps(state, steps);
         }
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {
-        state.is_broken.then_some("a taker serves without a write that was acknowledged or flushed, or fails a read though it need not (R1, R7)")
+        state.broken.map(|broken| match broken {
+            Broken::Reverts => "a taker serves without a write that was acknowledged or flushed (R1, R7)",
+            Broken::NeedlessAlarm => "a read fails, or the volume is suspect, after failures that R7 tolerates",
+            Broken::NeedlessWait => "a taker waits although at most m nodes are offline or have failed",
+        })
     }
 }

@@ -130,8 +130,10 @@ impl Healing {
     pub(super) async fn too_many_disks_are_lost(&mut self) {
         let lost = self.two_to_spare().await;
         self.stop_guests().await;
-        self.lose_disks(&lost).await;
-        if self.fleet.canary != Canary::GoneIsEmpty {
+        // Blank disks take their places, and the metadata never hears of the loss (RFC 0034).
+        let is_unnoticed = self.fleet.canary == Canary::Off && self.story.dice.clone().chance(300);
+        self.lose_disks(&lost, is_unnoticed).await;
+        if !is_unnoticed {
             self.give_up(lost.map(|machine| machine.device())).await;
         }
         let is_known =
@@ -164,7 +166,7 @@ impl Healing {
     }
 
     /// Both at once, in the middle of writes. Their daemons start without them.
-    async fn lose_disks(&mut self, machines: &[Arc<Machine>]) {
+    async fn lose_disks(&mut self, machines: &[Arc<Machine>], is_unnoticed: bool) {
         let hosts: Vec<_> = (0..FRESH_VOLUMES).map(|number| (format!("fresh{number}"), self.host())).collect();
         let fresh = hosts.iter().map(|(name, host)| Idle::written(&self.fleet, host, name.clone(), FRESH_BYTES));
         self.idle.extend(join_all(fresh).await);
@@ -174,9 +176,9 @@ impl Healing {
             machine.kill(&self.fleet.executor);
         }
         for machine in machines {
-            match self.fleet.canary {
-                Canary::GoneIsEmpty => machine.empty_disk(&self.fleet.env).await,
-                _ => machine.lose_disk(),
+            match is_unnoticed {
+                true => machine.empty_disk(&self.fleet.env).await,
+                false => machine.lose_disk(),
             }
             self.fleet.start(machine).await;
         }

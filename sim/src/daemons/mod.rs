@@ -42,7 +42,7 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     match options.canary {
         Canary::WritesNeverAge => _ = story.disk_hangs().await,
         Canary::NeverProbes => _ = Healing::begin(story).await.disk_dies_in_a_quiet_pool().await,
-        Canary::GivenUpIsAway | Canary::GoneIsEmpty => Healing::begin(story).await.too_many_disks_are_lost().await,
+        Canary::GivenUpIsAway => Healing::begin(story).await.too_many_disks_are_lost().await,
         _ => {
             story.tell(options.faults).await;
             Healing::begin(story).await.tell(1 + options.faults / FAULTS_PER_LOSS).await;

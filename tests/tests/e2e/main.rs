@@ -42,6 +42,7 @@ mod replicas;
 mod returns;
 mod room;
 mod s3;
+mod silent_loss;
 mod snapshots;
 mod space;
 mod standby;

@@ -1,38 +1,18 @@
 //! A taker puts into its index what the closed members have (P10, steps 4 and 5).
 
 use super::Recovery;
+use super::bands::Bands;
 use super::close::Journal;
 use crate::error::VolumeError;
-use crate::index::Place;
 use crate::segment::footer::footer_bytes;
-use crate::segment::{Band, Footer, FooterEntry, RecordHeader, RowsRef};
-use crate::store::{Check, GroupLoss, Holes, SegmentRead, StoreError, WantedBy};
+use crate::segment::{Footer, FooterEntry, RecordHeader};
+use crate::store::Holes;
 use crate::volume::compression::Decompressor;
-use crate::volume::footers::{self, Moving, changes_of, describe_moved, sealed_line};
-use crate::volume::lost_rows::{OpenRows, list_as_lost};
+use crate::volume::footers::{self, changes_of, sealed_line};
 use crate::volume::replay::{self, Replayed, Source};
-use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, BlockRange, ErrorKind, SealedSegment, SegmentName, Version, crc32c};
-
-/// A record whose band lies on devices that do not answer.
-struct Unreached {
-    record: Replayed,
-    why: VolumeError,
-}
-
-/// What is found of the band of a record.
-enum Found {
-    Blocks(Vec<Buf>),
-    /// It was not acknowledged, or not flushed: its record counts as absent (P9).
-    Absent,
-    /// It is gone with too many disks (RFC 0032).
-    Lost(Vec<LostBlock>),
-}
-
-/// A block of such a band. Its own shard may be left.
-type LostBlock = (OpenRows, Moving);
+use xsan_types::{BLOCK_BYTES, ErrorKind, MemberState, SealedSegment, SegmentName, Version, crc32c};
 
 impl Recovery<'_> {
     /// Steps 4 and 5: every manifest name, then the open replicas, re-sealed. Answers whether anything was found.
@@ -55,9 +35,9 @@ impl Recovery<'_> {
             .iter()
             .flat_map(|(_, closed)| &closed.replicas)
             .map(|replica| replica.segment)
-            .filter(|name| !listed.contains_key(&name.number))
+            .filter(|name| name.number >= border && !listed.contains_key(&name.number))
             .collect();
-        let (mut resealed, mut unreached, mut lost) = (Resealer::default(), Vec::new(), Vec::new());
+        let (mut resealed, mut bands) = (Resealer::default(), Bands::default());
         let mut by_number: Vec<SegmentName> = open.into_iter().collect();
         by_number.sort_by_key(|name| name.number);
         for name in by_number {
@@ -72,47 +52,22 @@ impl Recovery<'_> {
                 })
                 .collect();
             let mut scan = replay::Scan::new(self.config, name, sources);
-            while let Some(record) = scan.next().await? {
-                // The footer of a sealed row segment has told it already.
-                if record.header.rows.is_none_or(|rows| !listed.contains_key(&rows.number)) {
-                    unreached.extend(self.replay(record, &mut resealed, &mut lost).await?);
+            while let Some(Replayed { header, data }) = scan.next().await? {
+                bands.marks.extend(header.durability.mark);
+                match header.rows {
+                    None => self.keep(&mut resealed, &header, vec![data]).await?,
+                    // The footer of a sealed row segment has told it already.
+                    Some(rows) if listed.contains_key(&rows.number) => {}
+                    Some(rows) => {
+                        self.largest_number = self.largest_number.max(rows.number);
+                        bands.records.push((header, rows));
+                    }
                 }
             }
+            self.check_log_end(journal, name, &mut scan).await?;
         }
-        self.reseal(resealed).await?;
-        self.await_bands(unreached, &mut lost).await?;
-        self.enter_lost(lost).await?;
+        self.recover_bands(bands, journal.has(MemberState::Whole), resealed).await?;
         Ok(!listed.is_empty() || self.index.delta_bytes() > 0)
-    }
-
-    /// Waits for bands that hold something which was found nowhere else (P9). The owner has written the blocks of a band that failed
-    /// again, and too few of its devices may be left to say so.
-    async fn await_bands(
-        &mut self,
-        mut unreached: Vec<Unreached>,
-        lost: &mut Vec<LostBlock>,
-    ) -> Result<(), VolumeError> {
-        loop {
-            unreached.retain(|band| !self.is_superseded(&band.record.header));
-            let Some(newest) = unreached.last() else { return Ok(()) };
-            self.wait(newest.why.to_string()).await?;
-            let mut resealed = Resealer::default();
-            // The newest first: it may supersede older ones. Each that is still away costs a timeout, so one ends the try.
-            while let Some(band) = unreached.pop() {
-                if let Some(band) = self.replay(band.record, &mut resealed, lost).await? {
-                    unreached.push(band);
-                    break;
-                }
-            }
-            self.reseal(resealed).await?;
-        }
-    }
-
-    fn is_superseded(&self, header: &RecordHeader) -> bool {
-        header.entries.iter().all(|entry| {
-            let version = Version { generation: header.segment.generation, sequence: entry.sequence };
-            self.index.supersedes(BlockRange { start: entry.lba, count: u64::from(entry.count) }, version)
-        })
     }
 
     async fn read_footer(&self, sealed: &SealedSegment) -> Result<Footer, VolumeError> {
@@ -126,111 +81,22 @@ impl Recovery<'_> {
         }
     }
 
-    /// Hands the blocks of a record to `resealed`, or to `lost`. Gives the record back if they are out of reach.
-    async fn replay(
+    /// Adds the blocks of a record to `resealed`, which is sealed first if it is full.
+    pub(super) async fn keep(
         &mut self,
-        record: Replayed,
         resealed: &mut Resealer,
-        lost: &mut Vec<LostBlock>,
-    ) -> Result<Option<Unreached>, VolumeError> {
-        let data = match record.header.rows {
-            None => vec![record.data],
-            Some(rows) => {
-                self.largest_number = self.largest_number.max(rows.number);
-                match self.read_band(&record.header, rows).await {
-                    Ok(Found::Blocks(data)) => data,
-                    Ok(Found::Absent) => return Ok(None),
-                    Ok(Found::Lost(blocks)) => {
-                        lost.extend(blocks);
-                        return Ok(None);
-                    }
-                    Err(why) if why.kind() == ErrorKind::Unavailable => return Ok(Some(Unreached { record, why })),
-                    Err(error) => return Err(error),
-                }
-            }
-        };
-        if resealed.would_overflow(&record.header, self.config.tuning.segment_bytes) {
+        header: &RecordHeader,
+        data: Vec<Buf>,
+    ) -> Result<(), VolumeError> {
+        if resealed.would_overflow(header, self.config.tuning.segment_bytes) {
             self.reseal(std::mem::take(resealed)).await?;
         }
-        resealed.push(&record.header, data);
-        Ok(None)
-    }
-
-    /// The blocks of a record that lie in a band.
-    async fn read_band(&self, header: &RecordHeader, rows: RowsRef) -> Result<Found, VolumeError> {
-        let store = &self.config.store;
-        let band = Band::at(store.data_shards(rows.pg), rows.first_block, header.crcs.len() as u32)
-            .ok_or(VolumeError::ReplicaDamaged { segment: header.segment, offset: header.offset })?;
-        let segment = SegmentName { number: rows.number, pg: rows.pg, ..header.segment };
-        let mut crcs = header.crcs.iter().copied();
-        let read = |run: std::ops::Range<u32>| {
-            store.read(SegmentRead {
-                segment,
-                segment_bytes: band.segment_bytes(),
-                offset: u64::from(run.start) * BLOCK_BYTES,
-                length: run.len() as u32 * BLOCK_BYTES as u32,
-                check: Check::Blocks(crcs.by_ref().take(run.len()).collect()),
-                wanted_by: WantedBy::Engine,
-                may_be_cold: false,
-            })
-        };
-        let reads: Vec<_> = band.runs().into_iter().map(read).collect();
-        let outcome = match try_join_all(reads).await {
-            Ok(pieces) => return Ok(Found::Blocks(pieces)),
-            Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
-            Err(StoreError::Corrupt { .. } | StoreError::NotFound) => match store.group_loss(rows.pg).await {
-                GroupLoss::Tolerated => return Ok(Found::Absent),
-                GroupLoss::Failed(device) => Err(StoreError::Unavailable { device }),
-                GroupLoss::GivenUp => Ok(Found::Lost(blocks_of(header, segment, band))),
-            },
-            Err(error) => return Err(error.into()),
-        };
-        // The writes that a dead host was in the middle of are neither waited for nor lost.
-        if store.lacks_band(segment, band).await {
-            tracing::info!(%segment, ?band, "writes that were not acknowledged are left out");
-            return Ok(Found::Absent);
-        }
-        Ok(outcome?)
-    }
-
-    /// Seals what is left of lost bands, and lists the rest as lost. It comes last: their blocks may have been written again.
-    async fn enter_lost(&mut self, blocks: Vec<LostBlock>) -> Result<(), VolumeError> {
-        // Half a segment leaves room for any footer.
-        for some in blocks.chunks((self.config.tuning.segment_bytes / BLOCK_BYTES / 2) as usize) {
-            let (mut body, mut left, mut lost) = (Vec::new(), Vec::new(), Vec::new());
-            for &(rows, block) in some {
-                if self.index.supersedes(BlockRange { start: block.lba, count: 1 }, block.version) {
-                    continue;
-                }
-                let bytes = self.rescue(rows, block).await?;
-                if bytes.is_some() {
-                    left.push(block)
-                } else {
-                    lost.push(block)
-                }
-                body.extend(bytes);
-            }
-            let name = self.new_name();
-            if !lost.is_empty() {
-                self.index.apply(&list_as_lost(&self.index, &*self.config.store, name, &lost));
-            }
-            let (Footer { entries, crcs, .. }, _) = describe_moved(name, &left);
-            self.reseal(Resealer { body, footer: entries, crcs }).await?;
-        }
+        resealed.push(header, data);
         Ok(())
     }
 
-    async fn rescue(&self, rows: OpenRows, block: Moving) -> Result<Option<Buf>, VolumeError> {
-        loop {
-            match rows.rescue(&*self.config.store, block).await {
-                Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
-                left => return Ok(left?),
-            }
-        }
-    }
-
     /// Seals recovered blocks under this generation, versions kept.
-    async fn reseal(&mut self, content: Resealer) -> Result<(), VolumeError> {
+    pub(super) async fn reseal(&mut self, content: Resealer) -> Result<(), VolumeError> {
         if content.footer.is_empty() {
             return Ok(());
         }
@@ -253,7 +119,7 @@ impl Recovery<'_> {
 }
 
 /// What a footer says of the writes of a record.
-fn entries_of(header: &RecordHeader) -> impl Iterator<Item = FooterEntry> {
+pub(super) fn entries_of(header: &RecordHeader) -> impl Iterator<Item = FooterEntry> {
     header.entries.iter().map(|entry| FooterEntry {
         kind: entry.kind,
         lba: entry.lba,
@@ -262,20 +128,12 @@ fn entries_of(header: &RecordHeader) -> impl Iterator<Item = FooterEntry> {
     })
 }
 
-/// The blocks of a record, at their positions in its band of segment `name`.
-fn blocks_of(header: &RecordHeader, name: SegmentName, band: Band) -> Vec<LostBlock> {
-    let dense = Footer { segment: name, entries: entries_of(header).collect(), crcs: header.crcs.clone() };
-    let rows = OpenRows { name, bytes: band.segment_bytes() };
-    let blocks = changes_of(&dense).into_iter().filter_map(Moving::of).zip(band.positions());
-    blocks.map(|(block, position)| (rows, Moving { place: Place { position, ..block.place }, ..block })).collect()
-}
-
 /// Recovered blocks on their way into a new sealed segment.
 #[derive(Default)]
-struct Resealer {
-    body: Vec<Buf>,
-    footer: Vec<FooterEntry>,
-    crcs: Vec<xsan_types::Crc32c>,
+pub(super) struct Resealer {
+    pub body: Vec<Buf>,
+    pub footer: Vec<FooterEntry>,
+    pub crcs: Vec<xsan_types::Crc32c>,
 }
 
 impl Resealer {

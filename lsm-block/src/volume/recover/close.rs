@@ -18,7 +18,16 @@ pub(super) struct Journal {
     pub members: Vec<(DeviceId, ClosedMember)>,
     /// Members that did not answer and were not needed.
     pub silent: usize,
+    /// Members whose devices no longer have the set.
+    pub lost: usize,
     pub first_close: Moment,
+}
+
+impl Journal {
+    /// Whether a member in this state or a better one has answered.
+    pub(super) fn has(&self, state: MemberState) -> bool {
+        self.members.iter().any(|(_, closed)| closed.state >= state)
+    }
 }
 
 impl Recovery<'_> {
@@ -46,10 +55,9 @@ impl Recovery<'_> {
                 }
             }
             // The best word first: readers of records ask in this order.
-            journal.silent = silent;
+            (journal.silent, journal.lost) = (silent, lost);
             journal.members.sort_by_key(|(_, closed)| std::cmp::Reverse(closed.state));
-            let whole = journal.members.first().is_some_and(|(_, closed)| closed.state >= MemberState::Whole);
-            if whole {
+            if journal.has(MemberState::Whole) {
                 return Ok(journal);
             }
             if silent == 0 {

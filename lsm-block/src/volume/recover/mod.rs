@@ -1,7 +1,9 @@
 //! Take-over and recovery (P10). Runs at every open: there is no other way to become the owner.
 
 mod apply;
+mod bands;
 mod close;
+mod suspect;
 
 use super::VolumeConfig;
 use super::shared::{Member, ServingSet};
@@ -45,6 +47,8 @@ struct Recovery<'a> {
     deadline: Moment,
     /// The last reason for waiting: told once, not at every look.
     told: WaitReason,
+    /// Why writes may be missing although no read will fail.
+    suspicion: Option<&'static str>,
 }
 
 fn empty_index(config: &VolumeConfig) -> Arc<Index> {
@@ -64,6 +68,7 @@ pub(super) async fn take_over(config: &VolumeConfig, told: WaitReason) -> Result
     }
     .await;
     let (journal, found, checkpoint) = recovery.confirm_loss(read).await?;
+    recovery.record_suspicion().await?;
     let set = recovery.create_set().await?;
     recovery.commit(&set, checkpoint).await?;
     recovery.outlast_reads(&journal).await;
@@ -98,6 +103,7 @@ pub(super) async fn roll_back(
     }
     .await;
     let (journal, checkpoint) = recovery.confirm_loss(read).await?;
+    recovery.record_suspicion().await?;
     // The next owner finds no members to close, and waits for nobody.
     recovery.outlast_reads(&journal).await;
     let Register { generation, version, .. } = recovery.register;
@@ -132,7 +138,7 @@ impl<'a> Recovery<'a> {
         let register = change(config, Generation(0), 0, RegisterChange::Take).await?;
         let deadline = config.env.now().after(config.tuning.io_timeout);
         let index = empty_index(config);
-        Ok(Self { config, largest_number: 0, index, register, deadline, told })
+        Ok(Self { config, largest_number: 0, index, register, deadline, told, suspicion: None })
     }
 
     /// Whether a pinned checkpoint holds the same as the registered one.
@@ -187,6 +193,12 @@ impl<'a> Recovery<'a> {
         if !read.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Corrupt)) {
             return read;
         }
+        self.confirm_owner().await?;
+        read
+    }
+
+    /// Fails unless the register answers that the volume is still this taker's.
+    async fn confirm_owner(&self) -> Result<(), VolumeError> {
         let VolumeConfig { env, registers, id, tuning, .. } = self.config;
         let answered = async {
             loop {
@@ -200,7 +212,7 @@ impl<'a> Recovery<'a> {
         if register.generation > self.register.generation {
             Err(VolumeError::Fenced(register.generation))
         } else {
-            read
+            Ok(())
         }
     }
 
@@ -213,7 +225,7 @@ impl<'a> Recovery<'a> {
                 Some(set) => self.close_members(&set, is_retry).await?,
                 None => Journal::default(),
             };
-            is_retry = true;
+            (is_retry, self.suspicion) = (true, None);
             match self.apply(&journal).await {
                 Ok(found) if self.still_say(&journal).await => return Ok((journal, found)),
                 Ok(_) => self.wait("a journal member changed while it was read".to_owned()).await?,

@@ -1,0 +1,67 @@
+//! Marks a volume as suspect when recovery cannot tell whether writes are missing (P10, RFC 0034).
+
+use super::close::Journal;
+use super::{REPEAT_AFTER, Recovery};
+use crate::error::VolumeError;
+use crate::volume::replay::Scan;
+use xsan_types::{MemberState, RegisterError, SegmentName};
+
+/// Reasons, as the operator sees them.
+pub(super) const ROWS_MISSING: &str =
+    "recent writes were missing on more disks than the pool tolerates; their blocks have their earlier content";
+const JOURNAL_CUT: &str = "flushed journal records were damaged on every copy; the writes from there on are missing";
+const JOURNAL_DAMAGED: &str =
+    "the journal ended in a damaged record on every copy that could be read; the latest writes may be missing";
+const JOURNAL_UNVERIFIED: &str =
+    "only one copy of the journal was left and its host had lost power; the latest writes could not be verified";
+
+impl Recovery<'_> {
+    /// Decides whether the end that `scan` has found may be damage. A live member knows its length, so the scan has checked that.
+    pub(super) async fn check_log_end(
+        &mut self,
+        journal: &Journal,
+        segment: SegmentName,
+        scan: &mut Scan<'_>,
+    ) -> Result<(), VolumeError> {
+        if journal.has(MemberState::Live) {
+            return Ok(());
+        }
+        let tail = scan.tail().await?;
+        // Then no member is offline: the take-over has waited for all.
+        let all_lost_power = !journal.has(MemberState::Whole);
+        let is_plain_power_loss = all_lost_power && journal.lost == 0;
+        let suspicion = if tail.was_flushed {
+            if journal.silent > 0 {
+                // The take-over waits for the other members.
+                return Err(VolumeError::ReplicaDamaged { segment, offset: scan.offset() });
+            }
+            Some(JOURNAL_CUT)
+        } else if tail.damaged == journal.members.len() && !is_plain_power_loss {
+            Some(JOURNAL_DAMAGED)
+        } else {
+            (all_lost_power && journal.members.len() == 1 && journal.lost > 0).then_some(JOURNAL_UNVERIFIED)
+        };
+        self.suspicion = self.suspicion.or(suspicion);
+        Ok(())
+    }
+
+    /// Must precede the commit, which frees the journal and with it the evidence.
+    pub(super) async fn record_suspicion(&self) -> Result<(), VolumeError> {
+        let Some(reason) = self.suspicion else { return Ok(()) };
+        // A newer owner may have freed what is missing.
+        self.confirm_owner().await?;
+        let volume = self.config.id;
+        tracing::error!(%volume, reason, "the volume is suspect");
+        loop {
+            match self.config.registers.mark_suspect(volume, reason).await {
+                Ok(()) => return Ok(()),
+                Err(RegisterError::NoAnswer) => self.config.env.sleep(REPEAT_AFTER).await,
+                Err(RegisterError::Invalid) => {
+                    tracing::error!(%volume, "the suspect mark cannot be stored until every host is upgraded");
+                    return Ok(());
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Recovery from journals that are written by hand: damaged ones, and those of an older release (RFC 0034).
+
+use crate::clock::in_jumping_time;
+use crate::rig::{Rig, VOLUME};
+use lsm_block::segment::{Band, Durability, Entry, EntryKind, RecordBuilder, RowsRef};
+use lsm_block::store::{Registers, SegmentStore};
+use lsm_block::{AckPolicy, Volume};
+use std::time::Duration;
+use xsan_env::{Buf, Env};
+use xsan_types::{
+    BLOCK_BYTES, ChangeToken, DeviceId, FlushRequest, Generation, JournalSet, Lba, MemberRef, PgId, PoolId,
+    RegisterChange, Scheme, SegmentName, Sequence, SetId, SetMember, crc32c,
+};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+const HEADER: usize = 512;
+const RECORD: usize = HEADER + BLOCK;
+const PG: PgId = PgId { pool: PoolId(1), index: 0 };
+const JOURNAL: SegmentName = SegmentName { volume: VOLUME, generation: Generation(1), number: 1, pg: PG };
+const ROWS: SegmentName = SegmentName { number: 2, ..JOURNAL };
+
+/// Three records, each flushed before the next. Record n fills block n with n + 1.
+fn three_records() -> Vec<u8> {
+    let record = |at: usize| {
+        let mut bytes = vec![at as u8 + 1; RECORD];
+        let entry = Entry { kind: EntryKind::Data, lba: Lba(at as u64), count: 1, sequence: Sequence(at as u64 + 1) };
+        let durability = Durability { flushed_bytes: (at * RECORD) as u32, ..Durability::default() };
+        let builder =
+            RecordBuilder { segment: JOURNAL, offset: (at * RECORD) as u64, first_block: at as u32, rows: None };
+        builder.encode_with(durability, &[entry], &[crc32c(&bytes[HEADER..])], &mut bytes[..HEADER]);
+        bytes
+    };
+    (0..3).flat_map(record).collect()
+}
+
+fn flipped(at: usize) -> Vec<u8> {
+    let mut bytes = three_records();
+    bytes[at] ^= 1;
+    bytes
+}
+
+/// A volume on four devices at 2+2. The first two are its journal members, and have flushed these bytes.
+async fn with_journals(env: &Env, journals: [Vec<u8>; 2]) -> (Rig, Vec<DeviceId>) {
+    let rig = Rig::new(env, 1, Scheme::rs(2, 2).unwrap(), false, AckPolicy::Replicated);
+    let (devices, set) = (rig.store.devices(), SetId { generation: Generation(1), number: 1 });
+    let mut members = Vec::new();
+    for (&device, bytes) in devices.iter().zip(journals) {
+        let incarnation = rig.store.create_member(device, VOLUME, set, Vec::new()).await.expect("a member").incarnation;
+        let member = MemberRef { device, volume: VOLUME, set, incarnation };
+        rig.store.append(member, JOURNAL, 0, Buf::copied(&bytes)).await.expect("an append");
+        let flush =
+            FlushRequest { device, incarnation, member: Some(member), replicas: Vec::new(), shards: Vec::new() };
+        rig.store.flush(flush).await.expect("a flush");
+        members.push(SetMember { device, incarnation });
+    }
+    let change = |generation, version, token, change| {
+        rig.registers.change(VOLUME, generation, version, ChangeToken(token), change)
+    };
+    let taken = change(Generation(0), 0, 1, RegisterChange::Take).await.expect("taken");
+    let set = RegisterChange::Set(Some(JournalSet { id: set, members }));
+    change(taken.generation, taken.version, 2, set).await.expect("registered");
+    (rig, devices)
+}
+
+/// The first byte of each of the first three blocks after a take-over, and whether the volume is suspect.
+async fn recovered(rig: &Rig) -> ([u8; 3], bool) {
+    let image = rig.read_all(&rig.open().await).await;
+    ([0, 1, 2].map(|block| image[block * BLOCK]), rig.registers.suspicion(VOLUME).is_some())
+}
+
+#[test]
+fn rot_on_a_restarted_member_that_answers_alone_marks_the_volume() {
+    in_jumping_time(async |env| {
+        // In the last record's magic, its name, and its data.
+        for rot in [None, Some(0), Some(30), Some(HEADER)] {
+            let bytes = rot.map_or_else(three_records, |at| flipped(2 * RECORD + at));
+            let (rig, devices) = with_journals(&env, [bytes, three_records()]).await;
+            rig.store.start(devices[0]);
+            rig.store.stop(devices[1]);
+            let expected = if rot.is_some() { ([1, 2, 0], true) } else { ([1, 2, 3], false) };
+            assert_eq!(recovered(&rig).await, expected, "rot at {rot:?}");
+        }
+    });
+}
+
+#[test]
+fn a_taker_waits_for_an_offline_member_when_flushed_records_are_known_to_be_damaged() {
+    in_jumping_time(async |env| {
+        let (rig, devices) = with_journals(&env, [flipped(RECORD + HEADER), three_records()]).await;
+        rig.store.start(devices[0]);
+        rig.store.stop(devices[1]);
+        let returns = async {
+            env.sleep(Duration::from_secs(5)).await;
+            rig.store.start(devices[1]);
+        };
+        assert_eq!(futures::join!(recovered(&rig), returns).0, ([1, 2, 3], false));
+    });
+}
+
+#[test]
+fn after_a_power_loss_damage_to_flushed_records_marks_the_volume_and_a_torn_last_record_does_not() {
+    in_jumping_time(async |env| {
+        for (record, expected) in [(1, ([1, 0, 0], true)), (2, ([1, 2, 0], false))] {
+            let bytes = flipped(record * RECORD + HEADER);
+            let (mut rig, _) = with_journals(&env, [bytes.clone(), bytes]).await;
+            rig.store.power_loss_everywhere();
+            rig.restart_all();
+            assert_eq!(recovered(&rig).await, expected);
+        }
+    });
+}
+
+#[test]
+fn the_last_member_left_after_a_power_loss_is_not_believed_silently() {
+    in_jumping_time(async |env| {
+        let (mut rig, devices) = with_journals(&env, [three_records()[..2 * RECORD].to_vec(), three_records()]).await;
+        rig.store.power_loss_everywhere();
+        rig.store.lose(devices[1]);
+        rig.restart_all();
+        assert_eq!(recovered(&rig).await, ([1, 2, 0], true));
+    });
+}
+
+/// A record as an older release wrote it, together with a row of sevens that no position has yet.
+async fn with_older_record(env: &Env) -> (Rig, Vec<DeviceId>) {
+    let entry = Entry { kind: EntryKind::Data, lba: Lba(0), count: 32, sequence: Sequence(1) };
+    let rows = Some(RowsRef { number: ROWS.number, pg: PG, first_block: 0, is_whole_rows: true });
+    let mut bytes = vec![0; HEADER];
+    let builder = RecordBuilder { segment: JOURNAL, offset: 0, first_block: 0, rows };
+    builder.encode(&[entry], &[crc32c(&[7; BLOCK]); 32], &mut bytes);
+    with_journals(env, [bytes.clone(), bytes]).await
+}
+
+#[test]
+fn a_record_of_an_older_release_is_absent_if_a_position_never_had_its_row() {
+    in_jumping_time(async |env| {
+        let (rig, devices) = with_older_record(&env).await;
+        rig.store.open_rows(ROWS).await.expect("a row segment");
+        rig.store.stop(devices[3]);
+        assert_eq!(recovered(&rig).await, ([0; 3], false));
+    });
+}
+
+#[test]
+fn rows_of_an_older_release_are_waited_for_and_mark_the_volume_if_they_are_gone() {
+    in_jumping_time(async |env| {
+        for are_replaced in [false, true] {
+            let (mut rig, devices) = with_older_record(&env).await;
+            let rows = rig.store.open_rows(ROWS).await.expect("a row segment");
+            rows.append(Band::new(2, 0..16), vec![Buf::copied(&vec![7; 32 * BLOCK])]).await.expect("a row");
+            devices[1..].iter().for_each(|&device| rig.store.stop(device));
+            assert!(Volume::open(rig.config(Rig::tuning())).await.is_err(), "it goes on without them");
+            devices[1..].iter().filter(|_| are_replaced).for_each(|&device| rig.store.lose(device));
+            rig.restart_all();
+            assert_eq!(recovered(&rig).await, if are_replaced { ([0; 3], true) } else { ([7; 3], false) });
+        }
+    });
+}
