@@ -87,6 +87,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn check_address(&self, name: String, place: raft_meta::ServiceAddress) -> Done<'_, ()>;
     /// Makes a blank disk of this process's host a device; answers its id.
     fn add_device(&self, path: std::path::PathBuf) -> Done<'_, xsan_types::DeviceId>;
+    /// The same, and an older copy of a missing device is accepted as that device.
+    fn add_device_or_copy(&self, path: std::path::PathBuf) -> Done<'_, xsan_types::DeviceId> {
+        self.add_device(path)
+    }
     /// A token that lets hosts in.
     fn join_token(&self, good_for: Duration, uses: u32) -> Done<'_, String>;
 }

@@ -205,7 +205,7 @@ pub enum ClusterError {
     #[error("{0} is a node of a cluster already")]
     Member(PathBuf),
     /// A disk that should become a device holds something.
-    #[error("{0} is not blank: it holds data, a file system or another device of a cluster")]
+    #[error("{0} is not blank: it holds data or a file system")]
     Used(PathBuf),
     /// A disk that should become a device is one of this node.
     #[error("{path} is a device of this node already: {device}")]
@@ -240,6 +240,27 @@ pub enum ClusterError {
         path: PathBuf,
         /// Whose it is.
         owner: String,
+    },
+    /// A disk lacks writes that its device had acknowledged.
+    #[error(
+        "{path} is an older copy of device {device}: it was restored from an image, another disk has replaced it, or it is damaged{}",
+        if volumes.is_empty() { String::new() } else { format!("; accepting it may lose writes of {}", volumes.join(", ")) }
+    )]
+    OlderCopy {
+        /// The disk.
+        path: PathBuf,
+        /// What it says it is.
+        device: DeviceId,
+        /// Volumes that have a journal member on the device.
+        volumes: Vec<String>,
+    },
+    /// A disk for a new cluster holds data of an existing one.
+    #[error("{path} holds data of cluster {cluster}; nothing on it was changed")]
+    HoldsCluster {
+        /// The disk.
+        path: PathBuf,
+        /// The cluster.
+        cluster: xsan_types::ClusterId,
     },
     /// A host could not join.
     #[error("cannot join: {0}")]
@@ -370,6 +391,7 @@ impl ClusterError {
             Self::WouldLoseData(_) => ErrorKind::Invalid,
             Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) => ErrorKind::Exists,
             Self::Used(_) | Self::GivenUp { .. } | Self::Needed { .. } => ErrorKind::Exists,
+            Self::OlderCopy { .. } | Self::HoldsCluster { .. } => ErrorKind::Exists,
             Self::Join(_) | Self::AddedAlready { .. } => ErrorKind::Invalid,
             Self::Closing | Self::Left => ErrorKind::Closed,
             Self::Busy(_) => ErrorKind::Unavailable,
@@ -454,17 +476,27 @@ impl ClusterError {
             Self::NoAnswer(_) => "see `xsan status`".into(),
             Self::NoMember(_) => "make a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
             Self::Needed { node, .. } => {
-                format!("do not wipe it: if `xsan device list` calls it missing, put it back into the host of {node} and add it there")
+                format!("do not wipe it: it can be added once {node} is down, or `xsan device list` calls the device missing")
+            }
+            Self::OlderCopy { path, .. } => format!(
+                "keep it, and add the current disk or replace the device: docs/recover/disk.md. If its data is nowhere else: \
+                 `xsan device add {} --accept-data-loss`",
+                path.display()
+            ),
+            Self::HoldsCluster { .. } => {
+                "if that cluster runs, join it: `xsan node join TOKEN --peer HOST --replace --name NAME --device PATH`; if its \
+                 hosts have lost their directories: `xsan cluster recover`; to reuse the disk: docs/recover/disk.md"
+                    .into()
             }
             Self::ReplicaDamaged { .. } => {
                 "its files are unchanged, and the data disks hold a copy: restore it with `xsan cluster recover` (docs/recover/metadata-replica.md)".into()
             }
             Self::AddedAlready { .. } => "to go on with a `device replace`, or to free the path of a failed disk: `xsan device remove OLD`".into(),
-            Self::GivenUp { path, .. } => format!(
-                "keep it if `xsan health` calls a volume lost: it may have parts that no other disk has; else wipe its start: \
-                 `dd if=/dev/zero of={} bs=1M count=8 conv=notrunc`",
-                path.display()
-            ),
+            Self::GivenUp { .. } => {
+                "keep it while `xsan health` reports a problem: it may hold data that no other disk has; then see \
+                 docs/recover/disk.md, \"Reusing a disk\""
+                    .into()
+            }
             Self::Used(path) => {
                 format!(
                     "if nothing on it is needed, wipe its start: `dd if=/dev/zero of={} bs=1M count=8 conv=notrunc`",
@@ -475,7 +507,7 @@ impl ClusterError {
                 "end this copy for good; to move a node to another host, stop it there first; for one more node: a directory of its own and `xsan node join`".into()
             }
             Self::Foreign { .. } => {
-                "take it out of `devices` in xsan.toml, or put it back into the host it came from".into()
+                "put it back into the host it came from; to move or reuse it, see docs/recover/disk.md".into()
             }
             Self::Member(_) => {
                 "see `xsan status`; for another cluster it must leave this one first: docs/hosts.md, \"Taking a host out\"".into()

@@ -212,6 +212,7 @@ impl Host {
                 events::follow(self.env.clone(), Arc::clone(&self.consensus), Arc::clone(&self.events)),
             ),
             self.env.spawn("disks", crate::storage::devices::look_for_disks(Arc::clone(self))),
+            self.env.spawn("stamps", crate::storage::witness::run(Arc::clone(self))),
             self.env.spawn("introduction", introduction::introduce(Arc::clone(self))),
             self.env.spawn("addresses", addresses::keep(Arc::clone(self))),
             self.env.spawn("servers", addresses::assign(Arc::clone(self))),
@@ -456,6 +457,7 @@ impl Host {
     /// Hands volumes over, tells the leader, and ends.
     pub async fn close(&self) {
         self.give_volumes_up().await;
+        self.witness_at_stop().await;
         self.volumes.findings().save(&self.dir, &self.view());
         self.hand_lead_over().await;
         self.copies.any_holds(self.group.position()).await;
@@ -634,6 +636,9 @@ impl Cluster for Host {
     }
     fn add_device(&self, path: PathBuf) -> Done<'_, DeviceId> {
         Box::pin(async move { self.add_device(&path).await })
+    }
+    fn add_device_or_copy(&self, path: PathBuf) -> Done<'_, DeviceId> {
+        Box::pin(async move { self.add_disk(&path, true).await })
     }
     fn join_token(&self, good_for: Duration, uses: u32) -> Done<'_, String> {
         Box::pin(async move {

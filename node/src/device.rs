@@ -116,6 +116,10 @@ pub(crate) struct Device {
     /// How far a flush has covered the log.
     stable: Mutex<LogPosition>,
     failed: AtomicBool,
+    /// The stamp on the disk. Held while the next one is written.
+    pub(crate) stamp: AsyncMutex<u64>,
+    /// See [`crate::Node::set_verified`].
+    pub(crate) unverified: AtomicBool,
     /// See [`crate::Node::set_unreadable`].
     pub(crate) unreadable: AtomicBool,
     /// The last write of data found no room below the device.
@@ -152,6 +156,8 @@ impl Device {
         // A disk may have grown. That is written down with the log's next half, below.
         let superblock = Superblock { bytes: superblock.bytes.max(disk.geometry().bytes), ..superblock };
         let replay = Log::open(Arc::clone(&disk), buffers.clone(), Newest { block: superblock, offset }).await?;
+        let stamp = crate::stamp::read(&disk, &buffers, superblock.device).await.map_err(unknown)?;
+        let stamp = stamp.map_or(0, |stamp| stamp.value);
         let index: Arc<dyn ShardIndex> = Arc::from(index);
         let known = Arc::clone(&index);
         if replay.log.position() < env.blocking(move || known.log_position()).await? {
@@ -217,7 +223,8 @@ impl Device {
             env: env.clone(),
             id: superblock.device,
             incarnation,
-            boot: boot(env.boot_id(), disk.attachment()),
+            // What was written in an earlier era of the stamp counts as after a power loss.
+            boot: boot(env.boot_id(), disk.attachment()) ^ u128::from(stamp >> 32),
             sector: disk.geometry().sector.max(superblock.sector),
             buffers,
             counters: Counters::default(),
@@ -234,6 +241,8 @@ impl Device {
             unanswered: Unanswered::default(),
             stable: Mutex::new(stable),
             failed: AtomicBool::new(false),
+            stamp: AsyncMutex::new(stamp),
+            unverified: AtomicBool::new(false),
             unreadable: AtomicBool::new(false),
             lacks_room: AtomicBool::new(false),
             running: AtomicU64::new(0),
@@ -269,7 +278,7 @@ impl Device {
         if self.dead.load(Ordering::Relaxed) { Err(NodeError::Unavailable) } else { Ok(()) }
     }
 
-    fn fail(&self, what: &'static str, error: &std::io::Error) -> NodeError {
+    pub(crate) fn fail(&self, what: &'static str, error: &std::io::Error) -> NodeError {
         if !self.failed.swap(true, Ordering::Relaxed) {
             tracing::error!(device = %self.id, %error, "{what} failed: the device takes no more writes");
         }

@@ -33,7 +33,7 @@ pub enum NodeOpenError {
         expected: ClusterId,
     },
     /// Another disk of this node says that it is the same device: one of them is a copy.
-    #[error("device {0} is open already, on another disk: one of the two is a copy; wipe it, or take it out")]
+    #[error("device {0} is open already, on another disk: one of the two is a copy; take the copy out")]
     AlreadyOpen(DeviceId),
     /// The log is damaged before records that were flushed later.
     #[error("the log of device {device} is damaged at byte {offset}; nothing was changed: see `xsan debug device`")]

@@ -236,6 +236,7 @@ impl Device {
         let device = Arc::clone(self);
         Box::pin(async move {
             device.check_alive()?;
+            device.wait_until_verified().await?;
             {
                 let mut inner = device.lock();
                 let below = inner.closed_below.entry(volume).or_insert(generation);

@@ -24,6 +24,7 @@ mod runs;
 mod scheduler;
 pub mod shard_index;
 mod shards;
+pub mod stamp;
 pub mod state;
 mod unanswered;
 
@@ -34,3 +35,4 @@ pub use node::{DeviceHandle, DeviceIdentity, Node, NodeConfig};
 pub use places::Assignment;
 pub use shard_index::fjall::FjallIndex;
 pub use shard_index::{LogPosition, MemoryIndex, ShardIndex};
+pub use stamp::DiskLabel;

@@ -351,7 +351,7 @@ impl Node {
     }
 
     /// A device that is not open here may hold anything, and return with it: that it knows nothing is said of one that was given up only.
-    fn device(&self, id: DeviceId) -> Result<Arc<Device>, NodeError> {
+    pub(crate) fn device(&self, id: DeviceId) -> Result<Arc<Device>, NodeError> {
         let found = self.devices.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned();
         found.ok_or_else(|| {
             let map = self.map.read().unwrap_or_else(PoisonError::into_inner);

@@ -225,7 +225,7 @@ impl Device {
         let reserved = open.space.reserved().saturating_sub(HEADER);
         let bytes = match open {
             open if open.incarnation == self.incarnation => known,
-            open if open.boot == self.boot => reserved,
+            open if open.boot == self.boot && self.is_verified() => reserved,
             // What its log says now may be less than what it said.
             _ => SEGMENT_BYTES_MAX,
         };

@@ -188,7 +188,7 @@ impl MetaState {
     }
 
     /// A node that is up and whose devices are all out is draining; else it is not. Those that were only away come in again.
-    fn settle_draining(&mut self, id: NodeId) {
+    pub(crate) fn settle_draining(&mut self, id: NodeId) {
         let leaves = |device: &DeviceRecord| device.state == DeviceState::Out && !self.set_aside.contains(&device.id);
         let is_out = self.devices_of(id).next().is_some() && self.devices_of(id).all(leaves);
         match self.nodes.get_mut(&id) {

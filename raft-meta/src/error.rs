@@ -28,12 +28,10 @@ pub enum MetaError {
     #[error("device {0} is known already")]
     DeviceKnown(DeviceId),
     /// The device was removed: its id is not taken back.
-    #[error("device {0} was removed; wipe its disk to use it again")]
+    #[error("device {0} was removed, and is not taken back")]
     DeviceRemoved(DeviceId),
     /// The device was given up as lost: what was concluded from that cannot be taken back.
-    #[error(
-        "device {0} was given up as lost, and is not taken back; once no volume lacks data, wipe its disk and add it as a new one"
-    )]
+    #[error("device {0} was given up as lost, and is not taken back; keep its disk while a volume lacks data")]
     DeviceLost(DeviceId),
     /// Another node of the same host names another rack or zone.
     #[error("{0} stands on the same host and names another rack or zone")]

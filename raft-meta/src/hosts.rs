@@ -139,7 +139,7 @@ impl MetaState {
             Command::RevokeToken { number } => {
                 self.hosts.tokens.remove(number).map(|_| Outcome::Done).ok_or(MetaError::TokenUnknown)
             }
-            Command::AdmitNode(candidacy) => self.admit(candidacy),
+            Command::AdmitNode(candidacy) => self.admit(candidacy).map(Outcome::Node),
             Command::SetNodeAddress { node, address } => {
                 bounded(address)?;
                 let record = self.hosts.nodes.get_mut(node).ok_or(MetaError::NoNode(*node))?;
@@ -194,14 +194,14 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    fn admit(&mut self, candidacy: &Candidacy) -> Result<Outcome, MetaError> {
+    pub(crate) fn admit(&mut self, candidacy: &Candidacy) -> Result<NodeId, MetaError> {
         self.check_candidacy(candidacy)?;
         if let Some(id) = self.admitted_before(candidacy) {
             if let Some(record) = self.hosts.nodes.get_mut(&id) {
                 candidacy.address.clone_into(&mut record.address);
                 record.replica = candidacy.replica;
             }
-            return Ok(Outcome::Node(id));
+            return Ok(id);
         }
         let id = match self.node_named(candidacy.name.as_str()).cloned() {
             Some(old) if candidacy.replaces => self.replace_node(&old, candidacy)?,
@@ -221,7 +221,7 @@ impl MetaState {
             reason: "it joined".into(),
         };
         self.hosts.nodes.insert(id, record);
-        Ok(Outcome::Node(id))
+        Ok(id)
     }
 
     /// Whether a host shows what lets it in. Its name and place are looked at when it is admitted; nothing changes here.
@@ -247,7 +247,8 @@ impl MetaState {
     }
 
     /// The node that an earlier copy of the same request made: its answer was lost.
-    fn admitted_before(&self, candidacy: &Candidacy) -> Option<NodeId> {
+    #[must_use]
+    pub fn admitted_before(&self, candidacy: &Candidacy) -> Option<NodeId> {
         let known = self.node_named(candidacy.name.as_str())?;
         let record = self.hosts.nodes.get(&known.id)?;
         (record.public_key == candidacy.public_key).then_some(known.id)

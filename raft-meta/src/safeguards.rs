@@ -1,6 +1,7 @@
 //! What metadata version 18 adds: the state and the commands that keep a loss from being silent.
 
 use crate::command::Outcome;
+use crate::disks::DiskCommand;
 use crate::error::MetaError;
 use crate::hosts::TEXT_BYTES_MAX;
 use crate::raft::ReplicaId;
@@ -9,7 +10,7 @@ use crate::state::MetaState;
 use crate::unprotected::UnprotectedWrites;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_types::{NodeId, PoolId, VolumeId};
+use xsan_types::{DeviceId, NodeId, PoolId, VolumeId};
 
 /// The state. Stored in snapshots: see docs/format/meta.md before changing a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +21,8 @@ pub struct Safeguards {
     pub(crate) recoveries: Recoveries,
     /// Pools whose writes wait rather than lose redundancy.
     pub(crate) protected_pools: BTreeSet<PoolId>,
+    /// By device, the stamp that its disk has reached (RFC 0037).
+    pub(crate) stamps: BTreeMap<DeviceId, u64>,
 }
 
 /// The commands. Stored in the log: new variants go to the end.
@@ -53,6 +56,8 @@ pub enum SafeguardCommand {
         /// The setting.
         to: UnprotectedWrites,
     },
+    /// A disk is stamped, moves, or is replaced.
+    Disk(DiskCommand),
 }
 
 impl MetaState {
@@ -69,6 +74,7 @@ impl MetaState {
                 self.hosts.nodes.get_mut(node).ok_or(MetaError::NoNode(*node))?.replica = replica.0;
             }
             SafeguardCommand::SetUnprotectedWrites { pool, to } => return self.set_unprotected_writes(*pool, *to),
+            SafeguardCommand::Disk(command) => return self.apply_disk(command),
             SafeguardCommand::MarkSuspect { volume, reason } => {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
                 self.mark_suspect(*volume, reason);

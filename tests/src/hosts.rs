@@ -292,7 +292,7 @@ impl Hosts {
     /// # Panics
     /// They do not let it in.
     pub fn wipe(&mut self, node: usize) {
-        self.join_blank(node, &["--replace"]);
+        self.join_blank(node, &["--replace", "--accept-data-loss"]);
     }
 
     /// The host of a node that was removed is wiped, and joins as a new node.

@@ -21,7 +21,7 @@ use xsan_host::ClusterError;
 use xsan_host::admin::api::{ClusterStatus, CreateToken, Done, JoinToken, TokenInfo};
 use xsan_host::admin::client::Client;
 use xsan_host::join::identity;
-use xsan_host::join::{self, Place};
+use xsan_host::join::{self, JoinOptions, Place};
 use xsan_host::serving::HostExports;
 use xsan_host::settings::{self, NODE_PORT, Settings};
 use xsan_host::storage::lasting_name;
@@ -82,9 +82,13 @@ pub(super) struct JoinArgs {
     /// Any host of the cluster, HOST or HOST:PORT; several are tried in turn.
     #[arg(long, required = true, value_name = "HOST")]
     peer: Vec<String>,
-    /// Take over name and devices of the node of this name, which is down and will not return.
+    /// Take over name and devices of the node of this name, which is down and will not return. Its data disks, named
+    /// with --device, keep their data.
     #[arg(long)]
     replace: bool,
+    /// Replace its disks with blank ones even if volumes lose data, without being asked.
+    #[arg(long, requires = "replace")]
+    accept_data_loss: bool,
     #[command(flatten)]
     node: NewNode,
 }
@@ -102,7 +106,7 @@ pub(super) struct RunArgs {
 /// What a new node is like.
 #[derive(Debug, Args)]
 pub(super) struct NewNode {
-    /// A blank block device or file for data; several times for several. Without one, a file in the node's directory.
+    /// A blank block device or file for data, or at a join a data disk of the cluster; several times for several. Without one, a file in the node's directory.
     #[arg(long, value_name = "PATH")]
     device: Vec<PathBuf>,
     /// The node's directory.
@@ -212,13 +216,28 @@ pub(super) async fn join(args: JoinArgs, output: Output) -> Result<(), Failure> 
     let env = os::OsRuntime::current();
     let peers: Vec<String> = args.peer.iter().map(|peer| with_port(peer)).collect();
     let place = args.node.place(peers.first().map(String::as_str))?;
-    join::join(&env, &place, &args.token.0, &peers, args.replace).await?;
+    let options = JoinOptions { replaces: args.replace, accept_data_loss: args.accept_data_loss };
+    let joined = match join::join_with(&env, &place, &args.token.0, &peers, options).await {
+        Err(ClusterError::WouldLoseData(loss)) => {
+            super::consent::accept_data_loss(&loss)?;
+            let options = JoinOptions { accept_data_loss: true, ..options };
+            join::join_with(&env, &place, &args.token.0, &peers, options).await?
+        }
+        joined => joined?,
+    };
+    joined.warnings.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
     let name = &place.settings.name;
     if !args.node.no_start {
         start_daemon(&env, &place).await?;
         warn_of_inheritance(&Client::new(env.clone(), place.dir.join("admin.sock")), name).await;
     }
-    let text = format!("{name} is a node of the cluster{}", own_file(&place));
+    let disks = match joined.kept.len() {
+        0 => own_file(&place),
+        kept => format!(
+            "\n{kept} disk(s) keep their data. The daemon reads each of them once before it serves it: see `xsan health`"
+        ),
+    };
+    let text = format!("{name} is a node of the cluster{disks}");
     output::done(output, &Joined { node: name, token: None }, &text);
     Ok(())
 }

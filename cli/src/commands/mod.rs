@@ -276,10 +276,14 @@ fn erasure_scheme(text: &str) -> Result<Scheme, String> {
 enum DeviceCommand {
     /// List the devices of all nodes.
     List,
-    /// Make a blank disk of the host that is asked a device. Its share of the data moves there by itself.
+    /// Make a blank disk of the host that is asked a device. Its share of the data moves there by itself. A data disk of this
+    /// cluster keeps its data, also if it comes from another host.
     Add {
         /// A block device or file on that host.
         path: PathBuf,
+        /// Accept an older copy of a missing device. Volumes that have a journal on it become suspect.
+        #[arg(long)]
+        accept_data_loss: bool,
     },
     /// Move a device's data to the others, then forget it. Shows progress. If this command is interrupted, the data
     /// still moves: run it again to finish. A device that is missing is given up: what it held is rebuilt from others.

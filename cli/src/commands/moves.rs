@@ -74,8 +74,8 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
     warn_of(client, "JOB_PAUSED", "moves").await;
     match command {
         DeviceCommand::List => unreachable!("done before"),
-        DeviceCommand::Add { path } => {
-            let added = add(client, path, None).await?;
+        DeviceCommand::Add { path, accept_data_loss } => {
+            let added = add(client, AddDevice { path, replaces: None, accept_data_loss }).await?;
             output::done(output, &added, &format!("device {} added; its share of the data moves there", added.device));
         }
         DeviceCommand::Remove { device, yes, accept_data_loss, no_wait } => {
@@ -91,7 +91,7 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
         DeviceCommand::Replace { device, path, yes, accept_data_loss, no_wait } => {
             let (old_node, found) = find(client, &device).await?;
             let (request, old) = (give_up(client, &found, yes, accept_data_loss).await?, found.id);
-            let added = add(client, path, Some(old.clone())).await?;
+            let added = add(client, AddDevice { path, replaces: Some(old.clone()), accept_data_loss: false }).await?;
             let outcome = remove(client, &old, request, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
@@ -106,10 +106,10 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
     Ok(())
 }
 
-async fn add(client: &Client, path: std::path::PathBuf, replaces: Option<String>) -> Result<AddedDevice, Failure> {
+async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
     // The daemon may stand elsewhere in the file system than this command.
-    let path = std::path::absolute(path).map_err(ClusterError::io("device"))?;
-    Ok(client.call(Method::POST, "/v1/devices", &AddDevice { path, replaces }).await?)
+    let path = std::path::absolute(&request.path).map_err(ClusterError::io("device"))?;
+    Ok(client.call(Method::POST, "/v1/devices", &AddDevice { path, ..request }).await?)
 }
 
 /// How a device is to be removed. A missing one is given up, if that is what is wanted.

@@ -823,6 +823,9 @@ pub struct AddDevice {
     /// A device whose data it takes over.
     #[serde(default)]
     pub replaces: Option<String>,
+    /// An older copy of a missing device is accepted as that device.
+    #[serde(default)]
+    pub accept_data_loss: bool,
 }
 
 /// A device that was added.

@@ -120,6 +120,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.late_snapshots(seen.volumes);
     found.addresses(seen.volumes);
     found.redundancy(seen);
+    found.0.extend(crate::storage::adoption::shared_domains(&seen.facts.view));
     found.moves(seen);
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);

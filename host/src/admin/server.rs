@@ -598,7 +598,10 @@ async fn add_device(State(admin): State<Admin>, Json(request): Json<AddDevice>) 
     let cluster = Arc::clone(&admin.cluster);
     // A client that hangs up must not leave it half done.
     drop(admin.cluster.env().spawn("add device", async move {
-        let _ = done.send(cluster.add_device(request.path).await);
+        let _ = done.send(match request.accept_data_loss {
+            true => cluster.add_device_or_copy(request.path).await,
+            false => cluster.add_device(request.path).await,
+        });
     }));
     let device = added.await.map_err(|_| ClusterError::Closing)??;
     if replaced == Some(device) {

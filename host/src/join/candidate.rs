@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{BufPool, Env, Stream};
-use xsan_types::{ClusterId, NodeId};
+use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::NodeKey;
 use xsan_wire::config::Endpoint;
 use xsan_wire::join::JoinToken;
@@ -35,11 +35,31 @@ struct Joining {
     node: Option<NodeId>,
 }
 
+/// How a host joins.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct JoinOptions {
+    /// It takes over from the node of its name, which is down.
+    pub replaces: bool,
+    /// Blank disks may replace devices that volumes still need.
+    pub accept_data_loss: bool,
+}
+
+/// What a host has become.
+#[derive(Clone, Debug)]
+pub struct Joined {
+    /// Its node.
+    pub node: NodeId,
+    /// Devices whose disks it brought with their data.
+    pub kept: Vec<DeviceId>,
+    /// For the operator.
+    pub warnings: Vec<String>,
+}
+
 /// Makes `place` a node of the cluster that `token` is of; any of `peers` may let it in. With `replaces` it takes over from the
 /// node of its name, which is down. What is wrong with its disks is found before the cluster is asked.
 ///
 /// # Errors
-/// The directory is a member's; nobody answers; the cluster refuses; a device is not blank.
+/// The directory is a member's; nobody answers; the cluster refuses; a disk is neither blank nor of this cluster.
 pub async fn join(
     env: &Env,
     place: &Place,
@@ -47,10 +67,33 @@ pub async fn join(
     peers: &[String],
     replaces: bool,
 ) -> Result<NodeId, ClusterError> {
+    let options = JoinOptions { replaces, ..JoinOptions::default() };
+    Ok(join_with(env, place, token, peers, options).await?.node)
+}
+
+/// As [`join`], with all options.
+///
+/// # Errors
+/// As [`join`]. `WouldLoseData`: nothing was changed.
+pub async fn join_with(
+    env: &Env,
+    place: &Place,
+    token: &JoinToken,
+    peers: &[String],
+    JoinOptions { replaces, accept_data_loss }: JoinOptions,
+) -> Result<Joined, ClusterError> {
     let _lock = begin(env, place).await?;
     let mut joining = joining_key(&place.dir)?;
     let cluster = token.cluster();
-    let mut disks = NewDisks::open(env, place, joining.node.map(|node| (cluster, node))).await?;
+    let mut disks = NewDisks::open(env, place, Some(cluster), joining.node).await?;
+    if replaces && disks.makes_file() && place.device_bytes.is_none() {
+        return Err(refused(format!(
+            "no disk was named, so the data of {} would go into a file in {}. Name its data disks, or blank ones, with \
+             `--device PATH`; or ask for such a file with `--device-size SIZE`",
+            place.settings.name,
+            place.dir.display()
+        )));
+    }
     let replica = joining_replica(env, &place.dir, cluster).await?;
     let Named { name, host, rack, zone } = named(&place.settings)?;
     let request = JoinRequest {
@@ -67,6 +110,8 @@ pub async fn join(
         replaces,
         devices: Some(disks.count()),
         metadata_version: SNAPSHOT_VERSION,
+        brought: disks.brought().to_vec(),
+        accept_data_loss,
     };
     let admitted = ask_peers(env, token, peers, &request).await?;
     if joining.node.is_some_and(|node| node != admitted.node) {
@@ -84,11 +129,12 @@ pub async fn join(
     };
     // Before this host counts as a member: until then the same command can be given again.
     find_others(env, &identity).await?;
-    disks.format(cluster, admitted.node, &admitted.devices).await?;
+    disks.format(cluster, admitted.node, &admitted.devices, admitted.blank_stamp).await?;
     place.settings.write(&place.dir.join(settings::FILE))?;
     identity.write(&place.dir)?;
     discard(&place.dir.join(JOINING_FILE))?;
-    Ok(admitted.node)
+    let kept = request.brought.iter().map(|disk| disk.device).filter(|device| admitted.devices.contains(device));
+    Ok(Joined { node: admitted.node, kept: kept.collect(), warnings: admitted.warnings })
 }
 
 /// A host that reaches nobody where the cluster says that its nodes are would wait for them for ever.
@@ -132,7 +178,10 @@ async fn ask_peers(
         match xsan_wire::join::join(env, stream, token, &body, JOIN_FOR).await {
             Ok(answer) => match serde_json::from_slice(&answer) {
                 Ok(JoinAnswer::Admitted(admitted)) => return Ok(admitted),
-                Ok(JoinAnswer::Refused { message, retry }) => {
+                Ok(JoinAnswer::Refused { message, loses_data: true, .. }) => {
+                    return Err(ClusterError::WouldLoseData(message));
+                }
+                Ok(JoinAnswer::Refused { message, retry, .. }) => {
                     last = refused(format!("{peer} refuses: {message}"));
                     if !retry {
                         break;
@@ -220,13 +269,15 @@ mod tests {
         let env = OsRuntime::current();
         let ca = Ca::new(CLUSTER).expect("a CA");
         let token = JoinToken::new(CLUSTER, ca.certificate_pem(), 1).expect("a token");
-        let refusal = |retry| JoinAnswer::Refused { message: "no".into(), retry };
+        let refusal = |retry| JoinAnswer::Refused { message: "no".into(), retry, loses_data: false };
         let admitted = Admitted {
             node: NodeId(7),
             authority: String::new(),
             certificate: String::new(),
             peers: BTreeMap::new(),
             devices: Vec::new(),
+            blank_stamp: 0,
+            warnings: Vec::new(),
         };
         let cut_off = desk(&env, &ca, refusal(true)).await;
         let refusing = desk(&env, &ca, refusal(false)).await;
@@ -245,6 +296,8 @@ mod tests {
             replaces: false,
             devices: Some(1),
             metadata_version: SNAPSHOT_VERSION,
+            brought: Vec::new(),
+            accept_data_loss: false,
         };
         let ask = async |peers: &[&String]| {
             let peers: Vec<String> = peers.iter().map(|&peer| peer.clone()).collect();

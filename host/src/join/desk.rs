@@ -1,12 +1,14 @@
 //! Lets hosts in.
 
-use super::messages::{Admitted, JoinAnswer, JoinRequest};
-use super::new_disks::check_count;
+use super::messages::{Admitted, BroughtDisk, JoinAnswer, JoinRequest};
+use super::plan::{Plan, plan};
 use super::refused;
 use crate::error::ClusterError;
 use crate::host::Host;
-use raft_meta::format::SNAPSHOT_VERSION_UNTOLD;
-use raft_meta::{Candidacy, Command, Consensus, MetaError, Outcome, ShownToken};
+use crate::storage::adoption::node_name;
+use crate::survival;
+use raft_meta::format::{SAFEGUARDS_SINCE, SNAPSHOT_VERSION_UNTOLD};
+use raft_meta::{Candidacy, Command, Consensus, DiskCommand, MetaError, Name, Outcome, SafeguardCommand, ShownToken};
 use std::sync::Weak;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{ErrorKind, NodeId};
@@ -30,7 +32,13 @@ impl JoinService for JoinDesk {
                     tracing::warn!(from, %error, "a host was not let in");
                     // It is cut off from the majority, or closing: that says nothing about the host.
                     let retry = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Closed);
-                    JoinAnswer::Refused { message: error.to_string(), retry }
+                    let message = match (&error, error.next_step()) {
+                        (ClusterError::GivenUp { .. } | ClusterError::Needed { .. }, Some(next)) => {
+                            format!("{error}; {next}")
+                        }
+                        _ => error.to_string(),
+                    };
+                    JoinAnswer::Refused { message, retry, loses_data: matches!(error, ClusterError::WouldLoseData(_)) }
                 }
             };
             serde_json::to_vec(&answer).unwrap_or_default()
@@ -43,38 +51,46 @@ impl JoinService for JoinDesk {
 /// # Errors
 /// It cannot be read.
 pub fn read_request(request: &[u8], now_millis: u64) -> Result<(Candidacy, Option<usize>, u16), ClusterError> {
-    let request: JoinRequest = serde_json::from_slice(request)
-        .map_err(|error| ClusterError::Invalid(format!("the request cannot be read: {error}")))?;
-    let candidacy = Candidacy {
+    let request = parse(request)?;
+    Ok((candidacy_of(&request, now_millis), request.devices, request.metadata_version))
+}
+
+fn parse(request: &[u8]) -> Result<JoinRequest, ClusterError> {
+    serde_json::from_slice(request)
+        .map_err(|error| ClusterError::Invalid(format!("the request cannot be read: {error}")))
+}
+
+fn candidacy_of(request: &JoinRequest, now_millis: u64) -> Candidacy {
+    Candidacy {
         token: Some(ShownToken { number: request.number, secret_hash: JoinToken::hash_of(&request.secret) }),
         now_millis,
-        name: request.name,
-        host: request.host,
-        rack: request.rack,
-        zone: request.zone,
-        address: request.address,
-        public_key: request.public_key,
+        name: request.name.clone(),
+        host: request.host.clone(),
+        rack: request.rack.clone(),
+        zone: request.zone.clone(),
+        address: request.address.clone(),
+        public_key: request.public_key.clone(),
         replica: request.replica,
         replaces: request.replaces,
-    };
-    Ok((candidacy, request.devices, request.metadata_version))
+    }
 }
 
 async fn admit(host: &Host, request: &[u8], from: &str) -> Result<Admitted, ClusterError> {
-    let (candidacy, devices, version) = read_request(request, host.env().wall_millis())?;
-    if host.view().version() > version.max(SNAPSHOT_VERSION_UNTOLD) {
+    let request = parse(request)?;
+    let candidacy = candidacy_of(&request, host.env().wall_millis());
+    if host.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNTOLD) {
         let text =
             "the release of xsan on this host is too old for the cluster: install the one that its other hosts run";
         return Err(ClusterError::Invalid(text.into()));
     }
-    let public_key = candidacy.public_key.clone();
-    let node = propose_node(host.group(), candidacy, devices).await?;
+    let Admission { node, blank_stamp, warnings } =
+        admit_node(host, candidacy, request.devices, &request.brought, request.accept_data_loss).await?;
     let view = host.view();
     let Some(authority) = &view.hosts.authority else {
         return Err(ClusterError::Invalid("the cluster has no certificate authority".into()));
     };
     let ca = Ca::from_pem(view.cluster, &authority.key, &authority.certificate).map_err(refused)?;
-    let certificate = ca.issue(node, &public_key).map_err(refused)?;
+    let certificate = ca.issue(node, &request.public_key).map_err(refused)?;
     let peers = view.hosts.nodes.iter().filter(|&(&id, _)| id != node);
     let mut devices: Vec<_> = view.devices_of(node).collect();
     devices.sort_by_key(|device| std::cmp::Reverse(device.capacity));
@@ -85,36 +101,83 @@ async fn admit(host: &Host, request: &[u8], from: &str) -> Result<Admitted, Clus
         certificate,
         peers: peers.map(|(&id, record)| (id, record.address.clone())).collect(),
         devices: devices.iter().map(|device| device.id).collect(),
+        blank_stamp,
+        warnings,
     })
 }
 
-/// Has the cluster admit a host that shows what lets it in. What anybody could send does not reach the log. `devices`: how many it has,
-/// if it said so.
-async fn propose_node(
-    consensus: &dyn Consensus,
+/// What the metadata has made of a host.
+#[derive(Clone, Debug)]
+pub struct Admission {
+    /// Its node.
+    pub node: NodeId,
+    /// The stamp for its blank disks.
+    pub blank_stamp: u64,
+    /// For the operator.
+    pub warnings: Vec<String>,
+}
+
+/// Admits a host that has `disks` disks, if it said so. `brought`: those that hold devices of the cluster.
+///
+/// # Errors
+/// Why it is refused; nothing was changed then, unless the metadata did not answer.
+pub async fn admit_node(
+    host: &Host,
     candidacy: Candidacy,
-    devices: Option<usize>,
-) -> Result<NodeId, ClusterError> {
-    if candidacy.replaces || consensus.view().check_candidacy(&candidacy).is_err() {
+    disks: Option<usize>,
+    brought: &[BroughtDisk],
+    accept_data_loss: bool,
+) -> Result<Admission, ClusterError> {
+    authorize(host.group(), &candidacy, candidacy.replaces || !brought.is_empty()).await?;
+    let plan = plan(&host.view(), &candidacy, disks, brought)?;
+    check_plan(host, &plan, brought, accept_data_loss).await?;
+    let Plan { blank, moved, warnings } = plan;
+    // While older releases may run, a replacement is not recorded.
+    let is_recorded = !moved.is_empty() || !blank.is_empty() && host.view().version() >= SAFEGUARDS_SINCE;
+    let blank_stamp = blank.values().copied().max().filter(|_| is_recorded).unwrap_or(0);
+    let name = candidacy.name.clone();
+    let command = match is_recorded {
+        true => Command::Safeguard(SafeguardCommand::Disk(DiskCommand::Admit { candidacy, blank, moved })),
+        false => Command::AdmitNode(candidacy),
+    };
+    host.check_all_know(command.version()).await?;
+    let node = propose_node(host.group(), &name, command).await?;
+    Ok(Admission { node, blank_stamp, warnings })
+}
+
+/// Checks the token. What anybody could send does not reach the log. With `needs_newest` the view is current afterwards.
+async fn authorize(consensus: &dyn Consensus, candidacy: &Candidacy, needs_newest: bool) -> Result<(), ClusterError> {
+    if needs_newest || consensus.view().check_candidacy(candidacy).is_err() {
         // The token, or the node that it let in, may be younger than what this replica knows.
         consensus.read_barrier().await?;
-        consensus.view().check_candidacy(&candidacy)?;
+        consensus.view().check_candidacy(candidacy)?;
     }
-    if candidacy.replaces {
-        let (view, name) = (consensus.view(), candidacy.name.as_str());
-        let Some(old) = view.node_named(name) else {
-            let text = format!(
-                "no node is called {name}: whoever replaces a lost one takes its name, `--replace --name LOST`"
-            );
-            return Err(ClusterError::Invalid(text));
-        };
-        if let Some(here) = devices {
-            // Before the old node is gone for good.
-            check_count(view.devices_of(old.id).count(), here)?;
+    Ok(())
+}
+
+/// Refuses to take a disk from a node that serves it, and to give up data without consent.
+async fn check_plan(
+    host: &Host,
+    plan: &Plan,
+    brought: &[BroughtDisk],
+    accept_data_loss: bool,
+) -> Result<(), ClusterError> {
+    for disk in brought {
+        if let Some(&node) = plan.moved.get(&disk.device)
+            && !host.has_released(node, disk.device).await
+        {
+            let node = node_name(&host.view(), node);
+            return Err(ClusterError::Needed { path: disk.path.clone(), device: disk.device, node });
         }
     }
-    let name = candidacy.name.clone();
-    let refusal = match consensus.propose(Command::AdmitNode(candidacy)).await {
+    if plan.blank.is_empty() {
+        return Ok(());
+    }
+    survival::check_consent(&host.facts().await, &plan.blank.keys().copied().collect(), accept_data_loss)
+}
+
+async fn propose_node(consensus: &dyn Consensus, name: &Name, command: Command) -> Result<NodeId, ClusterError> {
+    let refusal = match consensus.propose(command).await {
         Ok(Outcome::Node(node)) => return Ok(node),
         Ok(_) => "the metadata answered another command".to_owned(),
         Err(MetaError::NameTaken) => {
@@ -193,18 +256,23 @@ mod tests {
         }
     }
 
+    async fn admit(group: &Late, candidacy: Candidacy) -> Result<NodeId, ClusterError> {
+        authorize(group, &candidacy, false).await?;
+        propose_node(group, &candidacy.name.clone(), Command::AdmitNode(candidacy)).await
+    }
+
     #[tokio::test]
     async fn a_token_that_lets_nobody_in_never_reaches_the_log() {
         let group = Late::new();
-        let error = propose_node(&group, candidacy([8; 32]), None).await.expect_err("refused");
+        let error = admit(&group, candidacy([8; 32])).await.expect_err("refused");
         assert_eq!(error.to_string(), MetaError::TokenUnknown.to_string());
         let long = Candidacy { address: "x".repeat(256), ..candidacy(SECRET) };
-        let error = propose_node(&group, long, None).await.expect_err("refused");
+        let error = admit(&group, long).await.expect_err("refused");
         assert_eq!(error.to_string(), MetaError::TextTooLong.to_string());
         assert_eq!(group.proposed.load(Ordering::Relaxed), 0);
         // A token that this replica has not heard of yet is looked for once more.
         let group = Late::new();
-        assert_eq!(propose_node(&group, candidacy(SECRET), None).await.expect("admitted"), NodeId(1));
+        assert_eq!(admit(&group, candidacy(SECRET)).await.expect("admitted"), NodeId(1));
         assert_eq!(group.proposed.load(Ordering::Relaxed), 1);
     }
 

@@ -25,6 +25,23 @@ pub(super) struct JoinRequest {
     /// The newest version of the metadata that it knows (RFC 0011).
     #[serde(default)]
     pub metadata_version: u16,
+    /// Those of its disks that hold devices of the cluster.
+    #[serde(default)]
+    pub brought: Vec<BroughtDisk>,
+    /// Blank disks may replace devices that volumes still need.
+    #[serde(default)]
+    pub accept_data_loss: bool,
+}
+
+/// A disk with data that a host brings.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BroughtDisk {
+    /// The device that it holds.
+    pub device: DeviceId,
+    /// Its stamp.
+    pub stamp: u64,
+    /// For messages.
+    pub path: std::path::PathBuf,
 }
 
 /// The answer to it.
@@ -36,6 +53,9 @@ pub(super) enum JoinAnswer {
         /// Another host of the cluster may be able to answer.
         #[serde(default)]
         retry: bool,
+        /// It would be admitted with `accept_data_loss`.
+        #[serde(default)]
+        loses_data: bool,
     },
 }
 
@@ -47,4 +67,10 @@ pub(super) struct Admitted {
     pub peers: BTreeMap<NodeId, String>,
     /// Devices that it takes over, the largest first.
     pub devices: Vec<DeviceId>,
+    /// The stamp for the blank disks that take devices over.
+    #[serde(default)]
+    pub blank_stamp: u64,
+    /// For the operator.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }

@@ -9,9 +9,11 @@ mod desk;
 pub mod identity;
 mod messages;
 mod new_disks;
+mod plan;
 
-pub use candidate::join;
-pub use desk::{JoinDesk, read_request};
+pub use candidate::{JoinOptions, Joined, join, join_with};
+pub use desk::{Admission, JoinDesk, admit_node, read_request};
+pub use messages::BroughtDisk;
 
 use crate::error::ClusterError;
 use crate::settings::{self, Settings};
@@ -81,7 +83,7 @@ fn refused(reason: impl std::fmt::Display) -> ClusterError {
 /// The directory is a member's; a device is not blank; the operating system's.
 pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Result<JoinToken, ClusterError> {
     let _lock = begin(env, place).await?;
-    let disks = NewDisks::open(env, place, None).await?;
+    let disks = NewDisks::open(env, place, None, None).await?;
     // A cluster whose making was cut short has no member.
     discard(&place.dir.join("meta"))?;
     let cluster = ClusterId(env.random_u128());
@@ -110,7 +112,7 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
         return Err(ClusterError::Invalid("the metadata answered another command".into()));
     };
     assert_eq!(admitted, node, "the first node of a cluster");
-    disks.format(cluster, node, &[]).await?;
+    disks.format(cluster, node, &[], 0).await?;
     let token = new_token(env, &group, cluster, TOKEN_FOR, uses).await?;
     group.close().await;
     let identity = Identity {

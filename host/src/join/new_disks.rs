@@ -1,7 +1,9 @@
 //! The disks of a node to be.
 
+use super::messages::BroughtDisk;
 use super::{Place, discard};
 use crate::error::ClusterError;
+use crate::storage::adoption::{check_cluster, read_label};
 use crate::storage::devices::{index_of, refuse_used};
 use crate::storage::{Storage, share_of_space};
 use std::path::Path;
@@ -9,7 +11,7 @@ use std::sync::Arc;
 use xsan_env::os_disk::IoDriver;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_node::format::DEVICE_BYTES_MIN;
-use xsan_node::{DeviceIdentity, Node, NodeOpenError};
+use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeOpenError};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 
 /// Bytes from a device's start in which both copies of its superblock lie (docs/format/device.md).
@@ -22,48 +24,79 @@ pub(super) struct NewDisks<'a> {
     storage: Storage,
     /// Each with the device that it is already, by an earlier attempt. None if a file is to be made.
     named: Vec<(Arc<dyn Disk>, Option<DeviceId>)>,
+    /// Those that hold data of the cluster. Nothing is written to them here.
+    brought: Vec<BroughtDisk>,
     /// Bytes of the file that is made if no disk is named.
     file_bytes: Option<u64>,
 }
 
 impl<'a> NewDisks<'a> {
-    /// `before`: what an earlier attempt may have formatted them for.
+    /// `cluster`: the one that is joined; `None`: a new one is made. `before`: the node for which an earlier attempt may have
+    /// formatted them.
     pub(super) async fn open(
         env: &'a Env,
         place: &'a Place,
-        before: Option<(ClusterId, NodeId)>,
+        cluster: Option<ClusterId>,
+        before: Option<NodeId>,
     ) -> Result<Self, ClusterError> {
         let buffers = BufPool::new(0, 4 << 20);
         let driver = IoDriver::start(env, &buffers, place.backend).map_err(ClusterError::io("disk I/O"))?;
         let storage = Storage::new(env, driver, &buffers);
-        let (mut named, mut file_bytes) = (Vec::new(), None);
-        match &place.settings.devices {
-            // (One that is named twice is in use when it is opened again.)
-            Some(paths) => {
-                for path in paths {
-                    let disk = storage.open_disk(path, None).await?;
-                    let known = formatted_before(&disk, path, before).await?;
-                    if known.is_none() {
-                        refuse_used(&buffers, &disk, path).await?;
-                        Node::check_new(&disk).await.map_err(|error| unfit(path, &error))?;
-                    }
-                    named.push((disk, known));
-                }
+        let mut disks = Self { env, place, storage, named: Vec::new(), brought: Vec::new(), file_bytes: None };
+        let is_named = place.settings.devices.is_some();
+        // (One that is named twice is in use when it is opened again.)
+        for path in place.settings.device_paths(&place.dir) {
+            if !is_named && std::fs::metadata(&path).ok().is_none_or(|file| file.len() < DEVICE_BYTES_MIN) {
+                continue;
             }
-            None => {
-                let bytes = place.device_bytes.map_or_else(|| share_of_space(&place.dir, place.sharers), Ok)?;
-                if bytes < DEVICE_BYTES_MIN {
-                    let error = NodeOpenError::TooSmall { bytes, min: DEVICE_BYTES_MIN };
-                    return Err(unfit(&place.dir, &error));
+            let disk = disks.storage.open_disk(&path, None).await?;
+            match read_label(&disk, &path).await? {
+                Some(label) if !label.is_new => disks.bring(&label, &path, cluster)?,
+                // The file of an earlier attempt is made anew.
+                _ if !is_named => {}
+                Some(DiskLabel { identity, .. }) if cluster.zip(before) == Some((identity.cluster, identity.node)) => {
+                    disks.named.push((disk, Some(identity.device)));
                 }
-                file_bytes = Some(bytes);
+                _ => {
+                    refuse_used(&buffers, &disk, &path).await?;
+                    Node::check_new(&disk).await.map_err(|error| unfit(&path, &error))?;
+                    disks.named.push((disk, None));
+                }
             }
         }
-        Ok(Self { env, place, storage, named, file_bytes })
+        if !is_named && disks.brought.is_empty() {
+            let bytes = place.device_bytes.map_or_else(|| share_of_space(&place.dir, place.sharers), Ok)?;
+            if bytes < DEVICE_BYTES_MIN {
+                return Err(unfit(&place.dir, &NodeOpenError::TooSmall { bytes, min: DEVICE_BYTES_MIN }));
+            }
+            disks.file_bytes = Some(bytes);
+        }
+        Ok(disks)
+    }
+
+    fn bring(&mut self, label: &DiskLabel, path: &Path, cluster: Option<ClusterId>) -> Result<(), ClusterError> {
+        let DeviceIdentity { cluster: found, device, .. } = label.identity;
+        let cluster = cluster.ok_or_else(|| ClusterError::HoldsCluster { path: path.to_owned(), cluster: found })?;
+        check_cluster(label, path, cluster)?;
+        if let Some(other) = self.brought.iter().find(|other| other.device == device) {
+            let (one, other) = (other.path.display(), path.display());
+            return Err(ClusterError::Invalid(format!("{one} and {other} are both device {device}: name only one")));
+        }
+        self.brought.push(BroughtDisk { device, stamp: label.stamp, path: path.to_owned() });
+        Ok(())
+    }
+
+    pub(super) fn brought(&self) -> &[BroughtDisk] {
+        &self.brought
+    }
+
+    /// Whether data would go into a new file in the node's directory.
+    pub(super) fn makes_file(&self) -> bool {
+        self.file_bytes.is_some()
     }
 
     pub(super) fn count(&self) -> usize {
-        self.named.len() + usize::from(self.file_bytes.is_some())
+        self.named.len() + self.brought.len() + usize::from(self.makes_file())
     }
 
     /// What an earlier attempt formatted was for a node that this host has not become: it is blank again. Nobody has used it.
@@ -77,14 +110,21 @@ impl<'a> NewDisks<'a> {
         Ok(())
     }
 
-    /// Makes them devices: under new ids, or under those that the node takes over. Of these the largest comes first.
+    /// Makes the blank ones devices: under new ids, or under those that the node takes over and has no disk for. Of these the
+    /// largest comes first, and their disks get `stamp`.
     pub(super) async fn format(
         mut self,
         cluster: ClusterId,
         node: NodeId,
         taken: &[DeviceId],
+        stamp: u64,
     ) -> Result<(), ClusterError> {
-        check_count(taken.len(), self.count())?;
+        let is_absent = |device: &DeviceId| self.brought.iter().all(|disk| disk.device != *device);
+        let taken: Vec<DeviceId> = taken.iter().copied().filter(is_absent).collect();
+        match self.count() - self.brought.len() {
+            0 if !self.brought.is_empty() => return Ok(()),
+            blanks => check_count(taken.len(), blanks)?,
+        }
         if self.file_bytes.is_some() {
             for path in self.place.settings.device_paths(&self.place.dir) {
                 // Of an earlier attempt: this directory has never been a member's.
@@ -96,25 +136,20 @@ impl<'a> NewDisks<'a> {
         self.named.sort_by_key(|(disk, _)| std::cmp::Reverse(disk.geometry().bytes));
         let is_there = |device: &&DeviceId| self.named.iter().any(|(_, known)| known.as_ref() == Some(*device));
         let mut left = taken.iter().filter(|device| !is_there(device)).copied();
-        for (disk, _) in self.named.iter().filter(|(_, known)| known.is_none()) {
-            let device = left.next().unwrap_or_else(|| DeviceId(self.env.random_u128()));
-            // The node that is replaced may have had this directory.
-            discard(&index_of(&self.place.dir, device))?;
-            self.storage.format(disk, DeviceIdentity { cluster, node, device }).await?;
+        for (disk, known) in &self.named {
+            let device = known.or_else(|| left.next()).unwrap_or_else(|| DeviceId(self.env.random_u128()));
+            let identity = DeviceIdentity { cluster, node, device };
+            if known.is_none() {
+                // The node that is replaced may have had this directory.
+                discard(&index_of(&self.place.dir, device))?;
+                self.storage.format(disk, identity).await?;
+            }
+            if stamp > 0 {
+                Node::write_stamp(disk, identity, stamp).await.map_err(ClusterError::io("cannot format"))?;
+            }
         }
         Ok(())
     }
-}
-
-/// The device that a disk has become in an earlier attempt of this host to be that node; nobody has used it since.
-async fn formatted_before(
-    disk: &Arc<dyn Disk>,
-    path: &Path,
-    before: Option<(ClusterId, NodeId)>,
-) -> Result<Option<DeviceId>, ClusterError> {
-    let found = Node::identify(disk).await.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
-    let is_own = |found: &DeviceIdentity| before == Some((found.cluster, found.node));
-    Ok(found.filter(|(found, is_new)| *is_new && is_own(found)).map(|(found, _)| found.device))
 }
 
 fn unfit(path: &Path, error: &NodeOpenError) -> ClusterError {
@@ -145,27 +180,29 @@ mod tests {
             std::fs::File::create(path).and_then(|file| file.set_len(64 << 20)).expect("a blank file");
         }
         let mut place = place(&dir);
-        let open = async |place: &Place, node| {
-            NewDisks::open(&env, place, node).await.map(|disks| disks.named.iter().map(|(_, known)| *known).collect())
+        let open = async |place: &Place, node: Option<(ClusterId, NodeId)>| {
+            let (cluster, node) = node.unzip();
+            let disks = NewDisks::open(&env, place, cluster, node).await;
+            disks.map(|disks| disks.named.iter().map(|(_, known)| *known).collect())
         };
         let node = Some((CLUSTER, NodeId(7)));
         // The first was formatted, then the host lost power.
         place.settings.devices = Some(paths[..1].to_vec());
-        let first = NewDisks::open(&env, &place, None).await.expect("blank");
-        first.format(CLUSTER, NodeId(7), &[DeviceId(5)]).await.expect("formatted");
+        let first = NewDisks::open(&env, &place, None, None).await.expect("blank");
+        first.format(CLUSTER, NodeId(7), &[DeviceId(5)], 0).await.expect("formatted");
         place.settings.devices = Some(paths.to_vec());
         for other in [None, Some((CLUSTER, NodeId(8))), Some((ClusterId(2), NodeId(7)))] {
             let refused: Result<Vec<_>, _> = open(&place, other).await;
             assert!(matches!(refused, Err(ClusterError::Used(_))), "{refused:?}");
         }
         assert_eq!(open(&place, node).await.expect("its own"), [Some(DeviceId(5)), None]);
-        let again = NewDisks::open(&env, &place, node).await.expect("its own");
-        again.format(CLUSTER, NodeId(7), &[DeviceId(4), DeviceId(5)]).await.expect("formatted");
+        let again = NewDisks::open(&env, &place, Some(CLUSTER), Some(NodeId(7))).await.expect("its own");
+        again.format(CLUSTER, NodeId(7), &[DeviceId(4), DeviceId(5)], 0).await.expect("formatted");
         assert_eq!(open(&place, node).await.expect("its own"), [Some(DeviceId(5)), Some(DeviceId(4))]);
         // Under another name the host has become another node: its disks must not stay those of the first.
-        let mut renamed = NewDisks::open(&env, &place, node).await.expect("its own");
+        let mut renamed = NewDisks::open(&env, &place, Some(CLUSTER), Some(NodeId(7))).await.expect("its own");
         renamed.forget_earlier().await.expect("blank");
-        renamed.format(CLUSTER, NodeId(9), &[DeviceId(6), DeviceId(7)]).await.expect("formatted");
+        renamed.format(CLUSTER, NodeId(9), &[DeviceId(6), DeviceId(7)], 0).await.expect("formatted");
         let node = Some((CLUSTER, NodeId(9)));
         assert_eq!(open(&place, node).await.expect("its own"), [Some(DeviceId(6)), Some(DeviceId(7))]);
         place.settings.devices = Some(vec![paths[0].clone(), paths[0].clone()]);

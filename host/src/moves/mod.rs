@@ -100,13 +100,16 @@ async fn divert(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
 }
 
 /// Whether positions of a pool have their place on a device that is out. Also, unless its data moves already, whether a device
-/// that could hold data has none, or is back after it was set aside.
+/// that could hold data has none, is back after it was set aside, or has moved into the failure domain of another position.
 fn wants_move(view: &MetaState, pool: &Pool) -> bool {
     let placed: BTreeSet<DeviceId> = pool.places().positions.iter().flatten().flatten().copied().collect();
     let node_of = |device: &DeviceId| view.devices.get(device).and_then(|record| view.node(record.node));
     if placed.iter().any(|device| node_of(device).is_some_and(|node| node.state == NodeState::Joining)) {
         // A replaced host: its devices are as good as there.
         return false;
+    }
+    if pool.next.is_none() && view.shared_positions(pool) > 0 {
+        return true;
     }
     view.devices.values().any(|device| match device.state {
         DeviceState::Out => placed.contains(&device.id),

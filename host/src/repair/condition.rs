@@ -120,6 +120,10 @@ pub fn layout(view: &MetaState, pool: &Pool) -> u64 {
     for device in devices {
         let node = view.devices.get(&device).map_or(0, |record| record.node.0);
         hasher.update(&node.to_le_bytes()).update(&[u8::from(view.is_given_up(device))]);
+        // Left out while it is 0, so that older releases compute the same number.
+        if let era @ 1.. = view.device_era(device) {
+            hasher.update(&era.to_le_bytes());
+        }
     }
     let [a, b, c, d, e, f, g, h, ..] = *hasher.finalize().as_bytes();
     u64::from_le_bytes([a, b, c, d, e, f, g, h])

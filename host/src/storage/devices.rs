@@ -4,17 +4,19 @@ use crate::error::ClusterError;
 use crate::host::Host;
 use crate::join::identity::Identity;
 use crate::settings::{self, Settings};
+use crate::storage::adoption::{check_cluster, check_servable, older_copy, read_label};
+use crate::storage::follow::hear_newest;
 use crate::storage::probe::{self, DiskProbe};
 use crate::storage::{Storage, lasting_name};
-use raft_meta::{Command, MetaError, MetaState};
+use raft_meta::{Command, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use xsan_env::runtime::TaskHandle;
 use xsan_env::{BufPool, Disk, Env};
-use xsan_node::{DeviceIdentity, Node};
-use xsan_types::DeviceId;
+use xsan_node::{DeviceIdentity, DiskLabel, Node};
+use xsan_types::{DeviceId, Generation};
 use xsan_wire::node::{NodeApi, NodeError};
 
 /// What must be empty on a disk before it becomes a device.
@@ -28,20 +30,32 @@ pub struct Disks {
     served: BTreeMap<PathBuf, DeviceId>,
     /// Those that cannot be served, and why.
     unopened: BTreeMap<PathBuf, Unopened>,
+    /// Those that were opened before the metadata answered, with their labels at that time.
+    unverified: Vec<(PathBuf, DiskLabel)>,
 }
 
 #[derive(Clone, Debug)]
 struct Unopened {
     why: String,
-    /// There was no disk that could be read: it may appear.
+    /// It is tried again: there was no disk that could be read, or the metadata has yet to say whose it is.
     may_appear: bool,
 }
 
+impl Unopened {
+    fn because(error: &ClusterError) -> Self {
+        let why = match (error, error.next_step()) {
+            (ClusterError::Foreign { .. } | ClusterError::OlderCopy { .. }, Some(next)) => format!("{error} ({next})"),
+            _ => error.to_string(),
+        };
+        Self { why, may_appear: matches!(error, ClusterError::Disk(_) | ClusterError::Io { .. }) }
+    }
+}
+
 /// Opens the devices that the settings name. One that cannot be opened keeps no other one from being served, nor this host's guests
-/// from the volumes: its disk is lost, or returns.
+/// from the volumes: its disk is lost, or returns. A disk that another node served last waits for [`look_for_disks`].
 ///
 /// # Errors
-/// A device is another node's, or of another cluster.
+/// None that is known.
 pub(crate) async fn open_devices(
     storage: &Storage,
     dir: &Path,
@@ -51,16 +65,25 @@ pub(crate) async fn open_devices(
 ) -> Result<(BTreeMap<DeviceId, Arc<dyn Disk>>, Disks), ClusterError> {
     let (mut opened, mut disks) = (BTreeMap::new(), Disks::default());
     for path in settings.device_paths(dir) {
-        match open_device(storage, dir, &path, own, node).await {
-            Ok((device, disk)) => {
+        match open_device(storage, (dir, &settings.name), &path, own, node).await {
+            Ok(Some((label, disk))) => {
+                let device = label.identity.device;
+                node.set_verified(device, false);
                 opened.insert(device, disk);
-                disks.served.insert(path, device);
+                disks.served.insert(path.clone(), device);
+                disks.unverified.push((path, label));
             }
-            Err(foreign @ ClusterError::Foreign { .. }) => return Err(foreign),
+            Ok(None) => {
+                let why = format!(
+                    "{} comes from another host or installation: if the metadata assigns it to this node, it is served when it \
+                     has been scanned",
+                    path.display()
+                );
+                disks.unopened.insert(path, Unopened { why, may_appear: true });
+            }
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "a device cannot be opened: the node runs without it");
-                let may_appear = matches!(error, ClusterError::Disk(_) | ClusterError::Io { .. });
-                disks.unopened.insert(path, Unopened { why: error.to_string(), may_appear });
+                disks.unopened.insert(path, Unopened::because(&error));
             }
         }
     }
@@ -94,49 +117,51 @@ pub(crate) fn index_of(dir: &Path, device: DeviceId) -> PathBuf {
     dir.join(format!("index-{device}"))
 }
 
+/// Deletes the shard index of a device that is not open. The next opening scans the disk.
+pub(crate) async fn discard_index(env: &Env, dir: &Path, device: DeviceId) -> Result<(), ClusterError> {
+    let (dir, index) = (dir.to_owned(), index_of(dir, device));
+    let failed = ClusterError::io(format!("cannot remove {}", index.display()));
+    // Renamed first, and durably: neither a part of it nor all of it may be found again after a crash.
+    let discard = move || {
+        let aside = index.with_extension("discarded");
+        if aside.exists() {
+            std::fs::remove_dir_all(&aside)?;
+        }
+        if index.exists() {
+            std::fs::rename(&index, &aside)?;
+            std::fs::File::open(dir)?.sync_all()?;
+            std::fs::remove_dir_all(&aside)?;
+        }
+        Ok(())
+    };
+    env.blocking(discard).await.map_err(failed)
+}
+
+/// `None`: another node served the disk last.
 async fn open_device(
     storage: &Storage,
-    dir: &Path,
+    (dir, name): (&Path, &str),
     path: &Path,
     own: &Identity,
     node: &Node,
-) -> Result<(DeviceId, Arc<dyn Disk>), ClusterError> {
+) -> Result<Option<(DiskLabel, Arc<dyn Disk>)>, ClusterError> {
     let disk = storage.open_disk(path, None).await?;
-    match refuse_foreign(&disk, path, own).await? {
-        Some(identity) => serve(storage, dir, own, node, (identity.device, disk)).await,
-        None => Err(ClusterError::Invalid(format!(
-            "{} is blank or no device, has become shorter, or both of its superblocks are damaged: see `xsan debug device`",
-            path.display()
-        ))),
+    let label = label_of_device(&disk, path, own).await?;
+    if label.identity.node != own.node {
+        return Ok(None);
     }
+    let outdated = |device| ClusterError::OlderCopy { path: path.to_owned(), device, volumes: Vec::new() };
+    let opened = (disk, index_of(dir, label.identity.device));
+    storage.add_unless_outdated(node, name, &opened, outdated).await?;
+    Ok(Some((label, opened.0)))
 }
 
-async fn serve(
-    storage: &Storage,
-    dir: &Path,
-    own: &Identity,
-    node: &Node,
-    (device, disk): (DeviceId, Arc<dyn Disk>),
-) -> Result<(DeviceId, Arc<dyn Disk>), ClusterError> {
-    let opened = (disk, index_of(dir, device));
-    let device = storage.add_device(node, &own.node.to_string(), &opened).await?;
-    Ok((device, opened.0))
-}
-
-/// Another node's device is not served, even of the same cluster: that node may be about to return with it, or with a copy.
-async fn refuse_foreign(
-    disk: &Arc<dyn Disk>,
-    path: &Path,
-    own: &Identity,
-) -> Result<Option<DeviceIdentity>, ClusterError> {
-    let found = Node::identify(disk).await.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
-    let Some((found, _)) = found else { return Ok(None) };
-    let owner = match found {
-        DeviceIdentity { cluster, .. } if cluster != own.cluster => format!("another cluster ({cluster})"),
-        DeviceIdentity { node, .. } if node != own.node => format!("another node ({node})"),
-        _ => return Ok(Some(found)),
-    };
-    Err(ClusterError::Foreign { path: path.to_owned(), owner })
+/// The label of a disk that should be a device of this cluster.
+async fn label_of_device(disk: &Arc<dyn Disk>, path: &Path, own: &Identity) -> Result<DiskLabel, ClusterError> {
+    let blank = || ClusterError::Invalid(format!("{} is blank or no device: see `xsan debug device`", path.display()));
+    let label = read_label(disk, path).await?.ok_or_else(blank)?;
+    check_cluster(&label, path, own.cluster)?;
+    Ok(label)
 }
 
 /// A disk that holds anything is not touched.
@@ -144,6 +169,10 @@ pub(crate) async fn refuse_used(buffers: &BufPool, disk: &Arc<dyn Disk>, path: &
     let bytes = usize::try_from(disk.geometry().bytes).unwrap_or(usize::MAX).min(BLANK_BYTES);
     let read = disk.read(0, buffers.get(bytes)).await;
     let read = read.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
+    if xsan_node::stamp::is_in(&read) {
+        let owner = "an XSAN cluster, but its superblocks are overwritten".to_owned();
+        return Err(ClusterError::Foreign { path: path.to_owned(), owner });
+    }
     if read.iter().any(|byte| *byte != 0) {
         return Err(ClusterError::Used(path.to_owned()));
     }
@@ -184,44 +213,60 @@ impl Probes {
     }
 }
 
-/// Looks for disks of the settings that were not there at the start, until all have appeared.
+/// Looks for disks of the settings that could not be served at the start, until all have appeared or were refused.
 pub(crate) async fn look_for_disks(host: Arc<Host>) {
     while !host.awaited().is_empty() {
-        host.env().sleep(LOOK_EVERY).await;
+        hear_newest(host.env(), host.group()).await;
         host.serve_appeared().await;
+        host.env().sleep(LOOK_EVERY).await;
     }
 }
 
 impl Host {
-    /// Makes a blank disk of this host a device, or takes a missing one back under a new name. Asked for again after it was cut
-    /// short, it goes on.
+    /// Makes a blank disk of this host a device, takes a missing one back, or adopts one that another node no longer serves. Asked
+    /// for again after it was cut short, it goes on.
     ///
     /// # Errors
-    /// The disk holds something, is of another node or cluster, or cannot be read.
+    /// The disk holds something else, is an older copy, is still served by its node, or cannot be read.
     pub async fn add_device(&self, path: &Path) -> Result<DeviceId, ClusterError> {
+        self.add_disk(path, false).await
+    }
+
+    /// As [`Host::add_device`]. With `accept_older`, an older copy of a missing device becomes that device.
+    ///
+    /// # Errors
+    /// As [`Host::add_device`].
+    pub async fn add_disk(&self, path: &Path, accept_older: bool) -> Result<DeviceId, ClusterError> {
         let mut path = std::path::absolute(path).map_err(ClusterError::io("device"))?;
         // One at a time: the settings are read, changed and written.
         let _changing = self.changing_devices.lock().await;
         let file = self.dir().join(settings::FILE);
         let mut changed = Settings::read(&file)?;
         let mut paths = changed.device_paths(self.dir());
-        if paths.contains(&path) {
-            return self.add_again(&path).await;
+        if !paths.contains(&path) {
+            path = lasting_name(path);
         }
-        path = lasting_name(path);
-        if paths.contains(&path) {
-            return self.add_again(&path).await;
+        let served = self.disks.lock().unwrap_or_else(PoisonError::into_inner).served.get(&path).copied();
+        if let Some(device) = served {
+            return match self.view().devices.contains_key(&device) {
+                true => Err(ClusterError::AddedAlready { path, device }),
+                false => self.make_known(device).await,
+            };
         }
         let disk = self.storage().open_disk(&path, None).await?;
-        let device = self.claim(&disk, &path).await?;
-        let old_name = self.path_of(device).filter(|_| self.view().devices.contains_key(&device));
+        let own: BTreeSet<DeviceId> = self.view().devices_of(self.node_id()).map(|device| device.id).collect();
+        let label = self.claim(&disk, &path, accept_older).await?;
+        let device = label.identity.device;
+        if paths.contains(&path) {
+            self.serve_or_accept(&path, &disk, &label, accept_older).await?;
+            return self.make_known(device).await;
+        }
+        let old_name = self.path_of(device).filter(|_| own.contains(&device));
         paths.retain(|kept| Some(kept) != old_name.as_ref());
         paths.push(path.clone());
         let before = changed.devices.replace(paths);
         changed.write(&file)?;
-        let index = index_of(self.dir(), device);
-        let opened = (Arc::clone(&disk), index);
-        if let Err(error) = self.storage().add_device(self.node(), &self.settings().name, &opened).await {
+        if let Err(error) = self.serve_or_accept(&path, &disk, &label, accept_older).await {
             changed.devices = before;
             changed.write(&file)?;
             return Err(error);
@@ -229,64 +274,126 @@ impl Host {
         if let Some(old_name) = old_name {
             self.disks.lock().unwrap_or_else(PoisonError::into_inner).unopened.remove(&old_name);
         }
-        self.note_served_disk(&path, device);
-        self.watch(device, &disk);
-        tracing::info!(%device, path = %path.display(), "a device was added");
         self.make_known(device).await
     }
 
-    /// A device that is in the settings: one that is back, or a new disk where one was lost; what was cut short before the cluster knew
-    /// it goes on.
-    async fn add_again(&self, path: &Path) -> Result<DeviceId, ClusterError> {
-        let served = self.disks.lock().unwrap_or_else(PoisonError::into_inner).served.get(path).copied();
-        if let Some(device) = served {
-            return match self.view().devices.contains_key(&device) {
-                true => Err(ClusterError::AddedAlready { path: path.to_owned(), device }),
-                false => self.make_known(device).await,
-            };
+    async fn serve_or_accept(
+        &self,
+        path: &Path,
+        disk: &Arc<dyn Disk>,
+        label: &DiskLabel,
+        accept_older: bool,
+    ) -> Result<(), ClusterError> {
+        match self.serve_disk(path, disk, label).await {
+            Err(ClusterError::OlderCopy { .. }) if accept_older => {
+                self.serve_disk(path, disk, &self.accept_copy(disk, label).await?).await
+            }
+            served => served,
         }
-        let disk = self.storage().open_disk(path, None).await?;
-        let device = match refuse_foreign(&disk, path, self.identity()).await? {
-            Some(known) => known.device,
-            None => self.claim(&disk, path).await?,
-        };
-        self.serve_again(path, device, disk).await?;
-        self.make_known(device).await
     }
 
-    async fn serve_again(&self, path: &Path, device: DeviceId, disk: Arc<dyn Disk>) -> Result<(), ClusterError> {
-        if self.view().is_given_up(device) {
-            return Err(MetaError::DeviceLost(device).into());
+    /// Serves a disk if the metadata, which the caller has just heard, assigns it to this node and knows no newer one.
+    async fn serve_disk(&self, path: &Path, disk: &Arc<dyn Disk>, label: &DiskLabel) -> Result<(), ClusterError> {
+        let (device, name) = (label.identity.device, &self.settings().name);
+        if self.node().has_device(device) {
+            return Err(ClusterError::Needed { path: path.to_owned(), device, node: name.clone() });
         }
-        let (_, disk) = serve(self.storage(), self.dir(), self.identity(), self.node(), (device, disk)).await?;
+        check_servable(&self.view(), self.node_id(), label, path)?;
+        if label.identity.node != self.node_id() {
+            self.relabel(disk, label).await?;
+        }
+        let opened = (Arc::clone(disk), index_of(self.dir(), device));
+        let outdated = |device| older_copy(&self.view(), device, path);
+        self.storage().add_unless_outdated(self.node(), name, &opened, outdated).await?;
         self.note_served_disk(path, device);
-        self.watch(device, &disk);
-        tracing::info!(%device, path = %path.display(), "a device is served again");
+        self.watch(device, disk);
+        tracing::info!(%device, path = %path.display(), "a device is served");
+        if !label.is_new {
+            self.witness(&[device]).await;
+            self.free_outdated().await;
+        }
         self.pools().look();
         Ok(())
     }
 
-    /// Disks of the settings that were not there when they were looked for.
+    /// The node was told of deleted volumes and old journal sets while a device was not open.
+    async fn free_outdated(&self) {
+        let view = self.view();
+        for register in view.volumes.values().map(raft_meta::Volume::register_view) {
+            if (register.deleted || register.generation > Generation::default())
+                && let Err(error) = self.node().registered(register).await
+            {
+                tracing::warn!(volume = %register.volume, %error, "cannot free what is old");
+            }
+        }
+    }
+
+    /// Checks the disks that were opened at the start against the metadata, which the caller has just heard. One that is an older
+    /// copy, or has become another node's, is closed.
+    pub(crate) fn verify_disks(self: &Arc<Self>) {
+        let unverified = std::mem::take(&mut self.disks.lock().unwrap_or_else(PoisonError::into_inner).unverified);
+        for (path, label) in unverified {
+            let device = label.identity.device;
+            match check_servable(&self.view(), self.node_id(), &label, &path) {
+                Ok(()) => self.node().set_verified(device, true),
+                // See `forget_devices`.
+                Err(ClusterError::GivenUp { .. }) => {}
+                Err(error) => {
+                    tracing::error!(path = %path.display(), %error, "a disk is refused: the node runs without it");
+                    let (host, why) = (Arc::clone(self), Unopened::because(&error));
+                    // Its disk may hang.
+                    drop(self.env().spawn("refused disk", async move { host.close_refused(device, why).await }));
+                }
+            }
+        }
+    }
+
+    async fn close_refused(&self, device: DeviceId, why: Unopened) {
+        let _changing = self.changing_devices.lock().await;
+        self.node().remove_device(device).await;
+        self.probes.lock().unwrap_or_else(PoisonError::into_inner).forget(device);
+        // It describes the refused disk now, and would mislead when the current one returns.
+        if let Err(error) = discard_index(self.env(), self.dir(), device).await {
+            tracing::error!(%device, %error, "the index of a refused disk is still there");
+        }
+        let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(path) = disks.served.iter().find(|(_, served)| **served == device).map(|(path, _)| path.clone()) {
+            disks.served.remove(&path);
+            disks.unopened.insert(path, why);
+        }
+        drop(disks);
+        self.pools().look();
+    }
+
+    /// Disks of the settings that are tried again.
     fn awaited(&self) -> Vec<PathBuf> {
         let disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
         disks.unopened.iter().filter(|(_, disk)| disk.may_appear).map(|(path, _)| path.clone()).collect()
     }
 
-    /// Serves those that are there now. Never one that is blank, or that is another node's.
+    /// Serves those that are there now, scanning them side by side. Never one that is blank, or that is another node's.
     async fn serve_appeared(&self) {
         let _changing = self.changing_devices.lock().await;
+        let refuse = |path: PathBuf, error: ClusterError| {
+            tracing::warn!(path = %path.display(), %error, "a disk that has appeared is not served");
+            // Not again before somebody says so.
+            let why = Unopened { may_appear: false, ..Unopened::because(&error) };
+            self.disks.lock().unwrap_or_else(PoisonError::into_inner).unopened.insert(path, why);
+        };
+        let mut found: Vec<(PathBuf, Arc<dyn Disk>, DiskLabel)> = Vec::new();
         for path in self.awaited() {
             let Ok(disk) = self.storage().open_disk(&path, None).await else { continue };
-            let outcome = match refuse_foreign(&disk, &path, self.identity()).await {
-                Ok(Some(found)) => self.serve_again(&path, found.device, disk).await,
-                Ok(None) => Err(ClusterError::Invalid(format!("{} is no device of this node", path.display()))),
-                Err(error) => Err(error),
-            };
+            match label_of_device(&disk, &path, self.identity()).await {
+                // A second disk of one device is refused in the next round.
+                Ok(label) if found.iter().any(|(.., other)| other.identity.device == label.identity.device) => {}
+                Ok(label) => found.push((path, disk, label)),
+                Err(error) => refuse(path, error),
+            }
+        }
+        let served = found.iter().map(|(path, disk, label)| self.serve_disk(path, disk, label));
+        for (outcome, (path, ..)) in futures::future::join_all(served).await.into_iter().zip(&found) {
             if let Err(error) = outcome {
-                tracing::warn!(path = %path.display(), %error, "a disk that has appeared is not served");
-                let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
-                // Not again before somebody says so.
-                disks.unopened.insert(path, Unopened { why: error.to_string(), may_appear: false });
+                refuse(path.clone(), error);
             }
         }
     }
@@ -303,40 +410,23 @@ impl Host {
         Ok(device)
     }
 
-    /// Formats a blank disk; one that this node misses, or formatted before and never used, is taken as it is.
-    async fn claim(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<DeviceId, ClusterError> {
-        let found = Node::identify(disk).await;
-        let found = found.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
-        let (cluster, node, view) = (self.identity().cluster, self.node_id(), self.view());
-        let is_needed = |device| view.devices.contains_key(&device) && !view.is_given_up(device);
-        match found {
-            Some((known, _)) if known.cluster != cluster => Err(ClusterError::Invalid(format!(
-                "{} is a device of another cluster ({}): wipe it first if its data is not wanted any more",
-                path.display(),
-                known.cluster
-            ))),
-            // Not `Used`: that error advises wiping the disk.
-            Some((known, _)) if is_needed(known.device) => {
-                if known.node == node && !self.node().has_device(known.device) {
-                    return Ok(known.device);
-                }
-                let owner = view.node(known.node).map_or_else(|| known.node.to_string(), |node| node.name.to_string());
-                Err(ClusterError::Needed { path: path.to_owned(), device: known.device, node: owner })
+    /// Formats a blank disk, or has a disk of this cluster assigned to this node.
+    async fn claim(&self, disk: &Arc<dyn Disk>, path: &Path, accept_older: bool) -> Result<DiskLabel, ClusterError> {
+        let (cluster, node) = (self.identity().cluster, self.node_id());
+        if let Some(label) = read_label(disk, path).await? {
+            check_cluster(&label, path, cluster)?;
+            if label.is_new && label.identity.node != node && !self.view().devices.contains_key(&label.identity.device)
+            {
+                // Formatted by a join that never ended: it holds no data.
+                return Err(ClusterError::Used(path.to_owned()));
             }
-            // Its data is not all rebuilt yet: it is too early to wipe it.
-            Some((known, _)) if view.is_in_use(known.device) => Err(MetaError::DeviceLost(known.device).into()),
-            Some((known, false)) if view.is_given_up(known.device) => {
-                Err(ClusterError::GivenUp { path: path.to_owned(), device: known.device })
-            }
-            Some((known, is_new)) if known.node != node || !is_new => Err(ClusterError::Used(path.to_owned())),
-            Some((known, _)) => Ok(known.device),
-            None => {
-                refuse_used(self.buffers(), disk, path).await?;
-                let device = DeviceId(self.env().random_u128());
-                self.storage().format(disk, DeviceIdentity { cluster, node, device }).await?;
-                Ok(device)
-            }
+            self.adopt(&label, path, accept_older).await?;
+            return Ok(label);
         }
+        refuse_used(self.buffers(), disk, path).await?;
+        let identity = DeviceIdentity { cluster, node, device: DeviceId(self.env().random_u128()) };
+        self.storage().format(disk, identity).await?;
+        Ok(DiskLabel { identity, is_new: true, stamp: 0 })
     }
 
     /// Lets devices go that the metadata knew and does not know any more, or that were given up.
@@ -382,7 +472,7 @@ impl Host {
         let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
         disks.served.remove(&path);
         disks.unopened.remove(&path);
-        tracing::info!(%device, "a device was removed; its disk may be wiped and taken out");
+        tracing::info!(%device, "this node no longer serves a device; its disk may be taken out");
         Ok(())
     }
 

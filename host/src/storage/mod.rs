@@ -1,11 +1,13 @@
 //! A storage node's devices: made, opened, with their shard indexes. The same for a node of `xsan dev` and a host's daemon.
 
+pub(crate) mod adoption;
 pub mod devices;
 pub mod follow;
 pub mod growth;
 pub mod handle;
 pub mod probe;
 pub mod room;
+pub(crate) mod witness;
 
 use crate::error::ClusterError;
 use std::path::{Path, PathBuf};
@@ -92,6 +94,26 @@ impl Storage {
     /// # Errors
     /// The device is of another cluster, damaged, an older copy, or cannot be read.
     pub(crate) async fn add_device(&self, node: &Node, name: &str, disk: &OpenDisk) -> Result<DeviceId, ClusterError> {
+        let outdated = |device| {
+            let reason = format!(
+                "{}. Bring the newer disk back. Only if its data is nowhere else: delete {} and restart the node, which then \
+                 takes it as it is",
+                NodeOpenError::Outdated(device),
+                disk.1.display()
+            );
+            ClusterError::Node { node: name.to_owned(), reason }
+        };
+        self.add_unless_outdated(node, name, disk, outdated).await
+    }
+
+    /// As [`Storage::add_device`]. `outdated` makes the error for a disk that is older than its index.
+    pub(crate) async fn add_unless_outdated(
+        &self,
+        node: &Node,
+        name: &str,
+        disk: &OpenDisk,
+        outdated: impl FnOnce(DeviceId) -> ClusterError,
+    ) -> Result<DeviceId, ClusterError> {
         let opened = match self.open_device(node, disk).await {
             Err(error) if error.blames_index() => {
                 let (_, index) = disk;
@@ -107,15 +129,10 @@ impl Storage {
             }
             opened => opened,
         };
-        let reason = |error| match error {
-            NodeOpenError::Outdated(_) => format!(
-                "{error}. Bring the newer disk back, or wipe this one and replace it. Only if its data is nowhere else: delete {} \
-                 and restart the daemon, which then takes it as it is",
-                disk.1.display()
-            ),
-            error => error.to_string(),
-        };
-        opened.map_err(|error| ClusterError::Node { node: name.to_owned(), reason: reason(error) })
+        opened.map_err(|error| match error {
+            NodeOpenError::Outdated(device) => outdated(device),
+            error => ClusterError::Node { node: name.to_owned(), reason: error.to_string() },
+        })
     }
 
     async fn open_device(&self, node: &Node, (disk, index): &OpenDisk) -> Result<DeviceId, NodeOpenError> {

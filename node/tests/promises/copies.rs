@@ -4,6 +4,7 @@ use crate::{Bench, bytes, flush_of, member, run, segment, shard};
 use xsan_env::Env;
 use xsan_env::memory::Keep;
 use xsan_node::{Node, NodeOpenError};
+use xsan_types::MemberState;
 use xsan_wire::node::{NodeApi, Room};
 
 const BYTES: u64 = 64 << 20;
@@ -77,5 +78,42 @@ fn a_device_that_lost_only_what_was_not_flushed_is_no_copy() {
         node.kill().await;
         bench.disk.power_off(Keep::Nothing);
         bench.open(&env).await;
+    });
+}
+
+#[test]
+fn an_unverified_device_answers_no_close_and_a_new_era_makes_its_members_flushed() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        let at = member(&node).await.unwrap();
+        node.kill().await;
+        let close = async |node: &Node| NodeApi::close(node, at.device, at.volume, at.set.generation.next()).await;
+        let node = bench.open(&env).await;
+        node.set_verified(at.device, false);
+        assert!(close(&node).await.is_err() && node.advance_stamp(at.device).await.is_err());
+        node.set_verified(at.device, true);
+        assert_eq!(close(&node).await.unwrap()[0].state, MemberState::Whole);
+        node.kill().await;
+        let disk = bench.disk.open();
+        let label = Node::read_label(&disk).await.unwrap().unwrap();
+        Node::write_stamp(&disk, label.identity, 1 << 32).await.unwrap();
+        drop(disk);
+        assert_eq!(close(&*bench.open(&env).await).await.unwrap()[0].state, MemberState::Flushed);
+    });
+}
+
+#[test]
+fn a_device_that_is_restored_while_it_is_open_fails_instead_of_being_stamped() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        let device = node.devices().await.unwrap()[0].device;
+        assert_eq!(node.advance_stamp(device).await, Ok(1));
+        let start = bench.disk.peek(0, 1 << 20);
+        assert_eq!(node.advance_stamp(device).await, Ok(2));
+        bench.disk.poke(0, &start);
+        assert!(node.advance_stamp(device).await.is_err());
+        assert!(node.devices().await.unwrap()[0].failed);
     });
 }

@@ -1,6 +1,7 @@
 //! Promises of the metadata: registers, state machine, durability, stored formats, who is up.
 
 mod detector;
+mod disks;
 mod durability;
 mod golden;
 mod homes;

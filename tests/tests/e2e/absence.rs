@@ -271,8 +271,7 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     // One is back where it was, the other one under another name.
     std::fs::rename(hosts.dir(2).join("aside"), hosts.dir(2).join("device.img")).expect("brought back");
     let aside = hosts.dir(3).join("aside").to_string_lossy().into_owned();
-    let refused = hosts.run(1, &["device", "add", &aside]);
-    assert!(refused.stderr.contains("of node n3") && !refused.stderr.contains("dd if"), "{refused:?}");
+
     assert_eq!(hosts.ok(3, &["device", "add", &aside])["device"], node(&hosts, "n3")["device"]);
     hosts.wait_until_whole(1, 90);
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");

@@ -126,7 +126,7 @@ async fn a_new_disk_under_the_old_ones_name_takes_its_share() {
 
 /// Taken for the disk, the copy would tell a taker that the journal ends where it ended then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_of_a_disk_is_refused_unless_its_index_is_deleted() {
+async fn an_older_copy_of_a_disk_is_refused_until_it_is_accepted() {
     let mut random = Random::of_test();
     let mut hosts = Hosts::with_devices_of(3, "256MiB");
     hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
@@ -145,8 +145,7 @@ async fn an_older_copy_of_a_disk_is_refused_unless_its_index_is_deleted() {
     let newer = disk.with_extension("newer");
     std::fs::rename(&disk, &newer).and_then(|()| std::fs::rename(&copy, &disk)).expect("the copy in its place");
     hosts.restart(3);
-    let index = hosts.dir(3).join(format!("index-{id}"));
-    wait_until_missing(&hosts, 1, &id, &index);
+    wait_until_missing(&hosts, 1, &id, &disk);
     let refused = hosts.run(3, &["device", "add", &path]);
     assert!(refused.code != 0 && refused.stderr.contains("an older copy"), "{refused:?}");
     read_back(&hosts, 1, &ledger, "beside the refused copy").await;
@@ -157,8 +156,10 @@ async fn an_older_copy_of_a_disk_is_refused_unless_its_index_is_deleted() {
 
     // The way out that the refusal names.
     hosts.kill(3);
-    std::fs::rename(&copy, &disk).and_then(|()| std::fs::remove_dir_all(&index)).expect("the copy, without an index");
+    std::fs::rename(&copy, &disk).expect("the copy in its place");
     hosts.restart(3);
+    wait_until_missing(&hosts, 1, &id, &disk);
+    hosts.ok(3, &["device", "add", &path, "--accept-data-loss"]);
     eventually(30, "the copy is served", || match device(&hosts, 1, &id) {
         Some(device) if device["used"].as_u64() > Some(0) => Ok(()),
         other => Err(format!("{other:?}")),

@@ -239,8 +239,11 @@ async fn a_wiped_host_takes_its_old_place_and_gets_its_shards_back() {
         state if state == "down" => Ok(()),
         state => Err(state),
     });
-    let joined = join(&hosts);
-    assert_eq!(joined.code, 0, "{joined:?}");
+    // Not before the cluster has checked that the volume does without the host.
+    eventually(60, "it is let in", || match join(&hosts) {
+        joined if joined.code == 0 => Ok(()),
+        refused => Err(refused.stderr),
+    });
     hosts.restart(3);
     hosts.wait_until_whole(1, 60);
     eventually(60, "its shards are back", || match shards(&hosts) {

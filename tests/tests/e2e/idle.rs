@@ -170,7 +170,7 @@ fn replace(hosts: &mut Hosts, node: usize, at: usize) {
     let token = hosts.ok(at, &["cluster", "token"])["token"].as_str().expect("a token").to_owned();
     let (name, path) = (format!("n{node}"), dir.to_string_lossy().into_owned());
     let place = ["--dir", &path, "--name", &name, "--host", "localhost", "--listen", &listen, "--address", &listen];
-    let how = ["--device-size", "2GiB", "--replace", "--no-start"];
+    let how = ["--device-size", "2GiB", "--replace", "--accept-data-loss", "--no-start"];
     eventually(20, "the successor is let in", || {
         let joined = hosts.run(at, &[&["node", "join", &token, "--peer", &peer][..], &place, &how].concat());
         if joined.code == 0 { Ok(()) } else { Err(joined.stderr) }

@@ -20,6 +20,7 @@ mod commands;
 mod crash;
 mod damage;
 mod devices;
+mod disks;
 mod file_systems;
 mod full;
 mod homes;

@@ -88,17 +88,19 @@ async fn a_device_of_another_cluster_or_node_is_refused_and_not_touched() {
     let before = std::fs::read_to_string(&settings).expect("settings");
     hosts.kill(3);
     let cases = [
-        (foreign.dir(1), "belongs to another cluster", "device of another cluster"),
-        (hosts.dir(2), "belongs to another node", "do not wipe it"),
+        (foreign.dir(1), "belongs to another cluster", "belongs to another cluster"),
+        (hosts.dir(2), "belongs to node n2", "do not wipe it"),
     ];
     for (from, why, taken) in cases {
         copy(&from.join("device.img"), &stray);
         let head = std::fs::read(&stray).expect("the device")[..1 << 20].to_vec();
         std::fs::write(&settings, format!("{}{before}", config(&stray))).expect("settings");
-        let refused = run(&hosts.dir(3));
-        let told = format!("{}{}", refused.stderr, refused.stdout);
-        assert!(refused.code != 0 && refused.code != 124, "{refused:?}");
-        assert!(told.contains(why) && told.contains("stray.img"), "{told}");
+        hosts.restart(3);
+        eventually(30, "the node runs without it", || match hosts.run(3, &["health"]).stdout {
+            told if told.contains(why) && told.contains("stray.img") => Ok(()),
+            told => Err(told),
+        });
+        hosts.kill(3);
         assert!(std::fs::read(&stray).expect("the device")[..1 << 20] == head, "it was not touched");
         // Nor is it taken as a new one.
         std::fs::write(&settings, &before).expect("settings");

@@ -1,0 +1,90 @@
+//! What becomes of devices when a host joins with disks of the cluster, or replaces a node (RFC 0037). Pure.
+
+use super::messages::BroughtDisk;
+use super::new_disks::check_count;
+use crate::error::ClusterError;
+use raft_meta::disks::superseding_stamp;
+use raft_meta::{Candidacy, MetaState, NodeState};
+use std::collections::BTreeMap;
+use xsan_types::{DeviceId, NodeId};
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Plan {
+    /// Devices of the replaced node that continue on blank disks, with the stamps that these get.
+    pub blank: BTreeMap<DeviceId, u64>,
+    /// Devices of other nodes whose disks the host brings, with their nodes.
+    pub moved: BTreeMap<DeviceId, NodeId>,
+    /// For the operator.
+    pub warnings: Vec<String>,
+}
+
+/// `disks`: how many the host has, if it said so. `brought`: those that hold devices of the cluster.
+pub(super) fn plan(
+    view: &MetaState,
+    candidacy: &Candidacy,
+    disks: Option<usize>,
+    brought: &[BroughtDisk],
+) -> Result<Plan, ClusterError> {
+    let own = match candidacy.replaces {
+        true => Some(replaced_node(view, candidacy)?),
+        false => view.admitted_before(candidacy),
+    };
+    let mut plan = Plan::default();
+    for BroughtDisk { device, stamp, path } in brought {
+        let Some(record) = view.devices.get(device).filter(|_| !view.is_given_up(*device)) else {
+            return Err(ClusterError::GivenUp { path: path.clone(), device: *device });
+        };
+        if Some(record.node) != own {
+            plan.moved.insert(*device, record.node);
+        }
+        if *stamp < view.witnessed_stamp(*device) {
+            let refusal = crate::storage::adoption::older_copy(view, *device, path);
+            if Some(record.node) != own {
+                return Err(ClusterError::Invalid(format!("{refusal}. Join without it")));
+            }
+            plan.warnings.push(format!("{refusal}; {}", refusal.next_step().unwrap_or_default()));
+        }
+    }
+    let Some(old) = own.filter(|_| candidacy.replaces) else { return Ok(plan) };
+    let is_absent = |device: &DeviceId| brought.iter().all(|disk| disk.device != *device);
+    let absent: Vec<DeviceId> = view.devices_of(old).map(|device| device.id).filter(is_absent).collect();
+    let kept = brought.len() - plan.moved.len();
+    let blanks = disks.map_or(absent.len(), |disks| disks.saturating_sub(brought.len()));
+    if kept > 0 && blanks == 0 {
+        plan.warnings.extend(absent.iter().map(|device| {
+            format!(
+                "no disk was named for device {device}, so it is missing: `xsan device add PATH` when its disk is back, \
+                 or `xsan device replace {device} PATH` with a blank one"
+            )
+        }));
+        return Ok(plan);
+    }
+    if !absent.is_empty() {
+        check_count(kept + absent.len(), kept + blanks)?;
+    }
+    // One stamp for all: the host decides which disk gets which device.
+    let stamp = superseding_stamp(absent.iter().map(|device| view.witnessed_stamp(*device)).max().unwrap_or(0));
+    plan.blank = absent.into_iter().map(|device| (device, stamp)).collect();
+    Ok(plan)
+}
+
+fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, ClusterError> {
+    let name = candidacy.name.as_str();
+    let refusal = match view.node_named(name) {
+        None => {
+            format!("no node is called {name}: whoever replaces a lost one takes its name, `--replace --name LOST`")
+        }
+        Some(old) if view.admitted_before(candidacy) == Some(old.id) => return Ok(old.id),
+        Some(old) if !matches!(old.state, NodeState::Down | NodeState::Joining) => {
+            format!("{name} is not down: it cannot be replaced")
+        }
+        Some(old) if (&old.host, &old.rack, &old.zone) != (&candidacy.host, &candidacy.rack, &candidacy.zone) => {
+            let flags = [("host", Some(&old.host)), ("rack", old.rack.as_ref()), ("zone", old.zone.as_ref())];
+            let flags: Vec<String> =
+                flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag} {}", value?))).collect();
+            format!("a replacement of {name} has the same host, rack and zone: name exactly `{}`", flags.join(" "))
+        }
+        Some(old) => return Ok(old.id),
+    };
+    Err(ClusterError::Invalid(refusal))
+}
