@@ -5,6 +5,7 @@ use crate::events::Events;
 use crate::keeper::Reports;
 use crate::report::Facts;
 use crate::serving::losses::{LostParts, Unreadable};
+use crate::serving::volumes::VolumeManager;
 use raft_meta::format::ABSENCE_SINCE;
 use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome};
 use std::collections::BTreeMap;
@@ -50,6 +51,14 @@ pub trait Cluster: Send + Sync + 'static {
     fn facts(&self) -> BoxFuture<'_, Facts>;
     /// Another size in bytes for a volume.
     fn resize(&self, name: String, size: u64) -> Done<'_, ()>;
+    /// The volumes of this process; `None`: it can serve none.
+    fn volume_manager(&self) -> Option<&VolumeManager> {
+        None
+    }
+    /// Has another process that serves a volume write a checkpoint. Returns whether one did.
+    fn checkpoint_elsewhere(&self, _volume: VolumeId) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
     /// What of a volume is lost for good.
     fn lost(&self, name: String) -> Done<'_, LostParts>;
     /// Reads a volume for a moment, from a byte on, to find exactly what is lost.

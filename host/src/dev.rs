@@ -623,6 +623,9 @@ impl Cluster for DevCluster {
             found.map_err(|why| ClusterError::Unread { name, why })
         })
     }
+    fn volume_manager(&self) -> Option<&VolumeManager> {
+        Some(&self.volumes)
+    }
     fn lost(&self, name: String) -> Done<'_, LostParts> {
         Box::pin(async move { Ok(LostParts::of(&self.env, &*self.attached(&name).await?).await?) })
     }

@@ -467,7 +467,7 @@ impl ClusterError {
             }
             Self::ServedElsewhere { name, .. } => format!("connect there, or move it: `xsan volume attach {name}`"),
             Self::Lost { name, .. } => format!(
-                "if a host or disk that held it was put aside and not given up, bring it back; else delete it and restore it from a backup: `xsan volume delete {name}`"
+                "if a host or disk that held it was put aside and not given up, bring it back; else copy what can be read with `xsan volume salvage {name} {name}-salvaged`, or restore it from a backup"
             ),
             Self::Unread { .. } => "`xsan health` tells what is away: bring it back or give it up, and ask again".into(),
             Self::WouldLoseData(_) => {

@@ -580,6 +580,12 @@ impl Cluster for Host {
     fn unreadable(&self, name: String, from: u64) -> Done<'_, Unreadable> {
         Box::pin(async move { self.unreadable_of(&name, from).await })
     }
+    fn volume_manager(&self) -> Option<&VolumeManager> {
+        Some(self.volumes())
+    }
+    fn checkpoint_elsewhere(&self, volume: VolumeId) -> BoxFuture<'_, bool> {
+        Box::pin(self.checkpoint_at_owner(volume))
+    }
     fn lost(&self, name: String) -> Done<'_, LostParts> {
         Box::pin(async move { self.lost_of(&name).await })
     }

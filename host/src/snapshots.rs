@@ -1,5 +1,7 @@
 //! What administrators do with snapshots and clones (RFC 0016), whatever runs the cluster.
 
+mod replace;
+
 use crate::Cluster;
 use crate::error::ClusterError;
 use raft_meta::format::SNAPSHOTS_SINCE;
@@ -7,7 +9,7 @@ use raft_meta::register::PINS_MAX;
 use raft_meta::{Command, MetaError, MetaState, Name, Outcome, Schedule, Snapshot, SnapshotCommand, Volume};
 use std::collections::BTreeSet;
 use time::OffsetDateTime;
-use xsan_types::VolumeId;
+use xsan_types::{ErrorKind, VolumeId};
 
 /// A snapshot that somebody named: `VOLUME@SNAPSHOT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -169,6 +171,25 @@ pub async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, C
     let (kept, _) = now.snapshot_named(volume, &before).ok_or(MetaError::NoSnapshot)?;
     cluster.roll_back(which.volume.clone(), pin, record.size, kept).await?;
     Ok(before)
+}
+
+/// Where a rollback has left what the volume had before.
+pub(crate) enum Kept {
+    /// In the snapshot of this name.
+    Snapshot(String),
+    /// In the volume of this name.
+    Volume(String),
+}
+
+/// As [`roll_back`]. A volume that is too damaged for that is replaced by a clone of the snapshot.
+pub(crate) async fn roll_back_or_replace(cluster: &dyn Cluster, which: &Which) -> Result<Kept, ClusterError> {
+    if let Some(kept) = replace::resume(cluster, which).await? {
+        return Ok(Kept::Volume(kept));
+    }
+    match roll_back(cluster, which).await {
+        Err(error) if error.kind() == ErrorKind::Corrupt => replace::replace(cluster, which).await.map(Kept::Volume),
+        before => before.map(Kept::Snapshot),
+    }
 }
 
 /// Makes a volume that begins with the content of a snapshot. Nothing is copied.

@@ -249,6 +249,11 @@ impl MemoryStore {
         self.state().lose_position(index);
     }
 
+    /// All shards of one segment are gone.
+    pub fn lose_segment(&self, segment: SegmentName) {
+        self.change(|state| state.segments.remove(&segment));
+    }
+
     /// Its shards are there again, as when a disk that was put aside comes back.
     pub fn find_position(&self, index: ShardIndex) {
         self.change(|state| state.segments.values_mut().for_each(|sealed| _ = sealed.shards.insert(index)));
@@ -597,6 +602,7 @@ impl SegmentStore for MemoryStore {
             Box::new(move |state| {
                 let data = state.read(&read)?;
                 let good = match &read.check {
+                    Check::Unverified => true,
                     Check::Whole(crc) => crc32c(&data) == *crc,
                     Check::Blocks(crcs) => {
                         assert_eq!(crcs.len() * BLOCK_BYTES as usize, data.len(), "one checksum per block");

@@ -109,6 +109,8 @@ pub enum Check {
     Blocks(Vec<Crc32c>),
     /// One CRC-32C over the whole range.
     Whole(Crc32c),
+    /// None. Only for a hint at where to read with one of the other checks: these bytes never reach a guest or a disk.
+    Unverified,
 }
 
 impl Check {
@@ -116,6 +118,7 @@ impl Check {
     #[must_use]
     pub fn holds(&self, bytes: &[u8]) -> bool {
         match self {
+            Self::Unverified => true,
             Self::Whole(crc) => crc32c(bytes) == *crc,
             Self::Blocks(crcs) => bytes.chunks(BLOCK_BYTES as usize).map(crc32c).eq(crcs.iter().copied()),
         }
@@ -157,6 +160,8 @@ pub struct SegmentRead {
 pub struct HeldShard {
     /// Which.
     pub shard: ShardId,
+    /// Its length, unless it is open.
+    pub bytes: u64,
     /// Rows that were never finished there (P9).
     pub open: bool,
 }

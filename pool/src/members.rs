@@ -153,7 +153,7 @@ pub(crate) fn list(
 ) -> StoreResult<Vec<HeldShard>> {
     let list = |link: &Arc<Link>| link.node.list_shards(device, volume, after, LIST_MAX);
     call(view, device, list, |page| {
-        page.into_iter().map(|info| HeldShard { shard: info.shard, open: info.open }).collect()
+        page.into_iter().map(|info| HeldShard { shard: info.shard, bytes: info.bytes, open: info.open }).collect()
     })
 }
 

@@ -364,7 +364,7 @@ fn validate(shared: &Shared, read: &SegmentRead) -> Result<Stripe, StoreError> {
     let length = read.length as usize;
     let check_fits = match &read.check {
         Check::Blocks(crcs) => length.is_multiple_of(BLOCK) && crcs.len() == length / BLOCK,
-        Check::Whole(_) => true,
+        Check::Whole(_) | Check::Unverified => true,
     };
     if !is_inside || !read.offset.is_multiple_of(BLOCK_BYTES) || !check_fits {
         return Err(StoreError::Internal);
@@ -398,6 +398,7 @@ fn read_one(reading: Reading, piece: Piece, bytes: usize, length: usize, check: 
     let check = match check {
         Check::Blocks(crcs) => UnitCheck::Blocks(crcs),
         Check::Whole(crc) => UnitCheck::Whole { crc, bytes: length },
+        Check::Unverified => UnitCheck::Later,
     };
     let unit = Unit { index: position_of(&reading, &piece), offset: piece.shard_offset, bytes, check };
     let first = start(&reading, &unit);
@@ -446,7 +447,7 @@ fn cut(reading: &Reading, stripe: &Stripe, read: &SegmentRead) -> Result<(Vec<Un
             None => {
                 let check = match read.check {
                     Check::Blocks(_) => UnitCheck::Blocks(Vec::new()),
-                    Check::Whole(_) => UnitCheck::Later,
+                    Check::Whole(_) | Check::Unverified => UnitCheck::Later,
                 };
                 units.push(Unit { index, offset: piece.shard_offset, bytes: 0, check });
                 units.len() - 1

@@ -73,7 +73,7 @@ async fn ask_patiently(client: &Client, path: &str) -> Result<Unreadable, Client
 }
 
 fn print_known(name: &str, known: &LostData) {
-    let LostData { ranges, unsure_segments, doubts } = known;
+    let LostData { ranges, unsure_segments, doubts, is_index_lost } = known;
     for doubt in doubts {
         line!("{doubt}");
     }
@@ -82,7 +82,11 @@ fn print_known(name: &str, known: &LostData) {
             "{unsure_segments} segments of volume {name} miss parts: whether more is lost is known when all hosts are back and have been asked"
         );
     }
-    if !ranges.is_empty() {
+    if *is_index_lost && !ranges.is_empty() {
+        print_ranges(ranges);
+        line!("reading some or all of these bytes fails");
+        print_salvage_advice(name);
+    } else if !ranges.is_empty() {
         print_ranges(ranges);
         line!(
             "reading some or all of these bytes fails, the rest of volume {name} is served; what can still be read is right; the loss \
@@ -96,13 +100,25 @@ fn print_known(name: &str, known: &LostData) {
     line!("to know exactly what cannot be read: `xsan volume lost {name} --read`");
 }
 
+fn print_salvage_advice(name: &str) {
+    line!(
+        "the index of volume {name} is damaged, but the data may be intact: `xsan volume salvage {name} {name}-salvaged` copies what \
+         can be read into a new volume"
+    );
+}
+
 fn print_read(name: &str, read: &Read) {
     if read.unreadable.is_empty() {
         line!("all of volume {name} can be read");
     } else {
         print_ranges(&read.unreadable);
         let lost = format_bytes(read.unreadable.iter().map(|range| range.bytes).sum());
-        line!("{lost} of volume {name} cannot be read: restore these bytes from a backup; all others can be read");
+        if read.known.is_index_lost {
+            line!("{lost} of volume {name} cannot be read");
+            print_salvage_advice(name);
+        } else {
+            line!("{lost} of volume {name} cannot be read: restore these bytes from a backup; all others can be read");
+        }
     }
     let is_unreadable = |known: &LostRange| {
         let before = &read.unreadable[..read.unreadable.partition_point(|range| range.offset <= known.offset)];
@@ -117,7 +133,7 @@ fn print_read(name: &str, read: &Read) {
     }
 }
 
-fn print_ranges(ranges: &[LostRange]) {
+pub(super) fn print_ranges(ranges: &[LostRange]) {
     let row = |range: &LostRange| vec![range.offset.to_string(), range.bytes.to_string(), format_bytes(range.bytes)];
     output::table(&["OFFSET", "BYTES", "SIZE"], &[0, 1, 2], ranges.iter().map(row).collect());
 }

@@ -19,6 +19,7 @@ mod output;
 mod policy;
 mod processes;
 mod reservable;
+mod salvage;
 mod serve;
 mod service;
 mod snapshot;

@@ -154,8 +154,15 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
             )?;
             let done: RolledBack = client.call(Method::POST, &which.path("/rollback"), &Done {}).await?;
             let Which { volume, snapshot } = &which;
-            let told =
-                format!("volume {volume} is as it was at {snapshot}; what it had before: {volume}@{}", done.before);
+            let told = match &done.kept_volume {
+                None => {
+                    format!("volume {volume} is as it was at {snapshot}; what it had before: {volume}@{}", done.before)
+                }
+                Some(kept) => format!(
+                    "volume {volume} is as it was at {snapshot}. Its index was lost, so a clone has replaced it. The damaged volume and \
+                     all its snapshots are now {kept}; `xsan volume salvage {kept} {volume}-salvaged` copies its newer data"
+                ),
+            };
             output::done(output, &done, &told);
         }
         SnapshotCommand::Schedule { volume, every, keep, daily, weekly, none: _ } => {

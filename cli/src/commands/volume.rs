@@ -83,6 +83,10 @@ Without `set -o pipefail` a pipe ends well although `xz` has failed. How many by
         #[arg(long)]
         read: bool,
     },
+    /// Copy what can be read of a damaged volume into a new one, and list the ranges that are doubtful. It also works if the volume
+    /// cannot be opened. Exit code 3: the copy is complete, but has doubtful ranges.
+    #[command(after_help = "Example: xsan volume salvage vm1 vm1-salvaged --output json > vm1-salvage.json")]
+    Salvage(super::salvage::SalvageArgs),
     /// Change a volume's size. Clients see the new size when they connect again.
     Resize {
         /// Its name.
@@ -300,6 +304,7 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         }
         VolumeCommand::Lost { name, read: false } => lost::tell(client, &name, output).await?,
         VolumeCommand::Lost { name, read: true } => lost::read(client, &name, output).await?,
+        VolumeCommand::Salvage(args) => super::salvage::run(client, args, output).await?,
         VolumeCommand::Resize { name, size, shrink, reconnect } => {
             let request = ChangeVolume { size: Some(size), shrink, name: None };
             let done: Done = client.call(Method::PATCH, &format!("/v1/volumes/{name}"), &request).await?;

@@ -172,7 +172,11 @@ impl Cluster for Paper {
         now(self.volume(&name).map(|_| Unreadable { end: from, ..Unreadable::default() }))
     }
     fn lost(&self, name: String) -> Doing<'_, LostParts> {
-        now(self.volume(&name).map(|_| LostParts { ranges: std::iter::once(0..4096).collect(), unsure: 1 }))
+        now(self.volume(&name).map(|_| LostParts {
+            ranges: std::iter::once(0..4096).collect(),
+            unsure: 1,
+            is_index_lost: false,
+        }))
     }
     fn pin(&self, names: Vec<String>) -> Doing<'_, Vec<PinId>> {
         let pin = |name: &String| {

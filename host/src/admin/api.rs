@@ -698,6 +698,9 @@ pub struct LostData {
     /// Other reasons why more may be lost, one sentence each. Only reading the volume tells.
     #[serde(default)]
     pub doubts: Vec<String>,
+    /// Pages of its index are gone, or it cannot be opened: salvage may find data that reads do not.
+    #[serde(default)]
+    pub is_index_lost: bool,
 }
 
 /// Limits how much live data a volume may have.

@@ -8,6 +8,7 @@ pub mod jobs;
 pub mod metrics;
 pub mod policies;
 pub mod problems;
+pub mod salvage;
 pub mod server;
 pub mod snapshots;
 pub mod status;

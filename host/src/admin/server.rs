@@ -160,6 +160,7 @@ fn router(admin: Admin) -> Router {
         .route("/v1/devices/{id}/data-loss", get(data_loss))
         .route("/v1/nodes/{name}/stop", post(stop_node))
         .route("/v1/nodes/{name}/start", post(start_node))
+        .merge(super::salvage::routes())
         .merge(super::snapshots::routes())
         .merge(super::suspects::routes())
         .merge(trash::routes())
@@ -401,12 +402,13 @@ async fn set_quota(
 }
 
 async fn lost_data(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<LostData> {
-    let LostParts { ranges, unsure } = admin.cluster.lost(name.clone()).await?;
+    let (LostParts { ranges, unsure, is_index_lost }, unopened) = super::salvage::lost(&*admin.cluster, &name).await?;
     let facts = admin.cluster.facts().await;
     let mut doubts = super::status::doubts(&facts, &name);
     doubts.extend(super::suspects::doubt(&facts.view, &name));
+    doubts.extend(unopened);
     let ranges = ranges.into_iter().map(LostRange::from);
-    Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts }))
+    Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts, is_index_lost }))
 }
 
 /// Where reading begins.
@@ -421,7 +423,7 @@ async fn unreadable(
     Path(name): Path<String>,
     Query(query): Query<UnreadableQuery>,
 ) -> Answer<Unreadable> {
-    Ok(Json(admin.cluster.unreadable(name, query.from).await?))
+    Ok(Json(super::salvage::unreadable(&*admin.cluster, &name, query.from).await?))
 }
 
 async fn reconnect_clients(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<Done> {

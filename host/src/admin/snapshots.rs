@@ -3,7 +3,7 @@
 use super::api::Done;
 use super::server::{Admin, Answer, to_its_end};
 use crate::error::ClusterError;
-use crate::snapshots::{self, Wanted, Which};
+use crate::snapshots::{self, Kept, Wanted, Which};
 use axum::extract::{Path, State};
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
@@ -87,8 +87,11 @@ pub struct SetSchedule {
 /// A volume went back.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RolledBack {
-    /// The snapshot of what it had before.
+    /// The snapshot of what it had before; empty if there is a `kept_volume`.
     pub before: String,
+    /// Its index was lost, so a clone has replaced it. The damaged volume and all its snapshots have this name now.
+    #[serde(default)]
+    pub kept_volume: Option<String>,
 }
 
 pub(super) fn routes() -> Router<Admin> {
@@ -175,8 +178,10 @@ async fn lock(
 
 async fn roll_back(State(admin): State<Admin>, Path((volume, snapshot)): Path<(String, String)>) -> Answer<RolledBack> {
     to_its_end(admin.clone(), async move {
-        let before = snapshots::roll_back(&*admin.cluster, &Which { volume, snapshot }).await?;
-        Ok(Json(RolledBack { before }))
+        Ok(Json(match snapshots::roll_back_or_replace(&*admin.cluster, &Which { volume, snapshot }).await? {
+            Kept::Snapshot(before) => RolledBack { before, kept_volume: None },
+            Kept::Volume(kept) => RolledBack { before: String::new(), kept_volume: Some(kept) },
+        }))
     })
     .await
 }

@@ -2,9 +2,9 @@
 
 use crate::error::ClusterError;
 use crate::host::Host;
-use crate::membership::{FindUnreadable, Lost};
-use crate::serving::volumes::Attached;
-use lsm_block::VolumeError;
+use crate::membership::{FindUnreadable, Lost, Prepare, Reply};
+use crate::serving::volumes::{Attached, VolumeManager};
+use lsm_block::{VolumeConfig, VolumeError};
 use raft_meta::Node;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -29,6 +29,9 @@ pub struct LostParts {
     pub ranges: Vec<Range<u64>>,
     /// Segments that miss parts, or were not asked for yet: what of them is lost is not known.
     pub unsure: usize,
+    /// Pages of its index are gone.
+    #[serde(default)]
+    pub is_index_lost: bool,
 }
 
 impl LostParts {
@@ -43,7 +46,8 @@ impl LostParts {
             let open = if status.unchecked { status.segments } else { status.segments_with_holes };
             let unsure = open.saturating_sub(status.segments_lost);
             if unsure == 0 || env.now().since(began) > CHECKED_WITHIN {
-                return Ok(Self { ranges: attached.volume.lost().await?, unsure });
+                let ranges = attached.volume.lost().await?;
+                return Ok(Self { ranges, unsure, is_index_lost: attached.volume.index().has_lost_pages() });
             }
             env.sleep(LOOK_EVERY).await;
         }
@@ -105,7 +109,20 @@ pub(crate) async fn find_unreadable(env: &Env, attached: &Attached, from: u64) -
     Ok(found)
 }
 
+impl VolumeManager {
+    /// What a volume would be opened with.
+    pub(crate) fn config_of(&self, volume: &raft_meta::Volume) -> Result<VolumeConfig, ClusterError> {
+        Ok(self.config(volume, self.store(volume)?))
+    }
+}
+
 impl Host {
+    /// Has another node that serves a volume write a checkpoint. Returns whether it did.
+    pub(crate) async fn checkpoint_at_owner(&self, volume: VolumeId) -> bool {
+        let Some(owner) = self.other_owner(&self.view(), volume) else { return false };
+        matches!(self.ask_prepare(owner, &Prepare { volume }, ANSWERED_WITHIN).await, Some(Reply::Done))
+    }
+
     /// A volume, and who has to be asked about it if not this node.
     async fn whom_to_ask(&self, name: &str) -> Result<(VolumeId, Option<Node>), ClusterError> {
         let view = self.newest_view().await?;

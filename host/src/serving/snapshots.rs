@@ -343,7 +343,11 @@ impl VolumeManager {
         Ok(size == other.size())
     }
 
-    async fn read_snapshot(&self, volume: VolumeId, name: &str) -> Result<Arc<lsm_block::Snapshot>, ClusterError> {
+    pub(crate) async fn read_snapshot(
+        &self,
+        volume: VolumeId,
+        name: &str,
+    ) -> Result<Arc<lsm_block::Snapshot>, ClusterError> {
         let view = self.view();
         let record = view.volume(volume).ok_or_else(|| ClusterError::NoVolume(volume.to_string()))?;
         let (pin, pinned) = view.snapshot_named(volume, name).ok_or(MetaError::NoSnapshot)?;

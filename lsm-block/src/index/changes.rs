@@ -57,6 +57,11 @@ impl Index {
         let (now, then) = (Side::of(self), Side::of(before));
         let mut differences = Differences { runs: Vec::new(), runs_max };
         let (mut at, end) = (range.start.0, range.end().0);
+        // This needs no page, so it also works if some are lost.
+        if at < end && now.roots.root.trees == then.roots.root.trees {
+            differences.add(end - at, false);
+            at = end;
+        }
         while at < end && !differences.is_full() {
             let ((leaves, until), (leaves_before, until_before)) = (now.leaves(at).await?, then.leaves(at).await?);
             let until = until.min(until_before).min(end);

@@ -5,6 +5,7 @@
 //! index segments is bounded: beyond a third of the live pages the emptiest segments are cleared in the same pass.
 
 use super::build::{Counts, Merger};
+use super::damage::Damage;
 use super::delta::Delta;
 use super::entry::{Found, IndexError, LBA_MAX};
 use super::format::{
@@ -13,6 +14,7 @@ use super::format::{
 use super::origins::Origin;
 use super::overlay::{DeltaCursor, Overlay, TreeCursor};
 use super::pages::{Held, Pages, Roots};
+use super::rewrite::Rewriter;
 use super::segments::{NextList, Segments};
 use super::sorted::Sorted;
 use super::writer::{SEGMENT_BYTES, Writer};
@@ -83,6 +85,8 @@ pub(super) struct Built {
     pub list: NextList,
     /// Replaced index segments.
     pub dead: Vec<SegmentName>,
+    /// The lost segments whose pages it has rewritten.
+    pub damage: Damage,
 }
 
 /// What a checkpoint will say beside where it lies.
@@ -153,6 +157,20 @@ fn plan(policy: &Policy, delta: &Delta, roots: &Roots, upkeep: Upkeep, clearing:
     Plan { runs: count, into_base: false }
 }
 
+/// The plan while pages are lost: the delta becomes a run, and no more is read than the limit on trees requires.
+fn plan_around_damage(delta: &Delta, roots: &Roots) -> Plan {
+    let trees = roots.root.trees.len() + usize::from(!delta.is_empty());
+    Plan { runs: trees.saturating_sub(TREES_MAX), into_base: false }
+}
+
+/// What a checkpoint does beside taking the delta in.
+enum Task<'a> {
+    /// Merges trees, and clears these index segments.
+    Merge(Upkeep, &'a BTreeSet<u64>),
+    /// Rewrites the pages of lost segments.
+    Rewrite(&'a Damage),
+}
+
 /// Index segments whose pages should move, so that garbage and the number of segments stay bounded.
 fn victims(policy: &Policy, segments: &BTreeMap<u64, IndexSegment>) -> BTreeSet<u64> {
     // What is kept for pins alone cannot be cleared.
@@ -205,7 +223,7 @@ impl Index {
         let roots = Arc::clone(&self.state().roots);
         let clearing = !victims(&self.policy, &roots.segments).is_empty();
         let plan = plan(&self.policy, &Delta::new(roots.horizon()), &roots, Upkeep::Due, clearing);
-        clearing || plan.runs > 0
+        (clearing || plan.runs > 0) && self.state().damage.is_empty()
     }
 
     /// Whether a checkpoint that is made for room would merge runs though nothing is new.
@@ -213,7 +231,8 @@ impl Index {
         let roots = Arc::clone(&self.state().roots);
         let plan = plan(&self.policy, &Delta::new(roots.horizon()), &roots, Upkeep::Room, false);
         // A merge that failed must not keep the cleaner from its work.
-        plan.into_base && plan.runs > 0 && !self.state().reads_less
+        let state = self.state();
+        plan.into_base && plan.runs > 0 && !state.reads_less && state.damage.is_empty()
     }
 
     pub(super) async fn build(
@@ -223,7 +242,9 @@ impl Index {
         names: &mut (dyn FnMut() -> SegmentName + Send),
     ) -> Result<(Built, CheckpointRef), IndexError> {
         let (frozen, roots) = self.start_build(border)?;
+        let damage = self.state().damage.clone();
         let victims = match upkeep {
+            _ if !damage.is_empty() => damage.segments(),
             Upkeep::Due | Upkeep::Room | Upkeep::All => {
                 &victims(&self.policy, &roots.segments) | &self.unwanted_pages(&roots)
             }
@@ -232,7 +253,8 @@ impl Index {
         let pages = self.pages();
         let mut recorded = || self.record(names());
         let mut writer = Writer::new(&pages.store, &pages.cache, &mut recorded);
-        let new = self.build_trees(&pages, &roots, frozen.clone(), upkeep, victims.clone(), &mut writer).await?;
+        let task = if damage.is_empty() { Task::Merge(upkeep, &victims) } else { Task::Rewrite(&damage) };
+        let new = self.build_trees(&pages, &roots, frozen.clone(), task, &mut writer).await?;
         let blocks: u64 = new.trees.iter().map(|tree| tree.blocks).sum();
         // A segment that is alive and counted as dead would be lost.
         let adds_up =
@@ -251,7 +273,8 @@ impl Index {
         let horizon = frozen.newest.max(roots.horizon());
         let zeroed_blocks = roots.zeroed_blocks.saturating_add(frozen.zeroed_blocks());
         let next = Next { border, horizon, trees: new.trees, zeroed_blocks, list, alive: None, freed };
-        self.finish_build(&roots, next, &victims, writer).await
+        let (built, at) = self.finish_build(&roots, next, &victims, writer).await?;
+        Ok((Built { damage, ..built }, at))
     }
 
     /// Until a root lists it, it is an orphan that somebody must delete.
@@ -293,7 +316,7 @@ impl Index {
         let dead = dead.into_iter().map(|one| one.name).collect();
         let mut roots = Roots::new(Some(at), root);
         roots.zeroed_blocks = roots.zeroed_blocks.min(zeroed_blocks);
-        Ok((Built { roots: Arc::new(roots), list, dead }, at))
+        Ok((Built { roots: Arc::new(roots), list, dead, damage: Damage::default() }, at))
     }
 
     /// Other volumes of which something is still listed.
@@ -330,14 +353,18 @@ impl Index {
         pages: &Pages,
         roots: &Arc<Roots>,
         frozen: Arc<Delta>,
-        upkeep: Upkeep,
-        victims: BTreeSet<u64>,
+        task: Task<'_>,
         writer: &mut Writer<'_>,
     ) -> Result<NewTrees, IndexError> {
         let trees = &roots.root.trees;
         let erased = !trees.is_empty() && trees.iter().all(|tree| frozen.zeroes_cover(tree.first, tree.end));
         let stale = self.stale_copies(pages, roots, &frozen, erased).await?;
-        let plan = plan(&self.policy, &frozen, roots, upkeep, !victims.is_empty());
+        let (plan, victims) = match task {
+            Task::Merge(upkeep, victims) => {
+                (plan(&self.policy, &frozen, roots, upkeep, !victims.is_empty()), victims.clone())
+            }
+            Task::Rewrite(_) => (plan_around_damage(&frozen, roots), BTreeSet::new()),
+        };
         let page_bytes_max = self.policy.page_bytes_max;
         let cursor = DeltaCursor::new(frozen, &stale).await;
         if erased || trees.is_empty() {
@@ -360,8 +387,15 @@ impl Index {
         } else {
             (merger.write_run(true).await?, &trees[plan.runs..])
         };
-        let (counts, freed) = merger.finish();
-        Ok(NewTrees { trees: tree.into_iter().chain(below.iter().copied()).collect(), counts, freed })
+        let (counts, mut freed) = merger.finish();
+        let mut below = below.to_vec();
+        if let Task::Rewrite(damage) = task {
+            let mut rewriter = Rewriter::new(pages, roots, writer, damage, page_bytes_max, &mut freed);
+            for tree in &mut below {
+                *tree = rewriter.tree(tree).await?;
+            }
+        }
+        Ok(NewTrees { trees: tree.into_iter().chain(below).collect(), counts, freed })
     }
 
     /// Copies in the delta whose block has changed since: not the version that the trees have. All of them when the trees are `erased`.
@@ -389,7 +423,11 @@ impl Index {
             }
             let mut found = [Found::Hole];
             let range = BlockRange { start: Lba(lba), count: 1 };
-            lookup_trees(pages, roots, &[(lba, lba + 1)], range, &mut found).await?;
+            match lookup_trees(pages, roots, &[(lba, lba + 1)], range, &mut found).await {
+                // The copy is dropped. The lost entry keeps the source listed.
+                Err(IndexError::Lost { .. }) => {}
+                looked_up => looked_up?,
+            }
             if !matches!(found[0], Found::Data { version, .. } if version == copied) {
                 stale.insert(lba);
             }

@@ -139,6 +139,12 @@ pub enum IndexError {
     /// The layer below.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// A page or root cannot be read, whichever host returns.
+    #[error("part of the index is lost: too few intact shards of segment {number} are left")]
+    Lost {
+        /// Segment number.
+        number: u64,
+    },
     /// A page is not what its pointer says, although its checksum holds.
     #[error("index page at segment {number} offset {offset}: {error}")]
     Page {
@@ -171,7 +177,7 @@ impl IndexError {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Store(error) => error.kind(),
-            Self::Page { .. } => ErrorKind::Corrupt,
+            Self::Lost { .. } | Self::Page { .. } => ErrorKind::Corrupt,
             Self::Unlisted { .. } | Self::Border { .. } => ErrorKind::Internal,
         }
     }

@@ -158,6 +158,15 @@ impl<'a> Sweep<'a> {
                 self.stack.push((index + 1, start, end));
                 continue;
             }
+            // What lies outside of a tree must not depend on its pages: they may be lost.
+            if start < tree.first {
+                self.stack.extend([(index, tree.first, end), (index + 1, start, tree.first)]);
+                continue;
+            }
+            if end > tree.end {
+                self.stack.extend([(index + 1, tree.end, end), (index, start, tree.end)]);
+                continue;
+            }
             let (page, leaf_end) = match self.pages.leaf(tree, start, held)? {
                 Ok(found) => found,
                 Err(missing) => {
@@ -202,6 +211,16 @@ impl<'a> Sweep<'a> {
                 out[at] = Found::Data { place: place(page, row), version: page.version(row) };
             }
         }
+    }
+
+    /// Gives up the blocks that wait for a missing page, which covers those before `page_end`. Returns them.
+    pub fn skip(&mut self, page_end: u64) -> std::ops::Range<u64> {
+        let (index, start, end) = self.stack.pop().expect("a range waits for the page");
+        let until = page_end.clamp(start + 1, end);
+        if until < end {
+            self.stack.push((index, until, end));
+        }
+        start..until
     }
 
     /// Where the ranges not answered yet end.

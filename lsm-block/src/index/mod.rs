@@ -11,13 +11,14 @@
 //! - A segment below the border holds nothing that was first applied after the freeze. (Checked; replay would miss it.)
 //!
 //! Reading order: [`entry`], [`delta`], [`pins`], [`origins`], [`segments`], [`mod@format`], [`pages`], [`lookup`], [`overlay`],
-//! [`build`], [`checkpoint`], [`rollback`], [`changes`], [`cold`].
+//! [`build`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`].
 
 mod build;
 mod cache;
 mod changes;
 mod checkpoint;
 mod cold;
+mod damage;
 mod delta;
 mod entry;
 mod format;
@@ -25,10 +26,12 @@ mod garbage;
 pub(crate) mod hash;
 mod lookup;
 mod missing;
+mod newest;
 mod origins;
 mod overlay;
 mod pages;
 mod pins;
+mod rewrite;
 mod rollback;
 mod segments;
 mod sorted;
@@ -45,10 +48,12 @@ pub use entry::{
 };
 pub use garbage::PassLimits;
 pub(crate) use missing::GroupHoles;
+pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
 pub use unwanted::Elsewhere;
 
-use crate::store::{Check, SegmentRead, SegmentStore, WantedBy};
+use crate::store::SegmentStore;
 use checkpoint::Built;
+use damage::Damage;
 use delta::{Delta, REGION_BLOCKS};
 use format::{LiveRow, Location, PAGE_ALIGN, PageKind, Root};
 use futures::{StreamExt, TryStreamExt};
@@ -101,6 +106,7 @@ struct State {
     flattens: bool,
     /// Checkpoints read no more than they must.
     reads_less: bool,
+    damage: Damage,
     built: Option<Built>,
     /// Names of index segments that no installed root lists yet.
     drawn: Vec<SegmentName>,
@@ -118,6 +124,7 @@ impl State {
             pinned_garbage_bytes: 0,
             flattens: false,
             reads_less: false,
+            damage: Damage::default(),
             built: None,
             drawn: Vec::new(),
             dead: Vec::new(),
@@ -183,16 +190,7 @@ impl Index {
     ) -> Result<Self, IndexError> {
         let SegmentName { number, volume: writer, .. } = root.segment;
         let wrong = |error| IndexError::Page { number, offset: root.root_offset, error };
-        let read = SegmentRead {
-            segment: root.segment,
-            segment_bytes: root.segment_bytes,
-            offset: root.root_offset,
-            length: root.root_bytes,
-            check: Check::Whole(root.root_crc),
-            wanted_by: WantedBy::Engine,
-            may_be_cold: false,
-        };
-        let bytes = store.read(read).await?;
+        let bytes = pages::read_root(&*store, root).await?;
         let offset = u32::try_from(root.root_offset / PAGE_ALIGN).map_err(|_| wrong(PageError::Misplaced))?;
         let parsed = Root::parse(&bytes, Location { volume: writer, number, offset }).map_err(wrong)?;
         if parsed.border != root.border {
@@ -558,7 +556,13 @@ impl Index {
         upkeep: Upkeep,
         names: &mut (dyn FnMut() -> SegmentName + Send),
     ) -> Result<CheckpointRef, IndexError> {
-        let (built, at) = self.build(border, upkeep, names).await?;
+        let (built, at) = loop {
+            match self.build(border, upkeep, names).await {
+                // The next attempt leaves lost pages where they are.
+                Err(IndexError::Lost { number }) if self.note_lost(number) => {}
+                built => break built?,
+            }
+        };
         self.state().built = Some(built);
         Ok(at)
     }
@@ -569,7 +573,8 @@ impl Index {
     /// When none is built.
     pub fn install(&self) {
         let mut state = self.state();
-        let Built { roots, list, dead } = state.built.take().expect("a checkpoint is built before it is installed");
+        let Built { roots, list, dead, damage } =
+            state.built.take().expect("a checkpoint is built before it is installed");
         let border = roots.root.border;
         state.segments.install(&list, roots.segments.clone());
         state.pinned_garbage_bytes = state.segments.pinned_garbage_bytes(&state.pins);
@@ -584,6 +589,7 @@ impl Index {
         // A clone deletes nothing of its parent.
         gone.retain(|name| name.volume == self.volume);
         state.dead.extend(gone);
+        state.damage.install(&damage, &roots);
         state.roots = roots;
         state.frozen = None;
     }

@@ -4,10 +4,11 @@ use super::cache::{PageCache, PageKey};
 use super::entry::{IndexError, PageError};
 use super::format::{Child, IndexSegment, Location, Page, PageKind, PageRef, Root, Tree};
 use super::origins::Origins;
-use crate::store::{Check, SegmentRead, SegmentStore, WantedBy};
+use crate::store::{Check, SegmentRead, SegmentStore, StoreError, WantedBy};
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use xsan_env::Buf;
 use xsan_types::{CheckpointRef, Version};
 
 /// Leaves read at once when a range needs several.
@@ -36,7 +37,9 @@ impl Roots {
 
 /// A page that is not in memory, and the pointers behind it on its parent.
 pub(super) struct Missing {
-    child: Child,
+    pub child: Child,
+    /// The first block behind what it covers.
+    pub end: u64,
     level: u8,
     siblings: Option<(Arc<Page>, usize)>,
 }
@@ -58,6 +61,35 @@ pub(super) struct Pages {
 
 /// Pages a reader holds on to, so that it gets on even when the cache drops them at once.
 pub(super) type Held = Vec<(PageKey, Arc<Page>)>;
+
+impl PageKind {
+    /// Of a page of a tree.
+    pub(super) fn of_tree(level: u8) -> Self {
+        if level == 0 { Self::Leaf } else { Self::Inner }
+    }
+}
+
+async fn read_stored(store: &dyn SegmentStore, read: SegmentRead) -> Result<Buf, IndexError> {
+    let number = read.segment.number;
+    store.read(read).await.map_err(|error| match error {
+        StoreError::NotFound | StoreError::Corrupt { .. } => IndexError::Lost { number },
+        error => error.into(),
+    })
+}
+
+/// The bytes of a root, verified.
+pub(super) async fn read_root(store: &dyn SegmentStore, root: CheckpointRef) -> Result<Buf, IndexError> {
+    let read = SegmentRead {
+        segment: root.segment,
+        segment_bytes: root.segment_bytes,
+        offset: root.root_offset,
+        length: root.root_bytes,
+        check: Check::Whole(root.root_crc),
+        wanted_by: WantedBy::Engine,
+        may_be_cold: false,
+    };
+    read_stored(store, read).await
+}
 
 impl Pages {
     fn location(&self, page: &PageRef) -> Location {
@@ -100,7 +132,7 @@ impl Pages {
             may_be_cold: false,
         };
         // Copied out: the store's buffers are for I/O, and a small page must not hold a large one.
-        let bytes = self.store.read(read).await?.to_vec().into_boxed_slice();
+        let bytes = read_stored(&*self.store, read).await?.to_vec().into_boxed_slice();
         let page = Page::parse(bytes, kind, level, self.location(page)).map_err(wrong)?;
         Ok(Arc::new(page))
     }
@@ -115,8 +147,7 @@ impl Pages {
         if let Some(found) = self.cached(page, &Vec::new()) {
             return checked(found, page, level);
         }
-        let kind = if level == 0 { PageKind::Leaf } else { PageKind::Inner };
-        self.read(segments, page, kind, level).await
+        self.read(segments, page, PageKind::of_tree(level), level).await
     }
 
     /// Reads what a search misses, and the leaves behind it that lie before `end`.
@@ -127,7 +158,7 @@ impl Pages {
             let absent = behind.filter(|child| !self.cache.contains(&self.key(&child.page)));
             wanted.extend(absent.take(READ_AHEAD - 1));
         }
-        let kind = if missing.level == 0 { PageKind::Leaf } else { PageKind::Inner };
+        let kind = PageKind::of_tree(missing.level);
         let reads = wanted.iter().map(|child| self.read(&roots.segments, &child.page, kind, missing.level));
         let pages = try_join_all(reads).await?;
         if held.len() > 4 * READ_AHEAD {
@@ -149,7 +180,7 @@ impl Pages {
         };
         match self.cached(&child.page, held) {
             Some(page) => Ok(Ok((checked(page, &child.page, 0)?, end))),
-            None => Ok(Err(Missing { child, level: 0, siblings })),
+            None => Ok(Err(Missing { child, end, level: 0, siblings })),
         }
     }
 
@@ -168,7 +199,7 @@ impl Pages {
                 return Ok(Ok(Way { child, end, siblings }));
             }
             let Some(page) = self.cached(&child.page, held) else {
-                return Ok(Err(Missing { child, level, siblings }));
+                return Ok(Err(Missing { child, end, level, siblings }));
             };
             let page = checked(page, &child.page, level)?;
             let row = page.last_at_most(lba).unwrap_or(0);

@@ -42,7 +42,7 @@ impl Index {
         let Elsewhere { live_bytes, page_bytes, .. } = state.segments.elsewhere();
         let (borrowed, borrowed_pages) = if state.flattens { state.segments.borrowed_bytes() } else { (0, 0) };
         // Pages move with checkpoints that read all they can.
-        let has_pages = !state.reads_less && (page_bytes > 0 || borrowed_pages > 0);
+        let has_pages = !state.reads_less && state.damage.is_empty() && (page_bytes > 0 || borrowed_pages > 0);
         live_bytes > page_bytes || borrowed > 0 || has_pages
     }
 

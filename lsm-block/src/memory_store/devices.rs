@@ -386,13 +386,18 @@ impl State {
             let (group, devices) = (segment.pg.index, self.positions(segment.pg.index));
             let at = |index: u8| self.before.get(&(group, index)).unwrap_or(&devices[usize::from(index)]);
             let here = sealed.shards.iter().filter(|shard| *at(shard.0) == device);
-            shards.extend(here.map(|&index| HeldShard { shard: ShardId { segment, index }, open: false }));
+            let bytes = self.shard_bytes(sealed);
+            shards.extend(here.map(|&index| HeldShard { shard: ShardId { segment, index }, bytes, open: false }));
             let stale = self.stale_rows.iter().filter(|shard| shard.segment == segment);
             let here = stale.filter(|shard| devices[usize::from(shard.index.0)] == device);
-            shards.extend(here.map(|&shard| HeldShard { shard, open: true }));
+            shards.extend(here.map(|&shard| HeldShard { shard, bytes: 0, open: true }));
         }
         shards.sort_unstable_by_key(|held| held.shard);
         shards.into_iter().filter(|held| after.is_none_or(|after| held.shard > after)).take(7).collect()
+    }
+
+    fn shard_bytes(&self, sealed: &Sealed) -> u64 {
+        (sealed.body.len() as u64).div_ceil(self.scheme.k() as u64).next_multiple_of(xsan_types::BLOCK_BYTES)
     }
 
     fn shards_up(&self, segment: SegmentName, sealed: &Sealed) -> usize {
@@ -464,6 +469,12 @@ impl State {
             return Ok(bytes);
         }
         if let Some(sealed) = self.segments.get(&read.segment) {
+            // Salvage knows only how long the shards are, which end with zeroes.
+            if matches!(read.check, crate::store::Check::Unverified) && read.segment_bytes > sealed.body.len() as u64 {
+                self.enough(self.shards_up(read.segment, sealed))?;
+                let padded = range.map(|at| sealed.body.get(at).copied().unwrap_or(0));
+                return Ok(Buf::copied(&padded.collect::<Vec<u8>>()));
+            }
             // A reader may still know a row segment without its footer: whole rows lie at the same places either way.
             let rows = read.segment_bytes < sealed.body.len() as u64
                 && read.segment_bytes.is_multiple_of(xsan_types::UNIT_BYTES);

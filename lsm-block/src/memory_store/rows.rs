@@ -83,7 +83,11 @@ impl State {
         let of_volume = self.rows.iter().filter(|(segment, _)| segment.volume == volume);
         let of_device = of_volume.flat_map(|(&segment, rows)| {
             let here = (0..).zip(&rows.positions).filter(|(_, at)| at.device == device && !at.lost && at.blocks > 0);
-            here.map(move |(index, _)| HeldShard { shard: ShardId { segment, index: ShardIndex(index) }, open: true })
+            here.map(move |(index, _)| HeldShard {
+                shard: ShardId { segment, index: ShardIndex(index) },
+                bytes: 0,
+                open: true,
+            })
         });
         of_device.collect()
     }

@@ -190,9 +190,10 @@ impl Writer {
     }
 
     /// A taker reads every segment of the manifest. A lost one would keep all of the volume from opening.
+    /// Pages of a lost index segment are rewritten while memory still has them.
     pub(super) fn checkpoint_behind_losses(&mut self) {
         let newest = self.shared.losses.numbers().pop();
-        if self.manifest.iter().any(|sealed| Some(sealed.name.number) <= newest) {
+        if self.shared.index_needs_rewrite() || self.manifest.iter().any(|sealed| Some(sealed.name.number) <= newest) {
             self.checkpoint_within(Duration::ZERO);
         }
     }

@@ -36,6 +36,7 @@ mod resize;
 mod room;
 mod row_flush;
 mod rows;
+pub mod salvage;
 mod seal;
 mod set_change;
 mod shared;

@@ -200,7 +200,7 @@ impl Writer {
     }
 
     fn note_held(&mut self, device: DeviceId, page: &[HeldShard]) {
-        for &HeldShard { shard, open } in page {
+        for &HeldShard { shard, open, .. } in page {
             if let Some(ShardId { segment, index }) = stand_ins::original(shard.segment) {
                 if self.lists(&segment) {
                     self.reconcile.stand_ins.entry(segment).or_default().push(StandIn { index, device });

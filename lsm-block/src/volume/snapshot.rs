@@ -109,7 +109,7 @@ impl Snapshot {
 }
 
 /// Tries again while nodes are away, up to `io_timeout`.
-async fn patiently<T, F: Future<Output = Result<T, VolumeError>>>(
+pub(super) async fn patiently<T, F: Future<Output = Result<T, VolumeError>>>(
     env: &Env,
     store: &dyn SegmentStore,
     tuning: Tuning,

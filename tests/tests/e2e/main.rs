@@ -44,6 +44,7 @@ mod returns;
 mod room;
 mod s3;
 mod silent_loss;
+mod salvage;
 mod snapshots;
 mod space;
 mod standby;

@@ -1,0 +1,136 @@
+//! `xsan volume salvage`.
+
+use super::arguments::{name, size};
+use super::image::{NewVolume, Progress, make, undo, unless_interrupted};
+use super::output::{self, line};
+use super::{Failure, Output, fetch, lost, refused, volume};
+use clap::Args;
+use hyper::Method;
+use serde::Serialize;
+use std::convert::Infallible;
+use std::time::Duration;
+use xsan_env::os::OsRuntime;
+use xsan_host::admin::api::{ChangeVolume, Done};
+use xsan_host::admin::client::Client;
+use xsan_host::admin::salvage::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
+use xsan_types::format_bytes;
+
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// The new volume's name ends like this until it is complete, so that a crash leaves nothing that looks finished.
+const INCOMPLETE: &str = ".incomplete";
+/// Characters of a name that leave space for that.
+const STEM_CHARS_MAX: usize = 50;
+
+#[derive(Debug, Args)]
+pub(super) struct SalvageArgs {
+    /// The damaged volume. It is not changed.
+    #[arg(value_parser = name)]
+    source: String,
+    /// The volume to create.
+    #[arg(value_parser = name)]
+    new: String,
+    /// The new volume's size; that of the source if left out.
+    #[arg(long, value_parser = size)]
+    size: Option<u64>,
+    #[command(flatten)]
+    settings: NewVolume,
+}
+
+#[derive(Serialize)]
+struct Report {
+    source: String,
+    volume: String,
+    #[serde(flatten)]
+    salvaged: Salvaged,
+}
+
+pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> Result<(), Failure> {
+    let SalvageArgs { source, new, size, settings } = args;
+    let source_size = volume::find(client, &source).await?.size;
+    if size.is_some_and(|size| size < source_size) {
+        let text = format!("volume {source} has {}", format_bytes(source_size));
+        return Err(Failure::Usage(text, Some("leave `--size` out, or give a larger one".into())));
+    }
+    if fetch(client).await?.volumes.iter().any(|volume| volume.name == new) {
+        return Err(refused("exists", format!("volume {new} exists already"), "choose another name"));
+    }
+    let incomplete: String = new.chars().take(STEM_CHARS_MAX).chain(INCOMPLETE.chars()).collect();
+    let if_taken =
+        format!("if no salvage is running, an interrupted one left it: `xsan volume delete {incomplete} --now`");
+    let target = make(client, &incomplete, size.unwrap_or(source_size), settings, &if_taken).await?;
+    let salvaged = match unless_interrupted(copy(client, &source, &incomplete)).await {
+        Ok(salvaged) => salvaged,
+        Err(error) => {
+            return Err(error.and(&format!("{}; volume {source} is unchanged", undo(client, &target, false).await)));
+        }
+    };
+    let rename = ChangeVolume { size: None, shrink: false, name: Some(new.clone()) };
+    let renamed: Result<Done, _> = client.call(Method::PATCH, &format!("/v1/volumes/{incomplete}"), &rename).await;
+    // The report is worth hours of work, and exists nowhere else.
+    let report = Report { source, volume: if renamed.is_ok() { new } else { incomplete }, salvaged };
+    match output {
+        Output::Json => output::json(&report),
+        Output::Text => print(&report),
+    }
+    renamed.map_err(|error| Failure::from(error).and(&format!("the complete copy is volume {}", report.volume)))?;
+    if report.salvaged.is_exact { Ok(()) } else { Err(Failure::Unhealthy) }
+}
+
+async fn copy(client: &Client, source: &str, target: &str) -> Result<Salvaged, Failure> {
+    // It is expected to take long.
+    let client = client.clone().telling(|| {});
+    let (path, request) = (format!("/v1/volumes/{target}/salvage"), SalvageVolume { source: source.to_owned() });
+    tokio::select! {
+        biased;
+        salvaged = client.call(Method::POST, &path, &request) => Ok(salvaged?),
+        never = show_progress(&client, &path) => match never {},
+    }
+}
+
+/// Each phase has a rate and a time left of its own.
+async fn show_progress(client: &Client, path: &str) -> Infallible {
+    let mut phase = String::new();
+    loop {
+        let progress = Progress::new(0);
+        let next_phase = async {
+            loop {
+                OsRuntime::current().sleep(POLL_EVERY).await;
+                match client.call::<SalvageStatus>(Method::GET, path, &Done {}).await {
+                    Ok(status) if status.phase != phase => return status.phase,
+                    Ok(status) => progress.set(status.done_bytes, status.total_bytes),
+                    // The salvage's own request reports what is wrong.
+                    Err(_) => {}
+                }
+            }
+        };
+        phase = progress.during(next_phase).await;
+        if std::io::IsTerminal::is_terminal(&std::io::stderr()) {
+            output::remark(&phase);
+        }
+    }
+}
+
+fn print(report: &Report) {
+    let Report { source, volume, salvaged } = report;
+    print_doubtful(&salvaged.lost, "lost: the newest data cannot be read, and the new volume has zeroes");
+    print_doubtful(&salvaged.unconfirmed, "unconfirmed: copied, but perhaps overwritten, trimmed or rolled back since");
+    print_doubtful(&salvaged.empty, "empty: no data was found, but some may have existed");
+    for note in &salvaged.notes {
+        line!("note: {note}");
+    }
+    line!("{} of volume {source} copied to volume {volume}", format_bytes(salvaged.copied_bytes));
+    match salvaged.is_exact {
+        true => line!("volume {volume} equals volume {source}"),
+        false => line!(
+            "all other bytes equal those of volume {source}; check the guest's file systems before you use volume {volume}"
+        ),
+    }
+}
+
+fn print_doubtful(doubtful: &Doubtful, meaning: &str) {
+    if doubtful.bytes == 0 {
+        return;
+    }
+    line!("{} {meaning}", format_bytes(doubtful.bytes));
+    lost::print_ranges(&doubtful.ranges);
+}
