@@ -9,3 +9,4 @@ mod sessions;
 mod support;
 mod tls;
 mod transmission;
+mod waiting;

@@ -8,6 +8,7 @@ use super::api::{DeviceInfo, MoveStatus, NodeStatus, PoolStatus, Problem, Rebuil
 use super::policies::Reservable;
 use super::tiers::TierInfo;
 use crate::Facts;
+use crate::events::Event;
 use crate::report::is_full;
 use crate::serving::export::KeptOut;
 use crate::storage::growth::Growth;
@@ -24,6 +25,8 @@ pub struct Seen<'a> {
     pub facts: &'a Facts,
     /// What can be read at present.
     pub survival: &'a Survival,
+    /// What has happened since this process started.
+    pub events: &'a [Event],
     /// Nodes.
     pub nodes: &'a [NodeStatus],
     /// Pools.
@@ -274,7 +277,7 @@ impl Found {
     }
 
     fn node(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
-        let (name, reason) = (node.name.as_str(), &node.reason);
+        let name = node.name.as_str();
         let seconds = seen.now_millis.saturating_sub(node.since_millis) / 1000;
         match node.state.as_str() {
             _ if serves(node) => {}
@@ -285,8 +288,9 @@ impl Found {
                 self.add("NODE_JOINING", severity, name, text, advice);
             }
             "down" => {
+                let (reason, advice) = seen.why_down(node);
                 let text = format!("node {name} is down for {seconds} s ({reason}); {}", fate(node, seen));
-                self.warn("NODE_DOWN", name, text, outage::advice_for_down(node, seen));
+                self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)));
             }
             state if !seen.metadata_answers => {
                 let text = format!("node {name} does not answer; it was {state} when the metadata last had a quorum");
@@ -539,7 +543,8 @@ impl Found {
                 }
                 "lacking" => {
                     let text = format!("{who}: the data has less redundancy without {on}");
-                    self.warn("POSITIONS_MISSING", subject, text, bring_back(lacks, nodes));
+                    let advice = seen.advice_for_running(lacks).unwrap_or_else(|| bring_back(lacks, nodes));
+                    self.warn("POSITIONS_MISSING", subject, text, advice);
                 }
                 _ => {}
             }

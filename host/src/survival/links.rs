@@ -1,6 +1,7 @@
 //! Which running nodes can exchange data. Nothing is relayed, so a broken link hides each end from the other.
 
 use crate::Facts;
+use crate::connectivity::broken_links;
 use std::collections::BTreeSet;
 use xsan_types::NodeId;
 
@@ -9,8 +10,8 @@ use xsan_types::NodeId;
 pub(super) struct Links(pub(super) BTreeSet<[NodeId; 2]>);
 
 impl Links {
-    pub(super) fn of(_facts: &Facts) -> Self {
-        Self::default()
+    pub(super) fn of(facts: &Facts) -> Self {
+        Self(broken_links(facts).into_iter().map(|link| link.ends).collect())
     }
 
     pub(super) fn work(&self, one: NodeId, other: NodeId) -> bool {

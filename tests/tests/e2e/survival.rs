@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::time::Duration;
+use xsan_tests::tools::skipped;
 use xsan_tests::{Guest, Hosts, eventually, within};
 
 const MIB: u64 = 1 << 20;
@@ -169,6 +170,37 @@ async fn two_hosts_are_warned_that_either_one_stops_the_guests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_host_between_the_ends_of_a_broken_link_may_not_be_stopped() {
+    let mut hosts = match Hosts::in_network(3, "2+1") {
+        Ok(hosts) => hosts,
+        Err(reason) => return skipped(&format!("no network namespaces here: {reason}")),
+    };
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "8MiB"]);
+    write(&hosts, 0..4).await;
+    let outlook = |at| hosts.run(at, &["what-if", "--lose", "n1"]);
+    eventually(60, "n1 can be spared", || {
+        Some(outlook(1)).filter(|it| it.code != 0).map_or(Ok(()), |it| Err(it.stdout))
+    });
+    hosts.network().cut(2, 3);
+    problem(&hosts, "LINK_BROKEN", |_, _| true);
+    for at in 1..=3 {
+        eventually(60, "every host knows that n1 is needed", || match outlook(at) {
+            it if it.code == 3 && it.json()["quorum"] == false && it.json()["volumes"][0]["fate"] == "waits" => Ok(()),
+            it => Err(it.stdout + &it.stderr),
+        });
+    }
+    let refused = hosts.run(1, &["node", "maintenance", "n1", "--for", "5m"]);
+    assert_eq!((refused.code, &refused.json()["may_stop"]), (3, &json!(false)), "{refused:?}");
+    hosts.network().heal();
+    eventually(90, "n1 may be stopped", || match hosts.run(1, &["node", "maintenance", "n1", "--for", "5m"]) {
+        it if it.code == 0 && it.json()["may_stop"] == true => Ok(()),
+        it => Err(it.stdout + &it.stderr),
+    });
+    hosts.kill(1);
+    compare(hosts.connect(2, "vm1").await.expect("served"), 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_a_guest_that_connects_waits() {
     let mut hosts = cluster(3);
     write(&hosts, 0..4).await;
@@ -201,5 +233,24 @@ async fn a_new_volume_prefers_redundancy_and_unusable_capacity_is_reported() {
     assert!(made["warnings"].to_string().contains("pool uneven cannot use"), "{made}");
     let unusable = hosts.ok(1, &["pool", "stat", "uneven"])["unusable_bytes"].as_u64().expect("known");
     assert!(unusable.abs_diff(4 * DEVICE_BYTES) < DEVICE_BYTES, "{unusable}");
+    compare(hosts.connect(1, "vm1").await.expect("served"), 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_keeps_going_down_is_said_to_flap() {
+    let mut hosts = cluster(3);
+    write(&hosts, 0..4).await;
+    let wait_for = |hosts: &Hosts, wanted: &str| {
+        eventually(60, wanted, || Some(hosts.state(1, 3)).filter(|state| state != wanted).map_or(Ok(()), Err));
+    };
+    for round in 1..=3 {
+        hosts.signal(3, "TERM");
+        hosts.reap(3);
+        problem(&hosts, "NODE_DOWN", |message, _| {
+            message.contains("n3") && (round < 3 || message.contains("flapping"))
+        });
+        hosts.restart(3);
+        wait_for(&hosts, "up");
+    }
     compare(hosts.connect(1, "vm1").await.expect("served"), 4).await;
 }

@@ -1,8 +1,9 @@
 //! Problems and advice that follow from what survives (RFC 0042).
 
-use super::{Found, Seen, holds_nothing, subject, these};
+use super::{Found, Seen, holds_nothing, in_words, subject, these};
 use crate::admin::api::{NodeStatus, PoolStatus, Rebuild, VolumeInfo};
 use crate::admin::status::names_of_away;
+use crate::connectivity::{advice_for, broken_links};
 use crate::moves::room::check_without;
 use crate::survival::{AtRisk, Fate, Verdict, data_loss};
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +11,8 @@ use xsan_types::{DeviceId, NodeId, VolumeId, format_bytes};
 
 /// A pool is reported if it cannot use this much of its devices, in percent.
 const UNUSABLE_PERCENT: u64 = 20;
+/// A node flaps if it went down so often within the time for which the detector remembers that.
+const FLAPS_MIN: usize = 3;
 
 impl Seen<'_> {
     fn devices_of(&self, node: &NodeStatus) -> BTreeSet<DeviceId> {
@@ -34,6 +37,32 @@ impl Seen<'_> {
     pub(super) fn volumes_unchecked_without(&self, node: &NodeStatus) -> Vec<&VolumeInfo> {
         let devices = self.devices_of(node);
         self.volumes_where(|verdict| verdict.fate == Fate::Unknown && !verdict.relies_on.is_disjoint(&devices))
+    }
+
+    /// The advice for the first of these nodes that runs, but has a broken link or a slow disk.
+    pub(super) fn advice_for_running(&self, names: &[String]) -> Option<String> {
+        let mut named = self.nodes.iter().filter(|node| names.contains(&node.name));
+        named.find_map(|node| advice_for(self.facts, NodeId(node.id)))
+    }
+
+    /// Why a node is down, and what to do if it flaps. The detector holds such a node down although it runs.
+    pub(super) fn why_down(&self, node: &NodeStatus) -> (String, Option<String>) {
+        let detector = raft_meta::detector::Options::default();
+        let since = self.now_millis.saturating_sub(detector.flaps_within.as_millis() as u64);
+        let recent = self.events.iter().filter(|event| event.at_millis >= since && event.subject == node.name);
+        let downs = recent.filter(|event| event.kind == "node_state" && event.message.contains(" and is down")).count();
+        if downs < FLAPS_MIN {
+            return (node.reason.clone(), None);
+        }
+        let flaps = format!("it is flapping: down {downs} times in {}", in_words(detector.flaps_within.as_secs()));
+        if !self.facts.nodes.iter().any(|facts| facts.id.0 == node.id && facts.while_down.is_some()) {
+            return (format!("{}; {flaps}", node.reason), None);
+        }
+        let advice = format!(
+            "look for the cause in its log and its network; it is marked up once it has been stable for up to {}",
+            in_words(detector.back_off_max.as_secs())
+        );
+        (format!("it answers, but {flaps}"), Some(advice))
     }
 
     fn device(&self, id: &str) -> BTreeSet<DeviceId> {
@@ -97,7 +126,7 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
 pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
     let effect = "until then, served volumes go on unless a host of their journal is lost, guests that connect wait, and nothing \
                   can be changed";
-    if !seen.survival.broken_links.is_empty() {
+    if !broken_links(seen.facts).is_empty() {
         return format!("repair the broken links, and start the hosts that are down; {effect}");
     }
     format!(
@@ -117,11 +146,13 @@ impl Found {
         }
         for ((_, devices, needed), group) in groups {
             let names = names_of_away(seen.facts, devices);
+            let other_cause = seen.advice_for_running(&names);
             let which = if needed < names.len() { format!("at least {needed} of ") } else { String::new() };
             let (verb, names) = (if group.len() == 1 { "needs" } else { "need" }, names.join(", "));
             let text = format!("{} {verb} {which}{names}: requests that depend on them wait", these(&group));
-            let advice =
-                format!("bring back {names}, and do not wipe or give up their disks: nothing is lost by waiting");
+            let advice = other_cause.unwrap_or_else(|| {
+                format!("bring back {names}, and do not wipe or give up their disks: nothing is lost by waiting")
+            });
             self.add("VOLUME_UNAVAILABLE", "error", subject(&group), text, advice);
         }
     }

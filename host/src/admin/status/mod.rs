@@ -21,11 +21,13 @@ use moves::move_statuses;
 use nodes::{node_status, tell_rebuilds};
 use pools::{filling, pool_statuses};
 use raft_meta::Job;
+use std::time::Duration;
 use volumes::volume_infos;
 
 /// Looks at everything.
 pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterStatus {
     let facts = cluster.facts().await;
+    let events = cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
     let view = &facts.view;
     let known = Known::new(view, facts.reports());
     let mut nodes: Vec<NodeStatus> = facts.nodes.iter().map(|node| node_status(&facts, node)).collect();
@@ -47,6 +49,7 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
     let mut problems = problems::all(&Seen {
         facts: &facts,
         survival: &survival,
+        events: &events,
         nodes: &nodes,
         pools: &pools,
         filling: &filling,

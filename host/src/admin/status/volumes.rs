@@ -137,7 +137,14 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, survival: &Survival
         let space = known.space(volume);
         let offline = view.pools_of(volume).filter_map(|pool| offline.get(&pool)).flatten().copied();
         let away = Away::of(survival.volumes.get(&volume.id), offline.collect());
-        let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), |device| intake(known, device));
+        let owner =
+            facts.nodes.iter().find(|node| node.told().is_some_and(|told| told.volumes.contains_key(&volume.id)));
+        let is_cut_off = |device: DeviceId| {
+            let ends = owner.zip(view.devices.get(&device)).map(|(owner, device)| [owner.id, device.node]);
+            ends.is_some_and(|[one, other]| survival.broken_links.contains(&[one.min(other), one.max(other)]))
+        };
+        let intake = |device| if is_cut_off(device) { Intake::Gone } else { intake(known, device) };
+        let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), intake);
         let server = facts.nodes.iter().find(|node| {
             node.told()
                 .and_then(|report| report.volumes.get(&volume.id))
