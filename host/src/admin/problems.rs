@@ -538,7 +538,10 @@ impl Found {
                 "mending" => {
                     let lack = if lacks.len() > 1 { "lack" } else { "lacks" };
                     let text = format!("{who}: {on} {lack} parts of the data, which are being filled in now");
-                    let advice = "nothing: guests go on; until it is done, fewer hosts may be lost (`xsan pool list`)";
+                    let advice = match group.iter().all(|volume| seen.is_readable(volume)) {
+                        true => "nothing: guests go on; until it is done, fewer hosts may be lost (`xsan pool list`)",
+                        false => "stop no host and give up no disk: it is not known yet whether enough shards are left",
+                    };
                     self.warn("POSITIONS_MISSING", subject, text, advice);
                 }
                 "lacking" => {

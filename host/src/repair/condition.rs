@@ -282,12 +282,11 @@ impl<'a> Known<'a> {
         self.newest(volume).map(|newest| newest.lacks.clone()).unwrap_or_default()
     }
 
-    /// The [`Finding::gaps`] of a volume whose condition is [`Condition::Lacks`].
+    /// The finding that says which shards a volume lacks, if its condition is [`Condition::Lacks`].
     #[must_use]
-    pub fn gaps(&self, volume: &Volume) -> Option<&'a BTreeSet<BTreeSet<DeviceId>>> {
+    pub fn finding(&self, volume: &Volume) -> Option<&'a Finding> {
         let own = || self.told(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
-        let finding = if self.is_served(volume) { own() } else { self.last_word(volume) };
-        finding?.gaps.as_ref()
+        if self.is_served(volume) { own() } else { self.last_word(volume) }
     }
 
     /// Whether a device takes what is missing on it.

@@ -52,6 +52,8 @@ pub(super) struct Gaps {
     possible: BTreeSet<DeviceId>,
     /// Every device may.
     is_unchecked: bool,
+    /// Stand-ins (RFC 0035) make up for `certain` while at most so many failure domains are unavailable.
+    covered: Option<usize>,
 }
 
 impl Gaps {
@@ -65,15 +67,17 @@ impl Gaps {
             let pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
             pools.flat_map(move |pool| view.new_places_of(pool, device))
         };
-        let Some(certain) = known.gaps(volume) else {
+        let finding = known.finding(volume);
+        let covered = finding.and_then(|finding| finding.protection.survives);
+        let Some(certain) = finding.and_then(|finding| finding.gaps.as_ref()) else {
             // The targets of a rebuild lack the shards that are being rebuilt. Whether they lack others is not known.
             let rebuilt = view.devices.keys().copied().filter(|device| !known.is_present(*device));
             let targets = rebuilt.flat_map(new_places).collect();
-            return Self { certain: [lacks - &targets].into(), possible: lacks.clone(), is_unchecked: false };
+            return Self { certain: [lacks - &targets].into(), possible: lacks.clone(), is_unchecked: false, covered };
         };
         let named: BTreeSet<DeviceId> = certain.iter().flatten().copied().collect();
         let explained = named.iter().copied().flat_map(new_places).chain(named.iter().copied()).collect();
-        Self { certain: certain.clone(), possible: lacks - &explained, is_unchecked: false }
+        Self { certain: certain.clone(), possible: lacks - &explained, is_unchecked: false, covered }
     }
 }
 
@@ -167,6 +171,23 @@ fn spare(pool: &Pool, domains: &BTreeMap<DeviceId, String>, intact: impl Iterato
 
 /// The verdict on data with these gaps in a pool. `domains` names the failure domain of every device.
 pub(super) fn judge(pool: &Pool, domains: &BTreeMap<DeviceId, String>, devices: &Devices, gaps: &Gaps) -> Verdict {
+    let by_positions = judge_positions(pool, domains, devices, gaps);
+    // A stand-in can be on any device, also on one that has no position in the pool.
+    let domains_of = |test: &dyn Fn(&DeviceId) -> bool| {
+        domains.iter().filter(|(device, _)| test(device)).map(|(_, domain)| domain).collect::<BTreeSet<_>>().len()
+    };
+    let Some(covered) = gaps.covered.filter(|most| domains_of(&|device| devices.is_unavailable(device)) <= *most)
+    else {
+        return by_positions;
+    };
+    let verdict = judge_positions(pool, domains, devices, &Gaps { certain: BTreeSet::new(), ..gaps.clone() });
+    let left = covered.saturating_sub(domains_of(&|it| devices.is_unavailable(it) || devices.unreliable.contains(it)));
+    let spare = verdict.spare.zip(by_positions.spare).map(|(most, least)| most.min(left).max(least));
+    Verdict { spare, ..verdict }
+}
+
+/// The same without stand-ins.
+fn judge_positions(pool: &Pool, domains: &BTreeMap<DeviceId, String>, devices: &Devices, gaps: &Gaps) -> Verdict {
     let tolerates = pool.scheme.tolerates();
     let mut verdict = Verdict::default();
     let (mut spare_most, mut spare_least) = (tolerates, tolerates);

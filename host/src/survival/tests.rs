@@ -141,6 +141,21 @@ fn data_written_without_one_host_needs_the_others() {
 }
 
 #[test]
+fn stand_ins_make_up_for_missing_shards_as_far_as_the_owner_says() {
+    let mut cluster = Cluster::new(3, "2+1");
+    (cluster.lacks, cluster.gaps) = (Some(vec![3]), Some(vec![vec![3]]));
+    let outcome = |survives, stopped: &[u32]| {
+        let mut facts = cluster.facts();
+        facts.nodes[0].report.as_mut().expect("a report").findings[0].protection.survives = survives;
+        let verdict = &assess(&facts, &stopping(stopped)).volumes[&cluster.volume];
+        (verdict.fate, verdict.spare)
+    };
+    assert_eq!([outcome(None, &[]), outcome(None, &[2])], [(Fate::Readable, Some(0)), (Fate::Waits, Some(0))]);
+    assert_eq!([outcome(Some(1), &[]), outcome(Some(1), &[2])], [(Fate::Readable, Some(1)), (Fate::Readable, Some(0))]);
+    assert_eq!(outcome(Some(0), &[2]).0, Fate::Waits);
+}
+
+#[test]
 fn a_rebuild_is_not_taken_for_a_second_failure_and_does_not_hide_one() {
     let mut cluster = Cluster::new(4, "2+1");
     let pool = cluster.pool().id;

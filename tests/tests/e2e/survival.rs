@@ -81,8 +81,10 @@ fn give_up_by_api(hosts: &Hosts, device: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_that_needs_a_stopped_host_is_an_error_and_its_disk_is_not_given_up_without_consent() {
-    const WRITTEN: u64 = 24;
-    let mut hosts = cluster(3);
+    // So much that two devices have no space to keep all of it twice.
+    const WRITTEN: u64 = 120;
+    let mut hosts = Hosts::with_devices_of(3, "128MiB");
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "128MiB"]);
     hosts.kill(3);
     write(&hosts, 0..WRITTEN).await;
     // Handing it over seals everything.

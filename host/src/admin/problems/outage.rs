@@ -24,6 +24,10 @@ impl Seen<'_> {
         self.volumes.iter().filter(matches).collect()
     }
 
+    pub(super) fn is_readable(&self, volume: &VolumeInfo) -> bool {
+        self.survival.volumes.get(&VolumeId(volume.id)).is_some_and(|verdict| verdict.fate == Fate::Readable)
+    }
+
     /// Volumes that cannot be read in full, or opened, while devices of a node are offline.
     pub(super) fn volumes_that_need(&self, node: &NodeStatus) -> Vec<&VolumeInfo> {
         let devices = self.devices_of(node);
