@@ -679,6 +679,8 @@ fn services(
     consensus: &Arc<dyn Consensus>,
 ) -> Services {
     let consensus = Arc::clone(consensus);
+    let others = crate::join::JoinDesk(Weak::clone(host));
+    let desk = crate::recover::fence::Desk { consensus: Arc::clone(&consensus), others };
     // A node that this replica has not heard of yet has a certificate all the same.
     let admission =
         move |node: NodeId| consensus.view().nodes.get(&node).is_none_or(|node| node.state != NodeState::Removed);
@@ -687,7 +689,7 @@ fn services(
         .with(ServiceId::META, Arc::new(MetaService(Arc::clone(links))))
         .with(ServiceId::PROBE, Arc::new(ProbeService(Weak::clone(host))))
         .with(ServiceId::MEMBERSHIP, Arc::new(MembershipService(Weak::clone(host))))
-        .with_join(Arc::new(crate::join::JoinDesk(Weak::clone(host))))
+        .with_join(Arc::new(desk))
         .with_admission(Arc::new(admission))
 }
 

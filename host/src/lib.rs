@@ -7,6 +7,7 @@
 //! | [`join`] | how a host becomes a node, and who it is then |
 //! | [`membership`] | who is up, how others are reached, what they are asked |
 //! | [`connectivity`] | which hosts can exchange full-size messages |
+//! | [`recover`] | how hosts restore a lost quorum, and how old members learn of it |
 //! | [`storage`] | the devices of this host, and what room pools have |
 //! | [`metadata_copy`], [`system_disk`] | the metadata on the data disks; problems of the disk that holds the replica |
 //! | [`serving`] | volumes that this process serves, and where clients find them |
@@ -42,6 +43,7 @@ pub mod metadata_copy;
 pub mod moves;
 pub mod parts;
 pub mod peers;
+pub mod recover;
 pub mod repair;
 pub mod report;
 pub mod serving;

@@ -26,6 +26,7 @@ pub mod shard_index;
 mod shards;
 pub mod stamp;
 pub mod state;
+pub mod survey;
 mod unanswered;
 
 pub use counters::NodeCounters;

@@ -190,7 +190,33 @@ pub async fn join(
     request: &[u8],
     patience: Duration,
 ) -> Result<Vec<u8>, JoinError> {
-    let connector = TlsConnector::from(Arc::new(client_config(env, token).map_err(JoinError::Stranger)?));
+    exchange(env, stream, (token.cluster, Some(token.authority)), request, patience).await
+}
+
+/// As [`join`], with a server that claims to be of `cluster` under any CA. It is not authenticated: the request must hold no
+/// secret, and the answer must prove itself.
+///
+/// # Errors
+/// [`JoinError`].
+pub async fn inquire(
+    env: &Env,
+    stream: Stream,
+    cluster: ClusterId,
+    request: &[u8],
+    patience: Duration,
+) -> Result<Vec<u8>, JoinError> {
+    exchange(env, stream, (cluster, None), request, patience).await
+}
+
+async fn exchange(
+    env: &Env,
+    stream: Stream,
+    (cluster, authority): (ClusterId, Option<[u8; 32]>),
+    request: &[u8],
+    patience: Duration,
+) -> Result<Vec<u8>, JoinError> {
+    let config = client_config(env, cluster, authority).map_err(JoinError::Stranger)?;
+    let connector = TlsConnector::from(Arc::new(config));
     let exchange = async {
         // Which node it is, is read from its certificate: the name asked for is not looked at.
         let name = ServerName::try_from("join.xsan.internal").expect("a DNS name");
@@ -233,9 +259,9 @@ async fn get<S: AsyncRead + Unpin>(stream: &mut S) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn client_config(env: &Env, token: &JoinToken) -> io::Result<ClientConfig> {
+fn client_config(env: &Env, cluster: ClusterId, authority: Option<[u8; 32]>) -> io::Result<ClientConfig> {
     let (provider, clock) = crate::identity::provider_and_clock(env);
-    let verifier = Arc::new(PinnedAuthority { token: token.clone(), provider: Arc::clone(&provider) });
+    let verifier = Arc::new(PinnedAuthority { cluster, authority, provider: Arc::clone(&provider) });
     let mut config = ClientConfig::builder_with_details(provider, clock)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?
@@ -249,7 +275,9 @@ fn client_config(env: &Env, token: &JoinToken) -> io::Result<ClientConfig> {
 /// Believes servers whose chain ends in the CA that a token names.
 #[derive(Debug)]
 struct PinnedAuthority {
-    token: JoinToken,
+    cluster: ClusterId,
+    /// SHA-256 of the CA's certificate; `None`: whichever the server shows.
+    authority: Option<[u8; 32]>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -263,11 +291,12 @@ impl ServerCertVerifier for PinnedAuthority {
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
         let unknown = || TlsError::InvalidCertificate(CertificateError::UnknownIssuer);
-        let authority = intermediates.iter().find(|one| sha256(one) == self.token.authority).ok_or_else(unknown)?;
+        let is_pinned = |one: &&CertificateDer<'_>| self.authority.is_none_or(|pinned| sha256(one) == pinned);
+        let authority = intermediates.iter().find(is_pinned).ok_or_else(unknown)?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
-        let node = certified_node(end_entity, self.token.cluster).map_err(|_| unknown())?;
-        let name = crate::identity::server_name(self.token.cluster, node).ok_or_else(unknown)?;
+        let node = certified_node(end_entity, self.cluster).map_err(|_| unknown())?;
+        let name = crate::identity::server_name(self.cluster, node).ok_or_else(unknown)?;
         let builder =
             rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&self.provider));
         let verifier = builder.build().map_err(|error| TlsError::General(error.to_string()))?;

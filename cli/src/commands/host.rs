@@ -42,6 +42,8 @@ pub(super) enum ClusterCommand {
   h3# xsan node join TOKEN --peer h1 --device /dev/sdb
   h1# xsan pool create --ec 2+1 && xsan volume create vm1 --size 100GiB")]
     Init(Box<NewNode>),
+    /// Restore quorum when most or all node directories are lost for good, from a surviving replica or from the data disks.
+    Recover(Box<super::recover::RecoverArgs>),
     /// Print a token that lets more hosts in; or list and revoke those that were made.
     #[command(args_conflicts_with_subcommands = true)]
     Token {
@@ -160,6 +162,7 @@ impl RunArgs {
 pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, output: Output) -> Result<(), Failure> {
     match command {
         ClusterCommand::Init(node) => init(*node, output).await,
+        ClusterCommand::Recover(args) => super::recover::run(*args, client, output).await,
         ClusterCommand::Token { command: Some(command), .. } => {
             token(&client.ok_or_else(super::no_admin)?, command, output).await
         }
@@ -305,7 +308,7 @@ fn host_name() -> Result<String, Failure> {
 }
 
 /// Starts the daemon of a new node: by systemd where its unit is installed, else as a process of its own; waits until it is up.
-async fn start_daemon(env: &Env, Place { dir, settings, .. }: &Place) -> Result<(), Failure> {
+pub(super) async fn start_daemon(env: &Env, Place { dir, settings, .. }: &Place) -> Result<(), Failure> {
     let by_systemd = dir == Path::new(DIR)
         && Path::new("/run/systemd/system").exists()
         && ["/etc/systemd/system/xsan.service", "/usr/lib/systemd/system/xsan.service"]
@@ -424,8 +427,13 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
             false => std::future::pending().await,
         }
     };
+    let mut fenced = None;
     let is_faulty = tokio::select! {
         biased;
+        advice = xsan_host::recover::fence::fenced(&host) => {
+            fenced = Some(advice);
+            false
+        }
         () = signals.wait() => false,
         () = stdin => false,
         // What it holds of the metadata cannot be written any more: started anew, it may.
@@ -441,6 +449,9 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     host.close().await;
     // Gone already if somebody tidied up.
     let _ = std::fs::remove_file(pid);
+    if let Some(advice) = fenced {
+        return Err(advice.into());
+    }
     if is_faulty {
         let next = "see its log: the disk of its directory failed or is full; what starts it (systemd) starts it again";
         return Err(Failure::Usage("this node's replica of the metadata has stopped".into(), Some(next.into())));

@@ -18,6 +18,7 @@ mod outlook;
 mod output;
 mod policy;
 mod processes;
+mod recover;
 mod reservable;
 mod salvage;
 mod serve;

@@ -70,6 +70,9 @@ Without `set -o pipefail` a pipe ends well although `xz` has failed. How many by
     },
     /// Remove the suspect mark from a volume, after its data has been checked or restored.
     ClearSuspect {
+        /// Also if a recovery holds newer data of it on the disks, which is then discarded.
+        #[arg(long)]
+        accept_data_loss: bool,
         /// Its name.
         #[arg(value_parser = name)]
         name: String,
@@ -298,8 +301,9 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
                 Output::Text => output::volume(&volume),
             }
         }
-        VolumeCommand::ClearSuspect { name } => {
-            let done: Done = client.call(Method::DELETE, &format!("/v1/volumes/{name}/suspect"), &Done {}).await?;
+        VolumeCommand::ClearSuspect { name, accept_data_loss } => {
+            let path = format!("/v1/volumes/{name}/suspect?accept_data_loss={accept_data_loss}");
+            let done: Done = client.call(Method::DELETE, &path, &Done {}).await?;
             output::done(output, &done, &format!("volume {name} is not marked as suspect"));
         }
         VolumeCommand::Lost { name, read: false } => lost::tell(client, &name, output).await?,

@@ -419,6 +419,9 @@ pub struct VolumeInfo {
     /// Why it may lack flushed writes although reads succeed; `None`: it is not suspect.
     #[serde(default)]
     pub suspect: Option<String>,
+    /// A recovery found newer data on the disks: it is closed, and nothing of it is freed, until the suspicion is cleared.
+    #[serde(default)]
+    pub held: bool,
     /// Nodes that lack parts of it.
     #[serde(default)]
     pub lacks: Vec<String>,

@@ -3,7 +3,7 @@
 use super::api::{Done, Problem, VolumeInfo};
 use super::server::{Admin, Answer};
 use crate::error::ClusterError;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::routing::delete;
 use axum::{Json, Router};
 use raft_meta::{Command, MetaState, SafeguardCommand};
@@ -12,10 +12,28 @@ pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/v1/volumes/{name}/suspect", delete(clear))
 }
 
-async fn clear(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<Done> {
-    let volume = admin.cluster.view().volume_named(&name).ok_or(ClusterError::NoVolume(name))?.id;
+#[derive(serde::Deserialize)]
+struct ClearQuery {
+    #[serde(default)]
+    accept_data_loss: bool,
+}
+
+async fn clear(State(admin): State<Admin>, Path(name): Path<String>, Query(query): Query<ClearQuery>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let volume = view.volume_named(&name).ok_or_else(|| ClusterError::NoVolume(name.clone()))?.id;
+    if view.is_held(volume) && !query.accept_data_loss {
+        let text = format!("this would discard the newer data of volume {name}: {}", salvage_first(&name));
+        return Err(ClusterError::Invalid(text).into());
+    }
     admin.cluster.propose(Command::Safeguard(SafeguardCommand::ClearSuspect { volume })).await?;
     Ok(Json(Done {}))
+}
+
+fn salvage_first(name: &str) -> String {
+    format!(
+        "copy it with `xsan volume salvage {name} {name}-salvaged` and check the copy; then \
+         `xsan volume clear-suspect {name} --accept-data-loss` discards the newer data and opens the older state"
+    )
 }
 
 fn describe(name: &str, reason: &str) -> String {
@@ -36,9 +54,12 @@ pub(super) fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> 
             severity: "error".to_owned(),
             subject: name.clone(),
             message: describe(name, reason),
-            advice: format!(
-                "check the data inside the guest or restore it from a backup, then run `xsan volume clear-suspect {name}`"
-            ),
+            advice: match volume.held {
+                true => salvage_first(name),
+                false => format!(
+                    "check the data inside the guest or restore it from a backup, then run `xsan volume clear-suspect {name}`"
+                ),
+            },
         })
     })
 }

@@ -46,6 +46,7 @@ pub use entry::{
     Change, Found, IndexError, LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError, Place, SegmentKind, SegmentRecord,
     StatusRun,
 };
+pub use format::{PAGE_MAGIC, ROOT_MAGIC};
 pub use garbage::PassLimits;
 pub(crate) use missing::GroupHoles;
 pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};

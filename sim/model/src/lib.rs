@@ -8,6 +8,7 @@ pub mod moves;
 pub mod pins;
 pub mod plans;
 pub mod reconnect;
+pub mod recovery;
 pub mod rows;
 pub mod rules;
 pub mod stand_ins;

@@ -9,6 +9,7 @@ use xsan_model::moves::Moves;
 use xsan_model::pins::Pins;
 use xsan_model::plans::Plans;
 use xsan_model::reconnect::Reconnect;
+use xsan_model::recovery::Recovery;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules, judge};
 use xsan_model::stand_ins::StandIns;
@@ -51,6 +52,7 @@ fn main() -> ExitCode {
         Plans::NAME => run::<Plans>(&request),
         Reconnect::NAME => run::<Reconnect>(&request),
         StandIns::NAME => run::<StandIns>(&request),
+        Recovery::NAME => run::<Recovery>(&request),
         Tier::NAME => run::<Tier>(&request),
         "help" | "--help" | "-h" => {
             help();
@@ -102,6 +104,7 @@ fn help() {
     help_for::<Plans>();
     help_for::<Reconnect>();
     help_for::<StandIns>();
+    help_for::<Recovery>();
     help_for::<Tier>();
 }
 

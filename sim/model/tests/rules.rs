@@ -5,6 +5,7 @@ use xsan_model::moves::Moves;
 use xsan_model::pins::Pins;
 use xsan_model::plans::Plans;
 use xsan_model::reconnect::Reconnect;
+use xsan_model::recovery::Recovery;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, judge};
 use xsan_model::stand_ins::StandIns;
@@ -44,6 +45,11 @@ fn every_rule_of_plans_on_top_of_each_other_is_needed() {
 #[test]
 fn every_rule_of_rows_is_needed() {
     every_rule_is_needed::<Rows>();
+}
+
+#[test]
+fn every_rule_of_cluster_recovery_is_needed() {
+    every_rule_is_needed::<Recovery>();
 }
 
 #[test]

@@ -176,6 +176,7 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, survival: &Survival
                 late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)
             }),
             suspect: view.suspicion(volume.id).map(str::to_owned),
+            held: view.is_held(volume.id),
             quota_bytes: view.quota(volume.id),
             policy: view.policy_of(volume.id).map(|(name, _)| name.to_string()),
             ack: volume.ack.to_string(),

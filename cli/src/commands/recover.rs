@@ -1,0 +1,191 @@
+//! `xsan cluster recover`: restores quorum from the metadata that has survived (docs/recover/quorum.md).
+
+use super::address::with_port;
+use super::host::{DIR, start_daemon};
+use super::{Failure, Output, fetch, output};
+use clap::Args;
+use raft_meta::recover::{Plan, Summary, Verdict};
+use serde::Serialize;
+use std::io::IsTerminal;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use xsan_env::{Env, os};
+use xsan_host::ClusterError;
+use xsan_host::admin::client::Client;
+use xsan_host::join::TokenText;
+use xsan_host::recover::{Coordinator, Options, Survivor, participate};
+use xsan_host::storage::lasting_name;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Stop the daemon on every surviving host first. Example, after h2 and h3 have lost their system disks:
+  h1# xsan cluster recover
+  h2# xsan cluster recover TOKEN --peer h1 --device /dev/sdb
+  h3# xsan cluster recover TOKEN --peer h1 --device /dev/sdb"
+)]
+pub(super) struct RecoverArgs {
+    /// What the command printed on the first host. Without it, this host is the first.
+    #[arg(requires = "peer", conflicts_with_all = ["without", "dry_run", "yes", "accept_data_loss"])]
+    token: Option<TokenText>,
+    /// The first host, HOST or HOST:PORT.
+    #[arg(long, value_name = "HOST", requires = "token")]
+    peer: Option<String>,
+    /// A node that will not take part; several times for several.
+    #[arg(long, value_name = "NODE")]
+    without: Vec<String>,
+    /// Show the plan, and change nothing on any host.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask, provided that no volume is suspect afterwards.
+    #[arg(long)]
+    yes: bool,
+    /// Do not ask, even if volumes may lack recent changes.
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// A data disk of this host; several times for several. By default those of its xsan.toml.
+    #[arg(long, value_name = "PATH")]
+    device: Vec<PathBuf>,
+    /// The node's directory; by default the one of the admin socket, or /var/lib/xsan.
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Where to listen for other nodes; by default as before.
+    #[arg(long)]
+    listen: Option<SocketAddr>,
+    /// Where other nodes reach this one, HOST:PORT; by default as before.
+    #[arg(long)]
+    address: Option<String>,
+    /// Do not start the daemon.
+    #[arg(long)]
+    no_start: bool,
+}
+
+/// The result of the command.
+#[derive(Serialize)]
+struct Recovered {
+    /// `false` after a dry run.
+    recovered: bool,
+    /// On the first host only.
+    plan: Option<Summary>,
+}
+
+pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Output) -> Result<(), Failure> {
+    let env = os::OsRuntime::current();
+    let options = args.options(client.as_ref().and_then(|client| client.socket().parent()))?;
+    refuse_running(&env, &options.dir).await?;
+    let survivor = Survivor::survey(&env, options, &output::remark).await?;
+    let (place, plan) = match args.token.as_ref().zip(args.peer.as_deref()) {
+        Some((token, peer)) => (participate(survivor, &token.0, &with_port(peer), &output::remark).await?, None),
+        None => {
+            let mut coordinator = Coordinator::new(survivor)?;
+            match agree(&env, &mut coordinator, &args, output).await {
+                Ok(plan) if args.dry_run => {
+                    coordinator.cancel(None).await;
+                    (None, Some(plan.summary))
+                }
+                Ok(plan) => (Some(coordinator.apply(&plan).await?), Some(plan.summary)),
+                Err(failure) => {
+                    coordinator.cancel(Some(&failure.error().map(|error| error.message).unwrap_or_default())).await;
+                    return Err(failure);
+                }
+            }
+        }
+    };
+    let text = match &place {
+        None => "dry run: nothing was changed".to_owned(),
+        Some(place) if args.no_start => {
+            format!("{} is recovered; start its daemon, then see `xsan health`", place.settings.name)
+        }
+        Some(place) => {
+            start_daemon(&env, place).await?;
+            format!("{} is recovered and running; see `xsan health`", place.settings.name)
+        }
+    };
+    output::done(output, &Recovered { recovered: place.is_some(), plan }, &text);
+    Ok(())
+}
+
+impl RecoverArgs {
+    fn options(&self, of_socket: Option<&Path>) -> Result<Options, ClusterError> {
+        let of_socket = of_socket.map(|dir| Path::new(".").join(dir));
+        let dir = self.dir.clone().or(of_socket).unwrap_or_else(|| DIR.into());
+        let devices: std::io::Result<Vec<PathBuf>> =
+            self.device.iter().map(|path| std::path::absolute(path).map(lasting_name)).collect();
+        Ok(Options {
+            dir: std::path::absolute(dir).map_err(ClusterError::io("directory"))?,
+            devices: devices.map_err(ClusterError::io("device"))?,
+            listen: self.listen,
+            address: self.address.as_deref().map(with_port),
+        })
+    }
+}
+
+async fn refuse_running(env: &Env, dir: &Path) -> Result<(), Failure> {
+    let Ok(status) = fetch(&Client::new(env.clone(), dir.join("admin.sock"))).await else { return Ok(()) };
+    let (message, next) = match status.problems.iter().any(|problem| problem.code == "METADATA_SILENT") {
+        true => (
+            "the daemon is running on this host",
+            "stop it on every surviving host (`systemctl stop xsan`), then run this command again",
+        ),
+        false => ("the cluster still has quorum, and needs no recovery", "see `xsan health`"),
+    };
+    Err(Failure::Usage(message.to_owned(), Some(next.to_owned())))
+}
+
+/// Makes the plan, shows it, and gets consent unless this is a dry run.
+async fn agree(env: &Env, coordinator: &mut Coordinator, args: &RecoverArgs, output: Output) -> Result<Plan, Failure> {
+    let plan = coordinator.plan(&args.without, &output::remark).await?;
+    let doubtful = plan.summary.volumes.iter().filter(|volume| volume.state != Verdict::Current);
+    let unknown = plan.summary.unknown_volumes.iter().map(ToString::to_string);
+    let doubtful: Vec<String> = doubtful.map(|volume| volume.name.clone()).chain(unknown).collect();
+    let is_agreed = args.dry_run || args.accept_data_loss || (args.yes && doubtful.is_empty());
+    let asks = !is_agreed && std::io::stdin().is_terminal();
+    match output {
+        Output::Text => output::put(&describe(&plan.summary)),
+        Output::Json if asks => output::remark(&describe(&plan.summary)),
+        Output::Json => {}
+    }
+    if is_agreed || (asks && confirm(env).await) {
+        return Ok(plan);
+    }
+    let (message, flag) = match doubtful.is_empty() {
+        true => ("the recovery was not confirmed".to_owned(), "--yes"),
+        false => (
+            format!("the recovery was not confirmed: it may lose recent changes of {}", doubtful.join(", ")),
+            "--accept-data-loss",
+        ),
+    };
+    Err(Failure::Usage(
+        message,
+        Some(format!("nothing was changed; to carry the plan out, run the command with {flag}")),
+    ))
+}
+
+async fn confirm(env: &Env) -> bool {
+    output::remark("Type \"recover\" to carry this plan out:");
+    // Participants are answered meanwhile.
+    let line = env.blocking(|| std::io::stdin().lines().next()).await;
+    line.and_then(Result::ok).is_some_and(|line| line.trim() == "recover")
+}
+
+fn describe(plan: &Summary) -> String {
+    let kind = if plan.source_is_replica { "replica" } else { "copy" };
+    let mut lines = vec![
+        format!("metadata: the {kind} on {}, up to log entry {}", plan.source, plan.source_index),
+        format!("members: {}, with new certificates; all join tokens are revoked", plan.members.join(", ")),
+    ];
+    if !plan.left_out.is_empty() {
+        lines.push(format!(
+            "left out: {}. Keep them powered off or stopped until they rejoin with `xsan node join --replace`.\n  \
+             Changes that only they have are discarded. Volumes stay offline until their pool has enough hosts again.",
+            plan.left_out.join(", ")
+        ));
+    }
+    lines.extend(plan.missing_devices.iter().map(|(device, node)| format!("missing: device {device} of {node}")));
+    lines.extend(plan.volumes.iter().map(|volume| match &volume.reason {
+        Some(reason) => format!("volume {}: SUSPECT, {reason}", volume.name),
+        None => format!("volume {}: its metadata is current", volume.name),
+    }));
+    let unknown = |id| format!("volume {id}: not in this metadata. Its data stays on the disks, but cannot be read");
+    lines.extend(plan.unknown_volumes.iter().map(unknown));
+    lines.join("\n")
+}

@@ -1,0 +1,95 @@
+//! Lets a host find out that the cluster was recovered without it.
+//!
+//! The new CA is what fences it, so it cannot authenticate any member. The answer proves itself instead: it has a hash of the
+//! host's replica id, which only the metadata knows, and which members give out only after a recovery has fenced that replica.
+
+use crate::error::ClusterError;
+use crate::host::Host;
+use crate::join::identity;
+use raft_meta::{Consensus, NodeState};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::runtime::BoxFuture;
+use xsan_env::{Env, Stream};
+use xsan_types::ClusterId;
+use xsan_wire::join::JoinService;
+
+/// The whole request. It is no valid request to join.
+const QUESTION: &[u8] = b"fenced?";
+/// How long a host has to answer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// How often hosts are asked that cannot be reached as members.
+const ASK_EVERY: Duration = Duration::from_secs(10);
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Notice {
+    /// Absent in the refusal that an older release answers.
+    #[serde(default)]
+    fenced: Vec<String>,
+}
+
+fn digest(replica: u64) -> String {
+    blake3::hash(&replica.to_le_bytes()).to_hex()[..24].to_owned()
+}
+
+/// Answers which replicas are fenced, and passes all other requests on.
+pub(crate) struct Desk<S> {
+    pub consensus: Arc<dyn Consensus>,
+    pub others: S,
+}
+
+impl<S: JoinService> JoinService for Desk<S> {
+    fn join(&self, request: Vec<u8>, from: String) -> BoxFuture<'static, Vec<u8>> {
+        if request != QUESTION {
+            return self.others.join(request, from);
+        }
+        let notice = Notice { fenced: self.consensus.view().fenced_replicas().map(digest).collect() };
+        Box::pin(std::future::ready(serde_json::to_vec(&notice).unwrap_or_default()))
+    }
+}
+
+/// Asks the daemon at `address`; `None`: none of this cluster runs there.
+pub(super) async fn inquire(env: &Env, cluster: ClusterId, address: &str) -> Option<Notice> {
+    let stream = env.timeout(ANSWER_WITHIN, Stream::connect_host(address)).await?.ok()?;
+    let answer = xsan_wire::join::inquire(env, stream, cluster, QUESTION, ANSWER_WITHIN).await.ok()?;
+    serde_json::from_slice(&answer).ok()
+}
+
+/// Completes when another host proves that this one is fenced, with what the operator must do. The daemon has to stop then:
+/// with other old members it could form a second quorum. It asks only while it has no leader, or peers that are down.
+pub async fn fenced(host: &Host) -> ClusterError {
+    let mut status = host.group().status();
+    loop {
+        let has_leader = status.borrow_and_update().leader.is_some();
+        let (view, own) = (host.view(), digest(host.group().replica().0));
+        let is_down = |node| view.node(node).is_some_and(|node| node.state == NodeState::Down);
+        let doubtful =
+            view.hosts.nodes.iter().filter(|(node, _)| **node != host.node_id() && (!has_leader || is_down(**node)));
+        let doubtful: Vec<&str> = doubtful.map(|(_, record)| record.address.as_str()).collect();
+        let asked = doubtful.iter().map(|address| inquire(host.env(), view.cluster, address));
+        for (address, notice) in doubtful.iter().zip(futures::future::join_all(asked).await) {
+            if notice.is_some_and(|notice| notice.fenced.contains(&own)) {
+                return advice(host, address);
+            }
+        }
+        if !doubtful.is_empty() || status.changed().await.is_err() {
+            host.env().sleep(ASK_EVERY).await;
+        }
+    }
+}
+
+fn advice(host: &Host, peer: &str) -> ClusterError {
+    let (settings, dir) = (host.settings(), host.dir());
+    let name = host.view().node(host.node_id()).map_or_else(|| settings.name.clone(), |node| node.name.to_string());
+    let mut join = format!("xsan node join TOKEN --peer {peer} --replace --name {name} --host {}", settings.host);
+    let optional = [("rack", &settings.rack), ("zone", &settings.zone)];
+    join.extend(optional.into_iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", value.as_ref()?))));
+    join += &format!(" --dir {} --listen {} --address {}", dir.display(), settings.listen, settings.address);
+    join.extend(settings.device_paths(dir).iter().map(|path| format!(" --device {}", path.display())));
+    ClusterError::Invalid(format!(
+        "the cluster was recovered without this host, so its certificate and its metadata are no longer valid. Keep its data \
+         disks. To bring it back, get a TOKEN with `xsan cluster token` at {peer}, run `rm {}`, then `{join}`",
+        dir.join(identity::FILE).display()
+    ))
+}

@@ -1,0 +1,211 @@
+//! Finds what has survived on this host. It changes neither the disks nor the metadata.
+
+use super::{Progress, invalid};
+use crate::error::ClusterError;
+use crate::join::identity::Identity;
+use crate::metadata_copy;
+use crate::settings::{self, Settings};
+use crate::storage::devices::index_of;
+use crate::storage::{Storage, lock_directory};
+use lsm_block::index::{PAGE_MAGIC, ROOT_MAGIC};
+use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
+use raft_meta::recover::{DiskSurvey, Metadata, SegmentTrace, Survey};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use xsan_env::os_disk::{Backend, IoDriver};
+use xsan_env::{BufPool, Disk, Env};
+use xsan_node::survey::{Contents, first_bytes};
+use xsan_node::{DeviceIdentity, FjallIndex, Node, ShardIndex};
+use xsan_types::{ClusterId, DeviceId, NodeId, SegmentName, VolumeId, format_bytes};
+use xsan_wire::NodeKey;
+
+/// Sealed shards that are reported for each volume and disk. A checkpoint is written long before so many follow the last one.
+const SHARDS_MAX: usize = 4096;
+/// Where a new replica is written before it replaces the old one.
+pub(super) const STAGED: &str = "meta.recovered";
+
+/// What the operator says about this host.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The node's directory. It need not exist.
+    pub dir: PathBuf,
+    /// Its data disks; none: those of its settings.
+    pub devices: Vec<PathBuf>,
+    /// Where it listens for other nodes; `None`: as before.
+    pub listen: Option<SocketAddr>,
+    /// Where they reach it; `None`: as before.
+    pub address: Option<String>,
+}
+
+/// This host, surveyed.
+pub struct Survivor {
+    pub(super) env: Env,
+    pub(super) options: Options,
+    /// Its settings, if they have survived.
+    pub(super) settings: Option<Settings>,
+    pub(super) key: NodeKey,
+    pub(super) survey: Survey,
+    /// `None` while there is no directory.
+    pub(super) lock: Option<std::fs::File>,
+}
+
+struct SurveyedDisk {
+    identity: DeviceIdentity,
+    metadata: Option<Metadata>,
+    volumes: DiskSurvey,
+}
+
+impl Survivor {
+    /// Reads the node's directory and its data disks.
+    ///
+    /// # Errors
+    /// The daemon runs; nothing of a node is here; a disk that was named cannot be read, or is another node's.
+    pub async fn survey(env: &Env, options: Options, progress: Progress<'_>) -> Result<Self, ClusterError> {
+        let dir = &options.dir;
+        let lock = if dir.exists() { Some(lock_directory(env, dir).await?) } else { None };
+        let file = dir.join(settings::FILE);
+        let settings = file.exists().then(|| Settings::read(&file)).transpose()?;
+        // A damaged identity is replaced like any other.
+        let mut owner = Identity::read(dir).ok().flatten().map(|identity| (identity.cluster, identity.node));
+        let mut found = read_replicas(dir, progress);
+        let mut disks = BTreeMap::new();
+        for (path, disk) in read_disks(env, &options, settings.as_ref(), progress).await? {
+            let DeviceIdentity { cluster, node, device } = disk.identity;
+            check_owner(&path, *owner.get_or_insert((cluster, node)), (cluster, node))?;
+            found.extend(disk.metadata);
+            disks.insert(device, disk.volumes);
+        }
+        let Some((cluster, node)) = owner else {
+            return Err(invalid(format!(
+                "{} is not a node's directory: name this host's data disks with `--device PATH`",
+                dir.display()
+            )));
+        };
+        let metadata = found.into_iter().filter(|found| found.state.cluster == cluster).max_by_key(Metadata::rank);
+        let address = options.address.clone().or_else(|| settings.as_ref().map(|settings| settings.address.clone()));
+        let key = NodeKey::new().map_err(invalid)?;
+        let (public_key, replica) = (key.public().to_vec(), env.random().max(1));
+        let survey = Survey { cluster, node, address, public_key, replica, metadata, disks };
+        Ok(Self { env: env.clone(), options, settings, key, survey, lock })
+    }
+}
+
+fn check_owner(path: &Path, own: (ClusterId, NodeId), found: (ClusterId, NodeId)) -> Result<(), ClusterError> {
+    let other = match found {
+        _ if found == own => return Ok(()),
+        (cluster, _) if cluster != own.0 => "cluster",
+        _ => "node",
+    };
+    Err(invalid(format!(
+        "{} belongs to another {other} than the rest of this host: run the command once for each node, with its own --dir and --device",
+        path.display()
+    )))
+}
+
+/// The node's replica, and the one that an interrupted recovery may have left beside it.
+fn read_replicas(dir: &Path, progress: Progress<'_>) -> Vec<Metadata> {
+    let read = |name: &str| {
+        let snapshot = std::fs::read(dir.join(name).join(RAFT_SNAPSHOT_FILE)).ok()?;
+        let log = std::fs::read(dir.join(name).join(RAFT_LOG_FILE)).ok();
+        let replica = Metadata::of_replica(&snapshot, log.as_deref());
+        replica.inspect_err(|error| progress(&format!("warning: the metadata replica is not used: {error}"))).ok()?
+    };
+    ["meta", STAGED].into_iter().filter_map(read).collect()
+}
+
+async fn read_disks(
+    env: &Env,
+    options: &Options,
+    settings: Option<&Settings>,
+    progress: Progress<'_>,
+) -> Result<Vec<(PathBuf, SurveyedDisk)>, ClusterError> {
+    let buffers = BufPool::new(0, 4 << 20);
+    let driver = IoDriver::start(env, &buffers, Backend::Auto).map_err(ClusterError::io("disk I/O"))?;
+    let storage = Storage::new(env, driver, &buffers);
+    let are_named = !options.devices.is_empty();
+    let paths = match settings {
+        Some(settings) if !are_named => settings.device_paths(&options.dir),
+        _ => options.devices.clone(),
+    };
+    let reads = paths.iter().map(|path| read_disk(env, &storage, &options.dir, path, progress));
+    let mut disks = Vec::new();
+    for (path, read) in paths.iter().zip(futures::future::join_all(reads).await) {
+        match read {
+            Ok(disk) => disks.push((path.clone(), disk)),
+            Err(error) if are_named => return Err(error),
+            // The plan lists its device as missing.
+            Err(error) => progress(&format!("warning: a disk is left out: {error}")),
+        }
+    }
+    Ok(disks)
+}
+
+async fn read_disk(
+    env: &Env,
+    storage: &Storage,
+    dir: &Path,
+    path: &Path,
+    progress: Progress<'_>,
+) -> Result<SurveyedDisk, ClusterError> {
+    let disk = storage.open_disk(path, None).await?;
+    let label = Node::read_label(&disk).await.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
+    let identity = label.ok_or_else(|| invalid(format!("{} is not a data disk of XSAN", path.display())))?.identity;
+    let metadata = match metadata_copy::read(&disk).await {
+        Ok(copy) => copy.map(|copy| Metadata::of_copy(copy.state, copy.position.term, copy.position.index)),
+        Err(error) => {
+            progress(&format!("warning: the metadata copy on {} is not used: {error}", path.display()));
+            None
+        }
+    };
+    let index = index_of(dir, identity.device);
+    let index = if index.exists() { FjallIndex::open(env, index).await.ok() } else { None };
+    if index.is_none() {
+        let size = format_bytes(disk.geometry().bytes);
+        progress(&format!("{} has no shard index: reading all of its {size}", path.display()));
+    }
+    let contents = xsan_node::survey::read(env, &disk, index.map(|index| Box::new(index) as Box<dyn ShardIndex>)).await;
+    let contents = contents.map_err(|error| invalid(format!("{}: {error}", path.display())))?;
+    progress(&format!("{}: {} shards found", path.display(), contents.shards.len()));
+    Ok(SurveyedDisk { identity, metadata, volumes: traces(&disk, identity.device, &contents).await })
+}
+
+/// What the planner needs to know of a disk with these contents.
+pub async fn traces(disk: &Arc<dyn Disk>, device: DeviceId, contents: &Contents) -> DiskSurvey {
+    let mut volumes = DiskSurvey::new();
+    let mut note = |name: SegmentName, is_data: bool| {
+        let segments = &mut volumes.entry(name.volume).or_default().segments;
+        let trace = SegmentTrace { pool: name.pg.pool, is_data };
+        segments.entry((name.generation, name.number)).or_insert(trace).is_data |= is_data;
+    };
+    let mut counts: BTreeMap<VolumeId, usize> = BTreeMap::new();
+    for (&shard, entry) in contents.shards.iter().rev() {
+        let count = counts.entry(shard.segment.volume).or_default();
+        *count += 1;
+        if *count <= SHARDS_MAX {
+            // A segment begins with its first shard.
+            let first = if shard.index.0 == 0 { first_bytes(disk, device, shard, entry).await } else { None };
+            note(
+                shard.segment,
+                first.is_some_and(|first| ![PAGE_MAGIC, ROOT_MAGIC].contains(&u32::from_le_bytes(first))),
+            );
+        }
+    }
+    // Checkpoints pass through neither journals nor open shards.
+    let members = &contents.state.members;
+    for member in members.values() {
+        let sealed = member.manifest.iter().map(|sealed| sealed.name);
+        sealed.chain(member.replicas.keys().copied()).for_each(|name| note(name, true));
+    }
+    contents.state.open_shards.keys().for_each(|shard| note(shard.segment, true));
+    for (&(volume, set), member) in members {
+        volumes.entry(volume).or_default().sets.insert(set, member.incarnation);
+    }
+    for (&volume, &border) in &contents.trimmed {
+        volumes.entry(volume).or_default().trimmed = border;
+    }
+    // No volume has this id: it reserves the space of the metadata copy.
+    volumes.remove(&VolumeId(0));
+    volumes
+}
