@@ -3,7 +3,7 @@
 use super::{BrokenLink, LinkFault, broken_links};
 use crate::admin::api::Problem;
 use crate::report::{Facts, NodeFacts};
-use crate::storage::probe::SlowDisk;
+use crate::storage::probe::{SlowDisk, Slowness};
 use crate::words::names;
 use raft_meta::NodeState;
 use std::cmp::Reverse;
@@ -46,7 +46,9 @@ fn causes(facts: &Facts) -> Vec<Cause> {
         // A past delay matters only while the node is still marked down for it.
         let is_marked = matches!(node.state, NodeState::Suspect | NodeState::Down);
         let slow = node.told().into_iter().flat_map(|report| &report.slow_disks);
-        causes.extend(slow.filter(|disk| disk.is_waiting || is_marked).map(|disk| slow_disk(facts, node, disk)));
+        causes.extend(
+            slow.filter(|disk| disk.slowness != Slowness::Waited || is_marked).map(|disk| slow_disk(facts, node, disk)),
+        );
     }
     let links = broken_links(facts);
     for fault in [LinkFault::LargeMessagesLost, LinkFault::Unreachable] {
@@ -110,8 +112,14 @@ fn broken(facts: &Facts, fault: LinkFault, node: NodeId, mut peers: Vec<NodeId>)
 
 fn slow_disk(facts: &Facts, node: &NodeFacts, disk: &SlowDisk) -> Cause {
     let (host, device, seconds) = (name(facts, node.id), disk.device, disk.delay_millis / 1000);
-    let delay = if disk.is_waiting { "has been waiting for" } else { "took" };
-    let message = format!("device {device} of node {host} is very slow: a request {delay} more than {seconds} s");
+    let symptom = match disk.slowness {
+        Slowness::Waiting => format!("a request has been waiting for more than {seconds} s"),
+        Slowness::Waited => format!("a request took more than {seconds} s"),
+        Slowness::LowThroughput => {
+            format!("it completes very few requests, and they take {} ms on average", disk.delay_millis)
+        }
+    };
+    let message = format!("device {device} of node {host} is very slow: {symptom}");
     let advice = format!(
         "check the disk, its cable and any I/O limit; to replace it, on {host}: `xsan device replace {device} PATH` with a \
          blank disk"

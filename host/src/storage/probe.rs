@@ -6,23 +6,81 @@ use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_env::{BufPool, Disk, Env, Moment};
-use xsan_node::Node;
 use xsan_node::format::{SUPERBLOCK_OFFSETS, Superblock};
+use xsan_node::{Node, NodeCounters};
 use xsan_types::DeviceId;
 
 /// How often, and how much: the block that holds the superblock.
 const PROBE_EVERY: Duration = Duration::from_millis(500);
 const PROBE_BYTES: usize = 4096;
 
-/// A disk whose delay has had its host marked down, or will.
+/// Throughput is judged over intervals of this length.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A disk is slow after so many slow intervals in a row. A single stall makes one at most.
+const SLOW_INTERVALS_MIN: u32 = 3;
+/// A slow disk stays below both rates, although it is busy. Any working hard disk exceeds one of them several times.
+const SLOW_REQUESTS_PER_SECOND: u64 = 25;
+const SLOW_BYTES_PER_SECOND: u64 = 16 << 20;
+/// Its reads and writes take this long on average.
+const SLOW_LATENCY: Duration = Duration::from_millis(80);
+
+/// How a disk is slow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Slowness {
+    /// A request has been unanswered for long enough to have the host marked down.
+    Waiting,
+    /// One was, so recently that the host may still be marked down.
+    Waited,
+    /// It answers, but completes very few requests.
+    LowThroughput,
+}
+
+/// A disk that answers too slowly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowDisk {
     /// Which.
     pub device: DeviceId,
-    /// How long the request took, or has taken so far.
+    /// How long the request took, or has taken so far. With low throughput, the average.
     pub delay_millis: u64,
-    /// The request is still unanswered.
-    pub is_waiting: bool,
+    /// What was seen.
+    pub slowness: Slowness,
+}
+
+/// Finds a disk that is busy all the time and still completes very little. Pure.
+#[derive(Default)]
+struct Throughput {
+    /// The start of the current interval, and the counters then.
+    start: Option<(Moment, NodeCounters)>,
+    slow_intervals: u32,
+    /// The average latency in the last interval.
+    latency: Duration,
+}
+
+impl Throughput {
+    fn observe(&mut self, now: Moment, counters: NodeCounters) {
+        let &mut (began, before) = self.start.get_or_insert((now, counters));
+        let elapsed = now.since(began);
+        if elapsed < INTERVAL {
+            return;
+        }
+        let growth = |of: fn(&NodeCounters) -> u64| of(&counters).saturating_sub(of(&before));
+        let requests = growth(|counters| counters.device_reads + counters.device_writes);
+        let bytes = growth(|counters| counters.device_read_bytes + counters.device_write_bytes);
+        let micros = growth(|counters| counters.device_read_micros + counters.device_write_micros);
+        self.latency = Duration::from_micros(micros / requests.max(1));
+        let is_slow = Duration::from_micros(micros) >= elapsed * 3 / 4
+            && self.latency >= SLOW_LATENCY
+            && requests < SLOW_REQUESTS_PER_SECOND * elapsed.as_secs()
+            && bytes < SLOW_BYTES_PER_SECOND * elapsed.as_secs();
+        self.slow_intervals = if is_slow { self.slow_intervals.saturating_add(1) } else { 0 };
+        self.start = Some((now, counters));
+    }
+
+    /// The average latency, if the disk is slow.
+    fn slow_latency(&self) -> Option<Duration> {
+        (self.slow_intervals >= SLOW_INTERVALS_MIN).then_some(self.latency)
+    }
 }
 
 /// A disk under watch.
@@ -34,6 +92,7 @@ pub struct DiskProbe {
     asked: Mutex<Option<Moment>>,
     /// The last excessive delay, and when it was seen.
     delayed: Mutex<Option<(Duration, Moment)>>,
+    throughput: Mutex<Throughput>,
 }
 
 impl DiskProbe {
@@ -46,6 +105,7 @@ impl DiskProbe {
             disk: Arc::clone(disk),
             asked: Mutex::new(None),
             delayed: Mutex::new(None),
+            throughput: Mutex::default(),
         }
     }
 
@@ -69,10 +129,14 @@ impl DiskProbe {
         let options = Options::default();
         let is_recent = |at: Moment| self.env.now().since(at) < options.back_off_max + options.down_after;
         let past = *self.delayed.lock().unwrap_or_else(PoisonError::into_inner);
-        let waiting = self.excessive_delay(node, device);
-        let delay = waiting.or(past.filter(|(_, at)| is_recent(*at)).map(|(delay, _)| delay))?;
+        let delays = [
+            (Slowness::Waiting, self.excessive_delay(node, device)),
+            (Slowness::LowThroughput, self.throughput.lock().unwrap_or_else(PoisonError::into_inner).slow_latency()),
+            (Slowness::Waited, past.filter(|(_, at)| is_recent(*at)).map(|(delay, _)| delay)),
+        ];
+        let (slowness, delay) = delays.into_iter().find_map(|(slowness, delay)| Some((slowness, delay?)))?;
         let delay_millis = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
-        Some(SlowDisk { device, delay_millis, is_waiting: waiting.is_some() })
+        Some(SlowDisk { device, delay_millis, slowness })
     }
 
     fn note(&self, asked: Option<Moment>) {
@@ -100,6 +164,38 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
             *probe.delayed.lock().unwrap_or_else(PoisonError::into_inner) = Some((delay, probe.env.now()));
         }
         probe.note(None);
+        let counters = node.counters_of(device);
+        probe.throughput.lock().unwrap_or_else(PoisonError::into_inner).observe(probe.env.now(), counters);
         probe.env.sleep(PROBE_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each interval has so many writes of 4 KiB, which take so many milliseconds each.
+    fn is_slow_after(intervals: &[(u64, u64)]) -> bool {
+        let (mut throughput, mut now, mut counters) =
+            (Throughput::default(), Moment::default(), NodeCounters::default());
+        throughput.observe(now, counters);
+        for (writes, millis) in intervals {
+            now = now.after(INTERVAL);
+            counters.device_writes += writes;
+            counters.device_write_bytes += writes * 4096;
+            counters.device_write_micros += writes * millis * 1000;
+            throughput.observe(now, counters);
+        }
+        throughput.slow_latency().is_some()
+    }
+
+    #[test]
+    fn a_disk_is_slow_only_if_it_stays_busy_and_completes_very_little() {
+        let (ten_iops, overloaded, idle, stalled) = ((50, 100), (500, 2000), (2, 100), (4, 5000));
+        assert!(is_slow_after(&[ten_iops; 3]));
+        assert!(!is_slow_after(&[overloaded; 3]));
+        assert!(!is_slow_after(&[idle; 3]));
+        assert!(!is_slow_after(&[idle, stalled, idle]));
+        assert!(!is_slow_after(&[ten_iops, ten_iops, ten_iops, idle]));
     }
 }

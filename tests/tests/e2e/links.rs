@@ -113,7 +113,7 @@ async fn a_leader_that_moves_no_data_is_replaced_and_its_data_is_rebuilt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_host_reports_a_blocked_pair_and_the_host_between_them_may_not_be_stopped() {
+async fn every_host_reports_a_blocked_pair_and_both_ends_keep_serving() {
     let Some(mut hosts) = in_network(3) else { return };
     let between = leader(&hosts);
     make_volume(&hosts);
