@@ -133,7 +133,7 @@ async fn open_group(env: &Env, dir: &Path, identity: &Identity, links: &Arc<Link
 ///
 /// # Errors
 /// The replica is damaged, and no other host is known.
-async fn prepare_repair(
+pub async fn prepare_repair(
     dir: &Path,
     identity: &Identity,
     group: &RaftGroup,

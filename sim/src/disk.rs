@@ -58,6 +58,12 @@ impl HostStorage {
         *self.held() = Held { disk, index: Arc::default() };
     }
 
+    /// The shard index is lost, with the system disk that it was on.
+    pub fn lose_index(&self) {
+        let state = IndexState { is_new: true, ..IndexState::default() };
+        self.held().index = Arc::new(KeptIndex { state: Mutex::new(state) });
+    }
+
     /// All but `room` bytes of the disk belongs to a volume that nobody reads.
     pub fn crowd(&self, volume: VolumeId, room: u64) {
         let held = self.held().clone();
@@ -225,6 +231,8 @@ struct IndexState {
     now: MemoryIndex,
     stable: MemoryIndex,
     since: Vec<Change>,
+    /// It replaces a lost index, and the disk has not been scanned yet.
+    is_new: bool,
 }
 
 impl KeptIndex {
@@ -303,9 +311,10 @@ impl ShardIndex for OpenIndex {
         Ok(())
     }
     fn is_new(&self) -> bool {
-        false
+        self.0.state().is_new
     }
     fn filled(&self) -> IndexResult<()> {
+        self.0.state().is_new = false;
         self.persist()
     }
     fn log_position(&self) -> IndexResult<LogPosition> {

@@ -29,7 +29,8 @@ xsan-sim: a cluster in one thread from one seed
   --snapshots      with snapshots and clones
   --homes          with volumes that change their pool
   --compress       with compression that is switched on and off
-  --daemons        whole daemons instead: who joins, who serves, and where guests find their volumes
+  --daemons        whole daemons instead: who joins, who serves, and where guests find their volumes;
+                   with --beyond they lose system disks too, and an operator follows the advice of health
   --keep-going     do not stop at the first failure
   --canaries       break each rule on purpose, and tell in which of N seeds it does harm
   --canary NAME    ... this one alone; with --seed: in that run

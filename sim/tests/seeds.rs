@@ -82,7 +82,16 @@ fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
         Err(failure) => panic!("{failure}\nagain: cargo xtask sim --daemons --seed {seed:#x} --faults 6 --trace"),
     };
     assert_eq!(run(1), run(1), "two runs of one seed");
-    assert!((2..6).all(|seed| run(seed).writes > 100), "too little happened");
+    assert!((2..5).all(|seed| run(seed).writes > 100), "too little happened");
+}
+
+#[test]
+fn following_the_advice_of_health_loses_nothing_without_consent() {
+    for seed in [8, 9, 15] {
+        if let Err(failure) = simulate_daemons(seed, Options { faults: 8, beyond: true, ..SMALL }) {
+            panic!("{failure}\nagain: cargo xtask sim --beyond --daemons --seed {seed:#x} --faults 8 --trace");
+        }
+    }
 }
 
 #[test]

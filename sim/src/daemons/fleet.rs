@@ -5,12 +5,12 @@ use super::machine::{Daemon, Machine};
 use super::network::Cables;
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Owner, WORLD};
+use crate::run::Options;
 use crate::shape::{Shape, VolumeShape};
 use crate::volume::TestVolume;
 use crate::world::Tally;
 use lsm_block::AckPolicy;
-use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome};
-use std::collections::BTreeMap;
+use raft_meta::{Candidacy, Command, Consensus, MetaState, NodeState, Outcome};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use xsan_env::Env;
 use xsan_gateway::Transport;
 use xsan_host::admin::api::ClusterStatus;
 use xsan_host::admin::status::cluster_status;
-use xsan_types::{NodeId, Scheme, VolumeId};
+use xsan_types::{Scheme, VolumeId};
 
 const HOSTS: u64 = 4;
 const VOLUMES: u64 = 3;
@@ -46,23 +46,25 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Fleet {
-    /// A cluster whose hosts are up, with a pool, and volumes with a guest each.
-    pub(super) async fn found(executor: &Executor, dice: &mut Dice, canary: Canary) -> Arc<Self> {
+    /// A cluster whose hosts are up, with a pool, and volumes with a guest each. `--beyond` makes volumes of its own.
+    pub(super) async fn found(executor: &Executor, dice: &mut Dice, options: Options) -> Arc<Self> {
         let (shape, env) = (Shape::draw(dice), executor.env(WORLD, 1));
         let fleet = Arc::new(Self {
             executor: executor.clone(),
             cables: Cables::new(&env, Dice::new(dice.word())),
             env,
-            canary,
+            canary: options.canary,
             tally: Tally::default(),
             shape: Shape { room: None, ..shape },
-            is_upgraded: dice.chance(150),
+            is_upgraded: dice.chance(150) && !options.beyond,
             machines: Mutex::default(),
             seats: Mutex::default(),
             next_owner: AtomicU64::new(10),
         });
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
-        for _ in 0..HOSTS {
+        // On three hosts every volume depends on all of them.
+        let hosts = if options.beyond && dice.chance(600) { HOSTS - 1 } else { HOSTS };
+        for _ in 0..hosts {
             fleet.join().await;
         }
         let is_ready = async {
@@ -73,7 +75,7 @@ impl Fleet {
         if fleet.env.timeout(READY_WITHIN, is_ready).await.is_none() {
             fleet.executor.fail("new hosts make no cluster");
         }
-        for number in 0..VOLUMES {
+        for number in (0..VOLUMES).filter(|_| !options.beyond) {
             fleet.seat_guest(number).await;
         }
         fleet
@@ -155,17 +157,27 @@ impl Fleet {
         group.close().await;
         self.executor.kill(maker);
         machine.admitted(&self.env, node).await;
+        if let Some(daemon) = cluster {
+            machine.learn_peers(&daemon.host.view());
+        }
         self.executor.note(|| format!("{} is let in", machine.name()));
         lock(&self.machines).push(Arc::clone(&machine));
         self.start(&machine).await;
     }
 
+    /// Gives a reinstalled host an empty replica. Answers what it tells the cluster when it joins.
+    pub(super) async fn install(&self, machine: &Machine) -> Candidacy {
+        let maker = self.new_owner();
+        let env = self.executor.env(maker, u128::from(machine.number));
+        let (group, candidacy) = machine.make_replica(&env, false).await;
+        group.close().await;
+        self.executor.kill(maker);
+        candidacy
+    }
+
     /// Starts a host's daemon.
     pub(super) async fn start(&self, machine: &Machine) {
-        let others = self.any().map(|daemon| daemon.host.view());
-        let known = others.iter().flat_map(|view| &view.hosts.nodes);
-        let peers: BTreeMap<NodeId, String> = known.map(|(&node, record)| (node, record.address.clone())).collect();
-        let started = machine.start(&self.executor, self.new_owner(), &self.cables, peers, &self.shape).await;
+        let started = machine.start(&self.executor, self.new_owner(), &self.cables, &self.shape).await;
         match started {
             Ok(()) => self.executor.note(|| format!("the daemon of {} runs", machine.name())),
             Err(error) => self.executor.fail(error),
@@ -175,8 +187,8 @@ impl Fleet {
     async fn make_pool(&self) -> Result<(), String> {
         let daemon = self.any().ok_or("no daemon runs")?;
         let view = daemon.host.view();
-        let up = view.nodes.values().filter(|node| node.state == NodeState::Up).count() as u64;
-        if up < HOSTS || (view.devices.len() as u64) < HOSTS {
+        let up = view.nodes.values().filter(|node| node.state == NodeState::Up).count();
+        if up.min(view.devices.len()) < self.machines().len() {
             return Err("not all are up".to_owned());
         }
         let scheme = Scheme::rs(2, 1).expect("a scheme");

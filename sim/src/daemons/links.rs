@@ -4,6 +4,7 @@ use super::machine::Machine;
 use super::network::Breakage;
 use super::story::Story;
 use futures::future::join_all;
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_host::admin::api::Problem;
 use xsan_host::admin::status::cluster_status;
@@ -15,15 +16,18 @@ const CLEARED_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 impl Story {
-    pub(super) fn breakage(&mut self) -> Breakage {
-        [Breakage::Blocked, Breakage::OneWay, Breakage::SmallMtu][self.dice.below(3) as usize]
-    }
-
-    pub(super) async fn link_breaks(&mut self) -> &'static str {
-        let (one, breakage) = (self.machine(), self.breakage());
+    /// Answers one of its ends, and what is wrong with it.
+    pub(super) fn break_some_link(&mut self) -> (Arc<Machine>, Breakage) {
+        let breakage = [Breakage::Blocked, Breakage::OneWay, Breakage::SmallMtu][self.dice.below(3) as usize];
+        let one = self.machine();
         let other = self.other_than(&one);
         self.note(|| format!("the link from {} to {} breaks: {breakage:?}", one.name(), other.name()));
         self.fleet.cables.break_link(&one.address(), &other.address(), breakage);
+        (one, breakage)
+    }
+
+    pub(super) async fn link_breaks(&mut self) -> &'static str {
+        let (one, breakage) = self.break_some_link();
         self.all_name(&one, breakage).await;
         self.fleet.cables.mend();
         "after a link was broken"

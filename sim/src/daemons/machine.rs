@@ -5,6 +5,8 @@ use crate::canary::Canary;
 use crate::disk::HostStorage;
 use crate::executor::{Dice, Executor, Owner};
 use crate::shape::Shape;
+use raft_meta::disks::next_era;
+use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
 use raft_meta::{Candidacy, GroupOptions, MetaState, RaftGroup, RaftTransport, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
@@ -13,17 +15,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use xsan_env::file::MemoryDirectory;
 use xsan_env::os_disk::DiskOptions;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{BufPool, Disk, Env, Stream};
+use xsan_env::{BufPool, Directory, Disk, Env, Stream};
 use xsan_gateway::{Limits, Peer, Server, Tls, Transport};
 use xsan_host::Host;
 use xsan_host::join::identity::Identity;
+use xsan_host::join::{Admission, BroughtDisk};
 use xsan_host::membership::links::{Links, MetaTransport};
-use xsan_host::parts::Parts;
+use xsan_host::parts::{Parts, prepare_repair};
 use xsan_host::serving::HostExports;
 use xsan_host::settings::Settings;
 use xsan_host::storage::devices::Disks;
 use xsan_host::storage::{DiskDriver, Storage};
-use xsan_node::{DeviceIdentity, Node, NodeConfig};
+use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeConfig};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::Endpoint;
 
@@ -65,6 +68,11 @@ struct State {
     boot_id: u128,
     node: NodeId,
     has_disk: bool,
+    /// Without it the host has no identity, and its daemon does not start.
+    has_system_disk: bool,
+    /// Its replica of the metadata.
+    files: MemoryDirectory,
+    peers: BTreeMap<NodeId, String>,
     daemon: Option<Daemon>,
 }
 
@@ -72,16 +80,23 @@ pub(super) struct Machine {
     pub number: u64,
     pub storage: HostStorage,
     canary: Canary,
-    files: MemoryDirectory,
     state: Mutex<State>,
 }
 
 impl Machine {
     /// A host that is of no cluster yet.
     pub(super) fn new(world: &Env, number: u64, shape: &Shape, canary: Canary) -> Self {
-        let state = State { boot_id: u128::from(number), node: NodeId(0), has_disk: true, daemon: None };
+        let state = State {
+            boot_id: u128::from(number),
+            node: NodeId(0),
+            has_disk: true,
+            has_system_disk: true,
+            files: MemoryDirectory::new(),
+            peers: BTreeMap::new(),
+            daemon: None,
+        };
         let storage = HostStorage::new(world, number, shape);
-        Self { number, storage, canary, files: MemoryDirectory::new(), state: Mutex::new(state) }
+        Self { number, storage, canary, state: Mutex::new(state) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -104,10 +119,32 @@ impl Machine {
         self.state().daemon.clone()
     }
 
+    pub(super) fn node(&self) -> NodeId {
+        self.state().node
+    }
+
+    pub(super) fn has_disk(&self) -> bool {
+        self.state().has_disk
+    }
+
+    pub(super) fn has_system_disk(&self) -> bool {
+        self.state().has_system_disk
+    }
+
+    pub(super) fn files(&self) -> MemoryDirectory {
+        self.state().files.clone()
+    }
+
+    /// An empty directory takes the place of its replica.
+    pub(super) fn new_replica_directory(&self) -> MemoryDirectory {
+        self.state().files = MemoryDirectory::new();
+        self.files()
+    }
+
     /// Its replica of the metadata: the first one of the cluster, or one that waits to be let in.
     /// Answers what the cluster is told.
     pub(super) async fn make_replica(&self, env: &Env, is_first: bool) -> (RaftGroup, Candidacy) {
-        let (files, options) = (Arc::new(self.files.clone()), GroupOptions::default());
+        let (files, options) = (Arc::new(self.new_replica_directory()), GroupOptions::default());
         let made = match is_first {
             true => {
                 let genesis = MetaState::new(CLUSTER, false);
@@ -124,7 +161,7 @@ impl Machine {
             rack: None,
             zone: None,
             address: self.address(),
-            public_key: self.number.to_le_bytes().to_vec(),
+            public_key: group.replica().0.to_le_bytes().to_vec(),
             replica: group.replica().0,
             replaces: false,
         };
@@ -138,18 +175,22 @@ impl Machine {
         Node::format(world, &self.storage.open_disk(), identity).await.expect("a fresh disk");
     }
 
-    /// Starts its daemon. `peers`: where the others were when it was let in.
+    /// Its identity records where the others are, by the metadata that has let it in.
+    pub(super) fn learn_peers(&self, view: &MetaState) {
+        self.state().peers = view.hosts.nodes.iter().map(|(&node, record)| (node, record.address.clone())).collect();
+    }
+
+    /// Starts its daemon.
     pub(super) async fn start(
         &self,
         executor: &Executor,
         owner: Owner,
         cables: &Arc<Cables>,
-        peers: BTreeMap<NodeId, String>,
         shape: &Shape,
     ) -> Result<(), String> {
-        let (node_id, boot_id) = {
+        let (node_id, boot_id, peers) = {
             let state = self.state();
-            (state.node, state.boot_id)
+            (state.node, state.boot_id, state.peers.clone())
         };
         let env = executor.env(owner, boot_id);
         let buffers = BufPool::new(0, 1 << 20);
@@ -157,8 +198,8 @@ impl Machine {
         let port = Port { cables: Arc::clone(cables), address: self.address() };
         let links = Links::new(endpoint.clone(), Arc::new(port));
         peers.iter().for_each(|(&node, address)| links.learn_address(node, address));
-        let (files, transport) = (Arc::new(self.files.clone()), Arc::new(MetaTransport(Arc::clone(&links))));
-        let group = RaftGroup::open(&env, files, transport, GroupOptions::default()).await;
+        let (files, transport) = (Arc::new(self.files()), Arc::new(MetaTransport(Arc::clone(&links))));
+        let group = RaftGroup::open_or_replace(&env, files, transport, GroupOptions::default(), CLUSTER).await;
         let group = group.map_err(|error| format!("the metadata of {} does not open: {error}", self.name()))?;
         let listener = cables.listen(&self.address());
         links.set_group(group.clone());
@@ -169,19 +210,16 @@ impl Machine {
         let ahead = (self.canary == Canary::WritesNeverAge).then(|| executor.env_ahead(owner, boot_id));
         let node = Node::open(ahead.as_ref().unwrap_or(&env), config, devices).await;
         let node = node.map_err(|error| format!("{} does not open: {error}", self.name()))?;
+        // There is none: it has more to do after a start.
+        let dir = PathBuf::from("/nowhere").join(self.name());
+        let (authority, certificate, key) = Default::default();
+        let identity = Identity { cluster: CLUSTER, node: node_id, authority, certificate, key, peers };
+        prepare_repair(&dir, &identity, &group, &opened).await.map_err(|error| error.to_string())?;
         let parts = Parts {
             lock: None,
-            // There is none: it has more to do after a start.
-            dir: PathBuf::from("/nowhere").join(self.name()),
+            dir,
             settings: self.settings(),
-            identity: Identity {
-                cluster: CLUSTER,
-                node: node_id,
-                authority: String::new(),
-                certificate: String::new(),
-                key: String::new(),
-                peers,
-            },
+            identity,
             storage: Storage::new(&env, NoMoreDisks, &buffers),
             buffers: buffers.clone(),
             endpoint,
@@ -225,7 +263,7 @@ impl Machine {
             executor.kill(daemon.owner);
         }
         self.storage.crash_process();
-        self.files.crash_process();
+        self.files().crash_process();
     }
 
     /// Its daemon ends as by SIGTERM.
@@ -248,11 +286,55 @@ impl Machine {
         self.admitted(world, node).await;
     }
 
+    /// Its identity, its replica and its shard index are lost. Its daemon does not run.
+    pub(super) fn lose_system_disk(&self) {
+        self.new_replica_directory();
+        self.storage.lose_index();
+        self.state().has_system_disk = false;
+    }
+
+    /// Bytes rot in the first half of a file of its replica. Its daemon does not run.
+    pub(super) async fn damage_replica(&self, dice: &mut Dice) {
+        let name = if dice.chance(500) { RAFT_LOG_FILE } else { RAFT_SNAPSHOT_FILE };
+        let mut bytes = self.files().read(name).await.ok().flatten().expect("a replica");
+        let at = dice.below(bytes.len() as u64 / 2) as usize;
+        bytes[at] ^= 0xff;
+        self.files().replace_atomic(name, bytes).await.expect("a directory in memory");
+    }
+
+    async fn label(&self) -> DiskLabel {
+        Node::read_label(&self.storage.open_disk()).await.ok().flatten().expect("a formatted disk")
+    }
+
+    /// What `xsan node join` reads from its data disk.
+    pub(super) async fn brought_disk(&self) -> BroughtDisk {
+        BroughtDisk { device: self.device(), stamp: self.label().await.stamp, path: self.name().into() }
+    }
+
+    /// It was reinstalled, and let in in its old place: with a blank disk, or with the one that it had.
+    pub(super) async fn rejoined(&self, world: &Env, admission: &Admission, is_blank: bool) {
+        self.state().node = admission.node;
+        if is_blank {
+            self.empty_disk(world).await;
+        }
+        let stamp = if is_blank { admission.blank_stamp } else { next_era(self.label().await.stamp) };
+        let identity = DeviceIdentity { cluster: CLUSTER, node: admission.node, device: self.device() };
+        Node::write_stamp(&self.storage.open_disk(), identity, stamp).await.expect("a disk that works");
+        let mut state = self.state();
+        (state.has_disk, state.has_system_disk) = (true, true);
+    }
+
+    /// `xsan cluster recover` has given it a new identity.
+    pub(super) fn recovered(&self, view: &MetaState) {
+        self.learn_peers(view);
+        self.state().has_system_disk = true;
+    }
+
     /// It loses power.
     pub(super) fn power_off(&self, executor: &Executor, dice: &mut Dice) {
         self.kill(executor);
         self.storage.power_off(dice);
-        self.files.power_off(dice.word());
+        self.files().power_off(dice.word());
         self.state().boot_id = u128::from(dice.word());
     }
 }

@@ -2,8 +2,9 @@
 //! They talk over simulated connections, by the bytes that travel between hosts.
 //!
 //! One thing at a time goes wrong, so that nothing may be lost, no guest may see an error, and each must go on soon.
-//! Only at the end more is lost than the pool survives.
+//! Only at the end more is lost than the pool survives. With `beyond` that happens from the start.
 
+mod beyond;
 mod fleet;
 mod guest;
 mod healing;
@@ -16,6 +17,7 @@ mod story;
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Limits};
 use crate::run::{Failure, Options, Report, run_one};
+use beyond::Beyond;
 use fleet::Fleet;
 use healing::Healing;
 use std::sync::Arc;
@@ -26,8 +28,10 @@ use story::Story;
 const LIMITS: Limits = Limits { polls: 60_000_000, time: Duration::from_secs(5_000) };
 /// To heal a loss takes about as long as so many other faults.
 const FAULTS_PER_LOSS: u64 = 6;
+/// Beyond what the pool tolerates, one disaster counts as so many faults.
+const FAULTS_PER_DISASTER: u64 = 4;
 
-/// Runs one seed; of `options` only the number of faults, the canary and whether the story is told.
+/// Runs one seed; of `options` only the number of faults, `beyond`, the canary and whether the story is told.
 ///
 /// # Errors
 /// A promise was broken, a task panicked, or the run does not end.
@@ -37,9 +41,10 @@ pub fn simulate_daemons(seed: u64, options: Options) -> Result<Report, Box<Failu
 
 async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     let mut dice = Dice::new(seed);
-    let fleet: Arc<Fleet> = Fleet::found(&executor, &mut dice, options.canary).await;
+    let fleet: Arc<Fleet> = Fleet::found(&executor, &mut dice, options).await;
     let mut story = Story::new(&fleet, Dice::new(dice.word()));
     match options.canary {
+        _ if options.beyond => Beyond::begin(story).await.tell(options.faults.div_ceil(FAULTS_PER_DISASTER)).await,
         Canary::WritesNeverAge => _ = story.disk_hangs().await,
         Canary::NeverProbes => _ = Healing::begin(story).await.disk_dies_in_a_quiet_pool().await,
         Canary::GivenUpIsAway => Healing::begin(story).await.too_many_disks_are_lost().await,

@@ -76,6 +76,10 @@ impl Cables {
         lock(&self.broken).clear();
     }
 
+    pub(super) fn is_mended(&self) -> bool {
+        lock(&self.cut_off).is_empty() && lock(&self.broken).is_empty()
+    }
+
     /// Whether a piece is lost on a connection that `from` has made.
     fn loses(&self, from: &str, to: &str, bytes: usize) -> bool {
         let is_lost = |(one, other, breakage): &(String, String, Breakage)| {

@@ -1,0 +1,182 @@
+//! More fails at once than the pool tolerates: daemons, power, metadata replicas, system disks, data disks and links. An
+//! operator then does what health advises. What must hold:
+//! - A read returns the flushed data or an error. Only a volume that is marked suspect may return older data.
+//! - What is reported as readable is readable, also after a restart.
+//! - A volume loses data only if two data disks were destroyed, and a command has named it and asked for consent.
+
+mod operator;
+mod recovery;
+mod workload;
+
+use super::fleet::Fleet;
+use super::machine::Machine;
+use super::story::Story;
+use operator::Operator;
+use std::sync::Arc;
+use std::time::Duration;
+use workload::Tracked;
+use xsan_host::Cluster;
+use xsan_host::serving::losses::Unreadable;
+use xsan_host::survival::{self, Fate, Scenario};
+
+const VOLUMES: u64 = 4;
+/// With more, no metadata may be left.
+const DESTROYED_MAX: usize = 2;
+/// Failed hosts are marked down by then, and requests that waited for them have ended.
+const SETTLES_IN: Duration = Duration::from_secs(15);
+
+/// What happens to a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Blow {
+    Killed,
+    PowerLoss,
+    ReplicaDamaged,
+    SystemDiskLost,
+    /// All its disks are lost.
+    Destroyed,
+}
+
+pub(super) struct Beyond {
+    story: Story,
+    fleet: Arc<Fleet>,
+    volumes: Vec<Arc<Tracked>>,
+}
+
+impl Beyond {
+    pub(super) async fn begin(story: Story) -> Self {
+        let (fleet, mut volumes) = (Arc::clone(&story.fleet), Vec::new());
+        for number in 0..VOLUMES {
+            volumes.push(Tracked::filled(&fleet, format!("vm{number}")).await);
+        }
+        Self { story, fleet, volumes }
+    }
+
+    /// Ends early when data is lost.
+    pub(super) async fn tell(&mut self, disasters: u64) {
+        for _ in 0..disasters {
+            let mut guests = Vec::new();
+            for volume in self.volumes.iter().filter(|_| self.story.dice.chance(700)) {
+                guests.push(self.fleet.env.spawn("guest", Arc::clone(volume).run_guest()));
+            }
+            self.pause(3_000).await;
+            let has_broken_link = self.strike().await;
+            self.pause(8_000).await;
+            guests.into_iter().for_each(|guest| guest.abort());
+            if !has_broken_link && self.story.dice.chance(400) {
+                self.check_outage().await;
+            }
+            Operator::new(&mut self.story, &self.volumes).follow_advice().await;
+            if !self.check_outcome().await {
+                return;
+            }
+        }
+    }
+
+    async fn pause(&mut self, millis_max: u64) {
+        self.fleet.env.sleep(Duration::from_millis(self.story.dice.below(millis_max))).await;
+    }
+
+    /// Hosts fail, at once or while guests go on with the rest. Answers whether a link is broken too.
+    async fn strike(&mut self) -> bool {
+        let has_broken_link = self.story.dice.chance(300);
+        if has_broken_link {
+            self.story.break_some_link();
+        }
+        let (at_once, hit) = (self.story.dice.chance(500), self.story.dice.between(400, 1_100));
+        let (mut machines, mut destroyed) = (self.fleet.machines(), 0);
+        while !machines.is_empty() {
+            let machine = machines.swap_remove(self.story.dice.below(machines.len() as u64) as usize);
+            if !self.story.dice.chance(hit) {
+                continue;
+            }
+            let blow = match self.story.dice.below(8) {
+                0 => Blow::Killed,
+                1 => Blow::PowerLoss,
+                2 => Blow::ReplicaDamaged,
+                3 | 4 if destroyed < DESTROYED_MAX => Blow::Destroyed,
+                _ => Blow::SystemDiskLost,
+            };
+            destroyed += usize::from(blow == Blow::Destroyed);
+            if destroyed > 1 {
+                self.volumes.iter().for_each(|volume| volume.allow_loss());
+            }
+            self.hit(&machine, blow).await;
+            if !at_once {
+                self.pause(6_000).await;
+            }
+        }
+        has_broken_link
+    }
+
+    async fn hit(&mut self, machine: &Machine, blow: Blow) {
+        self.story.note(|| format!("{}: {blow:?}", machine.name()));
+        match blow {
+            Blow::Killed => machine.kill(&self.fleet.executor),
+            _ => machine.power_off(&self.fleet.executor, &mut self.story.dice),
+        }
+        match blow {
+            Blow::Killed | Blow::PowerLoss => {}
+            Blow::ReplicaDamaged => machine.damage_replica(&mut self.story.dice).await,
+            Blow::SystemDiskLost => machine.lose_system_disk(),
+            Blow::Destroyed => {
+                machine.lose_system_disk();
+                machine.lose_disk();
+            }
+        }
+    }
+
+    /// What `xsan what-if` calls readable while hosts are down must be readable.
+    async fn check_outage(&mut self) {
+        self.fleet.env.sleep(SETTLES_IN).await;
+        let Some(daemon) = self.fleet.any() else { return };
+        let facts = daemon.host.facts().await;
+        let survival = survival::assess(&facts, &Scenario::default());
+        for volume in self.volumes.iter().filter(|_| survival.quorum.holds) {
+            if survival.volumes.get(&volume.id).is_some_and(|verdict| verdict.fate == Fate::Readable) {
+                volume.must_read(&Unreadable::default(), "during an outage").await;
+            }
+        }
+    }
+
+    /// Holds status to its word across a restart of all daemons. Answers whether no data was lost.
+    async fn check_outcome(&mut self) -> bool {
+        let status = self.fleet.status().await;
+        let mut claims = Vec::new();
+        for volume in &self.volumes {
+            let is_lost = status.volumes.iter().any(|one| one.name == volume.name && one.redundancy == "lost");
+            if is_lost {
+                volume.judge_loss();
+            }
+            claims.push(if is_lost { self.unreadable(volume).await } else { Some(Unreadable::default()) });
+        }
+        self.story.note(|| "all daemons are restarted".to_owned());
+        let machines = self.fleet.machines();
+        machines.iter().for_each(|machine| machine.kill(&self.fleet.executor));
+        for machine in &machines {
+            self.fleet.start(machine).await;
+        }
+        for (volume, claim) in self.volumes.iter().zip(&claims) {
+            if let Some(unreadable) = claim {
+                volume.must_read(unreadable, "after a restart").await;
+            }
+        }
+        if status.volumes.iter().any(|volume| volume.redundancy == "lost") {
+            for volume in &self.volumes {
+                volume.try_to_read().await;
+            }
+            return false;
+        }
+        self.volumes.iter().for_each(|volume| volume.has_survived());
+        Operator::new(&mut self.story, &self.volumes).follow_advice().await;
+        true
+    }
+
+    /// What `xsan volume lost --read` names. `None`: the volume cannot be opened, so nothing is reported as readable.
+    async fn unreadable(&self, volume: &Tracked) -> Option<Unreadable> {
+        let (host, mut lost) = (self.fleet.any()?.host, Unreadable::default());
+        while lost.end < workload::VOLUME_BYTES {
+            lost.append(host.unreadable(volume.name.clone(), lost.end).await.ok()?);
+        }
+        Some(lost)
+    }
+}

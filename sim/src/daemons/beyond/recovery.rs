@@ -1,0 +1,61 @@
+//! `xsan cluster recover`: its survey of the disks and its plan, without the connections and certificates between the hosts.
+
+use crate::daemons::fleet::Fleet;
+use crate::daemons::machine::{CLUSTER, Machine};
+use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
+use raft_meta::recover::{Metadata, Refusal, Survey, new_replica_files, plan};
+use raft_meta::{Authority, ReplicaId};
+use xsan_env::{Directory, Env};
+use xsan_host::metadata_copy;
+use xsan_host::recover::traces;
+
+/// Stops all daemons, recovers the cluster on the hosts that have a disk, and starts those.
+pub(super) async fn recover(fleet: &Fleet) {
+    let (survivors, lost): (Vec<_>, Vec<_>) = fleet.machines().into_iter().partition(|machine| machine.has_disk());
+    let mut surveys = Vec::new();
+    for machine in &survivors {
+        machine.close(&fleet.executor).await;
+    }
+    for machine in &survivors {
+        surveys.push(survey(&fleet.env, machine).await);
+    }
+    let without: Vec<String> = lost.iter().map(|machine| machine.name()).collect();
+    match plan(&surveys, &without, fleet.env.wall_millis()) {
+        Ok(plan) => {
+            fleet.executor.note(|| format!("the cluster is recovered: {:?}", plan.summary));
+            let first = plan.machine(Authority { certificate: String::new(), key: String::new() });
+            for (machine, survey) in survivors.iter().zip(&surveys) {
+                let files = machine.new_replica_directory();
+                for (name, bytes) in new_replica_files(&first, ReplicaId(survey.replica)) {
+                    files.replace_atomic(name, bytes).await.expect("an empty directory");
+                }
+                machine.recovered(&first.state);
+            }
+        }
+        Err(refusal @ Refusal::HasQuorum(_)) => fleet.executor.note(|| format!("recovery is refused: {refusal}")),
+        Err(refusal) => fleet.executor.fail(format!("the cluster cannot be recovered: {refusal}")),
+    }
+    for machine in survivors.iter().filter(|machine| machine.has_system_disk()) {
+        fleet.start(machine).await;
+    }
+}
+
+async fn survey(env: &Env, machine: &Machine) -> Survey {
+    let snapshot = machine.files().read(RAFT_SNAPSHOT_FILE).await.expect("a directory in memory");
+    let log = machine.files().read(RAFT_LOG_FILE).await.expect("a directory in memory");
+    let replica = snapshot.and_then(|snapshot| Metadata::of_replica(&snapshot, log.as_deref()).ok()?);
+    let handle = machine.storage.open();
+    let copy = metadata_copy::read(&handle.disk).await.expect("a disk that was not damaged");
+    let copy = copy.map(|copy| Metadata::of_copy(copy.state, copy.position.term, copy.position.index));
+    let index = machine.has_system_disk().then_some(handle.index);
+    let contents = xsan_node::survey::read(env, &handle.disk, index).await.expect("a disk that was not damaged");
+    Survey {
+        cluster: CLUSTER,
+        node: machine.node(),
+        address: None,
+        public_key: env.random().to_le_bytes().to_vec(),
+        replica: env.random().max(1),
+        metadata: replica.into_iter().chain(copy).max_by_key(Metadata::rank),
+        disks: [(machine.device(), traces(&handle.disk, machine.device(), &contents).await)].into(),
+    }
+}

@@ -1,0 +1,201 @@
+//! A volume whose guest survives errors, and the judgement of everything that is read from it.
+
+use crate::daemons::fleet::Fleet;
+use crate::daemons::machine::Daemon;
+use crate::executor::Dice;
+use crate::model::{Model, SECTOR, content};
+use crate::world::Tally;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use xsan_env::net::Stream;
+use xsan_gateway::client::{Client, ClientError, Connect};
+use xsan_host::serving::losses::Unreadable;
+use xsan_types::VolumeId;
+
+pub(super) const VOLUME_BYTES: u64 = 2 << 20;
+/// The longest request. It has whole rows.
+const PIECE_BYTES: u64 = 256 << 10;
+/// Longest pause between two requests of the guest.
+const PAUSE_US: u64 = 600_000;
+/// A volume that can be served is opened within it, whoever served it before.
+const OPENS_WITHIN: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+pub(super) struct Tracked {
+    pub id: VolumeId,
+    pub name: String,
+    fleet: Arc<Fleet>,
+    model: Mutex<Model>,
+    /// A command has named it, and the operator has accepted its loss.
+    has_consent: AtomicBool,
+    /// More data disks were destroyed than the pool tolerates. Otherwise neither consent nor a suspect mark excuses a loss.
+    may_lose_data: AtomicBool,
+}
+
+struct Connection {
+    client: Client<Stream>,
+    daemon: Daemon,
+}
+
+impl Tracked {
+    /// A new volume, written and flushed from end to end.
+    pub(super) async fn filled(fleet: &Arc<Fleet>, name: String) -> Arc<Self> {
+        let volume = Arc::new(Self {
+            id: fleet.make_volume(&name, VOLUME_BYTES).await,
+            name,
+            fleet: Arc::clone(fleet),
+            model: Mutex::new(Model::new(VOLUME_BYTES, true)),
+            has_consent: AtomicBool::new(false),
+            may_lose_data: AtomicBool::new(false),
+        });
+        let mut connection = volume.open().await.expect("a new volume opens");
+        for offset in (0..VOLUME_BYTES).step_by(PIECE_BYTES as usize) {
+            volume.write(&mut connection, offset, PIECE_BYTES).await.expect("a write to a healthy pool");
+        }
+        volume.flush(&mut connection).await.expect("a flush in a healthy pool");
+        volume
+    }
+
+    fn model(&self) -> MutexGuard<'_, Model> {
+        self.model.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn allow_loss(&self) {
+        self.may_lose_data.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn give_consent(&self) {
+        self.has_consent.store(true, Ordering::Relaxed);
+    }
+
+    /// It has come through a disaster: the next one is judged anew.
+    pub(super) fn has_survived(&self) {
+        self.may_lose_data.store(false, Ordering::Relaxed);
+        self.has_consent.store(false, Ordering::Relaxed);
+    }
+
+    /// Status calls it lost.
+    pub(super) fn judge_loss(&self) {
+        if !self.may_lose_data.load(Ordering::Relaxed) {
+            self.fleet.executor.fail(format!("{} has lost data, although enough data disks have survived", self.name));
+        } else if !self.has_consent.load(Ordering::Relaxed) {
+            self.fleet.executor.fail(format!("{} has lost data, and no command has asked for consent", self.name));
+        }
+    }
+
+    /// The cluster has marked the volume as suspect.
+    pub(super) fn note_suspicion(&self) {
+        if self.may_lose_data.load(Ordering::Relaxed) {
+            self.model().mark_suspect();
+        }
+    }
+
+    /// Connects to any daemon that runs.
+    async fn connect(&self) -> Result<Connection, String> {
+        let machines = self.fleet.machines();
+        let machine = &machines[(self.fleet.env.random() % machines.len() as u64) as usize];
+        let (Some(daemon), Some(stream)) = (machine.daemon(), machine.connect(&self.name)) else {
+            return Err(format!("{} does not run", machine.name()));
+        };
+        let client = Client::connect(stream, &Connect::to(&self.name)).await.map_err(|error| error.to_string())?;
+        // The owner may be a new one, whose flush does not cover the writes of the last.
+        self.model().settle(&[]).expect("nothing is judged");
+        Ok(Connection { client, daemon })
+    }
+
+    async fn open(&self) -> Result<Connection, String> {
+        let mut refusal = "no answer".to_owned();
+        let connected = async {
+            loop {
+                match self.connect().await {
+                    Ok(connection) => return connection,
+                    Err(why) => refusal = why,
+                }
+                self.fleet.env.sleep(RETRY_AFTER).await;
+            }
+        };
+        let connection = self.fleet.env.timeout(OPENS_WITHIN, connected).await;
+        connection.ok_or(refusal)
+    }
+
+    /// Uses the volume until it is aborted. After an error it starts again on any host.
+    pub(super) async fn run_guest(self: Arc<Self>) {
+        let mut dice = Dice::new(self.fleet.env.random());
+        loop {
+            let Ok(mut connection) = self.open().await else { continue };
+            loop {
+                let length = if dice.chance(200) { PIECE_BYTES } else { SECTOR * dice.between(1, 64) };
+                let offset = dice.below((VOLUME_BYTES - length) / SECTOR + 1) * SECTOR;
+                let done = match dice.below(10) {
+                    0..2 => self.read(&mut connection, offset, length).await,
+                    2..5 => self.flush(&mut connection).await,
+                    _ => self.write(&mut connection, offset, length).await,
+                };
+                self.fleet.env.sleep(Duration::from_micros(dice.skewed(PAUSE_US))).await;
+                if done.is_err() {
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn write(&self, connection: &mut Connection, offset: u64, length: u64) -> Result<(), ClientError> {
+        let ticket = self.model().begin(offset, length, false);
+        connection.client.write(offset, &content(offset, length, ticket.stamp), 0).await?;
+        Tally::count(&self.fleet.tally.writes);
+        self.model().acknowledge(ticket, false).expect("only flushed writes must survive");
+        Ok(())
+    }
+
+    async fn flush(&self, connection: &mut Connection) -> Result<(), ClientError> {
+        let began = self.model().flushing();
+        connection.client.flush().await?;
+        self.model().flushed(began);
+        Ok(())
+    }
+
+    async fn read(&self, connection: &mut Connection, offset: u64, length: u64) -> Result<(), ClientError> {
+        let bytes = connection.client.read(offset, length).await?;
+        Tally::count(&self.fleet.tally.reads);
+        if connection.daemon.host.view().suspicion(self.id).is_some() {
+            self.note_suspicion();
+        }
+        // The volume has one client, which sends one request at a time: nothing was written during the read.
+        let mut model = self.model();
+        let ticket = model.reading(offset);
+        if let Err(broken) = model.read(&ticket, &bytes) {
+            self.fleet.executor.fail(format!("{} returns wrong data: {broken}", self.name));
+        }
+        Ok(())
+    }
+
+    /// Everything outside of `unreadable` must be readable.
+    pub(super) async fn must_read(&self, unreadable: &Unreadable, when: &str) {
+        let read = async {
+            let mut connection = self.open().await?;
+            let mut offset = 0;
+            let lost = unreadable.ranges.iter().map(|range| (range.offset, range.bytes));
+            for (end, skipped) in lost.chain([(VOLUME_BYTES, 0)]) {
+                for at in (offset..end).step_by(PIECE_BYTES as usize) {
+                    let read = self.read(&mut connection, at, PIECE_BYTES.min(end - at)).await;
+                    read.map_err(|error| format!("at {at}: {error}"))?;
+                }
+                offset = end + skipped;
+            }
+            Ok::<(), String>(())
+        };
+        if let Err(why) = read.await {
+            self.fleet.executor.fail(format!("{} is reported as readable, and is not {when}: {why}", self.name));
+        }
+    }
+
+    /// Whatever can be read must be right.
+    pub(super) async fn try_to_read(&self) {
+        const STEP: u64 = 64 << 10;
+        let Ok(mut connection) = self.connect().await else { return };
+        for offset in (0..VOLUME_BYTES).step_by(STEP as usize) {
+            self.read(&mut connection, offset, STEP).await.ok();
+        }
+    }
+}
