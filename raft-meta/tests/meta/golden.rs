@@ -78,7 +78,7 @@ fn snapshot() -> Vec<u8> {
     format::encode_snapshot(&state_after(&commands), commands.len() as u64)
 }
 
-fn golden(file: &str, now: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
+pub fn golden(file: &str, now: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
     if std::env::var_os("XSAN_GOLDEN").is_some_and(|wish| wish == "write") {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();

@@ -9,6 +9,7 @@ mod hosts;
 mod policies;
 mod recover;
 mod registers;
+mod safeguards;
 mod snapshots;
 mod state;
 mod support;

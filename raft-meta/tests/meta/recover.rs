@@ -88,6 +88,13 @@ fn recover(surveys: &[Survey], without: &[&str]) -> (Verdict, MetaState) {
     (plan.summary.volumes[0].state, MetaState::clone(&machine(&plan).state))
 }
 
+/// A recovered cluster whose disks showed a newer checkpoint than its metadata.
+pub fn state_with_a_held_volume() -> MetaState {
+    let mut surveys = surveys(&cluster("2+1"));
+    surveys[1..].iter_mut().for_each(|survey| add_segment(survey, 4, 9, false));
+    recover(&surveys, &[]).1
+}
+
 fn generation(state: &MetaState) -> u64 {
     state.volumes[&VOLUME].register().generation.0
 }
