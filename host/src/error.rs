@@ -510,7 +510,7 @@ impl ClusterError {
                 "put it back into the host it came from; to move or reuse it, see docs/recover/disk.md".into()
             }
             Self::Member(_) => {
-                "see `xsan status`; for another cluster it must leave this one first: docs/hosts.md, \"Taking a host out\"".into()
+                "see `xsan status`; for another cluster it must leave this one first: docs/operate/hosts-and-disks.md, \"Removing a host\"".into()
             }
             Self::Busy(dir) => {
                 format!("stop the other process, or talk to it: `xsan --admin {}`", dir.join("admin.sock").display())

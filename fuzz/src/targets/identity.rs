@@ -1,4 +1,4 @@
-//! `identity.json`, and the certificates and keys in it. docs/hosts.md.
+//! `identity.json`, and the certificates and keys in it. docs/operate/daemon.md.
 
 use crate::streams::block_on;
 use crate::{Dice, Outcome, Target, shape_of};

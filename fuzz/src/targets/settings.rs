@@ -1,4 +1,4 @@
-//! `xsan.toml`. docs/hosts.md.
+//! `xsan.toml`. docs/reference/settings.md.
 
 use crate::{Dice, Outcome, Target};
 use xsan_host::settings::Settings;

@@ -352,7 +352,7 @@ impl Found {
         let text = format!(
             "this host was removed from the cluster as node {name}: it serves nothing, and is not let in again"
         );
-        let advice = "if it is to serve again, empty it and join anew: docs/hosts.md, \"Taking a host out\"; else stop its daemon";
+        let advice = "if it is to serve again, empty it and join anew: docs/operate/hosts-and-disks.md, \"Removing a host\"; else stop its daemon";
         self.add("NODE_REMOVED", "error", name, text, advice);
     }
 
@@ -509,7 +509,7 @@ impl Found {
             let Some(told) = &volume.address else { continue };
             let Some(fault) = &told.fault else { continue };
             let text = format!("volume {}: its service address {} does not work: {fault}", volume.name, told.address);
-            let advice = "see docs/hosts.md, \"Service addresses\": rights of the daemon, the subnet's interface, nodes that are up";
+            let advice = "see docs/use/failover.md, \"Service addresses\": rights of the daemon, the subnet's interface, nodes that are up";
             self.warn("ADDRESS_FAULT", &volume.name, text, advice);
         }
     }
