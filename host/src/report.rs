@@ -79,7 +79,9 @@ impl MetadataRole {
     /// Of `node`'s replica, as one replica sees the group.
     #[must_use]
     pub fn of(node: NodeId, group: &raft_meta::raft::Status) -> Option<Self> {
-        let (&replica, _) = group.members.iter().find(|(_, member)| member.node == node)?;
+        // A replaced replica is a member until its successor has caught up, but it will never vote again.
+        let on_node = group.members.iter().filter(|(_, member)| member.node == node);
+        let (&replica, _) = on_node.max_by_key(|(_, member)| member.since)?;
         Some(if group.leader == Some(replica) {
             Self::Leader
         } else if group.configuration.voters.contains(&replica) {

@@ -4,6 +4,7 @@
 use crate::Facts;
 use crate::admin::api::Problem;
 use crate::host::Host;
+use crate::report::NodeFacts;
 use raft_meta::raft::Condition;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -85,6 +86,12 @@ impl SystemDiskReport {
 
 fn problem(code: &str, severity: &str, subject: &str, message: String, advice: String) -> Problem {
     Problem { code: code.to_owned(), severity: severity.to_owned(), subject: subject.to_owned(), message, advice }
+}
+
+/// Whether a node reports that its replica is damaged or waits for space. It cannot vote then, although the node runs.
+pub(crate) fn has_stopped_replica(node: &NodeFacts) -> bool {
+    let report = node.told().and_then(|report| report.system_disk.as_ref());
+    report.is_some_and(|report| report.replica != Condition::default())
 }
 
 /// Adds the problems of all system disks, and corrects other problems that are only their symptoms.

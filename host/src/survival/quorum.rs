@@ -26,7 +26,11 @@ impl Quorum {
         let voters =
             facts.nodes.iter().filter(|node| matches!(node.metadata, Some(MetadataRole::Leader | MetadataRole::Voter)));
         let voters: BTreeSet<NodeId> = voters.map(|node| node.id).collect();
-        let mut quorum = Self { running: &voters & running, voters, holds: true, links: links.clone() };
+        let mut running = &voters & running;
+        for stopped in facts.nodes.iter().filter(|node| crate::system_disk::has_stopped_replica(node)) {
+            running.remove(&stopped.id);
+        }
+        let mut quorum = Self { running, voters, holds: true, links: links.clone() };
         quorum.holds = quorum.voters.is_empty() || quorum.leaders(&quorum.running).next().is_some();
         quorum
     }

@@ -4,6 +4,7 @@
 use serde_json::Value;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use xsan_tests::cluster::outcome;
 use xsan_tests::tools::{name, skipped, succeed, tool};
 use xsan_tests::{Hosts, eventually};
@@ -190,6 +191,34 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
     std::fs::remove_file(hosts.dir(3).join("fill")).expect("removed");
     hosts.wait_until_whole(3, SECONDS);
     assert_data(&hosts, 3).await;
+}
+
+#[test]
+fn a_change_waits_for_the_disks_of_a_second_host_but_not_for_ever() {
+    // Of two hosts only the first votes, so Raft itself does not wait for the second.
+    let hosts = Hosts::with_devices_of(2, "64MiB");
+    hosts.signal(2, "STOP");
+    let began = Instant::now();
+    let changed = hosts.run(1, &["cluster", "token"]);
+    let waited = began.elapsed();
+    hosts.signal(2, "CONT");
+    assert_eq!(changed.code, 0, "{changed:?}");
+    assert!(waited >= Duration::from_millis(400), "{waited:?}");
+}
+
+#[test]
+fn a_single_host_with_a_damaged_replica_names_the_recovery_and_changes_nothing() {
+    let mut hosts = Hosts::with_devices_of(1, "64MiB");
+    hosts.kill_all();
+    let snapshot = hosts.dir(1).join("meta/raft.snapshot");
+    change(&snapshot, |bytes| bytes[60] ^= 0xff);
+    let damaged = std::fs::read(&snapshot).expect("the snapshot");
+    hosts.restart(1);
+    eventually(SECONDS, "the daemon exits and names the command", || {
+        let log = std::fs::read_to_string(hosts.dir(1).join("xsan.log")).expect("its log");
+        if log.contains("xsan cluster recover") && !hosts.runs(1) { Ok(()) } else { Err(log) }
+    });
+    assert!(std::fs::read(&snapshot).expect("the snapshot") == damaged);
 }
 
 #[test]
