@@ -201,7 +201,7 @@ async fn a_new_host_brings_the_disk_of_a_lost_one() {
     assert_eq!(joined.code, 0, "{joined:?}");
     hosts.restart(4);
     wait_for_state(&hosts, 4, "up");
-    hosts.ok(1, &["node", "remove", "n3"]);
+    hosts.ok(1, &["node", "remove", "n3", "--yes"]);
     hosts.wait_until_whole(1, 60);
     assert_eq!(devices(&hosts, 4)[0]["id"], id);
     unplug(&mut hosts, 2);
@@ -296,4 +296,52 @@ async fn a_disk_restored_with_its_index_is_refused_and_accepting_it_marks_volume
     hosts.wait_until_whole(1, 60);
     hosts.kill(2);
     read_back(&hosts, 1, &ledger, "with the copy, brought up to date").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_restored_with_its_whole_host_is_refused_also_after_a_reinstall() {
+    let mut random = Random::of_test();
+    let (mut hosts, ledger) = cluster(1, &mut random).await;
+    let (dir, image) = (hosts.dir(3), shelf(&hosts, "host-image"));
+    hosts.kill(3);
+    copy(&dir, &image);
+    hosts.restart(3);
+    write_some(hosts.dir(1), "vm1", &ledger, &mut random, 1, 1 << 20).await;
+    hosts.wait_until_whole(1, 60);
+    hosts.signal(3, "TERM");
+    hosts.reap(3);
+    std::fs::remove_dir_all(&dir).expect("deleted");
+    rename(&image, &dir);
+    eventually(90, "the restored host refuses its disk", || {
+        // Its replica of the metadata is older too, and the daemon may end to have it replaced.
+        if !hosts.runs(3) {
+            hosts.restart(3);
+        }
+        let health = hosts.run(1, &["health"]).stdout;
+        if health.contains("an older copy") { Ok(()) } else { Err(health) }
+    });
+
+    let (host, disk) = (Installation::after_loss_of_n3(&mut hosts, 3), shelf(&hosts, "first.img"));
+    let joined = host.join(&hosts, &["--replace"], &[&disk]);
+    assert!(joined.code == 0 && joined.stderr.contains("an older copy"), "{joined:?}");
+    hosts.restart(3);
+    wait_for_health(&hosts, &["DEVICE_MISSING", "an older copy"]);
+    hosts.ok(3, &["device", "add", text(&disk), "--accept-data-loss"]);
+    hosts.wait_until_whole(1, 60);
+    hosts.kill(2);
+    read_back(&hosts, 1, &ledger, "with the copy, brought up to date").await;
+}
+
+/// Recording a stamp changes the metadata, whose copy is written to the disks. That must not cause the next stamp.
+#[test]
+fn changes_of_the_metadata_alone_do_not_advance_stamps() {
+    let hosts = Hosts::with_devices_of(1, "256MiB");
+    let disk = hosts.dir(1).join("device.img");
+    eventually(30, "the first stamp", || if stamp_of(&disk) > 0 { Ok(()) } else { Err("none".into()) });
+    hosts.ok(1, &["cluster", "token"]);
+    let began = std::time::Instant::now();
+    eventually(60, "the interval between two stamps has passed", || {
+        assert_eq!(stamp_of(&disk), 1);
+        if began.elapsed().as_secs() >= 12 { Ok(()) } else { Err("not yet".into()) }
+    });
 }
