@@ -180,7 +180,11 @@ fn describe(plan: &Summary) -> String {
             plan.left_out.join(", ")
         ));
     }
-    lines.extend(plan.missing_devices.iter().map(|(device, node)| format!("missing: device {device} of {node}")));
+    lines.extend(
+        plan.missing_devices
+            .iter()
+            .map(|(device, node)| format!("missing, or an older copy: device {device} of {node}")),
+    );
     lines.extend(plan.volumes.iter().map(|volume| match &volume.reason {
         Some(reason) => format!("volume {}: SUSPECT, {reason}", volume.name),
         None => format!("volume {}: its metadata is current", volume.name),

@@ -57,15 +57,18 @@ pub(super) async fn inquire(env: &Env, cluster: ClusterId, address: &str) -> Opt
 }
 
 /// Completes when another host proves that this one is fenced, with what the operator must do. The daemon has to stop then:
-/// with other old members it could form a second quorum. It asks only while it has no leader, or peers that are down.
+/// with other old members it could form a second quorum. It asks at its start, and while it has no leader or peers that are down.
 pub async fn fenced(host: &Host) -> ClusterError {
     let mut status = host.group().status();
+    let mut is_first = true;
     loop {
-        let has_leader = status.borrow_and_update().leader.is_some();
+        // A single voter leads from its start.
+        let asks_all = status.borrow_and_update().leader.is_none() || is_first;
+        is_first = false;
         let (view, own) = (host.view(), digest(host.group().replica().0));
         let is_down = |node| view.node(node).is_some_and(|node| node.state == NodeState::Down);
         let doubtful =
-            view.hosts.nodes.iter().filter(|(node, _)| **node != host.node_id() && (!has_leader || is_down(**node)));
+            view.hosts.nodes.iter().filter(|(node, _)| **node != host.node_id() && (asks_all || is_down(**node)));
         let doubtful: Vec<&str> = doubtful.map(|(_, record)| record.address.as_str()).collect();
         let asked = doubtful.iter().map(|address| inquire(host.env(), view.cluster, address));
         for (address, notice) in doubtful.iter().zip(futures::future::join_all(asked).await) {

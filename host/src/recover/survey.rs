@@ -53,6 +53,7 @@ pub struct Survivor {
 
 struct SurveyedDisk {
     identity: DeviceIdentity,
+    stamp: u64,
     metadata: Option<Metadata>,
     volumes: DiskSurvey,
 }
@@ -70,12 +71,13 @@ impl Survivor {
         // A damaged identity is replaced like any other.
         let mut owner = Identity::read(dir).ok().flatten().map(|identity| (identity.cluster, identity.node));
         let mut found = read_replicas(dir, progress);
-        let mut disks = BTreeMap::new();
+        let (mut disks, mut stamps) = (BTreeMap::new(), BTreeMap::new());
         for (path, disk) in read_disks(env, &options, settings.as_ref(), progress).await? {
             let DeviceIdentity { cluster, node, device } = disk.identity;
             check_owner(&path, *owner.get_or_insert((cluster, node)), (cluster, node))?;
             found.extend(disk.metadata);
             disks.insert(device, disk.volumes);
+            stamps.insert(device, disk.stamp);
         }
         let Some((cluster, node)) = owner else {
             return Err(invalid(format!(
@@ -87,7 +89,7 @@ impl Survivor {
         let address = options.address.clone().or_else(|| settings.as_ref().map(|settings| settings.address.clone()));
         let key = NodeKey::new().map_err(invalid)?;
         let (public_key, replica) = (key.public().to_vec(), env.random().max(1));
-        let survey = Survey { cluster, node, address, public_key, replica, metadata, disks };
+        let survey = Survey { cluster, node, address, public_key, replica, metadata, disks, stamps };
         Ok(Self { env: env.clone(), options, settings, key, survey, lock })
     }
 }
@@ -151,7 +153,8 @@ async fn read_disk(
 ) -> Result<SurveyedDisk, ClusterError> {
     let disk = storage.open_disk(path, None).await?;
     let label = Node::read_label(&disk).await.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
-    let identity = label.ok_or_else(|| invalid(format!("{} is not a data disk of XSAN", path.display())))?.identity;
+    let label = label.ok_or_else(|| invalid(format!("{} is not a data disk of XSAN", path.display())))?;
+    let (identity, stamp) = (label.identity, label.stamp);
     let metadata = match metadata_copy::read(&disk).await {
         Ok(copy) => copy.map(|copy| Metadata::of_copy(copy.state, copy.position.term, copy.position.index)),
         Err(error) => {
@@ -168,7 +171,7 @@ async fn read_disk(
     let contents = xsan_node::survey::read(env, &disk, index.map(|index| Box::new(index) as Box<dyn ShardIndex>)).await;
     let contents = contents.map_err(|error| invalid(format!("{}: {error}", path.display())))?;
     progress(&format!("{}: {} shards found", path.display(), contents.shards.len()));
-    Ok(SurveyedDisk { identity, metadata, volumes: traces(&disk, identity.device, &contents).await })
+    Ok(SurveyedDisk { identity, stamp, metadata, volumes: traces(&disk, identity.device, &contents).await })
 }
 
 /// What the planner needs to know of a disk with these contents.

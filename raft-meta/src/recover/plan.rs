@@ -58,7 +58,7 @@ pub struct Summary {
     pub members: Vec<String>,
     /// Nodes that are fenced.
     pub left_out: Vec<String>,
-    /// Devices that were not surveyed, each with its node.
+    /// Devices that were not surveyed, or only as an older copy, each with its node.
     pub missing_devices: BTreeMap<DeviceId, String>,
     /// All volumes.
     pub volumes: Vec<VolumeSummary>,

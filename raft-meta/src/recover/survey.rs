@@ -28,6 +28,8 @@ pub struct Survey {
     pub metadata: Option<Metadata>,
     /// Its data disks that could be read.
     pub disks: BTreeMap<DeviceId, DiskSurvey>,
+    /// Their stamps (RFC 0037).
+    pub stamps: BTreeMap<DeviceId, u64>,
 }
 
 /// What one disk holds, by volume.

@@ -27,7 +27,7 @@ pub enum Verdict {
 pub(super) struct Evidence<'a> {
     state: &'a MetaState,
     surveys: &'a [Survey],
-    /// Devices that may hold data and were not surveyed.
+    /// Devices that may hold data and were not surveyed, or only as an older copy.
     pub missing: BTreeSet<DeviceId>,
     /// Nodes with such a device, or without any metadata.
     pub unseen: BTreeSet<NodeId>,
@@ -45,7 +45,11 @@ pub(super) enum Newer {
 
 impl<'a> Evidence<'a> {
     pub fn new(state: &'a MetaState, surveys: &'a [Survey]) -> Self {
-        let is_surveyed = |device: &DeviceId| surveys.iter().any(|survey| survey.disks.contains_key(device));
+        // An older copy of a disk says nothing about what the disk held last.
+        let is_surveyed = |device: &DeviceId| {
+            let mut stamps = surveys.iter().filter_map(|survey| survey.stamps.get(device));
+            stamps.any(|stamp| *stamp >= state.witnessed_stamp(*device))
+        };
         let missing = state.devices.keys().filter(|device| !state.is_given_up(**device) && !is_surveyed(device));
         let missing: BTreeSet<DeviceId> = missing.copied().collect();
         let is_seen = |node: NodeId| {

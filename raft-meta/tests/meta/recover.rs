@@ -36,6 +36,7 @@ fn survey(state: &MetaState, node: u32) -> Survey {
         replica: u64::from(node) + 100 * (1 + state.recoveries()),
         metadata: Some(Metadata::of_copy(state.clone(), 2, 10)),
         disks: [(device(node), [(VOLUME, Traces::default())].into())].into(),
+        stamps: [(device(node), 1)].into(),
     };
     add_set(&mut survey, &set(1, 1));
     add_segment(&mut survey, 1, 5, false);
@@ -194,6 +195,16 @@ fn a_volume_is_suspect_if_missing_hosts_could_have_changed_it() {
     assert!(generation(&state) > 1 << 16, "the missing hosts may have used the next generations");
     assert_eq!(state.nodes[&NodeId(2)].state, NodeState::Down);
     assert_eq!(recover(&surveys(&cluster("replica(3)"))[..2], &["n3"]).0, Verdict::Suspect);
+}
+
+#[test]
+fn an_older_copy_of_a_disk_counts_as_missing() {
+    let mut state = cluster("replica(3)");
+    let witness = raft_meta::DiskCommand::Witness { node: NodeId(2), stamps: [(device(2), 2)].into() };
+    state.apply(&Command::Safeguard(SafeguardCommand::Disk(witness))).unwrap();
+    let summary = plan(&surveys(&state), &[], 0).unwrap().summary;
+    assert_eq!(summary.missing_devices, [(device(2), "n2".to_owned())].into());
+    assert_eq!(summary.volumes[0].state, Verdict::Suspect);
 }
 
 #[test]

@@ -375,9 +375,11 @@ async fn every_write_and_every_snapshot_survives_the_loss_of_all_node_directorie
 
     let plan = site.recover(&[1, 2, 3], &["--dry-run"]);
     assert!(state_of(&plan, "v") == "current" && !site.dir(1).exists() && !site.dir(2).exists(), "{plan}");
-    // The first attempt is interrupted before h3 has written anything.
+    // The first attempt is interrupted before h3 has written anything, and while h2 swaps its replica.
     site.recover(&[1, 2, 3], &["--yes"]);
     site.lose_directories(&[3]);
+    std::fs::remove_file(site.path("h2/identity.json")).expect("removed");
+    std::fs::rename(site.path("h2/meta"), site.path("h2/meta.recovered")).expect("renamed");
     site.recover(&[3, 1, 2], &["--yes"]);
     site.start(&[1, 2, 3]);
     site.check(1).await;

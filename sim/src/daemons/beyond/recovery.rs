@@ -49,7 +49,9 @@ async fn survey(env: &Env, machine: &Machine) -> Survey {
     let copy = copy.map(|copy| Metadata::of_copy(copy.state, copy.position.term, copy.position.index));
     let index = machine.has_system_disk().then_some(handle.index);
     let contents = xsan_node::survey::read(env, &handle.disk, index).await.expect("a disk that was not damaged");
+    let label = xsan_node::Node::read_label(&handle.disk).await.expect("a disk that was not damaged");
     Survey {
+        stamps: label.map(|label| (machine.device(), label.stamp)).into_iter().collect(),
         cluster: CLUSTER,
         node: machine.node(),
         address: None,
