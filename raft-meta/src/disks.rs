@@ -58,7 +58,7 @@ pub enum DiskCommand {
     /// As [`crate::Command::AdmitNode`], and records what becomes of devices in the same step.
     Admit {
         /// The host.
-        candidacy: Candidacy,
+        candidacy: Box<Candidacy>,
         /// Devices of the replaced node that continue on blank disks, with the stamps that these get.
         blank: BTreeMap<DeviceId, u64>,
         /// Devices of other nodes whose disks the host brings, with the node that was found not to serve each.

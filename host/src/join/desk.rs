@@ -137,7 +137,11 @@ pub async fn admit_node(
     let blank_stamp = blank.values().copied().max().filter(|_| is_recorded).unwrap_or(0);
     let name = candidacy.name.clone();
     let command = match is_recorded {
-        true => Command::Safeguard(SafeguardCommand::Disk(DiskCommand::Admit { candidacy, blank, moved })),
+        true => Command::Safeguard(SafeguardCommand::Disk(DiskCommand::Admit {
+            candidacy: Box::new(candidacy),
+            blank,
+            moved,
+        })),
         false => Command::AdmitNode(candidacy),
     };
     host.check_all_know(command.version()).await?;

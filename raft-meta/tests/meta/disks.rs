@@ -82,7 +82,7 @@ fn a_replacement_is_recorded_with_the_admission_or_not_at_all() {
     };
     let stamp = superseding_stamp(0);
     let (blank, moved) = (BTreeMap::from([(device(1), stamp)]), BTreeMap::from([(device(2), NodeId(2))]));
-    let admit = DiskCommand::Admit { candidacy, blank, moved };
+    let admit = DiskCommand::Admit { candidacy: Box::new(candidacy), blank, moved };
     assert_eq!(apply(&mut state, admit.clone()), Err(MetaError::NotDown(NodeId(1))));
     state.apply(&Command::SetNodeState { node: NodeId(1), state: NodeState::Down }).unwrap();
     for _ in 0..2 {

@@ -46,7 +46,7 @@ fn commands() -> Vec<Command> {
         SafeguardCommand::ReplaceReplica { node: NodeId(2), replica: ReplicaId(9) },
         SafeguardCommand::Disk(DiskCommand::Move { device: device(1), from: NodeId(1), to: NodeId(2) }),
         SafeguardCommand::Disk(DiskCommand::AcceptCopy { device: device(3), stamp: 1 << 42 }),
-        SafeguardCommand::Disk(DiskCommand::Admit { candidacy, blank, moved }),
+        SafeguardCommand::Disk(DiskCommand::Admit { candidacy: Box::new(candidacy), blank, moved }),
     ];
     commands.into_iter().map(Command::Safeguard).collect()
 }
