@@ -352,7 +352,8 @@ impl Found {
         let text = format!(
             "this host was removed from the cluster as node {name}: it serves nothing, and is not let in again"
         );
-        let advice = "if it is to serve again, empty it and join anew: docs/operate/hosts-and-disks.md, \"Removing a host\"; else stop its daemon";
+        let advice = "stop its daemon, and keep its disks while `xsan health` on another host reports a problem: they may hold \
+                      needed data; to use the host again: docs/operate/hosts-and-disks.md, \"Removing a host\"";
         self.add("NODE_REMOVED", "error", name, text, advice);
     }
 

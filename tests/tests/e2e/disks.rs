@@ -236,6 +236,24 @@ async fn a_blank_disk_does_not_replace_a_needed_one_and_the_old_disk_is_not_mist
     read_back(&hosts, 1, &ledger, "from the new disk").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_was_replaced_with_consent_gives_its_data_back_when_it_turns_up() {
+    let (mut hosts, ledger) = cluster(1, &mut Random::of_test()).await;
+    unplug(&mut hosts, 2);
+    let host = Installation::after_loss_of_n3(&mut hosts, 3);
+    let new = blank(&hosts, "new.img");
+    let joined = host.join(&hosts, &["--replace", "--accept-data-loss"], &[&new]);
+    assert_eq!(joined.code, 0, "{joined:?}");
+    hosts.restart(3);
+    wait_for_state(&hosts, 3, "up");
+
+    hosts.kill(3);
+    rename(&new, &shelf(&hosts, "aside.img"));
+    hosts.restart(3);
+    hosts.ok(3, &["device", "add", text(&shelf(&hosts, "first.img")), "--accept-data-loss"]);
+    read_back(&hosts, 1, &ledger, "from the old disk").await;
+}
+
 /// The stamp of a disk (docs/format/stamp.md).
 fn stamp_of(disk: &Path) -> u64 {
     let mut value = [0; 8];
