@@ -198,7 +198,12 @@ impl MemoryStore {
 
     /// From `offset` on nothing of a replica on this device can be read any more: bad sectors.
     pub fn set_unreadable(&self, device: DeviceId, offset: u64) {
-        self.change(|state| state.unreadable.insert(device, offset));
+        self.set_bad_sectors(device, offset..u64::MAX);
+    }
+
+    /// These bytes of every replica on this device cannot be read.
+    pub fn set_bad_sectors(&self, device: DeviceId, bytes: std::ops::Range<u64>) {
+        self.change(|state| state.unreadable.insert(device, bytes));
     }
 
     /// Whether a device is being emptied: it carries no new members.
@@ -549,7 +554,7 @@ impl SegmentStore for MemoryStore {
                 let member = state.device(device).members.get(&(volume, set)).ok_or(StoreError::NotFound)?;
                 let replica = member.replicas.get(&segment).ok_or(StoreError::NotFound)?;
                 let end = offset + u64::from(length);
-                let unreadable = state.unreadable.get(&device).is_some_and(|&from| end > from);
+                let unreadable = state.unreadable.get(&device).is_some_and(|bad| end > bad.start && offset < bad.end);
                 // As nodes do: whole sectors, and none that the disk cannot give.
                 if unreadable || !offset.is_multiple_of(state.sector) || !end.is_multiple_of(state.sector) {
                     return Err(StoreError::Internal);

@@ -166,8 +166,8 @@ pub(super) struct State {
     pub(super) leaving: BTreeSet<DeviceId>,
     pub(super) group_loss: GroupLoss,
     pub(super) home: Home,
-    /// From where on replicas on a device cannot be read.
-    pub(super) unreadable: BTreeMap<DeviceId, u64>,
+    /// Where replicas on a device cannot be read.
+    pub(super) unreadable: BTreeMap<DeviceId, std::ops::Range<u64>>,
     /// By group and index: where shards of positions that move still are.
     pub(super) before: BTreeMap<(u32, u8), DeviceId>,
     /// Open at their places, though their segments are sealed.

@@ -33,7 +33,7 @@ pub(super) struct Replayed {
 /// What follows the last valid record of a replica.
 pub(super) struct Tail {
     /// Sources that have traces of a further record, or cannot be read there.
-    pub damaged: usize,
+    pub damaged: Vec<DeviceId>,
     /// A later header proves that the log was flushed beyond its end.
     pub was_flushed: bool,
 }
@@ -91,14 +91,16 @@ impl<'a> Scan<'a> {
 
     /// Examines the rest of every source, after [`Scan::next`] has found the end.
     pub(super) async fn tail(&mut self) -> Result<Tail, VolumeError> {
-        let mut tail = Tail { damaged: 0, was_flushed: false };
+        let mut tail = Tail { damaged: Vec::new(), was_flushed: false };
         for source in 0..self.sources.len() {
             let (length, mut is_damaged) = (self.sources[source].0.length, false);
-            for offset in (self.offset..length).step_by(SECTOR_BYTES as usize) {
+            let mut offset = self.offset;
+            while offset < length {
                 let Some(first) = self.bytes(source, offset, SECTOR_BYTES).await? else {
                     // A bad sector further on may never have been written.
                     is_damaged |= offset == self.offset;
-                    break;
+                    offset = (offset + 1).next_multiple_of(BLOCK_BYTES);
+                    continue;
                 };
                 let header = match RecordHeader::peek_header_bytes(&first) {
                     Some(bytes) => self.bytes(source, offset, bytes as u64).await?.unwrap_or(first),
@@ -107,8 +109,9 @@ impl<'a> Scan<'a> {
                 is_damaged |= RecordHeader::is_remnant(&header, self.segment, offset);
                 tail.was_flushed |= RecordHeader::parse(&header, self.segment, offset)
                     .is_ok_and(|header| u64::from(header.durability.flushed_bytes) > self.offset);
+                offset += SECTOR_BYTES;
             }
-            tail.damaged += usize::from(is_damaged);
+            tail.damaged.extend(is_damaged.then_some(self.sources[source].0.device));
         }
         Ok(tail)
     }

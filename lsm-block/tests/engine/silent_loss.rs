@@ -39,8 +39,8 @@ fn flipped(at: usize) -> Vec<u8> {
     bytes
 }
 
-/// A volume on four devices at 2+2. The first two are its journal members, and have flushed these bytes.
-async fn with_journals(env: &Env, journals: [Vec<u8>; 2]) -> (Rig, Vec<DeviceId>) {
+/// A volume on four devices at 2+2. The first N are its journal members, and have flushed these bytes.
+async fn with_journals<const N: usize>(env: &Env, journals: [Vec<u8>; N]) -> (Rig, Vec<DeviceId>) {
     let rig = Rig::new(env, 1, Scheme::rs(2, 2).unwrap(), false, AckPolicy::Replicated);
     let (devices, set) = (rig.store.devices(), SetId { generation: Generation(1), number: 1 });
     let mut members = Vec::new();
@@ -107,6 +107,29 @@ fn after_a_power_loss_damage_to_flushed_records_marks_the_volume_and_a_torn_last
             rig.restart_all();
             assert_eq!(recovered(&rig).await, expected);
         }
+    });
+}
+
+#[test]
+fn an_unreadable_sector_does_not_hide_the_proof_that_later_records_were_flushed() {
+    in_jumping_time(async |env| {
+        let (mut rig, devices) = with_journals(&env, [three_records(), three_records()]).await;
+        devices.iter().for_each(|&device| rig.store.set_bad_sectors(device, RECORD as u64..(RECORD + HEADER) as u64));
+        rig.store.power_loss_everywhere();
+        rig.restart_all();
+        assert_eq!(recovered(&rig).await, ([1, 0, 0], true));
+    });
+}
+
+#[test]
+fn a_member_that_lost_power_does_not_excuse_rot_on_a_whole_one() {
+    in_jumping_time(async |env| {
+        let journals = [flipped(2 * RECORD + HEADER), three_records()[..2 * RECORD].to_vec(), three_records()];
+        let (rig, devices) = with_journals(&env, journals).await;
+        rig.store.power_loss(devices[1]);
+        devices[..2].iter().for_each(|&device| rig.store.start(device));
+        rig.store.stop(devices[2]);
+        assert_eq!(recovered(&rig).await, ([1, 2, 0], true));
     });
 }
 

@@ -30,13 +30,17 @@ impl Recovery<'_> {
         // Then no member is offline: the take-over has waited for all.
         let all_lost_power = !journal.has(MemberState::Whole);
         let is_plain_power_loss = all_lost_power && journal.lost == 0;
+        // A whole member has every acknowledged record. One that lost power cannot prove that there was none.
+        let mut witnesses =
+            journal.members.iter().filter(|(_, closed)| all_lost_power || closed.state >= MemberState::Whole);
+        let is_damaged = witnesses.all(|(device, _)| tail.damaged.contains(device));
         let suspicion = if tail.was_flushed {
             if journal.silent > 0 {
                 // The take-over waits for the other members.
                 return Err(VolumeError::ReplicaDamaged { segment, offset: scan.offset() });
             }
             Some(JOURNAL_CUT)
-        } else if tail.damaged == journal.members.len() && !is_plain_power_loss {
+        } else if is_damaged && !is_plain_power_loss {
             Some(JOURNAL_DAMAGED)
         } else {
             (all_lost_power && journal.members.len() == 1 && journal.lost > 0).then_some(JOURNAL_UNVERIFIED)
