@@ -242,6 +242,24 @@ fn unsealed_rows_that_are_gone_leave_older_data_that_is_not_confirmed() {
 }
 
 #[test]
+fn nothing_is_confirmed_while_the_only_journal_member_that_kept_its_power_is_offline() {
+    in_jumping_time(async |env| {
+        let mut written = Written::full(&env).await;
+        written.crash();
+        let (rig, members) = (&written.rig, written.volume.status().members);
+        rig.store.stop(members[0].device);
+        for member in &members[1..] {
+            rig.store.power_loss(member.device);
+            rig.store.start(member.device);
+        }
+        take(&rig.registers, 1).await;
+        let (report, _) = run(rig, of(rig)).await;
+        assert!(report.notes.iter().any(|note| note.contains("journal is offline")), "{report:?}");
+        assert_eq!(report.lost.bytes + report.unconfirmed.bytes + report.empty.bytes, SIZE);
+    });
+}
+
+#[test]
 fn data_on_offline_hosts_is_not_called_lost() {
     in_jumping_time(async |env| {
         let written = Written::full(&env).await;

@@ -16,7 +16,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use xsan_env::Buf;
 use xsan_types::{
-    BLOCK_BYTES, CheckpointRef, ClosedMember, DeviceId, Generation, Register, SealedSegment, SegmentName, Version,
+    BLOCK_BYTES, CheckpointRef, ClosedMember, DeviceId, Generation, MemberState, Register, SealedSegment, SegmentName,
+    Version,
 };
 
 /// Checkpoints of the volume itself that are used. Each keeps its live list in memory.
@@ -233,12 +234,23 @@ impl Survey {
         let (devices, generation) = (config.store.devices(), self.register.generation);
         let closes: Vec<_> = devices.iter().map(|device| config.store.close(*device, config.id, generation)).collect();
         let mut members: Vec<(DeviceId, ClosedMember)> = Vec::new();
+        let mut silent = BTreeSet::new();
         for (device, answer) in devices.into_iter().zip(join_all(closes).await) {
+            silent.extend(answer.is_err().then_some(device));
             let older = answer.into_iter().flatten().filter(|member| member.set.generation < generation);
             members.extend(older.map(|member| (device, member)));
         }
-        if self.register.set.as_ref().is_some_and(|set| members.iter().all(|(_, member)| member.set != set.id)) {
-            self.doubt("the journal cannot be read: writes that were not sealed are missing".into());
+        if let Some(set) = &self.register.set {
+            let best = members.iter().filter(|(_, member)| member.set == set.id).map(|(_, member)| member.state).max();
+            let has_silent_member = set.members.iter().any(|member| silent.contains(&member.device));
+            match best {
+                None => self.doubt("the journal cannot be read: writes that were not sealed are missing".into()),
+                // As in P10, step 3: a member that has lost power may lack acknowledged writes.
+                Some(state) if state < MemberState::Whole && has_silent_member => {
+                    self.doubt("a copy of the journal is offline: it may have newer writes".into());
+                }
+                Some(_) => {}
+            }
         }
         let mut sealed = BTreeSet::new();
         for line in members.iter().flat_map(|(_, member)| &member.manifest) {
@@ -258,7 +270,9 @@ impl Survey {
             let is_intact = loop {
                 match scan.next().await {
                     Ok(Some(record)) => self.add_record(config, reader, record, &sealed).await?,
-                    Ok(None) => break scan.tail().await.is_ok_and(|tail| !tail.was_flushed && tail.damaged < copies),
+                    Ok(None) => {
+                        break scan.tail().await.is_ok_and(|tail| !tail.was_flushed && tail.damaged.len() < copies);
+                    }
                     Err(_) => break false,
                 }
             };
