@@ -47,7 +47,11 @@ pub struct Update {
 fn has_secret(command: &Command) -> bool {
     matches!(
         command,
-        Command::SetAuthority(_) | Command::AddToken { .. } | Command::RevokeToken { .. } | Command::AdmitNode(_)
+        Command::SetAuthority(_)
+            | Command::AddToken { .. }
+            | Command::RevokeToken { .. }
+            | Command::AdmitNode(_)
+            | Command::Safeguard(crate::SafeguardCommand::Disk(crate::DiskCommand::Admit { .. }))
     )
 }
 

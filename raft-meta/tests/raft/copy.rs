@@ -2,7 +2,10 @@
 
 use crate::shell::{CLUSTER, NODE, Nowhere, add_node, create, in_a_world};
 use raft_meta::copy::{Position, decode, encode_base};
-use raft_meta::{AckPolicy, Authority, Command, Consensus, GroupOptions, MetaState, NodeState, RaftGroup, TokenRecord};
+use raft_meta::{
+    AckPolicy, Authority, Candidacy, Command, Consensus, DiskCommand, GroupOptions, MetaState, NodeState, RaftGroup,
+    SafeguardCommand, ShownToken, TokenRecord,
+};
 use std::sync::Arc;
 use xsan_env::file::MemoryDirectory;
 use xsan_types::{DeviceId, PoolId};
@@ -40,6 +43,19 @@ fn a_copy_equals_the_state_except_for_the_secrets() {
         let (key, secret_hash) = ("the private key", [0x5a; 32]);
         let authority = Authority { certificate: "the certificate".into(), key: key.into() };
         let token = TokenRecord { secret_hash, expires_millis: 9, uses_left: 1 };
+        let candidacy = Candidacy {
+            token: Some(ShownToken { number: 1, secret_hash }),
+            now_millis: 2,
+            name: "h".parse().unwrap(),
+            host: "h".parse().unwrap(),
+            rack: None,
+            zone: None,
+            address: "h:7400".into(),
+            public_key: vec![4],
+            replica: 7,
+            replaces: false,
+        };
+        let admit = DiskCommand::Admit { candidacy: Box::new(candidacy), blank: [].into(), moved: [].into() };
         let commands = [
             add_node(1),
             Command::SetAuthority(authority),
@@ -47,7 +63,7 @@ fn a_copy_equals_the_state_except_for_the_secrets() {
             Command::AddToken { number: 1, token, now_millis: 1 },
             // Refused.
             add_node(2),
-            add_node(3),
+            Command::Safeguard(SafeguardCommand::Disk(admit)),
             Command::RevokeToken { number: 1 },
             add_node(4),
         ];
