@@ -90,7 +90,7 @@ pub struct Host {
     endpoint: Endpoint,
     links: Arc<Links>,
     group: RaftGroup,
-    consensus: Arc<dyn Consensus>,
+    pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) copies: Arc<Copies>,
     node: Arc<Node>,
     pub(crate) probes: Mutex<Probes>,

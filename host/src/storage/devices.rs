@@ -16,7 +16,7 @@ use std::time::Duration;
 use xsan_env::runtime::TaskHandle;
 use xsan_env::{BufPool, Disk, Env};
 use xsan_node::{DeviceIdentity, DiskLabel, Node};
-use xsan_types::{DeviceId, Generation};
+use xsan_types::DeviceId;
 use xsan_wire::node::{NodeApi, NodeError};
 
 /// What must be empty on a disk before it becomes a device.
@@ -310,22 +310,11 @@ impl Host {
         tracing::info!(%device, path = %path.display(), "a device is served");
         if !label.is_new {
             self.witness(&[device]).await;
-            self.free_outdated().await;
+            // The device has missed deleted volumes and new journal sets while it was not open.
+            super::follow::free_outdated(self.node(), &*self.consensus, &mut BTreeMap::new()).await;
         }
         self.pools().look();
         Ok(())
-    }
-
-    /// The node was told of deleted volumes and old journal sets while a device was not open.
-    async fn free_outdated(&self) {
-        let view = self.view();
-        for register in view.volumes.values().map(raft_meta::Volume::register_view) {
-            if (register.deleted || register.generation > Generation::default())
-                && let Err(error) = self.node().registered(register).await
-            {
-                tracing::warn!(volume = %register.volume, %error, "cannot free what is old");
-            }
-        }
     }
 
     /// Checks the disks that were opened at the start against the metadata, which the caller has just heard. One that is an older

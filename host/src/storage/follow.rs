@@ -85,25 +85,27 @@ async fn follow_registers(node: Arc<Node>, meta: Arc<dyn Consensus>) {
     let mut told: BTreeMap<VolumeId, RegisterView> = BTreeMap::new();
     loop {
         applied.borrow_and_update();
-        let view = meta.view();
-        meta.copy_barrier().await;
-        for volume in view.volumes.values() {
-            if view.is_held(volume.id) {
-                continue;
-            }
-            let register = volume.register_view();
-            // A volume that was never owned has nothing to free.
-            let is_owned = register.generation > Generation::default() || register.deleted;
-            if !is_owned || told.get(&volume.id) == Some(&register) {
-                continue;
-            }
-            match node.registered(register).await {
-                Ok(()) => drop(told.insert(volume.id, register)),
-                Err(error) => tracing::warn!(volume = %volume.name, %error, "cannot free what is old"),
-            }
-        }
+        free_outdated(&node, &*meta, &mut told).await;
         if applied.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+/// Passes the node every register that differs from `told`. The disks of a held volume are newer than its register, so it is skipped.
+pub(crate) async fn free_outdated(node: &Node, meta: &dyn Consensus, told: &mut BTreeMap<VolumeId, RegisterView>) {
+    let view = meta.view();
+    meta.copy_barrier().await;
+    for volume in view.volumes.values().filter(|volume| !view.is_held(volume.id)) {
+        let register = volume.register_view();
+        // A volume that was never owned has nothing to free.
+        let is_owned = register.generation > Generation::default() || register.deleted;
+        if !is_owned || told.get(&volume.id) == Some(&register) {
+            continue;
+        }
+        match node.registered(register).await {
+            Ok(()) => drop(told.insert(volume.id, register)),
+            Err(error) => tracing::warn!(volume = %volume.name, %error, "cannot free what is old"),
         }
     }
 }
