@@ -70,7 +70,10 @@ impl Survivor {
         let settings = file.exists().then(|| Settings::read(&file)).transpose()?;
         // A damaged identity is replaced like any other.
         let mut owner = Identity::read(dir).ok().flatten().map(|identity| (identity.cluster, identity.node));
-        let mut found = read_replicas(dir, progress);
+        let replica = read_replica(dir, progress);
+        // Without an identity no daemon starts here, so the replica cannot be part of a quorum.
+        let without_vote = |replica: Metadata| Metadata::of_copy(replica.state, replica.term, replica.index);
+        let mut found = Vec::from_iter(if owner.is_some() { replica } else { replica.map(without_vote) });
         let (mut disks, mut stamps) = (BTreeMap::new(), BTreeMap::new());
         for (path, disk) in read_disks(env, &options, settings.as_ref(), progress).await? {
             let DeviceIdentity { cluster, node, device } = disk.identity;
@@ -106,15 +109,14 @@ fn check_owner(path: &Path, own: (ClusterId, NodeId), found: (ClusterId, NodeId)
     )))
 }
 
-/// The node's replica, and the one that an interrupted recovery may have left beside it.
-fn read_replicas(dir: &Path, progress: Progress<'_>) -> Vec<Metadata> {
-    let read = |name: &str| {
-        let snapshot = std::fs::read(dir.join(name).join(RAFT_SNAPSHOT_FILE)).ok()?;
-        let log = std::fs::read(dir.join(name).join(RAFT_LOG_FILE)).ok();
-        let replica = Metadata::of_replica(&snapshot, log.as_deref());
-        replica.inspect_err(|error| progress(&format!("warning: the metadata replica is not used: {error}"))).ok()?
-    };
-    ["meta", STAGED].into_iter().filter_map(read).collect()
+/// The node's replica, or the one that an interrupted recovery was about to put in its place. A staged replica beside the node's own
+/// never ran: the old group may have continued since, and must not be outranked by it.
+fn read_replica(dir: &Path, progress: Progress<'_>) -> Option<Metadata> {
+    let files = ["meta", STAGED].into_iter().map(|name| dir.join(name)).find(|files| files.exists())?;
+    let snapshot = std::fs::read(files.join(RAFT_SNAPSHOT_FILE)).ok()?;
+    let log = std::fs::read(files.join(RAFT_LOG_FILE)).ok();
+    let replica = Metadata::of_replica(&snapshot, log.as_deref());
+    replica.inspect_err(|error| progress(&format!("warning: the metadata replica is not used: {error}"))).ok()?
 }
 
 async fn read_disks(

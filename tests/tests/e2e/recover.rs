@@ -258,6 +258,9 @@ async fn the_second_of_two_hosts_goes_on_when_the_first_is_lost_for_good() {
     assert_eq!(written(&site), before, "nothing changes without consent");
 
     site.recover(&[2], &["--without", "h1", "--accept-data-loss"]);
+    // It was interrupted before its last step.
+    std::fs::remove_file(site.path("h2/identity.json")).expect("removed");
+    site.recover(&[2], &["--without", "h1", "--accept-data-loss"]);
     site.start(&[2]);
     assert!(site.run(2, &["health"]).stdout.contains("VOLUME_SUSPECT"));
     site.ok(2, &["pool", "create", "single", "--replicas", "1"]);
@@ -284,8 +287,12 @@ async fn a_stale_survivor_restores_the_majority_with_what_the_data_disks_know() 
     });
     assert_refused(&site.run(3, &["cluster", "recover", "--dry-run"]), "stop it on every surviving host");
     site.kill(&[3]);
+    // What a recovery leaves that was abandoned before it changed anything.
+    std::fs::create_dir(site.path("h3/meta.recovered")).expect("a directory");
+    std::fs::write(site.path("h3/meta.recovered/raft.snapshot"), "unfinished").expect("written");
 
     let plan = site.recover(&[3, 1, 2], &["--yes"]);
+    assert!(!site.text("err3").contains("replica is not used"), "the abandoned replica was read");
     assert!(plan["source"] != "h3" && state_of(&plan, "v") == "current", "{plan}");
     site.start(&[1, 2, 3]);
     site.check(3).await;
@@ -315,7 +322,13 @@ async fn a_volume_that_is_newer_than_all_metadata_is_held_and_can_be_salvaged() 
     }
 
     assert_eq!(state_of(&site.recover(&[3, 1, 2], &["--accept-data-loss"]), "v"), "held");
+    // Disks that are opened late must not free anything of it either.
+    let aside = |site: &Site, host| format!("{}.aside", site.disk(host));
+    (1..=3).for_each(|host| std::fs::rename(site.disk(host), aside(&site, host)).expect("detached"));
     site.start(&[1, 2, 3]);
+    for host in 1..=3 {
+        site.ok(host, &["device", "add", &aside(&site, host)]);
+    }
     assert!(within(SECONDS, "a refusal", connect(&site.dir(1), "v")).await.is_err(), "the older state is not served");
     assert_refused(&site.run(1, &["volume", "clear-suspect", "v"]), "--accept-data-loss");
     assert!(site.run(1, &["health"]).stdout.contains("xsan volume salvage v v-salvaged"));
