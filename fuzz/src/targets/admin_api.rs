@@ -63,6 +63,9 @@ const REQUESTS: &[(&str, &str)] = &[
     ("POST /v1/nodes/n1/start", ""),
     ("POST /v1/devices", r#"{"path":"/dev/sdb","replaces":"0"}"#),
     ("DELETE /v1/devices/0", r#"{"lost":true}"#),
+    ("GET /v1/devices/0/data-loss", ""),
+    ("DELETE /v1/volumes/db.main_1/suspect?accept_data_loss=true", ""),
+    ("POST /v1/volumes/vm1/salvage", r#"{"source":"db.main_1"}"#),
 ];
 
 fn sample(dice: &mut Dice) -> Vec<u8> {

@@ -11,6 +11,7 @@ pub mod join;
 pub mod meta_commands;
 pub mod meta_log;
 pub mod meta_snapshot;
+pub mod metadata_copy;
 pub mod nbd_client;
 pub mod nbd_server;
 pub mod raft_log;
@@ -44,6 +45,7 @@ pub const ALL: &[Target] = &[
     meta_commands::TARGET,
     meta_log::TARGET,
     meta_snapshot::TARGET,
+    metadata_copy::TARGET,
     superblock::TARGET,
     device::TARGET,
     shard_header::TARGET,
