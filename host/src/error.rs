@@ -5,7 +5,7 @@ use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
 use xsan_pool::PoolError;
-use xsan_types::{DeviceId, ErrorKind, NodeId, RegisterError, format_bytes};
+use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
 
 /// Why a command was not done. The text says what is wrong; [`ClusterError::next_step`] what to do.
 #[derive(Debug, thiserror::Error)]
@@ -181,7 +181,7 @@ pub enum ClusterError {
     HandOver(String),
     /// A node does not answer.
     #[error("{0} does not answer")]
-    NoAnswer(NodeId),
+    NoAnswer(String),
     /// A part of a volume could not be read, and need not be lost.
     #[error("it is not known what of volume {name} is lost: {why}")]
     Unread {

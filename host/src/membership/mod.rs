@@ -276,6 +276,12 @@ impl Host {
         answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok())
     }
 
+    /// The error for a node that did not answer, with its name.
+    pub(crate) fn no_answer(&self, node: NodeId) -> crate::ClusterError {
+        let name = self.view().nodes.get(&node).map(|node| format!("node {}", node.name));
+        crate::ClusterError::NoAnswer(name.unwrap_or_else(|| node.to_string()))
+    }
+
     /// What a node says of itself; `None`: nothing in time.
     pub async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
         if node == self.node_id() {

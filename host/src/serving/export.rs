@@ -67,7 +67,7 @@ impl Host {
             None => drop(self.reconnect_here(volume).await),
             Some(owner) => {
                 let answer = self.ask_reconnect(owner, &Reconnect { volume }, 2 * ANSWERED_WITHIN).await;
-                answer.filter(|answer| *answer == Reply::Done).ok_or(ClusterError::NoAnswer(owner))?;
+                answer.filter(|answer| *answer == Reply::Done).ok_or_else(|| self.no_answer(owner))?;
             }
         }
         Ok(())

@@ -369,7 +369,7 @@ impl Host {
             Some(Reply::Done) => Ok(()),
             Some(Reply::Failed { message }) => Err(ClusterError::Invalid(message)),
             // It let the volume go meanwhile.
-            Some(Reply::InUse { .. }) | None => Err(ClusterError::NoAnswer(owner)),
+            Some(Reply::InUse { .. }) | None => Err(self.no_answer(owner)),
         }
     }
 
@@ -427,7 +427,7 @@ impl Host {
                 Some(_) => {}
                 // What it serves ends with the register; unasked it is not done to clients that may be there.
                 None if force => {}
-                None => return Err(ClusterError::NoAnswer(owner)),
+                None => return Err(self.no_answer(owner)),
             }
         }
         Ok(())

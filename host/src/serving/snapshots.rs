@@ -248,7 +248,7 @@ impl Host {
         match self.ask_pin(owner, &Pin { volume }, PIN_FOR).await {
             Some(Pinned::Root(root)) => Ok(PinId { volume, root }),
             Some(Pinned::Failed { message }) => Err(ClusterError::Invalid(message)),
-            None => Err(ClusterError::NoAnswer(owner)),
+            None => Err(self.no_answer(owner)),
         }
     }
 
@@ -257,7 +257,7 @@ impl Host {
         let view = self.newest_view().await?;
         let volume = view.volume_named(name).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?.id;
         match self.other_owner(&view, volume).filter(|_| self.volumes().serving(volume).is_none()) {
-            Some(owner) => self.ask_held(owner, &Pin { volume }, HELD_FOR).await.ok_or(ClusterError::NoAnswer(owner)),
+            Some(owner) => self.ask_held(owner, &Pin { volume }, HELD_FOR).await.ok_or_else(|| self.no_answer(owner)),
             None => Ok(self.volumes().attach(volume).await?.volume.index().held().alone),
         }
     }

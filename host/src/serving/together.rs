@@ -134,7 +134,7 @@ impl Part for There<'_> {
             match self.host.ask_hold(self.node, &ask, PINNED_WITHIN).await {
                 Some(Pinned::Root(root)) => Ok(PinId { volume: ask.volume, root }),
                 Some(Pinned::Failed { message }) => Err(ClusterError::Invalid(message)),
-                None => Err(ClusterError::NoAnswer(self.node)),
+                None => Err(self.host.no_answer(self.node)),
             }
         })
     }

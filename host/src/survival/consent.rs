@@ -61,6 +61,10 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
             (_, Fate::Waits) if is_short && !others.is_empty() => {
                 (format!("too little is on the disks that are online; also offline: {others}"), false, false)
             }
+            // It has no owner that could check it, so waiting does not help.
+            _ if view.is_held(id) => {
+                ("held by a recovery, so it cannot be checked: salvage it first".to_owned(), false, false)
+            }
             (Condition::Closed(fault), _) => (format!("not checked yet: {}", fault.why), false, true),
             _ => ("not checked yet, which takes up to two minutes after a host is lost".to_owned(), false, true),
         };
