@@ -131,6 +131,9 @@ pub async fn admit_node(
     authorize(host.group(), &candidacy, candidacy.replaces || !brought.is_empty()).await?;
     let plan = plan(&host.view(), &candidacy, disks, brought)?;
     check_plan(host, &plan, brought, accept_data_loss).await?;
+    if !brought.is_empty() && !accept_data_loss {
+        refuse_left_out(&host.view(), &candidacy.name)?;
+    }
     let Plan { blank, moved, warnings } = plan;
     // While older releases may run, a replacement is not recorded.
     let is_recorded = !moved.is_empty() || !blank.is_empty() && host.view().version() >= SAFEGUARDS_SINCE;
@@ -178,6 +181,22 @@ async fn check_plan(
         return Ok(());
     }
     survival::check_consent(&host.facts().await, &plan.blank.keys().copied().collect(), accept_data_loss)
+}
+
+/// A node that a recovery left out may have newer data of the volumes that it marked as suspect. Its disks free that data when it joins.
+fn refuse_left_out(view: &raft_meta::MetaState, name: &Name) -> Result<(), ClusterError> {
+    let record = view.node_named(name.as_str()).and_then(|node| view.hosts.nodes.get(&node.id));
+    let was_left_out = record.is_some_and(|record| view.fenced_replicas().any(|replica| replica == record.replica));
+    let suspects = view.volumes.values().filter(|volume| view.suspicion(volume.id).is_some());
+    let suspects: Vec<&str> = suspects.map(|volume| volume.name.as_str()).collect();
+    if !was_left_out || suspects.is_empty() {
+        return Ok(());
+    }
+    Err(ClusterError::WouldLoseData(format!(
+        "{name} was left out of a recovery, and its disks may hold newer data of {}, which joining discards; to keep that data \
+         instead, see docs/recover/quorum.md, \"Nodes that were left out\"",
+        suspects.join(", ")
+    )))
 }
 
 async fn propose_node(consensus: &dyn Consensus, name: &Name, command: Command) -> Result<NodeId, ClusterError> {

@@ -172,7 +172,7 @@ impl Coordinator {
             return Ok(place);
         }
         Err(invalid(format!(
-            "{} did not confirm the recovery. If the command failed there, leave all daemons stopped and repeat the recovery on \
+            "{} did not confirm the recovery. If the command failed there, stop all daemons and repeat the recovery on \
              all hosts. If it succeeded, start the daemon on this host",
             silent.join(", ")
         )))

@@ -365,6 +365,29 @@ async fn an_old_member_that_returns_is_fenced_and_rejoins_with_its_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn hosts_that_were_left_out_keep_their_newer_data_without_consent() {
+    let mut site = Site::new(3, ["--ec", "2+1"]);
+    site.write(1).await;
+    site.kill(&[3]);
+    site.write(2).await;
+    site.kill(&[1, 2]);
+    site.recover(&[3], &["--without", "h1", "--without", "h2", "--accept-data-loss"]);
+    site.start(&[3]);
+
+    std::fs::remove_file(site.path("h1/identity.json")).expect("removed");
+    let (token, peer, dir) = (site.token(3), site.address(3), site.dir(1).display().to_string());
+    let join = ["node", "join", &token, "--peer", &peer, "--replace", "--name", "h1", "--host", "h1", "--dir", &dir];
+    let refused =
+        site.run(1, &[&join[..], &["--listen", &site.address(1), "--device", &site.disk(1), "--no-start"]].concat());
+    assert_refused(&refused, "may hold newer data of v");
+
+    site.kill(&[3]);
+    site.recover(&[2, 1], &["--without", "h3", "--accept-data-loss"]);
+    site.start(&[1, 2]);
+    site.check(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_write_and_every_snapshot_survives_the_loss_of_all_node_directories() {
     let mut site = Site::new(3, ["--ec", "2+1"]);
     site.write(1).await;
