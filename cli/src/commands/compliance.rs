@@ -57,6 +57,9 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
         }
         _ => {}
     }
+    if volume.suspect.is_some() {
+        return because(State::NotCompliant, "it is suspect: see `xsan health`".to_owned());
+    }
     if let Some(pool) = pool.filter(|pool| pool.worst_down > 0 && volume.redundancy != "empty") {
         let (name, away) = (&pool.name, pool.away.join(", "));
         return because(State::NotCompliant, format!("pool {name} is without {away}: see `xsan health`"));

@@ -117,7 +117,9 @@ fn print_read(name: &str, read: &Read) {
             line!("{lost} of volume {name} cannot be read");
             print_salvage_advice(name);
         } else {
-            line!("{lost} of volume {name} cannot be read: restore these bytes from a backup; all others can be read");
+            line!(
+                "{lost} of volume {name} cannot be read: restore these bytes from a backup; any other bytes can be read"
+            );
         }
     }
     let is_unreadable = |known: &LostRange| {

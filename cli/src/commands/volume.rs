@@ -304,7 +304,7 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         VolumeCommand::ClearSuspect { name, accept_data_loss } => {
             let path = format!("/v1/volumes/{name}/suspect?accept_data_loss={accept_data_loss}");
             let done: Done = client.call(Method::DELETE, &path, &Done {}).await?;
-            output::done(output, &done, &format!("volume {name} is not marked as suspect"));
+            output::done(output, &done, &format!("volume {name} is no longer marked as suspect"));
         }
         VolumeCommand::Lost { name, read: false } => lost::tell(client, &name, output).await?,
         VolumeCommand::Lost { name, read: true } => lost::read(client, &name, output).await?,

@@ -384,6 +384,16 @@ impl Found {
             let rest = if state == "empty" { "; others have all that it held" } else { "" };
             let text = format!("device {id} of node {name} failed: it takes no more writes, or cannot be read{rest}");
             let advice = format!("take it out on {name} with `xsan device replace {id} PATH`{}", seen.or_remove(id));
+            let advice = match state.as_str() {
+                "in" => advice,
+                _ => format!("`xsan device remove {id}` finishes its removal; if its data has nowhere to go, {advice}"),
+            };
+            let advice = match seen.volumes_that_need(node).is_empty() {
+                true => advice,
+                false => format!(
+                    "keep its disk, and first bring back the other hosts and disks that are offline; then {advice}"
+                ),
+            };
             self.warn("DEVICE_FAILED", name, text, advice);
         }
         for full in node.devices.iter().filter(|device| device.lacks_room) {
@@ -631,6 +641,8 @@ impl Found {
         let away = seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining");
         let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
         let names = away.join(", ");
+        let mut devices = seen.nodes.iter().flat_map(|node| &node.devices);
+        let has_unusable_disk = devices.any(|device| (device.missing || device.failed) && device.state != "empty");
         // One without a reason of its own waits with its pool, and that is told once for all of them.
         let waits = |volume: &&VolumeInfo| {
             volume.state == "waiting" || volume.redundancy == "waiting" && volume.reason.is_some()
@@ -648,7 +660,7 @@ impl Found {
             let advice = match (lacks_room, waits_for_nodes) {
                 (true, _) => &more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
                 (false, true) => "bring nodes back: requests go on by themselves",
-                (false, false) if !volume.lacks.is_empty() && volume.redundancy == "waiting" => {
+                (false, false) if !volume.lacks.is_empty() && volume.redundancy == "waiting" || has_unusable_disk => {
                     "bring the missing disks back: requests go on by themselves"
                 }
                 (false, false)

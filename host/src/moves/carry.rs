@@ -199,7 +199,10 @@ impl Carrying<'_> {
             let name = |id: &VolumeId| self.view.volume(*id).map_or_else(|| id.to_string(), |v| v.name.to_string());
             let names: Vec<String> = open_volumes.iter().map(name).collect();
             carrier.note_carry(self.pool, self.device, |report| report.open_volumes = open_volumes);
-            return Err(format!("rows of {} are still open: the node that serves it seals them", names.join(", ")));
+            return Err(format!(
+                "unsealed data of {} is on it: the serving host must seal it first, which needs enough hosts online",
+                names.join(", ")
+            ));
         }
         let (mut total, mut pages) = (0, self.pages());
         while let Some(page) = pages.next().await? {

@@ -16,7 +16,7 @@ pub(super) struct Devices {
     pub(super) destroyed: BTreeSet<DeviceId>,
     /// They may return.
     pub(super) offline: BTreeSet<DeviceId>,
-    /// Failed or damaged: they answer, but add no redundancy.
+    /// Damaged: they answer, but add no redundancy.
     pub(super) unreliable: BTreeSet<DeviceId>,
 }
 

@@ -198,11 +198,13 @@ impl<'a> Assessor<'a> {
         let view = &*facts.view;
         let all = || view.devices.values();
         let given_up = all().map(|device| device.id).filter(|device| view.is_given_up(*device));
-        let offline = all().filter(|device| !running.contains(&device.node) || facts.is_missing(device.id));
+        // Whether a failed device can still be read is not known.
+        let is_unusable = |device| facts.is_missing(device) || facts.has_failed(device);
+        let offline = all().filter(|device| !running.contains(&device.node) || is_unusable(device.id));
         let devices = Devices {
             destroyed: given_up.chain(scenario.destroyed.iter().copied()).collect(),
             offline: offline.map(|device| device.id).collect(),
-            unreliable: all().map(|device| device.id).filter(|device| facts.has_failed(*device)).collect(),
+            unreliable: BTreeSet::new(),
         };
         let viewpoint = |host: NodeId| all().filter(|device| !links.work(host, device.node)).map(|it| it.id).collect();
         let hosts = running.iter().filter(|host| !quorum.holds || quorum.is_reached_by(**host));

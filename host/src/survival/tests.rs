@@ -116,6 +116,15 @@ impl Cluster {
 }
 
 #[test]
+fn a_failed_disk_does_not_make_up_for_a_host_that_is_down() {
+    let cluster = Cluster { down: vec![3], ..Cluster::new(3, "2+1") };
+    let mut facts = cluster.facts();
+    facts.nodes[1].report.as_mut().expect("a report").devices[0].failed = true;
+    let verdict = &assess(&facts, &Scenario::default()).volumes[&cluster.volume];
+    assert_eq!((verdict.fate, &verdict.waits_for, verdict.needed_back), (Fate::Waits, &devices(&[2, 3]), 1));
+}
+
+#[test]
 fn a_healthy_volume_survives_what_its_scheme_tolerates() {
     let cluster = Cluster::new(6, "4+2");
     let fates = [&[][..], &[6], &[5, 6], &[4, 5, 6]].map(|nodes| cluster.verdict(&stopping(nodes)));
