@@ -111,6 +111,21 @@ fn after_a_power_loss_damage_to_flushed_records_marks_the_volume_and_a_torn_last
 }
 
 #[test]
+fn a_record_that_a_crash_has_torn_on_every_member_does_not_mark_the_volume() {
+    in_jumping_time(async |env| {
+        let torn = flipped(2 * RECORD + HEADER);
+        let (rig, devices) = with_journals(&env, [torn.clone(), torn]).await;
+        rig.store.start(devices[0]);
+        rig.store.stop(devices[1]);
+        let restarts_late = async {
+            env.sleep(Duration::from_secs(2)).await;
+            rig.store.start(devices[1]);
+        };
+        assert_eq!(futures::join!(recovered(&rig), restarts_late).0, ([1, 2, 0], false));
+    });
+}
+
+#[test]
 fn an_unreadable_sector_does_not_hide_the_proof_that_later_records_were_flushed() {
     in_jumping_time(async |env| {
         let (mut rig, devices) = with_journals(&env, [three_records(), three_records()]).await;

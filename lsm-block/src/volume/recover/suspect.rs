@@ -3,8 +3,13 @@
 use super::close::Journal;
 use super::{REPEAT_AFTER, Recovery};
 use crate::error::VolumeError;
+use crate::volume::VolumeConfig;
 use crate::volume::replay::Scan;
+use std::time::Duration;
 use xsan_types::{MemberState, RegisterError, SegmentName};
+
+/// How long a take-over waits for members that could tell damage from an unfinished write. Daemons that crashed together restart together.
+const OTHERS_RETURN_WITHIN: Duration = Duration::from_secs(5);
 
 /// Reasons, as the operator sees them.
 pub(super) const ROWS_MISSING: &str =
@@ -29,7 +34,8 @@ impl Recovery<'_> {
         let tail = scan.tail().await?;
         // Then no member is offline: the take-over has waited for all.
         let all_lost_power = !journal.has(MemberState::Whole);
-        let is_plain_power_loss = all_lost_power && journal.lost == 0;
+        // A crash or a power loss can tear the record in flight on every member.
+        let have_all_answered = journal.silent == 0 && journal.lost == 0;
         // A whole member has every acknowledged record. One that lost power cannot prove that there was none.
         let mut witnesses =
             journal.members.iter().filter(|(_, closed)| all_lost_power || closed.state >= MemberState::Whole);
@@ -40,7 +46,12 @@ impl Recovery<'_> {
                 return Err(VolumeError::ReplicaDamaged { segment, offset: scan.offset() });
             }
             Some(JOURNAL_CUT)
-        } else if is_damaged && !is_plain_power_loss {
+        } else if is_damaged && !have_all_answered {
+            let VolumeConfig { env, tuning, .. } = self.config;
+            let waited = tuning.io_timeout.saturating_sub(self.deadline.since(env.now()));
+            if journal.silent > 0 && waited < OTHERS_RETURN_WITHIN.min(tuning.io_timeout / 2) {
+                return Err(VolumeError::ReplicaDamaged { segment, offset: scan.offset() });
+            }
             Some(JOURNAL_DAMAGED)
         } else {
             (all_lost_power && journal.members.len() == 1 && journal.lost > 0).then_some(JOURNAL_UNVERIFIED)
