@@ -3,7 +3,7 @@ groups:
   - name: xsan
     rules:
       - alert: XsanDataLost
-        expr: sum by (code) (xsan_health_problems{code=~"VOLUME_LOST|DATA_DAMAGED"}) > 0
+        expr: sum by (code) (xsan_health_problems{code=~"VOLUME_LOST|VOLUME_SUSPECT|DATA_DAMAGED"}) > 0
         labels:
           severity: critical
         annotations:

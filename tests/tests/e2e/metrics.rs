@@ -14,7 +14,11 @@ use xsan_tests::{Cluster, Hosts, eventually};
 const RULES: &str = include_str!("../../../monitoring/xsan.rules.yml");
 const DASHBOARD: &str = include_str!("../../../monitoring/xsan.dashboard.json");
 /// Where the codes of problems are made.
-const PROBLEMS: &str = include_str!("../../../host/src/admin/problems.rs");
+const PROBLEMS: &str = concat!(
+    include_str!("../../../host/src/admin/problems.rs"),
+    include_str!("../../../host/src/admin/problems/outage.rs"),
+    include_str!("../../../host/src/admin/suspects.rs")
+);
 
 /// The answer to a request without a body, headers included.
 fn ask(mut stream: impl Read + Write, request: &str) -> String {
