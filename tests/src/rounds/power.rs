@@ -31,6 +31,8 @@ pub enum PowerLoss {
     Lost(Loss),
     /// What clients saw before, or afterwards, contradicts itself.
     Violation(&'static str, Violation),
+    /// XSAN itself has found that flushed writes may be missing.
+    Suspect(String),
 }
 
 impl std::error::Error for PowerLoss {}
@@ -39,6 +41,7 @@ impl Display for PowerLoss {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lost(loss) => write!(f, "after the loss of power, {loss}"),
+            Self::Suspect(reason) => write!(f, "after the loss of power, the volume is suspect: {reason}"),
             Self::Violation(when, violation) => write!(f, "{when} the loss of power, {violation}"),
         }
     }
@@ -74,6 +77,17 @@ pub async fn power_round(hosts: &mut Hosts, number: u64, random: &mut Random) ->
 
     let healing = Instant::now();
     all.iter().for_each(|&node| hosts.restart(node));
+    let mut suspicion = None;
+    crate::eventually(HEALED_SECONDS, "the volume has been checked", || {
+        let told = hosts.run(1, &["volume", "stat", &volume]);
+        let told = (told.code == 0).then(|| told.json()).ok_or(told.stderr.clone())?;
+        suspicion = told["suspect"].as_str().map(str::to_owned);
+        let is_checked = suspicion.is_some() || told["redundancy"] == "whole" || told["redundancy"] == "empty";
+        if is_checked { Ok(()) } else { Err(told.to_string()) }
+    });
+    if let Some(reason) = suspicion {
+        return Err(PowerLoss::Suspect(reason));
+    }
     hosts.wait_until_whole(1, HEALED_SECONDS);
     let healed_in = healing.elapsed();
     let found = clients.look(hosts, 1 + number as usize % all.len()).await;
