@@ -99,7 +99,7 @@ async fn a_flushed_write_is_there(rule: &'static str) -> bool {
     guest.write(4096, &[1; 4096], 0).await.expect("a write");
     guest.flush().await.expect("a flush");
     hosts.machine(other).lose_all(true);
-    hosts.status(other);
+    assert_eq!(hosts.state(server, other), "up");
     guest.write(0, &[7; 4096], 0).await.expect("a write");
 
     hosts.kill(other);
