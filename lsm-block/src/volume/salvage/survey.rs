@@ -234,20 +234,17 @@ impl Survey {
         let (devices, generation) = (config.store.devices(), self.register.generation);
         let closes: Vec<_> = devices.iter().map(|device| config.store.close(*device, config.id, generation)).collect();
         let mut members: Vec<(DeviceId, ClosedMember)> = Vec::new();
-        let mut silent = BTreeSet::new();
         for (device, answer) in devices.into_iter().zip(join_all(closes).await) {
-            silent.extend(answer.is_err().then_some(device));
             let older = answer.into_iter().flatten().filter(|member| member.set.generation < generation);
             members.extend(older.map(|member| (device, member)));
         }
         if let Some(set) = &self.register.set {
-            let best = members.iter().filter(|(_, member)| member.set == set.id).map(|(_, member)| member.state).max();
-            let has_silent_member = set.members.iter().any(|member| silent.contains(&member.device));
-            match best {
+            let answered = || members.iter().filter(|(_, member)| member.set == set.id);
+            match answered().map(|(_, member)| member.state).max() {
                 None => self.doubt("the journal cannot be read: writes that were not sealed are missing".into()),
                 // As in P10, step 3: a member that has lost power may lack acknowledged writes.
-                Some(state) if state < MemberState::Whole && has_silent_member => {
-                    self.doubt("a copy of the journal is offline: it may have newer writes".into());
+                Some(state) if state < MemberState::Whole && answered().count() < set.members.len() => {
+                    self.doubt("a copy of the journal is offline or lost: it may have had newer writes".into());
                 }
                 Some(_) => {}
             }
