@@ -379,6 +379,14 @@ impl<'a> Known<'a> {
         if let Some(fault) = own.and_then(|own| own.fault.as_ref()).filter(|_| served.engine.segments_lost > 0) {
             return Condition::Closed(fault.clone());
         }
+        // A new owner needs a moment to find the loss again. Until it has asked the devices, its predecessor's report stands.
+        if served.engine.segments_with_holes > 0 && own.is_none_or(|own| own.asked.is_none()) {
+            let is_predecessor = |it: &&Finding| it.is_last && it.generation.next() == volume.register().generation;
+            let mut faults = self.told(volume).filter(is_predecessor).filter_map(|it| it.fault.as_ref());
+            if let Some(fault) = faults.find(|fault| fault.is_lost) {
+                return Condition::Closed(fault.clone());
+            }
+        }
         let lacks = match own {
             // Handing a volume over changes nothing: until this owner has asked, the word of the one before counts.
             Some(own) => self.lacks(volume, own).or_else(|| {

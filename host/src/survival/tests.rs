@@ -116,6 +116,18 @@ impl Cluster {
 }
 
 #[test]
+fn a_loss_is_still_reported_after_a_hand_over_until_the_new_owner_has_checked() {
+    for (lacks, is_lost) in [(None, true), (Some(vec![2]), false)] {
+        let cluster = Cluster { lacks, gaps: Some(vec![vec![2]]), ..Cluster::new(3, "2+1") };
+        let fault = json!({ "is_lost": true, "why": "lost" });
+        let last = json!({ "volume": cluster.volume, "generation": 0, "lacks": [], "is_last": true, "fault": fault });
+        let mut facts = cluster.facts();
+        facts.nodes[2].report.as_mut().expect("a report").findings.push(serde_json::from_value(last).expect("valid"));
+        assert_eq!(assess(&facts, &Scenario::default()).volumes[&cluster.volume].fate == Fate::Lost, is_lost);
+    }
+}
+
+#[test]
 fn a_failed_disk_does_not_make_up_for_a_host_that_is_down() {
     let cluster = Cluster { down: vec![3], ..Cluster::new(3, "2+1") };
     let mut facts = cluster.facts();

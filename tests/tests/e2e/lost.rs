@@ -108,9 +108,14 @@ async fn the_newest_writes_are_lost_and_never_read_as_zeroes(killed: &[usize]) {
         now => Err(now["reasons"].to_string()),
     });
     hosts.ok(2, &["volume", "attach", "vm1"]);
-    let told =
-        outcome(Command::new(program()).arg("--admin").arg(hosts.dir(1).join("admin.sock")).arg("status")).stdout;
-    assert!(told.lines().next().is_some_and(|line| line.ends_with("DATA LOST")), "{told}");
+    eventually(30, "status leads with the loss", || {
+        let told = outcome(Command::new(program()).arg("--admin").arg(hosts.dir(1).join("admin.sock")).arg("status"));
+        if told.stdout.lines().next().is_some_and(|line| line.ends_with("DATA LOST")) {
+            Ok(())
+        } else {
+            Err(told.stdout)
+        }
+    });
     let lost = hosts.ok(1, &["volume", "lost", "vm1", "--read"]);
     assert!(lost["ranges"] != json!([]) && lost["ranges"] == lost["unreadable"], "{lost}");
     let mut guest = hosts.connect(2, "vm1").await.expect("served");
