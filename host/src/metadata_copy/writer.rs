@@ -6,9 +6,9 @@ use futures::stream::FuturesUnordered;
 use raft_meta::copy::{Update, encode_base};
 use raft_meta::{Consensus, RaftGroup};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use xsan_env::{Env, Moment};
 use xsan_node::Node;
 use xsan_node::metadata_copy::CopyWriter;
@@ -45,15 +45,17 @@ pub struct Copies {
     env: Env,
     group: RaftGroup,
     node: Arc<Node>,
-    progress: watch::Sender<BTreeMap<DeviceId, Progress>>,
+    progress: Mutex<BTreeMap<DeviceId, Progress>>,
+    /// Not a `watch`: that wakes its receivers in random order, and a simulation must repeat.
+    progressed: Notify,
 }
 
 impl Copies {
     /// Copies of `group` on the devices of `node`. Nothing is written before [`Copies::run`].
     #[must_use]
     pub fn new(env: &Env, group: &RaftGroup, node: &Arc<Node>) -> Arc<Self> {
-        let progress = watch::Sender::default();
-        Arc::new(Self { env: env.clone(), group: group.clone(), node: Arc::clone(node), progress })
+        let (progress, progressed) = Default::default();
+        Arc::new(Self { env: env.clone(), group: group.clone(), node: Arc::clone(node), progress, progressed })
     }
 
     /// Writes the copies until it is aborted.
@@ -71,7 +73,8 @@ impl Copies {
                 biased;
                 Some(ended) = writers.next() => {
                     served.remove(&ended);
-                    self.progress.send_modify(|all| all.retain(|device, _| *device != ended));
+                    self.progress().remove(&ended);
+                    self.progressed.notify_waiters();
                 }
                 _ = changed.changed() => {}
             }
@@ -125,7 +128,12 @@ impl Copies {
     }
 
     fn record(&self, device: DeviceId, change: impl FnOnce(&mut Progress)) {
-        self.progress.send_modify(|all| change(all.entry(device).or_default()));
+        change(self.progress().entry(device).or_default());
+        self.progressed.notify_waiters();
+    }
+
+    fn progress(&self) -> MutexGuard<'_, BTreeMap<DeviceId, Progress>> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits briefly until one device holds `position`, and returns whether one does.
@@ -135,7 +143,7 @@ impl Copies {
             holds(devices) || devices.iter().all(|device| device.is_stuck(now, ANSWER_TIMEOUT))
         };
         self.wait(ANSWER_TIMEOUT, is_decided).await;
-        holds(&self.progress_of_devices(&self.progress.borrow()))
+        holds(&self.progress_of_devices())
     }
 
     /// Waits until every device that takes writes holds `position`. A full disk must not prevent freeing its space.
@@ -147,14 +155,21 @@ impl Copies {
     }
 
     async fn wait(&self, timeout: Duration, is_done: impl Fn(&[Progress], Moment) -> bool) {
-        let mut progress = self.progress.subscribe();
-        let done =
-            async { progress.wait_for(|all| is_done(&self.progress_of_devices(all), self.env.now())).await.is_ok() };
+        let done = async {
+            loop {
+                let progressed = self.progressed.notified();
+                if is_done(&self.progress_of_devices(), self.env.now()) {
+                    return;
+                }
+                progressed.await;
+            }
+        };
         self.env.timeout(timeout, done).await;
     }
 
     /// A device whose writer has not started yet holds nothing.
-    fn progress_of_devices(&self, all: &BTreeMap<DeviceId, Progress>) -> Vec<Progress> {
-        self.node.device_ids().iter().map(|device| all.get(device).copied().unwrap_or_default()).collect()
+    fn progress_of_devices(&self) -> Vec<Progress> {
+        let (devices, all) = (self.node.device_ids(), self.progress());
+        devices.iter().map(|device| all.get(device).copied().unwrap_or_default()).collect()
     }
 }
