@@ -130,12 +130,8 @@ impl Healing {
     pub(super) async fn too_many_disks_are_lost(&mut self) {
         let lost = self.two_to_spare().await;
         self.stop_guests().await;
-        // Blank disks take their places, and the metadata never hears of the loss (RFC 0034).
-        let is_unnoticed = self.fleet.canary == Canary::Off && self.story.dice.clone().chance(300);
-        self.lose_disks(&lost, is_unnoticed).await;
-        if !is_unnoticed {
-            self.give_up(lost.map(|machine| machine.device())).await;
-        }
+        self.lose_disks(&lost).await;
+        self.give_up(lost.map(|machine| machine.device())).await;
         let is_known =
             |status: &ClusterStatus| status.volumes.iter().all(|one| ["whole", "lost"].contains(&&*one.redundancy));
         let status = self.until("volumes are neither whole nor lost", is_known).await;
@@ -166,7 +162,7 @@ impl Healing {
     }
 
     /// Both at once, in the middle of writes. Their daemons start without them.
-    async fn lose_disks(&mut self, machines: &[Arc<Machine>], is_unnoticed: bool) {
+    async fn lose_disks(&mut self, machines: &[Arc<Machine>]) {
         let hosts: Vec<_> = (0..FRESH_VOLUMES).map(|number| (format!("fresh{number}"), self.host())).collect();
         let fresh = hosts.iter().map(|(name, host)| Idle::written(&self.fleet, host, name.clone(), FRESH_BYTES));
         self.idle.extend(join_all(fresh).await);
@@ -176,10 +172,7 @@ impl Healing {
             machine.kill(&self.fleet.executor);
         }
         for machine in machines {
-            match is_unnoticed {
-                true => machine.empty_disk(&self.fleet.env).await,
-                false => machine.lose_disk(),
-            }
+            machine.lose_disk();
             self.fleet.start(machine).await;
         }
         self.fleet.env.sleep(QUIET_AFTER).await;
