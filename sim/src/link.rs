@@ -412,7 +412,12 @@ impl NodeApi for NodeLink {
         after: Option<ShardId>,
         limit: u32,
     ) -> NodeResult<Vec<ShardInfo>> {
-        self.call("list_shards", move |node| node.list_shards(device, volume, after, limit))
+        let answer = self.call("list_shards", move |node| node.list_shards(device, volume, after, limit));
+        // The search for stand-ins would notice the silence that the canary hides from reads.
+        if self.liar.canary != Canary::AwayIsAbsent || after.is_none_or(|after| after.index.0 != u8::MAX) {
+            return answer;
+        }
+        Box::pin(answer.map(|answer| answer.or(Ok(Vec::new()))))
     }
     fn append_shard(
         &self,

@@ -25,8 +25,16 @@ impl Planner {
             self.heal().await;
         }
         let volume = self.draw_volume();
+        let needs_unflushed_writes = self.world.canary == Canary::FlushedIsWhole;
+        if needs_unflushed_writes {
+            self.write_without_flush(&volume).await;
+        }
         let members = self.world.journal_hosts(&volume);
         if members.is_empty() || self.budget.has_rotten() {
+            if needs_unflushed_writes {
+                self.stop_gateways();
+                self.new_gateway();
+            }
             return;
         }
         let first = members[self.dice.below(members.len() as u64) as usize];
@@ -60,10 +68,24 @@ impl Planner {
         self.start_node(host).await;
         self.new_gateway();
         let pause = Duration::from_micros(self.dice.between(100_000, 6_000_000));
-        self.world.env.sleep(pause).await;
+        // A take-over that finds a torn record waits five seconds for the other members.
+        let outlast = Duration::from_secs(if needs_unflushed_writes { 6 } else { 0 });
+        self.world.env.sleep(pause + outlast).await;
         for other in others {
             self.start_node(&self.world.hosts[other]).await;
         }
+    }
+
+    /// Replaces the gateways by one whose writes are acknowledged and not flushed.
+    async fn write_without_flush(&mut self, volume: &Arc<TestVolume>) {
+        self.stop_gateways();
+        let gateway = self.world.start_gateway();
+        let opened = self.world.env.timeout(Duration::from_secs(5), self.world.open(&gateway, volume)).await.flatten();
+        if let Some(attached) = opened {
+            let written = write_some(&self.world, &mut self.dice, volume, &attached.volume).await;
+            self.world.executor.note(|| format!("written without a flush: {written:?}"));
+        }
+        self.world.stop_gateway(&gateway);
     }
 
     /// All members of a journal but one lose power, and come back. A flush is answered after that. Then the one that
