@@ -84,7 +84,7 @@ impl Canary {
     /// Those that must be seen, and a seed in which each was.
     pub const SEEN: [(Self, u64); 27] = [
         (Self::AppendLies, 1),
-        (Self::FlushLies, 2),
+        (Self::FlushLies, 3),
         (Self::CopyLies, 4),
         (Self::ClosedTakes, 1),
         (Self::RefusedIsDone, 0x15),
