@@ -8,7 +8,7 @@ use xsan_types::{DeviceId, ErrorKind, NodeId};
 #[non_exhaustive]
 pub enum PlacementError {
     /// Fewer failure domains with room than positions.
-    #[error("{needed} {domain}s with devices are needed, there are {found}")]
+    #[error("the pool needs {needed} {domain}s with devices, but the cluster has {found}")]
     TooFewDomains {
         /// The level at which domains are counted.
         domain: FailureDomain,
@@ -24,35 +24,35 @@ pub enum PlacementError {
         device: DeviceId,
     },
     /// The devices of one node name different hosts, racks or zones.
-    #[error("the devices of {node} disagree about where the node stands")]
+    #[error("the devices of {node} report different hosts, racks or zones")]
     SplitNode {
         /// Which.
         node: NodeId,
     },
     /// The nodes of one host name different racks or zones.
-    #[error("the nodes of one host disagree about where the host stands (device {device})")]
+    #[error("the nodes of one host report different racks or zones (device {device})")]
     SplitHost {
         /// The first device that disagrees with those before it.
         device: DeviceId,
     },
     /// A width outside 1..=64.
-    #[error("a placement group has 1 to 64 positions, not {width}")]
+    #[error("a scheme must have 1 to 64 shards, not {width}")]
     Width {
         /// Asked for.
         width: usize,
     },
     /// A number of groups outside 1..=2^20.
-    #[error("a pool has 1 to {max} placement groups, not {count}", max = crate::table::PG_COUNT_MAX)]
+    #[error("a pool must have 1 to {max} placement groups, not {count}", max = crate::table::PG_COUNT_MAX)]
     PgCount {
         /// Asked for.
         count: u32,
     },
     /// The previous table is of another pool or width, or has more groups: segment names carry the group, it cannot
     /// vanish.
-    #[error("the previous table is of another shape")]
+    #[error("the previous placement table has a different pool or width, or more placement groups")]
     PreviousShape,
     /// A stored table whose parts do not fit each other.
-    #[error("the stored table does not fit together")]
+    #[error("the stored placement table is inconsistent")]
     Table,
 }
 

@@ -40,7 +40,7 @@ impl fmt::Display for FailureDomain {
 
 /// A word that is no failure domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a failure domain; write device, node, host, rack or zone")]
+#[error("invalid failure domain; use device, node, host, rack or zone")]
 pub struct ParseDomainError;
 
 impl FromStr for FailureDomain {

@@ -60,7 +60,7 @@ pub enum AddressCommand {
 
 /// A text that is no service address, and why.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no address with a prefix that a host may have, such as 10.0.0.50/24 or fd00::50/64")]
+#[error("{0:?} is not a valid host address with a prefix length, such as 10.0.0.50/24 or fd00::50/64")]
 pub struct NoAddress(String);
 
 impl FromStr for ServiceAddress {

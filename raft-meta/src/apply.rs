@@ -487,46 +487,46 @@ impl MetaState {
 #[non_exhaustive]
 pub enum BrokenRule {
     /// A node's id.
-    #[error("{0} is filed under another id or newer than the next one")]
+    #[error("{0} is stored under the wrong ID, or its ID has not been allocated")]
     NodeId(NodeId),
     /// What is known of the host of a node that is not known.
-    #[error("{0} has a host and is no node")]
+    #[error("{0} has a host record but no node record")]
     Host(NodeId),
     /// A device without a node or capacity.
-    #[error("device {0} has no node or no capacity, or is lost or set aside and not out")]
+    #[error("device {0} has no node or no capacity, or is marked lost or out but is still in use")]
     Device(DeviceId),
     /// A pool whose tables are of another shape or name unknown devices.
-    #[error("the tables of pool {0} do not fit")]
+    #[error("the placement tables of pool {0} are inconsistent")]
     Pool(PoolId),
     /// A volume whose name, pool, size or generation does not fit.
-    #[error("volume {0} does not fit its name, pool or register")]
+    #[error("the name, pool or register of volume {0} is inconsistent")]
     Volume(VolumeId),
     /// An address without a volume, of several, or that no host may have.
-    #[error("the address of volume {0} does not fit")]
+    #[error("the service address of volume {0} is invalid")]
     Address(VolumeId),
     /// The mark of a volume that is not there.
-    #[error("volume {0} is marked as shared and is not there")]
+    #[error("volume {0} is marked as shared but does not exist")]
     Shared(VolumeId),
     /// The setting of a pool that is not there.
-    #[error("pool {0} has settings and is not there")]
+    #[error("pool {0} has settings but does not exist")]
     OnFull(PoolId),
     /// A policy that is not there is used, or somebody who is not there has one.
-    #[error("policies and those who have them do not fit")]
+    #[error("a policy assignment refers to a policy, pool or volume that does not exist")]
     Policies,
     /// What leaves pools and is not there, or pools that are not there or are its own.
-    #[error("volume {0} leaves pools, and does not fit them")]
+    #[error("the pool migration record of volume {0} is inconsistent")]
     Leaving(VolumeId),
     /// The quota of a volume that is not there.
-    #[error("volume {0} has a quota and is not there")]
+    #[error("volume {0} has a quota but does not exist")]
     Quota(VolumeId),
     /// A snapshot or clone of what is not pinned.
     #[error("a snapshot or clone of volume {0} has no pinned checkpoint")]
     Pins(VolumeId),
     /// What is in the trash and is not there, shares its name, or has an address.
-    #[error("volume {0} is in the trash and does not fit there")]
+    #[error("the trash record of volume {0} is inconsistent")]
     Trash(VolumeId),
     /// A name without a volume.
-    #[error("a name leads to no volume")]
+    #[error("a volume name refers to a volume that does not exist")]
     Names,
     /// Nodes and devices form no tree.
     #[error(transparent)]

@@ -10,7 +10,7 @@ use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId, PoolId, RegisterError, 
 #[non_exhaustive]
 pub enum MetaError {
     /// The name is taken by another thing of the same kind.
-    #[error("the name is taken")]
+    #[error("the name is already in use")]
     NameTaken,
     /// No such node, or it is removed.
     #[error("no such node ({0})")]
@@ -25,19 +25,19 @@ pub enum MetaError {
     #[error("no such volume ({0})")]
     NoVolume(VolumeId),
     /// The device is known already.
-    #[error("device {0} is known already")]
+    #[error("device {0} is already registered")]
     DeviceKnown(DeviceId),
     /// The device was removed: its id is not taken back.
-    #[error("device {0} was removed, and is not taken back")]
+    #[error("device {0} was removed and cannot be added again")]
     DeviceRemoved(DeviceId),
     /// The device was given up as lost: what was concluded from that cannot be taken back.
-    #[error("device {0} was given up as lost, and is not taken back; keep its disk while a volume lacks data")]
+    #[error("device {0} was marked lost and cannot be added again; keep its disk while any volume is missing data")]
     DeviceLost(DeviceId),
     /// Another node of the same host names another rack or zone.
-    #[error("{0} stands on the same host and names another rack or zone")]
+    #[error("{0} is on the same host but has a different rack or zone")]
     HostElsewhere(NodeId),
     /// A node cannot go from one state to the other.
-    #[error("a node cannot go from {from} to {to}")]
+    #[error("a node cannot change state from {from} to {to}")]
     Transition {
         /// Its state.
         from: NodeState,
@@ -48,19 +48,19 @@ pub enum MetaError {
     #[error("device {0} still holds data; drain its node first")]
     DeviceInUse(DeviceId),
     /// The pool has volumes.
-    #[error("the pool has volumes ({0} is one)")]
+    #[error("the pool still contains volumes (including {0})")]
     PoolInUse(VolumeId),
     /// A policy has its volumes in the pool.
-    #[error("a policy has its volumes in the pool")]
+    #[error("a policy places its volumes in the pool")]
     PoolOfPolicy,
     /// No such policy.
     #[error("no such policy")]
     NoPolicy,
     /// A pool or a volume has the policy.
-    #[error("a pool or a volume has the policy")]
+    #[error("the policy is in use by a pool or a volume")]
     PolicyInUse,
     /// More would be reserved than the cluster can keep.
-    #[error("{reserved} reads and writes a second would be reserved, and {reservable} may be")]
+    #[error("reservations would total {reserved} IOPS, but only {reservable} IOPS can be reserved")]
     Overbooked {
         /// For all volumes together.
         reserved: u64,
@@ -68,19 +68,19 @@ pub enum MetaError {
         reservable: u64,
     },
     /// The pool is moving already (P11): finish or cancel that first.
-    #[error("the pool is moving already")]
+    #[error("the pool is already rebalancing")]
     Moving,
     /// The pool is not moving.
-    #[error("the pool is not moving")]
+    #[error("the pool is not rebalancing")]
     NotMoving,
     /// A volume size that is 0, no multiple of 4096 or beyond the bound.
-    #[error("a volume's size is a multiple of 4096 from 4096 to {max}, not {0}", max = crate::state::VOLUME_BYTES_MAX)]
+    #[error("the volume size must be a multiple of 4096 between 4096 and {max} bytes, not {0}", max = crate::state::VOLUME_BYTES_MAX)]
     VolumeBytes(u64),
     /// A device capacity of 0.
-    #[error("a device needs capacity")]
+    #[error("the device capacity must be greater than zero")]
     NoCapacity,
     /// An id space is used up.
-    #[error("no more ids")]
+    #[error("the cluster has run out of IDs")]
     IdsExhausted,
     /// The placement refused.
     #[error(transparent)]
@@ -89,61 +89,61 @@ pub enum MetaError {
     #[error(transparent)]
     Register(#[from] RegisterError),
     /// The encoded command is larger than the log takes.
-    #[error("the command has {bytes} bytes, at most {max} are allowed", max = crate::format::COMMAND_BYTES_MAX)]
+    #[error("the metadata command is too large ({bytes} bytes; the limit is {max})", max = crate::format::COMMAND_BYTES_MAX)]
     TooLarge {
         /// Its encoded size.
         bytes: usize,
     },
     /// A text or key is longer than the metadata takes.
-    #[error("a text is longer than {max} bytes", max = crate::hosts::TEXT_BYTES_MAX)]
+    #[error("a value exceeds the limit of {max} bytes", max = crate::hosts::TEXT_BYTES_MAX)]
     TextTooLong,
     /// The cluster has another authority.
-    #[error("the cluster has a certificate authority already")]
+    #[error("the cluster already has a certificate authority")]
     AuthorityKnown,
     /// No such token, or it was revoked, or its secret is another one.
-    #[error("the cluster does not know the token, or it was revoked")]
+    #[error("the token is unknown or was revoked")]
     TokenUnknown,
     /// The token's time is over.
     #[error("the token has expired")]
     TokenExpired,
     /// The token has let in as many nodes as it may.
-    #[error("the token was used as often as it may be")]
+    #[error("the token has reached its maximum number of uses")]
     TokenUsedUp,
     /// Another token has the number.
-    #[error("another token has this number")]
+    #[error("a token with this number already exists")]
     TokenKnown,
     /// Too many tokens that are still good.
-    #[error("there are too many tokens: revoke some")]
+    #[error("the cluster has too many active tokens; revoke some")]
     TooManyTokens,
     /// A node that is not down cannot be replaced.
-    #[error("{0} is not down: it cannot be replaced")]
+    #[error("{0} cannot be replaced because it is not down")]
     NotDown(NodeId),
     /// No address that a host may have.
-    #[error("no host may have this address")]
+    #[error("the address is not a valid host address")]
     AddressUnusable,
     /// The address is another volume's.
-    #[error("the address is that of another volume ({0})")]
+    #[error("the address is in use by another volume ({0})")]
     AddressTaken(VolumeId),
     /// The volume has no snapshot of that name.
     #[error("no such snapshot")]
     NoSnapshot,
     /// The volume reads nothing of others.
-    #[error("the volume is no clone, or is flat already")]
+    #[error("the volume is not a clone, or is already flattened")]
     NoClone,
     /// The snapshot is locked until then, in milliseconds since 1970.
     #[error("the snapshot is locked until {0}")]
     SnapshotLocked(u64),
     /// The clone would read segments of too many volumes.
-    #[error("a clone of a clone of a clone ... has {max} volumes above it at most: flatten one of them first", max = crate::snapshots::ORIGINS_MAX)]
+    #[error("a clone can have at most {max} ancestors; flatten one of them first", max = crate::snapshots::ORIGINS_MAX)]
     TooManyOrigins,
     /// The metadata has changed since the command was decided.
-    #[error("the metadata has changed meanwhile")]
+    #[error("the metadata changed while the command was running")]
     Outdated,
     /// The log did not confirm: the command may or may not take effect. Repeat it (registers: with the same token).
-    #[error("the metadata log did not answer")]
+    #[error("the metadata service did not respond")]
     NoAnswer,
     /// The replica is shutting down; the command was not taken.
-    #[error("the metadata service is closing")]
+    #[error("the metadata service is shutting down")]
     Closed,
 }
 
@@ -200,28 +200,28 @@ impl MetaError {
 #[non_exhaustive]
 pub enum FormatError {
     /// There is no metadata here: no snapshot.
-    #[error("no metadata here")]
+    #[error("no metadata found")]
     Absent,
     /// There is metadata here already.
-    #[error("there is metadata here already")]
+    #[error("metadata already exists in this location")]
     Exists,
     /// The log is gone beside its snapshot: acknowledged commands may be lost.
-    #[error("the log is missing beside its snapshot")]
+    #[error("the metadata snapshot exists, but its log is missing")]
     LogMissing,
     /// The snapshot is gone beside a log that was in use: acknowledged commands may be lost.
-    #[error("{file} is missing beside its log")]
+    #[error("the metadata log exists, but {file} is missing")]
     SnapshotMissing {
         /// Which file.
         file: &'static str,
     },
     /// Not a file of this kind.
-    #[error("{file} is no metadata file (wrong magic)")]
+    #[error("{file} is not a metadata file (wrong magic number)")]
     Magic {
         /// Which file.
         file: &'static str,
     },
     /// Written by a newer release.
-    #[error("{file} has format version {found}; this release knows up to {newest}")]
+    #[error("{file} has format version {found}; this release supports versions up to {newest}")]
     Version {
         /// Which file, or `command`.
         file: &'static str,
@@ -239,7 +239,7 @@ pub enum FormatError {
         offset: u64,
     },
     /// The checksum holds but the content is not what the format says.
-    #[error("the content of {file} at byte {offset} cannot be read")]
+    #[error("the content of {file} at byte {offset} cannot be decoded")]
     Content {
         /// Which file.
         file: &'static str,
@@ -247,7 +247,7 @@ pub enum FormatError {
         offset: u64,
     },
     /// Numbers of commands are missing between snapshot and log, or inside the log.
-    #[error("the log goes on with command {found}, expected was {expected}")]
+    #[error("the log has a gap: expected command {expected}, found {found}")]
     Gap {
         /// Found.
         found: u64,
@@ -255,7 +255,7 @@ pub enum FormatError {
         expected: u64,
     },
     /// Log and snapshot are of different clusters.
-    #[error("the log is of cluster {log}, the snapshot of {snapshot}")]
+    #[error("the log belongs to cluster {log}, but the snapshot belongs to cluster {snapshot}")]
     Cluster {
         /// The log's.
         log: ClusterId,
@@ -263,10 +263,10 @@ pub enum FormatError {
         snapshot: ClusterId,
     },
     /// The stored state breaks a rule that no command can break.
-    #[error("the stored state breaks a rule: {0}")]
+    #[error("the stored metadata is inconsistent: {0}")]
     Rule(#[from] BrokenRule),
     /// The file system refused.
-    #[error("file system: {0}")]
+    #[error("file system error: {0}")]
     Io(#[from] std::io::Error),
 }
 

@@ -18,13 +18,13 @@ pub struct Name(String);
 #[non_exhaustive]
 pub enum NameError {
     /// Empty or too long.
-    #[error("a name has 1 to {NAME_BYTES_MAX} characters")]
+    #[error("a name must have 1 to {NAME_BYTES_MAX} characters")]
     Length,
     /// A character outside the set.
-    #[error("a name has only letters, digits, '.', '_' and '-', not {0:?}")]
+    #[error("a name may contain only letters, digits, '.', '_' and '-', not {0:?}")]
     Character(char),
     /// The first character is `-` or `.`.
-    #[error("a name does not start with {0:?}")]
+    #[error("a name must not start with {0:?}")]
     Start(char),
 }
 

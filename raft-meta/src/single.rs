@@ -220,10 +220,13 @@ impl Writer {
     /// on them.
     async fn settle(&mut self, good_bytes: u64, torn_bytes: u64) -> io::Result<()> {
         if torn_bytes > 0 {
-            tracing::warn!(bytes = torn_bytes, "the metadata log has a torn tail, which nobody was told of");
+            tracing::warn!(
+                bytes = torn_bytes,
+                "the metadata log ends with an incomplete write that was never acknowledged"
+            );
         }
         let Err(error) = self.write_snapshot().await else { return Ok(()) };
-        tracing::warn!(%error, "no snapshot of the metadata at start; going on with the log as it is");
+        tracing::warn!(%error, "cannot write a metadata snapshot at startup; continuing with the existing log");
         let Some(log) = &mut self.log else { return Err(error) };
         if log.bytes() > good_bytes {
             log.truncate(good_bytes).await?;
@@ -287,7 +290,7 @@ impl Writer {
         if self.log.as_ref().is_some_and(|log| log.bytes() >= self.snapshot_at_bytes)
             && let Err(error) = self.write_snapshot().await
         {
-            tracing::warn!(%error, "no snapshot of the metadata; the log goes on growing");
+            tracing::warn!(%error, "cannot write a metadata snapshot; the log keeps growing");
         }
     }
 

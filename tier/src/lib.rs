@@ -34,12 +34,12 @@ impl Counters {
         let name = |what: &str| labelled(&format!("xsan_tier_{what}_total"), &[("pool", pool)]);
         let counter = |what: &str, help| registry.counter(name(what), help);
         Self {
-            puts: counter("puts", "Segments sent to the bucket."),
-            gets: counter("gets", "Reads asked of the bucket."),
-            lists: counter("lists", "Lists asked of the bucket."),
-            deletes: counter("deletes", "Deletes asked of the bucket, each of up to a thousand segments."),
-            put_bytes: counter("put_bytes", "Bytes sent to the bucket."),
-            get_bytes: counter("get_bytes", "Bytes read from the bucket."),
+            puts: counter("puts", "Segments uploaded to the bucket."),
+            gets: counter("gets", "Read requests sent to the bucket."),
+            lists: counter("lists", "List requests sent to the bucket."),
+            deletes: counter("deletes", "Delete requests sent to the bucket, each for up to 1,000 segments."),
+            put_bytes: counter("put_bytes", "Bytes uploaded to the bucket."),
+            get_bytes: counter("get_bytes", "Bytes downloaded from the bucket."),
         }
     }
 }
@@ -139,7 +139,9 @@ pub async fn has_mark(objects: &dyn Objects, cluster: ClusterId) -> Result<(), S
     let name = names::of_mark(cluster);
     match objects.get(name.clone(), None, MARK.len() as u64).await.map_err(words)? {
         Some(found) if found == MARK => Ok(()),
-        _ => Err(format!("the bucket is not as it was: {name} is missing there (is it mounted?)")),
+        _ => Err(format!(
+            "the marker object {name} is missing or damaged (if the bucket is a directory, check that it is mounted)"
+        )),
     }
 }
 
@@ -162,7 +164,7 @@ impl Inner {
             let first = number * PIECE_BYTES;
             let read = || async {
                 let read = self.env.timeout(READ_WITHIN, self.get(segment, first..first + PIECE_BYTES)).await;
-                read.unwrap_or_else(|| Err(format!("it says nothing for {} s", READ_WITHIN.as_secs())))
+                read.unwrap_or_else(|| Err(format!("no response for {} s", READ_WITHIN.as_secs())))
             };
             let Some(piece) = self.pieces.get(segment, number, read).await? else { return Ok(None) };
             let end = range.end.min(first + PIECE_BYTES);

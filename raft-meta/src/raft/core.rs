@@ -100,7 +100,7 @@ pub enum Fault {
         source: FormatError,
     },
     /// The log cannot be written any more.
-    #[error("the log cannot be written: {0}; this replica stops until its process is started again")]
+    #[error("cannot write the metadata log: {0}; this replica is stopped until the daemon restarts")]
     Log(#[source] std::io::Error),
 }
 
@@ -109,19 +109,19 @@ pub enum Fault {
 #[non_exhaustive]
 pub enum MembershipError {
     /// Only the leader changes members.
-    #[error("this replica does not lead; ask {}", leader.map_or("again when there is a leader".to_owned(), |id| id.to_string()))]
+    #[error("this replica is not the leader; ask {}", leader.map_or("again after a leader is elected".to_owned(), |id| id.to_string()))]
     NotLeader {
         /// Who does, if known.
         leader: Option<ReplicaId>,
     },
     /// Another change is under way; try again.
-    #[error("another change of members is under way")]
+    #[error("another membership change is in progress")]
     Busy,
     /// The leader cannot remove or demote itself: transfer the lead first.
-    #[error("the leader cannot leave; transfer the lead first")]
+    #[error("the leader cannot be removed; transfer leadership first")]
     Leader,
     /// No such member, or not in a role that allows it; no voter would be left.
-    #[error("replica {0} cannot do that in its role")]
+    #[error("the current role of replica {0} does not allow this change")]
     Role(ReplicaId),
 }
 
@@ -393,7 +393,7 @@ impl Core {
 
     /// Stops for good.
     pub fn fail(&mut self, fault: Fault) {
-        tracing::error!(replica = %self.replica, %fault, "a replica of the metadata has stopped");
+        tracing::error!(replica = %self.replica, %fault, "the metadata replica has stopped");
         self.fault.get_or_insert(fault);
         self.writing = None;
         self.outbox.clear();
@@ -459,7 +459,7 @@ impl Core {
         let input = voters::Input::new(&self.machine, self.replica, &is_current);
         match voters::next_step(&input) {
             Some(voters::Next::Change(steps)) => {
-                tracing::info!(replica = %self.replica, ?steps, "changing the voters of the metadata");
+                tracing::info!(replica = %self.replica, ?steps, "changing the metadata voters");
                 self.change_members(&steps).ok();
             }
             Some(voters::Next::Transfer(to)) => {
@@ -510,7 +510,7 @@ impl Core {
                 self.node.step(to_message(from, self.replica, agreement)).ok();
             }
             Check::Impossible => {
-                tracing::error!(replica = %self.replica, %from, kind = ?agreement.kind, "an impossible message");
+                tracing::error!(replica = %self.replica, %from, kind = ?agreement.kind, "ignored an invalid Raft message");
             }
             Check::Fault(fault) => self.fail(fault),
         }
@@ -532,7 +532,7 @@ impl Core {
             // What cannot be applied must not get into the log: it would stop every replica.
             let readable = crate::format::decode_command(&envelope, 0).is_ok();
             if origin.replica != from || !readable {
-                tracing::error!(replica = %self.replica, %from, "a proposal that cannot be read, or of somebody else");
+                tracing::error!(replica = %self.replica, %from, "ignored a proposal that cannot be decoded or has the wrong origin");
                 continue;
             }
             if self.node.propose(origin.encode(), envelope).is_err() {

@@ -150,19 +150,21 @@ impl Core {
                 Ok(state) => self.configure(&state, &steps),
                 // The same on every replica: the entry does nothing.
                 Err(error) => {
-                    tracing::warn!(replica = %self.replica, %error, ?steps, "a change of members was refused")
+                    tracing::warn!(replica = %self.replica, %error, ?steps, "a metadata membership change was rejected")
                 }
             },
             Applied::Leave => match self.node.apply_conf_change(&ConfChangeV2::default()) {
                 Ok(state) => self.configure(&state, &[]),
-                Err(error) => tracing::debug!(replica = %self.replica, %error, "the joint time was over already"),
+                Err(error) => {
+                    tracing::debug!(replica = %self.replica, %error, "the joint configuration had already ended")
+                }
             },
         }
     }
 
     fn configure(&mut self, state: &ConfState, steps: &[crate::raft::entry::Step]) {
         let configuration = from_conf_state(state);
-        tracing::info!(replica = %self.replica, ?configuration, index = self.machine.index, "members changed");
+        tracing::info!(replica = %self.replica, ?configuration, index = self.machine.index, "metadata membership changed");
         self.machine.configure(configuration, steps);
         let configuration = &self.machine.configuration;
         self.outgoing.retain(|replica, _| configuration.contains(*replica));
@@ -323,8 +325,12 @@ impl Core {
             Ok(machine) if machine.index == index && machine.term <= term && machine.state.cluster == self.cluster => {
                 machine
             }
-            Ok(_) => return tracing::error!(%from, index, "a snapshot that is not what was announced"),
-            Err(error) => return tracing::error!(%from, index, %error, "a snapshot that cannot be read"),
+            Ok(_) => {
+                return tracing::error!(%from, index, "ignored a metadata snapshot that does not match its announcement");
+            }
+            Err(error) => {
+                return tracing::error!(%from, index, %error, "ignored a metadata snapshot that cannot be decoded");
+            }
         };
         let mut message = RaftMessage::default();
         message.set_msg_type(MessageType::MsgSnapshot);
@@ -340,7 +346,7 @@ impl Core {
     }
 
     fn installed(&mut self, machine: Machine, bytes: Arc<[u8]>, from: ReplicaId) {
-        tracing::info!(replica = %self.replica, index = machine.index, "took a snapshot of the metadata from the leader");
+        tracing::info!(replica = %self.replica, index = machine.index, "received a metadata snapshot from the leader");
         let own = machine.sessions.get(&self.replica).filter(|session| session.start == self.start);
         if let Some(session) = own {
             let jumped = self.proposals.jumped(session.sequence);

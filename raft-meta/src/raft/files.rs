@@ -306,7 +306,7 @@ pub(crate) async fn migrate_single(
         }
     }
     write_new(directory, first_machine(replica, node, state, index.max(1)), replica).await?;
-    tracing::info!(index, %replica, "the metadata of a single replica goes on as a group of one voter");
+    tracing::info!(index, %replica, "converted the single metadata replica to a Raft group with one voter");
     Ok(true)
 }
 

@@ -221,7 +221,7 @@ impl RaftGroup {
         let (messages, message_queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
         let status = core.status();
         let replica = status.replica;
-        tracing::info!(%replica, index = status.applied, term = status.term, "opened a replica of the metadata");
+        tracing::info!(%replica, index = status.applied, term = status.term, "opened the metadata replica");
         let shared = Arc::new(Shared {
             replica: AtomicU64::new(replica.0),
             view: Mutex::new(View::new(Position::of(core.machine()), Arc::clone(&core.machine().state))),
@@ -492,7 +492,7 @@ impl Shell {
         self.core = Core::new(stored, self.options.ticks, self.env.random(), self.options.automatic_voters);
         self.snapshot_at_bytes = files.bytes() + self.options.log_bytes_max;
         self.files = files;
-        tracing::warn!(replica = %self.core.replica, damage, "replaced the damaged metadata replica by an empty one");
+        tracing::warn!(replica = %self.core.replica, damage, "replaced the damaged metadata replica with an empty one");
         *self.shared.condition() = Condition { damage: Some(damage), ..Condition::default() };
         self.shared.replica.store(self.core.replica.0, Ordering::Relaxed);
         self.shared.status.send_replace(self.core.status());
@@ -659,7 +659,7 @@ impl Shell {
             self.give_out();
             return false;
         }
-        tracing::error!(%error, "no room for the metadata log; waiting for some");
+        tracing::error!(%error, "no free space for the metadata log; waiting for space");
         self.core.give_up();
         self.give_out();
         let mut wait = self.env.sleep(RETRY_AFTER);
@@ -725,7 +725,7 @@ impl Shell {
         self.storing = None;
         let Some((machine, bytes, Ok(()))) = stored else {
             if let Some((_, _, Err(error))) = stored {
-                tracing::warn!(%error, "no snapshot of the metadata; the log goes on growing");
+                tracing::warn!(%error, "cannot write a metadata snapshot; the log keeps growing");
             }
             return self.refuse_snapshots();
         };

@@ -67,7 +67,7 @@ pub struct GroupLogReport {
 pub fn inspect_group_log(bytes: &[u8]) -> GroupLogReport {
     let header = match decode_raft_log_header(bytes) {
         Ok(header) => format!(
-            "log of replica {} of cluster {}, start {}, behind entry {} of term {}",
+            "log of replica {} of cluster {}, start {}, after entry {} of term {}",
             header.replica, header.cluster, header.start, header.base_index, header.base_term
         ),
         Err(error) => error.to_string(),
@@ -111,7 +111,7 @@ fn push_frame(items: &mut Vec<GroupLogItem>, frame: RaftFrame) {
 fn says(entry: &LogEntry) -> String {
     match &entry.payload {
         Payload::Empty => "nothing".to_owned(),
-        Payload::Leave => "the joint time ends".to_owned(),
+        Payload::Leave => "end of joint configuration".to_owned(),
         Payload::Change(steps) => format!("members: {steps:?}"),
         Payload::Command { origin, envelope } => {
             let by = format!("{} start {} number {}", origin.replica, origin.start, origin.sequence);
@@ -166,7 +166,7 @@ impl fmt::Display for GroupLogItem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Frame { offset, number, term, vote, commit } => {
-                write!(f, "@{offset:<8} frame {number}: term {term}, vote {vote:016x}, agreed up to {commit}")
+                write!(f, "@{offset:<8} frame {number}: term {term}, vote {vote:016x}, committed up to {commit}")
             }
             Self::Entry { index, term, says } => write!(f, "{index:>8} term {term} {says}"),
             Self::Unreadable { offset, reason } => write!(f, "@{offset:<8} UNREADABLE {reason}"),

@@ -139,7 +139,10 @@ pub struct Message {
 #[non_exhaustive]
 pub enum MessageError {
     /// Of a newer release.
-    #[error("message version {found}; this release knows up to {MESSAGE_VERSION}: upgrade this node")]
+    #[error(
+        "received message version {found}, but this release supports versions up to {MESSAGE_VERSION}; upgrade this \
+         node"
+    )]
     Version {
         /// Found.
         found: u16,
@@ -148,7 +151,7 @@ pub enum MessageError {
     #[error("the message is malformed")]
     Malformed,
     /// Of another cluster.
-    #[error("the message is of cluster {0}")]
+    #[error("the message belongs to cluster {0}")]
     Cluster(ClusterId),
     /// For a replica that is not this one: a former one of this node.
     #[error("the message is for replica {0}")]

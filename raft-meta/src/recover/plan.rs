@@ -26,19 +26,19 @@ pub enum Refusal {
     Waiting(Vec<String>),
     /// Recovery is not needed.
     #[error(
-        "the cluster still has quorum: the metadata replicas of {} are intact. Start the daemon there, and bring lost hosts \
-         back with `xsan node join --replace`",
+        "the cluster still has quorum: the metadata replicas of {} are intact. Start the daemon on those hosts, \
+         and replace lost hosts with `xsan node join --replace`",
         .0.join(", ")
     )]
     HasQuorum(Vec<String>),
     /// A name that was to be left out.
-    #[error("--without {0}: the cluster has no node of that name")]
+    #[error("--without {0}: the cluster has no node with that name")]
     UnknownNode(String),
     /// A node that was to be left out.
-    #[error("--without {0}: that node takes part in the recovery")]
+    #[error("--without {0}: that node is taking part in the recovery")]
     TakesPart(String),
     /// The first survey is of no current node.
-    #[error("this host is not a member of the cluster: run the command on one that is")]
+    #[error("this host is not a member of the cluster; run the command on a member")]
     NoMember,
     /// Damage that no checksum has found.
     #[error("the recovered metadata would be inconsistent: {0}")]

@@ -457,10 +457,10 @@ fn people_are_shown_what_a_log_holds_around_damage() {
     let text = inspect_group_log(&log()).to_string();
     for expected in [
         "log of replica 0102030405060708 of cluster c1c1",
-        "start 3, behind entry 10 of term 3",
-        "frame 3: term 5, vote 0000000000000000, agreed up to 13",
+        "start 3, after entry 10 of term 3",
+        "frame 3: term 5, vote 0000000000000000, committed up to 13",
         "15 term 4 AddNode",
-        "the joint time ends",
+        "end of joint configuration",
     ] {
         assert!(text.contains(expected), "{expected}: {text}");
     }
