@@ -25,28 +25,28 @@ pub enum Error {
         fault: Fault,
     },
     /// There is no repository at the place.
-    #[error("there are no backups of XSAN at this place")]
+    #[error("there is no XSAN backup repository at this location")]
     NoRepository,
     /// Its backups are encrypted, and no key was given.
-    #[error("the backups are encrypted: a key is needed")]
+    #[error("the repository is encrypted and requires a key")]
     KeyNeeded,
     /// The key does not open it.
-    #[error("the key is not the one that the backups are encrypted with")]
+    #[error("the key does not match the repository's key")]
     KeyWrong,
     /// A key was given, and nothing there is encrypted.
-    #[error("a key was given, but the backups at this place are not encrypted")]
+    #[error("a key was given, but the repository is not encrypted")]
     KeyUnused,
     /// No backup has this identity.
-    #[error("there is no backup {0}")]
+    #[error("backup {0} does not exist")]
     Unknown(BackupId),
     /// The backup that the changes are counted from was pruned.
-    #[error("backup {0} is gone, and with it what the changes are counted from: make a whole backup")]
+    #[error("base backup {0} no longer exists; create a full backup")]
     BaseGone(BackupId),
     /// The backup that the changes are counted from is of another volume.
-    #[error("backup {0} is of another volume")]
+    #[error("backup {0} belongs to another volume")]
     BaseOther(BackupId),
     /// The backup that the changes are counted from lacks data.
-    #[error("backup {base} is damaged ({objects} of its objects are missing or cut short): make a whole backup")]
+    #[error("backup {base} is damaged ({objects} of its objects are missing or truncated); create a full backup")]
     BaseDamaged {
         /// The backup.
         base: BackupId,
@@ -54,22 +54,22 @@ pub enum Error {
         objects: u64,
     },
     /// A prune took this backup for dead while it was made.
-    #[error("backup {0} had sent nothing for so long that a prune gave it up: begin again")]
+    #[error("backup {0} was inactive for too long and a prune removed it; run the backup again")]
     GivenUp(BackupId),
     /// Another prune decides what goes.
-    #[error("another prune is at work; if it was killed, this one can begin ten minutes after it was")]
+    #[error("another prune is running; if it was killed, its lock expires after ten minutes")]
     PruneRuns,
     /// The volume could not be read.
-    #[error("read the volume: {0}")]
+    #[error("cannot read the volume: {0}")]
     Source(io::Error),
     /// Its changes are not in order, or lie behind its end.
-    #[error("the source names {} blocks at {} out of order or behind its end", .0.count, .0.start)]
+    #[error("the source reported {} blocks at {} that are out of order or beyond its end", .0.count, .0.start)]
     SourceRange(BlockRange),
     /// The size of a volume is a multiple of its blocks', and a name is not longer than is stored.
-    #[error("the volume has a size or name that backups cannot hold")]
+    #[error("the backup format does not support the size or name of this volume")]
     SourceShape,
     /// The volume could not be written.
-    #[error("write the volume: {0}")]
+    #[error("cannot write the volume: {0}")]
     Target(io::Error),
 }
 

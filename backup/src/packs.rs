@@ -78,7 +78,7 @@ impl Listing {
 }
 
 /// The fault of pieces that a pack does not have, since it is not full.
-pub const BEHIND: Fault = Fault::Value("extents behind its end");
+pub const BEHIND: Fault = Fault::Value("extents beyond its end");
 
 /// A piece of a pack: its number and its blocks, if they are what was written.
 pub type Piece = (usize, Result<Vec<u8>, Fault>);

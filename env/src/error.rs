@@ -40,7 +40,7 @@ pub enum EnvError {
         sector: u32,
     },
     /// A flush failed earlier (or a write after which the state is unknown); nothing may be written any more (P4).
-    #[error("{what} is poisoned by an earlier failed flush")]
+    #[error("{what} accepts no more writes because an earlier flush failed")]
     Poisoned {
         /// Path of the disk or file.
         what: String,
@@ -56,13 +56,13 @@ pub enum EnvError {
         source: io::Error,
     },
     /// A name that a directory does not take: empty, hidden, with a separator or longer than 200 bytes.
-    #[error("{0:?} is no file name")]
+    #[error("{0:?} is not a valid file name")]
     Name(String),
     /// The device is used by another process (or by another handle of this one).
     #[error("{path} is in use by another process", path = .0.display())]
     InUse(PathBuf),
     /// A handle from before a crash was used after it (memory disks and directories only).
-    #[error("the handle on {what} died in a crash")]
+    #[error("the handle on {what} is invalid after a crash")]
     Crashed {
         /// Name of the disk or file.
         what: String,

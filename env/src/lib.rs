@@ -12,16 +12,19 @@
 
 pub mod addresses;
 pub mod buf;
+pub mod descriptors;
 pub mod disk;
 pub mod error;
 #[cfg(any(test, feature = "faults"))]
 pub mod faults;
 pub mod file;
+pub mod input;
 pub mod memory;
 pub mod metrics;
 pub mod net;
 pub mod os;
 pub mod os_disk;
+pub mod quote;
 pub mod runtime;
 pub mod shared;
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub use listen::{Dialer, Listener, UnixOptions};
 pub use pipe::Pipe;
 pub use watch::Watch;
 
+use crate::descriptors::Purpose;
 use std::fmt;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
@@ -134,6 +135,12 @@ impl Stream {
             Self::Unix(stream) => Some(stream.as_raw_fd()),
             Self::Memory(_) => None,
         }
+    }
+
+    /// Whether keeping this connection leaves the reserve of descriptors intact.
+    #[must_use]
+    pub fn may_be_kept(&self, purpose: Purpose) -> bool {
+        self.descriptor().is_none_or(|descriptor| purpose.may_keep(descriptor))
     }
 
     /// Reads what is there; 0 is the end.

@@ -192,7 +192,10 @@ static BEHIND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let threads = std::thread::available_parallelism().map_or(1, |count| count.get().div_ceil(2));
     let builder = &mut Builder::new_current_thread();
     let builder = builder.thread_name("xsan-behind").max_blocking_threads(threads).on_thread_start(stand_back);
-    builder.build().inspect_err(|error| tracing::warn!(%error, "background work gets no threads of its own")).ok()
+    builder
+        .build()
+        .inspect_err(|error| tracing::warn!(%error, "cannot create low-priority threads for background work"))
+        .ok()
 });
 
 /// A tokio runtime for a daemon or benchmark.

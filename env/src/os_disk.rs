@@ -73,7 +73,7 @@ impl IoDriver {
             Backend::Auto => match Uring::start(env, pool) {
                 Ok(uring) => Engine::Uring(uring),
                 Err(error) => {
-                    tracing::warn!(%error, "io_uring cannot be used; disks go through threads and cost more CPU");
+                    tracing::warn!(%error, "io_uring is unavailable; disk I/O uses a thread pool, which needs more CPU");
                     Engine::Threads(Threads::start()?)
                 }
             },

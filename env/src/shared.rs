@@ -129,9 +129,9 @@ impl SharedFile {
     pub fn map(self, offset: u64, bytes: u64) -> io::Result<SharedMemory> {
         let invalid = |text| io::Error::new(io::ErrorKind::InvalidInput, text);
         if !self.cannot_shrink() {
-            return Err(invalid("the file may shrink: memory has to be in a sealed one (memfd)"));
+            return Err(invalid("shared memory must be a memfd that is sealed against shrinking"));
         }
-        let bytes = usize::try_from(bytes).map_err(|_| invalid("more memory than there can be"))?;
+        let bytes = usize::try_from(bytes).map_err(|_| invalid("the memory region is too large"))?;
         let mapped = MmapRegion::from_file(FileOffset::new(self.0, offset), bytes);
         mapped.map(SharedMemory).map_err(io::Error::other)
     }

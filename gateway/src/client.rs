@@ -25,7 +25,7 @@ pub enum ClientError {
     #[error("the connection failed")]
     Io(#[from] io::Error),
     /// The server broke a rule of the protocol.
-    #[error("the server breaks the protocol: {0}")]
+    #[error("the server violated the NBD protocol (failed check: {0})")]
     Protocol(&'static str),
     /// An option was answered with an error.
     #[error("option {option} refused with {kind:#x}: {message}")]

@@ -27,7 +27,7 @@ pub enum ExportError {
     #[error("input/output error")]
     Io,
     /// EPERM: another client changes the volume.
-    #[error("another client writes to the volume")]
+    #[error("another client is writing to the volume")]
     Taken,
     /// Another owner has the volume, or it is closing. The client is not answered: its connection ends, so that one
     /// that connects again sends the request again, to whoever serves the volume then. (Error numbers are handed to

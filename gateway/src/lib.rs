@@ -15,6 +15,7 @@ pub mod server;
 pub mod sessions;
 pub mod tls;
 mod turns;
+pub mod uri;
 pub mod vhost;
 
 pub use export::{

@@ -5,23 +5,29 @@
 
 use crate::admission::Admission;
 use crate::export::{Exports, Transport};
-use crate::nbd::connection;
+use crate::nbd::{connection, refusal};
 use crate::sessions::{ClientInfo, Guard, Order, Peer, Sessions, Turned};
 use crate::tls::Tls;
 use crate::vhost;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Semaphore;
+use xsan_env::descriptors::{self, Purpose};
 use xsan_env::net::{Listener, Stream, Watch};
 use xsan_env::{BufPool, Env, TaskHandle};
 
 /// After so long without traffic the kernel asks whether a client on TCP is still there; a minute later it is given up.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
+/// Refused NBD clients that are sent the reason at one time. Further ones are closed without it.
+const REFUSALS_MAX: usize = 8;
+/// Time that a refused client has to read the reason.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Bounds of the gateway, and what it lets clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections at a time; more are closed at once.
+    /// Connections at a time; more are refused. The limit on open files can lower this number.
     pub connections_max: usize,
     /// Options of one handshake.
     pub options_max: u32,
@@ -66,6 +72,21 @@ pub(crate) struct Shared {
     pub(crate) limits: Limits,
     pub(crate) admission: Admission,
     sessions: Sessions,
+    refusals: Arc<Semaphore>,
+}
+
+/// Why a new connection is not served.
+enum Refused {
+    /// A limit is reached; the text is for the client.
+    Limit(String),
+    Stopping,
+}
+
+impl Refused {
+    fn limit(reason: String) -> Self {
+        descriptors::CLIENTS.record(&reason);
+        Self::Limit(reason)
+    }
 }
 
 /// The gateway; cheap to clone.
@@ -83,6 +104,7 @@ impl Server {
             limits,
             admission: Admission::new(limits.gateway_bytes_max),
             sessions: Sessions::new(limits.connections_max),
+            refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
         }))
     }
 
@@ -90,9 +112,10 @@ impl Server {
     /// shared, so that P12 holds among all of them.
     #[must_use]
     pub fn with_exports(&self, exports: Arc<dyn Exports>) -> Self {
-        let Shared { env, pool, limits, admission, sessions, .. } = &*self.0;
+        let Shared { env, pool, limits, admission, sessions, refusals, .. } = &*self.0;
         let (env, pool, limits) = (env.clone(), pool.clone(), *limits);
-        Self(Arc::new(Shared { env, pool, exports, limits, admission: admission.clone(), sessions: sessions.clone() }))
+        let (admission, sessions, refusals) = (admission.clone(), sessions.clone(), Arc::clone(refusals));
+        Self(Arc::new(Shared { env, pool, exports, limits, admission, sessions, refusals }))
     }
 
     /// What it offers.
@@ -120,7 +143,8 @@ impl Server {
     pub fn listen_for_virtio(&self, listener: Listener) -> TaskHandle {
         let server = self.clone();
         let start = |server: &Self, stream: Stream| {
-            let Some(guard) = server.admit_stream(&stream) else { return };
+            // The protocol has no message for a refusal.
+            let Ok(guard) = server.admit_stream(&stream) else { return };
             let shared = Arc::clone(&server.0);
             drop(server.0.env.spawn("virtio disk", vhost::serve(shared, stream, guard)));
         };
@@ -140,7 +164,7 @@ impl Server {
                 Ok(stream) => start(&self, stream),
                 Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return,
                 Err(error) => {
-                    tracing::warn!(%error, listener = listener.describe(), "cannot accept");
+                    tracing::warn!(%error, listener = listener.describe(), "cannot accept a connection");
                     // Most likely out of descriptors: some time must pass for that to change.
                     self.0.env.sleep(Duration::from_millis(100)).await;
                 }
@@ -149,12 +173,30 @@ impl Server {
     }
 
     fn start(&self, stream: Stream, tls: Tls) {
-        let Some(guard) = self.admit_stream(&stream) else { return };
+        let guard = match self.admit_stream(&stream) {
+            Ok(guard) => guard,
+            Err(Refused::Limit(reason)) => return self.refuse(stream, reason),
+            Err(Refused::Stopping) => return,
+        };
         let shared = Arc::clone(&self.0);
         drop(self.0.env.spawn("nbd connection", async move { connection::serve(&shared, stream, &tls, guard).await }));
     }
 
-    fn admit_stream(&self, stream: &Stream) -> Option<Arc<Guard>> {
+    fn refuse(&self, stream: Stream, reason: String) {
+        let Ok(permit) = Arc::clone(&self.0.refusals).try_acquire_owned() else { return };
+        let env = self.0.env.clone();
+        drop(self.0.env.spawn("nbd refusal", async move {
+            let _ = env.timeout(REFUSAL_TIMEOUT, refusal::refuse(&stream, &reason)).await;
+            drop(permit);
+        }));
+    }
+
+    fn admit_stream(&self, stream: &Stream) -> Result<Arc<Guard>, Refused> {
+        let near_limit = || Refused::limit(format!("too many connections: {}", descriptors::NEAR_LIMIT));
+        if !stream.may_be_kept(Purpose::NewClient) {
+            return Err(near_limit());
+        }
+        let watch = Watch::new(stream).map_err(|_| near_limit())?;
         let transport = match stream.is_local() {
             true if stream.hides_process() => Transport::Container,
             true => Transport::Unix,
@@ -162,19 +204,15 @@ impl Server {
         };
         let peer = Peer { transport, address: stream.peer() };
         stream.keep_alive(KEEP_ALIVE);
-        // Without one a client that is gone is noticed by what it does not send.
-        self.admit(peer, Watch::new(stream).unwrap_or_default())
+        self.admit(peer, watch)
     }
 
-    fn admit(&self, peer: Peer, watch: Option<Watch>) -> Option<Arc<Guard>> {
-        match self.0.sessions.admit(peer, watch, self.0.env.now()) {
-            Ok(guard) => Some(guard),
-            Err(Turned::Full) => {
-                tracing::warn!(connections_max = self.0.limits.connections_max, "too many connections: one closed");
-                None
-            }
-            Err(Turned::Ended) => None,
-        }
+    fn admit(&self, peer: Peer, watch: Option<Watch>) -> Result<Arc<Guard>, Refused> {
+        let limit = self.0.limits.connections_max;
+        self.0.sessions.admit(peer, watch, self.0.env.now()).map_err(|turned| match turned {
+            Turned::Full => Refused::limit(format!("too many connections: a host accepts at most {limit}")),
+            Turned::Ended => Refused::Stopping,
+        })
     }
 
     /// Serves one connection to its end, in the caller's task.
@@ -182,7 +220,7 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
-        if let Some(guard) = self.admit(peer, None) {
+        if let Ok(guard) = self.admit(peer, None) {
             connection::serve(&self.0, stream, tls, guard).await;
         }
     }
@@ -232,7 +270,7 @@ impl Server {
         let sessions = &self.0.sessions;
         sessions.order_all(Order::Drain);
         if self.0.env.timeout(grace, sessions.emptied()).await.is_none() {
-            tracing::warn!(connections = sessions.count(), "requests unfinished at the end of the grace time: dropped");
+            tracing::warn!(connections = sessions.count(), "shutdown timeout expired; dropping unfinished requests");
             sessions.order_all(Order::Kill);
             sessions.emptied().await;
         }

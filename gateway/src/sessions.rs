@@ -272,7 +272,7 @@ impl Table {
         let standing = if rivals.is_empty() { Standing::Writes } else { place.standing.beside(&rivals, now, patience) };
         if let Standing::Refused { writer } = &standing {
             let (volume, client) = (&place.key, &session.peer.address);
-            tracing::warn!(volume, client, writer, "two clients write to one volume: the second is refused");
+            tracing::warn!(volume, client, writer, "two clients are writing to one volume; refusing the second");
         }
         if standing == Standing::Writes && !is_shared {
             let (key, arrival) = (place.key.clone(), place.arrival);
@@ -306,7 +306,12 @@ impl Table {
         let overtaken: Vec<u64> = overtaken.map(|(session, _)| session.id).collect();
         for id in overtaken {
             let writer = leaving.peer.address.clone();
-            tracing::warn!(volume = key, client = id, writer, "two clients write to one volume: the second is refused");
+            tracing::warn!(
+                volume = key,
+                client = id,
+                writer,
+                "two clients are writing to one volume; refusing the second"
+            );
             self.stand(id, Standing::Refused { writer });
         }
     }

@@ -60,7 +60,7 @@ fn tls() -> io::Result<tokio_rustls::TlsConnector> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
-        let text = "no certificates of authorities on this machine (Debian: apt install ca-certificates)";
+        let text = "no CA certificates are installed on this host (Debian: apt install ca-certificates)";
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -121,7 +121,7 @@ fn error(text: String) -> HttpError {
 impl Shared {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let uri = request.uri().clone();
-        let host = uri.host().ok_or_else(|| error("an address without a host".into()))?;
+        let host = uri.host().ok_or_else(|| error("the URL has no host".into()))?;
         let with_tls = uri.scheme_str() == Some("https");
         let server = format!("{host}:{}", uri.port_u16().unwrap_or(if with_tls { 443 } else { 80 }));
         let authority = uri.authority().map_or(host, |authority| authority.as_str());
@@ -137,7 +137,7 @@ impl Shared {
         let moved = connection.moved.clone();
         let answered = exchange(&mut connection.sender, request);
         let answer = self.while_moving(&moved, answered).await;
-        let silent = || error(format!("{host} has said nothing for {} s", STALLED_AFTER.as_secs()));
+        let silent = || error(format!("{host} did not respond for {} s", STALLED_AFTER.as_secs()));
         let (parts, body) = answer.ok_or_else(silent)??;
         self.keep(connection);
         if let Some(refusal) = Refusal::of(parts.status, &body) {
@@ -169,10 +169,12 @@ impl Shared {
         let moved = Arc::new(AtomicU64::new(0));
         let connecting = async {
             let stream = Stream::connect_host(&server).await;
-            let stream = stream.map_err(|e| io::Error::new(e.kind(), format!("connect to {e}")))?;
+            let stream = stream.map_err(|e| io::Error::new(e.kind(), format!("cannot connect to {e}")))?;
             let stream: Box<dyn Duplex> = match (&self.tls, with_tls) {
                 (_, false) => Box::new(stream),
-                (None, true) => return Err(io::Error::other("TLS was not asked for, and the server wants it")),
+                (None, true) => {
+                    return Err(io::Error::other("the request needs TLS, but the endpoint is not https://"));
+                }
                 (Some(tls), true) => {
                     let name = host.trim_matches(['[', ']']).to_owned();
                     let name = ServerName::try_from(name).map_err(io::Error::other)?;
@@ -183,7 +185,8 @@ impl Shared {
             handshake(stream).await.map_err(io::Error::other)
         };
         let connected = self.env.timeout(CONNECT_FOR, connecting).await;
-        let no_answer = || Err(io::Error::new(io::ErrorKind::TimedOut, format!("connect to {server}: no answer")));
+        let no_answer =
+            || Err(io::Error::new(io::ErrorKind::TimedOut, format!("cannot connect to {server}: timed out")));
         let (sender, driver) =
             connected.unwrap_or_else(no_answer).map_err(|e| HttpError::new(HttpErrorKind::Unknown, e))?;
         self.env.spawn("objects-http", async move {
@@ -220,11 +223,11 @@ async fn exchange(
             // Nothing was sent: the server had closed a connection that was kept. `object_store` takes another one at once.
             return HttpError::new(HttpErrorKind::Request, e);
         }
-        error(format!("the connection ended before the answer: {e}"))
+        error(format!("the connection closed before the response: {e}"))
     })?;
     let (parts, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-    let body = body.map_err(|e| error(format!("the connection ended within the answer: {e}")))?;
+    let body = body.map_err(|e| error(format!("the connection closed during the response: {e}")))?;
     Ok((parts, body.to_bytes()))
 }
 

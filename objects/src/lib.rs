@@ -18,7 +18,7 @@ use xsan_types::ErrorKind;
 
 /// An error of a store.
 #[derive(Debug, thiserror::Error)]
-#[error("{action} {name}: {}", remote::said(&**source))]
+#[error("cannot {action} {name}: {}", remote::said(&**source))]
 pub struct StoreError {
     /// `read`, `write`, `list` or `delete`.
     pub action: &'static str,

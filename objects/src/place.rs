@@ -38,16 +38,16 @@ pub enum PlaceError {
     #[error("{0:?} is neither s3://BUCKET/PREFIX nor a directory")]
     Scheme(String),
     /// No bucket behind `s3://`.
-    #[error("s3:// needs the name of a bucket, of letters, digits, dots and hyphens")]
+    #[error("s3:// must be followed by a bucket name that consists of letters, digits, dots and hyphens")]
     Bucket,
     /// A variable that S3 needs is not set.
     #[error("{0} is not set: S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
     Variable(&'static str),
     /// A variable has a value that cannot be right.
-    #[error("{0} has a space in it, or another character that cannot be there")]
+    #[error("{0} contains a space or another invalid character")]
     Character(&'static str),
     /// The address of the server is none.
-    #[error("{0:?} is no address of an S3 server: that begins with http:// or https://")]
+    #[error("{0:?} is not a valid S3 endpoint: it must begin with http:// or https://")]
     Endpoint(String),
     /// The store's library refused the settings, or the directory does not exist.
     #[error("{place}: {}", said(&**source))]

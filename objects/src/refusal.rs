@@ -8,7 +8,7 @@ const SHOWN_CHARS: usize = 300;
 
 /// An answer that is an error.
 #[derive(Debug, thiserror::Error)]
-#[error("the server answers {status}{}{message}", if message.is_empty() { "" } else { ": " })]
+#[error("the server returned {status}{}{message}", if message.is_empty() { "" } else { ": " })]
 pub(crate) struct Refusal {
     status: StatusCode,
     /// As `AccessDenied`; empty if it named none.
@@ -90,8 +90,8 @@ mod tests {
     #[test]
     fn people_are_shown_what_it_says() {
         let text = refusal(403, "AccessDenied").unwrap().to_string();
-        assert_eq!(text, "the server answers 403 Forbidden: AccessDenied: So it is.");
+        assert_eq!(text, "the server returned 403 Forbidden: AccessDenied: So it is.");
         let empty = Refusal::of(StatusCode::BAD_GATEWAY, b"").unwrap().to_string();
-        assert_eq!(empty, "the server answers 502 Bad Gateway");
+        assert_eq!(empty, "the server returned 502 Bad Gateway");
     }
 }

@@ -58,7 +58,7 @@ impl Remote {
                 Err(error) if error.kind == ErrorKind::Unavailable && !is_over => error,
                 result => return result,
             };
-            tracing::warn!(%error, "the store of objects failed, trying again");
+            tracing::warn!(%error, "object store request failed; retrying");
             self.env.sleep(pause).await;
             pause *= 2;
         }
@@ -80,7 +80,7 @@ impl Remote {
         };
         let bytes = result.range.end.saturating_sub(result.range.start);
         if bytes > bytes_max {
-            let source = format!("it has {bytes} bytes, and no such object has more than {bytes_max}");
+            let source = format!("the object has {bytes} bytes, more than the limit of {bytes_max}");
             return Err(Error::NotSupported { source: source.into() });
         }
         result.bytes().await.map(Vec::from)

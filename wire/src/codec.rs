@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
     /// [`Malformed`]: the message ends before.
     pub fn take(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
         let taken = self.at.checked_add(count).and_then(|end| self.bytes.get(self.at..end));
-        let taken = taken.ok_or_else(|| self.malformed("the message ends too early"))?;
+        let taken = taken.ok_or_else(|| self.malformed("truncated message"))?;
         self.at += count;
         Ok(taken)
     }
@@ -95,7 +95,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// [`Malformed`]: the message ends before.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let malformed = self.malformed("the message ends too early");
+        let malformed = self.malformed("truncated message");
         self.take(N)?.try_into().map_err(|_| malformed)
     }
 
@@ -112,7 +112,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// [`Malformed`]: there are bytes that nobody asked for. Within one version no message has any.
     pub fn finish(self) -> Result<(), Malformed> {
-        if self.left() == 0 { Ok(()) } else { Err(self.malformed("bytes after the end")) }
+        if self.left() == 0 { Ok(()) } else { Err(self.malformed("trailing bytes")) }
     }
 }
 
@@ -259,7 +259,7 @@ impl Field for bool {
         match input.get::<u8>()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(input.malformed("neither yes nor no")),
+            _ => Err(input.malformed("invalid boolean")),
         }
     }
 }

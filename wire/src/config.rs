@@ -33,7 +33,7 @@ pub struct Limits {
     pub queue_requests_max: usize,
     /// Bytes of these.
     pub queue_bytes_max: u64,
-    /// Connections that a server has at a time, handshakes included; more are refused.
+    /// Connections from nodes that a server has at a time; more are refused.
     pub connections_max: usize,
     /// A server gives up a client that takes nothing of what is sent to it for this long.
     pub stall_for: Duration,

@@ -14,16 +14,16 @@ pub enum ConnectError {
     #[error("cannot connect")]
     Connect(#[source] io::Error),
     /// TLS was not agreed on: a foreign certificate, none, or no TLS at the other end.
-    #[error("TLS handshake failed; is the peer of the same cluster, and does it use TLS?")]
+    #[error("TLS handshake failed; check that the peer belongs to the same cluster and uses TLS")]
     Tls(#[source] io::Error),
     /// The connection broke.
-    #[error("the connection broke")]
+    #[error("the connection was broken")]
     Io(#[source] io::Error),
     /// The other end closed the connection.
     #[error("the peer closed the connection")]
     Ended,
     /// Not done in time, or nothing heard for too long.
-    #[error("the peer is silent")]
+    #[error("the peer does not respond")]
     Silent,
     /// Bytes that are no frames, or damaged ones.
     #[error(transparent)]
@@ -35,7 +35,7 @@ pub enum ConnectError {
     #[error("refused: {0}")]
     Refused(#[from] Refusal),
     /// The server that answered is not the node that was wanted.
-    #[error("node {found} answered, {wanted} was wanted: the membership's address is out of date")]
+    #[error("expected node {wanted}, but node {found} answered: the recorded address is out of date")]
     WrongNode {
         /// Who was wanted.
         wanted: NodeId,
@@ -43,7 +43,7 @@ pub enum ConnectError {
         found: NodeId,
     },
     /// The server chose a version that this side does not speak.
-    #[error("the peer chose wire version {0}, which this release does not speak")]
+    #[error("the peer chose wire version {0}, which this release does not support")]
     Version(u16),
 }
 
@@ -67,10 +67,10 @@ pub enum CallError {
     #[error("the node does not answer")]
     Unavailable,
     /// More waits for this peer than may: nothing was sent. Ask later.
-    #[error("too much waits for the node")]
+    #[error("the request queue for the node is full")]
     Full,
     /// Longer than a message may be: nothing was sent.
-    #[error("the message is longer than a frame may be")]
+    #[error("the message exceeds the maximum frame size")]
     TooLarge,
     /// The peer does not run that service, or not that operation of it.
     #[error("the node does not offer this service or operation")]

@@ -77,16 +77,16 @@ pub enum FrameError {
     #[error("not a frame of this protocol (it begins with {0:02x?}); check address and port")]
     Magic([u8; 4]),
     /// A TLS record where a frame should be.
-    #[error("the peer speaks TLS, this side does not; give both sides certificates, or neither")]
+    #[error("the peer uses TLS but this node does not; both or neither must have certificates")]
     Tls,
     /// A header of another layout.
-    #[error("frame layout {0} is not known here (this side knows 1); one of the two releases is too old")]
+    #[error("frame layout {0} is not supported (this release supports 1); one of the two releases is too old")]
     Layout(u8),
     /// A kind, flag or reserved field with a value that is not known.
-    #[error("a frame header says something that its layout does not know")]
+    #[error("a frame header has an invalid field")]
     Header,
     /// Longer than allowed at this point.
-    #[error("a frame of {meta} + {payload} bytes is longer than allowed here")]
+    #[error("a frame of {meta} + {payload} bytes exceeds the limit")]
     TooLarge {
         /// Bytes of the fixed part.
         meta: u32,

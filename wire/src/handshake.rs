@@ -67,7 +67,7 @@ pub struct Welcome {
 pub enum Refusal {
     /// No version that both speak.
     #[error(
-        "the peer speaks wire versions {0} to {1}, this node speaks {oldest} to {newest}: update the older release",
+        "the peer supports wire versions {0} to {1}, this node supports {oldest} to {newest}: upgrade the older release",
         oldest = WireVersion::OLDEST.number(),
         newest = WireVersion::NEWEST.number()
     )]
@@ -76,22 +76,24 @@ pub enum Refusal {
     #[error("the peer belongs to another cluster: check the address, or remove this node's data and join again")]
     Cluster,
     /// Somebody else lives at that address.
-    #[error("node {0} lives at that address, not the one wanted: the membership's address is out of date")]
+    #[error("that address belongs to node {0}, not to the expected node: the recorded address is out of date")]
     Target(u32),
     /// The certificate was given to another node.
-    #[error("the certificate belongs to node {0}, not to the node that this one says it is: was its data copied?")]
+    #[error(
+        "the certificate belongs to node {0}, not to this node: check whether its directory was copied from another host"
+    )]
     Certificate(u32),
     /// The server does not count this node among the members.
     #[error("the peer does not know this node as a member: it was removed, or has not joined yet")]
     NotAdmitted,
     /// As many connections as there may be.
-    #[error("the peer has no room for another connection: try later")]
+    #[error("the peer has too many connections: retry later")]
     Busy,
     /// It is shutting down.
-    #[error("the peer is shutting down: try later")]
+    #[error("the peer is shutting down: retry later")]
     Stopping,
     /// The hello made no sense.
-    #[error("the peer did not understand the handshake: check that both run releases of this project")]
+    #[error("the peer did not understand the handshake: check that both hosts run XSAN")]
     Malformed,
     /// A reason of a newer release.
     #[error("the peer refused for a reason (number {0}) that this release does not know")]

@@ -38,7 +38,7 @@ const SUFFIX: &str = "xsan.internal";
 #[non_exhaustive]
 pub enum IdentityError {
     /// A key or certificate could not be made.
-    #[error("cannot make a key or certificate")]
+    #[error("cannot create a key or certificate")]
     Make(#[from] rcgen::Error),
     /// Not PEM, or nothing of the wanted kind in it.
     #[error("no usable {what} in the PEM text")]
@@ -58,10 +58,10 @@ pub enum IdentityError {
     #[error("not a public key of a node")]
     PublicKey,
     /// The operating system gives no random bytes.
-    #[error("the operating system gives no random bytes")]
+    #[error("cannot get random bytes from the operating system")]
     Random,
     /// A certificate without a node's name in it.
-    #[error("the certificate is not that of a node of this cluster")]
+    #[error("the certificate does not belong to a node of this cluster")]
     NoNode,
 }
 

@@ -61,10 +61,10 @@ impl fmt::Debug for JoinToken {
 #[non_exhaustive]
 pub enum TokenError {
     /// It begins with something else.
-    #[error("this is no join token: one begins with `xsan1-`")]
+    #[error("this is not a join token: a token begins with `xsan1-`")]
     Prefix,
     /// A part is missing, or a letter is wrong.
-    #[error("the token is cut short or mistyped")]
+    #[error("the token is truncated or mistyped")]
     Damaged,
 }
 
@@ -169,10 +169,10 @@ fn take<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
 #[non_exhaustive]
 pub enum JoinError {
     /// Nothing came in time.
-    #[error("no answer in time")]
+    #[error("the peer did not respond in time")]
     Silent,
     /// The server is of another cluster than the token, or none of XSAN.
-    #[error("it is not of the cluster that the token is for, or is no XSAN node ({0})")]
+    #[error("the peer does not belong to the token's cluster, or is not an XSAN node ({0})")]
     Stranger(#[source] io::Error),
     /// The connection ended before the answer.
     #[error("the connection ended without an answer")]
@@ -252,7 +252,7 @@ async fn put<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> io::Result<
 async fn get<S: AsyncRead + Unpin>(stream: &mut S) -> io::Result<Vec<u8>> {
     let length = usize::try_from(stream.read_u32_le().await?).unwrap_or(usize::MAX);
     if length > JOIN_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "longer than a message of joining may be"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the join message exceeds the size limit"));
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;
@@ -309,7 +309,7 @@ impl ServerCertVerifier for PinnedAuthority {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        Err(TlsError::General("TLS 1.2 is not spoken".into()))
+        Err(TlsError::General("TLS 1.2 is not supported".into()))
     }
 
     fn verify_tls13_signature(

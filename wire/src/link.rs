@@ -321,7 +321,7 @@ impl Shared {
         let is_wrong = error.kind() == xsan_types::ErrorKind::Invalid || matches!(error, ConnectError::Tls(_));
         if is_wrong && state.failures == 0 {
             let cause = std::error::Error::source(error);
-            tracing::warn!(%node, ?class, %error, cause, "the peer cannot be talked to");
+            tracing::warn!(%node, ?class, %error, cause, "cannot communicate with the peer");
         } else {
             tracing::debug!(%node, ?class, %error, failures = state.failures, "no connection");
         }

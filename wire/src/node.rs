@@ -42,16 +42,16 @@ pub enum NodeError {
         current: Epoch,
     },
     /// A read found bytes the device cannot give (latent error) or that fail their own checks.
-    #[error("the device holds damaged bytes there")]
+    #[error("the data on the device is corrupt")]
     Corrupt,
     /// The device failed (I/O error, poisoned by a failed flush).
     #[error("the device failed")]
     DeviceFailed,
     /// The request breaks a rule (unaligned, gap too far, too large).
-    #[error("the request breaks a rule of the protocol")]
+    #[error("the request violates the protocol")]
     Invalid,
     /// The node's release has no such call; nothing was begun.
-    #[error("the node's release does not know the call")]
+    #[error("the node's release does not support this request")]
     NotOffered,
 }
 

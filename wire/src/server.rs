@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tokio_rustls::TlsStream;
+use xsan_env::descriptors::{self, Purpose};
 use xsan_env::{Listener, Stream};
 use xsan_types::NodeId;
 
@@ -27,6 +28,10 @@ use xsan_types::NodeId;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long a refusal may take to be read.
 const REFUSAL_FOR: Duration = Duration::from_secs(1);
+/// Connections that are not yet known to come from a node, including hosts that join. A new one replaces the oldest.
+const HANDSHAKES_MAX: usize = 256;
+/// They also use at most this fraction of the limit on open files.
+const HANDSHAKES_DIVISOR: usize = 16;
 
 /// A client whose host has vanished without a word is noticed by the kernel after about twice this; costs nothing else.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
@@ -70,6 +75,24 @@ struct Shared {
 struct Sessions {
     next: u64,
     entries: BTreeMap<u64, Arc<Entry>>,
+}
+
+impl Sessions {
+    /// Closes the oldest unfinished handshake if `new` would exceed the limit, so that idle connections cannot lock nodes out.
+    fn limit_handshakes(&self, new: &Stream) {
+        let limit = match new.descriptor() {
+            Some(_) => HANDSHAKES_MAX.min(descriptors::limit() / HANDSHAKES_DIVISOR),
+            None => HANDSHAKES_MAX,
+        };
+        let mut unfinished = self.entries.values().filter(|entry| entry.link().is_none() && !entry.is_cut());
+        if let Some(oldest) = unfinished.next()
+            && unfinished.count() + 1 >= limit
+        {
+            descriptors::PEERS.record("too many unfinished handshakes; the oldest was closed");
+            oldest.cut.store(true, Ordering::Release);
+            oldest.task.wake();
+        }
+    }
 }
 
 /// A server; cheap to clone. Bounds: `Limits::connections_max` connections, each with `requests_max` requests and `bytes_max`
@@ -116,11 +139,18 @@ impl Server {
                 accepted = listener.accept() => accepted,
             };
             match accepted {
-                Ok(stream) => self.accept(stream),
+                Ok(stream) => {
+                    let is_socket = stream.descriptor().is_some();
+                    self.accept(stream);
+                    if is_socket {
+                        // Lets a replaced handshake release its descriptor before the next connection takes one.
+                        xsan_env::yield_now().await;
+                    }
+                }
                 // A memory listener whose dialers are gone.
                 Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return,
                 Err(error) => {
-                    tracing::warn!(address, %error, "cannot take a connection");
+                    tracing::warn!(address, %error, "cannot accept a connection");
                     shared.endpoint.env.sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -132,10 +162,13 @@ impl Server {
         let (number, entry) = {
             let mut sessions = self.0.sessions();
             sessions.next += 1;
+            sessions.limit_handshakes(&stream);
+            if !stream.may_be_kept(Purpose::Peer) {
+                return descriptors::PEERS.record(descriptors::NEAR_LIMIT);
+            }
             // Strangers in their handshake are bounded, too; peers are refused in words before it comes to this.
             if sessions.entries.len() >= self.0.endpoint.limits.connections_max.saturating_mul(2) {
-                tracing::warn!(peer = stream.peer(), "too many connections: hung up on one");
-                return;
+                return descriptors::PEERS.record("too many connections");
             }
             let entry = Arc::new(Entry { number: sessions.next, ..Entry::default() });
             let number = sessions.next;
@@ -147,7 +180,7 @@ impl Server {
             let address = stream.peer();
             if let Err(error) = place.shared.serve_one(stream, &entry).await {
                 let cause = std::error::Error::source(&error);
-                tracing::info!(peer = address, %error, cause, "connection of a node ended");
+                tracing::info!(peer = address, %error, cause, "peer connection ended");
             }
             drop(place);
         }));
@@ -271,7 +304,7 @@ impl Shared {
                 return self.until_ordered(entry, joined).await.unwrap_or(Ok(()));
             }
         };
-        tracing::info!(node = %peer.node, class = ?peer.class, address = peer.address, "a node connected");
+        tracing::info!(node = %peer.node, class = ?peer.class, address = peer.address, "peer connected");
         *entry.peer() = Some(peer.clone());
         // A removal since the handshake has cut nothing here yet: it finds connections by their peer.
         if !self.admits(peer.node) {
@@ -331,7 +364,10 @@ impl Shared {
     /// One request of a host that has no certificate yet.
     async fn let_join(&self, stream: TlsStream<ReadAhead>, address: String) -> Result<(), ConnectError> {
         let Some(service) = &self.services.join else { return Err(ConnectError::Refused(Refusal::NotAdmitted)) };
-        let Ok(_place) = self.joins.try_acquire() else { return Err(ConnectError::Refused(Refusal::Busy)) };
+        let Ok(_place) = self.joins.try_acquire() else {
+            descriptors::PEERS.record("too many hosts are joining at once");
+            return Err(ConnectError::Refused(Refusal::Busy));
+        };
         let served = join::serve(stream, &**service, address);
         let served = self.endpoint.env.timeout(JOIN_FOR, served).await;
         served.unwrap_or(Err(std::io::ErrorKind::TimedOut.into())).map_err(ConnectError::Io)
@@ -353,8 +389,9 @@ impl Shared {
         if !self.admits(hello.node) {
             return Err(Refusal::NotAdmitted);
         }
-        // This connection is among them.
-        if self.sessions().entries.len() > self.endpoint.limits.connections_max {
+        let of_nodes = self.sessions().entries.values().filter(|other| other.link().is_some()).count();
+        if of_nodes >= self.endpoint.limits.connections_max {
+            descriptors::PEERS.record("too many connections from nodes");
             return Err(Refusal::Busy);
         }
         *entry.link() = Some((hello.node, hello.instance, hello.link));

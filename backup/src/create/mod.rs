@@ -90,7 +90,7 @@ impl Repository {
         }
         // The backup is complete. A draft that stays is removed by the next backup or prune.
         if let Err(error) = self.objects.delete(vec![name::draft(id)]).await {
-            tracing::warn!(backup = %id, %error, "the draft of a complete backup stays for now");
+            tracing::warn!(backup = %id, %error, "cannot remove the draft of a completed backup");
         }
         Ok(record.backup)
     }

@@ -17,24 +17,24 @@ pub const VERSION: u16 = 1;
 #[non_exhaustive]
 pub enum Fault {
     /// Fewer bytes than there should be.
-    #[error("it is cut short")]
+    #[error("the object is truncated")]
     Short,
     /// Other first bytes than an object of this kind has.
-    #[error("it is not an object of this kind")]
+    #[error("the object has the wrong type")]
     Magic,
     /// Written by a newer release.
-    #[error("it has version {0}, and this release reads up to {VERSION}")]
+    #[error("the object has format version {0}, but this release reads only up to {VERSION}")]
     Version(u16),
     /// Bytes were changed, or belong to another object, or to another repository.
-    #[error("its content is not what was written under this name")]
+    #[error("the object does not match its checksum")]
     Content,
     /// Content that was written as it is, and that no writer makes.
-    #[error("it has {0} that cannot be")]
+    #[error("the object has an invalid field ({0})")]
     Value(&'static str),
     /// It has another size than its name says.
-    #[error("it has another size than was written")]
+    #[error("the object has the wrong size")]
     Size,
     /// There is no such object.
-    #[error("it is missing")]
+    #[error("the object is missing")]
     Missing,
 }

@@ -159,7 +159,7 @@ fn read(key: &RepositoryKey, kind: Kind, id: BackupId, mut object: Vec<u8>) -> R
     let runs = (0..reader.count(16)?).map(|_| run(&mut reader)).collect::<Result<_, _>>()?;
     let drafts = (0..reader.count(16)?).map(|_| reader.u128().map(BackupId)).collect::<Result<_, _>>()?;
     if reader.left() > 0 {
-        return Err(Fault::Value("bytes behind its end"));
+        return Err(Fault::Value("trailing bytes"));
     }
     Ok(Root::Backup(Record { backup, runs, drafts }))
 }
@@ -220,9 +220,9 @@ fn run(reader: &mut Reader<'_>) -> Result<Run, Fault> {
     let mut first = 0u64;
     let part = |reader: &mut Reader<'_>| {
         let (gap, bytes) = (reader.varint()?, reader.varint()?);
-        first = first.checked_add(gap).filter(|&first| first < LBA_END).ok_or(Fault::Value("a part"))?;
+        first = first.checked_add(gap).filter(|&first| first < LBA_END).ok_or(Fault::Value("an index part"))?;
         let is_possible = ((HEADER_BYTES + TAG_BYTES) as u64..=STORED_PART_BYTES_MAX).contains(&bytes);
-        if !is_possible { Err(Fault::Value("a part")) } else { Ok(PartRef { first, bytes }) }
+        if !is_possible { Err(Fault::Value("an index part")) } else { Ok(PartRef { first, bytes }) }
     };
     let parts: Vec<PartRef> = repeat(reader, 2, part)?;
     let need = |reader: &mut Reader<'_>| Ok(Need { sender: BackupId(reader.u128()?), packs: packs(reader)? });

@@ -1,6 +1,7 @@
 //! Files that travel over a unix socket beside its bytes.
 
 use super::Stream;
+use crate::descriptors::Purpose;
 use crate::shared::SharedFile;
 use std::fs::File;
 use std::io;
@@ -96,6 +97,11 @@ fn receive(socket: RawFd, into: &mut [u8], files: &mut Vec<SharedFile>) -> io::R
             header = libc::CMSG_NXTHDR(&raw const message, header);
         }
     }
+    // Without one of its event files a guest would wait forever.
+    if message.msg_flags & libc::MSG_CTRUNC != 0 {
+        return Err(io::Error::other("cannot receive all files of a message: too many open files"));
+    }
+    files.iter().try_for_each(|file| Purpose::ConnectedClient.check(file.0.as_raw_fd()))?;
     Ok(count as usize)
 }
 

@@ -1,12 +1,16 @@
 //! Where connections come from.
 
 use super::Stream;
+use crate::descriptors::{self, Purpose};
 use crate::error::{EnvError, file_error};
 use std::ffi::CString;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::task::{Context, Poll, ready};
 use tokio::net::{TcpListener, UnixListener, UnixSocket, UnixStream};
 use tokio::sync::{Mutex, mpsc};
 
@@ -97,10 +101,10 @@ impl Listener {
         let fail = |operation| move |source| (operation, source);
         let listen = || -> Result<(UnixListener, SocketFile), (&'static str, io::Error)> {
             let group = options.group.as_deref().map(group_id).transpose().map_err(fail("find the group of"))?;
-            let socket = UnixSocket::new_stream().map_err(fail("make"))?;
+            let socket = UnixSocket::new_stream().map_err(fail("create"))?;
             socket.bind(&path).map_err(fail("bind"))?;
             // From here on the file is removed again if anything fails.
-            let identity = identity(&path).map_err(fail("look at"))?;
+            let identity = identity(&path).map_err(fail("inspect"))?;
             let file = SocketFile { path: path.clone(), identity };
             // The group first: were the mode set first, the old group could connect for a moment (it cannot: nobody
             // listens yet; the order costs nothing).
@@ -122,18 +126,30 @@ impl Listener {
         (Self::Memory(Mutex::new(receiver)), Dialer { sender, bytes })
     }
 
-    /// The next connection. Safe to drop.
+    /// The next connection. Safe to drop. While no descriptor is free, a daemon closes new connections so that they do not hang.
     ///
     /// # Errors
     /// Those of the operating system (out of descriptors: wait a little, then go on); a memory listener without any
     /// dialer left says `BrokenPipe`.
     pub async fn accept(&self) -> io::Result<Stream> {
         match self {
-            Self::Tcp(listener) => Stream::tcp(listener.accept().await?.0),
-            Self::Unix(listener, _) => Ok(Stream::unix(listener.accept().await?.0)),
+            Self::Tcp(listener) => Stream::tcp(accept_or_close(|context| listener.poll_accept(context)).await?.0),
+            Self::Unix(listener, _) => {
+                Ok(Stream::unix(accept_or_close(|context| listener.poll_accept(context)).await?.0))
+            }
             Self::Memory(receiver) => {
                 receiver.lock().await.recv().await.ok_or_else(|| io::ErrorKind::BrokenPipe.into())
             }
+        }
+    }
+
+    /// Whether keeping this listener leaves the reserve of descriptors intact.
+    #[must_use]
+    pub fn may_be_kept(&self, purpose: Purpose) -> bool {
+        match self {
+            Self::Tcp(listener) => purpose.may_keep(listener.as_raw_fd()),
+            Self::Unix(listener, _) => purpose.may_keep(listener.as_raw_fd()),
+            Self::Memory(_) => true,
         }
     }
 
@@ -157,18 +173,34 @@ impl Listener {
     }
 }
 
+/// Accepts a connection. Those that arrive while no descriptor is free are accepted with the spare descriptor and closed.
+async fn accept_or_close<T>(accept: impl Fn(&mut Context<'_>) -> Poll<io::Result<T>>) -> io::Result<T> {
+    poll_fn(|context| {
+        loop {
+            let error = match ready!(accept(context)) {
+                Err(error) if descriptors::is_exhausted(&error) => error,
+                result => return Poll::Ready(result),
+            };
+            let closed = descriptors::with_spare(|| accept(context).map_ok(drop));
+            ready!(closed.unwrap_or(Poll::Ready(Err(error))))?;
+            descriptors::ANY.record("too many open files; raise LimitNOFILE or `ulimit -Hn` and restart the daemon");
+        }
+    })
+    .await
+}
+
 async fn remove_stale(path: &Path) -> io::Result<()> {
     let found = match std::fs::symlink_metadata(path) {
         Ok(found) => found,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(source) => return Err(file_error("look at", path, source)),
+        Err(source) => return Err(file_error("inspect", path, source)),
     };
     if !found.file_type().is_socket() {
         return Err(file_error("listen on", path, io::ErrorKind::AlreadyExists.into()));
     }
     match UnixStream::connect(path).await {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            std::fs::remove_file(path).map_err(|source| file_error("remove the stale", path, source))
+            std::fs::remove_file(path).map_err(|source| file_error("remove the stale socket", path, source))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         // Somebody listens, or has a full backlog, or does not let us connect: not ours to remove.

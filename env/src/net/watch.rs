@@ -1,6 +1,7 @@
 //! Whether the other end of a connection is still there, seen beside whoever reads and writes it.
 
 use super::{Stream, set_option};
+use crate::descriptors::Purpose;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,14 +22,16 @@ impl Watch {
     /// Of a pipe in memory there is none.
     ///
     /// # Errors
-    /// No descriptor is free.
+    /// No descriptor is free outside the reserve.
     pub fn new(stream: &Stream) -> io::Result<Option<Self>> {
         let (socket, is_tcp) = match stream {
             Stream::Tcp(stream) => (stream.as_fd(), true),
             Stream::Unix(stream) => (stream.as_fd(), false),
             Stream::Memory(_) => return Ok(None),
         };
-        Ok(Some(Self { socket: socket.try_clone_to_owned()?, is_tcp, probes: AtomicBool::new(false) }))
+        let socket = socket.try_clone_to_owned()?;
+        Purpose::ConnectedClient.check(socket.as_raw_fd())?;
+        Ok(Some(Self { socket, is_tcp, probes: AtomicBool::new(false) }))
     }
 
     /// Whether the other end is known to be gone, also while bytes of it are still to be read. A unix socket knows at

@@ -91,7 +91,7 @@ impl DiskFile {
     /// Refuses every later write and flush (P4: a repeated flush may lie).
     pub(crate) fn poison(&self) {
         if !self.poisoned.swap(true, Ordering::AcqRel) {
-            tracing::error!(disk = %self.path.display(), "flush failed; the disk takes no more writes");
+            tracing::error!(disk = %self.path.display(), "flush failed; the disk accepts no more writes");
         }
     }
 
@@ -132,7 +132,7 @@ fn open_locked(options: DiskOptions) -> io::Result<DiskFile> {
     if !is_device {
         lock(&file, &path)?;
     }
-    let found = file.metadata().map_err(fail("look at"))?;
+    let found = file.metadata().map_err(fail("inspect"))?;
     let geometry = if found.file_type().is_block_device() {
         device_geometry(&file).map_err(fail("measure"))?
     } else if found.is_file() {
@@ -140,7 +140,7 @@ fn open_locked(options: DiskOptions) -> io::Result<DiskFile> {
             size_new(&file, &path, bytes)?;
         }
         let sector = if direct { file_sector(&file) } else { 512 };
-        let bytes = file.metadata().map_err(fail("look at"))?.len();
+        let bytes = file.metadata().map_err(fail("inspect"))?.len();
         Geometry { bytes: bytes / u64::from(sector) * u64::from(sector), sector }
     } else {
         return Err(fail("use as a disk")(io::ErrorKind::InvalidInput.into()));
@@ -173,7 +173,7 @@ fn open_direct(path: &Path, create: bool, is_device: bool) -> io::Result<(File, 
         Ok(file) => Ok((file, true)),
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             let file = open(0).map_err(|source| file_error("open", path, source))?;
-            tracing::warn!(disk = %path.display(), "no direct I/O on this file system; the page cache is used");
+            tracing::warn!(disk = %path.display(), "this file system does not support direct I/O; using the page cache");
             Ok((file, false))
         }
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Err(EnvError::InUse(path.to_owned()).into_io()),

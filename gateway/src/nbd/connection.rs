@@ -167,7 +167,7 @@ impl Haggling<'_> {
     async fn next_step<S: AsyncRead + Unpin + Send>(&mut self, stream: &mut S) -> Result<Step, Closed> {
         self.options += 1;
         if self.options > self.shared.limits.options_max {
-            tracing::info!(peer = self.guard.peer().address, "too many options: closed");
+            tracing::info!(peer = self.guard.peer().address, "closing a client that sent too many options");
             return Err(Closed);
         }
         let mut header = [0; OPTION_HEADER_BYTES];
@@ -223,11 +223,11 @@ impl Haggling<'_> {
                 Ok(export) => break Ok(export),
                 Err(OpenError::NotFound) => break Err(Absent::Unknown),
                 Err(OpenError::Unavailable(why)) => {
-                    tracing::info!(export = name, why, "export not opened");
+                    tracing::info!(export = name, why, "cannot open the export");
                     break Err(Absent::Unavailable(why));
                 }
                 Err(OpenError::NotYet(why)) => {
-                    tracing::debug!(export = name, why, "a client waits for its export");
+                    tracing::debug!(export = name, why, "client is waiting for its export");
                     // A client sends nothing while it waits for this reply, so a read ends only when it has left.
                     let mut byte = [0];
                     let has_left = self.shared.env.timeout(OPEN_AGAIN_AFTER, stream.read(&mut byte));

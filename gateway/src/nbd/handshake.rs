@@ -231,7 +231,7 @@ impl Handshake {
     fn start_tls(&self, data: &[u8]) -> Step {
         let code = option::STARTTLS;
         match self.tls {
-            TlsMode::Off => refuse(code, option_reply::ERR_POLICY, "TLS is not offered here"),
+            TlsMode::Off => refuse(code, option_reply::ERR_POLICY, "TLS is not enabled on this listener"),
             _ if self.encrypted => refuse(code, option_reply::ERR_INVALID, "TLS is already in use"),
             _ if !data.is_empty() => refuse(code, option_reply::ERR_INVALID, "this option takes no data"),
             _ => Step::StartTls(ack(code)),
@@ -474,7 +474,7 @@ fn parse_meta(code: u32, data: &[u8]) -> Option<MetaQuery> {
     reader.0.is_empty().then_some(MetaQuery { name, set, count, allocation, changes })
 }
 
-fn reply(bytes: &mut Vec<u8>, code: u32, kind: u32, data: &[u8]) {
+pub(super) fn reply(bytes: &mut Vec<u8>, code: u32, kind: u32, data: &[u8]) {
     bytes.extend(OPTION_REPLY_MAGIC.to_be_bytes());
     bytes.extend(code.to_be_bytes());
     bytes.extend(kind.to_be_bytes());

@@ -8,6 +8,7 @@ pub mod connection;
 pub mod handshake;
 pub mod inflight;
 pub mod proto;
+pub(crate) mod refusal;
 pub mod reply;
 pub mod request;
 pub mod transmission;

@@ -129,7 +129,7 @@ pub fn validate(request: &UnverifiedRequest, rules: &Rules) -> Result<Command, R
     check_range(command, offset, length, rules)?;
     if length == 0 {
         return match command {
-            command::BLOCK_STATUS => Err(refuse(Errno::Inval, "block status of no bytes")),
+            command::BLOCK_STATUS => Err(refuse(Errno::Inval, "block status request of length zero")),
             command::READ => Ok(Command::Read { offset, length: 0, fragment: false }),
             _ => Ok(Command::Nothing),
         };
@@ -138,9 +138,9 @@ pub fn validate(request: &UnverifiedRequest, rules: &Rules) -> Result<Command, R
         Ok(length) if length <= rules.payload_max => Ok(length),
         // The document lets EOVERFLOW answer a read that is too long only where replies are chunks.
         _ if command == command::READ && rules.style.chunked() => {
-            Err(refuse(Errno::Overflow, "read longer than the largest payload"))
+            Err(refuse(Errno::Overflow, "the read exceeds the maximum payload size"))
         }
-        _ => Err(refuse(Errno::Inval, "longer than the largest payload")),
+        _ => Err(refuse(Errno::Inval, "the request exceeds the maximum payload size")),
     };
     Ok(match command {
         command::READ => Command::Read { offset, length: short()?, fragment: !request.has(command_flag::DF) },
@@ -184,7 +184,7 @@ fn check_flags(request: &UnverifiedRequest, rules: &Rules) -> Result<(), Refusal
     };
     // FUA is fine on every command, also where nothing is written.
     if request.flags & !(known | FUA) != 0 {
-        return Err(refuse(Errno::Inval, "flag not known for this command"));
+        return Err(refuse(Errno::Inval, "invalid flag for this command"));
     }
     Ok(())
 }
@@ -238,7 +238,7 @@ pub fn validate_status_payload(payload: &[u8], offset: u64, one: bool, rules: &R
     }
     check_range(command::BLOCK_STATUS, offset, length, rules)?;
     if length == 0 {
-        return Err(refuse(Errno::Inval, "block status of no bytes"));
+        return Err(refuse(Errno::Inval, "block status request of length zero"));
     }
     Ok(Command::Status { offset, length, one, maps })
 }

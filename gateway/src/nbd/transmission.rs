@@ -434,7 +434,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                     self.uncounted.read_bytes += u64::from(length);
                     return;
                 }
-                tracing::error!(offset = echo.offset, length, "export answered a read with other bytes than asked");
+                tracing::error!(offset = echo.offset, length, "the export returned the wrong length for a read");
                 Err(ExportError::Io)
             }
             (Outcome::Status(Ok(maps)), Command::Status { length, one, .. }) => {
@@ -442,7 +442,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                     self.uncounted.requests += 1;
                     return;
                 }
-                tracing::error!(offset = echo.offset, length, "export answered a status request with nothing");
+                tracing::error!(
+                    offset = echo.offset,
+                    length,
+                    "the export returned no extents for a block status request"
+                );
                 Err(ExportError::Io)
             }
             (Outcome::Read(result), _) => result.map(drop),
@@ -485,7 +489,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             let stuck = *seen == moved;
             self.stall = None;
             if stuck && self.account.is_contended() {
-                tracing::info!("client neither sends nor receives while others wait: closed");
+                tracing::info!("closing a stalled client whose buffers other clients need");
                 return Poll::Ready(End::Lost);
             }
         }
@@ -517,7 +521,7 @@ fn reason(error: ExportError) -> &'static str {
         ExportError::NotSupported => "not supported",
         ExportError::ReadOnly => "the export is read-only",
         ExportError::Io => "input/output error",
-        ExportError::Taken => "another client writes to the volume",
+        ExportError::Taken => "another client is writing to the volume",
         ExportError::Moved => "the volume has moved",
     }
 }

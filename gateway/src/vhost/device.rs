@@ -75,7 +75,7 @@ impl From<io::Error> for End {
 
 impl From<Outside> for End {
     fn from(_: Outside) -> Self {
-        Self::Broken("the guest's driver names memory that the guest does not have".to_owned())
+        Self::Broken("the guest driver used an address outside guest memory".to_owned())
     }
 }
 
@@ -119,14 +119,14 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
         Ok(Err(OpenError::NotFound)) | Err(_) => return,
         // QEMU connects again by itself.
         Ok(Err(OpenError::Unavailable(why) | OpenError::NotYet(why))) => {
-            tracing::info!(volume = name, why, "not served as a virtio disk");
+            tracing::info!(volume = name, why, "cannot serve the volume over vhost-user");
             return;
         }
     };
     if guard.enter(&export.key(), export.info().multi_conn).await.is_err() {
         return;
     }
-    tracing::info!(volume = name, peer = guard.peer().address, "a guest has it as a virtio disk");
+    tracing::info!(volume = name, peer = guard.peer().address, "vhost-user client connected");
     let mut device = Device {
         account: shared.admission.account(),
         size: export.info().size,
@@ -152,8 +152,8 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
     guard.end();
     drop(stream);
     match end {
-        End::Broken(why) => tracing::warn!(volume = name, why, unfinished = ops.len(), "a virtio disk was cut off"),
-        end => tracing::info!(volume = name, ?end, unfinished = ops.len(), "a virtio disk has no guest any more"),
+        End::Broken(why) => tracing::warn!(volume = name, why, unfinished = ops.len(), "vhost-user connection failed"),
+        end => tracing::info!(volume = name, ?end, unfinished = ops.len(), "vhost-user client disconnected"),
     }
     // P12: the place is free only when nothing of this connection can land any more.
     poll_fn(|context| {

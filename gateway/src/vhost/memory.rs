@@ -18,16 +18,17 @@ impl Ram {
     /// For people.
     pub(super) fn new(regions: Vec<Region>, files: Vec<SharedFile>) -> Result<Self, String> {
         if regions.len() != files.len() {
-            return Err(format!("{} regions of memory came with {} files", regions.len(), files.len()));
+            return Err(format!("received {} memory regions but {} file descriptors", regions.len(), files.len()));
         }
         let map = |(region, file): (Region, SharedFile)| {
             if !file.cannot_shrink() {
                 return Err(
-                    "the guest's memory is in a file that may shrink: give it `<source type='memfd'/>`".to_owned()
+                    "guest memory is in a file that can shrink; add `<source type='memfd'/>` to `<memoryBacking>`"
+                        .to_owned(),
                 );
             }
             let mapped = file.map(region.offset, region.bytes);
-            Ok((region, mapped.map_err(|error| format!("the guest's memory cannot be mapped: {error}"))?))
+            Ok((region, mapped.map_err(|error| format!("cannot map guest memory: {error}"))?))
         };
         regions.into_iter().zip(files).map(map).collect::<Result<_, _>>().map(Self)
     }

@@ -33,7 +33,7 @@ impl Kept {
     pub(super) fn open(told: Tracking, file: SharedFile) -> io::Result<Self> {
         let needed = queue_bytes(told.queue_size) as u64 * u64::from(told.queues);
         if told.bytes < needed {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the memory of requests under way is too short"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the inflight region is too small"));
         }
         Ok(Self(Arc::new(file.map(told.offset, needed)?), told.queue_size))
     }

@@ -47,10 +47,11 @@ async fn endless_haggling_is_closed() {
 }
 
 #[tokio::test]
-async fn connections_above_the_limit_are_closed_at_once() {
+async fn connections_above_the_limit_are_refused_with_the_reason() {
     let world = world(Limits { connections_max: 2, ..Limits::default() });
     let (_one, two) = (world.haggle().await, world.haggle().await);
-    assert!(is_closed(&world.dial()).await);
+    let error = Client::connect(world.dial(), &Connect::to(NAME)).await.map(drop).expect_err("refused");
+    assert!(error.to_string().contains("too many connections: a host accepts at most 2"), "{error}");
     drop(two);
     // The place is free again as soon as the server has seen the end.
     while world.server.connections() > 1 {

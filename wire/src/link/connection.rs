@@ -168,7 +168,7 @@ impl Connection<'_> {
         let now = env.now();
         let expired = self.shared.state().outbox.expire(now);
         if !expired.is_empty() {
-            tracing::debug!(node = %self.shared.target, calls = expired.len(), "deadlines passed");
+            tracing::debug!(node = %self.shared.target, calls = expired.len(), "requests timed out");
         }
         drop(expired);
         if self.idle {

@@ -73,7 +73,7 @@ impl NodeAnswer {
     pub fn get(operation: u16, mut input: Reader<'_>, payload: Payload, pool: &BufPool) -> Result<Self, Malformed> {
         let is_read = matches!(operation, operation::READ_REPLICA | operation::READ_SHARD);
         if !is_read && payload.bytes() > 0 {
-            return Err(input.malformed("bulk bytes with an answer that has none"));
+            return Err(input.malformed("unexpected payload in a response"));
         }
         let answer = match operation {
             operation::DEVICES => Self::Devices(input.get()?),

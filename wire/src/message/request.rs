@@ -208,7 +208,7 @@ impl NodeRequest {
         // First: bulk bytes of a call that is not known say nothing.
         let Some(request) = Self::get_fields(operation, &mut input, payload, pool)? else { return Ok(None) };
         if has_payload && !request.has_payload() {
-            return Err(input.malformed("bulk bytes with a call that takes none"));
+            return Err(input.malformed("unexpected payload in a request"));
         }
         input.finish()?;
         Ok(Some(request))

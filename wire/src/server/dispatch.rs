@@ -68,7 +68,7 @@ pub(super) fn begin(services: &Services, peer: &PeerInfo, frame: Frame<'_>, pool
         let node = services.node.as_ref().ok_or(Status::NotOffered)?;
         let input = Reader::new(frame.meta, peer.version);
         let request = NodeRequest::get(operation, input, frame.payload, pool).map_err(|error| {
-            tracing::warn!(node = %peer.node, operation, %error, "a request makes no sense");
+            tracing::warn!(node = %peer.node, operation, %error, "malformed request");
             Status::Malformed
         })?;
         return Ok(call(&**node, peer.class, request.ok_or(Status::NotOffered)?));
@@ -85,7 +85,7 @@ pub(super) fn begin(services: &Services, peer: &PeerInfo, frame: Frame<'_>, pool
 pub(super) fn message(services: &Services, peer: &PeerInfo, frame: &Frame<'_>) {
     match services.others.get(&frame.header.service) {
         Some(service) => service.message(peer, frame.header.code, frame.meta),
-        None => tracing::debug!(node = %peer.node, service = frame.header.service, "a message to nobody"),
+        None => tracing::debug!(node = %peer.node, service = frame.header.service, "message for an unknown service"),
     }
 }
 
@@ -150,7 +150,7 @@ pub(super) fn answer(output: &mut Output, version: WireVersion, service: u8, id:
         Outcome::Refused(status) => output.push(&header(status), Payload::None, |_| {}),
     };
     if !pushed {
-        tracing::error!(service, "an answer is longer than a frame may be");
+        tracing::error!(service, "a response exceeds the maximum frame size");
         output.push(&header(Status::TooLarge), Payload::None, |_| {});
     }
 }

@@ -95,7 +95,7 @@ fn a_server_of_another_cluster_never_sees_the_secret() {
         for token in [forged, elsewhere] {
             let error = join(&env, door.stream(), &token, b"secret", PATIENCE).await.expect_err("refused");
             assert!(matches!(error, JoinError::Stranger(_)), "{error}");
-            assert!(error.to_string().contains("not of the cluster that the token is for"), "{error}");
+            assert!(error.to_string().contains("does not belong to the token's cluster"), "{error}");
         }
         assert_eq!(door.asked(), 0, "nothing was sent");
         door.still_serves(&env).await;

@@ -48,7 +48,7 @@ fn a_node_that_wants_somebody_else_is_refused() {
     run(|env| async move {
         let far = pair(&env);
         let said = refusal_of(&endpoint(&env, CLIENT), NodeId(6), &far).await;
-        assert_says(&said, &["node 5 lives at that address"]);
+        assert_says(&said, &["that address belongs to node 5"]);
     });
 }
 
@@ -91,7 +91,7 @@ fn one_connection_too_many_is_refused() {
         let few = xsan_wire::Limits { connections_max: 1, ..patient() };
         let far = pair_of(&endpoint(&env, CLIENT), &endpoint(&env, SERVER).with_limits(few));
         still_serves(&far).await;
-        assert_says(&refusal(&endpoint(&env, NodeId(3)), &far).await, &["no room for another connection"]);
+        assert_says(&refusal(&endpoint(&env, NodeId(3)), &far).await, &["too many connections"]);
     });
 }
 
@@ -128,7 +128,7 @@ fn a_node_with_anothers_certificate_is_refused() {
         let ca = Ca::new(CLUSTER).expect("a CA");
         let far = secure(&env, &ca);
         let cloned = endpoint(&env, NodeId(3)).with_tls(tls(&env, &ca, CLIENT));
-        assert_says(&refusal(&cloned, &far).await, &["certificate belongs to node 2", "was its data copied?"]);
+        assert_says(&refusal(&cloned, &far).await, &["certificate belongs to node 2", "copied from another host"]);
     });
 }
 
@@ -147,7 +147,7 @@ fn with_and_without_tls_do_not_understand_each_other_and_say_so() {
     run(|env| async move {
         let ca = Ca::new(CLUSTER).expect("a CA");
         let said = refusal(&endpoint(&env, CLIENT), &secure(&env, &ca)).await;
-        assert_says(&said, &["the peer speaks TLS, this side does not"]);
+        assert_says(&said, &["the peer uses TLS but this node does not"]);
         let client = endpoint(&env, CLIENT).with_tls(tls(&env, &ca, CLIENT));
         assert_says(&refusal(&client, &pair(&env)).await, &["TLS handshake failed"]);
     });

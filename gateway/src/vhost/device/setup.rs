@@ -74,7 +74,7 @@ impl Device {
         let Some(header) = header else { return Ok(false) };
         let Incoming { bytes, files } = std::mem::take(&mut self.incoming);
         let request = Request::parse(&header, &bytes[HEADER_BYTES..])?;
-        tracing::trace!(?request, files = files.len(), "QEMU asks");
+        tracing::trace!(?request, files = files.len(), "vhost-user request");
         self.follow(header, request, files)?;
         Ok(true)
     }
@@ -84,7 +84,7 @@ impl Device {
     }
 
     fn ring(&mut self, queue: usize) -> Result<&mut Ring, End> {
-        self.rings.get_mut(queue).ok_or_else(|| End::Broken(format!("there is no queue {queue}")))
+        self.rings.get_mut(queue).ok_or_else(|| End::Broken(format!("queue {queue} does not exist")))
     }
 
     fn follow(&mut self, header: Header, request: Request, mut files: Vec<SharedFile>) -> Result<(), End> {
@@ -112,9 +112,8 @@ impl Device {
             Request::SetProtocolFeatures(features) => self.protocol_features = features,
             Request::SetMemory(regions) => self.set_memory(regions, files)?,
             Request::SetTracking(told) => {
-                let file = files
-                    .pop()
-                    .ok_or_else(|| End::Broken("no file came with the requests that are kept".to_owned()))?;
+                let file =
+                    files.pop().ok_or_else(|| End::Broken("SET_INFLIGHT_FD carried no file descriptor".to_owned()))?;
                 self.kept = Some(Kept::open(told, file)?);
             }
             Request::SetQueueSize { queue, size } => self.ring(queue)?.size = u16::try_from(size).unwrap_or(0),
@@ -126,9 +125,9 @@ impl Device {
                 self.ring(queue)?.call = files.pop().filter(|_| has_file).map(Signal::new).transpose()?;
             }
             Request::SetKick { queue, .. } => {
-                let file = files
-                    .pop()
-                    .ok_or_else(|| End::Broken("QEMU wants its memory to be watched without a pause".to_owned()))?;
+                let file = files.pop().ok_or_else(|| {
+                    End::Broken("SET_VRING_KICK carried no file descriptor; polling is not supported".to_owned())
+                })?;
                 self.ring(queue)?.kick = Some(Event::new(file)?);
                 self.start_queue(queue)?;
             }
@@ -142,7 +141,7 @@ impl Device {
                 self.back_channel = files.pop().map(Stream::from_file).transpose()?;
             }
             Request::Noted => {}
-            Request::Unknown(code) => return Err(End::Broken(format!("QEMU asks for what was not offered ({code})"))),
+            Request::Unknown(code) => return Err(End::Broken(format!("unsupported vhost-user request {code}"))),
         }
         if header.needs_reply && self.protocol_features & 1 << 3 != 0 {
             self.reply(&header, &0_u64.to_ne_bytes(), None)?;
@@ -152,7 +151,7 @@ impl Device {
 
     fn set_memory(&mut self, regions: Vec<Region>, files: Vec<SharedFile>) -> Result<(), End> {
         if regions.len() > REGIONS_MAX {
-            return Err(End::Broken(format!("{} pieces of memory are too many", regions.len())));
+            return Err(End::Broken(format!("{} memory regions exceed the limit of {REGIONS_MAX}", regions.len())));
         }
         self.ram = Ram::new(regions, files).map_err(End::Broken)?;
         Ok(())
@@ -177,7 +176,7 @@ impl Device {
         let end = (offset as usize).saturating_add(bytes as usize);
         let found = config
             .get(offset as usize..end)
-            .ok_or_else(|| End::Broken("QEMU wants to know more of the disk".to_owned()))?;
+            .ok_or_else(|| End::Broken("GET_CONFIG reads beyond the configuration space".to_owned()))?;
         let head = [offset, bytes, 0].map(u32::to_ne_bytes).concat();
         self.reply(header, &[&head, found].concat(), None)
     }
