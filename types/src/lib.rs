@@ -1,7 +1,7 @@
 //! The words every other crate speaks: identifiers, units, redundancy schemes and error kinds.
 //!
 //! Pure data: no I/O, no clock, no allocation beyond what parsing needs. Reading order: [`id`], [`name`], [`scheme`],
-//! [`units`], [`checksum`], [`error`].
+//! [`units`], [`quantity`], [`checksum`], [`error`].
 #![forbid(unsafe_code)]
 
 pub mod checksum;
@@ -9,6 +9,7 @@ pub mod error;
 pub mod id;
 pub mod member;
 pub mod name;
+pub mod quantity;
 pub mod register;
 pub mod scheme;
 pub mod units;
@@ -24,6 +25,7 @@ pub use member::{
     ShardId, UNIT_BYTES,
 };
 pub use name::SegmentName;
+pub use quantity::{ParseQuantityError, parse_count, parse_duration, parse_rate};
 pub use register::{
     ChangeToken, CheckpointRef, JournalSet, Register, RegisterChange, RegisterError, SetMember, VolumeState,
 };

@@ -113,7 +113,7 @@ pub struct ChangeToken(pub u128);
 #[non_exhaustive]
 pub enum RegisterError {
     /// A newer generation owns the volume: the writer stops for ever (R3).
-    #[error("a newer owner has the volume (generation {current}, this writer has {writer})")]
+    #[error("the volume has a newer owner (generation {current}; this writer has generation {writer})")]
     NewerOwner {
         /// Generation in the register.
         current: Generation,
@@ -121,7 +121,7 @@ pub enum RegisterError {
         writer: Generation,
     },
     /// The writer's version is not the register's, under its own generation: a bug of the writer or a lost answer.
-    #[error("the register is at version {current}, the writer knows {writer}")]
+    #[error("the volume's metadata is at version {current}, but the writer expected version {writer}")]
     Version {
         /// Version in the register.
         current: u64,
@@ -135,10 +135,10 @@ pub enum RegisterError {
     #[error("the volume has snapshots or clones")]
     Pinned,
     /// The change itself is not allowed (size of 0, set id not newer, checkpoint of another volume …).
-    #[error("the change breaks a rule of the register")]
+    #[error("the change to the volume's metadata is invalid")]
     Invalid,
     /// No answer: repeat the same change with the same token; neither outcome may be relied on.
-    #[error("the metadata service did not answer")]
+    #[error("the metadata service did not respond")]
     NoAnswer,
 }
 

@@ -23,10 +23,12 @@ enum Inner {
 #[non_exhaustive]
 pub enum SchemeError {
     /// Not of the form `K+M`, `rs(K,M)` or `replica(N)`.
-    #[error("not a scheme; write K+M (for example 4+2) or replica(N) (for example replica(3))")]
+    #[error("invalid redundancy scheme; use K+M (for example 4+2) or replica(N) (for example replica(3))")]
     Form,
     /// A number outside its bounds.
-    #[error("K and M are 1 or more, and {SHARDS_MAX} at most together; copies are 1 to {SHARDS_MAX}")]
+    #[error(
+        "K and M must each be at least 1, and K+M at most {SHARDS_MAX}; the number of replicas must be 1 to {SHARDS_MAX}"
+    )]
     Bounds,
 }
 

@@ -1,5 +1,6 @@
 //! Blocks and human sizes.
 
+use crate::quantity::Decimal;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -87,33 +88,27 @@ pub fn format_bytes(bytes: u64) -> String {
     }
 }
 
-/// Reads a size as users write it: `1TiB`, `100 GiB`, `512M`, `4096`. `K`, `M`, `G`, `T` and `KB`… count as binary
-/// units: a volume is never smaller than asked. Decimals are taken (`1.5GiB`).
+/// Parses a size: `1TiB`, `100 GiB`, `10Gi`, `512M`, `1.5G`, `4096`. Every unit is binary, `GB` too, so that a volume is
+/// never smaller than requested. A fraction of a byte is dropped.
 ///
 /// # Errors
-/// A sentence that says what was expected.
+/// What is wrong, with an example.
 pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
-    let text = text.trim();
-    let split = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(split);
-    let scale: u64 = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "k" | "kb" | "kib" => 1 << 10,
-        "m" | "mb" | "mib" => 1 << 20,
-        "g" | "gb" | "gib" => 1 << 30,
-        "t" | "tb" | "tib" => 1 << 40,
-        "p" | "pb" | "pib" => 1 << 50,
-        _ => return Err(ParseBytesError::Unit),
-    };
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    if fraction.len() > 9 || (whole.is_empty() && fraction.is_empty()) {
-        return Err(ParseBytesError::Number);
+    if text.contains(',') {
+        return Err(ParseBytesError::Comma);
     }
-    let number =
-        |part: &str| if part.is_empty() { Ok(0) } else { part.parse::<u64>().map_err(|_| ParseBytesError::Number) };
-    let base = number(whole)?.checked_mul(scale).ok_or(ParseBytesError::Range)?;
-    let part = u128::from(number(fraction)?) * u128::from(scale) / 10u128.pow(fraction.len() as u32);
-    base.checked_add(part as u64).ok_or(ParseBytesError::Range)
+    let (number, unit) = Decimal::split(text.trim()).ok_or(ParseBytesError::Number)?;
+    let scale = bytes_of(&unit.to_ascii_lowercase()).ok_or(ParseBytesError::Unit)?;
+    number.times(scale).map(|product| product.floor).ok_or(ParseBytesError::Range)
+}
+
+fn bytes_of(unit: &str) -> Option<u64> {
+    if matches!(unit, "" | "b" | "byte" | "bytes") {
+        return Some(1);
+    }
+    let (prefix, rest) = unit.split_at_checked(1)?;
+    let power = "kmgtpe".find(prefix)? + 1;
+    matches!(rest, "" | "b" | "i" | "ib").then_some(1 << (10 * power))
 }
 
 /// Why a size was refused.
@@ -121,14 +116,17 @@ pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
 #[non_exhaustive]
 pub enum ParseBytesError {
     /// Not a number.
-    #[error("not a size; write a number and a unit, for example 100GiB")]
+    #[error("expected a number and a unit, for example 100GiB")]
     Number,
     /// Unknown unit.
-    #[error("unknown unit; use KiB, MiB, GiB, TiB or PiB")]
+    #[error("unknown unit; use K, M, G, T, P or E (powers of 1024), for example 100G, 100Gi or 100GiB")]
     Unit,
     /// Does not fit 64 bits.
-    #[error("the size does not fit 64 bits")]
+    #[error("the size is too large; use less than 16EiB, for example 100GiB")]
     Range,
+    /// A comma separates decimals in some countries and thousands in others.
+    #[error("a comma is ambiguous; write, for example, 1.5GiB or 1500GiB")]
+    Comma,
 }
 
 #[cfg(test)]
