@@ -30,10 +30,10 @@ pub(super) fn own_address(listen: IpAddr, peer: Option<&str>) -> Result<IpAddr, 
     if let Some(address) = peer.and_then(source_towards).or_else(outward) {
         return Ok(address);
     }
-    let assigned = assigned().map_err(ClusterError::io("this host's addresses"))?;
+    let assigned = assigned().map_err(ClusterError::io("cannot list this host's addresses"))?;
     only_one(assigned.into_iter().map(|found| found.address).collect()).map_err(|which| {
-        let message = format!("cannot tell at which address the other hosts reach this one: it has {which}");
-        Failure::Usage(message, Some("say it: --address HOST".into()))
+        let message = format!("cannot determine the address at which other hosts reach this host: it has {which}");
+        Failure::Usage(message, Some("specify it with --address HOST".into()))
     })
 }
 
@@ -57,7 +57,7 @@ fn only_one(mut found: Vec<IpAddr>) -> Result<IpAddr, String> {
         found.retain(IpAddr::is_ipv4);
     }
     match found[..] {
-        [] => Err("none but its own".into()),
+        [] => Err("only loopback and link-local addresses".into()),
         [address] => Ok(address),
         _ => Err(found.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
     }
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(choose(&["127.0.0.1", "::1", "fe80::1", "10.0.0.1"]), chosen("10.0.0.1"));
         assert_eq!(choose(&["10.0.0.1", "fd00::1"]), chosen("10.0.0.1"));
         assert_eq!(choose(&["127.0.0.1", "fd00::1"]), chosen("fd00::1"));
-        assert_eq!(choose(&["127.0.0.1", "169.254.0.7"]), Err("none but its own".into()));
+        assert_eq!(choose(&["127.0.0.1", "169.254.0.7"]), Err("only loopback and link-local addresses".into()));
         assert_eq!(choose(&["10.0.0.1", "10.1.0.1"]), Err("10.0.0.1, 10.1.0.1".into()));
     }
 }

@@ -48,45 +48,44 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     let lacks = volume.lacks.join(", ");
     match volume.redundancy.as_str() {
         "lost" => {
-            return because(State::NotCompliant, format!("a part of it is lost: `xsan volume lost {}`", volume.name));
+            return because(State::NotCompliant, format!("some data is lost; see `xsan volume lost {}`", volume.name));
         }
-        "waiting" => return because(State::NotCompliant, "requests for it may wait: see `xsan health`".to_owned()),
-        "damaged" => return because(State::NotCompliant, format!("parts on {lacks} are damaged: see `xsan health`")),
+        "waiting" => return because(State::NotCompliant, "I/O may be blocked; see `xsan health`".to_owned()),
+        "damaged" => return because(State::NotCompliant, format!("shards on {lacks} are damaged; see `xsan health`")),
         "lacking" => {
-            return because(State::NotCompliant, format!("parts of it are missing without {lacks}: see `xsan health`"));
+            return because(State::NotCompliant, format!("degraded: shards on {lacks} are missing; see `xsan health`"));
         }
         _ => {}
     }
     if volume.suspect.is_some() {
-        return because(State::NotCompliant, "it is suspect: see `xsan health`".to_owned());
+        return because(State::NotCompliant, "marked as suspect; see `xsan health`".to_owned());
     }
     if let Some(pool) = pool.filter(|pool| pool.worst_down > 0 && volume.redundancy != "empty") {
         let (name, away) = (&pool.name, pool.away.join(", "));
-        return because(State::NotCompliant, format!("pool {name} is without {away}: see `xsan health`"));
+        return because(State::NotCompliant, format!("pool {name} is degraded ({away} offline); see `xsan health`"));
     }
     if volume.reservation_missed {
-        return because(State::NotCompliant, format!("it gets less than is reserved: `xsan explain {}`", volume.name));
+        return because(State::NotCompliant, format!("IOPS reservation not met; see `xsan explain {}`", volume.name));
     }
     if let Some(told) = &volume.pool_move {
         let from = told.from.join(", ");
         return match &told.waits_for {
-            Some(why) => because(State::NotCompliant, format!("a part is still in {from}: {why}")),
-            None => because(State::Changing, format!("it moves from {from}")),
+            Some(why) => because(State::NotCompliant, format!("some data is still in pool {from}: {why}")),
+            None => because(State::Changing, format!("moving from pool {from}")),
         };
     }
     if volume.borrowed_bytes.is_some_and(|bytes| bytes > 0) && !volume.borrowed_from.is_empty() {
         let (name, from) = (&volume.name, volume.borrowed_from.join(", "));
-        let why =
-            format!("it is a clone, and a part of its data is with others in {from}: `xsan volume flatten {name}`");
+        let why = format!("the clone shares data in pool {from}; copy it with `xsan volume flatten {name}`");
         return because(State::NotCompliant, why);
     }
     let is_wanted = |wanted: Option<&String>, is: &str| wanted.is_none_or(|wanted| wanted == is);
     let terms = terms
         .filter(|terms| !is_wanted(terms.pool.as_ref(), &volume.pool) || !is_wanted(terms.ack.as_ref(), &volume.ack));
     match (terms, volume.redundancy.as_str()) {
-        (Some(_), _) => because(State::Changing, "it is about to follow its policy".to_owned()),
-        (None, "mending") => because(State::Changing, format!("{lacks} gets the parts that are missing there")),
-        (None, "unchecked") => because(State::Changing, "it is being checked whether all parts are there".to_owned()),
+        (Some(_), _) => because(State::Changing, "the policy is about to be applied".to_owned()),
+        (None, "mending") => because(State::Changing, format!("repairing missing shards on {lacks}")),
+        (None, "unchecked") => because(State::Changing, "checking for missing shards".to_owned()),
         (None, _) => (State::Compliant, None),
     }
 }
@@ -118,9 +117,9 @@ pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> 
     let told: Vec<Compliance<'_>> = told.collect();
     match output {
         Output::Json => output::json(&told),
-        Output::Text if told.is_empty() => output::put("there are no volumes"),
+        Output::Text if told.is_empty() => output::put("no volumes"),
         Output::Text => {
-            let header = ["VOLUME", "POLICY", "POOL", "STATE", "DONE", "WHY"];
+            let header = ["volume", "policy", "pool", "state", "progress", "reason"];
             output::table(&header, &[], told.iter().map(row).collect());
         }
     }

@@ -17,7 +17,7 @@ const ASKS_MAX: u32 = 120;
 /// Has a person at the terminal accept the loss that `message` describes.
 pub(super) fn accept_data_loss(message: &str) -> Result<(), Failure> {
     if std::io::stdin().is_terminal() {
-        output::remark(&format!("{message}\nThis cannot be undone. To go on, type: lose data"));
+        output::remark(&format!("{message}\nThis cannot be undone. To continue, type: lose data"));
         let mut line = String::new();
         if std::io::stdin().read_line(&mut line).is_ok() && line.trim() == "lose data" {
             return Ok(());
@@ -37,7 +37,7 @@ pub(super) async fn loss_without(client: &Client, device: &str) -> Result<Option
             return Ok(AtRisk::describe(&at_risk));
         }
         if asked == 1 {
-            output::remark(&format!("waiting until {} volume(s) have been checked", at_risk.len()));
+            output::remark(&format!("waiting for the check of {}", output::counted(at_risk.len(), "volume")));
         }
         os::OsRuntime::current().sleep(ASK_EVERY).await;
     }

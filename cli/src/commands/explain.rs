@@ -18,10 +18,10 @@ const SLOW_MICROS: u64 = 1000;
 
 #[derive(Debug, Args)]
 pub(super) struct ExplainArgs {
-    /// The volume.
+    /// Volume name.
     #[arg(value_parser = name)]
     volume: String,
-    /// How long to look: 10s, 1m.
+    /// How long to measure, for example 30s or 1m.
     #[arg(long = "for", value_name = "TIME", default_value = "10s", value_parser = seconds)]
     seconds: u32,
 }
@@ -79,7 +79,7 @@ pub(super) async fn run(client: &Client, args: ExplainArgs, output: Output) -> R
     let before = fetch(client).await?;
     named(before.volumes.clone(), &args.volume)?;
     if output == Output::Text {
-        output::remark(&format!("looking for {} s", args.seconds));
+        output::remark(&format!("measuring for {}", output::duration(args.seconds.into())));
     }
     os::OsRuntime::current().sleep(Duration::from_secs(args.seconds.into())).await;
     let after = fetch(client).await?;
@@ -174,27 +174,34 @@ fn stops<'a>(problems: &'a [Problem], volume: &'a VolumeInfo) -> impl Iterator<I
 fn findings(found: &Explained, volume: &VolumeInfo) -> Vec<String> {
     let mut told = Vec::new();
     if found.reads + found.writes == 0 {
-        told.push("no guest has had an answer".to_owned());
+        told.push("no read or write completed during the measurement".to_owned());
     }
     if found.held_us > found.write_us.max(found.read_us) {
         let policy = volume.policy.as_deref().unwrap_or("its policy");
-        told.push(format!("its guests wait for policy {policy} most: `xsan policy show {policy}`"));
+        told.push(format!(
+            "requests spend most of their time throttled by policy {policy}; see `xsan policy show {policy}`"
+        ));
     }
     told.extend(match (volume.reserved_iops, volume.reservation_missed, found.gave_way_us > 0) {
-        (Some(iops), true, _) => Some(format!("it has lately got less than the {iops} a second that are reserved")),
+        (Some(iops), true, _) => {
+            Some(format!("the volume has recently received less than its reservation of {iops} IOPS"))
+        }
         (Some(iops), false, true) => {
-            Some(format!("beyond the {iops} a second that are reserved it gives way like all"))
+            Some(format!("above its reservation of {iops} IOPS, the volume is throttled like all others"))
         }
         (None, _, true) => {
-            Some("its guests give way, so that others get what is reserved: `xsan policy list`".to_owned())
+            Some("the volume is throttled to meet the reservations of other volumes; see `xsan policy list`".to_owned())
         }
         _ => None,
     });
     let parts = [
-        (found.queue_us, "writes wait for others of this volume: guests ask for more at once than the journal takes"),
-        (found.journal_us, "writes wait for the journal: for the disks below and the network between them"),
-        (found.flush_us, "writes wait for stable media: the volume is `persisted`, or its guests ask for it"),
-        (found.gateway_us, "writes wait for the host that serves the volume: look at its CPU"),
+        (found.queue_us, "writes are queueing: guests submit more at once than the journal accepts"),
+        (found.journal_us, "writes mostly wait for the journal; check its disks and the network"),
+        (
+            found.flush_us,
+            "writes mostly wait for disk flushes: the volume uses `--ack persisted`, or its guests request FUA",
+        ),
+        (found.gateway_us, "writes mostly wait in the gateway; check the CPU load of the host that serves the volume"),
     ];
     if let Some((_, why)) = parts.into_iter().filter(|(micros, _)| *micros * 2 > found.write_us).max() {
         told.push(why.to_owned());
@@ -203,7 +210,11 @@ fn findings(found: &Explained, volume: &VolumeInfo) -> Vec<String> {
         let usual = slow.usual(&found.devices).filter(|usual| slow.write_us > usual.saturating_mul(SLOW_TIMES));
         let Some(usual) = usual else { continue };
         let (took, others) = (in_words(slow.write_us), in_words(usual));
-        told.push(format!("device {} of {} takes {took} for a write, others {others}", short(&slow.device), slow.node));
+        told.push(format!(
+            "device {} on {} is slow: a write takes {took}, against {others} on other devices",
+            short(&slow.device),
+            slow.node
+        ));
     }
     told
 }
@@ -214,24 +225,24 @@ fn short(device: &str) -> &str {
 
 fn print(found: &Explained) {
     let line = |what: &str, micros: u64| output::put(&format!("  {what:<34}{:>10}", in_words(micros)));
-    output::put(&format!("{} reads, each {}", found.reads, in_words(found.read_us)));
-    output::put(&format!("{} writes, each {}", found.writes, in_words(found.write_us)));
-    line("before it is sent to the journal", found.queue_us);
-    line("until all journals have it", found.journal_us);
-    line("until it is on stable media", found.flush_us);
-    line("the rest, in the gateway", found.gateway_us);
+    output::put(&format!("{} reads, mean latency {}", found.reads, in_words(found.read_us)));
+    output::put(&format!("{} writes, mean latency {}", found.writes, in_words(found.write_us)));
+    line("queued for the journal", found.queue_us);
+    line("journal replication", found.journal_us);
+    line("disk flush", found.flush_us);
+    line("gateway and other", found.gateway_us);
     if found.held_us > 0 {
-        output::put(&format!("each was held back by its policy for {} before", in_words(found.held_us)));
+        output::put(&format!("policy limits added {} per request", in_words(found.held_us)));
     }
     if found.gave_way_us > 0 {
-        output::put(&format!("each gave way to reservations for {} before", in_words(found.gave_way_us)));
+        output::put(&format!("throttling for reservations added {} per request", in_words(found.gave_way_us)));
     }
     let row = |device: &Device| {
         let times = [device.read_us, device.write_us, device.flush_us].map(in_words);
         [device.node.clone(), short(&device.device).to_owned()].into_iter().chain(times).collect()
     };
     output::table(
-        &["node", "device", "a read", "a write", "a flush"],
+        &["node", "device", "mean read", "mean write", "mean flush"],
         &[2, 3, 4],
         found.devices.iter().map(row).collect(),
     );

@@ -17,19 +17,22 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum JobCommand {
-    /// List what runs, how far it is, and when it is done.
+    /// List background jobs with their progress and estimated time left.
     List,
-    /// The same once a second, until nothing runs any more.
+    /// Print the job list every second until all jobs have finished.
     Watch,
-    /// Have work rest. Repair of what guests' data misses goes on.
+    /// Pause rebalancing or scrubbing.
+    ///
+    /// Repair of missing shards continues.
     Pause {
-        /// `moves`: data that moves between devices; no rebuild begins, and one that runs goes on. `scrub`: reading all data again.
+        /// `moves`: rebalancing between devices; no new rebuild starts, but a running one continues. `scrub`:
+        /// scrubbing.
         #[arg(value_parser = job_name())]
         job: Job,
     },
-    /// Let it go on.
+    /// Resume rebalancing or scrubbing.
     Resume {
-        /// What was paused.
+        /// `moves`: rebalancing and rebuilds. `scrub`: scrubbing.
         #[arg(value_parser = job_name())]
         job: Job,
     },
@@ -37,9 +40,11 @@ pub(super) enum JobCommand {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ScrubCommand {
-    /// Begin now, on all nodes, as fast as guests let it.
+    /// Start a scrub on all nodes now.
+    ///
+    /// The scrub is throttled when it slows guest I/O.
     Start,
-    /// Tell when each node has read its data last, how far it is now, and what was damaged.
+    /// Show each node's last scrub, current progress and the damage found.
     Report,
 }
 
@@ -67,8 +72,8 @@ pub(super) async fn job(client: &Client, command: JobCommand, output: Output) ->
 async fn pause(client: &Client, job: Job, paused: bool, output: Output) -> Result<(), Failure> {
     let done: Done = client.call(Method::PATCH, &format!("/v1/jobs/{job}"), &PauseJob { paused }).await?;
     let text = match paused {
-        true => format!("{job}: paused until `xsan job resume {job}`"),
-        false => format!("{job}: goes on"),
+        true => format!("{job} paused; resume with `xsan job resume {job}`"),
+        false => format!("{job} resumed"),
     };
     output::done(output, &done, &text);
     Ok(())
@@ -78,7 +83,7 @@ fn print(jobs: &[JobStatus], output: Output) {
     let bytes = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), format_bytes);
     let row = |job: &JobStatus| {
         let rate = job.rate.map_or_else(|| "-".to_owned(), |rate| format!("{}/s", format_bytes(rate)));
-        let left = job.eta_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s"));
+        let left = job.eta_seconds.map_or_else(|| "-".to_owned(), output::duration);
         let state = match &job.reason {
             Some(reason) => format!("{}: {reason}", job.state),
             None => job.state.clone(),
@@ -87,9 +92,9 @@ fn print(jobs: &[JobStatus], output: Output) {
     };
     match output {
         Output::Json => output::json(&jobs),
-        Output::Text if jobs.is_empty() => line!("nothing runs"),
+        Output::Text if jobs.is_empty() => line!("no background jobs"),
         Output::Text => {
-            let header = ["job", "of", "done", "total", "rate", "left", "state"];
+            let header = ["job", "target", "done", "total", "rate", "time left", "state"];
             output::table(&header, &[2, 3, 4, 5], jobs.iter().map(row).collect());
         }
     }
@@ -102,9 +107,9 @@ pub(super) async fn scrub(client: &Client, command: ScrubCommand, output: Output
             warn_of(client, "JOB_PAUSED", "scrub").await;
             let silent = match started.silent.is_empty() {
                 true => String::new(),
-                false => format!("; not by {}: away, or of an older release", started.silent.join(", ")),
+                false => format!(" except on {} (offline, or running an older release)", started.silent.join(", ")),
             };
-            let text = format!("all data will be read{silent}: `xsan job watch`, then `xsan scrub report`");
+            let text = format!("scrub started{silent}; follow it with `xsan job watch`, then see `xsan scrub report`");
             output::done(output, &started, &text);
         }
         ScrubCommand::Report => {
@@ -130,19 +135,19 @@ fn report(nodes: &[NodeStatus]) {
     };
     let row = |node: &NodeStatus| {
         let Some(told) = &node.scrub else { return vec![node.name.clone(), "unknown".into(), "-".into(), "-".into()] };
-        let unread = if told.unread > 0 { format!(", but for {} shards", told.unread) } else { String::new() };
-        let last = told.ended_millis.map_or_else(|| "never yet".to_owned(), ago) + &unread;
+        let unread = if told.unread > 0 { format!(" (shards not read: {})", told.unread) } else { String::new() };
+        let last = told.ended_millis.map_or_else(|| "never".to_owned(), ago) + &unread;
         let now = match told.is_running {
             true => format!("{} of {}", format_bytes(told.done_bytes), format_bytes(told.total_bytes)),
             false => "-".to_owned(),
         };
         vec![node.name.clone(), last, now, told.damage.len().to_string()]
     };
-    output::table(&["node", "all read", "reads now", "damaged"], &[3], nodes.iter().map(row).collect());
+    output::table(&["node", "last scrub", "progress", "damaged shards"], &[3], nodes.iter().map(row).collect());
     for (node, damage) in
         nodes.iter().flat_map(|node| node.scrub.iter().flat_map(move |s| s.damage.iter().map(move |d| (node, d))))
     {
-        let end = damage.left.as_ref().map_or_else(|| "mended".to_owned(), |left| format!("NOT mended: {left}"));
+        let end = damage.left.as_ref().map_or_else(|| "repaired".to_owned(), |left| format!("NOT repaired: {left}"));
         line!("{}, {}: shard {} on device {}: {end}", ago(damage.at_millis), node.name, damage.shard, damage.device);
     }
 }

@@ -79,25 +79,25 @@ fn print_known(name: &str, known: &LostData) {
     }
     if *unsure_segments > 0 {
         line!(
-            "{unsure_segments} segments of volume {name} miss parts: whether more is lost is known when all hosts are back and have been asked"
+            "{unsure_segments} segments of volume {name} have missing shards; whether their data is lost is unknown until all hosts are online and have been checked"
         );
     }
     if *is_index_lost && !ranges.is_empty() {
         print_ranges(ranges);
-        line!("reading some or all of these bytes fails");
+        line!("reads of these ranges fail in part or entirely");
         print_salvage_advice(name);
     } else if !ranges.is_empty() {
         print_ranges(ranges);
         line!(
-            "reading some or all of these bytes fails, the rest of volume {name} is served; what can still be read is right; the loss \
-             ends when all of them are written anew"
+            "reads of these ranges fail in part or entirely; the rest of volume {name} is available, and reads that succeed return \
+             correct data; overwriting all the ranges clears the loss"
         );
     } else if *unsure_segments == 0 && doubts.is_empty() {
-        return line!("nothing of volume {name} is lost");
+        return line!("volume {name} has no lost data");
     } else {
-        line!("nothing of volume {name} is known to be lost");
+        line!("volume {name} has no known data loss");
     }
-    line!("to know exactly what cannot be read: `xsan volume lost {name} --read`");
+    line!("to list exactly the unreadable ranges, run `xsan volume lost {name} --read`");
 }
 
 fn print_salvage_advice(name: &str) {
@@ -109,7 +109,7 @@ fn print_salvage_advice(name: &str) {
 
 fn print_read(name: &str, read: &Read) {
     if read.unreadable.is_empty() {
-        line!("all of volume {name} can be read");
+        line!("all of volume {name} is readable");
     } else {
         print_ranges(&read.unreadable);
         let lost = format_bytes(read.unreadable.iter().map(|range| range.bytes).sum());
@@ -117,9 +117,7 @@ fn print_read(name: &str, read: &Read) {
             line!("{lost} of volume {name} cannot be read");
             print_salvage_advice(name);
         } else {
-            line!(
-                "{lost} of volume {name} cannot be read: restore these bytes from a backup; any other bytes can be read"
-            );
+            line!("{lost} of volume {name} cannot be read; restore these ranges from a backup; the rest is readable");
         }
     }
     let is_unreadable = |known: &LostRange| {
@@ -130,12 +128,12 @@ fn print_read(name: &str, read: &Read) {
     };
     if !read.known.ranges.iter().all(is_unreadable) {
         line!(
-            "some bytes that were read have no redundancy until they are written anew: `xsan volume lost {name}` names them"
+            "some readable ranges have no redundancy until they are overwritten; `xsan volume lost {name}` lists them"
         );
     }
 }
 
 pub(super) fn print_ranges(ranges: &[LostRange]) {
     let row = |range: &LostRange| vec![range.offset.to_string(), range.bytes.to_string(), format_bytes(range.bytes)];
-    output::table(&["OFFSET", "BYTES", "SIZE"], &[0, 1, 2], ranges.iter().map(row).collect());
+    output::table(&["offset", "bytes", "size"], &[0, 1, 2], ranges.iter().map(row).collect());
 }

@@ -1,6 +1,7 @@
 //! `xsan node drain` and `xsan device add|remove|replace`: data that moves, watched until it is there.
 
-use super::{DeviceCommand, Failure, Output, consent, fetch, outlook, output, volume, warn_of};
+use super::device::DeviceCommand;
+use super::{Failure, Output, consent, fetch, outlook, output, volume, warn_of};
 use hyper::Method;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub(super) async fn drain(
         output::done(
             output,
             &done,
-            &format!("node {name} may hold data again: while it is up its share moves back by itself"),
+            &format!("drain of node {name} cancelled; the cluster rebalances data back while the node is up"),
         );
         return Ok(());
     }
@@ -41,7 +42,7 @@ pub(super) async fn drain(
         watch(client, is_left).await?;
     }
     let text = match no_wait {
-        true => "is being emptied: watch it with `xsan status`".to_owned(),
+        true => "is draining; `xsan status` shows the progress".to_owned(),
         false => emptied(&fetch(client).await?, &outlook::without(client, name).await?, name),
     };
     output::done(output, &done, &format!("node {name} {text}"));
@@ -52,10 +53,10 @@ pub(super) async fn drain(
 fn emptied(status: &ClusterStatus, outlook: &Outlook, name: &str) -> String {
     match guests_left(status, name) {
         None if outlook.quorum == Some(false) => {
-            "holds no data any more, but do not stop it yet: the metadata would lose its quorum".to_owned()
+            "is drained, but do not stop it yet: the metadata would lose quorum".to_owned()
         }
-        None => "is empty and may be unplugged".to_owned(),
-        Some(guests) => format!("holds no data any more, but {guests}"),
+        None => "is drained and can be shut down".to_owned(),
+        Some(guests) => format!("is drained, but {guests}"),
     }
 }
 
@@ -66,7 +67,7 @@ pub(super) fn guests_left(status: &ClusterStatus, name: &str) -> Option<String> 
     let used: Vec<&str> = status.volumes.iter().filter(is_used).map(|volume| volume.name.as_str()).collect();
     let (first, all) = (used.first()?, used.join(", "));
     Some(format!(
-        "still serves {all} to guests: move these to another host first (there: `xsan volume attach {first}`)"
+        "still serves {all} to guests; migrate them to another host first (on that host: `xsan volume attach {first}`)"
     ))
 }
 
@@ -76,15 +77,21 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
         DeviceCommand::List => unreachable!("done before"),
         DeviceCommand::Add { path, accept_data_loss } => {
             let added = add(client, AddDevice { path, replaces: None, accept_data_loss }).await?;
-            output::done(output, &added, &format!("device {} added; its share of the data moves there", added.device));
+            output::done(
+                output,
+                &added,
+                &format!("device {} added; the cluster is rebalancing data onto it", added.device),
+            );
         }
         DeviceCommand::Remove { device, yes, accept_data_loss, no_wait } => {
             let (_, found) = find(client, &device).await?;
             let outcome =
                 remove(client, &found.id, give_up(client, &found, yes, accept_data_loss).await?, no_wait).await?;
             let text = match outcome {
-                RemovedDevice::Removed => format!("device {device} removed; its disk may be taken out"),
-                RemovedDevice::Leaving => format!("device {device} is being emptied: give the command again later"),
+                RemovedDevice::Removed => format!("device {device} removed; its disk can be taken out"),
+                RemovedDevice::Leaving => {
+                    format!("device {device} is being evacuated; run this command again later to finish")
+                }
             };
             output::done(output, &outcome, &text);
         }
@@ -96,9 +103,11 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
             let text = match outcome {
                 RemovedDevice::Removed => {
                     let (node, _) = find(client, &added.device).await?;
-                    format!("device {} of {node} has taken the place of {old} of {old_node}", added.device)
+                    format!("device {} on {node} has replaced device {old} on {old_node}", added.device)
                 }
-                RemovedDevice::Leaving => format!("device {old} is being emptied: `xsan device remove {old}` later"),
+                RemovedDevice::Leaving => {
+                    format!("device {old} is being evacuated; run `xsan device remove {old}` later to finish")
+                }
             };
             output::done(output, &added, &text);
         }
@@ -108,7 +117,7 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
 
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
     // The daemon may stand elsewhere in the file system than this command.
-    let path = std::path::absolute(&request.path).map_err(ClusterError::io("device"))?;
+    let path = std::path::absolute(&request.path).map_err(ClusterError::io("cannot resolve the device path"))?;
     Ok(client.call(Method::POST, "/v1/devices", &AddDevice { path, ..request }).await?)
 }
 
@@ -123,7 +132,7 @@ async fn give_up(client: &Client, device: &DeviceInfo, yes: bool, accepted: bool
             }
             None => volume::confirm(
                 yes,
-                &format!("Give device {id} up? It is missing, and is not taken back if it returns."),
+                &format!("Device {id} is missing. Mark it as lost? The cluster will not accept it again."),
             )?,
         }
     }
@@ -158,7 +167,10 @@ async fn find(client: &Client, begin: &str) -> Result<(String, DeviceInfo), Fail
     match found[..] {
         [(node, device)] => Ok((node.name.clone(), device.clone())),
         [] => Err(ClusterError::NoDevice(begin.to_owned()).into()),
-        _ => Err(Failure::Usage(format!("several devices begin with {begin:?}"), Some("name more of it".into()))),
+        _ => Err(Failure::Usage(
+            format!("more than one device ID starts with {begin:?}"),
+            Some("use a longer prefix; `xsan device list` shows the IDs".into()),
+        )),
     }
 }
 

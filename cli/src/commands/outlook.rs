@@ -26,9 +26,11 @@ pub(super) async fn may_stop(client: &Client, name: &str, output: Output) -> Res
     let may_stop = outlook.survives == Some(true) && guests.is_none();
     let text = if may_stop {
         let notes: String = outlook.reasons.iter().map(|reason| format!("\n  - {reason}")).collect();
-        format!("node {name} may be stopped; what it holds is not rebuilt meanwhile{notes}")
+        format!(
+            "node {name} is in maintenance mode and can be stopped; its data is not rebuilt during the maintenance{notes}"
+        )
     } else {
-        format!("node {name} is in maintenance, but do not stop it yet: {}", outlook.reasons.join("; "))
+        format!("node {name} is in maintenance mode, but do not stop it yet: {}", outlook.reasons.join("; "))
     };
     output::done(output, &Answer { may_stop, outlook }, &text);
     if may_stop { Ok(()) } else { Err(Failure::Unhealthy) }
@@ -62,12 +64,12 @@ pub(super) async fn pool_created(client: &Client, made: &CreatedPool, output: Ou
 fn limit(status: &ClusterStatus, pool: &PoolStatus) -> Option<String> {
     let single_voter = status.problems.iter().find(|problem| problem.code == "SINGLE_VOTER");
     let warning = match (single_voter, pool.quorum_survives) {
-        _ if pool.tolerates == 0 => "one copy of everything: what is on a lost disk is lost".to_owned(),
+        _ if pool.tolerates == 0 => "the pool has no redundancy: a disk failure loses data".to_owned(),
         (Some(problem), _) => format!("{}; {}", problem.message, problem.advice),
         (None, Some(count)) if count < pool.tolerates => format!(
-            "the metadata now keeps its quorum through the loss of only {count} {}(s): after more, the cluster stops until they \
-             return or `xsan cluster recover` is run",
-            pool.failure_domain
+            "the metadata currently keeps quorum through the loss of only {}; if more fail, the cluster stops until they \
+             return or you run `xsan cluster recover`",
+            output::counted(count, pool.failure_domain)
         ),
         _ => return None,
     };
@@ -80,11 +82,11 @@ pub(super) async fn warn_of_one_copy(client: &Client, volume: &VolumeInfo) -> Re
     let has_one_copy = status.pools.iter().any(|pool| pool.name == volume.pool && pool.tolerates == 0);
     if has_one_copy && status.nodes.len() > 1 {
         let advice = match status.pools.iter().find(|pool| pool.tolerates > 0) {
-            Some(pool) => format!("`xsan volume set {} --pool {}` moves it", volume.name, pool.name),
-            None => "`xsan pool create --replicas 2` makes a pool with redundancy".to_owned(),
+            Some(pool) => format!("move the volume with `xsan volume set {} --pool {}`", volume.name, pool.name),
+            None => "create a redundant pool with `xsan pool create --replicas 2`".to_owned(),
         };
         output::remark(&format!(
-            "warning: pool {} keeps one copy: what is on a lost disk is lost; {advice}",
+            "warning: pool {} has no redundancy, so a disk failure loses data; {advice}",
             volume.pool
         ));
     }

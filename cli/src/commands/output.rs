@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use xsan_host::admin::api::{
     ApiError, ClusterStatus, DeviceInfo, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem, TokenInfo, VolumeInfo,
 };
-use xsan_host::admin::problems::{in_words, unusable_capacity};
+use xsan_host::admin::problems::unusable_capacity;
 use xsan_host::admin::snapshots::{SetSchedule, SnapshotInfo};
 use xsan_host::events::Event;
 use xsan_types::format_bytes;
@@ -72,7 +72,7 @@ pub(super) fn error(output: Output, error: &ApiError) {
 pub(super) fn json(value: &impl Serialize) {
     match serde_json::to_string_pretty(value) {
         Ok(text) => line!("{text}"),
-        Err(error) => remark(&format!("xsan: cannot print: {error}")),
+        Err(error) => remark(&format!("xsan: cannot format the result as JSON: {error}")),
     }
 }
 
@@ -82,6 +82,19 @@ pub(super) fn done(output: Output, value: &impl Serialize, sentence: &str) {
         Output::Json => json(value),
         Output::Text => line!("{sentence}"),
     }
+}
+
+/// `1 volume`, `2 volumes`.
+pub(super) fn counted(count: usize, noun: impl std::fmt::Display) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// A configured duration, without rounding and in a form that flags accept: `90s` is `1m30s`.
+pub(super) fn duration(seconds: u64) -> String {
+    let parts = [(seconds / 86_400, 'd'), (seconds / 3600 % 24, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
+    let text: String =
+        parts.iter().filter(|(count, _)| *count > 0).map(|(count, unit)| format!("{count}{unit}")).collect();
+    if text.is_empty() { "0s".to_owned() } else { text }
 }
 
 pub(super) fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) {
@@ -121,15 +134,15 @@ pub(super) fn status(status: &ClusterStatus) {
         line!("  {}", limit.message);
     }
     if status.single_host {
-        line!("  one host: nodes are failure domains here, the host itself is not protected against");
+        line!("  all nodes run on one host: the cluster tolerates node failures, but not the loss of the host");
     }
     line!();
     nodes(&status.nodes);
     pools(&status.pools);
     if status.pools.is_empty() {
-        line!("no pool yet: xsan pool create --ec 2+1 (survives one lost host of three or more)");
+        line!("no pools; create one with `xsan pool create --ec 2+1` (needs three hosts, tolerates one failure)");
     } else if status.volumes.is_empty() {
-        line!("no volumes yet: xsan volume create vm1 --size 100GiB");
+        line!("no volumes; create one with `xsan volume create vm1 --size 100GiB`");
     } else {
         volumes(&status.volumes);
     }
@@ -146,10 +159,10 @@ pub(super) fn moving(told: &MoveStatus) -> String {
     let (done, total) = (format_bytes(told.done_bytes), format_bytes(told.total_bytes));
     let device = told.device.get(..8).unwrap_or(&told.device);
     let rest = match (&told.waits_for, told.eta_seconds) {
-        (Some(reason), _) => format!("waits: {reason}"),
-        (None, Some(seconds)) => format!("{}/s, {seconds} s left", format_bytes(told.rate)),
-        (None, None) if told.is_rebuilt => "rebuilt from others, because it is away".to_owned(),
-        (None, None) => "begins".to_owned(),
+        (Some(reason), _) => format!("waiting: {reason}"),
+        (None, Some(seconds)) => format!("{}/s, {} left", format_bytes(told.rate), duration(seconds)),
+        (None, None) if told.is_rebuilt => "rebuilding from other devices because it is offline".to_owned(),
+        (None, None) => "starting".to_owned(),
     };
     format!("pool {}: {done} of {total} moved off device {device} of {}: {rest}", told.pool, told.node)
 }
@@ -164,7 +177,7 @@ pub(super) fn nodes(nodes: &[NodeStatus]) {
         let state = match (node.failed, node.answers || node.state == "down") {
             (true, _) => "failed".to_owned(),
             (false, true) => node.state.clone(),
-            (false, false) => format!("{} (silent)", node.state),
+            (false, false) => format!("{} (not responding)", node.state),
         };
         let metadata = node.metadata.map_or_else(|| "-".to_owned(), |role| role.to_string());
         vec![node.name.clone(), state, used, node.shards.to_string(), node.members.to_string(), metadata]
@@ -174,7 +187,7 @@ pub(super) fn nodes(nodes: &[NodeStatus]) {
 
 pub(super) fn problems(problems: &[Problem]) {
     if problems.is_empty() {
-        line!("all is well");
+        line!("healthy: no problems found");
     }
     for problem in problems {
         line!("{} {}: {}", problem.severity.to_uppercase(), problem.code, problem.message);
@@ -208,7 +221,7 @@ pub(super) fn devices(devices: &[(&NodeStatus, &DeviceInfo)]) {
 pub(super) fn node(node: &NodeStatus) {
     line!("node      {} (id {})", node.name, node.id);
     line!("state     {} ({})", node.state, node.reason);
-    line!("answers   {}", if node.answers { "yes" } else { "no" });
+    line!("responds  {}", if node.answers { "yes" } else { "no" });
     line!("host      {}", node.host);
     if !node.address.is_empty() {
         line!("address   {}", node.address);
@@ -230,7 +243,7 @@ pub(super) fn node(node: &NodeStatus) {
         line!("journals  {}", node.members);
     }
     if let Some(seconds) = node.maintenance_seconds {
-        line!("maintenance: what it holds is not rebuilt for {seconds} s after it goes");
+        line!("mode      maintenance: its data is not rebuilt until it has been offline for {}", duration(seconds));
     }
     if let Some(role) = node.metadata {
         line!("metadata  {role}");
@@ -245,21 +258,21 @@ fn known(bytes: Option<u64>) -> String {
 fn survives(pool: &PoolStatus) -> String {
     let domain = pool.failure_domain;
     let data = match pool.survives {
-        Some(count) if count == pool.tolerates => format!("{count} {domain}(s)"),
-        Some(count) => format!("{count} {domain}(s) now, {} when whole", pool.tolerates),
-        None => format!("{} {domain}(s) if all is found", pool.tolerates.saturating_sub(pool.worst_down)),
+        Some(count) if count == pool.tolerates => counted(count, domain),
+        Some(count) => format!("{} now, {} when healthy", counted(count, domain), pool.tolerates),
+        None => format!("up to {} (not checked yet)", counted(pool.tolerates.saturating_sub(pool.worst_down), domain)),
     };
     match pool.quorum_survives.filter(|quorum| *quorum < pool.survives.unwrap_or(pool.tolerates)) {
-        Some(quorum) => format!("{data}; the quorum only {quorum}"),
+        Some(quorum) => format!("{data}; quorum: only {quorum}"),
         None => data,
     }
 }
 
 pub(super) fn outlook(lost: &str, outlook: &Outlook) {
     match outlook.survives {
-        Some(true) => line!("without {lost} everything is served, and nothing is lost"),
-        Some(false) => line!("without {lost} not everything is served:"),
-        None => line!("without {lost}: not known yet"),
+        Some(true) => line!("without {lost}, all volumes stay available and no data is lost"),
+        Some(false) => line!("without {lost}, the cluster is not fully available:"),
+        None => line!("without {lost}, the result is not known yet"),
     }
     for reason in &outlook.reasons {
         line!("  - {reason}");
@@ -268,11 +281,11 @@ pub(super) fn outlook(lost: &str, outlook: &Outlook) {
         line!("volume {} would wait for {}", volume.name, volume.waits_for.join(", "));
     }
     if !outlook.moves.is_empty() {
-        line!("served there now: {}", outlook.moves.join(", "));
+        line!("volumes that would fail over: {}", outlook.moves.join(", "));
     }
     match &outlook.no_rebuild {
-        None => line!("the others have room to hold all data again"),
-        Some(reason) => line!("the others could not hold all data again: {reason}"),
+        None => line!("the remaining nodes have enough free space to rebuild all data"),
+        Some(reason) => line!("the remaining nodes could not rebuild all data: {reason}"),
     }
 }
 
@@ -331,7 +344,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     line!("usable     {}", known(room.usable_bytes));
     line!("live       {}", known(room.live_bytes));
     if let Some(bytes) = room.saved_bytes.filter(|bytes| *bytes > 0) {
-        line!("saved      {} of it, by compression", format_bytes(bytes));
+        line!("saved      {} by compression", format_bytes(bytes));
     }
     line!("garbage    {}", known(room.garbage_bytes));
     line!("snapshots  {}", known(room.snapshot_bytes));
@@ -342,16 +355,16 @@ pub(super) fn pool(pool: &PoolStatus) {
         line!("trash      {}: see `xsan volume trash`", format_bytes(bytes));
     }
     line!("free       {}", known(room.free_bytes));
-    line!("volumes    {} of {} together", pool.volumes, known(room.volume_bytes));
-    line!("committed  {} of what is usable", committed(pool));
+    line!("volumes    {} (total size {})", pool.volumes, known(room.volume_bytes));
+    line!("committed  {} of the usable space", committed(pool));
     line!("on full    {}", pool.on_full);
     line!("outages    unprotected writes: {}", pool.unprotected_writes);
     if let Some(policy) = &pool.policy {
-        line!("policy     {policy} (of volumes that have none of their own)");
+        line!("policy     {policy} (default for volumes without their own)");
     }
     match pool.rebuild_after_seconds {
-        Some(seconds) => line!("rebuilt    when a host or disk is away for {}", in_words(seconds)),
-        None => line!("rebuilt    when somebody says so: `xsan pool set {} --rebuild-after 10m`", pool.name),
+        Some(seconds) => line!("rebuild    after a host or disk has been offline for {}", duration(seconds)),
+        None => line!("rebuild    manual only; automate it with `xsan pool set {} --rebuild-after 10m`", pool.name),
     }
 }
 
@@ -361,7 +374,7 @@ pub(super) fn tokens(tokens: &[TokenInfo]) {
         let good = if token.seconds_left == 0 { "expired".to_owned() } else { format!("{minutes} min") };
         vec![token.number.clone(), token.uses_left.to_string(), good]
     };
-    table(&["token", "hosts it lets in", "good for"], &[1, 2], tokens.iter().map(row).collect());
+    table(&["token", "uses left", "expires in"], &[1, 2], tokens.iter().map(row).collect());
 }
 
 /// What a volume does, and what is wrong with it.
@@ -370,13 +383,13 @@ fn volume_state(volume: &VolumeInfo) -> String {
     match volume.redundancy.as_str() {
         "lost" if state == "idle" => "lost".to_owned(),
         "lost" => format!("{state}, has lost data"),
-        "waiting" if volume.lacks.is_empty() => "waits for hosts".to_owned(),
-        "waiting" => format!("waits for {}", volume.lacks.join(", ")),
-        "unchecked" if state == "idle" && volume.reason.is_some() => "without a server".to_owned(),
-        "unchecked" => format!("{state}, being checked"),
+        "waiting" if volume.lacks.is_empty() => "waiting for hosts".to_owned(),
+        "waiting" => format!("waiting for {}", volume.lacks.join(", ")),
+        "unchecked" if state == "idle" && volume.reason.is_some() => "not served".to_owned(),
+        "unchecked" => format!("{state}, checking"),
         "damaged" => format!("{state}, damaged on {}", volume.lacks.join(", ")),
-        "mending" => format!("{state}, being mended"),
-        "lacking" => format!("{state}, without {}", volume.lacks.join(", ")),
+        "mending" => format!("{state}, repairing"),
+        "lacking" => format!("{state}, degraded (missing {})", volume.lacks.join(", ")),
         _ => state.to_owned(),
     }
 }
@@ -419,7 +432,7 @@ pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
             if snapshot.clones.is_empty() { "-".to_owned() } else { snapshot.clones.join(", ") },
         ]
     };
-    let header = ["snapshot", "made", "size", "frees", "locked until", "clones"];
+    let header = ["snapshot", "created", "size", "reclaimable", "locked until", "clones"];
     table(&header, &[2, 3], snapshots.iter().map(row).collect());
 }
 
@@ -429,32 +442,30 @@ pub(super) fn volume(volume: &VolumeInfo) {
     line!("live        {}", known(volume.live_bytes));
     line!("stored      {}", known(volume.stored_bytes));
     if let Some(bytes) = volume.saved_bytes.filter(|bytes| *bytes > 0) {
-        line!("saved       {} of what is live, by compression", format_bytes(bytes));
+        line!("saved       {} by compression", format_bytes(bytes));
     }
     if volume.snapshots > 0 {
-        line!("snapshots   {} ({} only for them)", volume.snapshots, known(volume.snapshot_bytes));
+        line!("snapshots   {} ({} used only by snapshots)", volume.snapshots, known(volume.snapshot_bytes));
     }
     if let Some(SetSchedule { every_seconds, keep, daily, weekly }) = volume.schedule {
-        let every = in_words(every_seconds.into());
-        line!(
-            "schedule    a snapshot every {every}; the newest {keep} are kept, {daily} daily and {weekly} weekly ones"
-        );
+        let every = duration(every_seconds.into());
+        line!("schedule    snapshot every {every}; keep the latest {keep}, {daily} daily and {weekly} weekly");
     }
     if let Some(cold) = volume.cold_bytes.filter(|bytes| *bytes > 0) {
-        line!("cold        {} in the pool's bucket", format_bytes(cold));
+        line!("cold        {} in the pool's cold tier", format_bytes(cold));
     }
     if let Some(borrowed) = volume.borrowed_bytes {
-        line!("clone       reads {} of others", format_bytes(borrowed));
+        line!("clone       shares {} with its parent", format_bytes(borrowed));
     }
     if let Some(quota) = volume.quota_bytes {
         line!("quota       {} of live data", format_bytes(quota));
     }
     if let Some(policy) = &volume.policy {
-        line!("policy      {policy}{}", if volume.compress { " (what is written is compressed)" } else { "" });
+        line!("policy      {policy}{}", if volume.compress { " (new data is compressed)" } else { "" });
     }
     line!("pool        {}", volume.pool);
     if let Some(told) = &volume.pool_move {
-        let left = told.left_bytes.filter(|left| *left > 0).map(|left| format!("{} are ", format_bytes(left)));
+        let left = told.left_bytes.filter(|left| *left > 0).map(|left| format!("{} ", format_bytes(left)));
         let why = told.waits_for.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
         line!("            {}still in {}{why}", left.unwrap_or_default(), told.from.join(", "));
     }
@@ -466,13 +477,16 @@ pub(super) fn volume(volume: &VolumeInfo) {
     if let Some(node) = &volume.node {
         line!("served by   {node}");
     }
-    let shared = if volume.shared { " (shared: several may write)" } else { "" };
+    let shared = if volume.shared { " (shared: multiple writers allowed)" } else { "" };
     line!("clients     {}{shared}", volume.clients);
     line!("generation  {}", volume.generation);
     let place = volume.node.as_ref().map_or_else(String::new, |node| format!(" (on the host of {node})"));
     line!("uri         {}{place}", volume.uri);
     if let Some(address) = &volume.address {
-        let held = address.node.as_ref().map_or_else(|| "nobody has it".to_owned(), |node| format!("at {node}"));
+        let held = address
+            .node
+            .as_ref()
+            .map_or_else(|| "not active on any node".to_owned(), |node| format!("active on {node}"));
         line!("address     {} ({held}): {}", address.address, address.uri);
         if let Some(fault) = &address.fault {
             line!("            {fault}");
@@ -482,7 +496,7 @@ pub(super) fn volume(volume: &VolumeInfo) {
     // A set that was made for another pool may have more.
     line!("journal     {} of {} members", engine.members, engine.members_wanted.max(engine.members));
     line!(
-        "segments    {} sealed ({} with parts to be rebuilt), {} open",
+        "segments    {} sealed ({} with missing shards), {} open",
         engine.segments,
         engine.segments_with_holes,
         engine.open_segments
@@ -490,4 +504,15 @@ pub(super) fn volume(volume: &VolumeInfo) {
     line!("written     {} in {} writes", format_bytes(engine.write_bytes), engine.writes);
     line!("read        {} in {} reads", format_bytes(engine.read_bytes), engine.reads);
     line!("checkpoints {}", engine.checkpoints);
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_printed_duration_is_accepted_as_the_same_duration() {
+        for seconds in [0, 1, 60, 90, 5400, 86_401, 604_800, u32::MAX.into()] {
+            let parsed = xsan_types::parse_duration(&super::duration(seconds));
+            assert_eq!(parsed.map(|time| time.as_secs()), Ok(seconds));
+        }
+    }
 }

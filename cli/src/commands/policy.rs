@@ -1,39 +1,40 @@
 //! `xsan policy …`, and what `xsan pool set` and `xsan volume set` say about policies.
 
-use super::arguments::{name, seconds, size};
+use super::arguments::{count, erasure_scheme, failure_domain, is_word, name, rate, seconds};
 use super::reservable::{self, ReservableArgs};
-use super::{Failure, Output, erasure_scheme, failure_domain, output};
+use super::{Failure, Output, output};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use raft_meta::OnFull;
 use xsan_host::admin::api::{CreatePool, CreatedPool, Done, PoolStatus, VolumeInfo};
 use xsan_host::admin::client::Client;
 use xsan_host::admin::policies::{CreatePolicy, PolicyInfo, PolicyTerms, SetPolicy};
-use xsan_host::admin::problems::in_words;
 use xsan_placement::FailureDomain;
 use xsan_types::{Scheme, format_bytes};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PolicyCommand {
-    /// Make a policy. Volumes are held to it once they or their pool have it.
+    /// Create a storage policy.
+    ///
+    /// The policy takes effect when you assign it to a volume or pool.
     #[command(after_help = "Examples:
-  xsan policy create gold --min-iops 2000 --max-iops 20000 --max-bandwidth 500MiB --burst 60s
+  xsan policy create gold --min-iops 2k --max-iops 20k --max-bandwidth 500MB/s --burst 60s
   xsan policy create safe --ec 4+2 --failure-domain rack --ack persisted
   xsan policy create small --compress
-  xsan volume set vm1 --policy gold                this volume
-  xsan pool set default --policy gold              all volumes of the pool that have none of their own")]
+  xsan volume set vm1 --policy gold                # assign it to one volume
+  xsan pool set default --policy gold              # make it the default for a pool")]
     Create {
-        /// Its name: letters, digits, `.`, `_`, `-`.
+        /// Policy name: letters, digits, `.`, `_` and `-`.
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
         terms: TermArgs,
     },
-    /// Change a policy, at once and for all volumes that have it.
+    /// Change a policy. The change applies immediately to all its volumes.
     #[command(after_help = "Example:
-  xsan policy set gold --max-iops none             as many reads and writes as the pool can do")]
+  xsan policy set gold --max-iops none             # remove the IOPS limit")]
     Set {
-        /// Its name.
+        /// Policy name.
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
@@ -41,62 +42,62 @@ pub(super) enum PolicyCommand {
     },
     /// List policies.
     List,
-    /// Show one policy, and who has it.
+    /// Show a policy and the pools and volumes that use it.
     #[command(visible_alias = "stat")]
     Show {
-        /// Its name.
+        /// Policy name.
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Delete a policy that nobody has.
+    /// Delete a policy that is not in use.
     Delete {
-        /// Its name.
+        /// Policy name.
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Show or set how many reads and writes a second policies may reserve, for all volumes together.
+    /// Show or set the total IOPS that policies can reserve.
     #[command(after_help = "Examples:
-  xsan policy reservable                           how many may be, and how many are
-  xsan policy reservable --measure                 before the first reservation, and when hosts have come or gone
-  xsan policy reservable 50000                     if you know better")]
+  xsan policy reservable                           # show reservable and reserved IOPS
+  xsan policy reservable --measure                 # run first, and after adding or removing hosts
+  xsan policy reservable 50k                       # set the total manually")]
     Reservable(ReservableArgs),
 }
 
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(super) struct TermArgs {
-    /// Volumes that have the policy themselves move to this pool, while their guests go on; or `none`.
+    /// Pool for the policy's volumes, or `none`. Volumes that have the policy assigned directly move there online.
     #[arg(long, value_name = "NAME", value_parser = name)]
     pool: Option<String>,
-    /// The same, to the pool with this erasure coding. One is made if there is none.
+    /// Like --pool, but select the pool with this erasure coding scheme. The pool is created if necessary.
     #[arg(long, value_name = "K+M", value_parser = erasure_scheme, conflicts_with = "pool")]
     ec: Option<Scheme>,
-    /// The same, to the pool with N whole copies.
+    /// Like --pool, but select the pool with N replicas. The pool is created if necessary.
     #[arg(long, value_name = "N", conflicts_with_all = ["pool", "ec"])]
     replicas: Option<u8>,
-    /// What fails together in that pool.
+    /// Failure domain of the pool that --ec or --replicas selects.
     #[arg(long, value_name = "DOMAIN", value_parser = failure_domain(), conflicts_with = "pool")]
     failure_domain: Option<FailureDomain>,
-    /// When writes are acknowledged: `replicated` (on several nodes, stable at the next flush), `persisted` (stable at
-    /// once), or `none`.
+    /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the next
+    /// flush. `persisted`: once they are durable. `none`: the policy does not set this.
     #[arg(long, value_parser = ["replicated", "persisted", "none"])]
     ack: Option<String>,
-    /// Compress what is written from now on. Data that does not shrink is stored as it is.
+    /// Compress new data. Incompressible data is stored uncompressed.
     #[arg(long)]
     compress: bool,
-    /// Do not compress any more. What is compressed stays so until it is written again.
+    /// Stop compressing new data. Existing data stays compressed until it is rewritten.
     #[arg(long, conflicts_with = "compress")]
     no_compress: bool,
-    /// Reads and writes a second that each volume gets whatever others do; or `none`. See `xsan policy reservable`.
+    /// IOPS reserved for each volume, for example 2k, or `none`. See `xsan policy reservable`.
     #[arg(long, value_name = "NUMBER", value_parser = number_or_none)]
     min_iops: Option<u64>,
-    /// Most reads and writes a second, of all clients together; or `none`.
+    /// IOPS limit for each volume (reads plus writes), for example 10k, or `none`. Minimum: 10.
     #[arg(long, value_name = "NUMBER", value_parser = number_or_none)]
     max_iops: Option<u64>,
-    /// Most bytes a second that are read and written, for example 500MiB; or `none`.
-    #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
+    /// Throughput limit for each volume (reads plus writes), for example 500MB/s, or `none`. Minimum: 1MiB/s.
+    #[arg(long, value_name = "RATE", value_parser = rate_or_none)]
     max_bandwidth: Option<u64>,
-    /// A volume that rests may save up its limits for so long, and use them at once: 60s, 5m; or `none`.
+    /// How long a volume can accumulate unused allowance to spend in a burst, for example 60s or 5m, or `none`.
     #[arg(long, value_name = "TIME", value_parser = seconds_or_none)]
     burst: Option<u64>,
 }
@@ -106,19 +107,21 @@ const NONE: u64 = 0;
 
 fn or_none(text: &str, parse: impl FnOnce(&str) -> Result<u64, String>) -> Result<u64, String> {
     match text {
-        "none" => Ok(NONE),
-        text => parse(text).map_err(|error| format!("{error}, or none")),
+        text if is_word(text, "none") => Ok(NONE),
+        text => parse(text).map_err(|error| format!("{error}; or use `none`")),
     }
 }
 
 fn number_or_none(text: &str) -> Result<u64, String> {
     or_none(text, |text| {
-        text.parse().ok().filter(|number| *number > 0).ok_or_else(|| "say a number above 0".to_owned())
+        Some(count::<u64>(text)?)
+            .filter(|number| *number > 0)
+            .ok_or_else(|| "use a number above 0, for example 10k".to_owned())
     })
 }
 
-fn size_or_none(text: &str) -> Result<u64, String> {
-    or_none(text, |text| size(text.strip_suffix("/s").unwrap_or(text)))
+fn rate_or_none(text: &str) -> Result<u64, String> {
+    or_none(text, rate)
 }
 
 fn seconds_or_none(text: &str) -> Result<u64, String> {
@@ -135,7 +138,9 @@ impl TermArgs {
         let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
         let pool = match (scheme, self.failure_domain) {
             (Some(scheme), domain) => Some(pool_with(client, scheme, domain).await?),
-            (None, Some(_)) => return Err(Failure::Usage("say --ec K+M or --replicas N as well".into(), None)),
+            (None, Some(_)) => {
+                return Err(Failure::Usage("--failure-domain requires --ec K+M or --replicas N".into(), None));
+            }
             (None, None) => self.pool,
         };
         Ok(PolicyTerms {
@@ -181,7 +186,11 @@ pub(super) async fn run(client: &Client, command: PolicyCommand, output: Output)
             let request = terms.terms(client).await?;
             let _: Done = client.call(Method::PATCH, &format!("/v1/policies/{name}"), &request).await?;
             let now = find(client, &name).await?;
-            let told = format!("policy {name}: {}; {} volume(s) have it", in_text(&now.terms), now.volumes.len());
+            let told = format!(
+                "policy {name}: {}; used by {}",
+                in_text(&now.terms),
+                output::counted(now.volumes.len(), "volume")
+            );
             output::done(output, &now, &told);
         }
         PolicyCommand::List => {
@@ -223,20 +232,20 @@ async fn find(client: &Client, name: &str) -> Result<PolicyInfo, Failure> {
 }
 
 fn in_text(terms: &PolicyTerms) -> String {
-    let reserved = terms.min_iops.map(|least| format!("reserves {least} reads and writes a second for each volume"));
-    let iops = terms.max_iops.map(|most| format!("at most {most} reads and writes a second"));
-    let bytes = terms.max_bandwidth.map(|most| format!("at most {} a second", format_bytes(most)));
-    let burst = terms.burst_seconds.map(|time| format!("{} of it can be saved up", in_words(time)));
+    let reserved = terms.min_iops.map(|least| format!("{least} IOPS reserved per volume"));
+    let iops = terms.max_iops.map(|most| format!("at most {most} IOPS"));
+    let bytes = terms.max_bandwidth.map(|most| format!("at most {}/s", format_bytes(most)));
+    let burst = terms.burst_seconds.map(|time| format!("burst allowance of {}", output::duration(time)));
     let pool = terms.pool.as_ref().map(|pool| format!("in pool {pool}"));
     let ack = terms.ack.as_ref().map(|ack| format!("writes are acknowledged when they are {ack}"));
     let compress = (terms.compress == Some(true)).then(|| "new data is compressed".to_owned());
     let told: Vec<String> = [pool, compress, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
-    if told.is_empty() { "nothing".to_owned() } else { told.join(", ") }
+    if told.is_empty() { "no settings".to_owned() } else { told.join(", ") }
 }
 
 fn list(policies: &[PolicyInfo]) {
     if policies.is_empty() {
-        return output::put("there are no policies; to make one: xsan policy create NAME --max-iops 20000");
+        return output::put("no policies; create one with `xsan policy create NAME --max-iops 20k`");
     }
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let row = |policy: &PolicyInfo| {
@@ -250,20 +259,30 @@ fn list(policies: &[PolicyInfo]) {
             or_none(min_iops.map(|least| least.to_string())),
             or_none(max_iops.map(|most| most.to_string())),
             or_none(max_bandwidth.map(|most| format!("{}/s", format_bytes(most)))),
-            or_none(burst_seconds.map(in_words)),
+            or_none(burst_seconds.map(output::duration)),
             or_none(Some(policy.pools.join(", ")).filter(|pools| !pools.is_empty())),
             policy.volumes.len().to_string(),
         ]
     };
-    let header =
-        ["POLICY", "POOL", "ACK", "COMPRESS", "MIN IOPS", "MAX IOPS", "MAX BANDWIDTH", "BURST", "OF POOLS", "VOLUMES"];
+    let header = [
+        "policy",
+        "pool",
+        "ack",
+        "compress",
+        "min IOPS",
+        "max IOPS",
+        "max bandwidth",
+        "burst",
+        "default for",
+        "volumes",
+    ];
     output::table(&header, &[4, 5, 6, 7, 9], policies.iter().map(row).collect());
 }
 
 fn show(policy: &PolicyInfo) {
     let names = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     output::put(&format!("policy      {}", policy.name));
-    output::put(&format!("says        {}", in_text(&policy.terms)));
+    output::put(&format!("settings    {}", in_text(&policy.terms)));
     output::put(&format!("pools       {}", names(&policy.pools)));
     output::put(&format!("volumes     {}", names(&policy.volumes)));
 }
@@ -271,8 +290,8 @@ fn show(policy: &PolicyInfo) {
 /// What a pool or a volume (`of`: the path of its kind) has from now on, in words.
 pub(super) async fn give(client: &Client, of: &str, name: &str, policy: Option<String>) -> Result<String, Failure> {
     let told = match &policy {
-        Some(policy) => format!("policy {policy}"),
-        None => "no policy of its own any more".to_owned(),
+        Some(policy) => format!("policy set to {policy}"),
+        None => "policy removed".to_owned(),
     };
     let _: Done = client.call(Method::POST, &format!("/v1/{of}/{name}/policy"), &SetPolicy { policy }).await?;
     Ok(told)
@@ -284,8 +303,8 @@ mod tests {
 
     #[test]
     fn a_limit_is_a_number_with_its_unit_or_none() {
-        assert_eq!(size_or_none("500MB/s"), Ok(500 << 20));
-        assert_eq!((size_or_none("none"), number_or_none("none"), seconds_or_none("none")), (Ok(0), Ok(0), Ok(0)));
+        assert_eq!(rate_or_none("500MB/s"), Ok(500 << 20));
+        assert_eq!((rate_or_none("none"), number_or_none("none"), seconds_or_none("none")), (Ok(0), Ok(0), Ok(0)));
         assert_eq!((number_or_none("200"), seconds_or_none("1m")), (Ok(200), Ok(60)));
         for wrong in ["0", "-1", "", "many"] {
             assert!(number_or_none(wrong).is_err(), "{wrong:?}");

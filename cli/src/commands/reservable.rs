@@ -1,6 +1,6 @@
 //! `xsan policy reservable`: how many reads and writes a second may be reserved (RFC 0022).
 
-use super::arguments::name;
+use super::arguments::{count, name};
 use super::image::{Disk, of_volume, open, too_little_room, unless_interrupted};
 use super::{Failure, Output, output, policy, refused, volume};
 use clap::Args;
@@ -30,13 +30,14 @@ const RESERVABLE_PART: u64 = 2;
 
 #[derive(Debug, Args)]
 pub(super) struct ReservableArgs {
-    /// Set it to so many, for all volumes together.
-    #[arg(value_name = "NUMBER")]
+    /// Total reservable IOPS for all volumes, for example 50k.
+    #[arg(value_name = "NUMBER", value_parser = count::<u64>)]
     iops: Option<u64>,
-    /// Set it to half of what a new volume does at this host. That takes six seconds, in which guests are slower.
+    /// Benchmark a temporary volume on this host, and make half of its IOPS reservable. This takes about six seconds
+    /// and slows guest I/O.
     #[arg(long, conflicts_with = "iops")]
     measure: bool,
-    /// The pool that is measured: name the slowest one. The default pool if left out.
+    /// Pool to measure; choose the slowest one. Default: as for `xsan volume create`.
     #[arg(long, value_name = "NAME", value_parser = name, requires = "measure", conflicts_with = "iops")]
     pool: Option<String>,
 }
@@ -49,10 +50,10 @@ pub(super) async fn run(client: &Client, args: ReservableArgs, output: Output) -
     let now = fetch(client).await?;
     let told = match now {
         Reservable { iops: 0, reserved_iops: 0 } => {
-            "nothing may be reserved yet: `xsan policy reservable --measure`".to_owned()
+            "no IOPS are reservable yet; run `xsan policy reservable --measure`".to_owned()
         }
         Reservable { iops, reserved_iops } => {
-            format!("{iops} reads and writes a second may be reserved, and {reserved_iops} are")
+            format!("{iops} IOPS are reservable, {reserved_iops} are reserved")
         }
     };
     output::done(output, &now, &told);
@@ -69,8 +70,8 @@ pub(super) async fn warn_if_overbooked(client: &Client) {
     if let Ok(Reservable { iops, reserved_iops }) = fetch(client).await
         && reserved_iops > iops
     {
-        let text = format!("{reserved_iops} reads and writes a second are reserved, and only {iops} can be kept");
-        output::remark(&format!("warning: {text}: reserve less, see `xsan policy list`"));
+        let text = format!("{reserved_iops} IOPS are reserved, but only {iops} are reservable");
+        output::remark(&format!("warning: {text}; lower the reservations (see `xsan policy list`)"));
     }
 }
 
@@ -80,10 +81,12 @@ async fn measure(client: &Client, pool: Option<String>) -> Result<u64, Failure> 
     let name = format!("measured-{:08x}", env.random() >> 32);
     let measured = unless_interrupted(async { measure_on(client, &create(client, &name, pool).await?).await }).await;
     if env.timeout(REMOVED_WITHIN, remove(client, &name)).await.is_none_or(|removed| removed.is_err()) {
-        output::remark(&format!("warning: a volume and a policy of the name {name} may be left: delete them"));
+        output::remark(&format!(
+            "warning: could not remove the temporary volume and policy {name}; delete them if they still exist"
+        ));
     }
     let (writes, reads) = measured?;
-    output::remark(&format!("{writes} writes and {reads} reads of 4 KiB a second"));
+    output::remark(&format!("measured {writes} write IOPS and {reads} read IOPS (4 KiB)"));
     Ok(writes.min(reads))
 }
 
@@ -122,11 +125,21 @@ async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
 async fn measure_on(client: &Client, volume: &VolumeInfo) -> Result<(u64, u64), Failure> {
     let (name, pool) = (&volume.name, &volume.pool);
     if let Some(free) = too_little_room(client, volume, ROOM_BYTES).await {
-        let text =
-            format!("pool {pool} has {} free: it takes {} to measure it", format_bytes(free), format_bytes(ROOM_BYTES));
-        return Err(refused("no_space", text, "make room, or say a number: `xsan policy reservable NUMBER`"));
+        let text = format!(
+            "pool {pool} has {} free, but the measurement needs {}",
+            format_bytes(free),
+            format_bytes(ROOM_BYTES)
+        );
+        return Err(refused(
+            "no_space",
+            text,
+            "free some space, or set the total manually with `xsan policy reservable NUMBER`",
+        ));
     }
-    output::remark(&format!("measuring pool {pool} for {} s, with a volume {name}", 2 * MEASURE_FOR.as_secs()));
+    output::remark(&format!(
+        "measuring pool {pool} for {} s with the temporary volume {name}",
+        2 * MEASURE_FOR.as_secs()
+    ));
     let failed = |error| of_volume(name, &error);
     let disk = open(volume, name).await?;
     let write = disk.write_request(0, &[0xa5; BLOCK_BYTES as usize], 0);

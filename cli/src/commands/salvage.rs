@@ -23,13 +23,13 @@ const STEM_CHARS_MAX: usize = 50;
 
 #[derive(Debug, Args)]
 pub(super) struct SalvageArgs {
-    /// The damaged volume. It is not changed.
+    /// Name of the damaged volume. It is not changed.
     #[arg(value_parser = name)]
     source: String,
-    /// The volume to create.
+    /// Name of the volume to create.
     #[arg(value_parser = name)]
     new: String,
-    /// The new volume's size; that of the source if left out.
+    /// Size of the new volume, for example 200GiB. Default: the size of the source.
     #[arg(long, value_parser = size)]
     size: Option<u64>,
     #[command(flatten)]
@@ -48,15 +48,16 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
     let SalvageArgs { source, new, size, settings } = args;
     let source_size = volume::find(client, &source).await?.size;
     if size.is_some_and(|size| size < source_size) {
-        let text = format!("volume {source} has {}", format_bytes(source_size));
-        return Err(Failure::Usage(text, Some("leave `--size` out, or give a larger one".into())));
+        let text = format!("--size is smaller than volume {source} ({})", format_bytes(source_size));
+        return Err(Failure::Usage(text, Some("omit --size, or specify a larger size".into())));
     }
     if fetch(client).await?.volumes.iter().any(|volume| volume.name == new) {
-        return Err(refused("exists", format!("volume {new} exists already"), "choose another name"));
+        return Err(refused("exists", format!("volume {new} already exists"), "choose another name"));
     }
     let incomplete: String = new.chars().take(STEM_CHARS_MAX).chain(INCOMPLETE.chars()).collect();
-    let if_taken =
-        format!("if no salvage is running, an interrupted one left it: `xsan volume delete {incomplete} --now`");
+    let if_taken = format!(
+        "if no salvage is running, an interrupted one left it behind; remove it with `xsan volume delete {incomplete} --now`"
+    );
     let target = make(client, &incomplete, size.unwrap_or(source_size), settings, &if_taken).await?;
     let salvaged = match unless_interrupted(copy(client, &source, &incomplete)).await {
         Ok(salvaged) => salvaged,
@@ -112,17 +113,20 @@ async fn show_progress(client: &Client, path: &str) -> Infallible {
 
 fn print(report: &Report) {
     let Report { source, volume, salvaged } = report;
-    print_doubtful(&salvaged.lost, "lost: the newest data cannot be read, and the new volume has zeroes");
-    print_doubtful(&salvaged.unconfirmed, "unconfirmed: copied, but perhaps overwritten, trimmed or rolled back since");
+    print_doubtful(&salvaged.lost, "lost: the latest data cannot be read, so the new volume contains zeroes there");
+    print_doubtful(
+        &salvaged.unconfirmed,
+        "unconfirmed: copied, but the data may have been overwritten, trimmed or rolled back later",
+    );
     print_doubtful(&salvaged.empty, "empty: no data was found, but some may have existed");
     for note in &salvaged.notes {
         line!("note: {note}");
     }
     line!("{} of volume {source} copied to volume {volume}", format_bytes(salvaged.copied_bytes));
     match salvaged.is_exact {
-        true => line!("volume {volume} equals volume {source}"),
+        true => line!("volume {volume} is identical to volume {source}"),
         false => line!(
-            "all other bytes equal those of volume {source}; check the guest's file systems before you use volume {volume}"
+            "all other ranges are identical to volume {source}; check the guest's file systems before you use volume {volume}"
         ),
     }
 }

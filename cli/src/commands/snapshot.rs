@@ -1,6 +1,6 @@
 //! `xsan snapshot …`, and clones.
 
-use super::arguments::{name, seconds};
+use super::arguments::{count, name, seconds};
 use super::volume::confirm;
 use super::{Failure, Output, output};
 use clap::Subcommand;
@@ -34,88 +34,96 @@ impl std::fmt::Display for Which {
 /// Of a command line.
 pub(super) fn which(text: &str) -> Result<Which, String> {
     let (volume, snapshot) =
-        text.split_once('@').ok_or_else(|| format!("say the volume and the snapshot: {text}@SNAPSHOT"))?;
+        text.split_once('@').ok_or_else(|| format!("expected VOLUME@SNAPSHOT, for example {text}@first"))?;
     Ok(Which { volume: name(volume)?, snapshot: name(snapshot)? })
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Keep what a volume holds now. Takes a moment, copies nothing, and its guest goes on.
+    /// Create a crash-consistent snapshot of a volume.
+    ///
+    /// No data is copied, and the guest keeps running.
     #[command(after_help = "Examples:
   xsan snapshot create vm1 --name before-upgrade
   xsan snapshot create db1 --with db1-log
-  xsan snapshot create vm1 --lock 30d              nobody can delete it for 30 days
+  xsan snapshot create vm1 --lock 30d              # prevent its deletion for 30 days
 
-What a guest has not written to its disk yet is not in it. With the guest agent installed:
+A snapshot excludes data that is still in the guest's cache. To include it, use the QEMU guest agent:
   virsh domfsfreeze GUEST && xsan snapshot create vm1; virsh domfsthaw GUEST")]
     Create {
-        /// The volume.
+        /// Volume name.
         #[arg(value_parser = name)]
         volume: String,
-        /// Another volume that is snapshotted at the same instant, under the same name; may be repeated.
+        /// Snapshot another volume at the same instant and under the same name. Can be repeated.
         #[arg(long = "with", value_parser = name, value_name = "VOLUME")]
         others: Vec<String>,
-        /// Its name; the time if left out.
+        /// Snapshot name. Default: the current time.
         #[arg(long, value_parser = name)]
         name: Option<String>,
-        /// Nobody can delete it for so long, for example 30d.
+        /// Prevent deletion of the snapshot for this long, for example 30d or 1w. A lock cannot be removed early.
         #[arg(long, value_parser = seconds, value_name = "TIME")]
         lock: Option<u32>,
     },
-    /// List snapshots: of one volume with what each would free if it were deleted, or of all.
+    /// List snapshots.
     List {
-        /// The volume.
+        /// List only this volume's snapshots, with the space that deleting each would free.
         #[arg(value_parser = name)]
         volume: Option<String>,
     },
-    /// Delete a snapshot. The volume stays as it is.
+    /// Delete a snapshot permanently. The volume is not changed.
     Delete {
-        /// Which.
+        /// Snapshot to delete.
         #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
         which: Which,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
     },
-    /// Give a volume the content that it had then. What it has now is kept as another snapshot. Its guest must be off.
+    /// Roll a volume back to a snapshot.
+    ///
+    /// The volume's current content is kept as a new snapshot. Shut down its guest first.
     Rollback {
-        /// To which.
+        /// Snapshot to roll back to.
         #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
         which: Which,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
     },
-    /// Have a volume snapshotted regularly, and old ones deleted. What people made by hand stays.
+    /// Set or remove the snapshot schedule of a volume.
+    ///
+    /// The schedule creates snapshots at a fixed interval and deletes old ones. It never deletes manual snapshots.
     #[command(after_help = "Examples:
   xsan snapshot schedule vm1 --every 1h --keep 24 --daily 7 --weekly 4
   xsan snapshot schedule vm1 --none")]
     Schedule {
-        /// The volume.
+        /// Volume name.
         #[arg(value_parser = name)]
         volume: String,
-        /// From one to the next, for example 1h.
+        /// Interval between snapshots, for example 30min, 1h or 1w.
         #[arg(long, value_parser = seconds, value_name = "TIME", required_unless_present = "none")]
         every: Option<u32>,
-        /// So many of the newest are kept.
-        #[arg(long, default_value_t = 24, value_name = "COUNT")]
+        /// Number of most recent snapshots to keep.
+        #[arg(long, default_value_t = 24, value_name = "COUNT", value_parser = count::<u32>)]
         keep: u32,
-        /// The last one of each of so many days as well.
-        #[arg(long, default_value_t = 0, value_name = "COUNT")]
+        /// Also keep the last snapshot of each day, for this many days.
+        #[arg(long, default_value_t = 0, value_name = "COUNT", value_parser = count::<u32>)]
         daily: u32,
-        /// The last one of each of so many weeks as well.
-        #[arg(long, default_value_t = 0, value_name = "COUNT")]
+        /// Also keep the last snapshot of each week, for this many weeks.
+        #[arg(long, default_value_t = 0, value_name = "COUNT", value_parser = count::<u32>)]
         weekly: u32,
-        /// No more; those that it made stay.
+        /// Remove the schedule. Existing snapshots are kept.
         #[arg(long, conflicts_with = "every")]
         none: bool,
     },
-    /// Keep everybody from deleting a snapshot for a time. This cannot be taken back.
+    /// Prevent deletion of a snapshot for a time.
+    ///
+    /// A lock cannot be removed or shortened.
     Lock {
-        /// Which.
+        /// Snapshot to lock.
         #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
         which: Which,
-        /// For how long from now on, for example 30d.
+        /// Duration of the lock, starting now, for example 30d or 1w.
         #[arg(long = "for", value_parser = seconds, value_name = "TIME")]
         time: u32,
     },
@@ -128,7 +136,7 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
             let request = CreateSnapshot { volumes: volumes.clone(), name, lock_seconds: lock.unwrap_or(0).into() };
             let made: CreatedSnapshot = client.call(Method::POST, "/v1/snapshots", &request).await?;
             let of: Vec<String> = volumes.iter().map(|volume| format!("{volume}@{}", made.name)).collect();
-            output::done(output, &made, &format!("snapshot {} made", of.join(", ")));
+            output::done(output, &made, &format!("snapshot {} created", of.join(", ")));
         }
         SnapshotCommand::List { volume } => {
             let path =
@@ -140,7 +148,7 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
             }
         }
         SnapshotCommand::Delete { which, yes } => {
-            confirm(yes, &format!("Delete snapshot {which} for good?"))?;
+            confirm(yes, &format!("Delete snapshot {which} permanently?"))?;
             let done: Done = client.call(Method::DELETE, &which.path(""), &Done {}).await?;
             output::done(output, &done, &format!("snapshot {which} deleted"));
         }
@@ -148,7 +156,7 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
             confirm(
                 yes,
                 &format!(
-                    "Give volume {} the content of {}? What it has now is kept as a snapshot.",
+                    "Roll volume {} back to snapshot {}? Its current content is kept as a new snapshot.",
                     which.volume, which.snapshot
                 ),
             )?;
@@ -156,10 +164,13 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
             let Which { volume, snapshot } = &which;
             let told = match &done.kept_volume {
                 None => {
-                    format!("volume {volume} is as it was at {snapshot}; what it had before: {volume}@{}", done.before)
+                    format!(
+                        "volume {volume} rolled back to {snapshot}; its previous content is in {volume}@{}",
+                        done.before
+                    )
                 }
                 Some(kept) => format!(
-                    "volume {volume} is as it was at {snapshot}. Its index was lost, so a clone has replaced it. The damaged volume and \
+                    "volume {volume} rolled back to {snapshot}. Its index was lost, so a clone has replaced it. The damaged volume and \
                      all its snapshots are now {kept}; `xsan volume salvage {kept} {volume}-salvaged` copies its newer data"
                 ),
             };
@@ -174,15 +185,19 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
             });
             let done: Done = client.call(Method::POST, &format!("/v1/volumes/{volume}/schedule"), &request).await?;
             let told = match every {
-                Some(_) => format!("volume {volume} is snapshotted by itself"),
-                None => format!("volume {volume} is not snapshotted by itself any more"),
+                Some(every) => format!("volume {volume} now gets a snapshot every {}", output::duration(every.into())),
+                None => format!("volume {volume} no longer has a snapshot schedule"),
             };
             output::done(output, &done, &told);
         }
         SnapshotCommand::Lock { which, time } => {
             let request = LockSnapshot { seconds: time.into() };
             let done: Done = client.call(Method::POST, &which.path("/lock"), &request).await?;
-            output::done(output, &done, &format!("snapshot {which} is locked"));
+            output::done(
+                output,
+                &done,
+                &format!("snapshot {which} is locked for at least {}", output::duration(time.into())),
+            );
         }
     }
     Ok(())
@@ -190,7 +205,7 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
 
 /// `xsan volume clone`.
 pub(super) async fn make_clone(client: &Client, which: &Which, name: String, output: Output) -> Result<(), Failure> {
-    let told = format!("volume {name} begins with what {which} holds");
+    let told = format!("volume {name} created as a clone of {which}");
     let done: Done = client.call(Method::POST, &which.path("/clone"), &CloneSnapshot { name }).await?;
     output::done(output, &done, &told);
     Ok(())
@@ -202,8 +217,8 @@ pub(super) async fn flatten(client: &Client, name: &str, output: Output) -> Resu
     let volume = super::fetch(client).await?.volumes.into_iter().find(|volume| volume.name == name);
     let left = volume
         .and_then(|volume| volume.borrowed_bytes)
-        .map_or_else(String::new, |left| format!(": {}", format_bytes(left)));
-    let told = format!("volume {name} copies what it reads of others{left}; `xsan job list` says how far it is");
+        .map_or_else(String::new, |left| format!(" ({} to copy)", format_bytes(left)));
+    let told = format!("flattening volume {name}{left}; `xsan job list` shows the progress");
     output::done(output, &done, &told);
     Ok(())
 }

@@ -14,7 +14,7 @@ pub(super) const COLD_AFTER_SECONDS: u32 = 30 * 24 * 3600;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TierCommand {
-    /// Tell what pools have in their buckets, what was asked of these, and what it takes to bring all of it back.
+    /// Show the usage, request counts and recall cost of each pool's cold tier.
     Status,
 }
 
@@ -29,7 +29,7 @@ pub(super) async fn run(client: &Client, command: TierCommand, output: Output) -
         Output::Json => output::json(&tiers),
         Output::Text if tiers.is_empty() => {
             output::put(
-                "no pool has a bucket; to give it one: xsan pool set POOL --tier s3://BUCKET/PREFIX --cold-after 30d",
+                "no pool has a cold tier; add one with `xsan pool set POOL --tier s3://BUCKET/PREFIX --cold-after 30d`",
             );
         }
         Output::Text => tiers.iter().for_each(|tier| output::put(&in_text(tier))),
@@ -40,29 +40,25 @@ pub(super) async fn run(client: &Client, command: TierCommand, output: Output) -
 fn in_text(tier: &TierInfo) -> String {
     let TierInfo { pool, place, requests, .. } = tier;
     let when = match tier.cold_after_seconds {
-        0 => "all of it comes back".to_owned(),
-        seconds => format!("what nobody touches for {} goes there", in_words(seconds.into())),
+        0 => "all data is being recalled".to_owned(),
+        seconds => format!("data moves there after {} without access", output::duration(seconds.into())),
     };
     let mut lines = vec![format!("pool {pool}: {place}; {when}")];
     let unknown = match tier.unknown.len() {
         0 => String::new(),
-        count => format!(", and what {count} volume(s) have there that nobody has looked into"),
+        count => format!(", not counting {} not checked yet", output::counted(count, "volume")),
     };
-    lines.push(format!(
-        "  there now:       {}, {} of it live{unknown}",
-        format_bytes(tier.bytes),
-        format_bytes(tier.live_bytes)
-    ));
+    lines.push(format!("  stored:    {} ({} live){unknown}", format_bytes(tier.bytes), format_bytes(tier.live_bytes)));
     if tier.bytes > 0 && tier.live_bytes == 0 {
-        lines.push("  needed:          by snapshots, until these are deleted".to_owned());
+        lines.push("  in use:    by snapshots only, until they are deleted".to_owned());
     } else if tier.bytes > 0 {
         let (live, reads) = (format_bytes(tier.live_bytes), tier.recall_reads);
-        lines.push(format!("  to have it back: {live} in {reads} reads, and room for as much on devices"));
+        lines.push(format!("  recall:    {live} in {reads} read requests; needs as much free space in the pool"));
     } else if tier.cold_after_seconds == 0 && tier.unknown.is_empty() {
-        lines.push(format!("  nothing there is needed: xsan pool set {pool} --no-tier has the pool forget it"));
+        lines.push(format!("  the tier is no longer needed; remove it with `xsan pool set {pool} --no-tier`"));
     }
     lines.push(format!(
-        "  asked since it was set, or hosts were started: {} writes ({}), {} reads ({}), {} lists, {} deletes",
+        "  requests:  {} writes ({}), {} reads ({}), {} lists, {} deletes since the tier was set or the daemons started",
         requests.puts,
         format_bytes(requests.put_bytes),
         requests.gets,
@@ -71,7 +67,12 @@ fn in_text(tier: &TierInfo) -> String {
         requests.deletes
     ));
     for trouble in &tier.troubles {
-        lines.push(format!("  {} cannot use it for {}: {}", trouble.node, in_words(trouble.seconds), trouble.reason));
+        lines.push(format!(
+            "  {} has been unable to use the tier for {}: {}",
+            trouble.node,
+            in_words(trouble.seconds),
+            trouble.reason
+        ));
     }
     lines.join("\n")
 }
@@ -91,20 +92,20 @@ pub(super) async fn set(
     let _: Done = client.call(Method::POST, &format!("/v1/pools/{pool}/tier"), &request).await?;
     let tiers = fetch(client).await?;
     let Some(tier) = tiers.iter().find(|tier| tier.pool == pool) else {
-        return Ok("it has no bucket any more".to_owned());
+        return Ok("cold tier removed".to_owned());
     };
     if tier.cold_after_seconds == 0 {
         warn_of_room(client, tier).await?;
         return Ok(format!(
-            "all that is in {} comes back; keep the bucket until `xsan tier status` says that nothing there is needed",
+            "recalling all data from {}; keep the bucket until `xsan tier status` reports that the tier is no longer needed",
             tier.place
         ));
     }
     output::remark(&format!(
-        "what goes to {} is there and nowhere else: if the bucket is lost, or removes old objects, that data is lost",
+        "warning: {} will hold the only copy of cold data; if the bucket is lost or expires old objects, that data is lost",
         tier.place
     ));
-    Ok(format!("what nobody touches for {} goes to {}", in_words(tier.cold_after_seconds.into()), tier.place))
+    Ok(format!("data not accessed for {} moves to {}", output::duration(tier.cold_after_seconds.into()), tier.place))
 }
 
 /// What does not fit stays there.
@@ -113,7 +114,9 @@ async fn warn_of_room(client: &Client, tier: &TierInfo) -> Result<(), Failure> {
     let free = status.pools.iter().find(|pool| pool.name == tier.pool).and_then(|pool| pool.room.free_bytes);
     if let Some(free) = free.filter(|free| *free < tier.live_bytes) {
         let (needed, free) = (format_bytes(tier.live_bytes), format_bytes(free));
-        output::remark(&format!("it needs {needed} of room, and {free} are free: the rest waits until there is more"));
+        output::remark(&format!(
+            "warning: the recall needs {needed}, but only {free} is free; the rest waits for free space"
+        ));
     }
     Ok(())
 }

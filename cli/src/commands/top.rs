@@ -21,21 +21,21 @@ const CLEAR: &[u8] = b"\x1b[H\x1b[J";
 
 #[derive(Debug, Args)]
 pub(super) struct TopArgs {
-    /// Print one table and end, as is done anyway where the output is no terminal.
+    /// Print one table and exit. This is the default if the output is not a terminal.
     #[arg(long)]
     once: bool,
-    /// What the first volumes have most of.
+    /// Sort order, highest first.
     #[arg(long, value_enum, default_value_t = Order::Iops)]
     sort: Order,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Order {
-    /// Reads and writes.
+    /// Reads plus writes per second.
     Iops,
-    /// Bytes.
+    /// Bytes read and written per second.
     Bandwidth,
-    /// The longer one of the 99th percentiles.
+    /// The higher of the read and write p99 latencies.
     Latency,
 }
 
@@ -85,7 +85,10 @@ pub(super) async fn run(client: &Client, args: TopArgs, output: Output) -> Resul
         }
         let silent: Vec<&str> = nodes.iter().filter(|node| !node.answers).map(|node| node.name.as_str()).collect();
         if !silent.is_empty() {
-            output::remark(&format!("{}: no answer; what is served there is not shown", silent.join(", ")));
+            output::remark(&format!(
+                "warning: no response from {}; the volumes served there are not shown",
+                silent.join(", ")
+            ));
         }
         if !is_live {
             return Ok(());
@@ -146,19 +149,19 @@ fn rate(count: u64, time: Duration) -> u64 {
 
 fn print(found: &[Use<'_>], most: usize) {
     if found.is_empty() {
-        return output::put("no guest reads or writes");
+        return output::put("no volume has I/O");
     }
     let header = [
         "volume",
-        "reads/s",
+        "read IOPS",
         "read/s",
         "mean",
         "p99",
-        "writes/s",
+        "write IOPS",
         "written/s",
         "mean",
         "p99",
-        "cached",
+        "cache hits",
         "state",
         "served by",
     ];
@@ -168,8 +171,8 @@ fn print(found: &[Use<'_>], most: usize) {
             [per_second.to_string(), format_bytes(bytes_per_second), in_words(mean_us), in_words(p99_us)]
         });
         let state = match (one.gives_way, one.is_held) {
-            (true, _) => "gives way",
-            (false, true) => "at its limit",
+            (true, _) => "throttled",
+            (false, true) => "at limit",
             (false, false) => one.state,
         };
         let cached = one.cached_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"));

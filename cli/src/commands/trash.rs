@@ -35,21 +35,26 @@ fn told(name: &str, deleted: &DeletedVolume) -> String {
     match deleted {
         DeletedVolume { kept_seconds: Some(_), is_short_of_room: true, .. } => [
             format!(
-                "volume {name} is deleted; its pool is short of room, and its data may be gone for good within seconds"
+                "volume {name} moved to the trash; its pool is low on free space, so it may be purged within seconds"
             ),
-            format!("  to have it back, if it is still there:  xsan volume restore {name}"),
+            format!("  to restore it before then:  xsan volume restore {name}"),
         ]
         .join("\n"),
         DeletedVolume { kept_seconds: Some(seconds), .. } => [
-            format!("volume {name} is in the trash for {}, unless its pool gets short of room", in_words(*seconds)),
-            format!("  to have it back:           xsan volume restore {name}"),
-            format!("  to free its room at once:  xsan volume delete {name} --now"),
+            format!(
+                "volume {name} moved to the trash; it is kept for {}, unless its pool runs low on free space",
+                in_words(*seconds)
+            ),
+            format!("  to restore it:          xsan volume restore {name}"),
+            format!("  to free its space now:  xsan volume delete {name} --now"),
         ]
         .join("\n"),
         DeletedVolume { older_hosts: Some(hosts), .. } => {
-            format!("volume {name} deleted for good: there is no trash while hosts run an older release ({hosts})")
+            format!(
+                "volume {name} deleted permanently: the trash is unavailable while hosts run an older release ({hosts})"
+            )
         }
-        _ => format!("volume {name} deleted for good"),
+        _ => format!("volume {name} deleted permanently"),
     }
 }
 
@@ -62,10 +67,10 @@ async fn size_of(client: &Client, name: &str, now: bool) -> Result<u64, Failure>
     let trashed = fetch(client).await.unwrap_or_default().into_iter().find(|volume| volume.name == name);
     match (volume, trashed) {
         (Ok(_), Some(_)) => {
-            let text = format!("there is a volume {name}, and a deleted one of this name in the trash");
+            let text = format!("the name {name} is ambiguous: both an active volume and a volume in the trash have it");
             let next = format!(
-                "the deleted one: `xsan volume restore {name} --as NEW`, then `xsan volume delete NEW --now`; \
-                 the other one: `xsan volume delete {name}`, then again with --now"
+                "to purge the one in the trash, run `xsan volume restore {name} --as NEW`, then `xsan volume delete NEW --now`; \
+                 to purge the active one, run `xsan volume delete {name}`, then repeat it with --now"
             );
             Err(Failure::Usage(text, Some(next)))
         }
@@ -76,17 +81,20 @@ async fn size_of(client: &Client, name: &str, now: bool) -> Result<u64, Failure>
 
 /// Nothing is deleted without asking.
 fn ask(name: &str, size: u64, now: bool) -> Result<(), Failure> {
-    let next = Some("pass --yes to delete without being asked".to_owned());
+    let next = Some("pass --yes to skip the confirmation".to_owned());
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::Usage("nobody is here to confirm that a volume is to be deleted".into(), next));
+        return Err(Failure::Usage(
+            "deleting a volume requires confirmation, but standard input is not a terminal".into(),
+            next,
+        ));
     }
     let forever = if now { " This cannot be undone." } else { "" };
-    eprint!("Delete volume {name} ({}) and everything in it?{forever} Type its name: ", format_bytes(size));
+    eprint!("Delete volume {name} ({}) and all its data?{forever} Type its name to confirm: ", format_bytes(size));
     let _ = std::io::stderr().flush();
     let mut line = String::new();
     match std::io::stdin().lock().read_line(&mut line) {
         Ok(_) if line.trim() == name => Ok(()),
-        _ => Err(Failure::Usage("not confirmed, nothing was deleted".into(), next)),
+        _ => Err(Failure::Usage("not confirmed; nothing was deleted".into(), next)),
     }
 }
 
@@ -99,11 +107,10 @@ pub(super) async fn restore(
 ) -> Result<(), Failure> {
     let request = RestoreVolume { name: new_name };
     let restored: RestoredVolume = client.call(Method::POST, &format!("/v1/trash/{name}/restore"), &request).await?;
-    let address = restored
-        .lost_address
-        .as_ref()
-        .map_or_else(String::new, |address| format!("; its service address {address} is another volume's by now"));
-    output::done(output, &restored, &format!("volume {} is back{address}", restored.name));
+    let address = restored.lost_address.as_ref().map_or_else(String::new, |address| {
+        format!(" without its service address {address}, which another volume now uses")
+    });
+    output::done(output, &restored, &format!("volume {} restored{address}", restored.name));
     super::reservable::warn_if_overbooked(client).await;
     Ok(())
 }
@@ -115,7 +122,7 @@ pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure>
         Output::Json => output::json(&trashed),
         Output::Text if trashed.is_empty() => output::put("the trash is empty"),
         Output::Text => {
-            let header = ["volume", "size", "stored", "pool", "deleted", "stays", "needed by"];
+            let header = ["volume", "size", "stored", "pool", "deleted", "purged in", "retained by"];
             output::table(&header, &[1, 2], trashed.iter().map(row).collect());
         }
     }
@@ -137,15 +144,15 @@ fn row(volume: &TrashedVolume) -> Vec<String> {
 /// For how long at least.
 fn stays(volume: &TrashedVolume) -> String {
     match volume.seconds_left {
-        0 => "until nobody needs it".to_owned(),
+        0 => "when no longer retained".to_owned(),
         seconds => in_words(seconds),
     }
 }
 
 /// Why it may stay longer.
 fn needed(volume: &TrashedVolume) -> String {
-    let clones = volume.clones.iter().map(|clone| format!("clone {clone}: flatten it"));
-    let locked = volume.locked_until_millis.map(|until| format!("lock until {}", output::time_of(until)));
+    let clones = volume.clones.iter().map(|clone| format!("clone {clone} (until flattened)"));
+    let locked = volume.locked_until_millis.map(|until| format!("snapshot lock (until {})", output::time_of(until)));
     let reasons: Vec<String> = clones.chain(locked).collect();
     if reasons.is_empty() { "-".to_owned() } else { reasons.join("\n") }
 }

@@ -1,6 +1,6 @@
 //! `xsan volume …`
 
-use super::arguments::{name, size};
+use super::arguments::{NewSize, name, new_size, size};
 use super::snapshot::{Which, which};
 use super::{Failure, Output, fetch, image, lost, output, policy, trash};
 use clap::Subcommand;
@@ -14,234 +14,261 @@ use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VolumeCommand {
-    /// Make a volume: a thin virtual disk that takes space only for what is written.
-    #[command(after_help = "Example: xsan volume create vm1 --size 1TiB")]
+    /// Create a thin-provisioned volume.
+    #[command(after_help = "Example:
+  xsan volume create vm1 --size 1TiB")]
     Create {
-        /// Its name: letters, digits, `.`, `_`, `-`.
+        /// Volume name: letters, digits, `.`, `_` and `-`.
         #[arg(value_parser = name)]
         name: String,
-        /// Its size, for example 100GiB.
+        /// Volume size, for example 100GiB.
         #[arg(long, value_parser = size)]
         size: u64,
-        /// Its pool; the default pool if left out.
+        /// Pool for the volume, unless its policy selects one. Default: the pool named `default`, otherwise the oldest
+        /// pool with redundancy.
         #[arg(long)]
         pool: Option<String>,
-        /// When writes are acknowledged: `replicated` (on several nodes, stable at the next flush) or `persisted` (stable at once).
+        /// When writes are acknowledged. `replicated` (the default): once all journal replicas have them; they are
+        /// durable after the next flush. `persisted`: once they are durable.
         #[arg(long, value_parser = ["replicated", "persisted"])]
         ack: Option<String>,
-        /// An address that follows the volume from host to host, for NBD clients on the network, for example 10.0.0.50/24.
+        /// Service address for NBD clients on the network, for example 10.0.0.50/24. It follows the volume on failover.
         #[arg(long, value_name = "ADDR/PREFIX")]
         address: Option<String>,
-        /// The interface for it, of that name on every host; by default the one in its subnet.
+        /// Network interface for the service address; it must have this name on every host. Default: the interface in
+        /// the address's subnet.
         #[arg(long, requires = "address")]
         interface: Option<String>,
-        /// Several clients may write to it at a time: for a cluster file system in the guests, or an application that sees to it.
+        /// Allow multiple clients to write at the same time. Only for cluster file systems and applications that
+        /// coordinate their writes.
         #[arg(long)]
         shared: bool,
-        /// Most live data it may have, for example 50GiB: so it cannot take the room of others.
+        /// Limit on the volume's live data, for example 50GiB. Default: no quota.
         #[arg(long, value_parser = size)]
         quota: Option<u64>,
-        /// What it is held to (`xsan policy`); else what its pool says.
+        /// Storage policy (see `xsan policy`). Default: the pool's policy.
         #[arg(long, value_name = "NAME", value_parser = name)]
         policy: Option<String>,
     },
-    /// Make a volume of an image: qcow2, vmdk, vhdx, raw and others.
+    /// Create a volume from a disk image (qcow2, vmdk, vhdx, raw and others).
     #[command(after_help = "Examples:
   xsan volume import debian-12-genericcloud-amd64.qcow2 vm1 --size 20GiB
   xsan volume import /dev/vg0/vm2 vm2 --pool fast
   set -o pipefail; xz -dc disk.raw.xz | xsan volume import - vm3 --size 100GiB
 
-Without `set -o pipefail` a pipe ends well although `xz` has failed. How many bytes came is always told.")]
+Without `set -o pipefail`, the pipeline succeeds even if `xz` fails. The command always reports how many bytes it read.")]
     Import(image::ImportArgs),
-    /// Make an image of a volume or of a snapshot.
+    /// Export a volume or snapshot to a disk image.
     #[command(after_help = "Examples:
-  xsan volume export vm1 vm1.qcow2                  the guest is shut down
-  xsan volume export vm1@first vm1.qcow2            it runs: a snapshot does not change
+  xsan volume export vm1 vm1.qcow2                  # the guest is shut down
+  xsan volume export vm1@first vm1.qcow2            # the guest is running: export a snapshot
   xsan volume export vm1 - | ssh backup 'zstd > vm1.raw.zst'")]
     Export(image::ExportArgs),
-    /// List volumes.
+    /// List volumes with their state and space usage.
     List,
-    /// Show one volume.
+    /// Show the settings, state and space usage of a volume.
     #[command(visible_alias = "show")]
     Stat {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Remove the suspect mark from a volume, after its data has been checked or restored.
+    /// Clear the suspect mark of a volume after you have checked or restored its data.
     ClearSuspect {
-        /// Also if a recovery holds newer data of it on the disks, which is then discarded.
+        /// Clear the mark even if a cluster recovery has kept newer data of the volume on the disks. That data is
+        /// discarded.
         #[arg(long)]
         accept_data_loss: bool,
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Tell which bytes of a volume a loss has hit: too few hosts still have their part of them. The rest is served.
+    /// List the byte ranges of a volume that are affected by data loss.
+    ///
+    /// Too few shards remain to reconstruct these ranges. The rest of the volume stays available.
     Lost {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// Read all of it, and name exactly the bytes that cannot be read. Its guest may run meanwhile.
+        /// Read the entire volume and list exactly the unreadable ranges. The guest can keep running.
         #[arg(long)]
         read: bool,
     },
-    /// Copy what can be read of a damaged volume into a new one, and list the ranges that are doubtful. It also works if the volume
-    /// cannot be opened. Exit code 3: the copy is complete, but has doubtful ranges.
-    #[command(after_help = "Example: xsan volume salvage vm1 vm1-salvaged --output json > vm1-salvage.json")]
+    /// Copy the readable data of a damaged volume to a new volume.
+    ///
+    /// Lists the ranges whose content is doubtful. Also works on a volume that cannot be opened. Exits with 3 if the
+    /// copy is complete but has doubtful ranges.
+    #[command(after_help = "Example:
+  xsan volume salvage vm1 vm1-salvaged --output json > vm1-salvage.json")]
     Salvage(super::salvage::SalvageArgs),
-    /// Change a volume's size. Clients see the new size when they connect again.
+    /// Resize a volume.
+    ///
+    /// NBD clients see the new size when they reconnect. For a running libvirt guest, use `xsan virt resize`.
+    #[command(after_help = "Examples:
+  xsan volume resize vm1 --size 200GiB
+  xsan volume resize vm1 --size +10G")]
     Resize {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// The new size, for example 200GiB.
-        #[arg(long, value_parser = size)]
-        size: u64,
-        /// Allow a smaller size: what lies beyond it is discarded.
+        /// New size, for example 200GiB, or a change such as +10G or -10G.
+        #[arg(long, value_parser = new_size, allow_hyphen_values = true)]
+        size: NewSize,
+        /// Allow a smaller size. Data beyond the new end is discarded.
         #[arg(long)]
         shrink: bool,
-        /// End its clients' connections, so that they see the new size. Only for clients that connect again (QEMU:
-        /// `reconnect-delay`); others lose their disk.
+        /// Disconnect the volume's clients, so that they see the new size. Use this only if they reconnect
+        /// automatically (QEMU: `reconnect-delay`); other clients lose their disk.
         #[arg(long)]
         reconnect: bool,
     },
-    /// Change a volume while its guests go on: its pool, its quota, its policy, and when writes are acknowledged.
-    /// At its quota, writes that need more room are refused with ENOSPC. What it has can be overwritten, trimmed and read.
+    /// Change the pool, quota, policy or write acknowledgement of a volume online.
     #[command(
         group = clap::ArgGroup::new("change").required(true).multiple(true).args(["quota", "no_quota", "policy", "no_policy", "pool", "ack"]),
         after_help = "Examples:
   xsan volume set vm1 --quota 50GiB
   xsan volume set vm1 --no-quota
-  xsan volume set vm1 --policy gold            see `xsan policy create --help`
-  xsan volume set vm1 --pool ec-4-2            its data moves there: see `xsan job list`"
+  xsan volume set vm1 --policy gold            # see `xsan policy create --help`
+  xsan volume set vm1 --pool ec-4-2            # `xsan job list` shows the progress"
     )]
     Set {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// Most live data, for example 50GiB.
+        /// Limit on the volume's live data, for example 50GiB. At the quota, writes that need more space fail with
+        /// ENOSPC; existing data can still be read, overwritten and trimmed.
         #[arg(long, value_parser = size)]
         quota: Option<u64>,
-        /// It may fill again as much as its size says.
+        /// Remove the quota.
         #[arg(long, conflicts_with = "quota")]
         no_quota: bool,
-        /// What it is held to.
+        /// Assign a storage policy.
         #[arg(long, value_name = "NAME", value_parser = name)]
         policy: Option<String>,
-        /// It is held to what its pool says.
+        /// Remove the volume's own policy. The pool's policy then applies.
         #[arg(long, conflicts_with = "policy")]
         no_policy: bool,
-        /// Another pool: with other redundancy, or another failure domain (`xsan pool create`). It can go back at any time.
+        /// Move the volume to another pool, to change its redundancy or failure domain. You can move it back at any
+        /// time.
         #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "policy")]
         pool: Option<String>,
-        /// When its writes are acknowledged from now on: `replicated` or `persisted`.
+        /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the
+        /// next flush. `persisted`: once they are durable.
         #[arg(long, value_parser = ["replicated", "persisted"])]
         ack: Option<String>,
     },
-    /// Give a volume an address that follows it from host to host, for NBD clients on the network.
+    /// Set or remove the service address of a volume.
+    ///
+    /// NBD clients on the network connect to this IP address. It follows the volume on failover.
     #[command(after_help = "Examples:
   xsan volume set-address vm1 10.0.0.50/24
   xsan volume set-address vm1 --none")]
     SetAddress {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// The address with its prefix; nobody else may have it.
+        /// An unused IP address with its prefix length.
         #[arg(value_name = "ADDR/PREFIX", required_unless_present = "none", conflicts_with = "none")]
         address: Option<String>,
-        /// The interface it is put on, of that name on every host; by default the one in its subnet.
+        /// Network interface for the address; it must have this name on every host. Default: the interface in the
+        /// address's subnet.
         #[arg(long, conflicts_with = "none")]
         interface: Option<String>,
-        /// Take its address away; clients there are cut off.
+        /// Remove the address and disconnect the clients that use it.
         #[arg(long)]
         none: bool,
     },
-    /// Let several clients write to a volume at a time: for a cluster file system in the guests (OCFS2, GFS2), or an application that
-    /// sees to it. Any other file system would be destroyed.
+    /// Allow multiple clients to write to a volume at the same time.
+    ///
+    /// Use this only for cluster file systems (OCFS2, GFS2) and applications that coordinate their writes. Concurrent
+    /// writers corrupt any other file system.
     #[command(after_help = "Examples:
   xsan volume set-shared vm1
   xsan volume set-shared vm1 --none")]
     SetShared {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// Only one client may write to it again.
+        /// Allow only one writer again.
         #[arg(long)]
         none: bool,
     },
-    /// Give a volume another name.
+    /// Rename a volume.
     Rename {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// Its new name.
+        /// New name.
         #[arg(value_parser = name)]
         new_name: String,
     },
-    /// Move a volume to the node that is asked: it is served there from now on. Its clients elsewhere are cut off.
+    /// Serve a volume from this node.
+    ///
+    /// Clients that are connected through another node are disconnected.
     #[command(after_help = "\
-Before a guest migrates to another host, there:
+Before a live migration, run on the destination host:
   xsan volume attach vm1 --standby")]
     Attach {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// Do not move it yet: for ten minutes clients may open it here while it is served elsewhere. The first change that one of
-        /// them asks for moves it.
+        /// Prepare for live migration. For ten minutes, clients can open the volume here while another node serves it.
+        /// Their first write moves it here.
         #[arg(long)]
         standby: bool,
     },
-    /// Delete a volume. It waits in the trash for a day, or until its pool gets short of room. Asks first.
+    /// Move a volume to the trash.
+    ///
+    /// The volume can be restored for one day, or until its pool runs low on free space. Asks for confirmation.
     #[command(after_help = "Examples:
   xsan volume delete vm1
-  xsan volume restore vm1                           it was a mistake
-  xsan volume delete vm1 --now                      for good: its room is free at once")]
+  xsan volume restore vm1                           # undo the deletion
+  xsan volume delete vm1 --now                      # delete permanently and free the space")]
     Delete {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
-        /// Cut off clients that are connected.
+        /// Disconnect any clients.
         #[arg(long)]
         force: bool,
-        /// Delete its snapshots as well.
+        /// Also delete the volume's snapshots.
         #[arg(long)]
         with_snapshots: bool,
-        /// Delete it for good, also if it is in the trash already.
+        /// Delete the volume permanently. Also works on a volume in the trash.
         #[arg(long)]
         now: bool,
     },
-    /// Bring a deleted volume back from the trash, with its snapshots.
+    /// Restore a deleted volume and its snapshots from the trash.
     #[command(after_help = "Examples:
   xsan volume restore vm1
-  xsan volume restore vm1 --as vm1-old              there is another vm1 by now")]
+  xsan volume restore vm1 --as vm1-old              # the name vm1 is in use again")]
     Restore {
-        /// Its name in the trash.
+        /// Name of the volume in the trash.
         #[arg(value_parser = name)]
         name: String,
-        /// Another name for it.
+        /// Restore the volume under a different name.
         #[arg(long = "as", value_parser = name, value_name = "NEW")]
         new_name: Option<String>,
     },
-    /// List deleted volumes that can still be had back.
+    /// List the deleted volumes in the trash.
     Trash,
-    /// Make a volume that begins with the content of a snapshot. It can be written to at once, and nothing is copied.
+    /// Create a writable clone of a snapshot, without copying data.
     #[command(after_help = "Example:
   xsan snapshot create golden --name v1 && xsan volume clone golden@v1 vm7")]
     Clone {
-        /// The snapshot.
+        /// Snapshot to clone.
         #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
         which: Which,
-        /// The new volume's name.
+        /// Name of the new volume.
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Copy what a clone still reads of the volume that it was made from, so that it needs that no more.
+    /// Make a clone independent of its parent by copying the data that they share.
     Flatten {
-        /// Its name.
+        /// Volume name.
         #[arg(value_parser = name)]
         name: String,
     },
@@ -250,13 +277,13 @@ Before a guest migrates to another host, there:
 /// Answers what was done, in words.
 async fn set_quota(client: &Client, name: &str, quota_bytes: Option<u64>) -> Result<String, Failure> {
     let _: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/quota"), &SetQuota { quota_bytes }).await?;
-    let Some(quota) = quota_bytes else { return Ok("no quota any more".to_owned()) };
+    let Some(quota) = quota_bytes else { return Ok("quota removed".to_owned()) };
     let status = fetch(client).await?;
     let live = status.volumes.iter().find(|volume| volume.name == name).and_then(|volume| volume.live_bytes);
     let more = live.filter(|live| quota < *live).map_or_else(String::new, |live| {
-        format!(", and has {} now, so writes that need room are refused", format_bytes(live))
+        format!(" (it already has {}, so writes that need more space will fail)", format_bytes(live))
     });
-    Ok(format!("it may have {} of live data{more}", format_bytes(quota)))
+    Ok(format!("quota set to {} of live data{more}", format_bytes(quota)))
 }
 
 /// The same of its pool.
@@ -265,8 +292,10 @@ async fn set_pool(client: &Client, name: &str, pool: String) -> Result<String, F
     let _: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/pool"), &request).await?;
     let volume = find(client, name).await?;
     Ok(match volume.pool_move {
-        Some(told) => format!("its data moves from {} to {}: see `xsan job list`", told.from.join(", "), volume.pool),
-        None => format!("it is in pool {}", volume.pool),
+        Some(told) => {
+            format!("moving from pool {} to {}; `xsan job list` shows the progress", told.from.join(", "), volume.pool)
+        }
+        None => format!("in pool {}", volume.pool),
     })
 }
 
@@ -310,6 +339,7 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         VolumeCommand::Lost { name, read: true } => lost::read(client, &name, output).await?,
         VolumeCommand::Salvage(args) => super::salvage::run(client, args, output).await?,
         VolumeCommand::Resize { name, size, shrink, reconnect } => {
+            let size = resolve_size(client, &name, size).await?;
             let request = ChangeVolume { size: Some(size), shrink, name: None };
             let done: Done = client.call(Method::PATCH, &format!("/v1/volumes/{name}"), &request).await?;
             if reconnect {
@@ -317,12 +347,12 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
             }
             let size = find_and_warn(client, &name).await?.size;
             let seen = if reconnect {
-                "its clients connect again to see it, idle ones with their next read or write"
+                "its clients are reconnecting to see the new size (idle clients on their next request)"
             } else {
-                "NBD clients see it when they connect again"
+                "NBD clients see the new size when they reconnect"
             };
             let told = format!(
-                "volume {name} has {} now; {seen}\na running guest of libvirt sees it after: xsan virt resize GUEST {name} --size {size}",
+                "volume {name} resized to {}; {seen}\nto update a running libvirt guest: xsan virt resize GUEST {name} --size {size}",
                 format_bytes(size)
             );
             output::done(output, &done, &told);
@@ -347,8 +377,8 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         }
         VolumeCommand::SetAddress { name, address, interface, none: _ } => {
             let told = match &address {
-                Some(address) => format!("volume {name} is reached at {address}, whichever host serves it"),
-                None => format!("volume {name} has no address of its own any more"),
+                Some(address) => format!("volume {name} now has the service address {address}"),
+                None => format!("volume {name} no longer has a service address"),
             };
             let request = SetAddress { address, interface };
             let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/address"), &request).await?;
@@ -356,8 +386,8 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         }
         VolumeCommand::SetShared { name, none } => {
             let told = match none {
-                false => format!("volume {name} is shared: several clients may write to it at a time"),
-                true => format!("volume {name} is not shared any more: one client may write to it at a time"),
+                false => format!("volume {name} is now shared: multiple clients can write to it at the same time"),
+                true => format!("volume {name} is no longer shared: only one client can write to it at a time"),
             };
             let request = ShareVolume { shared: !none };
             let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/shared"), &request).await?;
@@ -366,19 +396,19 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         VolumeCommand::Rename { name, new_name } => {
             let request = ChangeVolume { name: Some(new_name.clone()), ..ChangeVolume::default() };
             let done: Done = client.call(Method::PATCH, &format!("/v1/volumes/{name}"), &request).await?;
-            output::done(output, &done, &format!("volume {name} is {new_name} now"));
+            output::done(output, &done, &format!("volume {name} renamed to {new_name}"));
         }
         VolumeCommand::Attach { name, standby: true } => {
             let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/standby"), &Done {}).await?;
             output::done(
                 output,
                 &done,
-                &format!("volume {name} may be opened here; it moves here with the first change"),
+                &format!("volume {name} can now be opened on this node; the first write moves it here"),
             );
         }
         VolumeCommand::Attach { name, standby: false } => {
             let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/attach"), &Done {}).await?;
-            output::done(output, &done, &format!("volume {name} is served here"));
+            output::done(output, &done, &format!("volume {name} is now served by this node"));
         }
         VolumeCommand::Clone { which, name } => super::snapshot::make_clone(client, &which, name, output).await?,
         VolumeCommand::Flatten { name } => super::snapshot::flatten(client, &name, output).await?,
@@ -389,6 +419,11 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         VolumeCommand::Trash => trash::list(client, output).await?,
     }
     Ok(())
+}
+
+/// The size in bytes that a resize of volume `name` asks for.
+pub(super) async fn resolve_size(client: &Client, name: &str, size: NewSize) -> Result<u64, Failure> {
+    size.applied_to(find(client, name).await?.size).map_err(|message| Failure::Usage(message, None))
 }
 
 pub(super) async fn find(client: &Client, name: &str) -> Result<VolumeInfo, Failure> {
@@ -408,9 +443,12 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
     let room = pool.and_then(|pool| pool.room.usable_bytes);
     if let Some(room) = room.filter(|room| volume.size > *room) {
         let (size, room) = (format_bytes(volume.size), format_bytes(room));
-        let fit =
-            if super::policy::compresses(client, &volume).await { "fit only if they shrink" } else { "will never fit" };
-        let text = format!("warning: {size} {fit}: pool {} holds {room} in all, for all its volumes", volume.pool);
+        let fit = if super::policy::compresses(client, &volume).await {
+            "fits only if it compresses well"
+        } else {
+            "does not fit"
+        };
+        let text = format!("warning: {size} of data {fit}: the usable capacity of pool {} is {room}", volume.pool);
         output::remark(&text);
     }
     Ok(volume)
@@ -418,18 +456,18 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
 
 /// A yes to `question`, from the command line or from a person.
 pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
-    let next = Some("pass --yes to do it without being asked".to_owned());
+    let next = Some("pass --yes to skip the confirmation".to_owned());
     if yes {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::Usage("nobody is here to confirm it".into(), next));
+        return Err(Failure::Usage("confirmation is required, but standard input is not a terminal".into(), next));
     }
     eprint!("{question} Type yes: ");
     let _ = std::io::stderr().flush();
     let mut line = String::new();
     match std::io::stdin().lock().read_line(&mut line) {
         Ok(_) if line.trim() == "yes" => Ok(()),
-        _ => Err(Failure::Usage("not confirmed, nothing was done".into(), next)),
+        _ => Err(Failure::Usage("not confirmed; nothing was changed".into(), next)),
     }
 }

@@ -54,6 +54,7 @@ mod survival;
 mod tools;
 mod trash;
 mod upgrade;
+mod values;
 mod virt;
 mod virtio;
 mod volumes;

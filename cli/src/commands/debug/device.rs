@@ -59,7 +59,7 @@ pub(super) fn read_log(image: &Image, block: &Superblock) -> (Vec<FoundFrame>, u
     let (mut frames, mut at) = (Vec::new(), 0usize);
     let why = loop {
         if at >= bytes.len() {
-            break "the half is full".to_owned();
+            break "the active half of the log is full".to_owned();
         }
         match decode(at) {
             Ok((frame, length)) if frame.sequence == frames.len() as u64 => {
@@ -67,13 +67,15 @@ pub(super) fn read_log(image: &Image, block: &Superblock) -> (Vec<FoundFrame>, u
                 frames.push(FoundFrame { offset: start + at as u64, bytes: length as u64, sequence, flushed, records });
                 at += length;
             }
-            Ok((frame, _)) => break format!("frame {} lies where {} belongs", frame.sequence, frames.len()),
+            Ok((frame, _)) => {
+                break format!("found frame {} where frame {} was expected", frame.sequence, frames.len());
+            }
             Err(error) => break format!("frame {}: {error}", frames.len()),
         }
     };
     let later = (at..bytes.len()).step_by(block.sector as usize).filter_map(|at| decode(at).ok());
     let why = match later.map(|(frame, _)| frame).find(|frame| frame.flushed > frames.len() as u64) {
-        Some(frame) => format!("DAMAGE, {why}, but frame {} says that it was flushed", frame.sequence),
+        Some(frame) => format!("DAMAGE, {why}, but frame {} records it as flushed", frame.sequence),
         None => why,
     };
     (frames, start + at as u64, why)
@@ -128,7 +130,7 @@ fn describe(record: &LogRecord) -> String {
             format!("{} sealed, {} bytes ({volume} set {set})", segment.name, segment.bytes)
         }
         LogRecord::ManifestTrimmed { volume, set, border, undecided } => {
-            format!("manifest of {volume} set {set} trimmed below {border}, but for {undecided:?}")
+            format!("manifest of {volume} set {set} trimmed below {border}, except {undecided:?}")
         }
         LogRecord::MemberFreed { volume, set } => format!("member of {volume} set {set} freed"),
         LogRecord::ShardPut { shard, entry } => {

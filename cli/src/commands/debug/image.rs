@@ -35,7 +35,7 @@ impl Image {
     pub(super) fn copy(&self, offset: u64) -> Result<Superblock, String> {
         let bytes = self.read(offset, SUPERBLOCK_BYTES as u64).map_err(|error| error.to_string())?;
         let block = Superblock::decode(&bytes).map_err(|error| error.to_string())?;
-        if block.is_sound(self.bytes) { Ok(block) } else { Err(format!("numbers make no sense here: {block:?}")) }
+        if block.is_sound(self.bytes) { Ok(block) } else { Err(format!("implausible values: {block:?}")) }
     }
 
     /// The copy that counts.
@@ -51,7 +51,7 @@ impl Image {
 
     pub(super) fn superblock_or_refuse(&self) -> Result<Superblock, Failure> {
         self.superblock().ok_or_else(|| {
-            let next = format!("see why: `xsan debug device {}`", self.path.display());
+            let next = format!("for details, run `xsan debug device {}`", self.path.display());
             Failure::Usage(format!("{} has no readable superblock", self.path.display()), Some(next))
         })
     }

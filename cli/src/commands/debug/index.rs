@@ -58,13 +58,13 @@ fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
 
 pub(super) async fn index_report(env: &Env, dir: &Path, volume: Option<VolumeId>) -> Result<IndexReport, Failure> {
     if !dir.join("keyspaces").is_dir() {
-        let next = "the shard index of a device of `xsan dev` is DIR/n1/index".to_owned();
-        return Err(Failure::Usage(format!("{} is no shard index", dir.display()), Some(next)));
+        let next = "with `xsan dev`, the index of node n1 is DIR/n1/index".to_owned();
+        return Err(Failure::Usage(format!("{} is not a shard index", dir.display()), Some(next)));
     }
     let copy = Copy(std::env::temp_dir().join(format!("xsan-debug-index-{:x}", env.random())));
     copy_all(dir, &copy.0).map_err(|error| unreadable(dir, &error))?;
     let index = FjallIndex::open(env, copy.0.clone()).await.map_err(|error| {
-        let next = "its node sets a damaged index aside at the next start and makes it anew from the device".to_owned();
+        let next = "the node rebuilds a damaged index from the device when it restarts".to_owned();
         Failure::Usage(format!("{}: {error}", dir.display()), Some(next))
     })?;
     let mut report = IndexReport { whole: !index.is_new(), shards: Vec::new(), fault: None };
@@ -97,7 +97,7 @@ impl IndexReport {
             let at = extents.first().map_or(0, |extent| extent.offset);
             line!("{shard} @{at}, {bytes} bytes in {} extents, allocation {allocation}", extents.len());
         }
-        let state = if self.whole { "shows the whole device" } else { "was never filled" };
+        let state = if self.whole { "is complete" } else { "has not been built yet" };
         line!("{} shards; the index {state}", self.shards.len());
         if let Some(fault) = &self.fault {
             line!("DAMAGE, the list ends here: {fault}");

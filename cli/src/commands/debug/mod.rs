@@ -21,59 +21,62 @@ use xsan_types::VolumeId;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DebugCommand {
-    /// Superblocks and log of a device.
+    /// Show the superblocks and the log of a device.
     ///
-    /// Example: xsan debug device DIR/n1/device.img (DIR is that of `xsan dev`). A running cluster may be looked at: what it
-    /// writes meanwhile may show as a torn end of the log.
+    /// This is safe on a running node, but concurrent writes can look like a torn end of the log.
+    #[command(after_help = "Example:
+  xsan debug device /dev/sdb")]
     Device {
-        /// A device, or its image file.
+        /// Block device or device file.
         path: PathBuf,
     },
-    /// Shards found on a device by their headers; deleted ones may be among them.
+    /// Scan a device for shard headers. The list can include deleted shards.
     Shard(ShardArgs),
-    /// Where the shards of segments are, and the records of open replicas.
+    /// Show the shard locations of segments, and the records of open journal replicas.
     Segment(SegmentArgs),
-    /// The shard index of a device: which shards it has, and where.
+    /// List the entries of a device's shard index.
     ///
-    /// Looks at a copy that it makes among the temporary files. Example: xsan debug index DIR/n1/index.
+    /// The command reads a copy of the index, which it creates in the temporary directory.
+    #[command(after_help = "Example:
+  xsan debug index /var/tmp/xsan/n1/index")]
     Index(IndexArgs),
-    /// Log and snapshot of the metadata.
+    /// Show the log and snapshot of a metadata replica.
     Meta {
-        /// The directory `meta` of a node, or of a cluster in one process.
+        /// The `meta` directory of a node or of an `xsan dev` cluster.
         dir: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
 pub(super) struct ShardArgs {
-    /// A device, or its image file.
+    /// Block device or device file.
     path: PathBuf,
-    /// Only this volume's (its id).
+    /// Show only the volume with this numeric ID (see `xsan volume stat`).
     #[arg(long, value_name = "ID")]
     volume: Option<u64>,
-    /// Read every shard and compare its BLAKE3 hash.
+    /// Read every shard and verify its BLAKE3 hash.
     #[arg(long)]
     verify: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct IndexArgs {
-    /// The directory of the index.
+    /// Directory of the shard index.
     dir: PathBuf,
-    /// Only this volume's (its id).
+    /// Show only the volume with this numeric ID (see `xsan volume stat`).
     #[arg(long, value_name = "ID")]
     volume: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct SegmentArgs {
-    /// Devices, or their image files.
+    /// Block devices or device files.
     #[arg(required = true)]
     paths: Vec<PathBuf>,
-    /// Only this volume's (its id).
+    /// Show only the volume with this numeric ID (see `xsan volume stat`).
     #[arg(long, value_name = "ID")]
     volume: Option<u64>,
-    /// Only segments with this number.
+    /// Show only segments with this number.
     #[arg(long)]
     number: Option<u64>,
 }

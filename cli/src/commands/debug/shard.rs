@@ -55,7 +55,7 @@ impl FoundShard {
     pub(super) fn print(&self) {
         let state = match self.whole {
             None => "",
-            Some(true) => ", whole",
+            Some(true) => ", intact",
             Some(false) => ", DAMAGED",
         };
         let at = self.extents.first().map_or(0, |extent| extent.offset);

@@ -23,19 +23,19 @@ use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct ExportArgs {
-    /// The volume, or a snapshot of it.
+    /// Volume or snapshot to export.
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = volume_or_snapshot)]
     volume: String,
-    /// The image that is made: a file, or `-` for raw bytes to a pipe.
+    /// Image file to create, or `-` to write a raw image to standard output.
     file: PathBuf,
-    /// Its format, if the file's name does not tell.
+    /// Image format. Default: derived from the file name extension.
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// Put it in the place of a file that is there.
+    /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
-    /// Export a volume that guests use. Parts of the image are older than others then: file systems and databases in it
-    /// may be damaged.
+    /// Export a volume that is in use. The image may be inconsistent, and file systems and databases in it may be
+    /// corrupt.
     #[arg(long)]
     live: bool,
 }
@@ -65,7 +65,7 @@ pub(in crate::commands) async fn export(client: &Client, args: ExportArgs, outpu
     let (volume, is_used) =
         if is_settled { (volume::find(client, name).await?, false) } else { look_at(client, name).await? };
     if is_used {
-        return Err(torn(format!("volume {name} is in use, and would change while it is exported"), &args));
+        return Err(torn(format!("volume {name} is in use and could change during the export"), &args));
     }
     let disk = open(&volume, &args.volume).await?;
     let size = disk.size();
@@ -75,7 +75,7 @@ pub(in crate::commands) async fn export(client: &Client, args: ExportArgs, outpu
         copy_to(part.as_ref(), disk, format, &args).await?;
         let after = volume::find(client, name).await?;
         if !is_settled && writes(&before) != writes(&after) {
-            return Err(torn(format!("somebody wrote to volume {name} while it was exported"), &args));
+            return Err(torn(format!("a client wrote to volume {name} during the export"), &args));
         }
         part.map(|part| part.finish(&args)).transpose()
     });
@@ -88,19 +88,22 @@ fn format(args: &ExportArgs, is_pipe: bool) -> Result<Format, Failure> {
     let usage = |text: &str, next: &str| Err(Failure::Usage(text.into(), Some(next.into())));
     match args.format.or_else(|| Format::named(&args.file)) {
         None | Some(Format::Raw) if is_pipe && std::io::stdout().is_terminal() => {
-            usage("a disk is nothing for a terminal", "name a file, or pipe it on")
+            usage("refusing to write a disk image to a terminal", "specify a file, or redirect standard output")
         }
         None | Some(Format::Raw) if is_pipe => Ok(Format::Raw),
-        Some(_) if is_pipe => usage("only raw images can go to a pipe", "name a file"),
+        Some(_) if is_pipe => usage("only raw images can be written to standard output", "specify a file"),
         Some(format) => Ok(format),
-        None => usage("the file's name does not tell its format", "say it: --format qcow2, or raw"),
+        None => usage(
+            "cannot derive the image format from the file name",
+            "specify it, for example --format qcow2 or --format raw",
+        ),
     }
 }
 
 fn torn(text: String, args: &ExportArgs) -> Failure {
     let (name, file) = (&args.volume, args.file.display());
     let next = format!(
-        "export a snapshot: `xsan snapshot create {name} --name now && xsan volume export {name}@now {file}`; or shut the guest down"
+        "shut down the guest, or export a snapshot: `xsan snapshot create {name} --name now && xsan volume export {name}@now {file}`"
     );
     refused("unavailable", text, &next)
 }
@@ -153,15 +156,11 @@ impl Part {
         let found = file.symlink_metadata();
         match &found {
             Ok(_) if !args.force => {
-                return Err(refused(
-                    "exists",
-                    format!("{shown} exists already"),
-                    "--force puts the image in its place",
-                ));
+                return Err(refused("exists", format!("{shown} already exists"), "pass --force to overwrite it"));
             }
             Ok(found) if !found.is_file() => {
                 let next = format!("xsan volume export {} - > {shown}", args.volume);
-                return Err(Failure::Usage(format!("{shown} is no file"), Some(next)));
+                return Err(Failure::Usage(format!("{shown} is not a regular file"), Some(next)));
             }
             _ => {}
         }
@@ -200,7 +199,7 @@ fn tell(made: &Exported<'_>, output: Output) {
             Output::Text => format!("{} exported: {size}", made.volume),
         });
     };
-    let told = format!("{} exported to {}: {size}, takes {}", made.volume, made.file.display(), format_bytes(stored));
+    let told = format!("{} exported to {}: {size}, {} on disk", made.volume, made.file.display(), format_bytes(stored));
     output::done(output, made, &told);
 }
 

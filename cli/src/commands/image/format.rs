@@ -8,7 +8,7 @@ use std::path::Path;
 /// How a file holds the content of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
-    /// Byte for byte.
+    /// Raw disk image.
     Raw,
     /// QEMU.
     Qcow2,
@@ -21,9 +21,9 @@ pub(super) enum Format {
     Vpc,
     /// VirtualBox.
     Vdi,
-    /// QEMU, long ago.
+    /// QEMU (legacy).
     Qcow,
-    /// The same.
+    /// QEMU (legacy).
     Qed,
     /// Parallels.
     Parallels,

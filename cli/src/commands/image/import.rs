@@ -22,24 +22,24 @@ use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct ImportArgs {
-    /// The image: a file or device, or `-` for raw bytes from a pipe.
+    /// Image file or block device, or `-` to read a raw image from standard input.
     pub(super) image: PathBuf,
-    /// The volume that is made of it.
+    /// Name of the volume to create.
     #[arg(value_parser = name)]
     pub(super) volume: String,
-    /// Its size, if it is to be larger than the image. Needed for what comes from a pipe.
+    /// Volume size, for example 100GiB. Default: the size of the image. Required if the image comes from a pipe.
     #[arg(long, value_parser = size)]
     size: Option<u64>,
     #[command(flatten)]
     new: NewVolume,
-    /// Fill a volume that is there, and empty: one that was made with a quota, an address or the like.
+    /// Import into an existing, empty volume, for example one created with a quota or a service address.
     #[arg(long, conflicts_with_all = ["size", "pool", "policy"])]
     existing: bool,
-    /// The image's format, if it is not what the file looks like.
+    /// Image format. Default: detected from the content.
     #[arg(long, value_enum)]
     pub(super) format: Option<Format>,
-    /// Follow the names of other files that an image may have in it: its backing file and the like. Only for images of
-    /// people who may read any file of this host.
+    /// Follow references to other files, such as a backing file. Use this only for trusted images: an image can refer
+    /// to any file on this host.
     #[arg(long)]
     pub(super) trusted: bool,
 }
@@ -47,10 +47,10 @@ pub(in crate::commands) struct ImportArgs {
 /// What is said of a volume that is made to be filled.
 #[derive(Clone, Debug, Args)]
 pub(in crate::commands) struct NewVolume {
-    /// The new volume's pool; the default pool if left out.
+    /// Pool for the new volume, unless its policy selects one. Default: as for `xsan volume create`.
     #[arg(long)]
     pool: Option<String>,
-    /// Its policy, for example one that compresses; that of its pool if left out.
+    /// Storage policy for the new volume, for example one that enables compression. Default: the pool's policy.
     #[arg(long, value_parser = name)]
     policy: Option<String>,
 }
@@ -69,7 +69,7 @@ pub(in crate::commands) async fn import(client: &Client, args: ImportArgs, outpu
     }
     let volume = volume::find_and_warn(client, &args.volume).await?;
     let (size, pool) = (format_bytes(volume.size), &volume.pool);
-    let told = format!("volume {} of {size} in pool {pool} has the content of the image: {}", volume.name, volume.uri);
+    let told = format!("image imported into volume {} ({size}, pool {pool}): {}", volume.name, volume.uri);
     output::done(output, &volume, &told);
     Ok(())
 }
@@ -77,19 +77,19 @@ pub(in crate::commands) async fn import(client: &Client, args: ImportArgs, outpu
 async fn create(client: &Client, args: &ImportArgs, image: &Image) -> Result<VolumeInfo, Failure> {
     let size = match (args.size, image.size) {
         (Some(asked), Some(size)) if asked < size => {
-            let text = format!("the image has {}, more than {}", format_bytes(size), format_bytes(asked));
-            return Err(Failure::Usage(text, Some("leave `--size` out, or say a larger one".into())));
+            let text = format!("the image ({}) is larger than --size ({})", format_bytes(size), format_bytes(asked));
+            return Err(Failure::Usage(text, Some("omit --size, or specify a larger size".into())));
         }
         (Some(asked), _) => asked,
         (None, Some(size)) => size,
         (None, None) => {
             return Err(Failure::Usage(
-                "nobody knows the size of what comes from a pipe".into(),
-                Some("say it: --size 100GiB".into()),
+                "the size of an image from a pipe is unknown".into(),
+                Some("specify it, for example --size 100GiB".into()),
             ));
         }
     };
-    let if_taken = "choose another name; to fill that one, if it is empty: --existing";
+    let if_taken = "choose another name, or pass --existing to import into that volume if it is empty";
     make(client, &args.volume, size, args.new.clone(), if_taken).await
 }
 
@@ -127,11 +127,12 @@ async fn take(client: &Client, args: &ImportArgs, image: &Image) -> Result<(Volu
     let (volume, is_used) = look_at(client, &args.volume).await?;
     let name = &volume.name;
     if is_used {
-        let next = format!("take it from its guest first: `xsan virt detach GUEST {name}`");
+        let next = format!("detach it from its guest first: `xsan virt detach GUEST {name}`");
         return Err(refused("invalid", format!("volume {name} is in use"), &next));
     }
     if let Some(size) = image.size.filter(|size| *size > volume.size) {
-        let text = format!("the image has {}, volume {name} only {}", format_bytes(size), format_bytes(volume.size));
+        let text =
+            format!("the image ({}) is larger than volume {name} ({})", format_bytes(size), format_bytes(volume.size));
         return Err(refused("invalid", text, &format!("xsan volume resize {name} --size {size}")));
     }
     let mut disk = open(&volume, name).await?;
@@ -156,15 +157,15 @@ async fn warn_of_little_room(client: &Client, volume: &VolumeInfo, ranges: &[Ran
     let data: u64 = ranges.iter().map(|range| range.end - range.start).sum();
     if let Some(free) = too_little_room(client, volume, data).await {
         let (data, free, pool) = (format_bytes(data), format_bytes(free), &volume.pool);
-        let text = format!("the image has up to {data} of data, and pool {pool} has room for {free}");
+        let text = format!("the image contains up to {data} of data, but pool {pool} has only {free} free");
         warn_of_full_pool(client, volume, &text).await;
     }
 }
 
 /// `lack` says how much room there is for how much data.
 pub(in crate::commands) async fn warn_of_full_pool(client: &Client, volume: &VolumeInfo, lack: &str) {
-    let hope = if policy::compresses(client, volume).await { "; it fits only if it shrinks enough" } else { "" };
-    output::remark(&format!("warning: {lack}{hope}: once the pool is full, none of its guests can write"));
+    let hope = if policy::compresses(client, volume).await { "; it fits only if it compresses well" } else { "" };
+    output::remark(&format!("warning: {lack}{hope}; if the pool fills up, none of its guests can write"));
 }
 
 async fn fill(
@@ -191,7 +192,7 @@ async fn fill(
     })?;
     if is_pipe {
         // If the program before it has failed, nobody else can notice.
-        output::remark(&format!("{bytes} bytes came from the pipe"));
+        output::remark(&format!("read {bytes} bytes from standard input"));
     }
     Ok(())
 }
@@ -201,9 +202,9 @@ pub(in crate::commands) async fn undo(client: &Client, volume: &VolumeInfo, exis
     let name = &volume.name;
     let undoing = async { if existing { empty(volume).await } else { delete(client, name).await } };
     match (os::OsRuntime::current().timeout(UNDONE_WITHIN, undoing).await, existing) {
-        (Some(Ok(())), false) => format!("volume {name} is removed again"),
-        (Some(Ok(())), true) => format!("volume {name} is empty again"),
-        _ => format!("volume {name} holds a part of it: `xsan volume delete {name} --yes --force --now`"),
+        (Some(Ok(())), false) => format!("volume {name} was deleted"),
+        (Some(Ok(())), true) => format!("volume {name} was emptied again"),
+        _ => format!("volume {name} is incomplete; delete it with `xsan volume delete {name} --yes --force --now`"),
     }
 }
 

@@ -35,7 +35,7 @@ use xsan_host::admin::server::kind_name;
 use xsan_types::ErrorKind;
 
 /// What to do about an image that somebody changes.
-const IN_USE: &str = "shut the guest down that uses it, and try again";
+const IN_USE: &str = "shut down the guest that uses it, and try again";
 
 /// A volume that has clients for so long is in use; before, they may be about to leave.
 const LOOKS: u32 = 10;
@@ -67,14 +67,16 @@ pub(super) async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, 
     let connected = async { Client::connect(Stream::connect_unix(socket).await?, how).await };
     connected.await.map_err(|error| match &error {
         ClientError::Refused { message, .. } if message.contains("cannot be served") => {
-            let next =
-                format!("try it on the host that serves it, or move it here: `xsan volume attach {}`", volume.name);
+            let next = format!(
+                "run the command on the host that serves the volume, or move it here with `xsan volume attach {}`",
+                volume.name
+            );
             refused("unavailable", format!("{export}: {message}"), &next)
         }
         ClientError::Refused { .. } if export != volume.name => refused(
             "not_found",
-            format!("there is no snapshot {export}"),
-            &format!("`xsan snapshot list {}`", volume.name),
+            format!("snapshot {export} does not exist"),
+            &format!("list the snapshots with `xsan snapshot list {}`", volume.name),
         ),
         _ => of_volume(export, &error),
     })
@@ -84,9 +86,9 @@ pub(super) async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, 
 pub(super) fn of_volume(name: &str, error: &ClientError) -> Failure {
     let next = match error.kind() {
         ErrorKind::NoSpace => {
-            "`xsan pool list` tells how much room there is, `xsan volume list` what takes it; it may have a quota"
+            "check the free space with `xsan pool list`, and the volume's quota with `xsan volume stat`"
         }
-        ErrorKind::Unavailable | ErrorKind::Closed => "`xsan health` tells whether something is wrong; then try again",
+        ErrorKind::Unavailable | ErrorKind::Closed => "check `xsan health`, then try again",
         _ => "",
     };
     refused(kind_name(error.kind()), format!("volume {name}: {}", reason(error)), next)
@@ -94,7 +96,11 @@ pub(super) fn of_volume(name: &str, error: &ClientError) -> Failure {
 
 /// Why an image cannot be read or written.
 fn of_image(path: &Path, error: &ClientError) -> Failure {
-    let next = if error.kind() == ErrorKind::NoSpace { "make room there, or choose another place" } else { "" };
+    let next = if error.kind() == ErrorKind::NoSpace {
+        "free some space on that file system, or choose another destination"
+    } else {
+        ""
+    };
     refused(kind_name(error.kind()), format!("image {}: {}", path.display(), reason(error)), next)
 }
 
@@ -115,7 +121,7 @@ pub(super) async fn unless_interrupted<T>(work: impl Future<Output = Result<T, F
     tokio::select! {
         biased;
         () = signals.wait() => Err(refused("closed", "interrupted".into(), "")),
-        () = hangup::wait() => Err(refused("closed", "interrupted: the terminal is gone".into(), "")),
+        () = hangup::wait() => Err(refused("closed", "interrupted: the terminal was closed".into(), "")),
         done = work => done,
     }
 }

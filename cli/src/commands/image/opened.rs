@@ -29,15 +29,15 @@ impl Image {
         let is_stdin = path == Path::new("-");
         if is_stdin && std::io::stdin().is_terminal() {
             return Err(Failure::Usage(
-                "no image comes from a terminal".into(),
-                Some("name a file, or pipe it in".into()),
+                "cannot read an image from a terminal".into(),
+                Some("specify a file, or pipe the image to standard input".into()),
             ));
         }
         let file =
             if is_stdin { std::io::stdin().as_fd().try_clone_to_owned().map(File::from) } else { File::open(path) };
         let mut file = file.map_err(failed)?;
         if file.metadata().map_err(failed)?.is_dir() {
-            return Err(Failure::Usage(format!("{} is a folder", path.display()), None));
+            return Err(Failure::Usage(format!("{} is a directory", path.display()), None));
         }
         // A pipe has no end to go to.
         let size = if is_stdin {
@@ -50,8 +50,8 @@ impl Image {
         let format = format(args, &head, &file, size)?;
         let Some(size) = size else {
             if head.is_empty() {
-                let text = "nothing came from the pipe: the program before it has failed";
-                return Err(refused("invalid", text.into(), "look what it says, then try again"));
+                let text = "standard input is empty: the previous command in the pipeline probably failed";
+                return Err(refused("invalid", text.into(), "check its error message, then try again"));
             }
             let stream = Box::new(Cursor::new(head).chain(file));
             return Ok(Self { source: Source::Stream(stream, 0), size: None, _served: None });
@@ -79,17 +79,17 @@ fn format(args: &ImportArgs, head: &[u8], file: &File, size: Option<u64>) -> Res
     let format = args.format.unwrap_or(found);
     if size.is_none() && format != Format::Raw {
         let text = format!("a {} image cannot be read from a pipe", format.name());
-        return Err(Failure::Usage(text, Some("save it as a file, and import that".into())));
+        return Err(Failure::Usage(text, Some("save the image to a file, and import the file".into())));
     }
     if let Some(tool) = unpacked_by(head).filter(|_| args.format.is_none()) {
         let next = format!("{tool} {path} | xsan volume import - {} --size SIZE", args.volume);
-        return Err(Failure::Usage(format!("image {path} is packed"), Some(next)));
+        return Err(Failure::Usage(format!("image {path} is compressed or in an archive"), Some(next)));
     }
     match format.elsewhere(head).filter(|_| !args.trusted) {
         None => Ok(format),
         Some(other) => {
-            let text = format!("image {path} is not whole: the rest of it is in {other}, as the image says");
-            let next = "whoever made it could name any file of this host, to read that in the guest; if you trust them: --trusted";
+            let text = format!("image {path} is not self-contained: it refers to {other}");
+            let next = "an image can refer to any file on this host and expose it to the guest; if you trust the image, pass --trusted";
             Err(Failure::Usage(text, Some(next.into())))
         }
     }

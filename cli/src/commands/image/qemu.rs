@@ -29,8 +29,9 @@ impl Served {
     /// Opens an image, for reading or for writing.
     pub async fn start(image: &Path, format: Format, writes: bool) -> Result<(Self, Disk), Failure> {
         let folder = tempfile::Builder::new().prefix("xsan-").permissions(Permissions::from_mode(0o700)).tempdir();
-        let folder = folder.map_err(|error| failed("no folder for its socket", &error))?;
-        let complaints = File::create(folder.path().join("said")).map_err(|error| failed("no file", &error))?;
+        let folder = folder.map_err(|error| failed("cannot create a temporary directory", &error))?;
+        let complaints = File::create(folder.path().join("said"))
+            .map_err(|error| failed("cannot create a temporary file", &error))?;
         let mut command = tool("qemu-nbd");
         command.args(["--format", &format.name(), "--socket"]).arg(folder.path().join("socket"));
         command.args((!writes).then_some("--read-only")).arg(image);
@@ -49,7 +50,7 @@ impl Served {
                 return Ok(stream);
             }
             if !matches!(self.process.try_wait(), Ok(None)) {
-                return Err(self.complaint("it ended"));
+                return Err(self.complaint("qemu-nbd exited unexpectedly"));
             }
             os::OsRuntime::current().sleep(LOOK_EVERY).await;
         }
@@ -60,7 +61,7 @@ impl Served {
         match self.process.wait().await {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(self.complaint(&status.to_string())),
-            Err(error) => Err(failed("it does not end", &error)),
+            Err(error) => Err(failed("cannot wait for qemu-nbd to exit", &error)),
         }
     }
 
@@ -91,8 +92,8 @@ pub(super) async fn check(image: &Path, format: Format) -> Result<(), Failure> {
         Some(0 | 3 | 63) => Ok(()),
         code if code == Some(2) || has_given_up => Err(refused(
             "corrupt",
-            format!("image {} is damaged or cut short: a part of its data would be missing", image.display()),
-            &format!("copy or download it again; `qemu-img check {}` tells what is wrong", image.display()),
+            format!("image {} is corrupt or truncated: some of its data would be missing", image.display()),
+            &format!("copy or download it again; `qemu-img check {}` shows the details", image.display()),
         )),
         _ => Err(refusal(&said)),
     }
@@ -109,15 +110,15 @@ fn missing(tool: &str, error: &std::io::Error) -> Failure {
     match error.kind() {
         ErrorKind::NotFound => refused(
             "not_found",
-            format!("images that are not raw need `{tool}`, which is not on this host"),
-            "Debian, Ubuntu: apt install qemu-utils; Fedora and its like: dnf install qemu-img",
+            format!("image formats other than raw require `{tool}`, which is not installed on this host"),
+            "Debian, Ubuntu: apt install qemu-utils; Fedora, RHEL: dnf install qemu-img",
         ),
-        _ => failed(&format!("{tool} does not run"), error),
+        _ => failed(&format!("cannot run {tool}"), error),
     }
 }
 
 fn failed(what: &str, error: &std::io::Error) -> Failure {
-    refused("internal", format!("the image cannot be served: {what}: {error}"), "")
+    refused("internal", format!("cannot access the image: {what}: {error}"), "")
 }
 
 fn refusal(said: &str) -> Failure {
@@ -125,9 +126,11 @@ fn refusal(said: &str) -> Failure {
     let said = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
     let (kind, next) = match &said {
         said if said.contains("lock") => ("unavailable", super::IN_USE),
-        said if said.contains("No such file") => ("not_found", "put the file there that it names"),
-        said if said.contains("No space left") => ("no_space", "free some room there, or write elsewhere"),
-        _ => ("invalid", "`qemu-img check` tells more"),
+        said if said.contains("No such file") => ("not_found", "provide the missing file"),
+        said if said.contains("No space left") => {
+            ("no_space", "free some space on that file system, or choose another destination")
+        }
+        _ => ("invalid", "run `qemu-img check` on the image for details"),
     };
     refused(kind, format!("QEMU: {said}"), next)
 }

@@ -117,7 +117,7 @@ fn read_stream(mut stream: Box<dyn Read + Send>, size: u64, out: &Sender<Piece>)
         let mut bytes = Vec::new();
         let length = (&mut stream).take(PIECE_BYTES).read_to_end(&mut bytes)? as u64;
         if offset + length > size {
-            let text = "there is more of it than the volume holds: give a larger `--size`";
+            let text = "the image is larger than the volume; specify a larger --size";
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
         if length == 0 || out.blocking_send(Piece { offset, bytes }).is_err() {

@@ -1,0 +1,191 @@
+//! `xsan pool …`
+
+use super::arguments::{self, erasure_scheme, failure_domain, name, on_full, seconds, seconds_or_never};
+use super::{Failure, Output, fetch, outlook, output, policy, tier};
+use clap::{ArgGroup, Args, Subcommand};
+use hyper::Method;
+use raft_meta::{OnFull, UnprotectedWrites};
+use xsan_host::admin::api::{ChangePool, CreatePool, CreatedPool, Done};
+use xsan_host::admin::client::Client;
+use xsan_placement::FailureDomain;
+use xsan_types::Scheme;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum PoolCommand {
+    /// Create a pool.
+    #[command(after_help = "Examples:
+  xsan pool create --ec 4+2                           # tolerates two host failures, uses 1.5x space
+  xsan pool create fast --replicas 3                  # tolerates two host failures, uses 3x space
+  xsan pool create --ec 2+1 --failure-domain rack     # tolerates one rack failure, needs three racks")]
+    Create(CreatePoolArgs),
+    /// List pools with their redundancy and space usage.
+    List,
+    /// Show the settings and space usage of a pool.
+    #[command(visible_alias = "show")]
+    Stat {
+        /// Pool name.
+        #[arg(value_parser = name)]
+        name: String,
+    },
+    /// Change the settings of a pool.
+    #[command(
+        group = ArgGroup::new("change").required(true).multiple(true).args([
+            "on_full", "unprotected_writes", "rebuild_after", "tier", "cold_after", "no_tier", "policy", "no_policy",
+        ]),
+        after_help = "Examples:
+  xsan pool set default --on-full wait           # block writes while the pool is full
+  xsan pool set default --rebuild-after 30m      # rebuild a host's data after 30 minutes offline
+  xsan pool set default --tier s3://bucket/cold --cold-after 30d
+  xsan pool set default --no-tier                # recall all cold data
+  xsan pool set default --policy gold            # set the default policy of its volumes"
+    )]
+    Set {
+        /// Pool name.
+        #[arg(value_parser = name)]
+        name: String,
+        /// What happens to writes while the pool is full. `error`: they fail with ENOSPC. `wait`: they wait for free
+        /// space, without a time limit.
+        #[arg(long, value_parser = on_full())]
+        on_full: Option<OnFull>,
+        /// What happens during an outage when there is no space for extra copies of new data. `allow`: writes continue with
+        /// less redundancy. `wait`: the pool counts as full.
+        #[arg(long, value_parser = arguments::unprotected_writes())]
+        unprotected_writes: Option<UnprotectedWrites>,
+        /// How long a host or disk may be offline before its data is rebuilt elsewhere, for example 10m, 1h30m or
+        /// `never`. If pools share disks, the longest time applies.
+        #[arg(long, value_name = "TIME", value_parser = seconds_or_never)]
+        rebuild_after: Option<u32>,
+        /// Move cold data to `s3://BUCKET/PREFIX`, or to a directory that all hosts share. The tier then holds the only
+        /// copy of that data.
+        #[arg(long, value_name = "PLACE")]
+        tier: Option<String>,
+        /// Time without access after which data counts as cold, for example 12h or 2w. Default for a new tier: 30d.
+        #[arg(long, value_name = "TIME", value_parser = seconds)]
+        cold_after: Option<u32>,
+        /// Recall all data from the cold tier to the pool's disks.
+        #[arg(long, conflicts_with_all = ["tier", "cold_after"])]
+        no_tier: bool,
+        /// Default policy for volumes that have none of their own (see `xsan policy`).
+        #[arg(long, value_name = "NAME", value_parser = name)]
+        policy: Option<String>,
+        /// Remove the pool's default policy.
+        #[arg(long, conflicts_with = "policy")]
+        no_policy: bool,
+    },
+    /// Delete a pool that has no volumes.
+    Delete {
+        /// Pool name.
+        #[arg(value_parser = name)]
+        name: String,
+        /// No effect: deleting an empty pool needs no confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("redundancy").required(true).args(["ec", "replicas"]))]
+pub(super) struct CreatePoolArgs {
+    /// Pool name. Default: derived from the scheme, for example ec-4-2.
+    name: Option<String>,
+    /// Use erasure coding with K data and M parity shards. Tolerates M failures and uses (K+M)/K times the space.
+    #[arg(long, value_name = "K+M", value_parser = erasure_scheme)]
+    ec: Option<Scheme>,
+    /// Keep N full replicas. Tolerates N-1 failures and uses N times the space.
+    #[arg(long, value_name = "N")]
+    replicas: Option<u8>,
+    /// Failure domain: the shards of a segment are placed in different ones. Default: host. Nodes on the same host
+    /// count as one, unless the cluster has only one host.
+    #[arg(long, value_name = "DOMAIN", value_parser = failure_domain())]
+    failure_domain: Option<FailureDomain>,
+    /// What happens to writes while the pool is full. `error`: they fail with ENOSPC. `wait`: they wait for free space,
+    /// without a time limit.
+    #[arg(long, default_value = "error", value_parser = on_full())]
+    on_full: OnFull,
+    /// What happens during an outage when there is no space for extra copies of new data. `allow` (the default): writes
+    /// continue with less redundancy. `wait`: the pool counts as full.
+    #[arg(long, value_parser = arguments::unprotected_writes())]
+    unprotected_writes: Option<UnprotectedWrites>,
+    /// How long a host or disk may be offline before its data is rebuilt elsewhere, for example 90s, 1h30m or `never`.
+    /// Default: 10m.
+    #[arg(long, value_name = "TIME", value_parser = seconds_or_never)]
+    rebuild_after: Option<u32>,
+}
+
+pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        PoolCommand::List => {
+            let pools = fetch(client).await?.pools;
+            match output {
+                Output::Json => output::json(&pools),
+                Output::Text => output::pool_list(&pools),
+            }
+            Ok(())
+        }
+        PoolCommand::Stat { name } => {
+            let pools = fetch(client).await?.pools;
+            let pool = pools.iter().find(|pool| pool.name == name);
+            let pool = pool.ok_or_else(|| xsan_host::ClusterError::NoPool(name.clone()))?;
+            match output {
+                Output::Json => output::json(pool),
+                Output::Text => output::pool(pool),
+            }
+            Ok(())
+        }
+        PoolCommand::Create(args) => {
+            let scheme = match (args.ec, args.replicas) {
+                (Some(scheme), _) => scheme,
+                (None, Some(n)) => Scheme::replica(n).map_err(|error| Failure::Usage(error.to_string(), None))?,
+                (None, None) => return Err(Failure::Usage("specify --ec K+M or --replicas N".into(), None)),
+            };
+            let CreatePoolArgs { name, failure_domain, on_full, unprotected_writes, .. } = args;
+            let rebuild_after_seconds = args.rebuild_after;
+            let request =
+                CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds };
+            let made: CreatedPool = client.call(Method::POST, "/v1/pools", &request).await?;
+            outlook::pool_created(client, &made, output).await
+        }
+        PoolCommand::Set {
+            name,
+            on_full,
+            unprotected_writes,
+            rebuild_after,
+            tier: place,
+            cold_after,
+            no_tier,
+            policy,
+            no_policy,
+        } => {
+            let request = ChangePool { on_full, unprotected_writes, rebuild_after_seconds: rebuild_after };
+            let done: Done = client.call(Method::PATCH, &format!("/v1/pools/{name}"), &request).await?;
+            let cold = match no_tier || place.is_some() || cold_after.is_some() {
+                true => Some(tier::set(client, &name, place, cold_after.filter(|_| !no_tier), no_tier).await?),
+                false => None,
+            };
+            let held = match policy.is_some() || no_policy {
+                true => Some(policy::give(client, "pools", &name, policy).await?),
+                false => None,
+            };
+            let full = on_full.map(|on_full| match on_full {
+                OnFull::Error => "writes fail while the pool is full".to_owned(),
+                OnFull::Wait => "writes wait while the pool is full".to_owned(),
+            });
+            let away = rebuild_after.map(|seconds| match seconds {
+                0 => "automatic rebuild is disabled".to_owned(),
+                _ => format!(
+                    "data is rebuilt after {} offline, unless a pool on the same disks waits longer",
+                    output::duration(seconds.into())
+                ),
+            });
+            let unprotected = unprotected_writes.map(|to| format!("unprotected writes: {to}"));
+            let told: Vec<String> = full.into_iter().chain(unprotected).chain(away).chain(cold).chain(held).collect();
+            output::done(output, &done, &format!("pool {name}: {}", told.join("; ")));
+            Ok(())
+        }
+        PoolCommand::Delete { name, yes: _ } => {
+            let done: Done = client.call(Method::DELETE, &format!("/v1/pools/{name}"), &Done {}).await?;
+            output::done(output, &done, &format!("pool {name} deleted"));
+            Ok(())
+        }
+    }
+}
