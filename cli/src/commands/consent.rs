@@ -18,8 +18,7 @@ const ASKS_MAX: u32 = 120;
 pub(super) fn accept_data_loss(message: &str) -> Result<(), Failure> {
     if std::io::stdin().is_terminal() {
         output::remark(&format!("{message}\nThis cannot be undone. To continue, type: lose data"));
-        let mut line = String::new();
-        if std::io::stdin().read_line(&mut line).is_ok() && line.trim() == "lose data" {
+        if xsan_env::input::answer().as_deref() == Some("lose data") {
             return Ok(());
         }
     }

@@ -3,7 +3,7 @@
 use super::volume::find;
 use super::{Failure, Output, output};
 use hyper::Method;
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{IsTerminal, Write};
 use xsan_host::admin::client::Client;
 use xsan_host::admin::problems::in_words;
 use xsan_host::admin::trash::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
@@ -91,9 +91,8 @@ fn ask(name: &str, size: u64, now: bool) -> Result<(), Failure> {
     let forever = if now { " This cannot be undone." } else { "" };
     eprint!("Delete volume {name} ({}) and all its data?{forever} Type its name to confirm: ", format_bytes(size));
     let _ = std::io::stderr().flush();
-    let mut line = String::new();
-    match std::io::stdin().lock().read_line(&mut line) {
-        Ok(_) if line.trim() == name => Ok(()),
+    match xsan_env::input::answer() {
+        Some(answer) if answer == name => Ok(()),
         _ => Err(Failure::Usage("not confirmed; nothing was deleted".into(), next)),
     }
 }

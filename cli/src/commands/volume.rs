@@ -5,7 +5,7 @@ use super::snapshot::{Which, which};
 use super::{Failure, Output, fetch, image, lost, output, policy, trash};
 use clap::Subcommand;
 use hyper::Method;
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{IsTerminal, Write};
 use xsan_host::admin::api::{ChangeVolume, CreateVolume, Done, SetAddress, SetQuota, ShareVolume, VolumeInfo};
 use xsan_host::admin::client::Client;
 use xsan_host::admin::homes::{SetAck, SetPool};
@@ -465,9 +465,8 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     }
     eprint!("{question} Type yes: ");
     let _ = std::io::stderr().flush();
-    let mut line = String::new();
-    match std::io::stdin().lock().read_line(&mut line) {
-        Ok(_) if line.trim() == "yes" => Ok(()),
+    match xsan_env::input::answer() {
+        Some(answer) if answer == "yes" => Ok(()),
         _ => Err(Failure::Usage("not confirmed; nothing was changed".into(), next)),
     }
 }

@@ -51,7 +51,7 @@ impl Image {
 
     pub(super) fn superblock_or_refuse(&self) -> Result<Superblock, Failure> {
         self.superblock().ok_or_else(|| {
-            let next = format!("for details, run `xsan debug device {}`", self.path.display());
+            let next = format!("for details, run `xsan debug device {}`", xsan_env::quote::shell(&self.path));
             Failure::Usage(format!("{} has no readable superblock", self.path.display()), Some(next))
         })
     }

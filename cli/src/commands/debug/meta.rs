@@ -10,6 +10,9 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
+/// Far above any real log or snapshot; the path could name a device.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
 /// What a directory of metadata holds. Whatever is there is shown: a file that is missing may be why somebody looks.
 #[derive(Serialize)]
 struct MetaReport<L, S> {
@@ -40,7 +43,7 @@ pub(super) fn meta(dir: &Path, output: Output) -> Result<(), Failure> {
 
 fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, Failure> {
     let path = dir.join(name);
-    match std::fs::read(&path) {
+    match xsan_env::input::read(&path, FILE_BYTES_MAX) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(unreadable(&path, &error)),

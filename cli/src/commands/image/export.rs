@@ -101,7 +101,7 @@ fn format(args: &ExportArgs, is_pipe: bool) -> Result<Format, Failure> {
 }
 
 fn torn(text: String, args: &ExportArgs) -> Failure {
-    let (name, file) = (&args.volume, args.file.display());
+    let (name, file) = (&args.volume, xsan_env::quote::shell(&args.file));
     let next = format!(
         "shut down the guest, or export a snapshot: `xsan snapshot create {name} --name now && xsan volume export {name}@now {file}`"
     );
@@ -159,7 +159,7 @@ impl Part {
                 return Err(refused("exists", format!("{shown} already exists"), "pass --force to overwrite it"));
             }
             Ok(found) if !found.is_file() => {
-                let next = format!("xsan volume export {} - > {shown}", args.volume);
+                let next = format!("xsan volume export {} - > {}", args.volume, xsan_env::quote::shell(file));
                 return Err(Failure::Usage(format!("{shown} is not a regular file"), Some(next)));
             }
             _ => {}

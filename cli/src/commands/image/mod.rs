@@ -20,7 +20,6 @@ pub(super) use self::progress::Progress;
 pub(super) use self::target::Target;
 
 use super::serve::Signals;
-use super::virt::socket;
 use super::{Failure, refused, volume};
 use std::future::Future;
 use std::io;
@@ -63,7 +62,8 @@ pub(super) async fn open(volume: &VolumeInfo, export: &str) -> Result<Disk, Fail
 /// The same, with what else is asked of the server.
 pub(super) async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Failure> {
     let export = how.export.as_str();
-    let socket = socket(&volume.uri).ok_or_else(|| Failure::Usage("this node has no NBD socket".into(), None))?;
+    let socket = xsan_gateway::uri::socket(&volume.uri)
+        .ok_or_else(|| Failure::Usage("this node has no NBD socket".into(), None))?;
     let connected = async { Client::connect(Stream::connect_unix(socket).await?, how).await };
     connected.await.map_err(|error| match &error {
         ClientError::Refused { message, .. } if message.contains("cannot be served") => {

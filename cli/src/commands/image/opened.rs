@@ -82,7 +82,11 @@ fn format(args: &ImportArgs, head: &[u8], file: &File, size: Option<u64>) -> Res
         return Err(Failure::Usage(text, Some("save the image to a file, and import the file".into())));
     }
     if let Some(tool) = unpacked_by(head).filter(|_| args.format.is_none()) {
-        let next = format!("{tool} {path} | xsan volume import - {} --size SIZE", args.volume);
+        let next = format!(
+            "{tool} {} | xsan volume import - {} --size SIZE",
+            xsan_env::quote::shell(&args.image),
+            args.volume
+        );
         return Err(Failure::Usage(format!("image {path} is compressed or in an archive"), Some(next)));
     }
     match format.elsewhere(head).filter(|_| !args.trusted) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use xsan_env::net::Stream;
-use xsan_env::os;
+use xsan_env::{input, os, quote};
 use xsan_gateway::client::{Client, Connect};
 use xsan_gateway::nbd::proto::Style;
 
@@ -66,7 +66,8 @@ impl Served {
     }
 
     fn complaint(&self, otherwise: &str) -> Failure {
-        let said = std::fs::read_to_string(self.folder.path().join("said")).unwrap_or_default();
+        let said =
+            input::read_to_string(self.folder.path().join("said"), input::SMALL_FILE_BYTES_MAX).unwrap_or_default();
         refusal(if said.trim().is_empty() { otherwise } else { &said })
     }
 }
@@ -93,7 +94,7 @@ pub(super) async fn check(image: &Path, format: Format) -> Result<(), Failure> {
         code if code == Some(2) || has_given_up => Err(refused(
             "corrupt",
             format!("image {} is corrupt or truncated: some of its data would be missing", image.display()),
-            &format!("copy or download it again; `qemu-img check {}` shows the details", image.display()),
+            &format!("copy or download it again; `qemu-img check {}` shows the details", quote::shell(image)),
         )),
         _ => Err(refusal(&said)),
     }
