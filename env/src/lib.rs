@@ -26,6 +26,7 @@ pub mod os;
 pub mod os_disk;
 pub mod quote;
 pub mod runtime;
+pub mod scratch;
 pub mod shared;
 #[cfg(test)]
 mod testing;

@@ -25,7 +25,7 @@ pub enum VolumeError {
     #[error("the volume has a newer owner (generation {0})")]
     Fenced(Generation),
     /// The volume has data that would be lost.
-    #[error("somebody has written to the volume meanwhile; nothing was changed")]
+    #[error("a client wrote to the volume during the operation; nothing was changed")]
     Written,
     /// The volume is closed or closing.
     #[error("the volume is closed")]
@@ -48,7 +48,7 @@ pub enum VolumeError {
         error: FooterError,
     },
     /// A journal member told a take-over of a replica and does not give it: it went away or restarted meanwhile.
-    #[error("device {device} does not give its replica of segment {segment}")]
+    #[error("device {device} did not return its replica of segment {segment}")]
     ReplicaGone {
         /// Which.
         device: DeviceId,
@@ -64,7 +64,7 @@ pub enum VolumeError {
         offset: u64,
     },
     /// More members of the journal set are lost than the scheme tolerates.
-    #[error("{lost} of {members} journal members are lost and none of the others is whole")]
+    #[error("{lost} of {members} journal members are lost, and no other member is intact")]
     JournalLost {
         /// Lost members.
         lost: usize,

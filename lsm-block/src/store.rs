@@ -28,7 +28,7 @@ pub enum StoreError {
         device: DeviceId,
     },
     /// Fewer healthy positions or shards than needed; waits until a node returns.
-    #[error("only {found} of the {needed} parts that are needed can be reached")]
+    #[error("only {found} of the {needed} required shards are reachable")]
     TooFew {
         /// Reachable.
         found: usize,
@@ -56,7 +56,7 @@ pub enum StoreError {
         offset: u64,
     },
     /// The bytes lie in the pool's bucket, and cannot be had from there for now.
-    #[error("the pool's bucket does not give cold data: {reason}")]
+    #[error("cannot read cold data from the pool's bucket: {reason}")]
     Bucket {
         /// What the server said, or that it said nothing.
         reason: String,

@@ -14,6 +14,7 @@ use crate::scheduler::{Class, GuestRequest, SLICE_BYTES, Scheduler};
 use crate::shard_index::{IndexResult, LogPosition, ShardIndex};
 use crate::state::{IndexChange, State, map_range};
 use crate::unanswered::Unanswered;
+use crate::watermarks::Watermarks;
 use futures::stream::FuturesUnordered;
 use futures::{TryFutureExt, TryStreamExt};
 use hashbrown::HashMap;
@@ -66,6 +67,7 @@ pub(crate) struct Inner {
     pub(crate) closed_below: BTreeMap<VolumeId, Generation>,
     /// Whose positions are whose (P11).
     pub(crate) places: Places,
+    pub(crate) watermarks: Watermarks,
 
     locations: Locations,
     /// Records whose effect is in `state` already, in the order of that; the next log frame begins with them. Several
@@ -160,9 +162,16 @@ impl Device {
         let stamp = stamp.map_or(0, |stamp| stamp.value);
         let index: Arc<dyn ShardIndex> = Arc::from(index);
         let known = Arc::clone(&index);
-        if replay.log.position() < env.blocking(move || known.log_position()).await? {
-            return Err(NodeOpenError::Outdated(superblock.device));
+        let (indexed, words) = env.blocking(move || (known.log_position(), known.watermarks())).await;
+        let (device, position) = (superblock.device, replay.log.position());
+        // What was written in an earlier era of the stamp counts as after a power loss.
+        let boot = boot(env.boot_id(), disk.attachment()) ^ u128::from(stamp >> 32);
+        // Removing the index accepts an older copy (RFC 0027).
+        if position < indexed? || (Watermarks::is_ahead(&words, device, boot, position) && !index.is_new()) {
+            return Err(NodeOpenError::Outdated(device));
         }
+        let watermarks = Watermarks::open(words, device, boot, position, incarnation);
+        let boot = boot ^ u128::from(watermarks.series());
         let mut state = State::default();
         let mut changes = Vec::new();
         for record in &replay.records {
@@ -196,8 +205,8 @@ impl Device {
         // A new half, a new epoch: frames behind a torn tail can never be read as a continuation, and numbers that carry
         // the epoch never repeat.
         let mut log = replay.log;
-        let device = superblock.device;
         log.flip(&state.snapshot()).await.map_err(|source| NodeOpenError::Io { device, source })?;
+        watermarks.log_written(log.position());
         let (stable, known) = (log.position(), Arc::clone(&index));
         env.blocking(move || known.set_log_position(stable)).await?;
         let allocation = allocation.max(log.epoch() << 32);
@@ -210,6 +219,7 @@ impl Device {
             space,
             closed_below: BTreeMap::new(),
             places: Places::default(),
+            watermarks,
 
             locations: Locations::default(),
             unlogged: Vec::new(),
@@ -223,8 +233,7 @@ impl Device {
             env: env.clone(),
             id: superblock.device,
             incarnation,
-            // What was written in an earlier era of the stamp counts as after a power loss.
-            boot: boot(env.boot_id(), disk.attachment()) ^ u128::from(stamp >> 32),
+            boot,
             sector: disk.geometry().sector.max(superblock.sector),
             buffers,
             counters: Counters::default(),
@@ -389,7 +398,7 @@ impl Device {
                     Ok(()) => {}
                     Err(error) if xsan_env::error::kind(&error) == ErrorKind::NoSpace => {
                         if !device.lacks_room.swap(true, Ordering::Relaxed) {
-                            tracing::warn!(device = %device.id, %error, "there is no room below the device");
+                            tracing::warn!(device = %device.id, %error, "the file system that holds the device is full");
                         }
                         outcome = outcome.and(Err(NodeError::NoSpace));
                     }
@@ -442,6 +451,7 @@ impl Device {
                 return Err(failed(std::io::ErrorKind::StorageFull.into()));
             }
         }
+        self.lock().watermarks.log_written(log.position());
         Ok(())
     }
 

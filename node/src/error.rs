@@ -33,7 +33,7 @@ pub enum NodeOpenError {
         expected: ClusterId,
     },
     /// Another disk of this node says that it is the same device: one of them is a copy.
-    #[error("device {0} is open already, on another disk: one of the two is a copy; take the copy out")]
+    #[error("device {0} is already open on another disk: one of the two is a copy; detach the copy")]
     AlreadyOpen(DeviceId),
     /// The log is damaged before records that were flushed later.
     #[error("the log of device {device} is damaged at byte {offset}; nothing was changed: see `xsan debug device`")]
@@ -49,7 +49,7 @@ pub enum NodeOpenError {
     )]
     Outdated(DeviceId),
     /// Two tenants claim one place: the shard index is damaged.
-    #[error("device {device}: two tenants claim byte {offset}; nothing was changed: see `xsan debug device`")]
+    #[error("device {device}: two allocations overlap at byte {offset}; nothing was changed: see `xsan debug device`")]
     Overlap {
         /// Which.
         device: DeviceId,
@@ -65,7 +65,7 @@ pub enum NodeOpenError {
         min: u64,
     },
     /// Formatted already.
-    #[error("the device holds data of XSAN already ({0}); nothing was changed")]
+    #[error("the device already holds XSAN data ({0}); nothing was changed")]
     Formatted(DeviceId),
     /// The shard index.
     #[error(transparent)]

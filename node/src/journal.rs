@@ -2,7 +2,7 @@
 
 use crate::allocator::Tenant;
 use crate::counters::count;
-use crate::device::{Device, Running};
+use crate::device::{Device, Inner, Running};
 use crate::finish::{Finish, spawned};
 use crate::format::LogRecord;
 use crate::state::{Member, map_range};
@@ -67,7 +67,7 @@ impl Device {
     }
 
     /// The member, if it is live and not closed.
-    fn live<'a>(&self, inner: &'a mut crate::device::Inner, at: &MemberRef) -> Calls<&'a mut Member> {
+    fn live<'a>(&self, inner: &'a mut Inner, at: &MemberRef) -> Calls<&'a mut Member> {
         if at.incarnation != self.incarnation {
             return Err(NodeError::NotLive { current: self.incarnation });
         }
@@ -161,6 +161,10 @@ impl Device {
                     }
                 }
             };
+            if let Ok(length) = outcome {
+                let Inner { watermarks, state, .. } = &mut *inner;
+                watermarks.appended(state, set, segment, length);
+            }
             drop(inner);
             device.progress.notify_waiters();
             outcome
@@ -268,8 +272,10 @@ impl Device {
                         .replicas
                         .iter()
                         .map(|(&segment, replica)| {
-                            let is_own = member.incarnation == device.incarnation;
-                            let complete = if is_own { replica.contiguous } else { 0 };
+                            let complete = match device.member_state(member) {
+                                MemberState::Flushed => 0,
+                                _ => replica.contiguous.max(inner.watermarks.length(set, segment)),
+                            };
                             OpenReplica { segment, length: replica.reserved(), complete }
                         })
                         .collect(),
@@ -281,12 +287,12 @@ impl Device {
     }
 
     fn member_state(&self, member: &Member) -> MemberState {
-        if member.incarnation == self.incarnation {
-            MemberState::Live
-        } else if member.boot == self.boot {
-            MemberState::Whole
-        } else {
+        if member.boot != self.boot {
             MemberState::Flushed
+        } else if member.incarnation == self.incarnation {
+            MemberState::Live
+        } else {
+            MemberState::Whole
         }
     }
 

@@ -28,6 +28,7 @@ pub mod stamp;
 pub mod state;
 pub mod survey;
 mod unanswered;
+mod watermarks;
 
 pub use counters::NodeCounters;
 pub use damaged::Symptom;

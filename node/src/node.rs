@@ -318,8 +318,10 @@ impl Node {
     pub fn set_unreadable(&self, id: DeviceId, is_unreadable: bool) {
         let Ok(device) = self.device(id) else { return };
         match (device.unreadable.swap(is_unreadable, Ordering::Relaxed), is_unreadable) {
-            (false, true) => tracing::error!(device = %id, "the disk gives no superblock: it is gone or overwritten"),
-            (true, false) => tracing::info!(device = %id, "the disk gives a superblock again"),
+            (false, true) => {
+                tracing::error!(device = %id, "cannot read a superblock: the disk is detached or overwritten")
+            }
+            (true, false) => tracing::info!(device = %id, "the superblock is readable again"),
             _ => {}
         }
     }

@@ -345,7 +345,7 @@ impl Device {
             }
             if !device.is_whole(Class::Read, &known).await? {
                 count(&device.counters.corrupt_found, 1);
-                tracing::warn!(device = %device.id, shard = %request.shard, "a shard's bytes are wrong: it is sent again");
+                tracing::warn!(device = %device.id, shard = %request.shard, "a stored shard is corrupt; it will be written again");
                 return Err(NodeError::NotFound);
             }
             // What is being freed now is gone when this is answered.

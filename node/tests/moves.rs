@@ -63,6 +63,9 @@ impl ShardIndex for KeptIndex {
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
         self.0.set_log_position(position)
     }
+    fn watermarks(&self) -> Arc<xsan_env::scratch::Scratch> {
+        self.0.watermarks()
+    }
 }
 
 /// A map in which these positions, told by the segment's number, are another device's.

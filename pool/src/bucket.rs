@@ -107,7 +107,7 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
         let length = body.iter().map(|piece| piece.len() as u64).sum();
         let found = shared.cold.note(Kind::Write, shared.env.now(), bucket.get(segment, 0..length, true).await)?;
         if !shared.cold.bucket().is_some_and(|now| Arc::ptr_eq(&now, &bucket)) {
-            return Err(StoreError::Bucket { reason: "the pool has another one by now".to_owned() });
+            return Err(StoreError::Bucket { reason: "the pool's bucket has changed".to_owned() });
         }
         if found.is_some_and(|found| is_same(&found, &body)) {
             return Ok(());
@@ -115,7 +115,7 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
         shared.cold.note(
             Kind::Write,
             shared.env.now(),
-            Err(format!("it stored {segment}, and gives something else back")),
+            Err(format!("the bucket returned other data than was stored for {segment}")),
         )
     })
 }
@@ -166,7 +166,9 @@ async fn from_bucket(
                 shared.stats.cold_read_bytes.add(bytes.len() as u64);
                 return Ok(bytes);
             }
-            Some(_) => tracing::warn!(segment = %read.segment, offset = read.offset, "the bucket gives wrong bytes"),
+            Some(_) => {
+                tracing::warn!(segment = %read.segment, offset = read.offset, "the bucket returned corrupt data")
+            }
         }
     }
     Err(StoreError::Corrupt { segment: read.segment, offset: read.offset })
@@ -179,7 +181,7 @@ pub(crate) fn delete(shared: &Arc<Shared>, segments: Vec<SegmentName>) {
     drop(shared.env.clone().spawn("bucket-delete", async move {
         let deleted = bucket.delete(segments).await;
         if let Err(error) = shared.cold.note(Kind::Write, shared.env.now(), deleted) {
-            tracing::info!(%error, "garbage stays in the bucket for now");
+            tracing::info!(%error, "cannot delete garbage from the bucket now");
         }
     }));
 }
@@ -204,7 +206,7 @@ pub(crate) fn forget(shared: &Arc<Shared>, volume: VolumeId) {
                 Ok(0) if has_waited => return,
                 Ok(_) => pause = FORGET_AGAIN_AFTER,
                 Err(error) => {
-                    tracing::info!(%volume, error, "what the bucket has of a deleted volume stays there for now");
+                    tracing::info!(%volume, error, "cannot delete the objects of a deleted volume now");
                     pause = (pause * 2).min(FORGET_AGAIN_AFTER_MAX);
                 }
             }

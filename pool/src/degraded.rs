@@ -181,7 +181,7 @@ impl<'a> Sources<'a> {
         let found: Vec<usize> = self.found.iter().map(|(index, _)| *index).collect();
         tracing::error!(
             segment = %self.reading.segment, offset = self.reading.offset, ?found, unreadable = ?self.lost.unreadable,
-            "no shards give the right bytes"
+            "no combination of shards matches the checksum"
         );
         StoreError::Corrupt { segment: self.reading.segment, offset: self.reading.offset }
     }

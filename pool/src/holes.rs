@@ -267,7 +267,7 @@ async fn salvage_sources(reading: &Reading, stripe: &Stripe, except: BTreeSet<us
     let shards = join_all(all.iter().map(|source| read_as_it_is(reading, stripe, source))).await;
     let shared = Arc::clone(&reading.shared);
     let right = reading.shared.env.behind(move || shared.salvages.run(&shared.codec, k, &shards, &except)).await?;
-    tracing::warn!(segment = %reading.segment, "too few shards were whole: they were put together block by block");
+    tracing::warn!(segment = %reading.segment, "too few shards were intact; salvaged them block by block");
     Some(right.into_iter().map(|(at, bytes)| Source { salvaged: Some(bytes), ..all[at] }).collect())
 }
 

@@ -168,7 +168,7 @@ fn tell_all(
     Box::pin(async move {
         for answer in futures::future::join_all(answers).await {
             if let Err(error) = answer {
-                tracing::debug!(what, %error, "a node was not told");
+                tracing::debug!(what, %error, "cannot notify a node");
             }
         }
         Ok(())

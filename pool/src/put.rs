@@ -125,6 +125,6 @@ pub(crate) async fn wait_for_epoch(shared: &Shared, epoch: xsan_types::Epoch) {
         }
     };
     if shared.env.timeout(shared.config.map_wait, newer).await.is_none() {
-        tracing::warn!(%epoch, "a node has a newer map than this pool, which did not come");
+        tracing::warn!(%epoch, "a node has a newer placement map, which this host has not received");
     }
 }

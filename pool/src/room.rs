@@ -105,7 +105,7 @@ impl Shared {
         };
         if is_news {
             self.judge_room(&self.view());
-            tracing::info!(device = %link.device, is_full, everywhere = self.full.is_everywhere(), "room has changed");
+            tracing::info!(device = %link.device, is_full, everywhere = self.full.is_everywhere(), "free space has changed");
             if is_full && !self.full.is_everywhere() {
                 // Journals move to where there is room.
                 self.tell_changes();

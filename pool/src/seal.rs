@@ -60,7 +60,7 @@ pub(crate) async fn seal(
     let (shard_bytes, missing) = (stripe.shard_bytes(), holes.iter().filter_map(shard).collect());
     stand_ins::complete(&shared, &ledger, Sealed { segment, shard_bytes, missing, is_full, claim }).await?;
     if !holes.is_empty() {
-        tracing::warn!(%segment, holes = holes.len(), "sealed with positions missing");
+        tracing::warn!(%segment, holes = holes.len(), "sealed with missing shards");
     }
     shared.stats.seals.inc();
     shared.stats.seal_bytes.add(length);

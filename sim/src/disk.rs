@@ -61,7 +61,8 @@ impl HostStorage {
     /// The shard index is lost, with the system disk that it was on.
     pub fn lose_index(&self) {
         let state = IndexState { is_new: true, ..IndexState::default() };
-        self.held().index = Arc::new(KeptIndex { state: Mutex::new(state) });
+        let mut held = self.held();
+        held.index = Arc::new(KeptIndex { state: Mutex::new(state), watermarks: Arc::clone(&held.index.watermarks) });
     }
 
     /// All but `room` bytes of the disk belongs to a volume that nobody reads.
@@ -224,6 +225,8 @@ enum Change {
 #[derive(Default)]
 struct KeptIndex {
     state: Mutex<IndexState>,
+    /// A power loss needs not clear them: they name their boot.
+    watermarks: Arc<xsan_env::scratch::Scratch>,
 }
 
 #[derive(Default)]
@@ -324,5 +327,8 @@ impl ShardIndex for OpenIndex {
         let mut state = self.0.state();
         state.since.push(Change::Log(position));
         state.now.set_log_position(position)
+    }
+    fn watermarks(&self) -> Arc<xsan_env::scratch::Scratch> {
+        Arc::clone(&self.0.watermarks)
     }
 }

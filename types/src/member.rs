@@ -90,8 +90,8 @@ pub struct OpenReplica {
     pub segment: SegmentName,
     /// Bytes that may hold records: the reserved length, at least everything acknowledged. Records prove themselves.
     pub length: u64,
-    /// Bytes from the start that the member's process has written itself, without a gap: there are records up to here, whatever can be
-    /// read now. 0 after a restart.
+    /// Bytes from the start that the member is known to have written without a gap: there are records up to here, whatever can be
+    /// read now. 0 after a power loss.
     pub complete: u64,
 }
 

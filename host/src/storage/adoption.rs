@@ -154,6 +154,16 @@ impl Host {
         let (identity, stamp) = (DeviceIdentity { node: self.node_id(), ..label.identity }, next_era(label.stamp));
         discard_index(self.env(), self.dir(), identity.device).await?;
         Node::write_stamp(disk, identity, stamp).await.map_err(ClusterError::io("cannot label the disk"))?;
+        if label.identity.node != identity.node {
+            // On shared storage the former node may be cut off, not dead. It stops writing when it sees the label.
+            self.env().sleep(super::probe::NOTICED_WITHIN).await;
+            let found = Node::read_label(disk).await.map_err(ClusterError::io("cannot read the disk's label"))?;
+            if found.is_none_or(|found| found.stamp != stamp) {
+                let node = node_name(&self.view(), label.identity.node);
+                let reason = format!("it still writes to device {}; detach the disk from it", identity.device);
+                return Err(ClusterError::Node { node, reason });
+            }
+        }
         Ok(DiskLabel { identity, stamp, ..*label })
     }
 }

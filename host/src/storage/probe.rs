@@ -13,6 +13,8 @@ use xsan_types::DeviceId;
 /// How often, and how much: the block that holds the superblock.
 const PROBE_EVERY: Duration = Duration::from_millis(500);
 const PROBE_BYTES: usize = 4096;
+/// Within this time a running host notices that another one has labelled its disk.
+pub(super) const NOTICED_WITHIN: Duration = PROBE_EVERY.saturating_mul(4);
 
 /// Throughput is judged over intervals of this length.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -164,6 +166,7 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
             *probe.delayed.lock().unwrap_or_else(PoisonError::into_inner) = Some((delay, probe.env.now()));
         }
         probe.note(None);
+        node.check_stamp(device).await;
         let counters = node.counters_of(device);
         probe.throughput.lock().unwrap_or_else(PoisonError::into_inner).observe(probe.env.now(), counters);
         probe.env.sleep(PROBE_EVERY).await;

@@ -462,7 +462,7 @@ impl Index {
 
     /// Counts what the installed trees refer to anew, because the list is wrong.
     async fn recount(&self, pages: &Pages, roots: &Arc<Roots>) -> Result<(), IndexError> {
-        tracing::error!(volume = %self.volume, "live blocks were counted wrongly, and are counted anew");
+        tracing::error!(volume = %self.volume, "the count of live blocks was wrong; recounting");
         let mut counts = Counts::default();
         for tree in &roots.root.trees {
             let mut cursor = TreeCursor::new(pages.clone(), Arc::clone(roots), tree);

@@ -125,7 +125,7 @@ pub enum PageError {
     #[error("wrong checksum")]
     Checksum,
     /// A page of another volume, place or kind.
-    #[error("the page belongs elsewhere")]
+    #[error("the page is not the one that was requested")]
     Misplaced,
     /// Checksum right, content contradictory.
     #[error("contradictory content")]

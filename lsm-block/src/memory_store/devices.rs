@@ -334,7 +334,7 @@ impl State {
                 () => MemberState::Flushed,
             };
             let open = |(&segment, replica): (&SegmentName, &Replica)| {
-                let complete = if state == MemberState::Live { replica.contiguous() } else { 0 };
+                let complete = if state >= MemberState::Whole { replica.contiguous() } else { 0 };
                 OpenReplica { segment, length: replica.reserved(), complete }
             };
             let replicas = member.replicas.iter().map(open).collect();

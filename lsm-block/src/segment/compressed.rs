@@ -40,7 +40,7 @@ pub enum CompressedError {
     #[error("the compressed segment is damaged")]
     Damaged,
     /// A version or a codec that a later release has brought.
-    #[error("the segment is compressed in a way that is newer than this program")]
+    #[error("the segment's compression format is newer than this program")]
     Newer,
 }
 

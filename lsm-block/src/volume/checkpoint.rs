@@ -289,7 +289,7 @@ impl Writer {
     }
 
     fn checkpoint_failed(&mut self, error: &VolumeError) {
-        tracing::warn!(volume = %self.shared.id, %error, "checkpoint failed; it is tried again later");
+        tracing::warn!(volume = %self.shared.id, %error, "checkpoint failed; retrying later");
         self.shared.index.abandon();
         self.checkpoint.stage = CheckpointStage::Idle;
         self.checkpoint.begins_after = self.shared.env.now().after(self.checkpoint.pause);

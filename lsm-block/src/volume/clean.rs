@@ -370,7 +370,7 @@ impl Writer {
                 self.shared.index.segment_sealed(copy.sealed, copy.holes.0);
                 self.shared.index.apply(&copy.changes);
             }
-            Ok(Some(_)) => return self.give_up_pass("positions of a copy are missing"),
+            Ok(Some(_)) => return self.give_up_pass("shards of a copy are missing"),
             Err(error) => {
                 if let VolumeError::Store(StoreError::Corrupt { segment, .. }) = &error {
                     // Else every pass would choose it again.

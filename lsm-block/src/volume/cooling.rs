@@ -169,7 +169,7 @@ impl Writer {
                 }
             }
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
-                tracing::warn!(volume = %self.shared.id, number, %error, "a segment cannot be read and stays");
+                tracing::warn!(volume = %self.shared.id, number, %error, "a segment cannot be read and is not moved to the cold tier");
                 self.cooling.unreadable.insert(number);
             }
             Err(error) => {

@@ -29,9 +29,9 @@ impl Writer {
         bytes_max: u64,
     ) -> Fetch {
         let why = match (need.part > 0.0, self.may_copy()) {
-            (true, _) => "its pool has too little room",
-            (false, false) => "hosts are away",
-            (false, true) => "a part could not be read or written, and is tried again",
+            (true, _) => "its pool has too little free space",
+            (false, false) => "hosts are offline",
+            (false, true) => "a shard could not be read or written; retrying",
         };
         let next = self.next_fetch(need, emptied, skipped, bytes_max);
         let waits = matches!(next, Fetch::Nothing) && self.shared.index.has_unwanted();

@@ -145,11 +145,11 @@ impl Writer {
         if !misses || filled.as_ref().is_ok_and(|left| left.0.len() < asked.len()) {
             self.shared.losses.has_shards(number);
         } else if matches!(filled, Err(StoreError::Corrupt { .. })) && self.shared.losses.lacks_shards(number) {
-            tracing::error!(volume = %self.shared.id, number, "too little is left of a segment: its data is lost");
+            tracing::error!(volume = %self.shared.id, number, "too few shards of a segment remain: its data is lost");
             self.checkpoint_behind_losses();
         }
         if let (Ok(holes), Some(record)) = (filled, self.shared.index.segment(number)) {
-            tracing::debug!(volume = %self.shared.id, number, missing = holes.0.len(), "positions of a segment were filled");
+            tracing::debug!(volume = %self.shared.id, number, missing = holes.0.len(), "repaired the missing shards of a segment");
             if holes.0.len() < asked.len() {
                 self.shared.fill_rate.lock().expect("rate lock").note(self.shared.env.now(), record.sealed.bytes);
             }

@@ -43,7 +43,7 @@ pub(super) fn list_as_lost(
     name: SegmentName,
     blocks: &[Moving],
 ) -> Vec<Change> {
-    tracing::error!(segment = %name, blocks = blocks.len(), "too little is left of rows: their data is lost");
+    tracing::error!(segment = %name, blocks = blocks.len(), "too few shards of an open segment remain: its data is lost");
     let (footer, changes) = describe_moved(name, blocks);
     let holes = (0..).take(store.positions(name.pg).len()).map(ShardIndex).collect();
     index.segment_sealed(sealed_line(&footer, &footer.encode()), holes);

@@ -134,7 +134,7 @@ impl Writer {
         // A stand-in goes with its segment.
         names.retain(|name| self.is_garbage(&stand_ins::original(*name).map_or(*name, |shard| shard.segment)));
         if !names.is_empty() {
-            tracing::info!(volume = %self.shared.id, names = names.len(), "segments that were left behind are deleted");
+            tracing::info!(volume = %self.shared.id, names = names.len(), "deleting orphaned segments");
             self.delete_behind_reads(names);
         }
     }
@@ -267,7 +267,7 @@ impl Writer {
             let name = record.sealed.name;
             self.note_stand_ins(name, bits, &missing, &mut unneeded);
             if missing != record.holes {
-                tracing::warn!(volume = %self.shared.id, segment = %name, ?missing, known = ?record.holes, "positions are missing");
+                tracing::warn!(volume = %self.shared.id, segment = %name, ?missing, known = ?record.holes, "shards are missing");
                 found |= !missing.is_empty();
                 if record.holes.iter().any(|hole| !missing.contains(hole)) {
                     // If it is lost all the same, the next fill says so.

@@ -84,11 +84,6 @@ impl<'a> Scan<'a> {
         Ok(None)
     }
 
-    /// Where the next record begins; after the last one, where the log ends.
-    pub(super) fn offset(&self) -> u64 {
-        self.offset
-    }
-
     /// Examines the rest of every source, after [`Scan::next`] has found the end.
     pub(super) async fn tail(&mut self) -> Result<Tail, VolumeError> {
         let mut tail = Tail { damaged: Vec::new(), was_flushed: false };

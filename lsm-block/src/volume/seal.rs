@@ -169,7 +169,9 @@ async fn until_done<T, F: Future<Output = Result<T, StoreError>>>(
         };
         if shared.tells_again() {
             match error {
-                StoreError::Corrupt { .. } => tracing::error!(%segment, %error, "rows are damaged, their seal waits"),
+                StoreError::Corrupt { .. } => {
+                    tracing::error!(%segment, %error, "an open segment is damaged; sealing is postponed")
+                }
                 _ => tracing::warn!(%segment, %error, "seal waits"),
             }
         }

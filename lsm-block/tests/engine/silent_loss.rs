@@ -4,8 +4,7 @@ use crate::clock::in_jumping_time;
 use crate::rig::{Rig, VOLUME};
 use lsm_block::segment::{Band, Durability, Entry, EntryKind, RecordBuilder, RowsRef};
 use lsm_block::store::{Registers, SegmentStore};
-use lsm_block::{AckPolicy, Volume};
-use std::time::Duration;
+use lsm_block::{AckPolicy, Volume, VolumeError};
 use xsan_env::{Buf, Env};
 use xsan_types::{
     BLOCK_BYTES, ChangeToken, DeviceId, FlushRequest, Generation, JournalSet, Lba, MemberRef, PgId, PoolId,
@@ -47,7 +46,9 @@ async fn with_journals<const N: usize>(env: &Env, journals: [Vec<u8>; N]) -> (Ri
     for (&device, bytes) in devices.iter().zip(journals) {
         let incarnation = rig.store.create_member(device, VOLUME, set, Vec::new()).await.expect("a member").incarnation;
         let member = MemberRef { device, volume: VOLUME, set, incarnation };
-        rig.store.append(member, JOURNAL, 0, Buf::copied(&bytes)).await.expect("an append");
+        if !bytes.is_empty() {
+            rig.store.append(member, JOURNAL, 0, Buf::copied(&bytes)).await.expect("an append");
+        }
         let flush =
             FlushRequest { device, incarnation, member: Some(member), replicas: Vec::new(), shards: Vec::new() };
         rig.store.flush(flush).await.expect("a flush");
@@ -69,31 +70,28 @@ async fn recovered(rig: &Rig) -> ([u8; 3], bool) {
 }
 
 #[test]
-fn rot_on_a_restarted_member_that_answers_alone_marks_the_volume() {
+fn a_take_over_waits_for_an_offline_member_when_a_restarted_one_lacks_a_record() {
     in_jumping_time(async |env| {
-        // In the last record's magic, its name, and its data.
-        for rot in [None, Some(0), Some(30), Some(HEADER)] {
-            let bytes = rot.map_or_else(three_records, |at| flipped(2 * RECORD + at));
+        let damaged = [0, 30, HEADER].map(|at| flipped(2 * RECORD + at));
+        let vanished = [&three_records()[..2 * RECORD], &[0; RECORD]].concat();
+        for bytes in damaged.into_iter().chain([vanished]) {
             let (rig, devices) = with_journals(&env, [bytes, three_records()]).await;
             rig.store.start(devices[0]);
             rig.store.stop(devices[1]);
-            let expected = if rot.is_some() { ([1, 2, 0], true) } else { ([1, 2, 3], false) };
-            assert_eq!(recovered(&rig).await, expected, "rot at {rot:?}");
+            assert!(Volume::open(rig.config(Rig::tuning())).await.is_err(), "it goes on without the record");
+            rig.store.start(devices[1]);
+            assert_eq!(recovered(&rig).await, ([1, 2, 3], false));
         }
     });
 }
 
 #[test]
-fn a_taker_waits_for_an_offline_member_when_flushed_records_are_known_to_be_damaged() {
+fn an_intact_restarted_member_is_enough() {
     in_jumping_time(async |env| {
-        let (rig, devices) = with_journals(&env, [flipped(RECORD + HEADER), three_records()]).await;
+        let (rig, devices) = with_journals(&env, [three_records(), three_records()]).await;
         rig.store.start(devices[0]);
         rig.store.stop(devices[1]);
-        let returns = async {
-            env.sleep(Duration::from_secs(5)).await;
-            rig.store.start(devices[1]);
-        };
-        assert_eq!(futures::join!(recovered(&rig), returns).0, ([1, 2, 3], false));
+        assert_eq!(recovered(&rig).await, ([1, 2, 3], false));
     });
 }
 
@@ -111,17 +109,13 @@ fn after_a_power_loss_damage_to_flushed_records_marks_the_volume_and_a_torn_last
 }
 
 #[test]
-fn a_record_that_a_crash_has_torn_on_every_member_does_not_mark_the_volume() {
+fn after_a_crash_a_record_that_is_damaged_on_every_member_is_an_error() {
     in_jumping_time(async |env| {
-        let torn = flipped(2 * RECORD + HEADER);
-        let (rig, devices) = with_journals(&env, [torn.clone(), torn]).await;
-        rig.store.start(devices[0]);
-        rig.store.stop(devices[1]);
-        let restarts_late = async {
-            env.sleep(Duration::from_secs(2)).await;
-            rig.store.start(devices[1]);
-        };
-        assert_eq!(futures::join!(recovered(&rig), restarts_late).0, ([1, 2, 0], false));
+        let damaged = flipped(2 * RECORD + HEADER);
+        let (mut rig, _) = with_journals(&env, [damaged.clone(), damaged]).await;
+        rig.restart_all();
+        let opened = Volume::open(rig.config(Rig::tuning())).await;
+        assert!(matches!(opened, Err(VolumeError::ReplicaDamaged { .. })));
     });
 }
 
@@ -137,13 +131,13 @@ fn an_unreadable_sector_does_not_hide_the_proof_that_later_records_were_flushed(
 }
 
 #[test]
-fn a_member_that_lost_power_does_not_excuse_rot_on_a_whole_one() {
+fn a_damaged_last_record_marks_the_volume_after_a_power_loss_if_a_member_is_lost() {
     in_jumping_time(async |env| {
-        let journals = [flipped(2 * RECORD + HEADER), three_records()[..2 * RECORD].to_vec(), three_records()];
-        let (rig, devices) = with_journals(&env, journals).await;
-        rig.store.power_loss(devices[1]);
-        devices[..2].iter().for_each(|&device| rig.store.start(device));
-        rig.store.stop(devices[2]);
+        let damaged = flipped(2 * RECORD + HEADER);
+        let (mut rig, devices) = with_journals(&env, [damaged.clone(), damaged, three_records()]).await;
+        rig.store.power_loss_everywhere();
+        rig.store.lose(devices[2]);
+        rig.restart_all();
         assert_eq!(recovered(&rig).await, ([1, 2, 0], true));
     });
 }
@@ -151,11 +145,14 @@ fn a_member_that_lost_power_does_not_excuse_rot_on_a_whole_one() {
 #[test]
 fn the_last_member_left_after_a_power_loss_is_not_believed_silently() {
     in_jumping_time(async |env| {
-        let (mut rig, devices) = with_journals(&env, [three_records()[..2 * RECORD].to_vec(), three_records()]).await;
-        rig.store.power_loss_everywhere();
-        rig.store.lose(devices[1]);
-        rig.restart_all();
-        assert_eq!(recovered(&rig).await, ([1, 2, 0], true));
+        for (records, expected) in [(2, [1, 2, 0]), (0, [0; 3])] {
+            let older = three_records()[..records * RECORD].to_vec();
+            let (mut rig, devices) = with_journals(&env, [older, three_records()]).await;
+            rig.store.power_loss_everywhere();
+            rig.store.lose(devices[1]);
+            rig.restart_all();
+            assert_eq!(recovered(&rig).await, (expected, true));
+        }
     });
 }
 

@@ -222,8 +222,7 @@ fn a_volume_whose_reads_wait_says_so() {
         stopped.iter().for_each(|&device| rig.store.stop(device));
         let reads = join_all([volume.read(0, BLOCK_BYTES), volume.read(BLOCK_BYTES, BLOCK_BYTES)]);
         let told = async {
-            let says =
-                |reason: &str| reason.contains("2 reads wait: only 3 of the 4 parts that are needed can be reached");
+            let says = |reason: &str| reason.contains("2 reads wait: only 3 of the 4 required shards are reachable");
             rig.until(&volume, |status| matches!(&status.health, Health::Waiting { reason, .. } if says(reason))).await;
             rig.store.start(stopped[0]);
         };

@@ -6,9 +6,10 @@ use crate::format::ShardEntry;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use xsan_env::Env;
 use xsan_env::file::{read_file, write_file};
+use xsan_env::scratch::Scratch;
 use xsan_types::{ShardId, VolumeId};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -31,7 +32,7 @@ pub struct FjallIndex {
     new: bool,
     /// See [`PERSISTED`]. Held while the index is made stable.
     persisted: Mutex<u64>,
-    persisted_file: PathBuf,
+    directory: PathBuf,
 }
 
 fn engine(error: fjall::Error) -> IndexError {
@@ -97,11 +98,11 @@ impl FjallIndex {
         let marks = database.keyspace("marks", options).map_err(engine)?;
         let new = marks.get(MADE).map_err(engine)?.is_none();
         let persisted = count_in(marks.get(PERSISTED).map_err(engine)?.as_deref());
-        let persisted_file = directory.join(PERSISTED);
-        if persisted < count_in(read_file(&persisted_file).map_err(|error| engine(error.into()))?.as_deref()) {
+        if persisted < count_in(read_file(&directory.join(PERSISTED)).map_err(|error| engine(error.into()))?.as_deref())
+        {
             return Err(IndexError::Damaged);
         }
-        Ok(Self { database, shards, marks, new, persisted: Mutex::new(persisted), persisted_file })
+        Ok(Self { database, shards, marks, new, persisted: Mutex::new(persisted), directory: directory.to_owned() })
     }
 
     fn range(
@@ -170,7 +171,7 @@ impl ShardIndex for FjallIndex {
         self.marks.insert(PERSISTED, persisted.to_le_bytes()).map_err(engine)?;
         self.database.persist(PersistMode::SyncAll).map_err(engine)?;
         // A file that is behind or empty only notices less.
-        let _ = write_file(&self.persisted_file, &persisted.to_le_bytes());
+        let _ = write_file(&self.directory.join(PERSISTED), &persisted.to_le_bytes());
         Ok(())
     }
 
@@ -195,6 +196,17 @@ impl ShardIndex for FjallIndex {
     fn set_log_position(&self, LogPosition { epoch, frames }: LogPosition) -> IndexResult<()> {
         let value = postcard::to_allocvec(&(epoch, frames)).map_err(|_| IndexError::Damaged)?;
         self.marks.insert(LOG, value).map_err(engine)
+    }
+
+    fn watermarks(&self) -> Arc<Scratch> {
+        let open = |directory: PathBuf| {
+            let name = format!("watermarks1-{:032x}", xxh3_128(directory.as_os_str().as_encoded_bytes()));
+            Scratch::open(&name, &directory)
+        };
+        let opened = std::path::absolute(&self.directory).and_then(open).inspect_err(|error| {
+            tracing::warn!(%error, "cannot use /dev/shm: after a restart of this daemon, a failover waits for all journal copies");
+        });
+        Arc::new(opened.unwrap_or_default())
     }
 }
 

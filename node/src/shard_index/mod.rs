@@ -6,7 +6,8 @@ pub mod fjall;
 use crate::format::ShardEntry;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use xsan_env::scratch::Scratch;
 use xsan_types::{SegmentName, ShardId, VolumeId};
 
 /// Why the index failed.
@@ -64,6 +65,11 @@ pub trait ShardIndex: Send + Sync + 'static {
     /// Notes that the log is stable so far.
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()>;
 
+    /// Memory for the device's watermarks (RFC 0043). If it does not outlive the process, a crash counts as a power loss.
+    fn watermarks(&self) -> Arc<Scratch> {
+        Arc::default()
+    }
+
     /// Shards of one segment.
     fn of_segment(&self, segment: SegmentName) -> IndexResult<Vec<(ShardId, ShardEntry)>> {
         let first = ShardId { segment, index: xsan_types::ShardIndex(0) };
@@ -79,6 +85,7 @@ pub trait ShardIndex: Send + Sync + 'static {
 pub struct MemoryIndex {
     entries: Mutex<BTreeMap<ShardId, ShardEntry>>,
     log_position: Mutex<LogPosition>,
+    watermarks: Arc<Scratch>,
 }
 
 impl MemoryIndex {
@@ -132,6 +139,9 @@ impl ShardIndex for MemoryIndex {
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
         *self.log_position.lock().expect("index lock") = position;
         Ok(())
+    }
+    fn watermarks(&self) -> Arc<Scratch> {
+        Arc::clone(&self.watermarks)
     }
 }
 

@@ -68,6 +68,57 @@ fn a_copy_from_before_a_clean_stop_is_refused_though_only_a_replica_has_changed(
 }
 
 #[test]
+fn a_copy_from_before_a_new_replica_is_refused_after_a_crash() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        let at = member(&node).await.unwrap();
+        let copy = copy_of(&bench);
+        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.kill().await;
+        assert_is_told_from_the_device(&env, &bench, &copy).await;
+    });
+}
+
+#[test]
+fn a_restarted_member_knows_its_length_whatever_the_disk_holds() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        let at = member(&node).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        let copy = copy_of(&bench);
+        node.append(at, segment(1), 4096, bytes(2, 4096), Room::Free).await.unwrap();
+        node.kill().await;
+        bench.disk.poke(0, &copy);
+        for _ in 0..2 {
+            let node = bench.open(&env).await;
+            let closed = NodeApi::close(&*node, at.device, at.volume, at.set.generation.next()).await.unwrap();
+            assert_eq!((closed[0].state, closed[0].replicas[0].complete), (MemberState::Whole, 8192));
+            node.kill().await;
+        }
+    });
+}
+
+#[test]
+fn a_member_whose_watermarks_are_gone_counts_as_after_a_power_loss() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        let at = member(&node).await.unwrap();
+        node.kill().await;
+        let words = xsan_node::ShardIndex::watermarks(&bench.index);
+        (0..xsan_env::scratch::WORDS).for_each(|index| words.store(index, 0));
+        for _ in 0..2 {
+            let node = bench.open(&env).await;
+            let closed = NodeApi::close(&*node, at.device, at.volume, at.set.generation.next()).await.unwrap();
+            assert_eq!(closed[0].state, MemberState::Flushed);
+            node.kill().await;
+        }
+    });
+}
+
+#[test]
 fn a_device_that_lost_only_what_was_not_flushed_is_no_copy() {
     run(|env| async move {
         let bench = Bench::new(&env, BYTES).await;
@@ -100,6 +151,26 @@ fn an_unverified_device_answers_no_close_and_a_new_era_makes_its_members_flushed
         Node::write_stamp(&disk, label.identity, 1 << 32).await.unwrap();
         drop(disk);
         assert_eq!(close(&*bench.open(&env).await).await.unwrap()[0].state, MemberState::Flushed);
+    });
+}
+
+#[test]
+fn a_device_takes_no_writes_once_another_node_has_labelled_its_disk() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let disk = bench.disk.open();
+        let label = Node::read_label(&disk).await.unwrap().unwrap();
+        let (device, unlabelled) = (label.identity.device, bench.disk.peek(0, 128 << 10));
+        Node::write_stamp(&disk, label.identity, 1 << 32).await.unwrap();
+        drop(disk);
+        let stamp = bench.disk.peek(32 << 10, 4096);
+        bench.disk.poke(0, &unlabelled);
+        let node = bench.open(&env).await;
+        node.check_stamp(device).await;
+        node.put_shard(shard(1)).await.unwrap();
+        bench.disk.poke(32 << 10, &stamp);
+        node.check_stamp(device).await;
+        assert!(node.put_shard(shard(2)).await.is_err());
     });
 }
 

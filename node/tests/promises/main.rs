@@ -68,6 +68,9 @@ impl ShardIndex for KeptIndex {
     fn set_log_position(&self, position: LogPosition) -> xsan_node::shard_index::IndexResult<()> {
         self.0.set_log_position(position)
     }
+    fn watermarks(&self) -> Arc<xsan_env::scratch::Scratch> {
+        self.0.watermarks()
+    }
 }
 
 struct Bench {

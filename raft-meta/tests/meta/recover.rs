@@ -173,6 +173,15 @@ fn all_disk_copies_prove_the_same_unless_a_disk_shows_otherwise() {
 }
 
 #[test]
+fn a_newer_journal_set_that_all_disk_copies_lack_holds_the_volume() {
+    let mut state = cluster("2+1");
+    state.apply(&Command::Safeguard(SafeguardCommand::Enable)).unwrap();
+    let mut surveys = surveys(&state);
+    surveys.iter_mut().for_each(|survey| add_set(survey, &set(1, 2)));
+    assert_eq!(recover(&surveys, &[]).0, Verdict::Held);
+}
+
+#[test]
 fn the_only_successor_of_a_freed_journal_set_is_adopted_if_no_disk_is_missing() {
     let mut surveys = surveys(&cluster("2+1"));
     for survey in &mut surveys {

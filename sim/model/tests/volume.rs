@@ -54,12 +54,10 @@ fn walks_through_everything_break_nothing() {
     }
 }
 
-/// A member that was started again cannot tell how far it had written. If its last records rot, it looks whole and
-/// shorter, and a taker to which the other member is silent is content with it.
 #[test]
-fn found_rot_on_a_restarted_member_is_not_seen() {
-    let report = search(&volume("w=1 rot=1 pc=1 take=1", Rules::all()), 100_000);
-    assert!(report.story().is_some_and(|story| story.broken.contains("acknowledged")));
+fn rot_on_a_restarted_member_loses_nothing() {
+    let report = search(&volume("w=1 flush=1 rot=1 pc=1 take=1", Rules::all()), 600_000);
+    assert!(report.is_clean(), "{} states {:?}", report.states, report.story());
 }
 
 /// A set that was made smaller for a node that is only down: two nodes are lost before it grows again, and with them

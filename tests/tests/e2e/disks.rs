@@ -317,6 +317,43 @@ async fn a_disk_restored_with_its_index_is_refused_and_accepting_it_marks_volume
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_image_from_just_before_a_crash_reverts_no_flushed_write() {
+    let (mut hosts, _) = cluster(3, &mut Random::of_test()).await;
+    let (dir, image) = (hosts.dir(3), shelf(&hosts, "host-image"));
+    let mut guest = hosts.connect(3, "vm1").await.expect("the volume is served");
+    guest.write(0, &[1; 4096], 0).await.expect("a write");
+    guest.flush().await.expect("a flush");
+    let mut peer = 0;
+    eventually(60, "one other host has a journal member", || {
+        let peers: Vec<usize> = (1..=2).filter(|node| devices(&hosts, *node)[0]["members"] == 1).collect();
+        peer = *peers.first().unwrap_or(&0);
+        if peers.len() == 1 { Ok(()) } else { Err(format!("{peers:?}")) }
+    });
+    hosts.signal(3, "STOP");
+    copy(&dir, &image);
+    hosts.signal(3, "CONT");
+    guest.write(0, &[2; 4096], 0).await.expect("a write");
+    guest.flush().await.expect("a flush");
+    hosts.kill_at_once();
+    // Over the files, so that the directory never ceases to exist.
+    copy(&image.join("."), &dir);
+    hosts.restart(3);
+    hosts.restart(3 - peer);
+
+    let read = async |hosts: &Hosts| hosts.connect(3 - peer, "vm1").await.ok()?.read(0, 4096).await.ok();
+    // Without the other member the volume must not open, unless a failover had already copied the journal.
+    if let Ok(Some(block)) = tokio::time::timeout(std::time::Duration::from_secs(8), read(&hosts)).await {
+        assert!(block == [2; 4096], "a flushed write has reverted");
+    }
+    hosts.restart(peer);
+    let mut block = None;
+    for _ in 0..3 {
+        block = if block.is_none() { read(&hosts).await } else { block };
+    }
+    assert!(block.expect("the volume is served") == [2; 4096], "a flushed write has reverted");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_restored_with_its_whole_host_is_refused_also_after_a_reinstall() {
     let mut random = Random::of_test();
     let (mut hosts, ledger) = cluster(1, &mut random).await;

@@ -138,7 +138,7 @@ async fn health_tells_of_a_take_over_while_it_waits() {
     hosts.kill(2);
     let mut guests = std::pin::pin!(futures::future::join_all(names.iter().map(|name| hosts.connect(1, name))));
     assert!(tokio::time::timeout(Duration::from_secs(2), &mut guests).await.is_err(), "no guest has to wait");
-    // A take-over gives up after a minute, and is told of then in any case.
+    // A failover timed out after a minute, and is told of then in any case.
     eventually(30, "a take-over is said to wait", || {
         let health = hosts.run(3, &["health"]).stdout;
         if health.contains("journal members do not answer") { Ok(()) } else { Err(health) }

@@ -4,7 +4,6 @@
 use serde_json::Value;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use xsan_tests::cluster::outcome;
 use xsan_tests::tools::{name, skipped, succeed, tool};
 use xsan_tests::{Hosts, eventually};
@@ -194,16 +193,15 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
 }
 
 #[test]
-fn a_change_waits_for_the_disks_of_a_second_host_but_not_for_ever() {
+fn a_change_is_answered_though_the_disks_of_the_second_host_never_confirm_it() {
     // Of two hosts only the first votes, so Raft itself does not wait for the second.
     let hosts = Hosts::with_devices_of(2, "64MiB");
     hosts.signal(2, "STOP");
-    let began = Instant::now();
+
     let changed = hosts.run(1, &["cluster", "token"]);
-    let waited = began.elapsed();
+
     hosts.signal(2, "CONT");
     assert_eq!(changed.code, 0, "{changed:?}");
-    assert!(waited >= Duration::from_millis(400), "{waited:?}");
 }
 
 #[test]

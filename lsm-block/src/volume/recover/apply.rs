@@ -64,8 +64,9 @@ impl Recovery<'_> {
                     }
                 }
             }
-            self.check_log_end(journal, name, &mut scan).await?;
+            self.check_log_end(journal, &mut scan).await?;
         }
+        self.check_last_member(journal);
         self.recover_bands(bands, journal.has(MemberState::Whole), resealed).await?;
         Ok(!listed.is_empty() || self.index.delta_bytes() > 0)
     }

@@ -122,7 +122,7 @@ impl Recovery<'_> {
             false => store.lacks_band(segment, band).await,
         };
         if is_absent {
-            tracing::info!(%segment, ?band, "incomplete writes that were not flushed are left out");
+            tracing::info!(%segment, ?band, "discarding incomplete writes that were not flushed");
         }
         Ok(if is_absent { Found::Absent } else { found })
     }

@@ -66,7 +66,7 @@ impl Recovery<'_> {
                 }
                 tracing::warn!(
                     volume = %self.config.id, set = %set.id, lost,
-                    "no journal member is whole after power loss: writes that were not flushed may be gone"
+                    "all journal members lost power: writes that were not flushed may be lost"
                 );
                 return Ok(journal);
             }

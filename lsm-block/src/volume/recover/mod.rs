@@ -164,11 +164,11 @@ impl<'a> Recovery<'a> {
     /// Waits for nodes, until the deadline, or until somebody else has taken the volume: what nodes say then is for that one.
     async fn wait(&self, reason: String) -> Result<(), VolumeError> {
         if self.config.env.now() >= self.deadline {
-            tracing::warn!(volume = %self.config.id, %reason, "take-over gives up");
+            tracing::warn!(volume = %self.config.id, %reason, "failover timed out");
             return Err(VolumeError::TimedOut);
         }
         if self.told.send_replace(Some(reason.clone())).as_ref() != Some(&reason) {
-            tracing::info!(volume = %self.config.id, %reason, "take-over waits");
+            tracing::info!(volume = %self.config.id, %reason, "failover is waiting");
         }
         let mut changes = self.config.store.changes();
         self.config.env.timeout(RETRY_AFTER, changes.changed()).await;
@@ -294,7 +294,7 @@ impl<'a> Recovery<'a> {
                 names.dedup();
                 names.retain(|name| name.generation > last && name.generation < *generation);
                 if !names.is_empty() {
-                    tracing::info!(volume = %id, names = names.len(), "segments of take-overs that came to nothing are deleted");
+                    tracing::info!(volume = %id, names = names.len(), "deleting the segments of abandoned failovers");
                     let _ = store.delete(names).await;
                 }
             }
@@ -367,7 +367,7 @@ impl<'a> Recovery<'a> {
             match try_join_all(make).await {
                 Ok(members) => return Ok(ServingSet { id, members }),
                 Err((device, error)) => {
-                    tracing::warn!(%device, %error, "a journal member could not be made");
+                    tracing::warn!(%device, %error, "cannot create a journal member");
                     avoid.push(device);
                 }
             }

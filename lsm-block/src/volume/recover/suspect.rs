@@ -3,13 +3,8 @@
 use super::close::Journal;
 use super::{REPEAT_AFTER, Recovery};
 use crate::error::VolumeError;
-use crate::volume::VolumeConfig;
 use crate::volume::replay::Scan;
-use std::time::Duration;
-use xsan_types::{MemberState, RegisterError, SegmentName};
-
-/// How long a take-over waits for members that could tell damage from an unfinished write. Daemons that crashed together restart together.
-const OTHERS_RETURN_WITHIN: Duration = Duration::from_secs(5);
+use xsan_types::{MemberState, RegisterError};
 
 /// Reasons, as the operator sees them.
 pub(super) const ROWS_MISSING: &str =
@@ -21,43 +16,24 @@ const JOURNAL_UNVERIFIED: &str =
     "only one copy of the journal was left and its host had lost power; the latest writes could not be verified";
 
 impl Recovery<'_> {
-    /// Decides whether the end that `scan` has found may be damage. A live member knows its length, so the scan has checked that.
-    pub(super) async fn check_log_end(
-        &mut self,
-        journal: &Journal,
-        segment: SegmentName,
-        scan: &mut Scan<'_>,
-    ) -> Result<(), VolumeError> {
-        if journal.has(MemberState::Live) {
+    /// Decides whether the end that `scan` has found may be damage. A member that has kept its power knows its length, so the scan
+    /// has checked that. Without such a member none is offline: the take-over has waited for all.
+    pub(super) async fn check_log_end(&mut self, journal: &Journal, scan: &mut Scan<'_>) -> Result<(), VolumeError> {
+        if journal.has(MemberState::Whole) {
             return Ok(());
         }
         let tail = scan.tail().await?;
-        // Then no member is offline: the take-over has waited for all.
-        let all_lost_power = !journal.has(MemberState::Whole);
-        // A crash or a power loss can tear the record in flight on every member.
-        let have_all_answered = journal.silent == 0 && journal.lost == 0;
-        // A whole member has every acknowledged record. One that lost power cannot prove that there was none.
-        let mut witnesses =
-            journal.members.iter().filter(|(_, closed)| all_lost_power || closed.state >= MemberState::Whole);
-        let is_damaged = witnesses.all(|(device, _)| tail.damaged.contains(device));
-        let suspicion = if tail.was_flushed {
-            if journal.silent > 0 {
-                // The take-over waits for the other members.
-                return Err(VolumeError::ReplicaDamaged { segment, offset: scan.offset() });
-            }
-            Some(JOURNAL_CUT)
-        } else if is_damaged && !have_all_answered {
-            let VolumeConfig { env, tuning, .. } = self.config;
-            let waited = tuning.io_timeout.saturating_sub(self.deadline.since(env.now()));
-            if journal.silent > 0 && waited < OTHERS_RETURN_WITHIN.min(tuning.io_timeout / 2) {
-                return Err(VolumeError::ReplicaDamaged { segment, offset: scan.offset() });
-            }
-            Some(JOURNAL_DAMAGED)
-        } else {
-            (all_lost_power && journal.members.len() == 1 && journal.lost > 0).then_some(JOURNAL_UNVERIFIED)
-        };
+        // A power loss can tear the record in flight on every member. A lost one may have had it.
+        let is_damaged = journal.lost > 0 && journal.members.iter().all(|(device, _)| tail.damaged.contains(device));
+        let suspicion = if tail.was_flushed { Some(JOURNAL_CUT) } else { is_damaged.then_some(JOURNAL_DAMAGED) };
         self.suspicion = self.suspicion.or(suspicion);
         Ok(())
+    }
+
+    /// A member that has lost power cannot show that its disk is current, even if it has no open replica. It needs a second one.
+    pub(super) fn check_last_member(&mut self, journal: &Journal) {
+        let is_alone = journal.members.len() == 1 && journal.lost > 0 && !journal.has(MemberState::Whole);
+        self.suspicion = self.suspicion.or(is_alone.then_some(JOURNAL_UNVERIFIED));
     }
 
     /// Must precede the commit, which frees the journal and with it the evidence.

@@ -25,6 +25,8 @@ pub struct Budget {
     pub blackouts: u8,
     /// A record on one member becomes unreadable.
     pub rot: u8,
+    /// A process crashes, and its members lose their newest records, as when the disk is restored from an image.
+    pub restores: u8,
     /// Changes of the journal set (P5).
     pub set_changes: u8,
     /// Segments that are frozen and sealed (P6).
@@ -124,6 +126,7 @@ impl Bounds {
             "disk" => &mut budget.disks_lost,
             "blackout" => &mut budget.blackouts,
             "rot" => &mut budget.rot,
+            "restore" => &mut budget.restores,
             "sc" => &mut budget.set_changes,
             "seal" => &mut budget.seals,
             "flush" => &mut budget.flushes,
@@ -157,7 +160,8 @@ impl Bounds {
 /// What the words of [`Bounds::parse`] mean.
 pub const WORDS: &str = "\
 f failures that the scheme tolerates (1 or 2), w guest writes, trim (TRIMs), blocks they go to (1 or 2), take take-overs, oc owner crashes, pc crashes of nodes' processes, power losses
-of single nodes, lost nodes, disk back empty, blackout (power loss of everything), rot of a record on one member, sc set changes,
+of single nodes, lost nodes, disk back empty, blackout (power loss of everything), rot of a record on one member,
+restore (a process crashes and its disk is restored from an image), sc set changes,
 seal, flush, ck checkpoints, clean (segments of copies), over (hand-overs); flags: reads, window (confirmations count for T),
 inflight (appends and `sealed` take time on a node), slow (answers of the register come late), garbage (nodes free old sets),
 shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (copies may miss positions on nodes that are down)";

@@ -37,6 +37,7 @@ impl Volume {
             if state.node(node).is_up {
                 self.stops(state, node, steps);
                 self.rot(state, node, steps);
+                self.restore(state, node, steps);
             } else if !state.node(node).is_lost {
                 let mut next = *state;
                 start(&mut next, node);
@@ -101,6 +102,22 @@ impl Volume {
                     steps.add_failure(next, || format!("record {record} of J{set} rots on n{node}"));
                 }
             }
+        }
+    }
+
+    /// The process crashes, and its disk goes back to before a record. (A disk that lacks a manifest line is refused.)
+    fn restore(&self, state: &State, node: u8, steps: &mut Steps<State>) {
+        for first in (1..state.record_count).filter(|_| state.left.restores > 0) {
+            let mut next = *state;
+            next.left.restores -= 1;
+            stop(&mut next, node, Stop::Crash);
+            let members = next.sets.iter_mut().flat_map(|set| set.members.iter_mut().take(usize::from(set.size)));
+            for member in members.filter(|member| member.node == node) {
+                member.stored = member.stored & Bits::below(first);
+                member.durable = member.durable & Bits::below(first);
+            }
+            self.count_failure(&mut next, Bits::one(node));
+            steps.add_failure(next, || format!("n{node} crashes; its disk goes back to before record {first}"));
         }
     }
 

@@ -62,6 +62,7 @@ rules! {
         WholeMember = "whole-member", "P10.3: one member is enough only if it is live or whole";
         StateInEveryAnswer = "state-in-every-answer", "P3, P10.3: what a member is, is judged when its records are read";
         DamageIsKnown = "damage-is-known", "P10.3: a live member tells how far it has written: if less can be read, the others are needed";
+        Watermarks = "watermarks", "P3: a restarted member knows how far it had written, by marks that are not on its disk";
         WaitForShards = "wait-for-shards", "P10.4: fewer than k shards of a name mean wait, never skip";
         StraysIgnored = "strays-ignored", "P6, P10.4: shards alone prove nothing";
         CommitTogether = "commit-together", "P10.6: checkpoint and set are registered in one write";

@@ -36,6 +36,7 @@ pub(super) const NEEDED: &[(VolumeRule, &str)] = &[
     (VolumeRule::WholeMember, "w=1 power=1 take=1"),
     (VolumeRule::StateInEveryAnswer, "w=1 power=1 take=1"),
     (VolumeRule::DamageIsKnown, "w=1 rot=1 take=1"),
+    (VolumeRule::Watermarks, "w=1 flush=1 restore=1 take=1"),
     (VolumeRule::WaitForShards, "w=1 seal=1 pc=2 take=1"),
     (VolumeRule::StraysIgnored, "w=1 seal=1 lost=1 take=1"),
     (VolumeRule::CommitTogether, "w=1 take=2 oc=1 slow"),

@@ -154,13 +154,13 @@ impl Volume {
         }
     }
 
-    /// A live member knows how far it has written, and so that it cannot read all of it.
+    /// A member that has kept its power knows how far it has written, and so that it cannot read all of it.
     fn knows_of_damage(&self, state: &State, owner: &Owner, place: usize) -> bool {
         let Some(set) = owner.set.map(|set| state.set(set)) else { return false };
         let member = &set.members[place];
         let is_live = state.node(member.node).incarnation == member.incarnation;
         let replicas = member.answered - state.records_in(member.sealed);
-        self.hold(Rule::DamageIsKnown) && is_live && !member.stored.covers(replicas)
+        self.hold(Rule::DamageIsKnown) && (is_live || self.hold(Rule::Watermarks)) && !member.stored.covers(replicas)
     }
 
     /// The names to apply. `None`: the shards of one cannot be found now, so wait (P10.4).
