@@ -277,7 +277,7 @@ impl DevCluster {
         let node = self.node(name)?;
         let running = node.running.lock().expect("running lock").take();
         let Some(Running { node: running, follower, scrubber }) = running else {
-            return Err(ClusterError::Invalid(format!("node {name} is stopped already")));
+            return Err(ClusterError::Invalid(format!("node {name} is already stopped")));
         };
         // First the map, so that nothing new is sent there; then the calls under way fail.
         self.mark(node, NodeState::Down).await?;
@@ -301,7 +301,7 @@ impl DevCluster {
         let _changing = self.changing.lock().await;
         let node = self.node(name)?;
         if node.running().is_some() {
-            return Err(ClusterError::Invalid(format!("node {name} runs already")));
+            return Err(ClusterError::Invalid(format!("node {name} is already running")));
         }
         let (running, _) = self.open_node(&node.dir, node.id).await?;
         self.run(node, running);
@@ -356,7 +356,7 @@ impl DevCluster {
             id: node.id,
             state: record.state,
             since_millis: *node.since.lock().expect("since lock"),
-            reason: if node.handle.is_up() { "it runs" } else { "it was stopped" }.to_owned(),
+            reason: if node.handle.is_up() { "it is running" } else { "it was stopped" }.to_owned(),
             address: String::new(),
             metadata: None,
             report: reports.remove(&node.id),
@@ -440,7 +440,7 @@ impl DevCluster {
             (found, _) => found,
         };
         if !(1..=NODES_MAX).contains(&wanted) {
-            return Err(ClusterError::Invalid(format!("a development cluster has 1 to {NODES_MAX} nodes")));
+            return Err(ClusterError::Invalid(format!("a development cluster must have 1 to {NODES_MAX} nodes")));
         }
         // Before a node is entered for it. Devices that are there only grow.
         if let Some(bytes) = self.options.device_bytes.filter(|&bytes| bytes < DEVICE_BYTES_MIN && known.len() < wanted)
@@ -448,7 +448,7 @@ impl DevCluster {
             return Err(ClusterError::Invalid(NodeOpenError::TooSmall { bytes, min: DEVICE_BYTES_MIN }.to_string()));
         }
         if wanted == 1 {
-            tracing::warn!("one node: a lost disk loses everything");
+            tracing::warn!("the cluster has only one node: a disk failure loses all data");
         }
         for node in &known {
             self.add_node(node.id, wanted).await?;
@@ -457,7 +457,7 @@ impl DevCluster {
             let [name, host] = [format!("n{number}"), "localhost".into()];
             let command = Command::AddNode { name: name.parse()?, host: host.parse()?, rack: None, zone: None };
             let Outcome::Node(id) = self.propose(command).await? else {
-                return Err(ClusterError::Invalid("the metadata answered another command".into()));
+                return Err(ClusterError::Invalid("unexpected reply from the metadata service".into()));
             };
             self.add_node(id, wanted).await?;
         }
@@ -479,13 +479,14 @@ impl DevCluster {
         let (file, is_down) = (node.dir.join("device.img"), state == Some(NodeState::Down));
         // A node that was stopped stays stopped, and so does one whose device is gone.
         if has_device && !is_down && !file.exists() {
-            tracing::error!(file = %file.display(), "a device is gone: the cluster runs without its node");
+            tracing::error!(file = %file.display(), "a device file is missing; starting the cluster without its node");
             self.mark(&node, NodeState::Down).await?;
         } else if !is_down || !has_device {
             self.make_device(&node.dir, id, has_device, of).await?;
             let (running, status) = self.open_node(&node.dir, id).await.map_err(|error| match error {
                 ClusterError::Node { node, reason } if has_device => {
-                    let reason = format!("{reason}; the others start without it if {} is moved away", file.display());
+                    let reason =
+                        format!("{reason}; to start the cluster without this node, move {} elsewhere", file.display());
                     ClusterError::Node { node, reason }
                 }
                 error => error,
@@ -512,7 +513,7 @@ impl DevCluster {
         }
         let path = dir.to_owned();
         let made = self.env.blocking(move || std::fs::create_dir_all(&path)).await;
-        made.map_err(ClusterError::io(format!("cannot make {}", dir.display())))?;
+        made.map_err(ClusterError::io(format!("cannot create {}", dir.display())))?;
         let bytes = match self.options.device_bytes {
             Some(bytes) => bytes,
             None => share_of_space(&self.options.dir, of)?,
@@ -534,14 +535,15 @@ impl DevCluster {
         let node = self.storage.open_node(self.view().cluster, id).await?;
         self.storage.add_device(&node, &name, &(disk, dir.join("index"))).await?;
         let status = node.devices().await.map_err(|error| failed(error.to_string()))?;
-        let status = status.into_iter().next().ok_or_else(|| failed("it has no device".into()))?;
+        let status = status.into_iter().next().ok_or_else(|| failed("the node has no device".into()))?;
         Ok((node, status))
     }
 }
 
 fn only_hosts<T: Send + 'static>() -> Done<'static, T> {
     Box::pin(std::future::ready(Err(ClusterError::Invalid(
-        "`xsan dev` runs its nodes in one process: this is for clusters of hosts, or `xsan dev --processes`".into(),
+        "`xsan dev` runs all nodes in one process; this command requires a cluster of hosts or `xsan dev --processes`"
+            .into(),
     ))))
 }
 
@@ -683,7 +685,7 @@ impl Cluster for DevCluster {
         Box::pin(async move {
             self.disconnect(volume).await;
             if let Err(error) = self.volumes.detach(volume).await {
-                tracing::warn!(%volume, %error, "not handed over");
+                tracing::warn!(%volume, %error, "cannot close the volume cleanly");
             }
         })
     }
@@ -701,7 +703,7 @@ impl Cluster for DevCluster {
     }
     fn stand_by(&self, _name: String) -> Done<'_, ()> {
         Box::pin(std::future::ready(Err(ClusterError::Invalid(
-            "all nodes are in one process here: a guest that migrates finds its volume where it is".into(),
+            "all nodes run in one process, so a live migration does not need to move the volume".into(),
         ))))
     }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {

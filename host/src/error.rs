@@ -4,6 +4,7 @@ use lsm_block::{StoreError, VolumeError};
 use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
+use xsan_env::quote::shell;
 use xsan_pool::PoolError;
 use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
 
@@ -12,22 +13,22 @@ use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
 #[non_exhaustive]
 pub enum ClusterError {
     /// No such volume.
-    #[error("there is no volume {0:?}")]
+    #[error("volume {0:?} does not exist")]
     NoVolume(String),
     /// No such pool.
-    #[error("there is no pool {0:?}")]
+    #[error("pool {0:?} does not exist")]
     NoPool(String),
     /// There is no pool at all; the command that makes one.
-    #[error("there is no pool yet, and a volume needs one")]
+    #[error("the cluster has no pool yet, and a volume needs one")]
     NoPoolYet(String),
     /// No such node.
-    #[error("there is no node {0:?}")]
+    #[error("node {0:?} does not exist")]
     NoNode(String),
     /// No such device.
-    #[error("there is no device {0:?}")]
+    #[error("device {0:?} does not exist")]
     NoDevice(String),
     /// There is a volume of that name.
-    #[error("there is a volume {0:?} already")]
+    #[error("volume {0:?} already exists")]
     VolumeExists(String),
     /// No such snapshot.
     #[error("volume {volume:?} has no snapshot {snapshot:?}")]
@@ -38,7 +39,7 @@ pub enum ClusterError {
         snapshot: String,
     },
     /// There is a snapshot of that name.
-    #[error("volume {volume:?} has a snapshot {snapshot:?} already")]
+    #[error("volume {volume:?} already has a snapshot {snapshot:?}")]
     SnapshotExists {
         /// Of which.
         volume: String,
@@ -56,7 +57,7 @@ pub enum ClusterError {
         until: String,
     },
     /// The volume has snapshots that would go with it.
-    #[error("volume {name:?} has {count} snapshot(s), which would go with it")]
+    #[error("volume {name:?} has {count} snapshot(s), which would be deleted with it")]
     HasSnapshots {
         /// Which.
         name: String,
@@ -64,7 +65,7 @@ pub enum ClusterError {
         count: usize,
     },
     /// Other volumes read the volume's data.
-    #[error("volume {name:?} cannot be deleted: {} read(s) its data, or snapshots of them do", clones.join(", "))]
+    #[error("volume {name:?} cannot be deleted: these clones or their snapshots depend on it: {}", clones.join(", "))]
     HasClones {
         /// Which.
         name: String,
@@ -72,7 +73,7 @@ pub enum ClusterError {
         clones: Vec<String>,
     },
     /// A volume would change behind the back of its clients.
-    #[error("volume {name:?} is in use by {clients} client(s): what they have read would be wrong")]
+    #[error("volume {name:?} is in use by {clients} client(s), whose cached data a rollback would invalidate")]
     RollbackInUse {
         /// Which.
         name: String,
@@ -80,10 +81,10 @@ pub enum ClusterError {
         clients: usize,
     },
     /// There is a pool of that name.
-    #[error("there is a pool {0:?} already")]
+    #[error("pool {0:?} already exists")]
     PoolExists(String),
     /// Volumes still have data in it.
-    #[error("volume {volume:?} still has data in pool {pool:?}: it moves to another one")]
+    #[error("volume {volume:?} is still migrating out of pool {pool:?}")]
     PoolIsLeft {
         /// Which.
         pool: String,
@@ -91,7 +92,7 @@ pub enum ClusterError {
         volume: String,
     },
     /// The pool has volumes.
-    #[error("pool {pool:?} has {count} volume(s), {volume:?} among them")]
+    #[error("pool {pool:?} contains {count} volume(s), including {volume:?}")]
     PoolInUse {
         /// Which.
         pool: String,
@@ -101,7 +102,7 @@ pub enum ClusterError {
         volume: String,
     },
     /// The pool has no volumes but deleted ones.
-    #[error("pool {pool:?} has no volumes, but deleted ones that can still be had back, {volume:?} among them")]
+    #[error("pool {pool:?} still has volumes in the trash, including {volume:?}")]
     PoolHasTrash {
         /// Which.
         pool: String,
@@ -109,7 +110,7 @@ pub enum ClusterError {
         volume: String,
     },
     /// Deleted clones read the volume's data.
-    #[error("volume {name:?} cannot be deleted for good: {} read(s) its data, and can still be had back from the trash", clones.join(", "))]
+    #[error("volume {name:?} cannot be deleted permanently: these clones in the trash depend on it: {}", clones.join(", "))]
     HasTrashedClones {
         /// Which.
         name: String,
@@ -117,10 +118,10 @@ pub enum ClusterError {
         clones: Vec<String>,
     },
     /// No volume of that name can be had back.
-    #[error("there is no volume {0:?} in the trash")]
+    #[error("volume {0:?} is not in the trash")]
     NotInTrash(String),
     /// A volume that is to be had back would have the name of another one.
-    #[error("there is a volume {taken:?} already")]
+    #[error("volume {taken:?} already exists")]
     RestoreExists {
         /// Its name in the trash.
         name: String,
@@ -128,7 +129,10 @@ pub enum ClusterError {
         taken: String,
     },
     /// Some hosts may be of an older release, which would stop at the trash.
-    #[error("volume {name:?} cannot go to the trash: {hosts} may run an older release, and do(es) not answer")]
+    #[error(
+        "volume {name:?} cannot be moved to the trash: these hosts are not responding and may run an older release: \
+         {hosts}"
+    )]
     NoTrashYet {
         /// Which.
         name: String,
@@ -137,7 +141,7 @@ pub enum ClusterError {
     },
     /// Nobody said that a volume may lose its end.
     #[error(
-        "volume {name:?} has {}, {} were asked for: what lies beyond would be discarded",
+        "shrinking volume {name:?} from {} to {} would discard the data beyond the new size",
         format_bytes(*old),
         format_bytes(*new)
     )]
@@ -177,13 +181,13 @@ pub enum ClusterError {
     #[error("{0}")]
     WouldLoseData(String),
     /// A volume could not be handed over in time: its next owner recovers it.
-    #[error("volume {0:?} could not be handed over in time")]
+    #[error("the handover of volume {0:?} timed out")]
     HandOver(String),
     /// A node does not answer.
-    #[error("{0} does not answer")]
+    #[error("{0} is not responding")]
     NoAnswer(String),
     /// A part of a volume could not be read, and need not be lost.
-    #[error("it is not known what of volume {name} is lost: {why}")]
+    #[error("cannot determine which data of volume {name} is lost: {why}")]
     Unread {
         /// Which.
         name: String,
@@ -191,7 +195,7 @@ pub enum ClusterError {
         why: String,
     },
     /// Another process is this node.
-    #[error("node {node} runs already, at {address}: this directory is a copy of its files")]
+    #[error("node {node} is already running at {address}: this directory is a copy of its files")]
     Cloned {
         /// Its name.
         node: String,
@@ -199,16 +203,16 @@ pub enum ClusterError {
         address: String,
     },
     /// The directory is that of no member.
-    #[error("{0} is no node of a cluster yet")]
+    #[error("{0} does not belong to a cluster yet")]
     NoMember(PathBuf),
     /// The directory is that of a member.
-    #[error("{0} is a node of a cluster already")]
+    #[error("{0} already belongs to a cluster")]
     Member(PathBuf),
     /// A disk that should become a device holds something.
     #[error("{0} is not blank: it holds data or a file system")]
     Used(PathBuf),
     /// A disk that should become a device is one of this node.
-    #[error("{path} is a device of this node already: {device}")]
+    #[error("{path} is already device {device} of this node")]
     AddedAlready {
         /// The disk.
         path: PathBuf,
@@ -216,7 +220,7 @@ pub enum ClusterError {
         device: DeviceId,
     },
     /// A disk that should become a device was one of this cluster.
-    #[error("{path} is not blank: it was device {device}, which was given up and is not taken back")]
+    #[error("{path} is not blank: it was device {device}, which was marked lost and cannot be added again")]
     GivenUp {
         /// The disk.
         path: PathBuf,
@@ -266,7 +270,7 @@ pub enum ClusterError {
     #[error("cannot join: {0}")]
     Join(String),
     /// A place that cannot be a pool's bucket.
-    #[error("{place} cannot be used from here: {why}")]
+    #[error("this host cannot use {place}: {why}")]
     NoBucket {
         /// Where.
         place: String,
@@ -274,28 +278,28 @@ pub enum ClusterError {
         why: String,
     },
     /// Data of a pool is in its bucket, or may be.
-    #[error("pool {pool} has another bucket, and data may be there or on its way")]
+    #[error("pool {pool} already has a different bucket, which may hold data or have uploads in progress")]
     TierInUse {
         /// Which.
         pool: String,
     },
     /// Some hosts run an older release, and would stop at what was asked for.
-    #[error("this needs the new release on all hosts, and some run an older one: {0}")]
+    #[error("this operation requires the new release on all hosts, but these run an older one: {0}")]
     OlderHosts(String),
     /// Some hosts may run an older release.
-    #[error("this needs the new release on all hosts, and some do not answer: {0}")]
+    #[error("this operation requires the new release on all hosts, but these are not responding: {0}")]
     SilentHosts(String),
     /// The process is shutting down.
     #[error("the cluster is shutting down")]
     Closing,
     /// What was to be done for a client is of no use to it any more.
-    #[error("the client has left")]
+    #[error("the client has disconnected")]
     Left,
     /// Another process runs on the directory.
-    #[error("another process runs the cluster in {0}")]
+    #[error("another process is already running the cluster in {0}")]
     Busy(PathBuf),
     /// The directory holds a cluster of another size.
-    #[error("the cluster in {dir} has {found} nodes, {asked} were asked for")]
+    #[error("the cluster in {dir} has {found} nodes, but {asked} were requested")]
     NodeCount {
         /// Where.
         dir: PathBuf,
@@ -411,132 +415,150 @@ impl ClusterError {
     #[must_use]
     pub fn next_step(&self) -> Option<String> {
         Some(match self {
-            Self::NoVolume(_) => "see `xsan volume list`, and `xsan volume trash` for deleted ones".into(),
+            Self::NoVolume(_) => "see `xsan volume list`, or `xsan volume trash` for deleted volumes".into(),
             Self::NotInTrash(_) => "see `xsan volume trash`".into(),
             Self::RestoreExists { name, .. } => {
-                format!("give this one another name: `xsan volume restore {name} --as NEW`")
+                format!("restore it under another name: `xsan volume restore {name} --as NEW`")
             }
             Self::NoTrashYet { name, .. } => {
-                format!("bring them back and try again, or delete it for good: `xsan volume delete {name} --now`")
+                format!("bring the hosts back and try again, or delete the volume permanently: `xsan volume delete \
+                     {name} --now`")
             }
             Self::HasTrashedClones { clones, .. } => {
-                format!("delete them for good first: `xsan volume delete {} --now`", clones.first().map_or("NAME", String::as_str))
+                format!("delete the clones permanently first: `xsan volume delete {} --now`", clones.first().map_or("NAME", String::as_str))
             }
             Self::PoolHasTrash { volume, .. } => {
-                format!("if none of `xsan volume trash` is needed, delete them for good: `xsan volume delete {volume} --now`")
+                format!("check `xsan volume trash`, and permanently delete the volumes if you do not need them: `xsan \
+                     volume delete {volume} --now`")
             }
             Self::NoPool(_) => "see `xsan pool list`".into(),
-            Self::NoPoolYet(command) => format!("make it first: `{command}`"),
+            Self::NoPoolYet(command) => format!("create a pool first: `{command}`"),
             Self::VolumeExists(_) | Self::SnapshotExists { .. } => "choose another name".into(),
             Self::NoSnapshot { volume, .. } => format!("see `xsan snapshot list {volume}`"),
-            Self::SnapshotLocked { .. } => "wait until then: nobody can delete it before".into(),
+            Self::SnapshotLocked { .. } => "wait until the lock expires; it cannot be removed earlier".into(),
             Self::HasSnapshots { name, .. } => {
-                format!("if none of them is needed: `xsan volume delete {name} --with-snapshots`")
+                format!("to delete the snapshots too, run `xsan volume delete {name} --with-snapshots`")
             }
             Self::HasClones { name, clones } => format!(
-                "have them copy it first: `xsan volume flatten {}`; without --now it waits in the trash until then: `xsan volume delete {name} --with-snapshots`",
+                "flatten the clones first (`xsan volume flatten {}`), or move the volume to the trash, where it \
+                 stays until no clone needs it: `xsan volume delete {name} --with-snapshots`",
                 clones.first().map_or("NAME", String::as_str)
             ),
-            Self::RollbackInUse { .. } => "shut its guest down first; nothing was changed".into(),
-            Self::OlderHosts(_) => "install it there as well, one host after the other, and try again".into(),
+            Self::RollbackInUse { .. } => "shut down the guest first; nothing was changed".into(),
+            Self::OlderHosts(_) => "upgrade those hosts one at a time, then try again".into(),
             Self::SilentHosts(_) => {
-                "bring them back and try again; one that will not return: `xsan node drain NAME`, then `xsan node remove NAME`".into()
+                "bring the hosts back and try again; for a host that will not return, run `xsan node drain \
+                 NAME`, then `xsan node remove NAME`".into()
             }
             Self::NoNode(_) => "see `xsan node list`".into(),
             Self::NoDevice(_) => "see `xsan device list`".into(),
             Self::NoBucket { place, .. } if !place.starts_with("s3:") => {
-                "a directory must be there, the same one on every host, and the daemon must be able to write to it".into()
+                "the directory must exist, be shared by all hosts under the same path, and be writable by the daemon".into()
             }
             Self::NoBucket { .. } => {
-                "the daemon needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_REGION, and AWS_ENDPOINT_URL if it is not Amazon's; on every host: docs/cold-data.md".into()
+                "on every host, the daemon needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and \
+                 AWS_ENDPOINT_URL for providers other than Amazon; see docs/use/cold-data.md".into()
             }
             Self::TierInUse { pool } => {
                 format!(
-                    "give that one up first: `xsan pool set {pool} --no-tier`, and once more when `xsan tier status` says \
-                     that nothing there is needed"
+                    "remove the current bucket first: run `xsan pool set {pool} --no-tier`, and run it again \
+                     when `xsan tier status` shows that the bucket holds no needed data"
                 )
             }
-            Self::PoolExists(_) => "use it, or give the new one a name: `xsan pool create NAME …`".into(),
+            Self::PoolExists(_) => "use the existing pool, or choose another name: `xsan pool create NAME`".into(),
             Self::PoolInUse { volume, .. } => {
-                format!("give them another pool (`xsan volume set {volume} --pool …`), or delete them")
+                format!("move the volumes to another pool (`xsan volume set {volume} --pool POOL`), or delete them")
             }
-            Self::PoolIsLeft { .. } => "see `xsan job list` for how long it takes, or what it waits for".into(),
-            Self::Shrinks { .. } => "if it is not needed, say so: `xsan volume resize … --shrink`".into(),
+            Self::PoolIsLeft { .. } => "see `xsan job list` for the progress of the migration".into(),
+            Self::Shrinks { .. } => "if you do not need that data, repeat the command with `--shrink`".into(),
             Self::InUse { name, .. } => {
-                format!("disconnect its clients (a guest: `xsan virt detach`), or cut them off with `xsan volume delete {name} --force`")
+                format!("disconnect the clients (for a guest, use `xsan virt detach`), or force the deletion with `xsan \
+                     volume delete {name} --force`")
             }
-            Self::ServedElsewhere { name, .. } => format!("connect there, or move it: `xsan volume attach {name}`"),
+            Self::ServedElsewhere { name, .. } => format!("connect to that node, or move the volume here with `xsan volume attach {name}`"),
             Self::Lost { name, .. } => format!(
-                "if a host or disk that held it was put aside and not given up, bring it back; else copy what can be read with `xsan volume salvage {name} {name}-salvaged`, or restore it from a backup"
+                "if a host or disk that held the data still exists and is not marked lost, bring it back; \
+                 otherwise copy the readable data with `xsan volume salvage {name} {name}-salvaged`, or restore \
+                 the volume from a backup"
             ),
-            Self::Unread { .. } => "`xsan health` tells what is away: bring it back or give it up, and ask again".into(),
+            Self::Unread { .. } => "`xsan health` lists the offline hosts and disks; bring them back, or replace or remove them, then \
+                 try again".into(),
             Self::WouldLoseData(_) => {
-                "nothing was given up; bring back the hosts and disks that `xsan health` names, or pass --accept-data-loss".into()
+                "no device was marked lost; bring back the hosts and disks that `xsan health` lists, or pass \
+                 --accept-data-loss".into()
             }
             Self::NoAnswer(_) => "see `xsan status`".into(),
-            Self::NoMember(_) => "make a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
+            Self::NoMember(_) => "create a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
             Self::Needed { node, .. } => {
-                format!("do not wipe it: it can be added once {node} is down, or `xsan device list` calls the device missing")
+                format!("do not wipe the disk; you can add it when {node} is down or `xsan device list` shows the device \
+                     as missing")
             }
             Self::OlderCopy { path, .. } => format!(
-                "keep it, and add the current disk or replace the device: docs/recover/disk.md. If its data is nowhere else: \
-                 `xsan device add {} --accept-data-loss`",
-                path.display()
+                "keep this disk, and add the current disk or replace the device (docs/recover/disk.md). If no \
+                 other copy of its data exists, run `xsan device add {} --accept-data-loss`",
+                shell(path)
             ),
             Self::HoldsCluster { .. } => {
-                "if that cluster runs, join it: `xsan node join TOKEN --peer HOST --replace --name NAME --device PATH`; if its \
-                 hosts have lost their directories: `xsan cluster recover`; to reuse the disk: docs/recover/disk.md"
+                "if that cluster is running, join it with `xsan node join TOKEN --peer HOST --replace --name \
+                 NAME --device PATH`; if its hosts have lost their directories, run `xsan cluster recover`; to \
+                 reuse the disk, see docs/recover/disk.md"
                     .into()
             }
             Self::ReplicaDamaged { .. } => {
                 "its files are unchanged, and the data disks hold a copy: restore it with `xsan cluster recover` (docs/recover/metadata-replica.md)".into()
             }
-            Self::AddedAlready { .. } => "to go on with a `device replace`, or to free the path of a failed disk: `xsan device remove OLD`".into(),
+            Self::AddedAlready { .. } => "to finish a `device replace`, or to release the path of a failed disk, run `xsan device remove OLD`".into(),
             Self::GivenUp { .. } => {
-                "keep it while `xsan health` reports a problem: it may hold data that no other disk has; then see \
-                 docs/recover/disk.md, \"Reusing a disk\""
+                "keep the disk while `xsan health` reports a problem, because it may hold the only copy of some \
+                 data; then see docs/recover/disk.md, \"Reusing a disk\""
                     .into()
             }
             Self::Used(path) => {
                 format!(
-                    "if nothing on it is needed, wipe its start: `dd if=/dev/zero of={} bs=1M count=8 conv=notrunc`",
-                    path.display()
+                    "if you do not need its contents, wipe the start of the disk: `dd if=/dev/zero of={} bs=1M \
+                     count=8 conv=notrunc`",
+                    shell(path)
                 )
             }
             Self::Cloned { .. } => {
-                "end this copy for good; to move a node to another host, stop it there first; for one more node: a directory of its own and `xsan node join`".into()
+                "do not run this copy; to move a node to another host, stop it on the old host first; to add a \
+                 node, run `xsan node join` with a new directory".into()
             }
             Self::Foreign { .. } => {
-                "put it back into the host it came from; to move or reuse it, see docs/recover/disk.md".into()
+                "return the disk to its original host; to move or reuse it, see docs/recover/disk.md".into()
             }
             Self::Member(_) => {
-                "see `xsan status`; for another cluster it must leave this one first: docs/operate/hosts-and-disks.md, \"Removing a host\"".into()
+                "see `xsan status`; to join another cluster, remove the node from this one first: see \
+                 docs/operate/hosts-and-disks.md, \"Removing a host\"".into()
             }
             Self::Busy(dir) => {
-                format!("stop the other process, or talk to it: `xsan --admin {}`", dir.join("admin.sock").display())
+                format!("stop the other process, or connect to it: `xsan --admin {} status`", shell(dir.join("admin.sock")))
             }
-            Self::Disk(_) => "name a blank disk that nothing uses: `lsblk -f` shows all of them and what is on them".into(),
-            Self::NodeCount { found, .. } => format!("leave `--nodes` out, or pass `--nodes {found}`"),
+            Self::Disk(_) => "specify a blank, unused disk; `lsblk -f` lists the disks and their contents".into(),
+            Self::NodeCount { found, .. } => format!("omit `--nodes`, or pass `--nodes {found}`"),
             Self::Meta(MetaError::DeviceInUse(_)) => {
-                "empty it first: `xsan node drain NAME` or `xsan device remove DEVICE`".into()
+                "move its data first with `xsan node drain NAME` or `xsan device remove DEVICE`".into()
             }
             Self::Meta(MetaError::NameTaken) => "choose another name".into(),
             Self::Meta(MetaError::NoPolicy) => "see `xsan policy list`".into(),
             Self::Meta(MetaError::PolicyInUse) => {
-                "see who has it with `xsan policy show NAME`, and take it away: `xsan volume set VOLUME --no-policy`, `xsan pool set POOL --no-policy`".into()
+                "find its users with `xsan policy show NAME`, and unassign it with `xsan volume set VOLUME \
+                 --no-policy` or `xsan pool set POOL --no-policy`".into()
             }
             Self::Meta(MetaError::Overbooked { .. }) => {
-                "say what the cluster can keep: `xsan policy reservable --measure`, or a number instead; or reserve less: `xsan policy list`".into()
+                "set the cluster's reservable IOPS with `xsan policy reservable --measure` (or pass a number), \
+                 or lower the reservations (see `xsan policy list`)".into()
             }
             Self::Meta(MetaError::PoolOfPolicy) => {
-                "give the policy another pool, or none: `xsan policy list`, `xsan policy set NAME --pool none`".into()
+                "find the policy with `xsan policy list`, then change its pool or run `xsan policy set NAME \
+                 --pool none`".into()
             }
-            Self::Meta(MetaError::PoolInUse(_)) => "delete its volumes first: `xsan volume list`".into(),
+            Self::Meta(MetaError::PoolInUse(_)) => "delete the pool's volumes first: see `xsan volume list`".into(),
             Self::Meta(MetaError::Placement(_)) => {
                 "use a scheme with fewer shards, or add nodes: each shard needs its own failure domain".into()
             }
             _ => match self.kind() {
-                ErrorKind::Unavailable => "see `xsan status` for what is down, and try again".into(),
+                ErrorKind::Unavailable => "run `xsan status` to see what is offline, then try again".into(),
                 ErrorKind::NoSpace => "delete volumes or add space; see `xsan status`".into(),
                 _ => return None,
             },

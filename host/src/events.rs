@@ -124,11 +124,11 @@ impl Watch {
             unchecked += usize::from(condition == Condition::Unchecked);
         }
         if lacking > 0 && !self.lacking {
-            let text = format!("{lacking} volume(s) have less redundancy than they should: see `xsan health`");
+            let text = format!("{lacking} volume(s) are degraded: see `xsan health`");
             news.push(("redundancy_lost".into(), "volumes".into(), text));
             self.lacking = true;
         } else if lacking + unchecked == 0 && all_there(view, known) && std::mem::take(&mut self.lacking) {
-            let text = "all volumes are whole again".to_owned();
+            let text = "all volumes have full redundancy again".to_owned();
             news.push(("redundancy_back".into(), "volumes".into(), text));
         }
         self.look_for_losses(view, known, &mut news);
@@ -144,7 +144,7 @@ impl Watch {
             } else if !is_full(device.capacity, device.used + device.capacity / ROOM_AGAIN)
                 && self.full.remove(&device.id)
             {
-                let text = format!("device {} of node {node} has room again", device.id);
+                let text = format!("device {} of node {node} has free space again", device.id);
                 news.push(("device_has_room".into(), node, text));
             }
         }
@@ -174,7 +174,7 @@ impl Watch {
             news.push((
                 "volume_full".into(),
                 name.clone(),
-                format!("writes to volume {name} find no room in its pool"),
+                format!("the pool of volume {name} has no free space for its writes"),
             ));
         }
         // Told once, until there is room: whoever does not ask for any has none.
@@ -218,7 +218,7 @@ fn nodes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
             continue;
         };
         if old.name != node.name {
-            told.push(("node_renamed", name.clone(), format!("node {} is {name} now", old.name)));
+            told.push(("node_renamed", name.clone(), format!("node {} was renamed to {name}", old.name)));
         }
         if old.state != node.state {
             // What was noted of an earlier change says nothing of this one.
@@ -251,14 +251,15 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     };
     for device in now.set_aside.difference(&before.set_aside).filter(|device| before.is_placed(**device)) {
         let text = format!(
-            "device {device} of {} is away or failed for too long: what it held is rebuilt on others",
+            "device {device} of {} was marked out because it was offline or failed for too long: its data will \
+             be rebuilt on other devices",
             name(device)
         );
         told.push(("rebuild_began", name(device), text));
     }
     let was_rebuilt = |device: &&DeviceId| before.is_placed(**device) && !now.is_placed(**device);
     for device in now.set_aside.iter().filter(was_rebuilt) {
-        let text = format!("others have all that device {device} of {} held", name(device));
+        let text = format!("the rebuild of device {device} of {} is complete", name(device));
         told.push(("rebuild_ended", name(device), text));
     }
     let is = |state, view: &MetaState, device: &DeviceId| {
@@ -267,25 +268,27 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     for device in
         now.devices.keys().filter(|device| is(DeviceState::Out, before, device) && is(DeviceState::In, now, device))
     {
-        let text = format!("device {device} of {} gets data again", name(device));
+        let text = format!("device {device} of {} was marked in and receives data again", name(device));
         told.push(("device_taken_in", name(device), text));
     }
     for node in now.nodes.values().filter(|node| before.maintenance(node.id) != now.maintenance(node.id)) {
         let text = match now.maintenance(node.id) {
-            Some(time) => format!("node {} may be away for {} s", node.name, time.as_secs()),
-            None => format!("the maintenance of node {} is over", node.name),
+            Some(time) => {
+                format!("node {} entered maintenance mode and may be offline for {} s", node.name, time.as_secs())
+            }
+            None => format!("node {} left maintenance mode", node.name),
         };
         told.push(("maintenance", node.name.to_string(), text));
     }
     for job in [Job::Moves, Job::Scrub].into_iter().filter(|job| before.is_paused(*job) != now.is_paused(*job)) {
-        let text = format!("{job}: {}", if now.is_paused(job) { "paused" } else { "goes on" });
+        let text = format!("{job}: {}", if now.is_paused(job) { "paused" } else { "resumed" });
         told.push(("job", job.to_string(), text));
     }
 }
 
 fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     for pool in now.pools.values().filter(|pool| !before.pools.contains_key(&pool.id)) {
-        told.push(("pool_made", pool.name.to_string(), format!("pool {} was made: {}", pool.name, pool.scheme)));
+        told.push(("pool_made", pool.name.to_string(), format!("pool {} was created: {}", pool.name, pool.scheme)));
     }
     for pool in now.pools.values().filter(|pool| before.pools.contains_key(&pool.id)) {
         let name = pool.name.to_string();
@@ -300,16 +303,15 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         if before.tiers.get(&pool.id) != now.tiers.get(&pool.id) {
             let cold = match now.tiers.get(&pool.id) {
                 None => "stays on its hosts".to_owned(),
-                Some(tier) if tier.cold_after_seconds == 0 => format!("comes back from {}", tier.place),
-                Some(tier) => format!("goes to {} after {} s", tier.place, tier.cold_after_seconds),
+                Some(tier) if tier.cold_after_seconds == 0 => format!("is being recalled from {}", tier.place),
+                Some(tier) => format!("moves to {} after {} s", tier.place, tier.cold_after_seconds),
             };
             told.push(("pool_set", name.clone(), format!("pool {name}: cold data {cold}")));
         }
         if before.rebuild_after(pool.id) != now.rebuild_after(pool.id) {
             let time = now.rebuild_after(pool.id);
-            let time =
-                time.map_or_else(|| "only when somebody says so".into(), |time| format!("after {} s", time.as_secs()));
-            told.push(("pool_set", name.clone(), format!("pool {name}: what is away is rebuilt {time}")));
+            let time = time.map_or_else(|| "only on request".into(), |time| format!("after {} s", time.as_secs()));
+            told.push(("pool_set", name.clone(), format!("pool {name}: offline devices are rebuilt {time}")));
         }
     }
     for pool in before.pools.values().filter(|pool| !now.pools.contains_key(&pool.id)) {
@@ -321,7 +323,7 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     for volume in now.volumes.values() {
         let name = volume.name.to_string();
         let Some(old) = before.volumes.get(&volume.id) else {
-            told.push(("volume_made", name.clone(), format!("volume {name} was made")));
+            told.push(("volume_made", name.clone(), format!("volume {name} was created")));
             continue;
         };
         if volume.is_deleted() {
@@ -333,16 +335,16 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         }
         if before.is_trashed(volume.id) != now.is_trashed(volume.id) {
             told.push(match now.is_trashed(volume.id) {
-                true => ("volume_trashed", name.clone(), format!("volume {name} is in the trash")),
-                false => ("volume_restored", name.clone(), format!("volume {name} is back from the trash")),
+                true => ("volume_trashed", name.clone(), format!("volume {name} was moved to the trash")),
+                false => ("volume_restored", name.clone(), format!("volume {name} was restored from the trash")),
             });
         }
         if old.name != volume.name {
-            told.push(("volume_renamed", name.clone(), format!("volume {} is {name} now", old.name)));
+            told.push(("volume_renamed", name.clone(), format!("volume {} was renamed to {name}", old.name)));
         }
         let (old_size, size) = (old.register().size, volume.register().size);
         if old_size != size {
-            let text = format!("volume {name} has {} now", xsan_types::format_bytes(size));
+            let text = format!("volume {name} was resized to {}", xsan_types::format_bytes(size));
             told.push(("volume_resized", name.clone(), text));
         }
         if before.quota(volume.id) != now.quota(volume.id) {
@@ -354,7 +356,7 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
             told.push(("volume_set", name.clone(), format!("volume {name}: pool: {pool}")));
         }
         if before.leaving.contains_key(&volume.id) && !now.leaving.contains_key(&volume.id) {
-            told.push(("volume_moved", name.clone(), format!("all of volume {name} is in its pool")));
+            told.push(("volume_moved", name.clone(), format!("volume {name} finished migrating to its new pool")));
         }
         let policy = |state: &MetaState| state.policy_of(volume.id).map(|(name, _)| name.to_string());
         if policy(before) != policy(now) {
@@ -365,7 +367,7 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         if place(before) != place(now) {
             let text = match place(now) {
                 Some(place) => format!("volume {name} has the service address {place}"),
-                None => format!("volume {name} has no service address any more"),
+                None => format!("volume {name} no longer has a service address"),
             };
             told.push(("volume_address", name.clone(), text));
         }
@@ -373,7 +375,7 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         if served(before) != served(now) {
             let text = match served(now).and_then(|node| now.node(node)) {
                 Some(node) => format!("volume {name} is served by {}", node.name),
-                None => format!("volume {name} is not served"),
+                None => format!("volume {name} is no longer served"),
             };
             told.push(("volume_served", name, text));
         }
@@ -383,7 +385,11 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
 fn clones(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     let ended = before.flattening.difference(&now.flattening).filter_map(|id| now.volume(*id));
     for name in ended.filter(|volume| !now.is_clone(volume.id)).map(|volume| volume.name.to_string()) {
-        told.push(("volume_flattened", name.clone(), format!("volume {name} reads of no other volume any more")));
+        told.push((
+            "volume_flattened",
+            name.clone(),
+            format!("volume {name} was flattened and no longer depends on another volume"),
+        ));
     }
 }
 

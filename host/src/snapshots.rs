@@ -81,7 +81,7 @@ pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -
         }
         if view.volume(id).is_some_and(|volume| volume.register().pins.len() >= PINS_MAX) {
             return Err(ClusterError::Invalid(format!(
-                "volume {volume:?} has {PINS_MAX} snapshots: delete some first"
+                "volume {volume:?} has reached the limit of {PINS_MAX} snapshots; delete some first"
             )));
         }
     }
@@ -225,7 +225,10 @@ pub async fn set_schedule(cluster: &dyn Cluster, name: &str, schedule: Option<Sc
     if let Some(Schedule { every_seconds, keep, daily, weekly }) = schedule {
         let kept = u64::from(keep) + u64::from(daily) + u64::from(weekly);
         if every_seconds < EVERY_SECONDS_MIN || keep == 0 || kept > PINS_MAX as u64 / 2 {
-            let text = format!("a schedule makes at most one a minute, and keeps 1 to {}", PINS_MAX / 2);
+            let text = format!(
+                "a schedule must have an interval of at least one minute and keep 1 to {} snapshots",
+                PINS_MAX / 2
+            );
             return Err(ClusterError::Invalid(text));
         }
         cluster.check_all_know(SNAPSHOTS_SINCE).await?;

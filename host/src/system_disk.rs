@@ -66,7 +66,8 @@ impl SystemDiskReport {
             None => return None,
         };
         let advice = format!(
-            "on {name}, free space on that file system, but delete nothing in {dir}; the node then continues by itself"
+            "on {name}, free space on that file system, but do not delete anything in {dir}; the node then \
+             resumes automatically"
         );
         Some(problem(code, severity, name, message, advice))
     }
@@ -76,10 +77,11 @@ impl SystemDiskReport {
         let meta = meta.display();
         let damage = self.replica.damage.as_ref()?;
         let message = format!(
-            "the metadata replica of node {name} in {meta} is damaged ({damage}); it is repaired from the other hosts as soon as they have a quorum"
+            "the metadata replica of node {name} in {meta} is damaged ({damage}); the node repairs it from the \
+             other hosts as soon as they have quorum"
         );
-        let advice = "start the other hosts, and finish an upgrade in progress; if too many replicas are lost for a quorum, \
-                      see docs/recover/metadata-replica.md for `xsan cluster recover`";
+        let advice = "start the other hosts, and finish any upgrade in progress; if too many replicas are lost to reach \
+             quorum, see docs/recover/metadata-replica.md for `xsan cluster recover`";
         Some(problem("REPLICA_DAMAGED", "warning", name, message, advice.to_owned()))
     }
 }
@@ -106,11 +108,12 @@ pub(crate) fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
                 match symptom.code.as_str() {
                     // The daemon runs: without its replica it only does not know where to send heartbeats.
                     "NODE_DOWN" if symptom.subject == name => {
-                        symptom.advice = format!("its daemon is running, see {}: {}", cause.code, cause.advice);
+                        symptom.advice = format!("the node's daemon is running; see {}: {}", cause.code, cause.advice);
                     }
                     "METADATA_SILENT" if full.is_some() => {
                         symptom.message = format!(
-                            "the metadata does not answer, and the system disk of node {name} is full; this report may be out of date"
+                            "the metadata has no quorum, and the system disk of node {name} is full; this report \
+                             may be out of date"
                         );
                         symptom.advice = format!("{}. If that does not help: {}", cause.advice, symptom.advice);
                     }

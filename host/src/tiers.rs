@@ -69,7 +69,7 @@ pub async fn set(
     let before = view.tiers.get(&pool).map(|tier| tier.place.clone());
     let place = place.or_else(|| before.clone());
     let place =
-        place.ok_or_else(|| ClusterError::Invalid(format!("pool {name} has no bucket: name one with --tier")))?;
+        place.ok_or_else(|| ClusterError::Invalid(format!("pool {name} has no bucket; specify one with --tier")))?;
     // Something may be on its way to the other one at any moment.
     if before.is_some_and(|before| before != place) {
         return Err(ClusterError::TierInUse { pool: name.to_owned() });

@@ -129,7 +129,7 @@ pub struct ScrubStarted {
 /// Something that is not as it should be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// What kind, for programs, as `NODE_DOWN`. All are listed in docs/protocol/admin.md.
+    /// What kind, for programs, as `NODE_DOWN`. All are listed in [`super::codes`].
     pub code: String,
     /// `info` (a lasting limit of the configuration; the cluster is still `ok`), `notice` (nothing is wrong: it passes by itself), `warning`
     /// (served, with less redundancy or soon not) or `error` (some I/O waits or fails, or data is at risk).
@@ -152,17 +152,7 @@ impl Problem {
     /// Whether requests wait or fail because of it. Other errors put data at risk while it is served.
     #[must_use]
     pub fn stalls(&self) -> bool {
-        matches!(
-            self.code.as_str(),
-            "DATA_DAMAGED"
-                | "METADATA_SILENT"
-                | "NODE_REMOVED"
-                | "POOL_STALLED"
-                | "VOLUME_LOST"
-                | "VOLUME_UNAVAILABLE"
-                | "VOLUME_WAITS"
-                | "WRITES_WAIT_FOR_REDUNDANCY"
-        )
+        super::codes::HEALTH_CODES.iter().any(|known| known.code == self.code && known.stalls)
     }
 }
 
@@ -411,11 +401,14 @@ pub struct VolumeInfo {
     pub state: String,
     /// Why it waits, or cannot be served.
     pub reason: Option<String>,
-    /// Whether every host has its part of it: `empty` (there is nothing of it), `whole`, `unchecked` (it is being checked), `mending` (what is
-    /// missing is being filled in), `lacking` (until hosts return), `waiting` (requests that need them wait),
+    /// Whether every host has its part of it: `empty` (there is nothing of it), `whole`, `unchecked` (it is being checked), `mending` (shards are
+    /// missing on online devices; see `repair_waits`), `lacking` (until hosts return), `waiting` (requests that need them wait),
     /// `damaged` (a scrub could not mend a part) or `lost`.
     #[serde(default)]
     pub redundancy: String,
+    /// Why a `mending` or `lacking` volume is not being repaired; `None`: repair is making progress, or the volume is neither.
+    #[serde(default)]
+    pub repair_waits: Option<super::status::RepairWait>,
     /// Why it may lack flushed writes although reads succeed; `None`: it is not suspect.
     #[serde(default)]
     pub suspect: Option<String>,

@@ -51,7 +51,7 @@ pub(super) fn ack_of(text: &str) -> Result<AckPolicy, ClusterError> {
     match text {
         "replicated" => Ok(AckPolicy::Replicated),
         "persisted" => Ok(AckPolicy::Persisted),
-        other => Err(ClusterError::Invalid(format!("ack is replicated or persisted, not {other:?}"))),
+        other => Err(ClusterError::Invalid(format!("ack must be replicated or persisted, not {other:?}"))),
     }
 }
 
@@ -59,7 +59,10 @@ async fn set_ack(State(admin): State<Admin>, Path(name): Path<String>, Json(requ
     let view = admin.cluster.view();
     let volume = view.volume_named(&name).ok_or(ClusterError::NoVolume(name))?.id;
     if let Some((policy, _)) = view.policy_of(volume).filter(|(_, terms)| terms.contains_key(&Term::Ack)) {
-        let text = format!("its policy {policy} says that: `xsan policy set {policy} --ack {}`", request.ack);
+        let text = format!(
+            "policy {policy} sets the ack mode of this volume; change it with `xsan policy set {policy} --ack {}`",
+            request.ack
+        );
         return Err(ClusterError::Invalid(text).into());
     }
     admin.cluster.propose(Command::SetVolumePolicy { volume, ack: ack_of(&request.ack)? }).await?;
@@ -74,7 +77,8 @@ async fn set_pool(State(admin): State<Admin>, Path(name): Path<String>, Json(req
         let (policy, _) = view.policy_of(volume.id).ok_or(MetaError::NoPolicy)?;
         let wanted = view.pools.get(&wanted).map_or("", |pool| pool.name.as_str());
         return Err(ClusterError::Invalid(format!(
-            "its policy {policy} has it in pool {wanted}: `xsan policy set {policy} --pool …`, or `xsan volume set {} --no-policy`",
+            "policy {policy} places this volume in pool {wanted}; run `xsan policy set {policy} --pool POOL`, or \
+             `xsan volume set {} --no-policy`",
             volume.name
         ))
         .into());
@@ -107,10 +111,10 @@ pub(super) fn pool_move(view: &MetaState, volume: &Volume, told: Option<&VolumeR
 /// Who needs what is left when nothing of it is alive.
 fn held_by(view: &MetaState, volume: &Volume) -> Option<String> {
     if view.snapshots_of(volume.id).next().is_some() {
-        return Some("its snapshots need what is left there".to_owned());
+        return Some("snapshots still need data in the old pool".to_owned());
     }
     let clone = view.readers_of(volume.id).into_iter().find_map(|clone| view.volume(clone))?;
-    Some(format!("clone {0} reads what is left there: `xsan volume flatten {0}`", clone.name))
+    Some(format!("clone {0} still needs data in the old pool; run `xsan volume flatten {0}`", clone.name))
 }
 
 /// The same among the cluster's jobs.

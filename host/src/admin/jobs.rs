@@ -2,14 +2,16 @@
 
 use super::api::{JobStatus, MoveStatus, NodeStatus, Rebuild, VolumeInfo};
 use super::problems::in_words;
+use super::status::RepairWait;
 use super::tiers::TierInfo;
 use crate::words::names;
 use lsm_block::segment::SEGMENT_BYTES;
 use raft_meta::Job;
+use std::collections::BTreeMap;
 use xsan_types::format_bytes;
 
 /// Why nothing moves of a device that is to be emptied.
-const UNPLANNED: &str = "new places for its data are not chosen yet";
+const UNPLANNED: &str = "no destination has been chosen for the data yet";
 
 /// What runs, waits or is paused. `paused`: those that somebody has paused.
 #[must_use]
@@ -22,7 +24,7 @@ pub fn all(
 ) -> Vec<JobStatus> {
     let pause = |job: JobStatus, of: Job| match paused(of) {
         true => {
-            let reason = Some(format!("`xsan job resume {of}`"));
+            let reason = Some(format!("resume with `xsan job resume {of}`"));
             JobStatus { state: "paused".into(), reason, rate: None, eta_seconds: None, ..job }
         }
         false => job,
@@ -59,15 +61,15 @@ fn moving(told: &MoveStatus) -> JobStatus {
         total_bytes: Some(told.total_bytes).filter(|bytes| *bytes > 0),
         rate: Some(told.rate).filter(|rate| *rate > 0),
         eta_seconds: told.eta_seconds,
-        reason: told.waits_for.clone().or_else(|| told.gives_way.then(|| "it gives way to guests".to_owned())),
+        reason: told.waits_for.clone().or_else(|| told.gives_way.then(|| "throttled to protect guest I/O".to_owned())),
     }
 }
 
 /// One that has not begun.
 fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
     let reason = match node.rebuild.as_ref()? {
-        Rebuild::Waits { seconds } => format!("begins in {}", in_words(*seconds)),
-        Rebuild::ByHand { reason } => format!("it does not begin by itself: {reason}"),
+        Rebuild::Waits { seconds } => format!("starts in {}", in_words(*seconds)),
+        Rebuild::ByHand { reason } => format!("will not start automatically: {reason}"),
         Rebuild::Runs if moves.is_empty() => UNPLANNED.to_owned(),
         _ => return None,
     };
@@ -95,7 +97,7 @@ fn drain(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
 fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
     let is_held = volume.borrowed_bytes == Some(0) && volume.snapshots > 0;
     let reason = match is_held {
-        true => Some("all is copied; its older snapshots still read of others".to_owned()),
+        true => Some("all data is copied, but older snapshots still depend on the parent volume".to_owned()),
         false => volume.engine.as_ref().and_then(|engine| engine.copy_waits_for.clone()),
     };
     volume.flattens.then(|| JobStatus {
@@ -114,38 +116,39 @@ fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
     let mut cold = volumes.iter().filter(|volume| volume.pool == tier.pool && volume.cold_bytes > Some(0)).peekable();
     let lost_bytes = |volume: &VolumeInfo| Some(volume.engine.as_ref()?.segments_lost as u64 * SEGMENT_BYTES);
     let is_stuck = cold.peek().is_some() && cold.all(|volume| volume.cold_bytes <= lost_bytes(volume));
-    let why = if is_stuck { "; a part of that is lost: see `xsan health`" } else { "" };
+    let why = if is_stuck { "; some of that data is lost: see `xsan health`" } else { "" };
     (tier.cold_after_seconds == 0 && tier.live_bytes > 0).then(|| JobStatus {
         job: "recall".into(),
         subject: format!("pool {}", tier.pool),
         state: if tier.troubles.is_empty() && !is_stuck { "runs" } else { "waits" }.into(),
-        reason: Some(format!("{} are still in {}{why}", format_bytes(tier.live_bytes), tier.place)),
+        reason: Some(format!("{} remaining in {}{why}", format_bytes(tier.live_bytes), tier.place)),
         ..JobStatus::default()
     })
 }
 
-/// One for each volume that has counted what it misses, and one for all that have not.
+/// One job for each volume that has counted its degraded segments, and one for all others that wait for the same thing.
 fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
-    let job = |subject, reason| JobStatus {
-        job: "repair".into(),
-        subject,
-        state: "runs".into(),
-        reason: Some(reason),
-        ..JobStatus::default()
+    let job = |subject, wait: Option<RepairWait>, count: Option<String>| {
+        let reasons: Vec<&str> = count.as_deref().into_iter().chain(wait.map(RepairWait::reason)).collect();
+        JobStatus {
+            job: "repair".into(),
+            subject,
+            state: if matches!(wait, None | Some(RepairWait::Checking)) { "runs" } else { "waits" }.into(),
+            reason: (!reasons.is_empty()).then(|| reasons.join("; ")),
+            ..JobStatus::default()
+        }
     };
-    let (mut jobs, mut uncounted) = (Vec::new(), Vec::new());
+    let (mut jobs, mut uncounted) = (Vec::new(), BTreeMap::<_, Vec<&str>>::new());
     for volume in volumes.iter().filter(|volume| volume.redundancy == "mending") {
         match volume.engine.as_ref().filter(|engine| engine.segments_with_holes > 0) {
             Some(engine) => {
-                let reason = format!("{} of {} segments miss parts", engine.segments_with_holes, engine.segments);
-                jobs.push(job(format!("volume {}", volume.name), reason));
+                let count = format!("{} of {} segments are degraded", engine.segments_with_holes, engine.segments);
+                jobs.push(job(format!("volume {}", volume.name), volume.repair_waits, Some(count)));
             }
-            None => uncounted.push(volume.name.as_str()),
+            None => uncounted.entry(volume.repair_waits).or_default().push(volume.name.as_str()),
         }
     }
-    if !uncounted.is_empty() {
-        jobs.push(job(format!("volume {}", names(&uncounted)), "how many parts are missing is not known".into()));
-    }
+    jobs.extend(uncounted.into_iter().map(|(wait, volumes)| job(format!("volume {}", names(&volumes)), wait, None)));
     jobs
 }
 
@@ -157,7 +160,7 @@ fn check(volumes: &[VolumeInfo]) -> Option<JobStatus> {
         job: "check".into(),
         subject: format!("volume {}", names(&unchecked)),
         state: "runs".into(),
-        reason: Some("whether every host has its parts".into()),
+        reason: Some("checking for missing shards".into()),
         ..JobStatus::default()
     })
 }

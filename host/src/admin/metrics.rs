@@ -57,6 +57,7 @@ async fn text(cluster: &dyn Cluster) -> String {
     let view = cluster.view();
     let mut told = Told(cluster.registry().snapshot());
     told.nodes(&view);
+    told.process();
     let Reports { nodes, others } = cluster.told_here().await;
     for (node, report) in &nodes {
         report.devices.iter().for_each(|device| told.device(&view, *node, device));
@@ -72,13 +73,8 @@ async fn text(cluster: &dyn Cluster) -> String {
         if leads {
             told.room(&status);
             told.jobs(&status.jobs);
-            told.gauge(
-                "xsan_reservable_iops",
-                &[],
-                "Reads and writes a second that may be reserved.",
-                view.reservable_iops,
-            );
-            told.gauge("xsan_reserved_iops", &[], "Reads and writes a second that are reserved.", view.reserved_iops());
+            told.gauge("xsan_reservable_iops", &[], "IOPS that policies can reserve in total.", view.reservable_iops);
+            told.gauge("xsan_reserved_iops", &[], "IOPS that policies currently reserve.", view.reserved_iops());
         }
     }
     render(&told.0)
@@ -98,8 +94,17 @@ impl Told {
     fn nodes(&mut self, view: &MetaState) {
         for node in view.nodes.values().filter(|node| node.state != NodeState::Removed) {
             let is_up = node.state != NodeState::Down && node.state != NodeState::Joining;
-            let help = "Whether a node is up, as this process knows it.";
+            let help = "1 if the node is up according to this host, otherwise 0.";
             self.gauge("xsan_node_up", &[("node", node.name.as_str())], help, is_up.into());
+        }
+    }
+
+    fn process(&mut self) {
+        let limit = xsan_env::descriptors::limit() as u64;
+        self.gauge("xsan_open_files_limit", &[], "Number of files and connections that the daemon may open.", limit);
+        for (service, count) in xsan_env::descriptors::refusals() {
+            let help = "Connections refused or closed because of a limit.";
+            self.add("xsan_connections_refused_total", &[("service", service)], help, Value::Counter(count));
         }
     }
 
@@ -107,15 +112,19 @@ impl Told {
         let (node, id) = (view.node(node).map_or("", |node| node.name.as_str()), device.id.to_string());
         let labels = [("node", node), ("device", id.as_str())];
         let mut gauge = |family, help, value| self.gauge(family, &labels, help, value);
-        gauge("xsan_device_capacity_bytes", "Bytes for shards and journals on a device.", device.capacity);
-        gauge("xsan_device_used_bytes", "Bytes of a device's capacity that are taken.", device.used);
-        gauge("xsan_device_failed", "Whether a device takes no more writes, or cannot be read.", device.failed.into());
+        gauge("xsan_device_capacity_bytes", "Capacity of the device for shards and journals.", device.capacity);
+        gauge("xsan_device_used_bytes", "Used capacity of the device.", device.used);
+        gauge(
+            "xsan_device_failed",
+            "1 if the device rejects writes or cannot be read, otherwise 0.",
+            device.failed.into(),
+        );
         let mut counter = |family, help, value| self.add(family, &labels, help, Value::Counter(value));
-        counter("xsan_device_reads_total", "Reads from a device.", device.io.reads);
-        counter("xsan_device_read_bytes_total", "Bytes read from a device.", device.io.read_bytes);
-        counter("xsan_device_writes_total", "Writes to a device.", device.io.writes);
-        counter("xsan_device_write_bytes_total", "Bytes written to a device.", device.io.write_bytes);
-        counter("xsan_device_flushes_total", "Flushes of a device.", device.io.flushes);
+        counter("xsan_device_reads_total", "Read requests to the device.", device.io.reads);
+        counter("xsan_device_read_bytes_total", "Bytes read from the device.", device.io.read_bytes);
+        counter("xsan_device_writes_total", "Write requests to the device.", device.io.writes);
+        counter("xsan_device_write_bytes_total", "Bytes written to the device.", device.io.write_bytes);
+        counter("xsan_device_flushes_total", "Flush requests to the device.", device.io.flushes);
     }
 
     fn guests(&mut self, view: &MetaState, id: VolumeId, told: &VolumeReport) {
@@ -126,20 +135,20 @@ impl Told {
         let labels = [("volume", record.name.as_str()), ("pool", pool)];
         let mut add = |family, help, value| self.add(family, &labels, help, value);
         let (reads, writes) = (told.latency_us.reads.clone(), told.latency_us.writes.clone());
-        let help = "How long guests waited for reads of a volume.";
+        let help = "Latency of guest reads, excluding time throttled.";
         add("xsan_volume_read_duration_seconds", help, Value::Histogram(reads));
-        let help = "How long guests waited for writes to a volume.";
+        let help = "Latency of guest writes, excluding time throttled.";
         add("xsan_volume_write_duration_seconds", help, Value::Histogram(writes));
-        let help = "Whole seconds for which a policy held requests back, each counted by itself.";
+        let help = "Time that requests were throttled by the volume's limits, summed over requests.";
         add("xsan_volume_held_seconds_total", help, Value::Counter(told.latency_us.held / 1_000_000));
-        let help = "Whole seconds for which requests gave way to reservations, each counted by itself.";
+        let help = "Time that requests were throttled for other volumes' reservations, summed over requests.";
         add("xsan_volume_gave_way_seconds_total", help, Value::Counter(told.latency_us.gave_way / 1_000_000));
         let engine = &told.engine;
-        add("xsan_volume_read_bytes_total", "Bytes that guests read.", Value::Counter(engine.read_bytes));
-        add("xsan_volume_write_bytes_total", "Bytes that guests wrote.", Value::Counter(engine.write_bytes));
-        add("xsan_volume_flushes_total", "Flushes that guests asked for.", Value::Counter(engine.flushes));
-        add("xsan_volume_cache_hits_total", "Blocks found in the block cache.", Value::Counter(engine.cache_hits));
-        let help = "Blocks looked for in the block cache, and not found.";
+        add("xsan_volume_read_bytes_total", "Bytes read by guests.", Value::Counter(engine.read_bytes));
+        add("xsan_volume_write_bytes_total", "Bytes written by guests.", Value::Counter(engine.write_bytes));
+        add("xsan_volume_flushes_total", "Flush requests from guests.", Value::Counter(engine.flushes));
+        add("xsan_volume_cache_hits_total", "Blocks found in the read cache.", Value::Counter(engine.cache_hits));
+        let help = "Blocks not found in the read cache.";
         add("xsan_volume_cache_misses_total", help, Value::Counter(engine.cache_misses));
     }
 
@@ -150,7 +159,7 @@ impl Told {
         }
         for ((code, severity), count) in counts {
             let labels = [("code", code), ("severity", severity)];
-            self.gauge("xsan_health_problems", &labels, "What `xsan health` lists.", count);
+            self.gauge("xsan_health_problems", &labels, "Number of problems that `xsan health` reports.", count);
         }
     }
 
@@ -161,24 +170,36 @@ impl Told {
             let mut gauge = |family, help, value: Option<u64>| {
                 value.into_iter().for_each(|value| self.gauge(family, &labels, help, value));
             };
-            gauge("xsan_volume_size_bytes", "Size of a volume.", Some(volume.size));
-            let help = "What guests have written to a volume and not discarded, at most.";
+            gauge("xsan_volume_size_bytes", "Provisioned size of the volume.", Some(volume.size));
+            let help = "Upper bound of the data that guests have written and not trimmed.";
             gauge("xsan_volume_live_bytes", help, volume.live_bytes);
-            let help = "What is stored of a volume, without parity and copies.";
+            let help = "Space that the volume uses, including garbage and snapshots, excluding redundancy.";
             gauge("xsan_volume_stored_bytes", help, volume.stored_bytes);
-            gauge("xsan_volume_saved_bytes", "What compression saves of a volume's live data.", volume.saved_bytes);
-            gauge("xsan_volume_quota_bytes", "Most that may be live of a volume.", volume.quota_bytes);
+            gauge(
+                "xsan_volume_saved_bytes",
+                "Space saved by compression of the volume's live data.",
+                volume.saved_bytes,
+            );
+            gauge("xsan_volume_quota_bytes", "Quota on the volume's live data.", volume.quota_bytes);
         }
         for pool in &status.pools {
             let labels = [("pool", pool.name.as_str())];
             let mut gauge = |family, help, value: Option<u64>| {
                 value.into_iter().for_each(|value| self.gauge(family, &labels, help, value));
             };
-            gauge("xsan_pool_usable_bytes", "What finds room in a pool while it is empty.", pool.room.usable_bytes);
-            gauge("xsan_pool_free_bytes", "What finds room in a pool now.", pool.room.free_bytes);
-            let help = "Failure domains that a pool can lose when all is well.";
+            gauge(
+                "xsan_pool_usable_bytes",
+                "Usable capacity of the pool, after redundancy and the reserve.",
+                pool.room.usable_bytes,
+            );
+            gauge(
+                "xsan_pool_free_bytes",
+                "Free space in the pool, after redundancy and the reserve.",
+                pool.room.free_bytes,
+            );
+            let help = "Failure domains that the pool can lose when it is healthy.";
             gauge("xsan_pool_tolerated_failures", help, Some(pool.tolerates as u64));
-            let help = "Failure domains that a pool can lose now.";
+            let help = "Failure domains that the pool can currently lose.";
             gauge("xsan_pool_survivable_failures", help, pool.survives.map(|count| count as u64));
         }
     }
@@ -194,11 +215,21 @@ impl Told {
             *total = total.saturating_add(job.total_bytes.unwrap_or(0));
         }
         for ((job, state), count) in counts {
-            self.gauge("xsan_jobs", &[("job", job), ("state", state)], "What `xsan job list` lists.", count);
+            self.gauge(
+                "xsan_jobs",
+                &[("job", job), ("state", state)],
+                "Number of jobs that `xsan job list` shows.",
+                count,
+            );
         }
         for (job, (done, total)) in bytes {
-            self.gauge("xsan_job_done_bytes", &[("job", job)], "What jobs of a kind have done.", done);
-            self.gauge("xsan_job_total_bytes", &[("job", job)], "What jobs of a kind have to do in all.", total);
+            self.gauge(
+                "xsan_job_done_bytes",
+                &[("job", job)],
+                "Bytes completed by the current jobs of this kind.",
+                done,
+            );
+            self.gauge("xsan_job_total_bytes", &[("job", job)], "Total bytes of the current jobs of this kind.", total);
         }
     }
 }

@@ -3,6 +3,7 @@
 
 pub mod api;
 pub mod client;
+pub mod codes;
 pub mod homes;
 pub mod jobs;
 pub mod metrics;

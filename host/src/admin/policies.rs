@@ -123,13 +123,13 @@ impl PolicyTerms {
     fn change(&self, view: &MetaState, mut terms: Terms) -> Result<Terms, ClusterError> {
         let refuse = |text: String| Err(ClusterError::Invalid(text));
         if self.max_iops.is_some_and(|most| (1..IOPS_MIN).contains(&most)) {
-            return refuse(format!("a volume may do {IOPS_MIN} reads and writes a second at least"));
+            return refuse(format!("the IOPS limit must be at least {IOPS_MIN}"));
         }
         if self.max_bandwidth.is_some_and(|most| (1..BANDWIDTH_MIN).contains(&most)) {
-            return refuse(format!("a volume may move {} a second at least", format_bytes(BANDWIDTH_MIN)));
+            return refuse(format!("the bandwidth limit must be at least {}/s", format_bytes(BANDWIDTH_MIN)));
         }
         if self.burst_seconds.is_some_and(|seconds| seconds > BURST_SECONDS_MAX) {
-            return refuse(format!("a volume may save up {BURST_SECONDS_MAX} s at most"));
+            return refuse(format!("the burst must be at most {BURST_SECONDS_MAX} s"));
         }
         // Numbers that may be 0.
         let pool = self.pool.as_deref().map(|name| pool_number(view, name)).transpose()?;
@@ -160,13 +160,11 @@ impl PolicyTerms {
         if let (Some(&least), Some(most)) = (terms.get(&Term::MinIops), most)
             && least > most
         {
-            return refuse(format!(
-                "{least} reads and writes a second cannot be reserved where the limits allow {most}"
-            ));
+            return refuse(format!("cannot reserve {least} IOPS: the policy's limits allow only {most} IOPS"));
         }
         if !terms.contains_key(&Term::MaxIops) && !terms.contains_key(&Term::MaxBandwidth) {
             if self.burst_seconds.is_some_and(|seconds| seconds > 0) {
-                return refuse("a burst is saved up of a limit: say one as well".to_owned());
+                return refuse("a burst requires a limit; also set --max-iops or --max-bandwidth".to_owned());
             }
             terms.remove(&Term::Burst);
         }
@@ -247,7 +245,7 @@ async fn reservable(State(admin): State<Admin>) -> Answer<Reservable> {
 
 async fn set_reservable(State(admin): State<Admin>, Json(request): Json<SetReservable>) -> Answer<Done> {
     if request.iops > RESERVABLE_MAX {
-        return Err(ClusterError::Invalid(format!("{RESERVABLE_MAX} may be reservable at most")).into());
+        return Err(ClusterError::Invalid(format!("the reservable IOPS must be at most {RESERVABLE_MAX}")).into());
     }
     admin.cluster.propose(PolicyCommand::SetReservable { iops: request.iops }.into()).await?;
     Ok(Json(Done {}))
@@ -265,7 +263,9 @@ async fn set_of_pool(
     if let Some(other) = terms.and_then(|terms| terms.get(&Term::Pool)).filter(|other| **other != u64::from(pool.0)) {
         let other =
             view.pools.values().find(|one| u64::from(one.id.0) == *other).map_or("another", |one| one.name.as_str());
-        let text = format!("it has volumes in pool {other}: give it to volumes, not to pool {name}");
+        let text = format!(
+            "the policy places its volumes in pool {other}; assign it to individual volumes, not to pool {name}"
+        );
         return Err(ClusterError::Invalid(text).into());
     }
     admin.cluster.propose(PolicyCommand::OfPool { pool, policy }.into()).await?;

@@ -6,6 +6,7 @@ pub use outage::unusable_capacity;
 
 use super::api::{DeviceInfo, MoveStatus, NodeStatus, PoolStatus, Problem, Rebuild, VolumeInfo};
 use super::policies::Reservable;
+use super::status::RepairWait;
 use super::tiers::TierInfo;
 use crate::Facts;
 use crate::events::Event;
@@ -84,11 +85,13 @@ const NEARFULL_PERCENT: u64 = 80;
 /// Volumes that have more of their quota are told of, in percent.
 const QUOTA_PERCENT: u64 = 95;
 /// What helps then.
-const MORE_SPACE: &str = "add devices (`xsan device add PATH`), delete volumes or snapshots, or trim inside guests";
+const MORE_SPACE: &str =
+    "add devices (`xsan device add PATH`), delete volumes or snapshots, or run fstrim in the guests";
 /// The same where garbage stays while hosts are away.
-const MORE_SPACE_OR_HOSTS: &str = "bring hosts back; or add devices (`xsan device add PATH`), or delete volumes";
+const MORE_SPACE_OR_HOSTS: &str =
+    "bring the offline hosts back, add devices (`xsan device add PATH`), or delete volumes";
 /// What is to be said beside these where deleted volumes take room.
-const TRASH: &str = "; what is in the trash can go at once: `xsan volume trash`";
+const TRASH: &str = "; volumes in the trash also use space: see `xsan volume trash`";
 /// A host that joins for longer is stuck, in seconds.
 const JOINS_FOR: u64 = 60;
 /// A device with less of its weight is told of, in percent. Disks of one nominal size differ by less.
@@ -154,16 +157,35 @@ fn more_space<'a>(pools: impl IntoIterator<Item = &'a Filling<'a>>) -> String {
     format!("{MORE_SPACE}{}", if has_trash { TRASH } else { "" })
 }
 
-/// What helps where data lacks its parts on these nodes.
-fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> String {
+/// What to do about shards that are missing on these nodes, if some of them are offline.
+fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> Option<String> {
     let away = nodes.iter().filter(|node| !serves(node) && lacks.contains(&node.name));
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
-    match away.first() {
-        Some(first) if nodes.iter().all(|node| node.address.is_empty()) => format!("`xsan node start {first}`"),
-        Some(_) => format!("bring back {}; the problem of each node says how, and how to replace it", away.join(", ")),
-        None => "a disk there is missing, failed or full (`xsan device list`): bring it back, replace it, or make room"
-            .to_owned(),
+    let first = away.first()?;
+    Some(match nodes.iter().all(|node| node.address.is_empty()) {
+        true => format!("run `xsan node start {first}`"),
+        false => format!(
+            "bring {} back online; the health entry of each node explains how to restart or replace it",
+            away.join(", ")
+        ),
+    })
+}
+
+/// What to do about degraded volumes that lack shards on the same nodes, and whose repair waits for the same thing.
+fn repair_advice(seen: &Seen<'_>, volumes: &[&VolumeInfo], lacks: &[String], wait: Option<RepairWait>) -> String {
+    let advice = match wait {
+        None => "no action is needed; until repair finishes, the pool tolerates fewer failures (see `xsan pool list`)",
+        Some(wait @ RepairWait::Offline) => {
+            let cause = seen.advice_for_running(lacks).or_else(|| bring_back(lacks, seen.nodes));
+            return cause.unwrap_or_else(|| wait.advice().to_owned());
+        }
+        Some(wait) => wait.advice(),
+    };
+    if volumes.iter().all(|volume| seen.is_readable(volume)) {
+        return advice.to_owned();
     }
+    let caution = "do not stop any host or remove any disk: XSAN has not yet confirmed that enough shards remain";
+    wait.map_or_else(|| caution.to_owned(), |_| format!("{caution}; {advice}"))
 }
 
 fn volume_names(volumes: &[&VolumeInfo]) -> String {
@@ -173,9 +195,9 @@ fn volume_names(volumes: &[&VolumeInfo]) -> String {
 /// What guests notice of a volume that does not go on.
 fn effect(volume: &VolumeInfo, is_refused: bool) -> &'static str {
     match (volume.clients, is_refused) {
-        (_, true) => "writes are refused",
-        (0, _) => "guests that connect wait",
-        (_, false) => "guests wait",
+        (_, true) => "writes are rejected",
+        (0, _) => "new connections are blocked",
+        (_, false) => "guest I/O is blocked",
     }
 }
 
@@ -226,7 +248,7 @@ fn most_patient(pools: &[PoolStatus]) -> String {
     let waiting = || pools.iter().filter(|pool| !pool.away.is_empty());
     let most = waiting().max_by_key(|pool| pool.rebuild_after_seconds);
     let most = most.filter(|most| waiting().any(|pool| pool.rebuild_after_seconds != most.rebuild_after_seconds));
-    most.map_or_else(String::new, |most| format!(" (pool {} waits longest)", most.name))
+    most.map_or_else(String::new, |most| format!(" (pool {} has the longest rebuild delay)", most.name))
 }
 
 /// What becomes of the data of a node, or of its device, while that is away.
@@ -237,33 +259,38 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if seen.pools.iter().any(|pool| is_stalled(pool, seen.volumes)) {
         return match &node.rebuild {
             Some(Rebuild::ByHand { reason }) => {
-                format!("not all data can be read from the others, nor is it rebuilt: {reason}")
+                format!("some data is unavailable, and no rebuild will start automatically: {reason}")
             }
-            _ => "not all data can be read from the others".to_owned(),
+            _ => "some data is unavailable".to_owned(),
         };
     }
     let needy = seen.volumes_that_need(node);
     if !needy.is_empty() {
-        return format!("{} cannot do without it", these(&needy));
+        return format!("it is needed by {}", these(&needy));
     }
     let is_held_up =
         seen.moves.iter().any(|told| told.node == node.name && told.is_rebuilt && told.waits_for.is_some());
+    let is_planned = seen.moves.iter().any(|status| status.node == node.name && status.is_rebuilt);
     let rebuilt = match &node.rebuild {
-        None | Some(Rebuild::Runs) if is_held_up => ", and its rebuild on them waits".to_owned(),
+        None | Some(Rebuild::Runs) if is_held_up => ", and the rebuild is waiting".to_owned(),
         None => String::new(),
-        Some(Rebuild::Waits { seconds }) => {
-            format!(", and rebuilt on them in {}{}", in_words(*seconds), most_patient(seen.pools))
+        Some(Rebuild::Runs) if !is_planned && seen.paused.contains(&Job::Moves) => {
+            ", and the rebuild cannot start while rebalancing is paused".to_owned()
         }
-        Some(Rebuild::Runs) => ", and is being rebuilt on them".to_owned(),
-        Some(Rebuild::Done) => ", which have all of it again".to_owned(),
-        Some(Rebuild::ByHand { reason }) => format!(", and not rebuilt by itself: {reason}"),
+        Some(Rebuild::Runs) if !is_planned => ", and the rebuild has not started yet".to_owned(),
+        Some(Rebuild::Waits { seconds }) => {
+            format!(", and a rebuild starts in {}{}", in_words(*seconds), most_patient(seen.pools))
+        }
+        Some(Rebuild::Runs) => ", and a rebuild is in progress".to_owned(),
+        Some(Rebuild::Done) => ", and the rebuild is complete".to_owned(),
+        Some(Rebuild::ByHand { reason }) => format!(", and no rebuild will start automatically: {reason}"),
     };
     let unchecked = seen.volumes_unchecked_without(node);
     let doubt = match unchecked.is_empty() {
         true => String::new(),
-        false => format!("; whether they have enough of {} is not checked yet", these(&unchecked)),
+        false => format!("; XSAN has not yet checked that enough shards remain for {}", these(&unchecked)),
     };
-    format!("what it holds is read from the others{rebuilt}{doubt}")
+    format!("its data is served from the remaining disks{rebuilt}{doubt}")
 }
 
 impl Found {
@@ -283,22 +310,22 @@ impl Found {
             _ if serves(node) => {}
             "joining" => {
                 let severity = if seconds < JOINS_FOR { "notice" } else { "warning" };
-                let text = format!("node {name} is joining for {seconds} s; it holds no data yet");
-                let advice = "nothing, for a minute; then look at its log: its devices may not have been opened";
+                let text = format!("node {name} has been joining for {seconds} s and holds no data yet");
+                let advice = "wait one minute, then check the node's log: it may have failed to open its devices";
                 self.add("NODE_JOINING", severity, name, text, advice);
             }
             "down" => {
                 let (reason, advice) = seen.why_down(node);
-                let text = format!("node {name} is down for {seconds} s ({reason}); {}", fate(node, seen));
+                let text = format!("node {name} has been down for {seconds} s ({reason}); {}", fate(node, seen));
                 self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)));
             }
             state if !seen.metadata_answers => {
-                let text = format!("node {name} does not answer; it was {state} when the metadata last had a quorum");
-                self.warn("NODE_SILENT", name, text, "start it again, or look at its host and network");
+                let text = format!("node {name} is not responding; it was {state} when the metadata last had quorum");
+                self.warn("NODE_SILENT", name, text, "restart the node, or check its host and network");
             }
             state => {
-                let text = format!("node {name} is {state} and does not answer");
-                self.warn("NODE_SILENT", name, text, "look at its host and network");
+                let text = format!("node {name} is marked {state} but is not responding");
+                self.warn("NODE_SILENT", name, text, "check the node's host and network");
             }
         }
     }
@@ -314,10 +341,14 @@ impl Found {
             }
         }
         for ((name, device, left), count) in counts {
-            let text = format!("volume {name}: {count} damaged part(s) on device {device} of {}: {left}", node.name);
+            let text = format!(
+                "volume {name} has {count} damaged shard(s) on device {device} of {} that could not be repaired: \
+                 {left}",
+                node.name
+            );
             let advice = format!(
-                "bring back what is away; if it stays, also after `xsan scrub start`, `xsan volume lost {name} --read` says \
-                 whether anything has to be restored from a backup"
+                "bring offline hosts and disks back, then run `xsan scrub start`; if the damage remains, run \
+                 `xsan volume lost {name} --read` to see whether you must restore from a backup"
             );
             self.add("DATA_DAMAGED", "error", name, text, advice);
         }
@@ -327,12 +358,16 @@ impl Found {
         let is_over = matches!(node.rebuild, Some(Rebuild::Runs | Rebuild::Done));
         if let Some(seconds) = node.maintenance_seconds.filter(|_| !is_over) {
             let (name, time) = (&node.name, in_words(seconds));
-            let text = format!("node {name} is in maintenance: what it holds is not rebuilt for {time} after it goes");
+            let text =
+                format!("node {name} is in maintenance mode: it can be offline for {time} before its data is rebuilt");
             let advice = match serves(node) {
                 true => format!(
-                    "stop it once `xsan node maintenance {name} --for {seconds}s` allows that; if it stays: `xsan node maintenance {name} --end`"
+                    "stop the node when `xsan node maintenance {name} --for {seconds}s` reports that it is safe; \
+                     to end maintenance mode, run `xsan node maintenance {name} --end`"
                 ),
-                false => format!("start it again; to have its data rebuilt now: `xsan node maintenance {name} --end`"),
+                false => {
+                    format!("start the node; to allow the rebuild instead, run `xsan node maintenance {name} --end`")
+                }
             };
             self.add("NODE_MAINTENANCE", "notice", name, text, advice);
         }
@@ -341,19 +376,18 @@ impl Found {
     fn paused(&mut self, jobs: &[Job]) {
         for job in jobs {
             let text = match job {
-                Job::Moves => "moves are paused: no move and no rebuild begins; a rebuild that runs goes on",
-                Job::Scrub => "scrubs are paused: damage is found when the data is needed",
+                Job::Moves => "rebalancing is paused: no new data move or rebuild starts; a running rebuild continues",
+                Job::Scrub => "scrubbing is paused: damage is found only when the data is read",
             };
-            self.add("JOB_PAUSED", "notice", &job.to_string(), text.to_owned(), format!("`xsan job resume {job}`"));
+            self.add("JOB_PAUSED", "notice", &job.to_string(), text.to_owned(), format!("run `xsan job resume {job}`"));
         }
     }
 
     fn removed(&mut self, name: &str) {
-        let text = format!(
-            "this host was removed from the cluster as node {name}: it serves nothing, and is not let in again"
-        );
-        let advice = "stop its daemon, and keep its disks while `xsan health` on another host reports a problem: they may hold \
-                      needed data; to use the host again: docs/operate/hosts-and-disks.md, \"Removing a host\"";
+        let text =
+            format!("this host (node {name}) was removed from the cluster: it serves no volumes and cannot reconnect");
+        let advice = "stop the daemon; keep the disks while `xsan health` on another host reports a problem, because they may \
+             hold needed data; to reuse the host, see docs/operate/hosts-and-disks.md, \"Removing a host\"";
         self.add("NODE_REMOVED", "error", name, text, advice);
     }
 
@@ -361,56 +395,66 @@ impl Found {
         let name = node.name.as_str();
         let why: String = node.unopened.iter().map(|disk| format!("; {}", disk.why)).collect();
         if !why.is_empty() && !node.devices.iter().any(|device| device.missing) {
-            let text = format!("node {name} cannot open a disk of its settings{why}");
-            let advice = "`xsan device add PATH` once it is there, or remove its line from the node's xsan.toml";
+            let text = format!("node {name} cannot open a configured disk{why}");
+            let advice =
+                "run `xsan device add PATH` when the disk is available, or remove it from the node's xsan.toml";
             self.warn("DEVICE_MISSING", name, text, advice);
         }
         for missing in node.devices.iter().filter(|device| device.missing) {
             let (id, fate) = (&missing.id, fate(node, seen));
-            let text = format!("node {name} does not serve its device {id}{why}; {fate}");
-            let back = format!("on {name}: `xsan device add PATH` when its disk is back");
+            let text = format!("device {id} of node {name} is offline{why}; {fate}");
+            let back = format!("on {name}, run `xsan device add PATH` when the disk is back");
             let advice = if missing.given_up {
                 format!(
-                    "it was given up, and is not taken back; `xsan device remove {id}` forgets it once nothing needs it"
+                    "the device was marked lost and cannot be added again; run `xsan device remove {id}` when no \
+                     data depends on it"
                 )
             } else if let Some(loss) = seen.loss_without(id) {
-                format!("{back}; `xsan device replace` or `remove` may lose data for good: {loss}")
+                format!("{back}; `xsan device replace` and `xsan device remove` can cause permanent data loss: {loss}")
             } else {
-                format!("{back}, or `xsan device replace {id} PATH` with a blank one{}", seen.or_remove(id))
+                format!("{back}, or `xsan device replace {id} PATH` with a blank disk{}", seen.or_remove(id))
             };
             self.warn("DEVICE_MISSING", name, text, advice);
         }
         for DeviceInfo { id, state, .. } in node.devices.iter().filter(|device| device.failed) {
-            let rest = if state == "empty" { "; others have all that it held" } else { "" };
-            let text = format!("device {id} of node {name} failed: it takes no more writes, or cannot be read{rest}");
-            let advice = format!("take it out on {name} with `xsan device replace {id} PATH`{}", seen.or_remove(id));
+            let rest = if state == "empty" { "; its data is now on other devices" } else { "" };
+            let text = format!("device {id} of node {name} has failed: it rejects writes or cannot be read{rest}");
+            let advice = format!("on {name}, run `xsan device replace {id} PATH`{}", seen.or_remove(id));
             let advice = match state.as_str() {
                 "in" => advice,
-                _ => format!("`xsan device remove {id}` finishes its removal; if its data has nowhere to go, {advice}"),
+                _ => format!(
+                    "run `xsan device remove {id}` to finish removing it; if no other device can take its data: \
+                     {advice}"
+                ),
             };
             let advice = match seen.volumes_that_need(node).is_empty() {
                 true => advice,
-                false => format!(
-                    "keep its disk, and first bring back the other hosts and disks that are offline; then {advice}"
-                ),
+                false => {
+                    format!("keep the disk, and first bring the other offline hosts and disks back; then {advice}")
+                }
             };
             self.warn("DEVICE_FAILED", name, text, advice);
         }
         for full in node.devices.iter().filter(|device| device.lacks_room) {
-            let text =
-                format!("the file system below device {} of node {name} is full: it takes no new parts", full.id);
-            let advice = "free space on that file system: a device needs as much as it has bytes; or `xsan device remove DEVICE`";
+            let text = format!(
+                "the file system that holds device {} of node {name} is full: the device cannot store new shards",
+                full.id
+            );
+            let advice = "free space on that file system, which must have enough for the device's full size, or run `xsan \
+                 device remove DEVICE`";
             self.warn("DEVICE_FULL", name, text, advice);
         }
         let gets_data = node.devices.iter().filter(|device| device.state == "in");
         for small in gets_data.filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
             let (id, has, had) = (&small.id, format_bytes(small.capacity), format_bytes(small.weight));
             let text = format!(
-                "device {id} of node {name} has {has}, and the share of the {had} that it replaces: it is full before the others, and \
-                 data has less redundancy from then on"
+                "device {id} of node {name} has {has} but receives the data of the {had} device that it \
+                 replaced: it will fill up before the others, and new data will then be degraded"
             );
-            let advice =
-                format!("on {name}: `xsan device replace {id} PATH`; or enlarge its disk and restart the daemon");
+            let advice = format!(
+                "on {name}, run `xsan device replace {id} PATH` with a larger disk, or enlarge the disk and \
+                     restart the daemon"
+            );
             self.warn("DEVICE_SMALL", name, text, advice);
         }
     }
@@ -424,15 +468,20 @@ impl Found {
             [only] => (format!("a device of node {only} is full"), only),
             _ => (format!("devices of {} nodes ({}) are full", full.len(), names(&full)), "devices"),
         };
-        self.warn("DEVICE_FULL", subject, format!("{who}: new data goes elsewhere, or waits"), advice);
+        self.warn("DEVICE_FULL", subject, format!("{who}: new writes go to other devices or wait"), advice);
     }
 
     /// Room that is there and not used. A host that replaces a drained one is drained without anybody's word.
     fn drained(&mut self, nodes: &[NodeStatus]) {
         let is_spare = |node: &&NodeStatus| serves(node) && node.state == "draining" && is_drained(node);
         for NodeStatus { name, .. } in nodes.iter().filter(is_spare) {
-            let text = format!("node {name} is drained and takes no data, though room is short");
-            self.warn("NODE_DRAINED", name, text, format!("if it is to stay: `xsan node drain {name} --cancel`"));
+            let text = format!("node {name} is drained and stores no data, although free space is low");
+            self.warn(
+                "NODE_DRAINED",
+                name,
+                text,
+                format!("to use the node again, run `xsan node drain {name} --cancel`"),
+            );
         }
     }
 
@@ -441,10 +490,10 @@ impl Found {
             let Filling { pool, taken_bytes, usable_bytes, growth, .. } = *filling;
             let forecast = growth.filter(|_| usable_bytes > taken_bytes).map_or_else(String::new, |growth| {
                 let left = in_words(growth.seconds_for(usable_bytes.saturating_sub(taken_bytes)));
-                format!("; at the rate of the last {} it is full in {left}", in_words(growth.seconds))
+                format!("; at the growth rate of the last {} it will be full in {left}", in_words(growth.seconds))
             });
             let (garbage, advice) = match filling.keeps_garbage {
-                true => ("; what is overwritten takes room until all hosts are back", MORE_SPACE_OR_HOSTS),
+                true => ("; overwritten data is not reclaimed until all hosts are back online", MORE_SPACE_OR_HOSTS),
                 false => ("", MORE_SPACE),
             };
             let advice = format!("{advice}{}", if filling.has_trash { TRASH } else { "" });
@@ -457,17 +506,19 @@ impl Found {
         for tier in tiers {
             let worst = tier.troubles.iter().max_by_key(|trouble| (trouble.reads, trouble.seconds));
             let Some(trouble) = worst else { continue };
-            let effect = if trouble.reads { "reads of cold data wait" } else { "nothing more goes there" };
+            let effect =
+                if trouble.reads { "reads of cold data are blocked" } else { "uploads of cold data have stopped" };
             let nodes: Vec<&str> = tier.troubles.iter().map(|trouble| trouble.node.as_str()).collect();
             let text = format!(
-                "pool {}: {} cannot use its bucket {} for {}, and {effect}: {}",
+                "pool {}: {} could not use bucket {} for the last {}, and {effect}: {}",
                 tier.pool,
                 names(&nodes),
                 tier.place,
                 in_words(trouble.seconds),
                 trouble.reason
             );
-            let advice = "see to it that these hosts reach it, may write there and find room: all goes on by itself";
+            let advice = "check that these hosts can reach the bucket and write to it, and that it has free space; XSAN \
+                 retries automatically";
             self.warn("TIER_SILENT", &tier.pool, text, advice);
         }
     }
@@ -480,10 +531,11 @@ impl Found {
             let percent = live.saturating_mul(100).checked_div(quota).unwrap_or(100);
             if percent >= QUOTA_PERCENT {
                 let text = format!(
-                    "volume {name} has {percent} % of its quota of {}: writes that need more are refused",
+                    "volume {name} uses {percent} % of its {} quota: writes that would exceed it are rejected",
                     format_bytes(quota)
                 );
-                let advice = format!("trim inside its guest, or give it more: `xsan volume set {name} --quota SIZE`");
+                let advice =
+                    format!("run fstrim in the guest, or raise the quota with `xsan volume set {name} --quota SIZE`");
                 self.warn("QUOTA_REACHED", name, text, advice);
             }
         }
@@ -492,16 +544,21 @@ impl Found {
     fn reservations(&mut self, volumes: &[VolumeInfo], Reservable { iops, reserved_iops }: Reservable) {
         // A volume came back from the trash, or less can be kept than before.
         if reserved_iops > iops {
-            let text = format!("{reserved_iops} reads and writes a second are reserved, and only {iops} can be kept");
-            let advice =
-                "reserve less: `xsan policy list`; or say that more can be kept: `xsan policy reservable --help`";
+            let text = format!("{reserved_iops} IOPS are reserved, but only {iops} IOPS are reservable");
+            let advice = "lower the reservations (see `xsan policy list`), or raise the reservable IOPS (see `xsan policy \
+                 reservable --help`)";
             self.warn("OVERBOOKED", "policies", text, advice);
         }
         let missed: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.reservation_missed).collect();
         if let Some(VolumeInfo { name, .. }) = missed.first() {
-            let text =
-                format!("{}: fewer reads and writes than are reserved, though all others gave way", these(&missed));
-            let advice = format!("`xsan explain {name}` tells why; if it stays so, reserve less: `xsan policy list`");
+            let text = format!(
+                "{} received fewer IOPS than reserved, although all other volumes were throttled",
+                these(&missed)
+            );
+            let advice = format!(
+                "run `xsan explain {name}` to find the cause; if it persists, lower the reservations (see `xsan \
+                 policy list`)"
+            );
             self.warn("RESERVATION_MISSED", subject(&missed), text, advice);
         }
     }
@@ -509,8 +566,9 @@ impl Found {
     fn late_snapshots(&mut self, volumes: &[VolumeInfo]) {
         for volume in volumes {
             let (Some(late), name) = (volume.snapshot_late_seconds, &volume.name) else { continue };
-            let text = format!("volume {name}: its next scheduled snapshot is late by {}", in_words(late));
-            let advice = "the log of the node that serves it says why; the usual reasons are a full pool and hosts that are away";
+            let text = format!("the scheduled snapshot of volume {name} is {} overdue", in_words(late));
+            let advice =
+                "check the log of the node that serves the volume; the usual causes are a full pool and offline hosts";
             self.warn("SNAPSHOT_LATE", name, text, advice);
         }
     }
@@ -519,46 +577,41 @@ impl Found {
         for volume in volumes {
             let Some(told) = &volume.address else { continue };
             let Some(fault) = &told.fault else { continue };
-            let text = format!("volume {}: its service address {} does not work: {fault}", volume.name, told.address);
-            let advice = "see docs/use/failover.md, \"Service addresses\": rights of the daemon, the subnet's interface, nodes that are up";
+            let text = format!("volume {}: service address {} is not working: {fault}", volume.name, told.address);
+            let advice = "check the daemon's privileges, the network interface for that subnet, and that the nodes are up; \
+                 see docs/use/failover.md, \"Service addresses\"";
             self.warn("ADDRESS_FAULT", &volume.name, text, advice);
         }
     }
 
     /// Many volumes have the same trouble at once: it is told once for each set of nodes.
     fn redundancy(&mut self, seen: &Seen<'_>) {
-        let Seen { volumes, nodes, .. } = *seen;
-        let mut groups: BTreeMap<(&str, &[String]), Vec<&VolumeInfo>> = BTreeMap::new();
+        let volumes = seen.volumes;
+        let mut groups: BTreeMap<_, Vec<&VolumeInfo>> = BTreeMap::new();
         for volume in volumes {
-            groups.entry((&volume.redundancy, &volume.lacks)).or_default().push(volume);
+            groups.entry((volume.redundancy.as_str(), &volume.lacks, volume.repair_waits)).or_default().push(volume);
         }
-        for ((redundancy, lacks), group) in groups {
+        for ((redundancy, lacks, wait), group) in groups {
             let (who, subject) = (these(&group), subject(&group));
-            let on = if lacks.is_empty() { "a host".to_owned() } else { lacks.join(", ") };
             match redundancy {
                 "unchecked" => {
                     let text = format!(
-                        "being checked ({} of {} volumes): whether every host has its part of {}",
+                        "checking {} of {} volumes for missing shards: {}",
                         group.len(),
                         volumes.len(),
                         volume_names(&group)
                     );
-                    let advice = "nothing: it takes some seconds, after the loss of a host up to two minutes";
+                    let advice =
+                        "no action is needed; the check takes a few seconds, or up to two minutes after a host failure";
                     self.add("POSITIONS_UNCHECKED", "notice", subject, text, advice);
                 }
-                "mending" => {
-                    let lack = if lacks.len() > 1 { "lack" } else { "lacks" };
-                    let text = format!("{who}: {on} {lack} parts of the data, which are being filled in now");
-                    let advice = match group.iter().all(|volume| seen.is_readable(volume)) {
-                        true => "nothing: guests go on; until it is done, fewer hosts may be lost (`xsan pool list`)",
-                        false => "stop no host and give up no disk: it is not known yet whether enough shards are left",
-                    };
-                    self.warn("POSITIONS_MISSING", subject, text, advice);
-                }
-                "lacking" => {
-                    let text = format!("{who}: the data has less redundancy without {on}");
-                    let advice = seen.advice_for_running(lacks).unwrap_or_else(|| bring_back(lacks, nodes));
-                    self.warn("POSITIONS_MISSING", subject, text, advice);
+                "mending" | "lacking" => {
+                    let verb = if group.len() == 1 { "is" } else { "are" };
+                    let state = if wait == Some(RepairWait::Offline) { "unavailable" } else { "missing" };
+                    let on = if lacks.is_empty() { String::new() } else { format!(" on {}", lacks.join(", ")) };
+                    let repair = wait.map_or("repair is in progress", RepairWait::reason);
+                    let text = format!("{who} {verb} degraded: shards are {state}{on}; {repair}");
+                    self.warn("POSITIONS_MISSING", subject, text, repair_advice(seen, &group, lacks, wait));
                 }
                 _ => {}
             }
@@ -567,8 +620,16 @@ impl Found {
             |volume: &&VolumeInfo| volume.engine.as_ref().is_some_and(|engine| engine.members < engine.members_wanted);
         let short: Vec<&VolumeInfo> = volumes.iter().filter(is_short).collect();
         if !short.is_empty() {
-            let text = format!("{}: the newest writes are on fewer hosts than they should be", these(&short));
-            self.warn("JOURNAL_SHORT", subject(&short), text, "bring hosts back: they are used again by themselves");
+            let text = format!(
+                "{}: the journal is degraded, so the newest writes have fewer copies than required",
+                these(&short)
+            );
+            self.warn(
+                "JOURNAL_SHORT",
+                subject(&short),
+                text,
+                "bring the offline hosts back; the journal then uses them automatically",
+            );
         }
     }
 
@@ -577,13 +638,12 @@ impl Found {
         let severity = if seen.nodes.iter().all(serves) { "notice" } else { "warning" };
         for told in seen.moves {
             let Some(reason) = &told.waits_for else { continue };
-            let text = format!("data of device {} of node {} does not move on: {reason}", told.device, told.node);
+            let text = format!("data migration from device {} of node {} is waiting: {reason}", told.device, told.node);
             let (severity, advice) = match told.lacks_room {
-                true => (
-                    "warning",
-                    "bring nodes back that are away, add a host or a device to each full one, or delete data",
-                ),
-                false => (severity, "it goes on by itself; if it stays so, bring nodes back that are away"),
+                true => {
+                    ("warning", "bring offline nodes back, add a host, add a device to each full host, or delete data")
+                }
+                false => (severity, "XSAN retries automatically; if the wait persists, bring offline nodes back"),
             };
             self.add("MOVE_WAITS", severity, &told.device, text, advice);
         }
@@ -591,10 +651,11 @@ impl Found {
 
     fn second_writers(&mut self, kept_out: &[(&str, &KeptOut)]) {
         for (name, KeptOut { client, writer, .. }) in kept_out {
-            let text = format!("volume {name}: {client} wants to write to it, but {writer} was first");
+            let text = format!("volume {name}: writes from {client} are blocked because {writer} is already writing");
             let advice = format!(
-                "a guest that migrates goes on when its source ends; of two guests stop the second one, and start it anew when the first has \
-                 ended; if they can share it: `xsan volume set-shared {name}`"
+                "during a live migration, the guest continues when its source exits; if two guests use the \
+                 volume, stop the second and start it again after the first has stopped; to allow several \
+                 writers, run `xsan volume set-shared {name}`"
             );
             self.warn("TWO_WRITERS", name, text, advice);
         }
@@ -609,12 +670,10 @@ impl Found {
             }
         }
         for (reason, group) in groups {
-            let text = format!("{} without a server: {reason}", these(&group));
+            let text = format!("no node is serving {}: {reason}", these(&group));
             let advice = match seen.metadata_answers {
-                true => {
-                    "guests that connect again are served by any host; those of a lost host must be started elsewhere"
-                }
-                false => "bring nodes back: guests that connect wait until the metadata answers",
+                true => "any host serves guests that reconnect; restart the guests of a failed host on another host",
+                false => "bring the offline nodes back; new connections are blocked until the metadata has quorum",
             };
             self.warn("VOLUME_UNSERVED", subject(&group), text, advice);
         }
@@ -624,7 +683,8 @@ impl Found {
         for pool in seen.pools.iter().filter(|pool| is_stalled(pool, seen.volumes)) {
             let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
             let text = format!(
-                "pool {name} is without {away}, and survives the loss of {} {}(s): guests wait for {needed} to come back",
+                "pool {name} cannot reach {away} and tolerates only {} failed {}(s): guest I/O is blocked until \
+                 {needed} of them return(s)",
                 pool.tolerates, pool.failure_domain
             );
             self.add(
@@ -632,7 +692,7 @@ impl Found {
                 "error",
                 name,
                 text,
-                "bring back those that can return: nothing is lost by waiting",
+                "bring the offline hosts and disks back; waiting does not lose data",
             );
         }
     }
@@ -648,28 +708,29 @@ impl Found {
             volume.state == "waiting" || volume.redundancy == "waiting" && volume.reason.is_some()
         };
         for volume in seen.volumes.iter().filter(waits) {
-            let reason = volume.reason.as_deref().unwrap_or("too few nodes");
+            let reason = volume.reason.as_deref().unwrap_or("too few nodes are online");
             let lacks_room = reason == StoreError::NoSpace.to_string();
             let refuses = |pool: &PoolStatus| pool.name == volume.pool && pool.on_full == OnFull::Error;
             let effect = effect(volume, lacks_room && seen.pools.iter().any(refuses));
             let waits_for_nodes = !away.is_empty() && !lacks_room;
             let text = match waits_for_nodes {
                 false => format!("volume {}: {effect}: {reason}", volume.name),
-                true => format!("volume {}: {effect}, for {names}: {reason}", volume.name),
+                true => format!("volume {}: {effect}, waiting for {names}: {reason}", volume.name),
             };
             let advice = match (lacks_room, waits_for_nodes) {
                 (true, _) => &more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
-                (false, true) => "bring nodes back: requests go on by themselves",
+                (false, true) => "bring the offline nodes back; I/O then resumes automatically",
                 (false, false) if !volume.lacks.is_empty() && volume.redundancy == "waiting" || has_unusable_disk => {
-                    "bring the missing disks back: requests go on by themselves"
+                    "bring the missing disks back; I/O then resumes automatically"
                 }
                 (false, false)
                     if seen.tiers.iter().any(|tier| tier.pool == volume.pool && !tier.troubles.is_empty()) =>
                 {
-                    "see `xsan tier status`: requests go on when its place answers"
+                    "see `xsan tier status`; I/O resumes when the bucket responds"
                 }
                 (false, false) => {
-                    "nothing: requests go on by themselves; if they do not, see the log of the node that serves it"
+                    "I/O should resume automatically; if it does not, check the log of the node that serves the \
+                     volume"
                 }
             };
             self.add("VOLUME_WAITS", "error", &volume.name, text, advice);
@@ -678,7 +739,7 @@ impl Found {
 
     fn silent_metadata(&mut self, seen: &Seen<'_>) {
         if !seen.metadata_answers {
-            let text = "the metadata does not answer: too few of its voters are up; what is told here may be old";
+            let text = "the metadata has no quorum: too few voters are reachable; this report may be out of date";
             let advice = outage::advice_for_quorum(seen);
             self.add("METADATA_SILENT", "error", "metadata", text.to_owned(), advice);
         }
@@ -689,12 +750,14 @@ impl Found {
             let name = &volume.name;
             let text = volume.reason.clone().unwrap_or_else(|| format!("volume {name} is lost"));
             let snapshots = if volume.snapshots > 0 {
-                "; it counts as lost for as long as snapshots or clones need that data"
+                "; the volume is reported as lost while snapshots or clones need the lost data"
             } else {
                 ""
             };
             let advice = format!(
-                "if a host or disk that held it was put aside and not given up, bring it back; `xsan volume lost {name} --read` says what to restore from a backup, and `xsan volume salvage {name} {name}-salvaged` copies what can be read into a new volume{snapshots}"
+                "if a host or disk that held the data still exists and is not marked lost, bring it back; `xsan \
+                 volume lost {name} --read` lists what to restore from a backup, and `xsan volume salvage {name} \
+                 {name}-salvaged` copies the readable data to a new volume{snapshots}"
             );
             self.add("VOLUME_LOST", "error", name, text, advice);
         }
@@ -726,9 +789,9 @@ mod tests {
         let growth = |bytes: u64, hours: u64| Some(Growth { bytes: bytes * GIB, seconds: hours * 3600 });
         assert!(told(79, growth(1, 1)).is_empty());
         assert_eq!(told(80, None), ["pool p is 80 % full"]);
-        let week = "pool p is 82 % full; at the rate of the last 7 days it is full in 9 days";
+        let week = "pool p is 82 % full; at the growth rate of the last 7 days it will be full in 9 days";
         assert_eq!(told(82, growth(14, 7 * 24)), [week]);
-        let hours = "pool p is 99 % full; at the rate of the last 3 hours it is full in 36 min";
+        let hours = "pool p is 99 % full; at the growth rate of the last 3 hours it will be full in 36 min";
         assert_eq!(told(99, growth(5, 3)), [hours]);
     }
 }

@@ -87,10 +87,12 @@ impl Running {
     fn begin(&self, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
         let mut running = self.lock();
         if running.contains_key(&target.id) {
-            return Err(ClusterError::Invalid(format!("another salvage writes to volume {}", target.name)));
+            return Err(ClusterError::Invalid(format!("another salvage is already writing to volume {}", target.name)));
         }
         if running.len() >= RUNNING_MAX {
-            let text = format!("{RUNNING_MAX} salvages run on this host: wait for one, or use another host");
+            let text = format!(
+                "{RUNNING_MAX} salvages are already running on this host; wait for one to finish, or use another host"
+            );
             return Err(ClusterError::Invalid(text));
         }
         let (sender, receiver) = watch::channel(SalvageProgress::default());
@@ -138,8 +140,8 @@ async fn status(
 ) -> Answer<SalvageStatus> {
     let target = find(&admin.cluster.view(), &name)?.id;
     let progress = running.lock().get(&target).map(|progress| *progress.borrow());
-    let SalvageProgress { is_copying, done_bytes, total_bytes } =
-        progress.ok_or_else(|| ClusterError::Invalid(format!("no salvage writes to volume {name} on this host")))?;
+    let SalvageProgress { is_copying, done_bytes, total_bytes } = progress
+        .ok_or_else(|| ClusterError::Invalid(format!("no salvage is writing to volume {name} on this host")))?;
     let phase = if is_copying { "copying" } else { "scanning" };
     Ok(Json(SalvageStatus { phase: phase.into(), done_bytes, total_bytes }))
 }
@@ -194,12 +196,12 @@ async fn prepare(
     let facts = cluster.facts().await;
     for volume in [source, target] {
         if let Some(clients @ 1..) = facts.volume(volume.id).map(|report| report.clients) {
-            let text = format!("volume {} has {clients} client(s): stop them before the salvage", volume.name);
+            let text = format!("volume {} has {clients} client(s); disconnect them before the salvage", volume.name);
             return Err(ClusterError::Invalid(text));
         }
     }
     let volumes =
-        cluster.volume_manager().ok_or_else(|| ClusterError::Invalid("this process serves no volumes".into()))?;
+        cluster.volume_manager().ok_or_else(|| ClusterError::Invalid("this process does not serve volumes".into()))?;
     // The journal of an owner cannot be read without fencing it. A source without one is not opened: that would free data.
     let is_served = facts.volume(source.id).is_some_and(|report| report.state == "serving");
     let checkpoint = || async {

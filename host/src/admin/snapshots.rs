@@ -151,7 +151,7 @@ async fn list(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<Ve
 async fn create(State(admin): State<Admin>, Json(request): Json<CreateSnapshot>) -> Answer<CreatedSnapshot> {
     let CreateSnapshot { volumes, name, lock_seconds } = request;
     if volumes.is_empty() {
-        return Err(ClusterError::Invalid("a snapshot needs a volume".into()).into());
+        return Err(ClusterError::Invalid("a snapshot requires at least one volume".into()).into());
     }
     to_its_end(admin.clone(), async move {
         let wanted = Wanted { name, locked_for_millis: lock_seconds.saturating_mul(1000), is_scheduled: false };

@@ -37,7 +37,7 @@ fn salvage_first(name: &str) -> String {
 }
 
 fn describe(name: &str, reason: &str) -> String {
-    format!("volume {name} is suspect, some blocks may hold older data: {reason}")
+    format!("volume {name} is suspect and may contain outdated blocks: {reason}")
 }
 
 /// What `xsan volume lost` must add about a suspect volume: reading cannot find such blocks.

@@ -106,7 +106,9 @@ async fn set(State(admin): State<Admin>, Path(name): Path<String>, Json(request)
     match request {
         SetTier { place: None, cold_after_seconds: 0 } => drop(tiers::leave(&*admin.cluster, &name).await?),
         SetTier { cold_after_seconds: 0, .. } => {
-            return Err(ClusterError::Invalid("nothing goes to a bucket after no time: name one".into()).into());
+            return Err(
+                ClusterError::Invalid("--cold-after must be greater than zero when a bucket is set".into()).into()
+            );
         }
         SetTier { place, cold_after_seconds } => {
             tiers::set(&*admin.cluster, &name, place, cold_after_seconds).await?;

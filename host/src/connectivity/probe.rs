@@ -126,7 +126,7 @@ impl Host {
             None => tracing::info!(node = %peer, "a node is reachable again"),
         }
         if let Err(error) = self.pools().follow(&self.view()) {
-            tracing::error!(%error, "a pool cannot be served");
+            tracing::error!(%error, "cannot open a pool");
         }
         self.pools().look();
         updated

@@ -37,7 +37,7 @@ struct Cause {
 
 fn advice_among(causes: &[Cause], facts: &Facts, node: NodeId) -> Option<String> {
     let cause = causes.iter().find(|cause| cause.nodes.contains(&node))?;
-    Some(format!("{} is running, and a restart does not help: {}", name(facts, node), cause.problem.advice))
+    Some(format!("{} is running, and a restart will not help: {}", name(facts, node), cause.problem.advice))
 }
 
 fn causes(facts: &Facts) -> Vec<Cause> {
@@ -121,8 +121,8 @@ fn slow_disk(facts: &Facts, node: &NodeFacts, disk: &SlowDisk) -> Cause {
     };
     let message = format!("device {device} of node {host} is very slow: {symptom}");
     let advice = format!(
-        "check the disk, its cable and any I/O limit; to replace it, on {host}: `xsan device replace {device} PATH` with a \
-         blank disk"
+        "check the disk, its cable and any I/O limit; to replace it, run `xsan device replace {device} PATH` on \
+         {host} with a blank disk"
     );
     Cause { nodes: vec![node.id], problem: warning("DEVICE_SLOW", host, message, advice) }
 }

@@ -138,7 +138,8 @@ pub fn rebuild(
         (None, _) => {
             let pool = pools_on(view, *missing).find(|pool| view.rebuild_after(pool.id).is_none())?;
             let reason = format!(
-                "pool {0} is not set to (when all hosts are up: `xsan pool set {0} --rebuild-after 10m`)",
+                "automatic rebuild is disabled for pool {0} (to enable it, run `xsan pool set {0} \
+                 --rebuild-after 10m` when all hosts are up)",
                 pool.name
             );
             Rebuild::ByHand { reason }
@@ -159,7 +160,7 @@ fn patience(view: &MetaState, device: DeviceId) -> Option<Duration> {
 
 fn obstacle(view: &MetaState, reports: &[&NodeReport], missing: &BTreeSet<DeviceId>) -> Option<String> {
     if view.is_paused(Job::Moves) {
-        return Some("moves are paused: `xsan job resume moves`".to_owned());
+        return Some("rebalancing is paused (run `xsan job resume moves`)".to_owned());
     }
     let topology = view.topology().ok()?;
     let devices: Vec<_> = topology.devices().iter().filter(|device| missing.contains(&device.id)).collect();
@@ -167,7 +168,7 @@ fn obstacle(view: &MetaState, reports: &[&NodeReport], missing: &BTreeSet<Device
         let of_it: Vec<_> = devices.iter().filter(|device| view.is_on(pool, device.id)).collect();
         let is_elsewhere = |one: &_| !topology.share_domain(of_it[0], one, pool.failure_domain);
         if of_it.iter().any(|one| is_elsewhere(one)) {
-            return Some(format!("more than one {} is away", pool.failure_domain));
+            return Some(format!("more than one {} is offline", pool.failure_domain));
         }
     }
     let mut after = view.clone();
@@ -192,7 +193,7 @@ pub async fn look(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
     let mut commands: Vec<Command> = back.collect();
     let due = prospect(view, &reports.all().collect::<Vec<_>>(), &away).due(view);
     if !due.is_empty() && commands.is_empty() {
-        tracing::warn!(devices = ?due, "away for too long: what they held is rebuilt on others");
+        tracing::warn!(devices = ?due, "marking devices out because they have been offline too long; their data will be rebuilt");
         commands.push(Command::SetAside { devices: due, epoch: view.epoch });
     }
     for command in commands {
@@ -204,7 +205,7 @@ pub async fn look(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
         }
         if let Err(error) = keeper.propose(command).await {
             // It is looked at again.
-            tracing::info!(%error, "devices that are away, or back, cannot be noted");
+            tracing::info!(%error, "cannot mark devices out or in; will retry");
         }
     }
 }
@@ -300,7 +301,7 @@ mod tests {
         );
         down(&mut state, 3);
         let two = seen(&state, GIB, &[(2, 700), (3, 1)]);
-        assert_eq!(two.obstacle.as_deref(), Some("more than one host is away"));
+        assert_eq!(two.obstacle.as_deref(), Some("more than one host is offline"));
         // The first one is given up, and its data on its way elsewhere: then the second is one alone.
         state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
         state.apply(&Command::PlanMove { pool: PoolId(1), holes_allowed: false }).expect("planned");

@@ -230,7 +230,7 @@ async fn look(keeper: &dyn Keeper, turns: &Mutex<Turns>, watch: &mut Watch, sile
     absence::look(keeper, &view, &reports).await;
     for step in view.policy_steps() {
         if let Err(error) = keeper.propose(step.clone()).await {
-            tracing::info!(?step, %error, "a volume is not yet as its policy says");
+            tracing::info!(?step, %error, "cannot apply a policy to a volume yet; will retry");
         }
     }
     let since = moves::rebuilt_since(keeper, &view, &reports);
@@ -280,7 +280,7 @@ async fn work(keeper: Arc<dyn Keeper>, turns: Arc<Mutex<Turns>>, turn: (VolumeId
             Ok(got_on) => got_on,
             Err(ClusterError::Closing) => false,
             Err(error) => {
-                tracing::warn!(volume = %id, %error, "an idle volume cannot be looked after");
+                tracing::warn!(volume = %id, %error, "cannot check or repair an idle volume");
                 false
             }
         };
@@ -327,11 +327,11 @@ async fn look_after(keeper: &dyn Keeper, id: VolumeId, seen: Seen) -> Result<boo
         if (is_done(volumes, &attached, &finding) && !has_wish) || env.now().since(since) > patience {
             // Else the next owner would look for them again.
             if filled && let Err(error) = attached.volume.prepare_close().await {
-                tracing::info!(volume = attached.name(), %error, "what was filled is not noted");
+                tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");
             }
             let took = env.now().since(began);
             if volumes.end_care(id).await? {
-                tracing::info!(volume = attached.name(), ?took, filled, "an idle volume was looked after");
+                tracing::info!(volume = attached.name(), ?took, filled, "finished background work on an idle volume");
             }
             return Ok(copied > 0);
         }

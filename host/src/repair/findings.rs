@@ -56,7 +56,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// For people.
 fn lost_part(attached: &Attached, status: &VolumeStatus) -> String {
     let (name, lost, all) = (attached.name(), status.segments_lost, status.segments);
-    format!("volume {name} has lost data in {lost} of its {all} segments: reading that fails, the rest can be read")
+    format!(
+        "volume {name} has lost data in {lost} of its {all} segments: reads of that data fail, and the rest is \
+         readable"
+    )
 }
 
 impl Findings {
@@ -175,7 +178,7 @@ impl Findings {
 
     /// Takes down what a process before this one knew at its end. Without it volumes are checked again.
     pub fn load(&self, dir: &Path) {
-        let told = std::fs::read(dir.join(FILE)).unwrap_or_default();
+        let told = xsan_env::input::read(dir.join(FILE), super::STATE_FILE_BYTES_MAX).unwrap_or_default();
         serde_json::from_slice::<Vec<Finding>>(&told).into_iter().flatten().for_each(|finding| self.note(finding));
     }
 
@@ -184,7 +187,10 @@ impl Findings {
         let words = self.last_words(view);
         let written = serde_json::to_vec(&words).map(|text| std::fs::write(dir.join(FILE), text));
         if !matches!(written, Ok(Ok(()))) {
-            tracing::warn!(?written, "idle volumes will be checked again after the next start");
+            tracing::warn!(
+                ?written,
+                "cannot save the state of idle volumes; they will be checked again after the next start"
+            );
         }
     }
 }

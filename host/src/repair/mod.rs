@@ -9,3 +9,6 @@ pub mod protection;
 pub mod scrub;
 mod unmended;
 pub mod what_if;
+
+/// The size limit of the saved findings and of the saved scrub report. A larger file is ignored, and its work is repeated.
+const STATE_FILE_BYTES_MAX: u64 = 64 << 20;

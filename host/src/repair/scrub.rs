@@ -107,7 +107,7 @@ impl Scrubber {
         tell: impl Fn(News) + Send + Sync + 'static,
     ) -> Self {
         let file = dir.map(|dir| dir.join(FILE));
-        let known = file.as_ref().and_then(|file| std::fs::read(file).ok());
+        let known = file.as_ref().and_then(|file| xsan_env::input::read(file, super::STATE_FILE_BYTES_MAX).ok());
         let known: Option<ScrubReport> = known.and_then(|text| serde_json::from_slice(&text).ok());
         let now = env.wall_millis();
         let mut report = known.unwrap_or_else(|| ScrubReport { began_millis: now, ..ScrubReport::default() });
@@ -167,7 +167,7 @@ impl Scrubber {
         let text = serde_json::to_vec(&self.report()).unwrap_or_default();
         // Guests must not wait for this flush.
         if let Err(error) = self.env.blocking(move || crate::settings::replace(&file, &text)).await {
-            tracing::warn!(%error, "the next start reads shards again that were read");
+            tracing::warn!(%error, "cannot save the scrub progress; some shards will be scrubbed again after a restart");
         }
     }
 
@@ -210,7 +210,7 @@ impl Scrubber {
             // What an earlier release has found, and this pass has not, was mended by a read or is not needed any more.
             report.damage.retain(|damage| damage.left.is_none() || damage.id.is_some());
         }
-        tracing::info!(bytes = report.done_bytes, unread = report.unread, "the shards of this node were read");
+        tracing::info!(bytes = report.done_bytes, unread = report.unread, "scrub of this node finished");
     }
 
     /// Nobody else reads it before the next start. With a damaged one the whole device would be lost then.
@@ -218,7 +218,7 @@ impl Scrubber {
         match self.node.mend_log(device).await {
             Ok(false) => {}
             Ok(true) => {
-                let told = format!("a superblock or the log of device {device} was damaged, and was written anew");
+                let told = format!("a superblock or the log of device {device} was damaged and has been rewritten");
                 tracing::warn!("{told}");
                 (self.tell)(vec![("damage_found".into(), device.to_string(), told)]);
             }
@@ -300,11 +300,11 @@ impl Scrubber {
     /// Computes a damaged shard from others, and writes those pieces that are wrong.
     async fn mend(&self, pool: &xsan_pool::Pool, device: DeviceId, info: &ShardInfo) -> Result<(), String> {
         let (pieces, hash) = pool.compute_shard(info.shard, info.bytes).await.map_err(|error| match error {
-            StoreError::Corrupt { .. } => "too many other parts of the segment are lost or damaged as well".to_owned(),
+            StoreError::Corrupt { .. } => "too many other shards of the segment are also lost or damaged".to_owned(),
             error => error.to_string(),
         })?;
         if hash != info.hash {
-            return Err("the other parts of the segment give other bytes".to_owned());
+            return Err("the shard computed from the other shards has the wrong checksum".to_owned());
         }
         let mut offset = 0;
         for piece in pieces {
@@ -316,7 +316,10 @@ impl Scrubber {
             }
             offset += u64::from(length);
         }
-        self.node.check_shard(device, info.shard).await.map_err(|error| format!("written anew, and still: {error}"))
+        self.node
+            .check_shard(device, info.shard)
+            .await
+            .map_err(|error| format!("the shard is still damaged after being rewritten: {error}"))
     }
 
     fn note(&self, device: DeviceId, shard: ShardId, left: Option<String>) {
@@ -324,8 +327,10 @@ impl Scrubber {
         let name =
             self.volumes.view().volume(volume).map_or_else(|| volume.to_string(), |volume| volume.name.to_string());
         let told = match &left {
-            None => format!("a damaged part of volume {name} on device {device} was mended"),
-            Some(left) => format!("a part of volume {name} on device {device} is damaged and cannot be mended: {left}"),
+            None => format!("repaired a damaged shard of volume {name} on device {device}"),
+            Some(left) => {
+                format!("a shard of volume {name} on device {device} is damaged and cannot be repaired: {left}")
+            }
         };
         if left.is_none() {
             self.unmended().remove((device, shard));

@@ -63,7 +63,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
     let (mut fatal, mut unknown): (Vec<String>, Vec<String>) =
         (metadata_ends(facts, &survival).into_iter().collect(), Vec::new());
     let mut costs: Vec<String> =
-        leaving.iter().map(|node| format!("node {} is in maintenance, and counts as away", node.name)).collect();
+        leaving.iter().map(|node| format!("node {} is in maintenance mode and counts as offline", node.name)).collect();
     for ends in &survival.broken_links {
         let [one, other] = ends.map(|end| view.node(end).map_or_else(|| end.to_string(), |node| node.name.to_string()));
         costs.push(format!("{one} and {other} cannot exchange data: see `xsan health`"));
@@ -75,18 +75,18 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         }
         let ends = pool_ends(pool, verdict, &volumes, &survival);
         if ends.is_empty() && verdict.spare == Some(0) && pool.scheme.tolerates() > 0 {
-            costs.push(format!("pool {}: survives no further failure meanwhile", pool.name));
+            costs.push(format!("pool {}: would tolerate no further failure during the outage", pool.name));
         }
         fatal.extend(ends);
         if pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) {
             // RFC 0013: no copy may take the place of what has more redundancy.
             costs.push(format!(
-                "pool {}: what is overwritten or trimmed meanwhile takes room until all are back",
+                "pool {}: overwritten or trimmed data would not be reclaimed until all hosts are back online",
                 pool.name
             ));
         }
         if volumes.iter().any(|volume| known.is_lost(volume) && !view.is_trashed(volume.id)) {
-            fatal.push(format!("pool {}: data is lost already: see `xsan health`", pool.name));
+            fatal.push(format!("pool {}: data is already lost: see `xsan health`", pool.name));
         }
         unknown.extend(doubt(&known, pool, &volumes, &survival));
     }
@@ -98,7 +98,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
     let volumes: Vec<VolumeOutlook> = affected.collect();
     let stopped: Vec<&str> = volumes.iter().filter(|it| it.fate >= Fate::Waits).map(|it| it.name.as_str()).collect();
     if fatal.is_empty() && !stopped.is_empty() {
-        fatal.push(format!("not every request to {} would be answered: see `xsan health`", names(&stopped)));
+        fatal.push(format!("some I/O to {} would be blocked: see `xsan health`", names(&stopped)));
     }
     Outlook {
         survives: if fatal.is_empty() { unknown.is_empty().then_some(true) } else { Some(false) },
@@ -119,11 +119,11 @@ fn doubt(known: &Known<'_>, pool: &Pool, volumes: &[&Volume], survival: &Surviva
             return Some(format!("volume {} cannot be checked: {}", volume.name, fault.why));
         }
         Some(_) => "its volumes are being checked",
-        None if pool.next.is_some() => "its data moves",
+        None if pool.next.is_some() => "its data is being rebalanced",
         None if volumes.iter().any(is_unknown) => "its volumes are being checked",
         None => return None,
     };
-    Some(format!("pool {}: {what}: ask again when that is done", pool.name))
+    Some(format!("pool {}: {what}; try again when that has finished", pool.name))
 }
 
 /// Why not everything of a pool would be served.
@@ -138,17 +138,17 @@ fn pool_ends(pool: &Pool, verdict: &Verdict, volumes: &[&Volume], survival: &Sur
         let with_data = those(|verdict| verdict.fate >= Fate::Waits);
         let affected = if with_data.is_empty() { those(|_| true) } else { with_data };
         return vec![format!(
-            "pool {name}: up to {missing} parts of some data would be missing, and it does without {tolerates}: guests of {} would \
-             wait, and lose data if the nodes never return",
+            "pool {name}: some data would be missing up to {missing} shards, but the pool tolerates only \
+             {tolerates}: I/O to {} would be blocked, and data would be lost if the nodes never return",
             names(&affected)
         )];
     }
     if verdict.lacks_domains {
         let domain = pool.failure_domain;
-        return vec![format!("pool {name}: its guests would wait, because a journal needs two {domain}s")];
+        return vec![format!("pool {name}: guest I/O would be blocked, because a journal needs two {domain}s")];
     }
     let cut_off = those(|verdict| verdict.lacks_journal).into_iter();
-    cut_off.map(|volume| format!("volume {volume}: its newest writes are on no other node")).collect()
+    cut_off.map(|volume| format!("volume {volume}: no other node has its newest writes")).collect()
 }
 
 /// Volumes that other hosts would have to serve. (Nodes that share a process have no address, and its volumes stay.)
@@ -162,10 +162,11 @@ fn served_by(facts: &Facts, lost: &BTreeSet<NodeId>) -> Vec<String> {
 fn metadata_ends(facts: &Facts, survival: &Survival) -> Option<String> {
     let (left, voters) = (survival.quorum.running.len(), survival.quorum.voters.len());
     if survival.quorum.holds {
-        return (!facts.metadata_answers).then(|| "the metadata has no quorum now: see `xsan health`".to_owned());
+        return (!facts.metadata_answers).then(|| "the metadata currently has no quorum: see `xsan health`".to_owned());
     }
-    let links = if left * 2 > voters { ", and too few of them reach each other" } else { "" };
+    let links = if left * 2 > voters { ", and too few of them can reach each other" } else { "" };
     Some(format!(
-        "{left} of {voters} voters of the metadata would be left{links}: served volumes would stop if their journal is on one of the lost nodes, and nothing could be moved or made"
+        "the metadata would lose quorum, with {left} of {voters} voters left{links}: open volumes with a journal \
+         on a stopped node would be blocked, and nothing could be moved or created"
     ))
 }

@@ -84,9 +84,11 @@ async fn settle(env: Env, attached: Arc<Attached>, since: Epoch, meta: Arc<dyn C
     let settled = HomeCommand::Settled { volume: attached.id, since };
     while meta.view().leaving.get(&attached.id).is_some_and(|leaving| leaving.since == since) {
         match meta.propose(settled.clone().into()).await {
-            Ok(_) => tracing::info!(volume = attached.name(), pool = %home.pool, "all of the volume is in its pool"),
+            Ok(_) => {
+                tracing::info!(volume = attached.name(), pool = %home.pool, "the volume finished migrating to its new pool")
+            }
             Err(error) => {
-                tracing::debug!(volume = attached.name(), %error, "not noted yet");
+                tracing::debug!(volume = attached.name(), %error, "cannot record the end of the pool migration; will retry");
                 env.sleep(TRIED_AGAIN_AFTER).await;
             }
         }

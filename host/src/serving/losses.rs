@@ -153,7 +153,7 @@ impl Host {
         let found = match owner {
             Some(owner) => {
                 let told = self.ask_unreadable(owner.id, &FindUnreadable { volume, from }, ANSWERED_WITHIN).await;
-                told.unwrap_or_else(|| Err(format!("{} does not answer, or is of an older release", owner.name)))
+                told.unwrap_or_else(|| Err(format!("{} is not responding or runs an older release", owner.name)))
             }
             None => find_unreadable(self.env(), &*self.volumes().attach(volume).await?, from).await,
         };

@@ -103,7 +103,7 @@ impl Host {
             answer = self.ask_prepare(owner, &prepare, PREPARE_FOR) => answer,
             () = self.owner_is_gone(id, owner) => None,
         };
-        tracing::info!(volume = %id, %owner, ?answer, "was asked to prepare the hand-over");
+        tracing::info!(volume = %id, %owner, ?answer, "asked the current owner to prepare the handover");
     }
 
     /// Writes a checkpoint of a volume that another node is about to ask for.
@@ -127,7 +127,7 @@ impl Host {
             match self.move_once(id, &is_wanted).await {
                 // A client elsewhere asked for it at the same moment, and its node was quicker: this one was told where it shall be.
                 Err(error) if error.kind() == ErrorKind::Fenced && attempts < MOVES_MAX => {
-                    tracing::info!(volume = %id, %error, attempts, "another node took it at the same moment");
+                    tracing::info!(volume = %id, %error, attempts, "another node opened the volume at the same time");
                     self.newest_view().await?;
                 }
                 outcome => return outcome,
@@ -151,7 +151,9 @@ impl Host {
             match self.ask_release(owner, &Release { volume: id, force: true }, RELEASE_FOR).await {
                 Some(Reply::Done) => {}
                 // Without its help the volume is recovered, and the other one is fenced.
-                answer => tracing::warn!(volume = %id, %owner, ?answer, "taken over without a hand-over"),
+                answer => {
+                    tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover")
+                }
             }
         }
         self.take(taking, generation).await
@@ -216,7 +218,7 @@ impl Host {
                     return Err(ClusterError::ServedElsewhere { name: name.to_owned(), node: owner_name });
                 }
                 Some(Reply::Failed { message }) => {
-                    tracing::warn!(volume = name, %owner, message, "taken over without a hand-over");
+                    tracing::warn!(volume = name, %owner, message, "took over the volume without a clean handover");
                     return Ok(known);
                 }
                 None if self.env().now().since(since) > SILENCE_MAX => {
@@ -307,7 +309,7 @@ impl Host {
         let noted = self.group().propose(Command::VolumeServed { volume: attached.id, generation, node });
         drop(self.env().spawn("served", async move {
             if let Err(error) = noted.await {
-                tracing::debug!(%error, "not noted who serves the volume");
+                tracing::debug!(%error, "cannot record which node serves the volume");
             }
         }));
     }
@@ -337,7 +339,7 @@ impl Host {
             return Reply::InUse { clients };
         }
         self.releasing.lock().unwrap_or_else(PoisonError::into_inner).insert(id, self.env().now());
-        tracing::info!(volume = attached.name(), clients, "handed over to another node");
+        tracing::info!(volume = attached.name(), clients, "handed the volume over to another node");
         // First what is under way, so that clients are told of all that was done for them.
         self.give_address_up(id).await;
         match self.volumes().detach(id).await {
@@ -388,7 +390,7 @@ impl Host {
     /// Another size for a volume that this node serves.
     pub async fn resize_here(&self, id: VolumeId, size: u64) -> Reply {
         let Some(attached) = self.serving_for_others(id).await else {
-            return Reply::Failed { message: "the volume has just moved: ask again".into() };
+            return Reply::Failed { message: "the volume has just moved to another node; try again".into() };
         };
         match attached.volume.resize(size).await {
             Ok(()) => {
@@ -479,7 +481,7 @@ impl Host {
             }
             let Some(attached) = self.volumes().let_go(id) else { continue };
             let host = Arc::clone(self);
-            tracing::info!(volume = attached.name(), generation = %status.generation, "another owner has the volume");
+            tracing::info!(volume = attached.name(), generation = %status.generation, "another node has taken over the volume");
             attached.move_away();
             attached.volume.abandon();
             self.addresses().look();
@@ -495,7 +497,7 @@ impl Host {
     pub(crate) async fn give_volume_up(&self, id: VolumeId) {
         let Some(attached) = self.volumes().serving(id) else { return };
         if let Err(error) = self.volumes().detach(id).await {
-            tracing::warn!(volume = attached.name(), %error, "not handed over");
+            tracing::warn!(volume = attached.name(), %error, "cannot hand over the volume");
         }
         let generation = attached.volume.status().generation;
         let note = Command::VolumeServed { volume: id, generation, node: None };

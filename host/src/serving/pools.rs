@@ -121,7 +121,7 @@ impl Attached {
 
 fn tell(outcome: Result<(), ClusterError>) {
     if let Err(error) = outcome {
-        tracing::error!(%error, "a pool cannot be served");
+        tracing::error!(%error, "cannot open a pool");
     }
 }
 

@@ -144,9 +144,9 @@ fn drop_pins(env: &Env, attached: &Arc<Attached>, roots: Vec<u64>) {
     let attached = Arc::clone(attached);
     drop(env.spawn("unpin", async move {
         match attached.volume.unpin(roots).await {
-            Ok(()) => tracing::debug!(volume = attached.name(), "snapshots are let go"),
+            Ok(()) => tracing::debug!(volume = attached.name(), "released the data of deleted snapshots"),
             // Looked at again later, or by the next owner.
-            Err(error) => tracing::info!(volume = attached.name(), %error, "snapshots are not let go yet"),
+            Err(error) => tracing::info!(volume = attached.name(), %error, "cannot release the data of deleted snapshots yet; will retry"),
         }
     }));
 }
@@ -167,9 +167,9 @@ fn keep_schedule(
     }
     if !attached.snapshots.is_on_schedule.swap(true, Ordering::Relaxed) {
         let (env, volumes, attached, meta) = (env.clone(), volumes.clone(), Arc::clone(attached), Arc::clone(meta));
-        drop(env.clone().spawn("scheduled snapshot", async move {
+        drop(env.clone().spawn("created a scheduled snapshot", async move {
             if let Err(error) = snapshot_on_schedule(&env, &volumes, &attached, schedule, &*meta).await {
-                tracing::warn!(volume = attached.name(), %error, "no scheduled snapshot; it is tried again");
+                tracing::warn!(volume = attached.name(), %error, "cannot create a scheduled snapshot; will retry");
                 env.sleep(TRIED_AGAIN_AFTER).await;
             }
             attached.snapshots.is_on_schedule.store(false, Ordering::Relaxed);
@@ -282,7 +282,7 @@ impl Host {
     /// The same of a volume that this node serves.
     pub async fn pin_here(&self, volume: xsan_types::VolumeId) -> Pinned {
         let Some(attached) = self.serving_for_others(volume).await else {
-            return Pinned::Failed { message: "the volume has just moved: ask again".into() };
+            return Pinned::Failed { message: "the volume has just moved to another node; try again".into() };
         };
         match attached.pin(self.env()).await {
             Ok(pin) => Pinned::Root(pin.segment.number),
@@ -321,7 +321,7 @@ impl VolumeManager {
         let (pin, _) = view.snapshot_named(volume, snapshot).ok_or(OpenError::NotFound)?;
         let key = format!("{volume}@{}", pin.segment.number);
         let snapshot = self.read_snapshot(volume, snapshot).await.map_err(|error| {
-            tracing::warn!(snapshot = name, %error, "cannot be read");
+            tracing::warn!(snapshot = name, %error, "cannot open a snapshot");
             OpenError::Unavailable(error.to_string())
         })?;
         let (volumes, other, share) = (self.clone(), Arc::default(), self.shares().share());
@@ -374,7 +374,7 @@ fn read_only<T: Send + 'static>() -> Outcome<T> {
 }
 
 fn error_of(error: &VolumeError) -> ExportError {
-    tracing::warn!(%error, "a snapshot cannot be read");
+    tracing::warn!(%error, "cannot read a snapshot");
     if error.kind() == ErrorKind::Invalid { ExportError::Invalid } else { ExportError::Io }
 }
 
@@ -427,7 +427,7 @@ impl Export for SnapshotExport {
             let open = || async {
                 let name = name.ok_or(ExportError::Invalid)?;
                 let found = volumes.read_snapshot(volume, &name).await.map_err(|error| {
-                    tracing::warn!(snapshot = name, %error, "cannot be compared with");
+                    tracing::warn!(snapshot = name, %error, "cannot open the base snapshot for a comparison");
                     ExportError::Io
                 })?;
                 Ok::<_, ExportError>((other, found))

@@ -58,7 +58,7 @@ impl Host {
     pub async fn stand_by(&self, name: &str) -> Result<(), ClusterError> {
         let view = self.newest_view().await?;
         let volume = view.volume_named(name).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?.id;
-        tracing::info!(volume = name, "on standby for clients that migrate here");
+        tracing::info!(volume = name, "on standby for a live migration to this node");
         let grant = Arc::new(Grant { since: self.env().now(), is_used: AtomicBool::new(false) });
         self.standby.lock().unwrap_or_else(PoisonError::into_inner).insert(volume, grant);
         Ok(())
@@ -183,12 +183,12 @@ impl Session {
             false => self.moved().await,
         };
         let here = moved.map_err(|error| {
-            tracing::warn!(volume = %self.volume, %error, "the volume cannot be moved here");
+            tracing::warn!(volume = %self.volume, %error, "cannot move the volume to this node");
             ExportError::Moved
         })?;
         let waited = self.host.env().now().since(since);
         if self.has_ended() || waited > CHANGE_WITHIN {
-            tracing::warn!(volume = %self.volume, ?waited, "a change that waited for the volume is not made");
+            tracing::warn!(volume = %self.volume, ?waited, "rejected a write that was waiting for the volume to move to this node");
             return Err(ExportError::Moved);
         }
         Ok(here)
@@ -211,7 +211,7 @@ impl Session {
                 Ok(here) => return here.read(offset, length).await,
                 Err(error) if error.kind() == ErrorKind::NotFound => return Err(ExportError::Moved),
                 Err(error) if failing_for > READ_FOR => {
-                    tracing::warn!(volume = %self.volume, %error, "a read on standby failed");
+                    tracing::warn!(volume = %self.volume, %error, "a standby read failed");
                     return Err(ExportError::Io);
                 }
                 Err(_) => env.sleep(RETRY_AFTER).await,

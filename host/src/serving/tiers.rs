@@ -23,7 +23,7 @@ pub fn of_machine(env: &Env) -> Reach {
     Arc::new(move |place| {
         let place: Place = place.parse().map_err(|error: xsan_objects::PlaceError| error.to_string())?;
         if matches!(&place, Place::Directory(path) if path.is_relative()) {
-            return Err("a directory needs its whole path, which all hosts use".to_owned());
+            return Err("a bucket directory must be an absolute path that is the same on all hosts".to_owned());
         }
         let variable = |name: &str| std::env::var(name).ok();
         place.objects_at_once(&env, || S3Settings::from_variables(variable)).map_err(|error| error.to_string())

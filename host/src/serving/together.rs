@@ -52,7 +52,11 @@ pub async fn pin_together<'a, F: Future<Output = Result<Vec<Box<dyn Part + 'a>>,
             return pins.into_iter().collect();
         }
     }
-    Err(ClusterError::Invalid("the volumes could not be held at the same time, perhaps because one is moving; no snapshot was made: try again".into()))
+    Err(ClusterError::Invalid(
+        "cannot pause all volumes at the same time, possibly because one is moving to another node; no snapshot was \
+         created; try again"
+            .into(),
+    ))
 }
 
 /// One that this process serves.
@@ -94,7 +98,7 @@ impl Part for Here {
             let Self { env, hold, attached, pinning, is_cut } = *self;
             if !is_cut {
                 // It may wait for a checkpoint still. Without `hold` it goes on by itself, and pins nothing.
-                return Err(ClusterError::Invalid("the volume was not held".into()));
+                return Err(ClusterError::Invalid("the volume was not paused for the snapshot".into()));
             }
             let pin = pinning.end(&env, hold.pinned.await)?;
             Ok(PinId { volume: attached.id, root: pin.segment.number })
@@ -203,11 +207,11 @@ impl Host {
         let mut part = match ask.step {
             HoldVolume::HOLD => match self.serving_for_others(ask.volume).await {
                 Some(attached) => Here::begin(self.env(), attached),
-                None => return failed("the volume has just moved: ask again"),
+                None => return failed("the volume has just moved to another node; try again"),
             },
             _ => match self.held_for_others.take(ask.ticket) {
                 Some(part) => part,
-                None => return failed("the volume is not held"),
+                None => return failed("the volume is not paused for a snapshot"),
             },
         };
         let is_done = match ask.step {
@@ -221,6 +225,6 @@ impl Host {
             }
         };
         self.held_for_others.put(self.env(), ask.ticket, part);
-        if is_done { Pinned::Root(0) } else { failed("the volume does not hold") }
+        if is_done { Pinned::Root(0) } else { failed("cannot pause the volume for the snapshot") }
     }
 }

@@ -40,8 +40,8 @@ const TAKE_OVER_TOLD_AFTER: Duration = Duration::from_secs(2);
 /// What became of a volume's data, for people.
 fn lost_how(error: &VolumeError) -> String {
     match error {
-        VolumeError::JournalLost { .. } => "the hosts that had its newest writes have lost them".into(),
-        error if error.kind() == ErrorKind::NotFound => "too few hosts still have their part of its data".into(),
+        VolumeError::JournalLost { .. } => "the hosts that held its newest writes have lost them".into(),
+        error if error.kind() == ErrorKind::NotFound => "too few shards of its data remain".into(),
         error => error.to_string(),
     }
 }
@@ -596,9 +596,9 @@ impl VolumeManager {
         let closes = attached.into_values().map(|attached| async move {
             let name = attached.name();
             match self.hand_over(&attached).await {
-                Ok(()) => tracing::info!(volume = name, "handed over"),
+                Ok(()) => tracing::info!(volume = name, "closed the volume cleanly"),
                 Err(error) => {
-                    tracing::warn!(volume = name, %error, "not handed over cleanly: the next start recovers it")
+                    tracing::warn!(volume = name, %error, "cannot close the volume cleanly; it will be recovered when it is next opened")
                 }
             }
         });

@@ -53,20 +53,22 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
         let is_short = verdict.lacks_journal
             || view.pools.get(&volume.pool).is_some_and(|pool| verdict.missing > pool.scheme.tolerates());
         let (why, is_certain, is_pending) = match (known.condition(volume), verdict.fate) {
-            _ if known.is_lost(volume) => ("data is lost already, and more may be lost".to_owned(), false, false),
+            _ if known.is_lost(volume) => ("data is already lost, and more may be lost".to_owned(), false, false),
             (_, Fate::Lost) if verdict.lacks_journal => {
                 ("the newest writes are on no other disk".to_owned(), true, false)
             }
             (_, Fate::Lost) => ("too few shards are on other disks".to_owned(), true, false),
             (_, Fate::Waits) if is_short && !others.is_empty() => {
-                (format!("too little is on the disks that are online; also offline: {others}"), false, false)
+                (format!("the online disks hold too few shards; also offline: {others}"), false, false)
             }
             // It has no owner that could check it, so waiting does not help.
-            _ if view.is_held(id) => {
-                ("held by a recovery, so it cannot be checked: salvage it first".to_owned(), false, false)
-            }
+            _ if view.is_held(id) => (
+                "kept closed after a cluster recovery, so it cannot be checked; salvage it first".to_owned(),
+                false,
+                false,
+            ),
             (Condition::Closed(fault), _) => (format!("not checked yet: {}", fault.why), false, true),
-            _ => ("not checked yet, which takes up to two minutes after a host is lost".to_owned(), false, true),
+            _ => ("not checked yet, which takes up to two minutes after a host failure".to_owned(), false, true),
         };
         Some(AtRisk { id, name: volume.name.to_string(), is_certain, is_pending, why })
     });
@@ -84,7 +86,7 @@ pub fn check_consent(
 ) -> Result<(), ClusterError> {
     match AtRisk::describe(&data_loss(facts, destroyed)) {
         Some(loss) if accept_data_loss => {
-            tracing::warn!(devices = ?destroyed, loss, "data loss was accepted");
+            tracing::warn!(devices = ?destroyed, loss, "the administrator accepted data loss");
             Ok(())
         }
         Some(loss) => Err(ClusterError::WouldLoseData(loss)),

@@ -95,7 +95,7 @@ pub async fn run(keeper: Arc<dyn Keeper>) {
         let pause = match look(&*keeper, &mut count, term).await {
             Ok(pause) => pause,
             Err(error) => {
-                tracing::warn!(%error, "the trash is not emptied; it is tried again");
+                tracing::warn!(%error, "cannot empty the trash; will retry");
                 LOOK_EVERY
             }
         };
@@ -125,7 +125,7 @@ async fn look(keeper: &dyn Keeper, count: &mut Count, term: u64) -> Result<Durat
         return Ok(if is_nearly_short { LOOK_OFTEN } else { LOOK_EVERY });
     };
     let (name, percent) = (volume.name.as_str(), taken.get(&volume.pool));
-    tracing::info!(volume = name, percent, "a volume of the trash is deleted for good");
+    tracing::info!(volume = name, percent, "permanently deleted a volume from the trash");
     let now_millis = keeper.env().wall_millis();
     keeper.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await?;
     keeper.volumes().delete(volume.id).await?;

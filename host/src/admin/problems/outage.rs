@@ -63,10 +63,10 @@ impl Seen<'_> {
             return (format!("{}; {flaps}", node.reason), None);
         }
         let advice = format!(
-            "look for the cause in its log and its network; it is marked up once it has been stable for up to {}",
+            "check the node's log and network; XSAN marks it up after it has been stable for up to {}",
             in_words(detector.back_off_max.as_secs())
         );
-        (format!("it answers, but {flaps}"), Some(advice))
+        (format!("it responds, but {flaps}"), Some(advice))
     }
 
     fn device(&self, id: &str) -> BTreeSet<DeviceId> {
@@ -87,9 +87,11 @@ impl Seen<'_> {
     /// The command with which another host, or the same one after a reinstallation, takes the place of a node.
     fn replace_command(&self, node: &NodeStatus) -> String {
         let peer = self.nodes.iter().find(|peer| super::serves(peer)).map_or("HOST", |peer| peer.address.as_str());
+        let peer = xsan_env::quote::shell(peer);
         let devices = " --device PATH".repeat(node.devices.len().max(1));
         format!(
-            "`xsan node join TOKEN --peer {peer} --replace --name {} --host {}{devices}` (TOKEN: `xsan cluster token`)",
+            "`xsan node join TOKEN --peer {peer} --replace --name {} --host {}{devices}` (get TOKEN from `xsan \
+             cluster token`)",
             node.name, node.host
         )
     }
@@ -100,42 +102,44 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     let name = &node.name;
     // A node that shares this process has no address of its own.
     if node.address.is_empty() {
-        return format!("`xsan node start {name}`");
+        return format!("run `xsan node start {name}`");
     }
     if !seen.metadata_answers {
-        return "start it again; it cannot be replaced or removed while the metadata has no quorum".to_owned();
+        return "restart the node; it cannot be replaced or removed while the metadata has no quorum".to_owned();
     }
     if holds_nothing(node) || node.rebuild == Some(Rebuild::Done) {
-        return format!("start it again; if it will not return: `xsan node remove {name}`");
+        return format!("restart the node; if it will not return, run `xsan node remove {name}`");
     }
     let (devices, replace) = (seen.devices_of(node), seen.replace_command(node));
     let at_risk = data_loss(seen.facts, &devices);
     if let Some(loss) = AtRisk::describe(&at_risk) {
         return format!(
-            "start it again, and keep its data disks; if its system disk is lost, join again with those disks: {replace}. \
-             Do not use blank disks instead: {loss}"
+            "restart the node, and keep its data disks; if its system disk is lost, join again with those disks: \
+             {replace}. Do not use blank disks instead: {loss}"
         );
     }
     let rebuild = if node.devices.iter().all(|device| device.state != "in") {
-        format!("remove it when its rebuild is done (`xsan node remove {name}`), or ")
+        format!("remove it after its rebuild (`xsan node remove {name}`), or ")
     } else if check_without(seen.facts, &devices).is_ok() {
-        format!("have its data rebuilt on the others (`xsan node drain {name}`), or ")
+        format!("rebuild its data on the other nodes (`xsan node drain {name}`), or ")
     } else {
         String::new()
     };
-    format!("start it again; if it will not return, {rebuild}replace it, with its data disks or blank ones: {replace}")
+    format!(
+        "restart the node; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}"
+    )
 }
 
 /// What to do while the metadata has no quorum.
 pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
-    let effect = "until then, served volumes go on unless a host of their journal is lost, guests that connect wait, and nothing \
-                  can be changed";
+    let effect = "without quorum, open volumes keep working unless a host of their journal fails, new connections are \
+         blocked, and the configuration cannot be changed";
     if !broken_links(seen.facts).is_empty() {
         return format!("repair the broken links, and start the hosts that are down; {effect}");
     }
     format!(
-        "start the hosts that are down; {effect}. If they are lost for good: stop the daemon on every surviving host, then run \
-         `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
+        "start the hosts that are down; {effect}. If they are permanently lost, stop the daemon on every \
+         surviving host, then run `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
     )
 }
 
@@ -153,9 +157,12 @@ impl Found {
             let other_cause = seen.advice_for_running(&names);
             let which = if needed < names.len() { format!("at least {needed} of ") } else { String::new() };
             let (verb, names) = (if group.len() == 1 { "needs" } else { "need" }, names.join(", "));
-            let text = format!("{} {verb} {which}{names}: requests that depend on them wait", these(&group));
+            let text = format!("{} {verb} {which}{names}: I/O that depends on them is blocked", these(&group));
             let advice = other_cause.unwrap_or_else(|| {
-                format!("bring back {names}, and do not wipe or give up their disks: nothing is lost by waiting")
+                format!(
+                    "bring {names} back online, and do not wipe, replace or remove their disks; waiting does not \
+                     lose data"
+                )
             });
             self.add("VOLUME_UNAVAILABLE", "error", subject(&group), text, advice);
         }
@@ -169,11 +176,11 @@ impl Found {
         };
         if seen.pools.iter().any(|pool| pool.tolerates > 0) {
             let text = format!(
-                "{} is the only voter of the metadata: if it is lost, the cluster stops until `xsan cluster recover` is run",
+                "{} is the only metadata voter: if it is lost, the cluster stops until you run `xsan cluster recover`",
                 voter.name
             );
-            let advice =
-                "add a third host (`xsan cluster token`); with two, guests also wait while either host is down";
+            let advice = "add a third host (`xsan cluster token`); with two hosts, guest I/O is also blocked while either \
+                 host is down";
             self.add("SINGLE_VOTER", "info", &voter.name, text, advice);
         }
     }
@@ -182,7 +189,7 @@ impl Found {
     pub(super) fn unusable_capacity(&mut self, seen: &Seen<'_>) {
         for (pool, _) in seen.pools.iter().zip(seen.filling).filter(|(_, filling)| filling.is_nearly_full()) {
             if let Some(text) = unusable_capacity(pool) {
-                let advice = format!("add devices to the smaller {}s: `xsan device add PATH`", pool.failure_domain);
+                let advice = format!("add devices to the smaller {}s with `xsan device add PATH`", pool.failure_domain);
                 self.add("CAPACITY_UNUSABLE", "info", &pool.name, text, advice);
             }
         }

@@ -4,9 +4,11 @@ mod away;
 mod moves;
 mod nodes;
 mod pools;
+mod repair;
 mod volumes;
 
 pub(crate) use away::names_of_away;
+pub use repair::RepairWait;
 pub(crate) use volumes::doubts;
 
 use super::api::{ClusterStatus, NodeStatus, Problem, ProcessCounters};

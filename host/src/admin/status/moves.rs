@@ -27,8 +27,8 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
             };
             // One that is in keeps its other positions: the cluster still counts on it.
             let is_rebuilt = is_away && view.devices.get(&device).is_none_or(|record| record.state == DeviceState::Out);
-            let silent = (is_away && !is_rebuilt).then(|| "it does not answer, and is still needed".to_owned());
-            let stuck = (is_away && is_stuck).then(|| "too little is left of the rest".to_owned());
+            let silent = (is_away && !is_rebuilt).then(|| "the device is offline and is still needed".to_owned());
+            let stuck = (is_away && is_stuck).then(|| "too few shards remain to rebuild the rest".to_owned());
             let no_room = new_place_is_full(facts, pool, device);
             let no_place =
                 || new_place_is_away(facts, pool, device).or(no_room.clone()).filter(|_| is_away && rate == 0);
@@ -62,7 +62,7 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
             total_bytes: 0,
             rate: 0,
             eta_seconds: None,
-            waits_for: Some(format!("the journal of volume {} is still there", volume.name)),
+            waits_for: Some(format!("the device still holds the journal of volume {}", volume.name)),
             lacks_room: false,
             is_rebuilt: false,
             gives_way: false,
@@ -75,8 +75,7 @@ pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus>
 fn new_place_is_away(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> Option<String> {
     let mut places = facts.view.new_places_of(pool, device);
     places.retain(|place| is_away(facts, *place));
-    (!places.is_empty())
-        .then(|| format!("a part is to go where nobody answers: {}", names_of_away(facts, &places).join(", ")))
+    (!places.is_empty()).then(|| format!("the destination is offline: {}", names_of_away(facts, &places).join(", ")))
 }
 
 /// The same because nobody rebuilds a volume before it is taken over.
@@ -86,7 +85,7 @@ fn volume_without_owner(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool
         server.is_some_and(|node| node.state == raft_meta::NodeState::Down)
     };
     let volume = facts.view.volumes_in(pool.id).find(|volume| known.lost_its_server(volume) && is_down(volume))?;
-    Some(format!("volume {} has lost its server, and is not taken over yet", volume.name))
+    Some(format!("volume {} is waiting for failover", volume.name))
 }
 
 /// The same for want of room.
@@ -95,7 +94,7 @@ fn new_place_is_full(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) ->
     let told = facts.reports().flat_map(|report| &report.devices).filter(|told| places.contains(&told.id));
     let full = told.filter(|told| told.is_full());
     let full = names_of_nodes(facts, &full.map(|told| told.id).collect());
-    (!full.is_empty()).then(|| format!("a part is to go where there is no room: {}", full.join(", ")))
+    (!full.is_empty()).then(|| format!("the destination is full: {}", full.join(", ")))
 }
 
 /// Of the volumes of a pool that have an owner.

@@ -97,10 +97,10 @@ fn pool_state(away: &[String], waits_for: &[String], volumes: &[&VolumeInfo], le
         _ if !waits_for.is_empty() && !volumes.is_empty() => format!("waits for {}", waits_for.join(", ")),
         _ if count("damaged") > 0 => of_all(count("damaged"), "damaged"),
         (_, [_, ..], ..) => format!("without {}", away.join(", ")),
-        (_, _, 0, _) if count("lacking") > 0 => "a disk is full, or failed".to_owned(),
-        (_, _, some @ 1.., _) => of_all(some, "being mended"),
+        (_, _, 0, _) if count("lacking") > 0 => "degraded: a disk is full or has failed".to_owned(),
+        (_, _, some @ 1.., _) => of_all(some, "degraded"),
         (_, _, _, some @ 1..) => of_all(some, "being checked"),
-        _ if leaving > 0 => format!("whole; {leaving} volume(s) move out"),
+        _ if leaving > 0 => format!("whole; {leaving} volume(s) migrating to another pool"),
         _ => "whole".to_owned(),
     }
 }

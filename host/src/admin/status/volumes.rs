@@ -1,6 +1,7 @@
 //! The status of volumes: their redundancy, who serves them, and why one is not served.
 
 use super::away::{Away, names_of_away, names_of_nodes, offline_devices};
+use super::repair::{RepairFacts, RepairWait};
 use crate::Facts;
 use crate::admin::api::{AddressInfo, VolumeInfo};
 use crate::admin::homes::pool_move;
@@ -12,12 +13,8 @@ use crate::serving::schedule::late_by;
 use crate::survival::{Scenario, Survival, assess_with};
 use raft_meta::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
+use xsan_gateway::uri;
 use xsan_types::{DeviceId, NodeId};
-
-/// The URI of a volume on a unix socket.
-fn unix_uri(name: &str, socket: &std::path::Path) -> String {
-    format!("nbd+unix:///{name}?socket={}", socket.display())
-}
 
 /// A volume's redundancy in a word, and the devices that lack parts of it.
 fn redundancy(
@@ -65,6 +62,17 @@ fn intake(known: &Known<'_>, device: DeviceId) -> Intake {
     }
 }
 
+fn repair_facts<'a>(facts: &'a Facts, volume: &raft_meta::Volume) -> RepairFacts<'a> {
+    let view = &facts.view;
+    let mut pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
+    RepairFacts {
+        engine: facts.volume(volume.id).filter(|report| report.state != "closed").map(|report| &report.engine),
+        lacks_target: pools.any(|pool| pool.places().positions.iter().flatten().any(Option::is_none)),
+        is_held: view.is_held(volume.id),
+        has_quorum: facts.metadata_answers,
+    }
+}
+
 fn closed_because(condition: &Condition) -> Option<String> {
     match condition {
         Condition::Closed(fault) => Some(fault.why.clone()),
@@ -75,7 +83,7 @@ fn closed_because(condition: &Condition) -> Option<String> {
 /// What the take-over of a volume waits for. Its guests wait too, long before it gives up.
 fn take_over_fault(facts: &Facts, volume: &raft_meta::Volume) -> Option<Fault> {
     let why = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume.id))?;
-    Some(Fault { is_lost: false, why: format!("its take-over was held up: {why}") })
+    Some(Fault { is_lost: false, why: format!("failover is delayed: {why}") })
 }
 
 /// What a clone shares with a volume that has lost data.
@@ -86,7 +94,7 @@ fn origin_fault(known: &Known<'_>, volume: &raft_meta::Volume) -> Option<Fault> 
 
 fn shares_a_loss(clone: &raft_meta::Volume, origin: &raft_meta::Volume) -> String {
     let (clone, origin) = (&clone.name, &origin.name);
-    format!("volume {clone} is a clone of {origin}, which has lost data: what they share may be lost")
+    format!("volume {clone} is a clone of {origin}, which has lost data: the blocks that they share may be lost")
 }
 
 /// Why more of a volume may be lost than its owner knows, one sentence each.
@@ -94,14 +102,14 @@ pub(crate) fn doubts(facts: &Facts, name: &str) -> Vec<String> {
     let Some(volume) = facts.view.volume_named(name) else { return Vec::new() };
     let known = Known::new(&facts.view, facts.reports());
     let damaged = names_of_nodes(facts, &known.damaged(volume)).join(", ");
-    let damage = (!damaged.is_empty()).then(|| format!("parts on {damaged} are damaged, and could not be mended"));
+    let damage = (!damaged.is_empty()).then(|| format!("shards on {damaged} are damaged and could not be repaired"));
     let away = Away::of(assess_with(facts, &known, &Scenario::default()).volumes.get(&volume.id), BTreeSet::new());
     let names = names_of_away(facts, &away.devices).join(", ");
-    let silent = (away.needed > 0).then(|| format!("without {names} not all of it can be read"));
+    let silent = (away.needed > 0).then(|| format!("some of its data is unavailable without {names}"));
     let shared = known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin));
     let is_pinned = known.is_lost(volume) && !volume.register().pins.is_empty();
     let pinned =
-        is_pinned.then(|| format!("its snapshots or clones may need what is lost: `xsan snapshot list {name}`"));
+        is_pinned.then(|| format!("its snapshots or clones may need the lost data: see `xsan snapshot list {name}`"));
     [shared, pinned, damage, silent].into_iter().flatten().collect()
 }
 
@@ -117,9 +125,9 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
         report.is_some_and(|report| report.taking.contains(&volume.id))
     };
     known.lost_its_server(volume).then(|| match server {
-        Some(server) if is_taking(server.id) => format!("{} is taking it over", server.name),
-        Some(server) => format!("{}, which served it, has ended", server.name),
-        None => "the process that served it has ended".to_owned(),
+        Some(server) if is_taking(server.id) => format!("failover to {} is in progress", server.name),
+        Some(server) => format!("the daemon on {}, which served it, has stopped", server.name),
+        None => "the process that served it has stopped".to_owned(),
     })
 }
 
@@ -145,6 +153,12 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, survival: &Survival
         };
         let intake = |device| if is_cut_off(device) { Intake::Gone } else { intake(known, device) };
         let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), intake);
+        let repair_waits = match redundancy {
+            "mending" => repair_facts(facts, volume).wait(),
+            "lacking" if lacks.iter().all(|device| intake(*device) == Intake::Full) => Some(RepairWait::NoSpace),
+            "lacking" => Some(RepairWait::Offline),
+            _ => None,
+        };
         let server = facts.nodes.iter().find(|node| {
             node.told()
                 .and_then(|report| report.volumes.get(&volume.id))
@@ -187,6 +201,7 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, survival: &Survival
                 None => idle_because(facts, known, volume, &condition),
             },
             redundancy: redundancy.to_owned(),
+            repair_waits,
             lacks: names_of_nodes(facts, &lacks),
             node: server
                 .filter(|node| !node.address.is_empty())
@@ -195,7 +210,7 @@ pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, survival: &Survival
             clients: told.map_or(0, |told| told.clients),
             shared: view.is_shared(volume.id),
             generation: volume.register().generation.0,
-            uri: unix_uri(&name, served_at.unwrap_or(&socket)),
+            uri: uri::unix(&name, served_at.unwrap_or(&socket)),
             address: address_info(facts, volume),
             engine: told.map(|told| told.engine.clone()),
             latency_us: told.map(|told| told.latency_us.clone()),
@@ -223,7 +238,7 @@ fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo
             let faults =
                 told.iter().filter_map(|(node, report)| Some(format!("{}: {}", name(node), report.fault.as_ref()?)));
             let faults: Vec<String> = faults.collect();
-            Some(if faults.is_empty() { "no node has it yet".to_owned() } else { faults.join("; ") })
+            Some(if faults.is_empty() { "no node has configured it yet".to_owned() } else { faults.join("; ") })
         }
     };
     let port = holder.map_or(NBD_PORT, |(_, report)| report.port);
@@ -231,7 +246,7 @@ fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo
         address: place.to_string(),
         interface: place.interface.clone(),
         node: holder.map(|(node, _)| name(node)),
-        uri: format!("nbd://{}/{}", std::net::SocketAddr::new(place.address, port), volume.name),
+        uri: uri::tcp(volume.name.as_str(), std::net::SocketAddr::new(place.address, port)),
         fault,
         clients: record.clients.iter().map(ToString::to_string).collect(),
     })
