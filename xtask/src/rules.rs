@@ -91,6 +91,7 @@ pub fn check(files: &[File], settings: &Settings) -> Vec<String> {
         let mut report = Report { path: &file.path, lines: file.text.lines().collect(), findings: Vec::new() };
         machine_paths(file, &mut report);
         dead_links(file, files, &mut report);
+        missing_pages(file, files, &mut report);
         let source = file.path.ends_with(".rs").then(|| Source::new(file));
         banned_words(file, source.as_ref(), settings, &mut report);
         if let Some(source) = &source {
@@ -125,11 +126,40 @@ fn dead_links(file: &File, files: &[File], report: &mut Report<'_>) {
         return;
     }
     for (at, opening) in file.text.match_indices("](") {
-        let target = file.text[at + opening.len()..].split([')', '#', '\n']).next().unwrap_or_default();
-        let Some(path) = resolve(&file.path, target) else { continue };
+        let link = file.text[at + opening.len()..].split([')', '\n']).next().unwrap_or_default();
+        let (target, anchor) = link.split_once('#').unwrap_or((link, ""));
+        let path = if target.is_empty() { Some(file.path.clone()) } else { resolve(&file.path, target) };
+        let Some(path) = path else { continue };
         let folder = format!("{path}/");
-        if !files.iter().any(|other| other.path == path || other.path.starts_with(&folder)) {
-            report.add(line_of(&file.text, at), "dead-link", &format!("{target} does not exist"));
+        let found = files.iter().find(|other| other.path == path || other.path.starts_with(&folder));
+        if !found.is_some_and(|other| anchor.is_empty() || anchors(&other.text).any(|known| known == anchor)) {
+            report.add(line_of(&file.text, at), "dead-link", &format!("{link} does not exist"));
+        }
+    }
+}
+
+/// The anchors that GitHub generates for the headings of a Markdown text.
+fn anchors(text: &str) -> impl Iterator<Item = String> {
+    let mut in_code = false;
+    text.lines().filter_map(move |line| {
+        in_code ^= line.trim_start().starts_with("```");
+        let title = line.strip_prefix('#').filter(|_| !in_code)?.trim_start_matches('#').strip_prefix(' ')?;
+        let kept = title.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+        Some(kept.collect::<String>().to_lowercase().replace(' ', "-"))
+    })
+}
+
+/// Messages and comments refer to pages of the manual by their path in the repository.
+fn missing_pages(file: &File, files: &[File], report: &mut Report<'_>) {
+    // The tests of these rules use invented paths.
+    if file.path.ends_with(".md") || file.path.starts_with("xtask/") {
+        return;
+    }
+    for (line, text) in file.text.lines().enumerate().filter(|(_, text)| text.contains("docs/")) {
+        for path in text.split(|c| !is_word(c) && !"/.-".contains(c)).map(|path| path.trim_end_matches('.')) {
+            if path.starts_with("docs/") && path.ends_with(".md") && !files.iter().any(|other| other.path == path) {
+                report.add(line, "dead-link", &format!("{path} does not exist"));
+            }
         }
     }
 }
@@ -293,6 +323,8 @@ mod tests {
             ("README.md", home, &["machine-path"]),
             ("README.md", "FROB\n", &["banned-word"]),
             ("docs/a.md", "see [b](../b.md#x)\n", &["dead-link"]),
+            ("docs/a.md", "# A\n```\n# x\n```\n[a](a.md#x), [a](#y)\n", &["dead-link", "dead-link"]),
+            ("node/src/a.rs", "let advice = \"see docs/b.md.\";", &["dead-link"]),
             ("node/src/a.rs", "use anyhow::Result;", &["banned-word"]),
             ("node/src/a.rs", &long, &["length"]),
             ("node/src/a.rs", "fn f() { todo!() }", &["stub"]),
@@ -314,7 +346,8 @@ mod tests {
     fn what_is_fine_stays_quiet() {
         let cases = [
             ("README.md", concat!("https://example.org/ho", "me/x and $DIR/wo", "rk/x\n")),
-            ("docs/a.md", "[a](a.md), [a](../docs/a.md#x), [docs](../docs), [x](https://x.org/y), [c](#c)\n"),
+            ("docs/a.md", "# X\n[a](a.md), [a](../docs/a.md#x), [docs](../docs), [x](https://x.org/y#z)\n"),
+            ("docs/a.md", "## A host's `b_c`: 9.2\n[c](#a-hosts-b_c-92)\n"),
             ("node/src/a.rs", "// unsafe todo! anyhow FROBBER\nlet s = \"todo! unsafe\";"),
             ("node/src/lib.rs", "#![forbid(unsafe_code)]"),
             ("node/src/a.rs", "//! ```text\n//! a table\n//! ```"),

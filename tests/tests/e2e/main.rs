@@ -32,6 +32,7 @@ mod linear;
 mod links;
 mod living;
 mod lost;
+mod manual;
 mod marks;
 mod metrics;
 mod moves;

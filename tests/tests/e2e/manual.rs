@@ -1,0 +1,33 @@
+//! Runs the commands of the manual's quick start exactly as they are printed.
+
+use xsan_tests::Cluster;
+use xsan_tests::cluster::{outcome, program};
+use xsan_tests::tools::{installed, tool};
+
+/// The contents of all `sh` code blocks of a page, in order.
+fn commands_of(page: &str) -> String {
+    page.split("```sh\n").skip(1).map(|block| block.split_once("```").expect("the end of the block").0).collect()
+}
+
+#[test]
+fn the_quick_start_works_as_printed() {
+    if !installed(&["nbdcopy"]) {
+        return;
+    }
+    let commands = commands_of(include_str!("../../../docs/quick-start.md"));
+    assert!(commands.contains("xsan dev") && commands.contains("cmp "), "{commands}");
+    // The page starts its own cluster. This one only provides a directory that is removed afterwards.
+    let scratch = Cluster::new(&[]);
+    let (bin, work) = (scratch.dir().join("bin"), scratch.dir().join("w"));
+    for dir in [&bin, &work] {
+        std::fs::create_dir_all(dir).expect("a directory");
+    }
+    let xsan = program().canonicalize().expect("the program");
+    std::os::unix::fs::symlink(xsan, bin.join("xsan")).expect("a link to the program");
+    // The trap stops the cluster if a command fails, and `timeout` stops both if one hangs.
+    let script = format!("PATH=$0:$PATH\ntrap 'jobs -p | xargs -r kill -KILL' EXIT\nset -euxo pipefail\n{commands}");
+    let ran = outcome(tool("timeout").args(["240", "bash", "-c", &script]).arg(&bin).current_dir(&work));
+    let log = std::fs::read_to_string(work.join("dev.log")).unwrap_or_default();
+    assert_eq!(ran.code, 0, "{}\n{}\n{log}", ran.stdout, ran.stderr);
+    assert_eq!(std::fs::read_dir(&work).expect("the directory").count(), 0, "the last step removes everything");
+}
