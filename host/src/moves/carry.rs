@@ -158,7 +158,7 @@ async fn carry(carrier: &Carrier, view: &Arc<MetaState>) -> bool {
                 Err(reason) => Err(reason),
             };
             if let Err(reason) = &outcome {
-                tracing::info!(pool = %pool.name, %device, reason, "data cannot be moved on now");
+                tracing::info!(pool = %pool.name, %device, reason, "data move is waiting");
             }
             left |= outcome.is_err();
             carrier.note_carry(pool.id, device, |report| report.waits_for = outcome.err());
@@ -171,7 +171,7 @@ async fn carry(carrier: &Carrier, view: &Arc<MetaState>) -> bool {
 async fn tell(carrier: &Carrier, pool: &Pool, device: DeviceId) -> Result<(), String> {
     let command = Command::PlaceEmptied { pool: pool.id, map_epoch: pool.map_epoch, device };
     carrier.meta.propose(command).await.map_err(|error| error.to_string())?;
-    tracing::info!(pool = %pool.name, %device, "all data that leaves this device is at its new places");
+    tracing::info!(pool = %pool.name, %device, "finished moving data off this device");
     Ok(())
 }
 
@@ -200,7 +200,7 @@ impl Carrying<'_> {
             let names: Vec<String> = open_volumes.iter().map(name).collect();
             carrier.note_carry(self.pool, self.device, |report| report.open_volumes = open_volumes);
             return Err(format!(
-                "unsealed data of {} is on it: the serving host must seal it first, which needs enough hosts online",
+                "it holds unsealed data of {}; the serving host must seal that first, which needs enough hosts online",
                 names.join(", ")
             ));
         }
@@ -248,10 +248,10 @@ impl Carrying<'_> {
         let (view, node) = (self.view, &self.carrier.node);
         let place = match original(shard.segment).map(|missing| stand_in_successor(view, self.device, missing)) {
             Some(Some(successor)) => successor,
-            Some(None) => return Err("no online device can take its stand-ins".to_owned()),
-            None => place(view, shard.segment.pg, shard.index).ok_or("a position has no place")?,
+            Some(None) => return Err("no online device can take its stand-in shards".to_owned()),
+            None => place(view, shard.segment.pg, shard.index).ok_or("a shard has no target device")?,
         };
-        let record = view.devices.get(&place).ok_or("a place is not known")?;
+        let record = view.devices.get(&place).ok_or("the target device of a shard is unknown")?;
         let there = self.carrier.peers.storage_of(record.node);
         let away = |error: &NodeError| {
             let name = view.node(record.node).map_or_else(|| record.node.to_string(), |node| node.name.to_string());
@@ -262,7 +262,7 @@ impl Carrying<'_> {
             Err(NodeError::NotFound) => {}
             Err(error) => return Err(away(&error)),
         }
-        let length = u32::try_from(bytes).map_err(|_| "a shard is too long")?;
+        let length = u32::try_from(bytes).map_err(|_| "a shard is too large")?;
         let data = match node.read_shard_in_bulk(self.device, shard, 0, length).await {
             Ok(data) => data,
             Err(NodeError::NotFound | NodeError::StaleEpoch { .. }) => return Ok(Brought::Gone),
@@ -271,7 +271,7 @@ impl Carrying<'_> {
         };
         let (found, data) = self.carrier.env.behind(move || (blake3::hash(&data), data)).await;
         if *found.as_bytes() != hash {
-            tracing::warn!(%shard, device = %self.device, "a shard's bytes are wrong: it is rebuilt from others");
+            tracing::warn!(%shard, device = %self.device, "shard is corrupt; it will be rebuilt from the other shards");
             return Ok(Brought::Damaged);
         }
         let put = PutShard { device: place, shard, epoch: view.epoch, hash, data: vec![data], room: Room::Free };
@@ -299,7 +299,7 @@ impl Carrying<'_> {
                 let freed = there.len();
                 let done = node.free_misplaced(self.device, there, self.view.epoch).await;
                 done.map_err(|error| format!("device {}: {error}", self.device))?;
-                tracing::info!(device = %self.device, shards = freed, "shards that are at their places elsewhere were freed");
+                tracing::info!(device = %self.device, shards = freed, "freed shards that have moved to other devices");
             }
         }
         Ok(())
@@ -318,7 +318,7 @@ impl Pages<'_> {
     /// The next page, which may be empty; `None` at the end.
     async fn next(&mut self) -> Result<Option<Vec<ShardInfo>>, String> {
         if self.of.carrier.meta.view().is_paused(Job::Moves) {
-            return Err("it is paused".to_owned());
+            return Err("data moves are paused".to_owned());
         }
         let Carrying { carrier, view, device, .. } = *self.of;
         while let Some(&volume) = self.volumes.last() {
@@ -394,7 +394,7 @@ async fn free(carrier: &Carrier, view: &MetaState, freed: &mut BTreeMap<(PoolId,
         match (Carrying { carrier, view: &newest, pool: pool.id, device }.free().await) {
             Ok(()) => drop(freed.insert((pool.id, device), pool.map_epoch)),
             Err(reason) => {
-                tracing::info!(pool = %pool.name, reason, "what belongs elsewhere cannot be freed now");
+                tracing::info!(pool = %pool.name, reason, "cannot free moved shards yet");
                 left = true;
             }
         }

@@ -71,7 +71,7 @@ impl Maps {
                     self.note_absent(view, node, &devices);
                     self.learn(node, devices);
                 }
-                Err(error) => tracing::debug!(%node, %error, "a node does not tell of its devices"),
+                Err(error) => tracing::debug!(%node, %error, "node did not report its devices"),
             }
         }
     }
@@ -89,7 +89,7 @@ impl Maps {
             if served.iter().any(|status| status.device == device.id) {
                 absent.remove(&device.id);
             } else if absent.insert(device.id) {
-                tracing::warn!(%node, device = %device.id, "a device is not served by its node");
+                tracing::warn!(%node, device = %device.id, "device is missing on its node");
             }
         }
     }

@@ -46,9 +46,9 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
             for (pool, plan) in &wanted {
                 tried.insert(pool.id, known(pool));
                 match keeper.propose(plan.clone()).await {
-                    Ok(_) => tracing::info!(pool = %pool.name, "data moves to where the cluster's devices want it"),
+                    Ok(_) => tracing::info!(pool = %pool.name, "rebalancing started"),
                     Err(ClusterError::Meta(MetaError::NoAnswer)) => drop(tried.remove(&pool.id)),
-                    Err(error) => tracing::warn!(pool = %pool.name, %error, "no move can be planned"),
+                    Err(error) => tracing::warn!(pool = %pool.name, %error, "cannot plan a data move"),
                 }
             }
         }
@@ -93,8 +93,8 @@ async fn divert(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
     let to: BTreeSet<DeviceId> = served().filter(|told| !told.is_full()).map(|told| told.id).collect();
     for pool in view.pools.values().filter(|pool| view.diverted(pool, &from, &to).is_some()) {
         match keeper.propose(Command::Divert { pool: pool.id, from: from.clone(), to: to.clone() }).await {
-            Ok(_) => tracing::info!(pool = %pool.name, "data that finds no room goes to new devices instead"),
-            Err(error) => tracing::debug!(pool = %pool.name, %error, "not diverted"),
+            Ok(_) => tracing::info!(pool = %pool.name, "redirected a data move from full devices to new ones"),
+            Err(error) => tracing::debug!(pool = %pool.name, %error, "cannot redirect the data move"),
         }
     }
 }
@@ -185,8 +185,10 @@ async fn end_lost(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
         for device in lost_places(keeper, view, pool, reports).into_iter().filter(is_rebuilt) {
             let command = Command::PlaceEmptied { pool: pool.id, map_epoch: pool.map_epoch, device };
             match keeper.propose(command).await {
-                Ok(_) => tracing::info!(pool = %pool.name, %device, "the rebuild of a lost device has ended"),
-                Err(error) => tracing::debug!(pool = %pool.name, %device, %error, "not noted"),
+                Ok(_) => tracing::info!(pool = %pool.name, %device, "rebuild of a lost device finished"),
+                Err(error) => {
+                    tracing::debug!(pool = %pool.name, %device, %error, "cannot record the end of the rebuild")
+                }
             }
         }
     }

@@ -81,7 +81,7 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
 pub fn misfit(view: &MetaState, pool: &Pool) -> Option<String> {
     let (topology, table) = (view.topology().ok()?, pool.places());
     let error = assign_with_holes(&topology, table.shape(), table.width, Some(table)).err()?;
-    Some(format!("pool {} does not fit on what would be left: {error}", pool.name))
+    Some(format!("pool {} does not fit on the remaining devices: {error}", pool.name))
 }
 
 /// Whether a device keeps shards for its return that it frees when it is sent others. Not before its rebuild has ended.
@@ -129,10 +129,10 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
         (format_bytes(out.iter().map(|device| used(*device)).sum()), format_bytes(of_nodes.values().sum()));
     // All are named: each of them needs room.
     let nodes: Vec<&str> = of_nodes.into_keys().collect();
-    let together = if nodes.len() > 1 { " together" } else { "" };
+    let together = if nodes.len() > 1 { " in total" } else { "" };
     Err(format!(
         "{leaves} would have to move, and at least {missing} more must be free on {}{together}: add devices there first, or delete data \
-         (`xsan volume trash` lists deleted volumes that still take room)",
+         (`xsan volume trash` lists deleted volumes that still use space)",
         nodes.join(", ")
     ))
 }
