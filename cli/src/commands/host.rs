@@ -382,6 +382,8 @@ pub(super) fn how_to_reach(socket: &Path, error: &std::io::Error) -> String {
     let dir = socket.parent().unwrap_or(Path::new("."));
     if error.kind() == std::io::ErrorKind::PermissionDenied {
         "only the user that the daemon runs as may ask it: try sudo".into()
+    } else if xsan_host::recover::is_interrupted(dir) {
+        format!("a cluster recovery was interrupted on this host: {}", xsan_host::recover::REPEAT)
     } else if !dir.join(identity::FILE).exists() {
         let tried = socket.display();
         format!(
@@ -401,6 +403,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let began = env.now();
     let config = std::path::absolute(&args.config).map_err(ClusterError::io("settings"))?;
     let dir = config.parent().unwrap_or(Path::new("/")).to_owned();
+    super::recover::refuse_interrupted(&dir)?;
     let settings = Settings::read(&config)?;
     let unix = UnixOptions { mode: settings.mode()?, group: settings.socket_group.clone() };
     let is_for_qemu = settings.is_socket_for_qemu();

@@ -368,7 +368,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
 fn installed_socket() -> Option<PathBuf> {
     let dir = PathBuf::from(host::DIR);
     let socket = dir.join("admin.sock");
-    (dir.join(identity::FILE).exists() || socket.exists()).then_some(socket)
+    (dir.join(identity::FILE).exists() || socket.exists() || xsan_host::recover::is_interrupted(&dir)).then_some(socket)
 }
 
 fn no_admin() -> Failure {

@@ -9,11 +9,11 @@ use serde::Serialize;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use xsan_env::{Env, os};
+use xsan_env::{Env, input, os};
 use xsan_host::ClusterError;
 use xsan_host::admin::client::Client;
-use xsan_host::join::TokenText;
-use xsan_host::recover::{Coordinator, Options, Survivor, participate};
+use xsan_host::join::{Place, TokenText};
+use xsan_host::recover::{Coordinator, Options, REPEAT, Survivor, explain_wait, is_interrupted, participate};
 use xsan_host::storage::lasting_name;
 
 #[derive(Debug, Args)]
@@ -24,37 +24,37 @@ use xsan_host::storage::lasting_name;
   h3# xsan cluster recover TOKEN --peer h1 --device /dev/sdb"
 )]
 pub(super) struct RecoverArgs {
-    /// What the command printed on the first host. Without it, this host is the first.
+    /// The token that the command printed on the first host. Omit it on the first host.
     #[arg(requires = "peer", conflicts_with_all = ["without", "dry_run", "yes", "accept_data_loss"])]
     token: Option<TokenText>,
-    /// The first host, HOST or HOST:PORT.
+    /// The address of the first host, as HOST or HOST:PORT.
     #[arg(long, value_name = "HOST", requires = "token")]
     peer: Option<String>,
-    /// A node that will not take part; several times for several.
+    /// Recover without this node. Can be repeated.
     #[arg(long, value_name = "NODE")]
     without: Vec<String>,
-    /// Show the plan, and change nothing on any host.
+    /// Show the plan without changing anything on any host.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask, provided that no volume is suspect afterwards.
+    /// Do not ask for confirmation, unless a volume would become suspect.
     #[arg(long)]
     yes: bool,
-    /// Do not ask, even if volumes may lack recent changes.
+    /// Do not ask for confirmation, even if volumes may lack recent changes.
     #[arg(long)]
     accept_data_loss: bool,
-    /// A data disk of this host; several times for several. By default those of its xsan.toml.
+    /// A data disk of this host. Can be repeated. Default: the disks in xsan.toml.
     #[arg(long, value_name = "PATH")]
     device: Vec<PathBuf>,
-    /// The node's directory; by default the one of the admin socket, or /var/lib/xsan.
+    /// The node directory. Default: the directory of the admin socket, or /var/lib/xsan.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Where to listen for other nodes; by default as before.
+    /// The address to listen on for other nodes. Default: unchanged.
     #[arg(long)]
     listen: Option<SocketAddr>,
-    /// Where other nodes reach this one, HOST:PORT; by default as before.
+    /// The address at which other nodes reach this one, as HOST:PORT. Default: unchanged.
     #[arg(long)]
     address: Option<String>,
-    /// Do not start the daemon.
+    /// Do not start the daemon afterwards.
     #[arg(long)]
     no_start: bool,
 }
@@ -79,12 +79,13 @@ pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Outpu
             let mut coordinator = Coordinator::new(survivor)?;
             match agree(&env, &mut coordinator, &args, output).await {
                 Ok(plan) if args.dry_run => {
-                    coordinator.cancel(None).await;
+                    coordinator.cancel(None, &output::remark).await;
                     (None, Some(plan.summary))
                 }
-                Ok(plan) => (Some(coordinator.apply(&plan).await?), Some(plan.summary)),
+                Ok(plan) => (Some(coordinator.apply(&plan, &output::remark).await?), Some(plan.summary)),
                 Err(failure) => {
-                    coordinator.cancel(Some(&failure.error().map(|error| error.message).unwrap_or_default())).await;
+                    let reason = failure.error().map(|error| error.message).unwrap_or_default();
+                    coordinator.cancel(Some(&reason), &output::remark).await;
                     return Err(failure);
                 }
             }
@@ -96,12 +97,22 @@ pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Outpu
             format!("{} is recovered; start its daemon, then see `xsan health`", place.settings.name)
         }
         Some(place) => {
-            start_daemon(&env, place).await?;
+            start(&env, place).await?;
             format!("{} is recovered and running; see `xsan health`", place.settings.name)
         }
     };
     output::done(output, &Recovered { recovered: place.is_some(), plan }, &text);
     Ok(())
+}
+
+/// The daemon comes up only with a quorum, so it depends on the command having succeeded on the other hosts.
+async fn start(env: &Env, place: &Place) -> Result<(), Failure> {
+    let advice = format!("If the command was interrupted or has failed on another host, {REPEAT}");
+    let reason = || format!("{} is recovered; waiting for its daemon to reach a quorum. {advice}", place.settings.name);
+    explain_wait(env, start_daemon(env, place), &output::remark, reason).await.map_err(|failure| match failure {
+        Failure::Usage(message, Some(next)) => Failure::Usage(message, Some(format!("{next}. {advice}"))),
+        failure => failure,
+    })
 }
 
 impl RecoverArgs {
@@ -119,6 +130,14 @@ impl RecoverArgs {
     }
 }
 
+/// A daemon cannot start on what an interrupted recovery has left.
+pub(super) fn refuse_interrupted(dir: &Path) -> Result<(), Failure> {
+    match is_interrupted(dir) {
+        true => Err(Failure::Usage("a cluster recovery was interrupted on this host".into(), Some(REPEAT.into()))),
+        false => Ok(()),
+    }
+}
+
 async fn refuse_running(env: &Env, dir: &Path) -> Result<(), Failure> {
     let Ok(status) = fetch(&Client::new(env.clone(), dir.join("admin.sock"))).await else { return Ok(()) };
     let (message, next) = match status.problems.iter().any(|problem| problem.code == "METADATA_SILENT") {
@@ -126,7 +145,7 @@ async fn refuse_running(env: &Env, dir: &Path) -> Result<(), Failure> {
             "the daemon is running on this host",
             "stop it on every surviving host (`systemctl stop xsan`), then run this command again",
         ),
-        false => ("the cluster still has quorum, and needs no recovery", "see `xsan health`"),
+        false => ("the cluster still has quorum and needs no recovery", "see `xsan health`"),
     };
     Err(Failure::Usage(message.to_owned(), Some(next.to_owned())))
 }
@@ -154,17 +173,13 @@ async fn agree(env: &Env, coordinator: &mut Coordinator, args: &RecoverArgs, out
             "--accept-data-loss",
         ),
     };
-    Err(Failure::Usage(
-        message,
-        Some(format!("nothing was changed; to carry the plan out, run the command with {flag}")),
-    ))
+    Err(Failure::Usage(message, Some(format!("nothing was changed; to apply the plan, run the command with {flag}"))))
 }
 
 async fn confirm(env: &Env) -> bool {
-    output::remark("Type \"recover\" to carry this plan out:");
+    output::remark("Type \"recover\" to apply this plan:");
     // Participants are answered meanwhile.
-    let line = env.blocking(|| std::io::stdin().lines().next()).await;
-    line.and_then(Result::ok).is_some_and(|line| line.trim() == "recover")
+    env.blocking(input::answer).await.is_some_and(|line| line == "recover")
 }
 
 fn describe(plan: &Summary) -> String {

@@ -1,7 +1,7 @@
 //! The host that collects the surveys, makes the plan, and hands out the result.
 
 use super::messages::{Answer, Chunk, Decision, Request, Step, encode};
-use super::{Progress, Survivor, fence, invalid};
+use super::{Progress, REPEAT, Survivor, explain_wait, fence, invalid};
 use crate::error::ClusterError;
 use crate::join::Place;
 use raft_meta::Authority;
@@ -21,6 +21,8 @@ use xsan_wire::{Ca, Server, Services, Tls};
 
 /// How long participants have to carry a decision out.
 const DONE_WITHIN: Duration = Duration::from_secs(60);
+/// A waiting participant asks for the decision several times a second. One that is silent for so long has stopped.
+const SILENT_MAX: Duration = Duration::from_secs(10);
 /// How long the last answers may take to leave.
 const STOP_WITHIN: Duration = Duration::from_millis(300);
 
@@ -44,6 +46,8 @@ struct Session {
     /// The plan was made: no more surveys are accepted.
     is_closed: bool,
     decisions: BTreeMap<u64, Vec<u8>>,
+    /// The participants that have asked for the decision since the last roll call began.
+    waiting: BTreeSet<u64>,
     done: BTreeSet<u64>,
 }
 
@@ -75,7 +79,7 @@ impl Coordinator {
             let waiting = match planned {
                 Ok(planned) => break planned,
                 Err(Refusal::Waiting(nodes)) => format!(
-                    "waiting for {}. For a node whose data disks are gone too, press Ctrl-C and start again with `--without {}`",
+                    "waiting for {}. If a node has lost its data disks too, press Ctrl-C and run the command again with `--without {}`",
                     nodes.join(", "),
                     nodes[0]
                 ),
@@ -101,8 +105,8 @@ impl Coordinator {
         match plan.left_out.iter().zip(answers).find(|(_, answer)| answer.is_some()) {
             Some(((name, address), _)) => Err(invalid(format!(
                 "{name} cannot be left out: a daemon of this cluster is running at {address}. If `xsan health` there does not \
-                 report METADATA_SILENT, the cluster has quorum and needs no recovery. Otherwise stop that daemon, and let the \
-                 host take part"
+                 report METADATA_SILENT, the cluster has quorum and needs no recovery. Otherwise stop that daemon, and include the \
+                 host in the recovery"
             ))),
             None => Ok(()),
         }
@@ -113,7 +117,7 @@ impl Coordinator {
         let recorded = survey.metadata.as_ref().and_then(|metadata| metadata.state.hosts.nodes.get(&survey.node));
         let Some(address) = survey.address.as_ref().or(recorded.map(|record| &record.address)) else {
             return Err(invalid(
-                "this host has no metadata: start the recovery on another one, or say where others reach it with `--address HOST:PORT`",
+                "this host has no metadata: start the recovery on another host, or give the address of this one with `--address HOST:PORT`",
             ));
         };
         let authority = self.ca.certificate_pem();
@@ -129,21 +133,70 @@ impl Coordinator {
         drop(env.spawn("recovery", async move { server.serve(listener).await }));
         progress(&format!(
             "On every other host, stop the daemon and run this. Add `--device PATH` for each data disk if its directory is lost:\n  \
-             xsan cluster recover {token} --peer {address}"
+             xsan cluster recover {token} --peer {}",
+            xsan_env::quote::shell(address)
         ));
         Ok(())
     }
 
     /// Ends without a change on any host. `None`: it was a dry run.
-    pub async fn cancel(self, reason: Option<&str>) {
-        self.decide(|_| reason.map_or(Decision::Unchanged, |reason| Decision::Cancelled(reason.to_owned()))).await;
+    pub async fn cancel(self, reason: Option<&str>, progress: Progress<'_>) {
+        self.roll_call(progress).await;
+        let decision = |_: &Survey| reason.map_or(Decision::Unchanged, |reason| Decision::Cancelled(reason.to_owned()));
+        self.decide(decision, progress).await;
+    }
+
+    /// Drops the participants whose command is no longer running, and returns their names.
+    async fn roll_call(&self, progress: Progress<'_>) -> Vec<String> {
+        self.session.send_modify(|session| {
+            session.is_closed = true;
+            session.waiting.clear();
+        });
+        self.wait_for_all(|session| &session.waiting, SILENT_MAX, "answer", progress).await;
+        let mut stopped = Vec::new();
+        self.session.send_modify(|session| {
+            stopped = session.names_not_in(&session.waiting);
+            let own = self.survivor.survey.replica;
+            session.surveys.retain(|survey| survey.replica == own || session.waiting.contains(&survey.replica));
+        });
+        stopped
+    }
+
+    /// Waits until every participant is in a set of the session, or the time is over.
+    async fn wait_for_all(
+        &self,
+        set: fn(&Session) -> &BTreeSet<u64>,
+        limit: Duration,
+        to: &str,
+        progress: Progress<'_>,
+    ) {
+        let (env, mut changes) = (&self.survivor.env, self.session.subscribe());
+        let missing = |session: &Session| session.names_not_in(set(session));
+        let all = async {
+            changes.wait_for(|session| missing(session).is_empty()).await.ok();
+        };
+        let reason = || {
+            let names = missing(&self.session.borrow()).join(", ");
+            format!(
+                "waiting up to {} s for {names} to {to}; check that the command is still running there",
+                limit.as_secs()
+            )
+        };
+        explain_wait(env, env.timeout(limit, all), progress, reason).await;
     }
 
     /// Carries the plan out, here and on all participants.
     ///
     /// # Errors
     /// A host has not done so. The recovery can be repeated.
-    pub async fn apply(mut self, plan: &Plan) -> Result<Place, ClusterError> {
+    pub async fn apply(mut self, plan: &Plan, progress: Progress<'_>) -> Result<Place, ClusterError> {
+        // Surveys and consent can take hours. A cluster that is recovered on only some of its hosts may have no quorum.
+        let stopped = self.roll_call(progress).await;
+        if !stopped.is_empty() {
+            let reason = format!("the command has stopped on {}; run it again on all hosts", stopped.join(", "));
+            self.cancel(Some(&reason), progress).await;
+            return Err(invalid(format!("nothing was changed on any host: {reason}")));
+        }
         let authority = Authority { certificate: self.ca.certificate_pem().to_owned(), key: self.ca.key_pem() };
         let machine = plan.machine(authority);
         let own = &self.survivor.survey;
@@ -151,7 +204,7 @@ impl Coordinator {
         let place = match self.survivor.install(&machine, certificate).await {
             Ok(place) => place,
             Err(error) => {
-                self.cancel(Some(&error.to_string())).await;
+                self.cancel(Some(&error.to_string()), progress).await;
                 return Err(error);
             }
         };
@@ -164,32 +217,25 @@ impl Coordinator {
             Ok(certificate) => Decision::Install { certificate, snapshot: snapshot.clone() },
             Err(error) => Decision::Cancelled(error.to_string()),
         };
-        self.decide(decision).await;
+        self.decide(decision, progress).await;
         let session = self.session.borrow();
-        let silent = session.surveys.iter().skip(1).filter(|survey| !session.done.contains(&survey.replica));
-        let silent: Vec<&str> = silent.filter_map(|survey| Some(state.node(survey.node)?.name.as_str())).collect();
+        let silent = session.names_not_in(&session.done);
         if silent.is_empty() {
             return Ok(place);
         }
         Err(invalid(format!(
-            "{} did not confirm the recovery. If the command failed there, stop all daemons and repeat the recovery on \
-             all hosts. If it succeeded, start the daemon on this host",
+            "{} did not confirm the recovery. If the command succeeded there, start the daemon on this host. Otherwise {REPEAT}",
             silent.join(", ")
         )))
     }
 
     /// Hands each participant its decision, waits until they are done, and stops listening.
-    async fn decide(&self, decision: impl Fn(&Survey) -> Decision) {
+    async fn decide(&self, decision: impl Fn(&Survey) -> Decision, progress: Progress<'_>) {
         self.session.send_modify(|session| {
             let others = session.surveys.iter().skip(1);
             session.decisions = others.map(|survey| (survey.replica, encode(&decision(survey)))).collect();
-            session.is_closed = true;
         });
-        let mut session = self.session.subscribe();
-        let done = async {
-            session.wait_for(|session| session.done.len() == session.decisions.len()).await.ok();
-        };
-        self.survivor.env.timeout(DONE_WITHIN, done).await;
+        self.wait_for_all(|session| &session.done, DONE_WITHIN, "confirm", progress).await;
         if let Some(server) = &self.server {
             server.stop(STOP_WITHIN).await;
         }
@@ -216,10 +262,12 @@ impl JoinService for Desk {
 impl Desk {
     fn answer(&self, Request { version, replica, step, .. }: Request) -> Answer {
         if version != SNAPSHOT_VERSION {
-            return Answer::Refused("it runs another release of xsan: install the same on all hosts".to_owned());
+            return Answer::Refused(
+                "the hosts run different releases of xsan; install the same release on all of them".to_owned(),
+            );
         }
         let mut answer = Answer::Ok;
-        // The coordinator is woken by a complete survey, and by a participant that is done.
+        // The coordinator is woken by a complete survey, and by a participant that answers a roll call or is done.
         self.session.send_if_modified(|session| {
             let has_reported = session.surveys.iter().any(|survey| survey.replica == replica);
             match step {
@@ -234,6 +282,7 @@ impl Desk {
                 Step::Fetch(offset) => {
                     let decision = session.decisions.get(&replica);
                     answer = decision.map_or(Answer::Ok, |decision| Answer::Chunk(Chunk::of(decision, offset)));
+                    return session.waiting.insert(replica) && session.is_closed;
                 }
                 Step::Done => return session.decisions.contains_key(&replica) && session.done.insert(replica),
             }
@@ -244,6 +293,14 @@ impl Desk {
 }
 
 impl Session {
+    /// The names of the participants that are not among `replicas`.
+    fn names_not_in(&self, replicas: &BTreeSet<u64>) -> Vec<String> {
+        let states = || self.surveys.iter().filter_map(|survey| Some(&survey.metadata.as_ref()?.state));
+        let others = self.surveys.iter().skip(1).filter(|survey| !replicas.contains(&survey.replica));
+        let name = |node| states().find_map(|state| Some(state.nodes.get(&node)?.name.to_string()));
+        others.map(|survey| name(survey.node).unwrap_or_else(|| format!("node {}", survey.node))).collect()
+    }
+
     fn upload(&mut self, cluster: ClusterId, replica: u64, chunk: &Chunk) -> Result<(), &'static str> {
         const UNREADABLE: &str = "the survey cannot be read: install the same release of xsan on all hosts";
         if self.is_closed {
@@ -264,7 +321,7 @@ impl Session {
         };
         let survey = survey.filter(is_sound).ok_or(UNREADABLE)?;
         match self.surveys.iter().position(|known| known.node == survey.node) {
-            Some(0) => return Err("this host is the same node as the one that coordinates"),
+            Some(0) => return Err("this host and the first host are the same node"),
             // The command was started again there.
             Some(at) => self.surveys[at] = survey,
             None => self.surveys.push(survey),

@@ -10,6 +10,7 @@ use raft_meta::{Consensus, NodeState};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_env::quote::shell;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Stream};
 use xsan_types::ClusterId;
@@ -85,14 +86,20 @@ pub async fn fenced(host: &Host) -> ClusterError {
 fn advice(host: &Host, peer: &str) -> ClusterError {
     let (settings, dir) = (host.settings(), host.dir());
     let name = host.view().node(host.node_id()).map_or_else(|| settings.name.clone(), |node| node.name.to_string());
-    let mut join = format!("xsan node join TOKEN --peer {peer} --replace --name {name} --host {}", settings.host);
+    let mut join =
+        format!("xsan node join TOKEN --peer {} --replace --name {name} --host {}", shell(peer), shell(&settings.host));
     let optional = [("rack", &settings.rack), ("zone", &settings.zone)];
-    join.extend(optional.into_iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", value.as_ref()?))));
-    join += &format!(" --dir {} --listen {} --address {}", dir.display(), settings.listen, settings.address);
-    join.extend(settings.device_paths(dir).iter().map(|path| format!(" --device {}", path.display())));
+    join.extend(optional.into_iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", shell(value.as_ref()?)))));
+    join += &format!(
+        " --dir {} --listen {} --address {}",
+        shell(dir),
+        shell(settings.listen.to_string()),
+        shell(&settings.address)
+    );
+    join.extend(settings.device_paths(dir).iter().map(|path| format!(" --device {}", shell(path))));
     ClusterError::Invalid(format!(
         "the cluster was recovered without this host, so its certificate and its metadata are no longer valid. Keep its data \
-         disks. To bring it back, get a TOKEN with `xsan cluster token` at {peer}, run `rm {}`, then `{join}`",
-        dir.join(identity::FILE).display()
+         disks. To rejoin, create a TOKEN with `xsan cluster token` at {peer}, run `rm {}`, then `{join}`",
+        shell(dir.join(identity::FILE))
     ))
 }

@@ -1,5 +1,6 @@
 //! Makes this host a member of the recovered cluster.
 
+use super::interruption::MARKER;
 use super::invalid;
 use super::survey::{STAGED, Survivor};
 use crate::error::ClusterError;
@@ -30,8 +31,13 @@ impl Survivor {
     /// daemon starts with half of it.
     pub(super) async fn install(&mut self, machine: &Machine, certificate: String) -> Result<Place, ClusterError> {
         let (dir, state, node) = (self.options.dir.clone(), &*machine.state, self.survey.node);
-        let settings = self.new_settings(state).ok_or_else(|| invalid("the recovered metadata lacks this node"))?;
-        let authority = state.hosts.authority.as_ref().ok_or_else(|| invalid("the recovered metadata lacks a CA"))?;
+        let settings =
+            self.new_settings(state).ok_or_else(|| invalid("the recovered metadata does not list this node"))?;
+        let authority = state
+            .hosts
+            .authority
+            .as_ref()
+            .ok_or_else(|| invalid("the recovered metadata has no certificate authority"))?;
         if self.lock.is_none() {
             self.lock = Some(lock_directory(&self.env, &dir).await?);
         }
@@ -55,6 +61,8 @@ impl Survivor {
             peers: others.map(|(id, record)| (*id, record.address.clone())).collect(),
         };
         identity.write(&dir)?;
+        // Beside an identity the marker has no effect.
+        let _ = std::fs::remove_file(dir.join(MARKER));
         Ok(Place { dir, settings, device_bytes: None, sharers: 1, backend: Backend::Auto })
     }
 
@@ -79,6 +87,7 @@ fn swap_replica(dir: &Path, now_millis: u64) -> io::Result<()> {
         result => result,
     };
     let sync = || std::fs::File::open(dir)?.sync_all();
+    std::fs::File::create(dir.join(MARKER))?;
     if_present(std::fs::remove_file(dir.join(identity::FILE)))?;
     sync()?;
     if_present(std::fs::rename(dir.join("meta"), dir.join(format!("meta.before-recovery-{now_millis}"))))?;

@@ -6,11 +6,13 @@
 mod coordinator;
 pub mod fence;
 mod install;
+mod interruption;
 mod messages;
 mod participant;
 mod survey;
 
 pub use coordinator::Coordinator;
+pub use interruption::{REPEAT, explain_wait, is_interrupted};
 pub use participant::participate;
 pub use survey::{Options, Survivor, traces};
 

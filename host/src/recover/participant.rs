@@ -1,7 +1,7 @@
 //! A host that reports to the coordinator, and does what that decides.
 
 use super::messages::{Answer, CHUNK_BYTES, Chunk, Decision, Request, Step, encode};
-use super::{Progress, Survivor, invalid};
+use super::{Progress, REPEAT, Survivor, explain_wait, invalid};
 use crate::error::ClusterError;
 use crate::join::Place;
 use raft_meta::format::SNAPSHOT_VERSION;
@@ -26,14 +26,14 @@ pub async fn participate(
     progress: Progress<'_>,
 ) -> Result<Option<Place>, ClusterError> {
     if survivor.survey.cluster != token.cluster() {
-        return Err(invalid("this host belongs to another cluster than the token"));
+        return Err(invalid("this host belongs to a different cluster than the token"));
     }
-    let link = Link { env: survivor.env.clone(), token, peer, replica: survivor.survey.replica };
+    let link = Link { env: survivor.env.clone(), token, peer, replica: survivor.survey.replica, progress };
     let survey = encode(&survivor.survey);
     for offset in (0..survey.len()).step_by(CHUNK_BYTES) {
         link.ask(Step::Upload(Chunk::of(&survey, offset))).await?;
     }
-    progress(&format!("reported to {peer}; waiting for the decision there"));
+    progress(&format!("sent the survey to {peer}; waiting for the plan to be confirmed there"));
     let outcome = match link.fetch().await? {
         Decision::Unchanged => Ok(None),
         Decision::Cancelled(reason) => Err(invalid(format!("nothing was changed on this host: {reason}"))),
@@ -51,6 +51,7 @@ struct Link<'a> {
     token: &'a JoinToken,
     peer: &'a str,
     replica: u64,
+    progress: Progress<'a>,
 }
 
 impl Link<'_> {
@@ -71,23 +72,34 @@ impl Link<'_> {
     }
 
     async fn ask(&self, step: Step) -> Result<Option<Chunk>, ClusterError> {
+        let has_reported = matches!(step, Step::Fetch(_));
         let (request, deadline) = (self.request(step), self.env.now().after(PATIENCE));
-        let answer = loop {
-            match self.try_ask(&request).await {
-                Ok(answer) => break answer,
-                Err(error) if self.env.now() >= deadline || matches!(error, JoinError::Stranger(_)) => {
-                    return Err(invalid(format!(
-                        "no recovery with this token is running at {}: {error}. Use the command that the first host prints",
-                        self.peer
-                    )));
+        let attempts = async {
+            loop {
+                match self.try_ask(&request).await {
+                    Err(error) if self.env.now() < deadline && !matches!(error, JoinError::Stranger(_)) => {
+                        self.env.sleep(ASK_EVERY).await;
+                    }
+                    answer => break answer,
                 }
-                Err(_) => self.env.sleep(ASK_EVERY).await,
             }
         };
+        let (peer, seconds) = (self.peer, PATIENCE.as_secs());
+        let reason = || {
+            format!("{peer} does not answer; retrying for {seconds} s. Check that the command is still running there")
+        };
+        let answer = explain_wait(&self.env, attempts, self.progress, reason).await.map_err(|error| {
+            invalid(match has_reported {
+                true => format!("the recovery was interrupted at {peer}: {error}. Nothing was changed on this host; {REPEAT}"),
+                false => format!(
+                    "no recovery with this token is running at {peer}: {error}. Use the command that the first host prints"
+                ),
+            })
+        })?;
         match postcard::from_bytes(&answer).map_err(|_| self.unreadable())? {
             Answer::Ok => Ok(None),
             Answer::Chunk(chunk) => Ok(Some(chunk)),
-            Answer::Refused(reason) => Err(invalid(format!("{} refuses: {reason}", self.peer))),
+            Answer::Refused(reason) => Err(invalid(format!("{} refused this host: {reason}", self.peer))),
         }
     }
 

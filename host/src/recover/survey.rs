@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_env::os_disk::{Backend, IoDriver};
-use xsan_env::{BufPool, Disk, Env};
+use xsan_env::{BufPool, Disk, Env, input};
 use xsan_node::survey::{Contents, first_bytes};
 use xsan_node::{DeviceIdentity, FjallIndex, Node, ShardIndex};
 use xsan_types::{ClusterId, DeviceId, NodeId, SegmentName, VolumeId, format_bytes};
@@ -23,6 +23,8 @@ use xsan_wire::NodeKey;
 
 /// Sealed shards that are reported for each volume and disk. A checkpoint is written long before so many follow the last one.
 const SHARDS_MAX: usize = 4096;
+/// The largest snapshot or log of a replica that is read.
+const REPLICA_FILE_BYTES_MAX: u64 = 1 << 30;
 /// Where a new replica is written before it replaces the old one.
 pub(super) const STAGED: &str = "meta.recovered";
 
@@ -84,7 +86,7 @@ impl Survivor {
         }
         let Some((cluster, node)) = owner else {
             return Err(invalid(format!(
-                "{} is not a node's directory: name this host's data disks with `--device PATH`",
+                "{} is not a node directory; specify this host's data disks with `--device PATH`",
                 dir.display()
             )));
         };
@@ -104,7 +106,7 @@ fn check_owner(path: &Path, own: (ClusterId, NodeId), found: (ClusterId, NodeId)
         _ => "node",
     };
     Err(invalid(format!(
-        "{} belongs to another {other} than the rest of this host: run the command once for each node, with its own --dir and --device",
+        "{} belongs to a different {other} than the other disks or the directory; run the command once for each node, with its own --dir and --device",
         path.display()
     )))
 }
@@ -113,8 +115,16 @@ fn check_owner(path: &Path, own: (ClusterId, NodeId), found: (ClusterId, NodeId)
 /// never ran: the old group may have continued since, and must not be outranked by it.
 fn read_replica(dir: &Path, progress: Progress<'_>) -> Option<Metadata> {
     let files = ["meta", STAGED].into_iter().map(|name| dir.join(name)).find(|files| files.exists())?;
-    let snapshot = std::fs::read(files.join(RAFT_SNAPSHOT_FILE)).ok()?;
-    let log = std::fs::read(files.join(RAFT_LOG_FILE)).ok();
+    let read = |name| {
+        let bytes = input::read(files.join(name), REPLICA_FILE_BYTES_MAX);
+        let is_unexpected = |error: &&std::io::Error| error.kind() != std::io::ErrorKind::NotFound;
+        if let Some(error) = bytes.as_ref().err().filter(is_unexpected) {
+            progress(&format!("warning: cannot read {name} of the metadata replica: {error}"));
+        }
+        bytes.ok()
+    };
+    let snapshot = read(RAFT_SNAPSHOT_FILE)?;
+    let log = read(RAFT_LOG_FILE);
     let replica = Metadata::of_replica(&snapshot, log.as_deref());
     replica.inspect_err(|error| progress(&format!("warning: the metadata replica is not used: {error}"))).ok()?
 }
@@ -140,7 +150,7 @@ async fn read_disks(
             Ok(disk) => disks.push((path.clone(), disk)),
             Err(error) if are_named => return Err(error),
             // The plan lists its device as missing.
-            Err(error) => progress(&format!("warning: a disk is left out: {error}")),
+            Err(error) => progress(&format!("warning: skipping a disk: {error}")),
         }
     }
     Ok(disks)
@@ -155,7 +165,7 @@ async fn read_disk(
 ) -> Result<SurveyedDisk, ClusterError> {
     let disk = storage.open_disk(path, None).await?;
     let label = Node::read_label(&disk).await.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
-    let label = label.ok_or_else(|| invalid(format!("{} is not a data disk of XSAN", path.display())))?;
+    let label = label.ok_or_else(|| invalid(format!("{} is not an XSAN data disk", path.display())))?;
     let (identity, stamp) = (label.identity, label.stamp);
     let metadata = match metadata_copy::read(&disk).await {
         Ok(copy) => copy.map(|copy| Metadata::of_copy(copy.state, copy.position.term, copy.position.index)),
@@ -168,7 +178,7 @@ async fn read_disk(
     let index = if index.exists() { FjallIndex::open(env, index).await.ok() } else { None };
     if index.is_none() {
         let size = format_bytes(disk.geometry().bytes);
-        progress(&format!("{} has no shard index: reading all of its {size}", path.display()));
+        progress(&format!("{} has no shard index; scanning the entire disk ({size})", path.display()));
     }
     let contents = xsan_node::survey::read(env, &disk, index.map(|index| Box::new(index) as Box<dyn ShardIndex>)).await;
     let contents = contents.map_err(|error| invalid(format!("{}: {error}", path.display())))?;

@@ -165,18 +165,29 @@ impl Site {
         self.commands.push(child);
     }
 
+    fn spawn_participant(&mut self, host: usize, first: usize) {
+        let mut printed = String::new();
+        eventually(SECONDS, "the first host prints the command for the others", || {
+            let text = self.text(&format!("err{first}"));
+            let rest = text.split_once("  xsan cluster recover ").and_then(|(_, rest)| rest.split_once('\n'));
+            printed = rest.ok_or(text.clone())?.0.to_owned();
+            Ok(())
+        });
+        self.spawn_recover(host, &printed.split(' ').collect::<Vec<_>>());
+    }
+
+    fn wait_for_stderr(&self, host: usize, words: &str) {
+        eventually(SECONDS, words, || match self.text(&format!("err{host}")) {
+            text if text.contains(words) => Ok(()),
+            text => Err(text),
+        });
+    }
+
     /// Runs the command on the first of `hosts`, and what that prints on the others. Returns the plan.
     fn recover(&mut self, hosts: &[usize], arguments: &[&str]) -> Value {
         self.spawn_recover(hosts[0], arguments);
         for &host in &hosts[1..] {
-            let mut printed = String::new();
-            eventually(SECONDS, "the first host prints the command for the others", || {
-                let text = self.text(&format!("err{}", hosts[0]));
-                let rest = text.split_once("  xsan cluster recover ").and_then(|(_, rest)| rest.split_once('\n'));
-                printed = rest.ok_or(text.clone())?.0.to_owned();
-                Ok(())
-            });
-            self.spawn_recover(host, &printed.split(' ').collect::<Vec<_>>());
+            self.spawn_participant(host, hosts[0]);
         }
         eventually(SECONDS, "the recovery ends", || {
             let runs = self.commands.iter_mut().any(|command| matches!(command.try_wait(), Ok(None)));
@@ -268,6 +279,32 @@ async fn the_second_of_two_hosts_goes_on_when_the_first_is_lost_for_good() {
     site.check(2).await;
     site.write(2).await;
     site.check(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_recovery_says_what_happened_and_what_to_do() {
+    let mut site = Site::new(3, ["--ec", "2+1"]);
+    site.kill(&[1, 2, 3]);
+    // Without their identities, h2 and h3 have no vote. On h2, an earlier recovery has removed it.
+    for file in ["h2/identity.json", "h3/identity.json"] {
+        std::fs::remove_file(site.path(file)).expect("removed");
+    }
+    File::create(site.path("h2/recovering")).expect("a file");
+    let config = site.path("h2/xsan.toml").display().to_string();
+    for outcome in [site.run(2, &["health"]), site.run(2, &["node", "run", "--config", &config])] {
+        assert!(outcome.code != 0 && outcome.stderr.contains("run `xsan cluster recover` again"), "{outcome:?}");
+    }
+
+    let identity = site.text("h1/identity.json");
+    site.spawn_recover(1, &["--yes"]);
+    site.spawn_participant(2, 1);
+    site.wait_for_stderr(2, "sent the survey");
+    site.commands[1].kill().expect("killed");
+    site.spawn_participant(3, 1);
+    site.wait_for_stderr(1, "for h2 to answer");
+    site.wait_for_stderr(1, "nothing was changed on any host: the command has stopped on h2");
+    site.wait_for_stderr(3, "the command has stopped on h2");
+    assert!(site.text("h1/identity.json") == identity && !site.path("h3/identity.json").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
