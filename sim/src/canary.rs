@@ -78,11 +78,19 @@ pub enum Canary {
     NeverProbes,
     /// RFC 0031: devices that were given up are taken for away.
     GivenUpIsAway,
+    /// R7: a read that fails returns zeroes.
+    ErrorsAreZeroes,
+    /// R4: a salvage does not list its doubtful ranges.
+    SalvageHidesDoubts,
+    /// RFC 0042: shards that status relies on do not survive a restart.
+    ShardsAreVolatile,
+    /// RFC 0042: commands discard disks without asking for consent.
+    ConsentIsAssumed,
 }
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 27] = [
+    pub const SEEN: [(Self, u64); 31] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 3),
         (Self::CopyLies, 4),
@@ -110,12 +118,28 @@ impl Canary {
         (Self::WritesNeverAge, 1),
         (Self::NeverProbes, 1),
         (Self::GivenUpIsAway, 1),
+        (Self::ErrorsAreZeroes, 1),
+        (Self::SalvageHidesDoubts, 1),
+        (Self::ShardsAreVolatile, 1),
+        (Self::ConsentIsAssumed, 1),
     ];
 
     /// Whether only whole daemons have the rule.
     #[must_use]
     pub fn is_of_daemons(self) -> bool {
-        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway)
+        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway) || self.is_beyond()
+    }
+
+    /// Whether the rule matters only when whole daemons lose more than the pool tolerates.
+    #[must_use]
+    pub fn is_beyond(self) -> bool {
+        matches!(self, Self::ErrorsAreZeroes | Self::ShardsAreVolatile) || self.needs_loss()
+    }
+
+    /// Whether the rule matters only when data is lost. Its runs always destroy two hosts.
+    #[must_use]
+    pub fn needs_loss(self) -> bool {
+        matches!(self, Self::SalvageHidesDoubts | Self::ConsentIsAssumed)
     }
 
     /// What has to happen for the rule to matter, if chance hardly ever brings it about.
@@ -157,6 +181,10 @@ impl Canary {
             }
             Self::NeverProbes => failure.what.contains("is taken for well"),
             Self::GivenUpIsAway => failure.what.contains("are still waited for"),
+            Self::ErrorsAreZeroes => failure.what.contains("returns wrong data"),
+            Self::SalvageHidesDoubts => failure.what.contains("differs from the report of its salvage"),
+            Self::ShardsAreVolatile => failure.what.contains("is reported as readable, and is not after a restart"),
+            Self::ConsentIsAssumed => failure.what.contains("no command has asked for consent"),
             _ => failure.is_of_data(),
         }
     }

@@ -43,7 +43,7 @@ pub mod volume;
 pub mod world;
 
 pub use canary::Canary;
-pub use daemons::simulate_daemons;
+pub use daemons::{simulate_daemons, simulate_failed_disk};
 pub use executor::{Dice, Executor, Limits, Owner, Stuck};
 pub use model::{Broken, Model};
 pub use run::{Failure, Options, Report, simulate};

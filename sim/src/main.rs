@@ -14,26 +14,26 @@ use xsan_sim::{Canary, Dice, Failure, Options, Report, Shape, first_seen, simula
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
 const HELP: &str = "\
-xsan-sim: a cluster in one thread from one seed
+xsan-sim: deterministic simulation of an XSAN cluster
 
-  --seeds N        run N seeds (default 100)
-  --seconds S      ... or for S seconds
-  --from SEED      first seed (default: 1)
-  --seed SEED      run this seed alone
-  --trace          tell its story
-  --logs           with the logs of the code under test (filter: XSAN_LOG)
-  --faults N       faults per seed (default 12)
-  --beyond         let more fail than the scheme tolerates, and demand nothing but honesty
-  --full           only seeds whose pools run full
-  --idle           only seeds with idle volumes
-  --snapshots      with snapshots and clones
-  --homes          with volumes that change their pool
-  --compress       with compression that is switched on and off
-  --daemons        whole daemons instead: who joins, who serves, and where guests find their volumes;
-                   with --beyond they lose system disks too, and an operator follows the advice of health
-  --keep-going     do not stop at the first failure
-  --canaries       break each rule on purpose, and tell in which of N seeds it does harm
-  --canary NAME    ... this one alone; with --seed: in that run
+  --seeds N        Run N seeds (default: 100)
+  --seconds S      Run seeds for S seconds instead
+  --from SEED      Start at this seed (default: 1)
+  --seed SEED      Run only this seed
+  --trace          Print the events of each run
+  --logs           Print the logs of the code under test (filter: XSAN_LOG)
+  --faults N       Inject N faults per seed (default: 12)
+  --beyond         Inject more failures than the scheme tolerates; reads may fail, but must not return wrong data
+  --full           Run only seeds whose pools fill up
+  --idle           Run only seeds with idle volumes
+  --snapshots      Also create snapshots and clones
+  --homes          Also move volumes between pools
+  --compress       Also switch compression on and off
+  --daemons        Simulate complete daemons, including membership and failover; with --beyond, hosts also
+                   lose system disks, and a simulated operator follows the advice of `xsan health`
+  --keep-going     Continue after a seed fails
+  --canaries       Break each protocol rule on purpose, and report the first seed that detects it
+  --canary NAME    Break only this rule; with --seed, in that run
 ";
 
 struct Arguments {
@@ -55,7 +55,7 @@ fn all_canaries() -> impl Iterator<Item = Canary> {
 }
 
 fn number(text: Option<String>) -> Result<u64, String> {
-    let text = text.ok_or("a number is missing")?;
+    let text = text.ok_or("an option lacks its number; see --help")?;
     let parsed = match text.strip_prefix("0x") {
         Some(hex) => u64::from_str_radix(hex, 16),
         None => text.parse(),
@@ -99,10 +99,11 @@ fn parse() -> Result<Arguments, String> {
             "--canary" => {
                 let name = words.next().unwrap_or_default();
                 let named = all_canaries().find(|canary| format!("{canary:?}") == name);
-                let unknown = || format!("no rule `{name}`; one of {:?}", all_canaries().collect::<Vec<_>>());
+                let unknown =
+                    || format!("unknown canary `{name}`; choose one of {:?}", all_canaries().collect::<Vec<_>>());
                 arguments.canaries.push(named.ok_or_else(unknown)?);
             }
-            _ => return Err(format!("unknown `{word}`\n\n{HELP}")),
+            _ => return Err(format!("unknown option `{word}`\n\n{HELP}")),
         }
     }
     if arguments.seed.is_some() {
@@ -130,7 +131,7 @@ fn break_rules(canaries: &[Canary], from: u64, seeds: u64) -> ExitCode {
         all &= seen.is_some();
         match seen {
             Some(failure) => println!("{canary:?}: {failure}"),
-            None => println!("{canary:?}: NOT SEEN within {seeds} seeds"),
+            None => println!("{canary:?}: NOT DETECTED within {seeds} seeds"),
         }
     }
     if all { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -177,7 +178,7 @@ fn main() -> ExitCode {
         if told.elapsed() >= TELL_EVERY {
             told = Instant::now();
             let rate = runs as f64 * 3600.0 / began.elapsed().as_secs_f64();
-            eprintln!("{runs} seeds, {failures} failed, {writes} writes, {rate:.0} seeds an hour; next {seed:#x}");
+            eprintln!("{runs} seeds, {failures} failed, {writes} writes, {rate:.0} seeds per hour; next {seed:#x}");
         }
         let shape = Shape::draw(&mut Dice::new(seed));
         if (arguments.full && shape.room.is_none()) || (arguments.idle && shape.idle.is_empty()) {
@@ -196,7 +197,7 @@ fn main() -> ExitCode {
             Err(failure) => {
                 failures += 1;
                 println!(
-                    "FAILED {failure}\n  again: xsan-sim --seed {seed:#x} --faults {}{}{}{}{}{} --trace",
+                    "FAILED {failure}\n  to reproduce: xsan-sim --seed {seed:#x} --faults {}{}{}{}{}{} --trace",
                     least_faults(run, seed, arguments.options),
                     if arguments.daemons { " --daemons" } else { "" },
                     if arguments.options.beyond { " --beyond" } else { "" },

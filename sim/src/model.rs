@@ -240,6 +240,14 @@ impl Model {
     }
 
     fn honest(&self, offset: u64, bytes: &[u8]) -> Result<(), Broken> {
+        self.check_copy(offset, bytes, false)
+    }
+
+    /// Checks bytes that were copied from the volume, beyond the budget. With `may_be_old`, any earlier content will do.
+    ///
+    /// # Errors
+    /// The first sector that holds what it must not.
+    pub fn check_copy(&self, offset: u64, bytes: &[u8], may_be_old: bool) -> Result<(), Broken> {
         let first = (offset / SECTOR) as usize;
         for (index, found) in bytes.chunks(SECTOR as usize).enumerate() {
             let offset = (first + index) as u64 * SECTOR;
@@ -249,7 +257,7 @@ impl Model {
                 return Err(Broken { offset, what });
             }
             // Versions that a durable write has displaced are forgotten.
-            if !self.is_suspect {
+            if !self.is_suspect && !may_be_old {
                 self.sectors[first + index].find(offset, found)?;
             }
         }

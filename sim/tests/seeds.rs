@@ -1,6 +1,6 @@
 //! The simulator's own promises: it repeats, fresh seeds hold, and it finds what is broken on purpose.
 
-use xsan_sim::{Canary, Options, first_seen, simulate, simulate_daemons};
+use xsan_sim::{Canary, Options, first_seen, simulate, simulate_daemons, simulate_failed_disk};
 
 const SMALL: Options = Options {
     faults: 4,
@@ -86,6 +86,13 @@ fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
 }
 
 #[test]
+fn open_rows_on_a_failed_disk_do_not_block_its_drain() {
+    if let Err(failure) = simulate_failed_disk(1) {
+        panic!("{failure}");
+    }
+}
+
+#[test]
 fn following_the_advice_of_health_loses_nothing_without_consent() {
     for seed in [8, 9, 15] {
         if let Err(failure) = simulate_daemons(seed, Options { faults: 8, beyond: true, ..SMALL }) {
@@ -139,7 +146,12 @@ fn broken_rules_are_seen() {
 
 #[test]
 fn broken_rules_of_daemons_are_seen() {
-    are_seen(Canary::is_of_daemons);
+    are_seen(|canary| canary.is_of_daemons() && !canary.is_beyond());
+}
+
+#[test]
+fn wrong_reads_false_reports_and_losses_without_consent_are_detected() {
+    are_seen(Canary::is_beyond);
 }
 
 #[test]

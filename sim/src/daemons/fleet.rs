@@ -165,6 +165,12 @@ impl Fleet {
         self.start(&machine).await;
     }
 
+    /// A stopped host was removed from the cluster, and never returns.
+    pub(super) fn discard(&self, machine: &Machine) {
+        lock(&self.machines).retain(|other| other.number != machine.number);
+        self.cables.unplug(&machine.address());
+    }
+
     /// Gives a reinstalled host an empty replica. Answers what it tells the cluster when it joins.
     pub(super) async fn install(&self, machine: &Machine) -> Candidacy {
         let maker = self.new_owner();

@@ -126,6 +126,16 @@ impl Healing {
         "after a disk died"
     }
 
+    /// A failed disk can neither finish nor delete its open rows. They must not block the move.
+    pub(super) async fn failed_disk_is_drained(&mut self) {
+        let machine = self.story.machine();
+        self.write_fresh_volumes().await;
+        self.kill_disk(&machine).await;
+        self.set_device(&machine, DeviceState::Out).await;
+        self.is_emptied(&machine).await;
+        self.survives_another_loss(&[&machine]).await;
+    }
+
     /// What is lost holds up nothing else, and is named exactly (RFC 0031, RFC 0032).
     pub(super) async fn too_many_disks_are_lost(&mut self) {
         let lost = self.two_to_spare().await;
@@ -161,12 +171,15 @@ impl Healing {
         self.until("disks that were given up are still waited for", are_forgotten).await;
     }
 
-    /// Both at once, in the middle of writes. Their daemons start without them.
-    async fn lose_disks(&mut self, machines: &[Arc<Machine>]) {
+    async fn write_fresh_volumes(&mut self) {
         let hosts: Vec<_> = (0..FRESH_VOLUMES).map(|number| (format!("fresh{number}"), self.host())).collect();
         let fresh = hosts.iter().map(|(name, host)| Idle::written(&self.fleet, host, name.clone(), FRESH_BYTES));
         self.idle.extend(join_all(fresh).await);
-        drop(hosts);
+    }
+
+    /// Both at once, in the middle of writes. Their daemons start without them.
+    async fn lose_disks(&mut self, machines: &[Arc<Machine>]) {
+        self.write_fresh_volumes().await;
         for machine in machines {
             self.story.note(|| format!("the disk of {} is lost for good", machine.name()));
             machine.kill(&self.fleet.executor);

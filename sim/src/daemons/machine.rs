@@ -7,7 +7,7 @@ use crate::executor::{Dice, Executor, Owner};
 use crate::shape::Shape;
 use raft_meta::disks::next_era;
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
-use raft_meta::{Candidacy, GroupOptions, MetaState, RaftGroup, RaftTransport, ReplicaId};
+use raft_meta::{Candidacy, Command, GroupOptions, MetaState, RaftGroup, RaftTransport, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -29,6 +29,7 @@ use xsan_host::storage::{DiskDriver, Storage};
 use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeConfig};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::Endpoint;
+use xsan_wire::node::NodeApi;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(78);
 /// Memory of a daemon for index pages.
@@ -43,7 +44,7 @@ impl RaftTransport for Mute {
     fn send(&self, _to: ReplicaId, _message: Vec<u8>) {}
 }
 
-/// No disk is added while a daemon runs.
+/// The simulator opens disks itself.
 struct NoMoreDisks;
 
 impl DiskDriver for NoMoreDisks {
@@ -68,6 +69,8 @@ struct State {
     boot_id: u128,
     node: NodeId,
     has_disk: bool,
+    /// How many of its disks were replaced by one with a new device id.
+    replaced_disks: u64,
     /// Without it the host has no identity, and its daemon does not start.
     has_system_disk: bool,
     /// Its replica of the metadata.
@@ -90,6 +93,7 @@ impl Machine {
             boot_id: u128::from(number),
             node: NodeId(0),
             has_disk: true,
+            replaced_disks: 0,
             has_system_disk: true,
             files: MemoryDirectory::new(),
             peers: BTreeMap::new(),
@@ -112,7 +116,7 @@ impl Machine {
     }
 
     pub(super) fn device(&self) -> DeviceId {
-        DeviceId(u128::from(self.number) << 64 | 0xd)
+        DeviceId(u128::from(self.number) << 64 | u128::from(0xd + self.state().replaced_disks))
     }
 
     pub(super) fn daemon(&self) -> Option<Daemon> {
@@ -284,6 +288,22 @@ impl Machine {
         let node = self.state().node;
         self.storage.replace(self.storage.spare());
         self.admitted(world, node).await;
+    }
+
+    /// Adds a blank disk as a new device, or completes an attempt that failed. Returns whether the metadata has the device.
+    /// It takes the place of `Host::add_device`, which needs a real directory.
+    pub(super) async fn add_blank_disk(&self, world: &Env, daemon: &Daemon) -> bool {
+        let host = &daemon.host;
+        if !self.has_disk() {
+            self.state().replaced_disks += 1;
+            self.empty_disk(world).await;
+            self.state().has_disk = true;
+            host.node().add_device(self.storage.open()).await.expect("a blank disk opens");
+            host.pools().look();
+        }
+        let (device, served) = (self.device(), host.node().devices().await.unwrap_or_default());
+        let capacity = served.iter().find(|status| status.device == device).expect("it is served").capacity;
+        host.propose(Command::AddDevice { device, node: self.node(), capacity }).await.is_ok()
     }
 
     /// Its identity, its replica and its shard index are lost. Its daemon does not run.

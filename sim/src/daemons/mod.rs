@@ -4,6 +4,7 @@
 //! One thing at a time goes wrong, so that nothing may be lost, no guest may see an error, and each must go on soon.
 //! Only at the end more is lost than the pool survives. With `beyond` that happens from the start.
 
+mod admin;
 mod beyond;
 mod fleet;
 mod guest;
@@ -39,7 +40,21 @@ pub fn simulate_daemons(seed: u64, options: Options) -> Result<Report, Box<Failu
     run_one(seed, options.print, LIMITS, |executor| main(executor, seed, options))
 }
 
+/// Runs one scenario alone: a disk fails while it holds open rows, and is then drained without a restart of its daemon.
+///
+/// # Errors
+/// As [`simulate_daemons`].
+pub fn simulate_failed_disk(seed: u64) -> Result<Report, Box<Failure>> {
+    run_one(seed, false, LIMITS, |executor| async move {
+        let mut dice = Dice::new(seed);
+        let fleet = Fleet::found(&executor, &mut dice, Options::default()).await;
+        Healing::begin(Story::new(&fleet, dice)).await.failed_disk_is_drained().await;
+        Report::default()
+    })
+}
+
 async fn main(executor: Executor, seed: u64, options: Options) -> Report {
+    let options = Options { beyond: options.beyond || options.canary.is_beyond(), ..options };
     let mut dice = Dice::new(seed);
     let fleet: Arc<Fleet> = Fleet::found(&executor, &mut dice, options).await;
     let mut story = Story::new(&fleet, Dice::new(dice.word()));

@@ -76,6 +76,11 @@ impl Cables {
         lock(&self.broken).clear();
     }
 
+    /// A host was removed, so its broken links no longer matter.
+    pub(super) fn unplug(&self, address: &str) {
+        lock(&self.broken).retain(|(one, other, _)| one != address && other != address);
+    }
+
     pub(super) fn is_mended(&self) -> bool {
         lock(&self.cut_off).is_empty() && lock(&self.broken).is_empty()
     }

@@ -4,13 +4,16 @@
 //! - What is reported as readable is readable, also after a restart.
 //! - A volume loses data only if two data disks were destroyed, and a command has named it and asked for consent.
 
+mod advice;
 mod operator;
 mod recovery;
+mod salvage;
 mod workload;
 
 use super::fleet::Fleet;
 use super::machine::Machine;
 use super::story::Story;
+use crate::canary::Canary;
 use operator::Operator;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +21,7 @@ use workload::Tracked;
 use xsan_host::Cluster;
 use xsan_host::serving::losses::Unreadable;
 use xsan_host::survival::{self, Fate, Scenario};
+use xsan_wire::node::NodeApi;
 
 const VOLUMES: u64 = 4;
 /// With more, no metadata may be left.
@@ -32,8 +36,18 @@ enum Blow {
     PowerLoss,
     ReplicaDamaged,
     SystemDiskLost,
+    /// It loses power, and its data disk does not come back.
+    DataDiskLost,
+    /// Every request to its data disk fails from now on. Its daemon keeps running.
+    DataDiskFails,
     /// All its disks are lost.
     Destroyed,
+}
+
+impl Blow {
+    fn destroys_data(self) -> bool {
+        matches!(self, Self::DataDiskLost | Self::DataDiskFails | Self::Destroyed)
+    }
 }
 
 pub(super) struct Beyond {
@@ -86,17 +100,21 @@ impl Beyond {
         let (mut machines, mut destroyed) = (self.fleet.machines(), 0);
         while !machines.is_empty() {
             let machine = machines.swap_remove(self.story.dice.below(machines.len() as u64) as usize);
-            if !self.story.dice.chance(hit) {
+            let must_destroy = self.fleet.canary.needs_loss() && destroyed < DESTROYED_MAX;
+            if !self.story.dice.chance(hit) && !must_destroy {
                 continue;
             }
-            let blow = match self.story.dice.below(8) {
+            let blow = match self.story.dice.below(10) {
+                _ if must_destroy => Blow::Destroyed,
                 0 => Blow::Killed,
                 1 => Blow::PowerLoss,
                 2 => Blow::ReplicaDamaged,
                 3 | 4 if destroyed < DESTROYED_MAX => Blow::Destroyed,
+                5 if destroyed < DESTROYED_MAX => Blow::DataDiskLost,
+                6 if destroyed < DESTROYED_MAX => Blow::DataDiskFails,
                 _ => Blow::SystemDiskLost,
             };
-            destroyed += usize::from(blow == Blow::Destroyed);
+            destroyed += usize::from(blow.destroys_data());
             if destroyed > 1 {
                 self.volumes.iter().for_each(|volume| volume.allow_loss());
             }
@@ -112,12 +130,14 @@ impl Beyond {
         self.story.note(|| format!("{}: {blow:?}", machine.name()));
         match blow {
             Blow::Killed => machine.kill(&self.fleet.executor),
+            Blow::DataDiskFails => machine.storage.set_dead(true),
             _ => machine.power_off(&self.fleet.executor, &mut self.story.dice),
         }
         match blow {
             Blow::Killed | Blow::PowerLoss => {}
             Blow::ReplicaDamaged => machine.damage_replica(&mut self.story.dice).await,
             Blow::SystemDiskLost => machine.lose_system_disk(),
+            Blow::DataDiskLost | Blow::DataDiskFails => machine.lose_disk(),
             Blow::Destroyed => {
                 machine.lose_system_disk();
                 machine.lose_disk();
@@ -151,6 +171,11 @@ impl Beyond {
         }
         self.story.note(|| "all daemons are restarted".to_owned());
         let machines = self.fleet.machines();
+        if self.fleet.canary == Canary::ShardsAreVolatile {
+            for machine in &machines {
+                drop_shards(machine).await;
+            }
+        }
         machines.iter().for_each(|machine| machine.kill(&self.fleet.executor));
         for machine in &machines {
             self.fleet.start(machine).await;
@@ -179,4 +204,11 @@ impl Beyond {
         }
         Some(lost)
     }
+}
+
+/// Frees the sealed shards of a host without telling their owners.
+async fn drop_shards(machine: &Machine) {
+    let segments = machine.storage.shards().into_keys().map(|shard| shard.segment).collect();
+    let daemon = machine.daemon().expect("all hosts are running");
+    daemon.host.node().delete_segments(segments).await.expect("a disk that works");
 }

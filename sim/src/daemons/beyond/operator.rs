@@ -1,19 +1,24 @@
 //! An operator who does what `xsan health` advises, and accepts a loss only when nothing else is left.
 
-use super::recovery;
+use super::advice::suggests;
 use super::workload::Tracked;
+use super::{recovery, salvage};
+use crate::canary::Canary;
 use crate::daemons::fleet::Fleet;
-use crate::daemons::machine::Machine;
+use crate::daemons::machine::{Daemon, Machine};
 use crate::daemons::story::Story;
-use raft_meta::{Candidacy, Command, SafeguardCommand};
-use std::collections::BTreeMap;
+use raft_meta::{Candidacy, NodeState};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Moment;
-use xsan_host::admin::api::{ClusterStatus, Problem};
+use xsan_host::admin::api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, RemovedDevice};
 use xsan_host::admin::status::cluster_status;
 use xsan_host::join::admit_node;
-use xsan_host::{ClusterError, Host};
+use xsan_host::survival::data_loss;
+use xsan_host::{Cluster, ClusterError, Host};
+use xsan_types::DeviceId;
 
 /// All hosts are back by then, and every volume is healthy or lost. An idle volume whose repair has failed waits for minutes.
 const DONE_WITHIN: Duration = Duration::from_secs(900);
@@ -24,6 +29,8 @@ const NAMED_WITHIN: Duration = Duration::from_secs(15);
 const QUORUM_WITHIN: Duration = Duration::from_secs(20);
 /// How long volumes that have not been checked yet are waited for, before their loss is accepted.
 const CHECKED_WITHIN: Duration = Duration::from_secs(150);
+/// The hosts that the pool needs.
+const HOSTS_MIN: usize = 3;
 
 /// A `node join --replace` that has not succeeded yet.
 struct Join {
@@ -37,17 +44,37 @@ pub(super) struct Operator<'a> {
     fleet: Arc<Fleet>,
     volumes: &'a [Arc<Tracked>],
     joins: BTreeMap<u64, Join>,
+    /// A stopped host that the operator prefers to remove, if health offers that.
+    retiring: Option<Arc<Machine>>,
+    /// `node drain` was run for this host, and was neither cancelled nor followed by its removal.
+    drained: Option<Arc<Machine>>,
+    /// The names of the volumes that were salvaged.
+    salvaged: BTreeSet<String>,
     /// When it last changed something.
     acted_at: Moment,
+    /// The last refusal of a command, for the report of a run that does not end.
+    refusal: String,
 }
 
 impl<'a> Operator<'a> {
     pub(super) fn new(story: &'a mut Story, volumes: &'a [Arc<Tracked>]) -> Self {
         let fleet = Arc::clone(&story.fleet);
-        Self { acted_at: fleet.env.now(), story, fleet, volumes, joins: BTreeMap::new() }
+        let machines = fleet.machines();
+        let may_retire = machines.len() > HOSTS_MIN && story.dice.chance(700);
+        Self {
+            retiring: machines.into_iter().find(|machine| may_retire && machine.daemon().is_none()),
+            acted_at: fleet.env.now(),
+            story,
+            fleet,
+            volumes,
+            joins: BTreeMap::new(),
+            drained: None,
+            salvaged: BTreeSet::new(),
+            refusal: String::new(),
+        }
     }
 
-    /// Until all hosts are up, and every volume is healthy or lost.
+    /// Until all hosts are up or removed, and every volume is healthy, or lost and salvaged.
     pub(super) async fn follow_advice(&mut self) {
         let began = self.fleet.env.now();
         loop {
@@ -59,20 +86,18 @@ impl<'a> Operator<'a> {
                     None => self.recover().await,
                 }
             } else {
-                let host = &running[self.story.dice.below(running.len() as u64) as usize].host;
-                let status = cluster_status(&**host, &[]).await;
+                let daemon = &running[self.story.dice.below(running.len() as u64) as usize];
+                self.follow_up_on_drain(daemon).await;
+                let status = cluster_status(&*daemon.host, &[]).await;
                 if self.is_done(&status) {
                     return;
                 }
                 if self.fleet.env.now().since(began) > DONE_WITHIN {
-                    let left = format!(
-                        "{:?}, {:?}",
-                        status.problems,
-                        status.volumes.iter().map(|one| &one.redundancy).collect::<Vec<_>>()
-                    );
+                    let volumes: Vec<_> = status.volumes.iter().map(|one| &one.redundancy).collect();
+                    let left = format!("{:?}, {volumes:?}; last refusal: {}", status.problems, self.refusal);
                     self.fleet.executor.fail(format!("the advice of health does not restore the cluster: {left}"));
                 }
-                self.act(host, status).await;
+                self.act(daemon, &status).await;
             }
             self.fleet.env.sleep(LOOK_EVERY).await;
         }
@@ -80,58 +105,86 @@ impl<'a> Operator<'a> {
 
     fn is_done(&self, status: &ClusterStatus) -> bool {
         let blocks = |problem: &Problem| {
-            ["NODE_", "METADATA_", "LINK_", "VOLUME_SUSPECT"].iter().any(|code| problem.code.starts_with(code))
+            let codes = ["NODE_", "METADATA_", "LINK_", "DEVICE_MISSING", "DEVICE_FAILED", "VOLUME_SUSPECT"];
+            codes.iter().any(|code| problem.code.starts_with(code))
+                || problem.code == "VOLUME_LOST" && !self.salvaged.contains(&problem.subject)
         };
         let voters = status.nodes.iter().filter(|node| node.metadata.is_some()).count();
-        self.fleet.machines().iter().all(|machine| machine.daemon().is_some())
+        self.are_all_running()
+            && self.drained.is_none()
             && self.fleet.cables.is_mended()
             && voters == self.fleet.machines().len()
             && !status.problems.iter().any(blocks)
             && status.volumes.iter().all(|volume| ["whole", "lost"].contains(&volume.redundancy.as_str()))
     }
 
+    fn are_all_running(&self) -> bool {
+        self.fleet.machines().iter().all(|machine| machine.daemon().is_some())
+    }
+
     /// Follows the advice of one problem. They are tried in random order.
-    async fn act(&mut self, host: &Host, status: ClusterStatus) {
-        let mut problems = status.problems;
+    async fn act(&mut self, daemon: &Daemon, status: &ClusterStatus) {
+        let mut problems: Vec<&Problem> = status.problems.iter().collect();
         while !problems.is_empty() {
             let problem = problems.swap_remove(self.story.dice.below(problems.len() as u64) as usize);
-            if self.follow(host, &problem).await {
-                self.story.note(|| format!("the operator has followed {}: {}", problem.code, problem.advice));
-                self.acted_at = self.fleet.env.now();
-                return;
+            match self.follow(daemon, status, problem).await {
+                Ok(true) => {
+                    self.story.note(|| format!("the operator has followed {}: {}", problem.code, problem.advice));
+                    self.acted_at = self.fleet.env.now();
+                    return;
+                }
+                Ok(false) => {}
+                Err(refusal) if refusal.message == self.refusal => {}
+                Err(refusal) => {
+                    self.story.note(|| format!("the command for {} is refused: {}", problem.code, refusal.message));
+                    self.refusal = refusal.message;
+                }
             }
         }
     }
 
     /// Answers whether it has changed something.
-    async fn follow(&mut self, host: &Host, problem: &Problem) -> bool {
-        let says = |words: &str| problem.advice.contains(words);
+    async fn follow(&mut self, daemon: &Daemon, status: &ClusterStatus, problem: &Problem) -> Result<bool, ApiError> {
         let machine = self.fleet.machines().into_iter().find(|machine| machine.name() == problem.subject);
-        match (problem.code.as_str(), machine.filter(|machine| machine.daemon().is_none())) {
+        let is_retiring = self.retiring.as_ref().is_some_and(|machine| machine.name() == problem.subject);
+        let stopped = machine.clone().filter(|machine| machine.daemon().is_none());
+        match (problem.code.as_str(), stopped) {
             ("LINK_BROKEN", _) => self.fleet.cables.mend(),
+            ("NODE_DOWN" | "NODE_SILENT", Some(machine)) if is_retiring => {
+                return self.retire(daemon, machine, problem).await;
+            }
             ("NODE_DOWN" | "NODE_SILENT", Some(machine)) if machine.has_system_disk() => {
                 self.fleet.start(&machine).await
             }
+            // If only its removal is suggested, the operator has decided against that.
             ("NODE_DOWN" | "NODE_JOINING", Some(machine))
-                if says("--replace") || self.joins.contains_key(&machine.number) =>
+                if suggests(problem, "xsan node join --replace")
+                    || suggests(problem, "xsan node remove")
+                    || self.joins.contains_key(&machine.number) =>
             {
-                return self.replace(host, &machine).await;
+                return Ok(self.replace(&daemon.host, &machine).await);
             }
             // Without a third host, nobody can tell a blocked link from a dead peer.
-            ("NODE_SILENT", None)
-                if says("network") && self.has_waited(NAMED_WITHIN) && !self.fleet.cables.is_mended() =>
-            {
+            ("NODE_SILENT", None) if self.has_waited(NAMED_WITHIN) && !self.fleet.cables.is_mended() => {
                 self.fleet.cables.mend();
             }
             ("METADATA_SILENT", _) => match self.stopped().first() {
                 Some(machine) => self.fleet.start(machine).await,
-                None if says("xsan cluster recover") && self.has_waited(QUORUM_WITHIN) => self.recover().await,
-                None => return false,
+                None if suggests(problem, "xsan cluster recover") && self.has_waited(QUORUM_WITHIN) => {
+                    self.recover().await;
+                }
+                None => return Ok(false),
             },
-            ("VOLUME_SUSPECT", _) if says("clear-suspect") => return self.clear_suspect(host, problem).await,
-            _ => return false,
+            ("DEVICE_MISSING" | "DEVICE_FAILED", None) => {
+                let is_advised = suggests(problem, "xsan device replace") || suggests(problem, "xsan device remove");
+                let Some(machine) = machine.filter(|_| is_advised) else { return Ok(false) };
+                return self.replace_device(&machine, status).await;
+            }
+            ("VOLUME_LOST", _) => return self.salvage(daemon, problem).await,
+            ("VOLUME_SUSPECT", _) => return self.clear_suspect(daemon, problem).await,
+            _ => return Ok(false),
         }
-        true
+        Ok(true)
     }
 
     fn has_waited(&self, time: Duration) -> bool {
@@ -150,6 +203,49 @@ impl<'a> Operator<'a> {
         recovery::recover(&self.fleet).await;
     }
 
+    /// `xsan node drain`, then `xsan node remove`. The operator tries the removal without waiting for the rebuild.
+    async fn retire(&mut self, daemon: &Daemon, machine: Arc<Machine>, problem: &Problem) -> Result<bool, ApiError> {
+        let name = machine.name();
+        if suggests(problem, &format!("xsan node remove {name}")) {
+            daemon.call::<Done>(&format!("DELETE /v1/nodes/{name}"), &Done {}).await?;
+            self.forget(&machine);
+        } else if suggests(problem, &format!("xsan node drain {name}")) {
+            self.drained = Some(machine);
+            daemon.call::<Done>(&format!("POST /v1/nodes/{name}/drain"), &DrainNode { cancel: false }).await?;
+        } else {
+            // Health offers neither while volumes are unchecked, or need the host.
+            if self.has_waited(CHECKED_WITHIN) {
+                self.retiring = None;
+            }
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// Notices a removal whose answer was lost, and cancels the drain of a host that has returned.
+    async fn follow_up_on_drain(&mut self, daemon: &Daemon) {
+        self.retiring.take_if(|machine| machine.daemon().is_some());
+        let view = daemon.host.view();
+        let is_removed =
+            |machine: &Arc<Machine>| view.nodes.get(&machine.node()).is_some_and(|it| it.state == NodeState::Removed);
+        if let Some(machine) = self.fleet.machines().into_iter().find(is_removed) {
+            self.forget(&machine);
+        }
+        if let Some(machine) = self.drained.as_ref().filter(|machine| machine.daemon().is_some()) {
+            let route = format!("POST /v1/nodes/{}/drain", machine.name());
+            if daemon.call::<Done>(&route, &DrainNode { cancel: true }).await.is_ok() {
+                self.drained = None;
+            }
+        }
+    }
+
+    /// The host was removed. It is discarded with its disks.
+    fn forget(&mut self, machine: &Machine) {
+        self.story.note(|| format!("{} is removed", machine.name()));
+        self.fleet.discard(machine);
+        (self.retiring, self.drained) = (None, None);
+    }
+
     /// `xsan node join --replace`. A careless operator tries a blank disk although the old one has survived.
     async fn replace(&mut self, host: &Host, machine: &Machine) -> bool {
         let mut join = match self.joins.remove(&machine.number) {
@@ -161,13 +257,11 @@ impl<'a> Operator<'a> {
         };
         let brought = if join.is_blank { Vec::new() } else { vec![machine.brought_disk().await] };
         let admit = |consent| admit_node(host, join.candidacy.clone(), Some(1), &brought, consent);
-        let mut admitted = admit(false).await;
+        let mut admitted = admit(self.fleet.canary == Canary::ConsentIsAssumed).await;
         if let Err(ClusterError::WouldLoseData(loss)) = &admitted
             && !machine.has_disk()
-            && self.is_last_resort(loss)
+            && self.consents(host, machine.device(), loss).await
         {
-            self.story.note(|| format!("the operator consents: {loss}"));
-            self.volumes.iter().filter(|volume| loss.contains(&volume.name)).for_each(|volume| volume.give_consent());
             admitted = admit(true).await;
         }
         match admitted {
@@ -185,21 +279,84 @@ impl<'a> Operator<'a> {
         false
     }
 
-    /// Whether every disk that has survived is online, and waiting will not make the loss smaller.
-    fn is_last_resort(&self, loss: &str) -> bool {
-        let is_offline = |machine: &Arc<Machine>| machine.has_disk() && machine.daemon().is_none();
-        let patience = if loss.contains("not checked yet") { CHECKED_WITHIN } else { QUORUM_WITHIN };
-        !self.fleet.machines().iter().any(is_offline) && self.has_waited(patience)
+    /// `xsan device replace` on the host of a missing or failed disk: adds a blank disk, then removes the old device.
+    async fn replace_device(&mut self, machine: &Machine, status: &ClusterStatus) -> Result<bool, ApiError> {
+        let Some(daemon) = machine.daemon() else { return Ok(false) };
+        if !daemon.host.catch_up().await {
+            return Ok(false);
+        }
+        let view = daemon.host.view();
+        let mut own = view.devices_of(machine.node()).map(|record| record.id);
+        let Some(old) = own.find(|device| !machine.has_disk() || *device != machine.device()) else { return Ok(false) };
+        let mut reported = status.nodes.iter().flat_map(|node| &node.devices);
+        let Some(info) = reported.find(|info| info.id == old.to_string()) else { return Ok(false) };
+        if !machine.has_disk() || !view.devices.contains_key(&machine.device()) {
+            return Ok(machine.add_blank_disk(&self.fleet.env, &daemon).await);
+        }
+        let route = format!("DELETE /v1/devices/{old}");
+        let mut request =
+            RemoveDevice { lost: info.missing, accept_data_loss: self.fleet.canary == Canary::ConsentIsAssumed };
+        let mut outcome = daemon.call(&route, &request).await;
+        if let Err(ApiError { message, next_step: Some(next), .. }) = &outcome
+            && next.contains("--accept-data-loss")
+            && self.consents(&daemon.host, old, message).await
+        {
+            request.accept_data_loss = true;
+            outcome = daemon.call(&route, &request).await;
+        }
+        let outcome: RemovedDevice = outcome?;
+        Ok(outcome == RemovedDevice::Removed || info.state == "in")
     }
 
-    /// `xsan volume clear-suspect`. For a held volume it asks for consent.
-    async fn clear_suspect(&mut self, host: &Host, problem: &Problem) -> bool {
-        let Some(volume) = self.volumes.iter().find(|volume| volume.name == problem.subject) else { return false };
-        if host.view().is_held(volume.id) {
+    /// Decides about a refusal to discard a device. The operator consents for the volumes that it names, once every surviving
+    /// disk is online and waiting will not make the loss smaller.
+    async fn consents(&self, host: &Host, device: DeviceId, refusal: &str) -> bool {
+        let is_offline = |machine: &Arc<Machine>| machine.has_disk() && machine.daemon().is_none();
+        if self.fleet.machines().iter().any(is_offline) || !self.has_waited(QUORUM_WITHIN) {
+            return false;
+        }
+        let is_pending = data_loss(&host.facts().await, &[device].into()).iter().any(|volume| volume.is_pending);
+        if is_pending && !self.has_waited(CHECKED_WITHIN) {
+            return false;
+        }
+        self.story.note(|| format!("the operator consents: {refusal}"));
+        self.volumes.iter().filter(|volume| refusal.contains(&volume.name)).for_each(|volume| volume.give_consent());
+        true
+    }
+
+    fn volume_of(&self, problem: &Problem) -> Option<&'a Arc<Tracked>> {
+        self.volumes.iter().find(|volume| volume.name == problem.subject)
+    }
+
+    /// `xsan volume salvage`, once for each volume, when all hosts are running.
+    async fn salvage(&mut self, daemon: &Daemon, problem: &Problem) -> Result<bool, ApiError> {
+        let Some(volume) = self.volume_of(problem) else { return Ok(false) };
+        let (name, copy) = (&volume.name, format!("{}-salvaged", volume.name));
+        let is_advised = suggests(problem, &format!("xsan volume salvage {name} {copy}"));
+        if !is_advised || self.salvaged.contains(name) || !self.are_all_running() || !self.fleet.cables.is_mended() {
+            return Ok(false);
+        }
+        salvage::salvage(&self.fleet, daemon, volume, &copy).await?;
+        Ok(self.salvaged.insert(name.clone()))
+    }
+
+    /// `xsan volume clear-suspect`. A held volume is salvaged first, and needs consent.
+    async fn clear_suspect(&mut self, daemon: &Daemon, problem: &Problem) -> Result<bool, ApiError> {
+        let Some(volume) = self.volume_of(problem) else { return Ok(false) };
+        let name = &volume.name;
+        if suggests(problem, "xsan volume salvage") && !self.salvaged.contains(name) {
+            return self.salvage(daemon, problem).await;
+        }
+        if !suggests(problem, &format!("xsan volume clear-suspect {name}")) {
+            return Ok(false);
+        }
+        let consent = suggests(problem, "xsan volume clear-suspect --accept-data-loss");
+        if consent {
             self.story.note(|| format!("the operator consents: {}", problem.message));
             volume.give_consent();
         }
         volume.note_suspicion();
-        host.propose(Command::Safeguard(SafeguardCommand::ClearSuspect { volume: volume.id })).await.is_ok()
+        let route = format!("DELETE /v1/volumes/{name}/suspect?accept_data_loss={consent}");
+        daemon.call::<Value>(&route, &Done {}).await.map(|_| true)
     }
 }

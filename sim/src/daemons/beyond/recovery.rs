@@ -5,13 +5,15 @@ use crate::daemons::machine::{CLUSTER, Machine};
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
 use raft_meta::recover::{Metadata, Refusal, Survey, new_replica_files, plan};
 use raft_meta::{Authority, ReplicaId};
+use std::collections::BTreeMap;
 use xsan_env::{Directory, Env};
 use xsan_host::metadata_copy;
 use xsan_host::recover::traces;
 
-/// Stops all daemons, recovers the cluster on the hosts that have a disk, and starts those.
+/// Stops all daemons, recovers the cluster on the hosts that have any disk left, and starts those.
 pub(super) async fn recover(fleet: &Fleet) {
-    let (survivors, lost): (Vec<_>, Vec<_>) = fleet.machines().into_iter().partition(|machine| machine.has_disk());
+    let (survivors, lost): (Vec<_>, Vec<_>) =
+        fleet.machines().into_iter().partition(|machine| machine.has_disk() || machine.has_system_disk());
     let mut surveys = Vec::new();
     for machine in &survivors {
         machine.close(&fleet.executor).await;
@@ -44,20 +46,30 @@ async fn survey(env: &Env, machine: &Machine) -> Survey {
     let snapshot = machine.files().read(RAFT_SNAPSHOT_FILE).await.expect("a directory in memory");
     let log = machine.files().read(RAFT_LOG_FILE).await.expect("a directory in memory");
     let replica = snapshot.and_then(|snapshot| Metadata::of_replica(&snapshot, log.as_deref()).ok()?);
+    let mut survey = Survey {
+        cluster: CLUSTER,
+        node: machine.node(),
+        address: None,
+        public_key: env.random().to_le_bytes().to_vec(),
+        replica: env.random().max(1),
+        metadata: replica,
+        disks: BTreeMap::new(),
+        stamps: BTreeMap::new(),
+    };
+    if machine.has_disk() {
+        add_disk(env, machine, &mut survey).await;
+    }
+    survey
+}
+
+async fn add_disk(env: &Env, machine: &Machine, survey: &mut Survey) {
     let handle = machine.storage.open();
     let copy = metadata_copy::read(&handle.disk).await.expect("a disk that was not damaged");
     let copy = copy.map(|copy| Metadata::of_copy(copy.state, copy.position.term, copy.position.index));
     let index = machine.has_system_disk().then_some(handle.index);
     let contents = xsan_node::survey::read(env, &handle.disk, index).await.expect("a disk that was not damaged");
     let label = xsan_node::Node::read_label(&handle.disk).await.expect("a disk that was not damaged");
-    Survey {
-        stamps: label.map(|label| (machine.device(), label.stamp)).into_iter().collect(),
-        cluster: CLUSTER,
-        node: machine.node(),
-        address: None,
-        public_key: env.random().to_le_bytes().to_vec(),
-        replica: env.random().max(1),
-        metadata: replica.into_iter().chain(copy).max_by_key(Metadata::rank),
-        disks: [(machine.device(), traces(&handle.disk, machine.device(), &contents).await)].into(),
-    }
+    survey.stamps.extend(label.map(|label| (machine.device(), label.stamp)));
+    survey.metadata = survey.metadata.take().into_iter().chain(copy).max_by_key(Metadata::rank);
+    survey.disks.insert(machine.device(), traces(&handle.disk, machine.device(), &contents).await);
 }

@@ -1,10 +1,12 @@
 //! A volume whose guest survives errors, and the judgement of everything that is read from it.
 
+use crate::canary::Canary;
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::Daemon;
 use crate::executor::Dice;
 use crate::model::{Model, SECTOR, content};
 use crate::world::Tally;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -49,7 +51,7 @@ impl Tracked {
             has_consent: AtomicBool::new(false),
             may_lose_data: AtomicBool::new(false),
         });
-        let mut connection = volume.open().await.expect("a new volume opens");
+        let mut connection = volume.open(&volume.name).await.expect("a new volume opens");
         for offset in (0..VOLUME_BYTES).step_by(PIECE_BYTES as usize) {
             volume.write(&mut connection, offset, PIECE_BYTES).await.expect("a write to a healthy pool");
         }
@@ -91,24 +93,24 @@ impl Tracked {
         }
     }
 
-    /// Connects to any daemon that runs.
-    async fn connect(&self) -> Result<Connection, String> {
+    /// Connects to an export on any daemon that runs.
+    async fn connect(&self, export: &str) -> Result<Connection, String> {
         let machines = self.fleet.machines();
         let machine = &machines[(self.fleet.env.random() % machines.len() as u64) as usize];
-        let (Some(daemon), Some(stream)) = (machine.daemon(), machine.connect(&self.name)) else {
+        let (Some(daemon), Some(stream)) = (machine.daemon(), machine.connect(export)) else {
             return Err(format!("{} does not run", machine.name()));
         };
-        let client = Client::connect(stream, &Connect::to(&self.name)).await.map_err(|error| error.to_string())?;
+        let client = Client::connect(stream, &Connect::to(export)).await.map_err(|error| error.to_string())?;
         // The owner may be a new one, whose flush does not cover the writes of the last.
         self.model().settle(&[]).expect("nothing is judged");
         Ok(Connection { client, daemon })
     }
 
-    async fn open(&self) -> Result<Connection, String> {
+    async fn open(&self, export: &str) -> Result<Connection, String> {
         let mut refusal = "no answer".to_owned();
         let connected = async {
             loop {
-                match self.connect().await {
+                match self.connect(export).await {
                     Ok(connection) => return connection,
                     Err(why) => refusal = why,
                 }
@@ -123,7 +125,7 @@ impl Tracked {
     pub(super) async fn run_guest(self: Arc<Self>) {
         let mut dice = Dice::new(self.fleet.env.random());
         loop {
-            let Ok(mut connection) = self.open().await else { continue };
+            let Ok(mut connection) = self.open(&self.name).await else { continue };
             loop {
                 let length = if dice.chance(200) { PIECE_BYTES } else { SECTOR * dice.between(1, 64) };
                 let offset = dice.below((VOLUME_BYTES - length) / SECTOR + 1) * SECTOR;
@@ -156,7 +158,10 @@ impl Tracked {
     }
 
     async fn read(&self, connection: &mut Connection, offset: u64, length: u64) -> Result<(), ClientError> {
-        let bytes = connection.client.read(offset, length).await?;
+        let bytes = match connection.client.read(offset, length).await {
+            Err(_) if self.fleet.canary == Canary::ErrorsAreZeroes => vec![0; length as usize],
+            read => read?.to_vec(),
+        };
         Tally::count(&self.fleet.tally.reads);
         if connection.daemon.host.view().suspicion(self.id).is_some() {
             self.note_suspicion();
@@ -173,7 +178,7 @@ impl Tracked {
     /// Everything outside of `unreadable` must be readable.
     pub(super) async fn must_read(&self, unreadable: &Unreadable, when: &str) {
         let read = async {
-            let mut connection = self.open().await?;
+            let mut connection = self.open(&self.name).await?;
             let mut offset = 0;
             let lost = unreadable.ranges.iter().map(|range| (range.offset, range.bytes));
             for (end, skipped) in lost.chain([(VOLUME_BYTES, 0)]) {
@@ -190,10 +195,28 @@ impl Tracked {
         }
     }
 
+    /// Reads a salvaged copy. In its `doubtful` ranges it may hold zeroes or older data, and elsewhere only the flushed data.
+    pub(super) async fn check_copy(&self, copy: &str, doubtful: &[Range<u64>]) {
+        let check = async {
+            let mut connection = self.open(copy).await?;
+            for at in (0..VOLUME_BYTES).step_by(PIECE_BYTES as usize) {
+                let bytes = connection.client.read(at, PIECE_BYTES).await.map_err(|error| error.to_string())?;
+                for (offset, sector) in (at..).step_by(SECTOR as usize).zip(bytes.chunks(SECTOR as usize)) {
+                    let may_be_old = doubtful.iter().any(|range| range.contains(&offset));
+                    self.model().check_copy(offset, sector, may_be_old).map_err(|broken| broken.to_string())?;
+                }
+            }
+            Ok::<(), String>(())
+        };
+        if let Err(why) = check.await {
+            self.fleet.executor.fail(format!("{copy} differs from the report of its salvage: {why}"));
+        }
+    }
+
     /// Whatever can be read must be right.
     pub(super) async fn try_to_read(&self) {
         const STEP: u64 = 64 << 10;
-        let Ok(mut connection) = self.connect().await else { return };
+        let Ok(mut connection) = self.connect(&self.name).await else { return };
         for offset in (0..VOLUME_BYTES).step_by(STEP as usize) {
             self.read(&mut connection, offset, STEP).await.ok();
         }
