@@ -398,6 +398,7 @@ impl Host {
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
         report.system_disk = crate::system_disk::SystemDiskReport::of(self).await;
+        report.stale_copies = self.copies.stale();
         report.tiers = self.pools.tiers_told();
         report.links = self.link_report();
         report.slow_disks = self.probes.lock().unwrap_or_else(PoisonError::into_inner).slow(&self.node);

@@ -156,6 +156,9 @@ pub struct NodeReport {
     /// Its disks that answer too slowly.
     #[serde(default)]
     pub slow_disks: Vec<crate::storage::probe::SlowDisk>,
+    /// Its devices on which the metadata copy cannot be written.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stale_copies: Vec<DeviceId>,
     /// What is wrong with its system disk or its metadata replica, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system_disk: Option<crate::system_disk::SystemDiskReport>,
@@ -249,7 +252,7 @@ pub struct UnopenedDisk {
 }
 
 /// A device.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct DeviceReport {
     /// Which.
     pub id: DeviceId,

@@ -584,6 +584,7 @@ impl Device {
     fn note_stable(&self, position: LogPosition) {
         let mut stable = self.stable.lock().expect("position lock");
         *stable = position.max(*stable);
+        self.lock().watermarks.log_flushed(*stable);
     }
 
     /// Makes all stable. The log gets an empty frame, which no copy made before has (RFC 0027).

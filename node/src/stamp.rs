@@ -115,7 +115,8 @@ impl Node {
     /// Fails a device whose disk another node has labelled, so that a disk on shared storage never has two writers.
     pub async fn check_stamp(&self, device: DeviceId) {
         let Ok(device) = self.device(device) else { return };
-        let known = device.stamp.lock().await;
+        // Whoever holds the lock checks the stamp too.
+        let Ok(known) = device.stamp.try_lock() else { return };
         let block = device.disk.read(STAMP_OFFSETS[0], device.buffers.get(BLOCK_BYTES)).await;
         if block.ok().and_then(|block| Stamp::decode(&block, device.id)).is_some_and(|found| found.value > *known) {
             device.fail("the check of the stamp", &io::Error::other("another host has adopted the disk"));

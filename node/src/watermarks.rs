@@ -16,7 +16,9 @@ use xxhash_rust::xxh3::xxh3_64;
 const SERIES: usize = 0;
 /// Word with the hash of the device and of its boot id.
 const BOOT: usize = 1;
+/// Words with the positions up to which the log was written, and flushed.
 const LOG: usize = 2;
+const STABLE: usize = 3;
 /// From here on: pairs of a replica's key and its length.
 const SLOTS: usize = 4;
 
@@ -46,12 +48,12 @@ fn log_word(position: LogPosition) -> u64 {
 }
 
 impl Watermarks {
-    /// Whether the marks show that the device's log has reached beyond `position` during this boot.
+    /// Whether the marks show that the device's log was flushed beyond `position` during this boot.
     pub(crate) fn is_ahead(words: &Scratch, device: DeviceId, boot: u128, position: LogPosition) -> bool {
-        words.load(BOOT) == boot_word(device, boot) && words.load(LOG) > log_word(position)
+        words.load(BOOT) == boot_word(device, boot) && words.load(STABLE) > log_word(position)
     }
 
-    /// Continues the series of marks if it describes this device. Otherwise it starts one, named after `incarnation`.
+    /// Continues the series of marks if it describes this device. Otherwise it starts one.
     pub(crate) fn open(
         words: Arc<Scratch>,
         device: DeviceId,
@@ -61,10 +63,12 @@ impl Watermarks {
     ) -> Self {
         let is_same_boot = words.load(BOOT) == boot_word(device, boot);
         if words.load(SERIES) == 0 || !is_same_boot || words.load(LOG) > log_word(position) {
+            // One process may open a device several times.
+            let series = hash([incarnation.0, words.load(SERIES), log_word(position)]).max(1);
             // The series first and last: a crash in between leaves none.
             (0..WORDS).for_each(|index| words.store(index, 0));
             words.store(BOOT, boot_word(device, boot));
-            words.store(SERIES, incarnation.0);
+            words.store(SERIES, series);
         }
         let (used, free): (Vec<usize>, _) = (SLOTS..WORDS).step_by(2).partition(|slot| words.load(slot + 1) > 0);
         let slots = used.into_iter().map(|slot| (words.load(slot), slot)).collect();
@@ -79,6 +83,11 @@ impl Watermarks {
     /// A write of the log has completed.
     pub(crate) fn log_written(&self, position: LogPosition) {
         self.words.store(LOG, log_word(position));
+    }
+
+    /// A flush has covered the log up to `position`.
+    pub(crate) fn log_flushed(&self, position: LogPosition) {
+        self.words.store(STABLE, log_word(position));
     }
 
     /// The contiguous length of a replica; 0 if nothing is known.
@@ -138,9 +147,13 @@ mod tests {
         let words = Arc::default();
         let mut marks = open(&words, 5);
         marks.log_written(POSITION);
+        marks.log_flushed(LogPosition { frames: 1, ..POSITION });
         marks.appended(&State::default(), SET, segment(4), 512);
         let found = [0, 1, 2, 3, WORDS - 2, WORDS - 1].map(|index| words.load(index));
-        assert_eq!(found, [5, hash([8, 0, 9, 0]), 6 << 32 | 7, 0, hash([1, 2, 3, 2, 4]), 512]);
+        assert_eq!(
+            found,
+            [hash([5, 0, 6 << 32 | 7]), hash([8, 0, 9, 0]), 6 << 32 | 7, 6 << 32 | 1, hash([1, 2, 3, 2, 4]), 512]
+        );
     }
 
     #[test]
@@ -157,9 +170,10 @@ mod tests {
         };
         state.members.insert((VolumeId(1), SET), member);
         let mut marks = open(&words, 1);
+        let series = marks.series();
         (0..WORDS as u64).for_each(|number| marks.appended(&state, SET, segment(number), 512 + number));
         let mut marks = open(&words, 2);
-        assert_eq!((marks.series(), marks.length(SET, segment(0))), (1, 512));
+        assert_eq!((marks.series(), marks.length(SET, segment(0))), (series, 512));
         for number in 0..WORDS as u64 {
             state
                 .members
@@ -167,6 +181,6 @@ mod tests {
                 .for_each(|member| drop(member.replicas.insert(segment(number), Growing::default())));
             marks.appended(&state, SET, segment(number), 512);
         }
-        assert_eq!(open(&words, 3).series(), 3);
+        assert_ne!(open(&words, 3).series(), series);
     }
 }

@@ -123,6 +123,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "recover/network.md",
     },
     HealthCode {
+        code: "METADATA_COPY_STALE",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The copy of the metadata on a data disk cannot be updated. `xsan cluster recover` needs these copies \
+             if all system disks are lost.",
+        action: "Free space on the device, or on the file system that holds it.",
+        page: "operate/capacity.md",
+    },
+    HealthCode {
         code: "METADATA_SILENT",
         severities: &["error"],
         stalls: true,

@@ -4,6 +4,7 @@
 //! answer to a change until enough hosts have it on their disks.
 
 mod barrier;
+pub(crate) mod problems;
 mod writer;
 
 pub use barrier::CopiedConsensus;

@@ -136,6 +136,11 @@ impl Copies {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The devices whose last write of the copy failed.
+    pub fn stale(&self) -> Vec<DeviceId> {
+        self.progress().iter().filter(|(_, progress)| progress.has_failed).map(|(device, _)| *device).collect()
+    }
+
     /// Waits briefly until one device holds `position`, and returns whether one does.
     pub async fn any_holds(&self, position: Position) -> bool {
         let holds = |devices: &[Progress]| devices.iter().any(|device| device.position >= position);

@@ -162,11 +162,11 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
     loop {
         probe.note(Some(probe.env.now()));
         node.set_unreadable(device, !probe.finds_superblock().await);
+        node.check_stamp(device).await;
         if let Some(delay) = probe.excessive_delay(&node, device) {
             *probe.delayed.lock().unwrap_or_else(PoisonError::into_inner) = Some((delay, probe.env.now()));
         }
         probe.note(None);
-        node.check_stamp(device).await;
         let counters = node.counters_of(device);
         probe.throughput.lock().unwrap_or_else(PoisonError::into_inner).observe(probe.env.now(), counters);
         probe.env.sleep(PROBE_EVERY).await;

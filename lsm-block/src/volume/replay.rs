@@ -76,12 +76,16 @@ impl<'a> Scan<'a> {
         if let Some(error) = away {
             return Err(error);
         }
-        // Nor does it end before what a member knows that it has written: that is damage.
-        let complete = self.sources.iter().map(|(source, _)| source.complete).max();
-        if complete.is_some_and(|complete| self.offset < complete) {
+        // Nor does it end before what the members know that they have written: that is damage.
+        if self.known_length().is_some_and(|length| self.offset < length) {
             return Err(VolumeError::ReplicaDamaged { segment: self.segment, offset: self.offset });
         }
         Ok(None)
+    }
+
+    /// The least length that a member knows. Nothing beyond it was acknowledged.
+    pub(super) fn known_length(&self) -> Option<u64> {
+        self.sources.iter().map(|(source, _)| source.complete).filter(|complete| *complete > 0).min()
     }
 
     /// Examines the rest of every source, after [`Scan::next`] has found the end.

@@ -86,6 +86,16 @@ fn a_take_over_waits_for_an_offline_member_when_a_restarted_one_lacks_a_record()
 }
 
 #[test]
+fn damage_to_a_record_that_was_never_acknowledged_does_not_close_the_volume() {
+    in_jumping_time(async |env| {
+        let journals = [flipped(2 * RECORD + HEADER), three_records()[..2 * RECORD].to_vec()];
+        let (mut rig, _) = with_journals(&env, journals).await;
+        rig.restart_all();
+        assert_eq!(recovered(&rig).await, ([1, 2, 0], false));
+    });
+}
+
+#[test]
 fn an_intact_restarted_member_is_enough() {
     in_jumping_time(async |env| {
         let (rig, devices) = with_journals(&env, [three_records(), three_records()]).await;

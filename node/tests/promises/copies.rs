@@ -68,7 +68,21 @@ fn a_copy_from_before_a_clean_stop_is_refused_though_only_a_replica_has_changed(
 }
 
 #[test]
-fn a_copy_from_before_a_new_replica_is_refused_after_a_crash() {
+fn a_copy_from_before_a_flushed_replica_is_refused_after_a_crash() {
+    run(|env| async move {
+        let bench = Bench::new(&env, BYTES).await;
+        let node = bench.open(&env).await;
+        let at = member(&node).await.unwrap();
+        let copy = copy_of(&bench);
+        let end = node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.flush(flush_of(at, vec![(segment(1), end)])).await.unwrap();
+        node.kill().await;
+        assert_is_told_from_the_device(&env, &bench, &copy).await;
+    });
+}
+
+#[test]
+fn a_disk_that_lacks_only_an_unflushed_replica_counts_as_after_a_power_loss() {
     run(|env| async move {
         let bench = Bench::new(&env, BYTES).await;
         let node = bench.open(&env).await;
@@ -76,7 +90,9 @@ fn a_copy_from_before_a_new_replica_is_refused_after_a_crash() {
         let copy = copy_of(&bench);
         node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
         node.kill().await;
-        assert_is_told_from_the_device(&env, &bench, &copy).await;
+        bench.disk.poke(0, &copy);
+        let closed = NodeApi::close(&*bench.open(&env).await, at.device, at.volume, at.set.generation.next()).await;
+        assert_eq!(closed.unwrap()[0].state, MemberState::Flushed);
     });
 }
 

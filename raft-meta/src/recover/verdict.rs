@@ -117,10 +117,8 @@ impl<'a> Evidence<'a> {
         }
         let registered = volume.register().set.as_ref().map(|set| set.id);
         let is_freed = registered.is_none_or(|set| !sets.contains_key(&set));
-        let tolerates = self.state.pools.get(&volume.pool).map_or(0, |pool| pool.scheme.tolerates());
-        sets.retain(|set, members| {
-            set.generation >= first && Some(*set) > registered && self.may_be_complete(members.len(), tolerates + 1)
-        });
+        // One member is enough: the disk of another one may have been restored from an image.
+        sets.retain(|set, _| set.generation >= first && Some(*set) > registered);
         match sets.pop_first() {
             None => Newer::Nothing,
             // The old set is freed only after a newer one was registered, and no other one exists.

@@ -177,7 +177,7 @@ fn a_newer_journal_set_that_all_disk_copies_lack_holds_the_volume() {
     let mut state = cluster("2+1");
     state.apply(&Command::Safeguard(SafeguardCommand::Enable)).unwrap();
     let mut surveys = surveys(&state);
-    surveys.iter_mut().for_each(|survey| add_set(survey, &set(1, 2)));
+    add_set(&mut surveys[0], &set(1, 2));
     assert_eq!(recover(&surveys, &[]).0, Verdict::Held);
 }
 

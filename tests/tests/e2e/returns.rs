@@ -212,7 +212,7 @@ fn a_disk_without_superblocks_is_counted_on_when_they_are_back_and_not_when_they
     hosts.ok(3, &["scrub", "start"]);
     eventually(60, "the probe finds the new ones", || {
         let log = std::fs::read_to_string(hosts.dir(3).join("xsan.log")).expect("its log");
-        if log.matches("gives a superblock again").count() == 2 { Ok(()) } else { Err(log) }
+        if log.matches("the superblock is readable again").count() == 2 { Ok(()) } else { Err(log) }
     });
     assert!(has_failed());
 }

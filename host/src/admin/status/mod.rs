@@ -65,6 +65,11 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
         now_millis: cluster.env().wall_millis(),
     });
     crate::connectivity::problems::add_to(&mut problems, &facts);
+    for node in &facts.nodes {
+        if let Some((report, record)) = node.told().zip(facts.view.nodes.get(&node.id)) {
+            problems.extend(crate::metadata_copy::problems::stale_copies(record.name.as_str(), report));
+        }
+    }
     crate::system_disk::add_problems(&facts, &mut problems);
     problems.extend(super::unprotected::problems(&facts));
     let has = |severity: &str| problems.iter().any(|problem| problem.severity == severity);

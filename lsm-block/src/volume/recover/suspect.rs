@@ -16,10 +16,10 @@ const JOURNAL_UNVERIFIED: &str =
     "only one copy of the journal was left and its host had lost power; the latest writes could not be verified";
 
 impl Recovery<'_> {
-    /// Decides whether the end that `scan` has found may be damage. A member that has kept its power knows its length, so the scan
-    /// has checked that. Without such a member none is offline: the take-over has waited for all.
+    /// Decides whether the end that `scan` has found may be damage. If a member knows its length, the scan has checked that.
+    /// None does after a power loss, or after a restart of an older release.
     pub(super) async fn check_log_end(&mut self, journal: &Journal, scan: &mut Scan<'_>) -> Result<(), VolumeError> {
-        if journal.has(MemberState::Whole) {
+        if journal.has(MemberState::Live) || scan.known_length().is_some() {
             return Ok(());
         }
         let tail = scan.tail().await?;
