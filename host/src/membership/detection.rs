@@ -69,7 +69,7 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
         if status.wait_for(leads).await.is_err() {
             return;
         }
-        tracing::info!("this node leads the metadata group");
+        tracing::info!("this node is now the metadata leader");
         // What came for an earlier lead says nothing of now.
         while beats.try_recv().is_ok() {}
         let (mut looked, mut proposed) = (keeper.env().now(), 0);
@@ -88,7 +88,7 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
             // A leader that did not get to look for almost as long was not running, and did not hear.
             let frozen_for = options.suspect_after * 9 / 10;
             if now.since(looked) > frozen_for + PROPOSAL_FOR * proposed {
-                tracing::warn!("this process stood still: others are not judged by the time it missed");
+                tracing::warn!("this process was stalled; restarting the heartbeat timeouts of all nodes");
                 detector = Detector::new(options, now);
             }
             looked = now;
@@ -107,7 +107,7 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
                 next = beats.try_recv().ok();
             }
         }
-        tracing::info!("this node leads no more");
+        tracing::info!("this node is no longer the metadata leader");
     }
 }
 
@@ -122,13 +122,13 @@ async fn judge(keeper: &dyn Keeper, detector: &mut Detector, term: u64) -> u32 {
     });
     detector.observe(observed, now);
     for node in detector.clones() {
-        tracing::error!(%node, "two processes speak for this node in turn: one is a copy of the other's files; stop one");
+        tracing::error!(%node, "two daemons use this node's identity; stop the one that runs from a copy of its directory");
     }
     let mut proposed = 0;
     for verdict in detector.decide(now) {
         let Some(node) = view.node(verdict.node) else { continue };
         let reason = verdict.reason.to_string();
-        tracing::info!(node = %node.name, from = %node.state, to = %verdict.state, reason, "a node changes its state");
+        tracing::info!(node = %node.name, from = %node.state, to = %verdict.state, reason, "node state changed");
         let command = Command::ReportNode {
             node: node.id,
             term,
@@ -141,7 +141,7 @@ async fn judge(keeper: &dyn Keeper, detector: &mut Detector, term: u64) -> u32 {
         // Without an answer it is looked at again; a refusal means that somebody was faster.
         let outcome = keeper.env().timeout(PROPOSAL_FOR, keeper.group().propose(command)).await;
         if let Some(Err(error)) = outcome {
-            tracing::debug!(node = %node.name, %error, "the change of a node's state was refused");
+            tracing::debug!(node = %node.name, %error, "the metadata group refused a node state change");
         }
     }
     proposed

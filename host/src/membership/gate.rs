@@ -42,7 +42,7 @@ async fn open(host: &Host, version: u16, command: fn(&MetaState) -> Option<Comma
             tracing::info!(
                 version,
                 ?used,
-                "all hosts know this version of the metadata: none can go back to an older one"
+                "all hosts support this metadata version; enabling it, which rules out a downgrade"
             );
         }
     }

@@ -74,7 +74,7 @@ async fn end_maintenance(host: &Host) -> bool {
 async fn propose(host: &Host, command: Command) -> bool {
     let proposed = host.propose(command).await;
     if let Err(error) = &proposed {
-        tracing::info!(%error, "this node cannot introduce itself yet");
+        tracing::info!(%error, "cannot register this node with the cluster yet; retrying");
     }
     proposed.is_ok()
 }
@@ -86,14 +86,16 @@ impl Host {
         if let Some(known) = known.filter(|known| *known != moved.address) {
             self.links().learn_address(node, &known);
             if self.links().is_there(self.env(), node, CLONE_ANSWERS_WITHIN).await {
-                let message = format!("it answers at {known} as well: one of the two is a copy");
+                let message = format!(
+                    "the node also responds at {known}; one of the two daemons runs from a copy of its directory"
+                );
                 tracing::warn!(%node, address = moved.address, "{message}");
                 return Reply::Failed { message };
             }
         }
         // First of all: what it is answered by the metadata, if it has a vote there, goes there as well.
         self.links().learn_address(node, &moved.address);
-        tracing::info!(%node, address = moved.address, "a node is reached at another address now");
+        tracing::info!(%node, address = moved.address, "a node changed its address");
         match self.propose(Command::SetNodeAddress { node, address: moved.address }).await {
             Ok(_) => Reply::Done,
             Err(error) => Reply::Failed { message: error.to_string() },

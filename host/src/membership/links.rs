@@ -231,7 +231,7 @@ fn connect(links: &Weak<Links>, node: NodeId) -> BoxFuture<'static, io::Result<S
     match known {
         Some((address, network)) => network.connect(address),
         None => {
-            let unknown = io::Error::new(io::ErrorKind::NotFound, format!("nobody knows where {node} listens"));
+            let unknown = io::Error::new(io::ErrorKind::NotFound, format!("the address of {node} is unknown"));
             Box::pin(std::future::ready(Err(unknown)))
         }
     }

@@ -437,9 +437,9 @@ async fn bring_in_now(host: &Host) {
             continue;
         }
         match host.group().add_learner(replica, node).await {
-            Ok(()) => tracing::info!(%node, %replica, "a replica joins the metadata group"),
+            Ok(()) => tracing::info!(%node, %replica, "added a replica to the metadata group"),
             // Another change is under way, or the lead is gone: at the next look.
-            Err(error) => tracing::debug!(%node, %replica, %error, "a replica cannot join the group now"),
+            Err(error) => tracing::debug!(%node, %replica, %error, "cannot add a replica to the metadata group yet"),
         }
     }
 }

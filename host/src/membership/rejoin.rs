@@ -81,7 +81,7 @@ impl Host {
         if record.replica == replica.0 {
             return Reply::Done;
         }
-        tracing::warn!(%node, %replica, "a node replaces its damaged metadata replica");
+        tracing::warn!(%node, %replica, "replacing the damaged metadata replica of a node");
         match self.propose(Command::Safeguard(SafeguardCommand::ReplaceReplica { node, replica })).await {
             Ok(_) => Reply::Done,
             Err(error) => Reply::Failed { message: error.to_string() },
