@@ -54,6 +54,7 @@ pub mod survival;
 pub mod system_disk;
 pub mod tiers;
 pub mod trash;
+pub mod version;
 mod words;
 
 pub use cluster::{Cluster, Done, create_pool, delete_pool};

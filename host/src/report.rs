@@ -108,6 +108,9 @@ pub struct NodeReport {
     /// The newest version of the metadata that it knows (RFC 0011).
     #[serde(default)]
     pub metadata_version: u16,
+    /// The version and commit of its program. Release 8acb475 and older report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// Where it serves NBD to clients of its host.
     #[serde(default)]
     pub nbd_socket: Option<std::path::PathBuf>,
@@ -365,6 +368,7 @@ impl NodeReport {
         let counters = node.counters();
         Self {
             metadata_version: raft_meta::format::SNAPSHOT_VERSION,
+            version: crate::version::get(),
             devices: devices.iter().map(|status| device_report(node, status)).collect(),
             counters: ProcessCounters {
                 device_read_bytes: counters.device_read_bytes,

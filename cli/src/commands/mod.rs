@@ -9,6 +9,7 @@ mod debug;
 mod dev;
 mod device;
 mod explain;
+mod generate;
 mod host;
 mod image;
 mod jobs;
@@ -27,6 +28,7 @@ mod salvage;
 mod serve;
 mod service;
 mod snapshot;
+mod support;
 mod tier;
 mod top;
 mod trash;
@@ -52,7 +54,7 @@ use xsan_host::join::identity;
 #[derive(Debug, Parser)]
 #[command(
     name = "xsan",
-    version,
+    version = crate::VERSION,
     after_help = "Examples:
   xsan dev --dir /var/tmp/xsan &                    # run a six-node test cluster in one process
   export XSAN_ADMIN=/var/tmp/xsan/admin.sock        # direct the other commands to it
@@ -179,6 +181,15 @@ enum Command {
     /// Inspect on-disk structures for troubleshooting (read-only).
     #[command(subcommand)]
     Debug(debug::DebugCommand),
+    /// Collect this host's status, settings, events and logs into an archive.
+    ///
+    /// The archive contains no keys, join tokens, S3 credentials or guest data. It does contain names and addresses. The
+    /// command also works if the daemon is stopped or has no quorum, and lists what it could not collect. Run it as root
+    /// on each affected host.
+    SupportBundle(support::SupportArgs),
+    /// Generate documentation, for packaging.
+    #[command(subcommand, hide = true)]
+    Generate(generate::GenerateCommand),
     /// Print a shell completion script.
     Completions {
         /// Shell to generate the script for.
@@ -339,6 +350,8 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
             Ok(())
         }
         Command::Debug(command) => debug::run(command, cli.output).await,
+        Command::SupportBundle(args) => support::run(args, admin.clone(), cli.output).await,
+        Command::Generate(command) => generate::run(command),
         Command::Status => status(&client()?, cli.output).await,
         Command::Health => health(&client()?, cli.output).await,
         Command::Explain(args) => explain::run(&client()?, args, cli.output).await,

@@ -180,9 +180,16 @@ pub(super) fn nodes(nodes: &[NodeStatus]) {
             (false, false) => format!("{} (not responding)", node.state),
         };
         let metadata = node.metadata.map_or_else(|| "-".to_owned(), |role| role.to_string());
-        vec![node.name.clone(), state, used, node.shards.to_string(), node.members.to_string(), metadata]
+        let (shards, journals) = (node.shards.to_string(), node.members.to_string());
+        vec![node.name.clone(), state, used, shards, journals, metadata, version(node).to_owned()]
     };
-    table(&["node", "state", "used", "shards", "journals", "metadata"], &[2, 3, 4], nodes.iter().map(row).collect());
+    let header = ["node", "state", "used", "shards", "journals", "metadata", "version"];
+    table(&header, &[2, 3, 4], nodes.iter().map(row).collect());
+}
+
+/// A node that responds without a version runs an older release.
+fn version(node: &NodeStatus) -> &str {
+    node.version.as_deref().unwrap_or(if node.answers { "unknown" } else { "-" })
 }
 
 pub(super) fn problems(problems: &[Problem]) {
@@ -223,6 +230,7 @@ pub(super) fn node(node: &NodeStatus) {
     line!("state     {} ({})", node.state, node.reason);
     line!("responds  {}", if node.answers { "yes" } else { "no" });
     line!("host      {}", node.host);
+    line!("version   {}", version(node));
     if !node.address.is_empty() {
         line!("address   {}", node.address);
     }

@@ -203,6 +203,9 @@ pub struct NodeStatus {
     /// For how long it may be away at most, if it is in maintenance.
     #[serde(default)]
     pub maintenance_seconds: Option<u64>,
+    /// The version and commit that its daemon runs; null if it does not respond or is too old to report them.
+    #[serde(default)]
+    pub version: Option<String>,
 }
 
 /// What becomes of data that is away (RFC 0014).

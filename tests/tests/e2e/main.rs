@@ -53,6 +53,7 @@ mod snapshots;
 mod space;
 mod standby;
 mod strangers;
+mod support;
 mod survival;
 mod tools;
 mod trash;
