@@ -1,4 +1,4 @@
-# Alerts for Prometheus: docs/monitoring.md. Each says what to type. `xsan health` has the same with names and advice.
+# Alerts for Prometheus: docs/monitoring.md. `xsan health` reports the same problems with names and advice.
 groups:
   - name: xsan
     rules:
@@ -7,7 +7,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Data is lost or damaged. `xsan health` says of which volumes, `xsan volume lost NAME` what to restore."
+          summary: "Data is lost or damaged. `xsan health` lists the volumes, and `xsan volume lost NAME` shows what to restore."
 
       - alert: XsanGuestsWait
         expr: sum by (code) (xsan_health_problems{code=~"POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT"}) > 0
@@ -15,7 +15,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Reads or writes of guests wait, or the cluster cannot change anything. `xsan health` says for what."
+          summary: "Guest I/O is blocked, or the cluster has lost quorum. `xsan health` shows the cause."
 
       - alert: XsanRedundancyShort
         # A new leader, and a pool that is being checked, say nothing for a moment.
@@ -26,7 +26,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Pool {{ $labels.pool }} has less redundancy than it should: it survives {{ $value }} more losses. `xsan health` says why, `xsan job list` what is being rebuilt."
+          summary: "Pool {{ $labels.pool }} is degraded and tolerates {{ $value }} more failures. `xsan health` shows the cause, and `xsan job list` shows the rebuild."
 
       - alert: XsanHostDown
         expr: min by (node) (xsan_node_up) == 0
@@ -34,7 +34,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Node {{ $labels.node }} is down. `xsan node show {{ $labels.node }}` says since when and why."
+          summary: "Node {{ $labels.node }} is down. `xsan node show {{ $labels.node }}` shows since when and why."
 
       - alert: XsanPoolNearlyFull
         expr: sum by (code) (xsan_health_problems{code="NEARFULL"}) > 0
@@ -42,15 +42,43 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A pool is more than 80 % full. `xsan health` says which, and when it will be full."
+          summary: "A pool is more than 80 % full. `xsan health` names the pool and estimates when it will be full."
 
       - alert: XsanDiskFailed
-        expr: sum by (code) (xsan_health_problems{code=~"DEVICE_FAILED|DEVICE_MISSING"}) > 0
+        # Without the leader's metrics, the hosts' own reports of failed disks are used.
+        expr: >
+          sum by (code) (xsan_health_problems{code=~"DEVICE_FAILED|DEVICE_MISSING"}) > 0
+          or on () (sum(xsan_device_failed) > 0 unless on () xsan_reservable_iops)
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: "A disk has failed or is missing. `xsan health` says which, `xsan device replace DEVICE PATH` puts another one in its place."
+          summary: "A disk has failed or is missing. `xsan health` names it, and `xsan device replace DEVICE PATH` replaces it."
+
+      - alert: XsanTargetUnreachable
+        # Covers the job "xsan", and any other job in which a target exports XSAN's metrics.
+        expr: up == 0 and on (job) (up{job="xsan"} or xsan_node_up)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}. Check the daemon, `metrics_listen` and the firewall on that host."
+
+      - alert: XsanLeaderMetricsAbsent
+        # Only the metadata leader exports xsan_reservable_iops, and it always does.
+        expr: count(xsan_node_up) unless count(xsan_reservable_iops)
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus has no metrics from the metadata leader, so most XSAN alerts cannot fire. Run `xsan health`, and check that every host is a scrape target."
+
+      - alert: XsanConnectionsRefused
+        expr: increase(xsan_connections_refused_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} refused connections ({{ $labels.service }}) because of a limit. The daemon's log names the limit."
 
       - alert: XsanSilent
         expr: absent(xsan_node_up)
@@ -58,4 +86,4 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No host tells Prometheus anything. Type `xsan status` on one of them."
+          summary: "Prometheus receives no metrics from any XSAN host. Run `xsan status` on one of them."

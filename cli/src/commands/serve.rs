@@ -11,6 +11,7 @@ use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::TaskHandle;
 use xsan_gateway::server::Server;
 use xsan_gateway::tls::Tls;
+use xsan_gateway::uri;
 use xsan_host::Cluster;
 use xsan_host::ClusterError;
 use xsan_host::admin::metrics;
@@ -59,12 +60,12 @@ impl Sockets {
         let mut listening = vec![gateway.listen(listener, Tls::off())];
         let virtio = virtio::keep(Arc::clone(&cluster), gateway.clone(), self.dir.clone(), self.unix, self.for_qemu);
         listening.push(env.spawn("virtio sockets", virtio));
-        let mut nbd = vec![format!("nbd+unix:///VOLUME?socket={}", socket.display())];
+        let mut nbd = vec![uri::unix("VOLUME", &socket)];
         if let Some((address, tls)) = self.tcp {
             let what = format!("cannot listen on {address}");
             let listener = Listener::tcp(address).await.map_err(ClusterError::io(what))?;
             listening.push(gateway.listen(listener, tls));
-            nbd.push(format!("nbd://{address}/VOLUME"));
+            nbd.push(uri::tcp("VOLUME", address));
         }
         let mut told = Vec::new();
         if let Some(address) = self.metrics {
@@ -107,7 +108,7 @@ pub(super) struct Signals {
 impl Signals {
     pub(super) fn new() -> Result<Self, ClusterError> {
         use tokio::signal::unix::{SignalKind, signal};
-        let failed = || ClusterError::io("signals");
+        let failed = || ClusterError::io("cannot install signal handlers");
         Ok(Self {
             terminate: signal(SignalKind::terminate()).map_err(failed())?,
             interrupt: signal(SignalKind::interrupt()).map_err(failed())?,

@@ -2,9 +2,14 @@
 
 use super::service::give_to_qemu;
 use raft_meta::MetaState;
+use rustix::io::Errno;
 use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::descriptors::{self, Purpose};
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_gateway::server::Server;
@@ -16,13 +21,8 @@ use xsan_types::VolumeId;
 const FOLDER: &str = "virtio";
 /// They take this part of the files that the process may open. Guests, nodes and disks need the rest.
 const FILES_DIVISOR: usize = 4;
-
-/// Files that this process may open.
-fn files_max() -> usize {
-    let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let found = limits.lines().find_map(|line| line.strip_prefix("Max open files")?.split_whitespace().next());
-    found.and_then(|number| number.parse().ok()).unwrap_or(1024)
-}
+/// Interval between attempts to create a socket while clients use the descriptors.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The socket of a volume. A new name changes nothing.
 pub(super) fn socket(dir: &Path, volume: VolumeId) -> PathBuf {
@@ -38,11 +38,11 @@ pub(super) async fn keep(
     for_qemu: bool,
 ) {
     let folder = dir.join(FOLDER);
-    if let Err(error) = std::fs::create_dir_all(&folder) {
-        tracing::warn!(folder = %folder.display(), %error, "no guest can have volumes as virtio disks");
+    if let Err(error) = prepare(&folder) {
+        tracing::warn!(folder = %folder.display(), %error, "cannot create the directory for vhost-user sockets");
         return;
     }
-    let (sockets_max, mut is_told) = (files_max() / FILES_DIVISOR, false);
+    let mut is_told = false;
     let mut changes = cluster.changes();
     let mut sockets: BTreeMap<VolumeId, Option<TaskHandle>> = BTreeMap::new();
     loop {
@@ -54,19 +54,26 @@ pub(super) async fn keep(
             task.iter().filter(|_| !is_there).for_each(TaskHandle::abort);
             is_there
         });
+        let (sockets_max, mut is_short) = (descriptors::limit() / FILES_DIVISOR, false);
         for &id in view.volumes.keys().filter(|id| !gone(id)) {
             if sockets.contains_key(&id) {
                 continue;
             }
-            if sockets.len() >= sockets_max {
-                if !std::mem::replace(&mut is_told, true) {
-                    tracing::warn!(sockets_max, "some volumes cannot be virtio disks: raise LimitNOFILE and restart");
-                }
-                break;
-            }
             let path = socket(&dir, id);
-            let listening = match Listener::unix(&path, &options).await {
-                Ok(listener) => {
+            let is_full = sockets.len() >= sockets_max;
+            let listening = match if is_full { Ok(None) } else { listen(&path, &options).await } {
+                Ok(None) => {
+                    if !std::mem::replace(&mut is_told, true) {
+                        tracing::warn!(
+                            sockets = sockets.len(),
+                            files_max = descriptors::limit(),
+                            "some volumes have no vhost-user socket; raise LimitNOFILE and restart the daemon"
+                        );
+                    }
+                    is_short = !is_full;
+                    break;
+                }
+                Ok(Some(listener)) => {
                     if for_qemu {
                         give_to_qemu(&path);
                     }
@@ -74,15 +81,40 @@ pub(super) async fn keep(
                     Some(gateway.with_exports(exports).listen_for_virtio(listener))
                 }
                 Err(error) => {
-                    tracing::warn!(socket = %path.display(), %error, "no guest can have this volume as a virtio disk");
+                    tracing::warn!(socket = %path.display(), %error, "cannot create the vhost-user socket");
                     None
                 }
             };
             sockets.insert(id, listening);
         }
-        if changes.changed().await.is_err() {
+        let changed = match is_short {
+            true => cluster.env().timeout(RETRY_INTERVAL, changes.changed()).await,
+            false => Some(changes.changed().await),
+        };
+        if matches!(changed, Some(Err(_))) {
             return;
         }
+    }
+}
+
+/// Creates the directory and removes the sockets that a killed daemon left in it, so that every socket there is served.
+fn prepare(folder: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(folder)?;
+    for entry in std::fs::read_dir(folder)?.flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
+            // If this fails, so does listening there, which is logged.
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+    Ok(())
+}
+
+/// Returns `None` if the socket would take a descriptor from the reserve.
+async fn listen(path: &Path, options: &UnixOptions) -> io::Result<Option<Listener>> {
+    match Listener::unix(path, options).await {
+        Ok(listener) => Ok(listener.may_be_kept(Purpose::NewClient).then_some(listener)),
+        Err(error) if xsan_env::error::errno(&error) == Some(Errno::MFILE.raw_os_error()) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The command line's side of the admin API.
 
 use super::api::ApiError;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
@@ -14,6 +14,8 @@ use xsan_env::net::Stream;
 
 /// Most calls are answered long before.
 const SILENT_FOR: Duration = Duration::from_secs(5);
+/// Far more than the status of the largest cluster. It protects against a socket that belongs to another program.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -32,12 +34,18 @@ pub enum ClientError {
     Refused(ApiError),
     /// It has no such request.
     #[error(
-        "the daemon that was asked does not know this: it is of an older release; upgrade it, or restart it if that was done"
+        "the daemon runs an older release that does not support this request; upgrade it, or restart it after an upgrade"
     )]
     Older,
     /// It broke off or speaks something else.
-    #[error("the cluster's answer cannot be read: {0}")]
+    #[error("cannot read the daemon's response: {0}")]
     Answer(String),
+}
+
+fn closed(error: &hyper::Error) -> ClientError {
+    ClientError::Answer(format!(
+        "the daemon closed the connection ({error}); it has stopped or has too many open files, see its log"
+    ))
 }
 
 /// One cluster's admin socket.
@@ -97,9 +105,10 @@ impl Client {
             Some(answer) => answer,
             None => answer.await,
         };
-        let answer = answer.map_err(|error| unreadable(&error))?;
+        let answer = answer.map_err(|error| if error.is_parse() { unreadable(&error) } else { closed(&error) })?;
         let status = answer.status();
-        let bytes = answer.into_body().collect().await.map_err(|error| unreadable(&error))?.to_bytes();
+        let body = Limited::new(answer.into_body(), RESPONSE_BYTES_MAX);
+        let bytes = body.collect().await.map_err(|error| unreadable(&error))?.to_bytes();
         if status.is_success() {
             return serde_json::from_slice(&bytes).map_err(|error| unreadable(&error));
         }

@@ -2,7 +2,7 @@
 //! and what is true of the whole cluster is told by the one that leads the metadata.
 
 use super::api::{ClusterStatus, JobStatus, Problem};
-use super::server::{Connections, accept};
+use super::server::listener::{self, METRICS};
 use super::status::cluster_status;
 use crate::Cluster;
 use crate::keeper::Reports;
@@ -15,16 +15,10 @@ use axum::routing::get;
 use raft_meta::{MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::Semaphore;
 use xsan_env::Listener;
 use xsan_env::metrics::{Sample, Value, labelled, render};
 use xsan_types::{NodeId, VolumeId};
 
-/// Connections at a time on the network; the next ones wait.
-const CONNECTIONS_MAX: usize = 8;
-/// How long one of them may last. Prometheus waits for ten seconds.
-const CONNECTED_FOR: Duration = Duration::from_secs(10);
 /// Kinds of jobs.
 const JOBS: [&str; 8] = ["move", "rebuild", "change-pool", "flatten", "recall", "check", "repair", "scrub"];
 
@@ -41,16 +35,7 @@ async fn metrics(State(cluster): State<Arc<dyn Cluster>>) -> impl IntoResponse {
 
 /// Answers whoever connects, until the task is aborted.
 pub async fn serve(cluster: Arc<dyn Cluster>, listener: Listener) {
-    let (env, places) = (cluster.env().clone(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
-    let service = Connections(route(cluster));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
-        let (service, stream, clock) = (service.clone(), accept(&env, &listener).await, env.clone());
-        drop(env.spawn("metrics connection", async move {
-            // One that takes longer is cut off.
-            let _ = clock.timeout(CONNECTED_FOR, service.serve(stream)).await;
-            drop(place);
-        }));
-    }
+    listener::serve(cluster.env().clone(), listener, route(cluster), &METRICS).await;
 }
 
 async fn text(cluster: &dyn Cluster) -> String {

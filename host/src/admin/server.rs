@@ -1,5 +1,7 @@
 //! Serves the admin API.
 
+pub(super) mod listener;
+
 use super::api::{
     AddDevice, AddedDevice, ApiError, ChangePool, ChangeVolume, CreatePool, CreateToken, CreateVolume, CreatedPool,
     Done, DrainNode, JoinToken, LostData, LostRange, Maintenance, Outlook, PauseJob, RemoveDevice, RemovedDevice,
@@ -31,7 +33,6 @@ use raft_meta::{
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_env::Env;
 use xsan_env::net::{Listener, Stream};
 use xsan_placement::{DeviceState, FailureDomain};
 use xsan_types::{BLOCK_BYTES, DeviceId, ErrorKind, NodeId, PoolId, VolumeId, format_bytes};
@@ -91,28 +92,12 @@ impl IntoResponse for Refusal {
 
 /// Accepts connections until the task is aborted.
 pub async fn serve(admin: Admin, listener: Listener) {
-    let env = admin.cluster.env().clone();
-    let service = Connections::new(admin);
-    loop {
-        let (service, stream) = (service.clone(), accept(&env, &listener).await);
-        drop(env.spawn("admin connection", async move { service.serve(stream).await }));
-    }
+    listener::serve(admin.cluster.env().clone(), listener, router(admin), &listener::ADMIN).await;
 }
 
-/// The next connection.
-pub(super) async fn accept(env: &Env, listener: &Listener) -> Stream {
-    loop {
-        match listener.accept().await {
-            Ok(stream) => return stream,
-            Err(error) => tracing::warn!(%error, "admin socket"),
-        }
-        env.sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// Serves the connections of one socket.
+/// Serves connections that the caller has accepted, without the limits of [`serve`].
 #[derive(Clone)]
-pub struct Connections(pub(super) Router);
+pub struct Connections(Router);
 
 impl Connections {
     /// Answers from `admin`.
@@ -205,7 +190,9 @@ async fn create_pool(State(admin): State<Admin>, Json(request): Json<CreatePool>
     let name = request.name.unwrap_or_else(|| name_of(&admin.cluster.view(), request.scheme, request.failure_domain));
     if request.failure_domain == Some(FailureDomain::Device) {
         // A lost host would take several shards of a segment with it.
-        return Err(ClusterError::Invalid("a pool's failure domain is node, host, rack or zone".into()).into());
+        return Err(
+            ClusterError::Invalid("the failure domain of a pool must be node, host, rack or zone".into()).into()
+        );
     }
     if request.on_full != OnFull::default() {
         // Before a pool is made for it.
@@ -306,7 +293,7 @@ async fn create_volume(State(admin): State<Admin>, Json(request): Json<CreateVol
         None => Command::CreateVolume { name, pool: pool.id, size, ack },
     };
     let Outcome::Volume(volume) = admin.cluster.propose(create).await? else {
-        return Err(ClusterError::Invalid("the metadata answered another command".into()).into());
+        return Err(ClusterError::Invalid("internal error: unexpected result from the metadata service".into()).into());
     };
     if let Some(place) = place {
         let command = AddressCommand::Set { volume, place: Some(place) };
@@ -345,14 +332,15 @@ fn refuse_known(view: &MetaState, name: &Name) -> Result<(), ClusterError> {
 fn volume_bytes(asked: u64) -> Result<u64, ClusterError> {
     let sizes = BLOCK_BYTES..=SIZE_MAX;
     let size = asked.checked_next_multiple_of(BLOCK_BYTES).filter(|size| sizes.contains(size));
-    let range = || format!("a volume has {} to {}", format_bytes(BLOCK_BYTES), format_bytes(SIZE_MAX));
+    let range =
+        || format!("the size of a volume must be between {} and {}", format_bytes(BLOCK_BYTES), format_bytes(SIZE_MAX));
     size.ok_or_else(|| ClusterError::Invalid(range()))
 }
 
 /// Whole blocks, one at least.
 fn quota_bytes(asked: u64) -> Result<u64, ClusterError> {
     let bytes = asked.checked_next_multiple_of(BLOCK_BYTES).filter(|bytes| *bytes > 0);
-    bytes.ok_or_else(|| ClusterError::Invalid(format!("a quota is {} or more", format_bytes(BLOCK_BYTES))))
+    bytes.ok_or_else(|| ClusterError::Invalid(format!("a quota must be at least {}", format_bytes(BLOCK_BYTES))))
 }
 
 /// What is asked for, if it is an address.
@@ -361,7 +349,7 @@ fn service_address(asked: &SetAddress) -> Result<Option<ServiceAddress>, Cluster
     let mut place: ServiceAddress = text.parse().map_err(|error| ClusterError::Invalid(format!("{error}")))?;
     place.interface.clone_from(&asked.interface);
     if !place.is_usable() {
-        let text = format!("{:?} is no name of an interface", place.interface.unwrap_or_default());
+        let text = format!("{:?} is not a valid interface name", place.interface.unwrap_or_default());
         return Err(ClusterError::Invalid(text));
     }
     Ok(Some(place))
@@ -449,8 +437,9 @@ async fn share_volume(
 /// A client that connects again asks for the name it knows. It would find no disk, or another one.
 async fn refuse_used(admin: &Admin, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
     let clients = admin.cluster.facts().await.volume(volume).map_or(0, |told| told.clients);
-    let text =
-        format!("volume {name} has {clients} clients, which know it by this name: stop them before it is renamed");
+    let text = format!(
+        "volume {name} has {clients} connected clients that use this name; disconnect them before you rename it"
+    );
     if clients > 0 { Err(ClusterError::Invalid(text)) } else { Ok(()) }
 }
 
@@ -550,7 +539,7 @@ async fn remove_node(State(admin): State<Admin>, Path(name): Path<String>) -> An
     let node = find_node(&admin, &name)?;
     let state = admin.cluster.view().node(node).map(|node| node.state);
     if state.is_some_and(crate::moves::maps::answers) {
-        return Err(ClusterError::Invalid(format!("node {name} is up: stop it before it is removed")).into());
+        return Err(ClusterError::Invalid(format!("node {name} is up; stop it before you remove it")).into());
     }
     admin.cluster.propose(Command::SetNodeState { node, state: NodeState::Removed }).await?;
     Ok(Json(Done {}))
@@ -589,7 +578,9 @@ fn find_device(admin: &Admin, id: &str) -> Result<DeviceId, ClusterError> {
     let mut named = view.devices.keys().filter(|device| device.to_string().starts_with(id));
     match (named.next(), named.next()) {
         (Some(device), None) if !id.is_empty() => Ok(*device),
-        (Some(_), Some(_)) => Err(ClusterError::Invalid(format!("several devices begin with {id:?}: name more of it"))),
+        (Some(_), Some(_)) => {
+            Err(ClusterError::Invalid(format!("several device IDs begin with {id:?}; specify more characters")))
+        }
         _ => Err(ClusterError::NoDevice(id.to_owned())),
     }
 }
@@ -607,7 +598,7 @@ async fn add_device(State(admin): State<Admin>, Json(request): Json<AddDevice>) 
     }));
     let device = added.await.map_err(|_| ClusterError::Closing)??;
     if replaced == Some(device) {
-        let text = format!("that disk is device {device} itself: it is served again, and nothing was replaced");
+        let text = format!("that disk is device {device} itself; it is back online and nothing was replaced");
         return Err(ClusterError::Invalid(text).into());
     }
     if let Some(replaced) = replaced {
@@ -640,7 +631,7 @@ async fn remove_device(
     let is_out = facts.view.devices.get(&device).is_some_and(|record| record.state == DeviceState::Out);
     if request.lost && !facts.view.lost_devices.contains(&device) {
         if !facts.is_missing(device) {
-            let text = format!("device {device} is served by its node: remove it without `lost`");
+            let text = format!("device {device} is online and cannot be marked lost; remove it without --lost");
             return Err(ClusterError::Invalid(text).into());
         }
         moves::room::check_without(&facts, &BTreeSet::from([device]))?;
@@ -664,7 +655,10 @@ pub(super) async fn to_its_end<T: Send + 'static>(
     }));
     match outcome.await {
         Ok(answer) => answer,
-        Err(_) => Err(ClusterError::Invalid("the change ended without an answer".into()).into()),
+        Err(_) => {
+            Err(ClusterError::Invalid("the operation ended without a result; check `xsan status` and retry".into())
+                .into())
+        }
     }
 }
 

@@ -129,7 +129,7 @@ fn is_leased(found: &Assigned) -> bool {
 
 impl Network {
     fn now(setting: Option<&str>) -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("this host's interfaces cannot be read: {error}");
+        let failed = |error: std::io::Error| format!("cannot list the network interfaces of this host: {error}");
         let (interfaces, assigned) = (kernel::interfaces().map_err(failed)?, kernel::assigned().map_err(failed)?);
         Ok(Self { interfaces, assigned, setting: setting.map(str::to_owned) })
     }
@@ -148,7 +148,7 @@ fn choose_interface(
 ) -> Result<(Interface, bool), String> {
     let address = place.address;
     if assigned.iter().any(|found| found.address == address && !is_leased(found)) {
-        return Err(format!("{address} is configured on this host: a service address is nobody's own"));
+        return Err(format!("{address} is already configured on this host; a service address must be unused"));
     }
     let is_near = |found: &&Assigned| !is_leased(found) && place.is_near(found.address);
     let interface = match place.interface.as_deref().or(setting) {
@@ -173,7 +173,7 @@ fn choose_interface(
 fn refused(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::PermissionDenied => {
-            "the daemon may not change addresses: it needs CAP_NET_ADMIN and CAP_NET_RAW".to_owned()
+            "the daemon is not permitted to change addresses; it needs CAP_NET_ADMIN and CAP_NET_RAW".to_owned()
         }
         _ => format!("the kernel refused the address: {error}"),
     }
@@ -214,7 +214,11 @@ impl Host {
             match kernel::who_has(&interface, address, PROBE_FOR) {
                 Ok(Some(who)) => {
                     let who: Vec<String> = who.iter().map(|byte| format!("{byte:02x}")).collect();
-                    Err(format!("{address} is in use on the network of {}: {} has it", interface.name, who.join(":")))
+                    Err(format!(
+                        "{address} is in use on the network of {} by MAC address {}",
+                        interface.name,
+                        who.join(":")
+                    ))
                 }
                 Ok(None) => Ok(()),
                 Err(error) => Err(refused(&error)),
@@ -256,7 +260,7 @@ impl Host {
                 return Err(format!("cannot listen on {}: {error}", place.address));
             }
         };
-        tracing::info!(volume = %id, address = %place, interface = interface.name, "this host has the service address");
+        tracing::info!(volume = %id, address = %place, interface = interface.name, "service address added to this host");
         let generation = self.volumes().serving(id).map(|attached| attached.volume.status().generation);
         // Who is connected to this process needs not be told.
         let is_of_others = generation.is_some_and(|generation| record.noted < generation);
@@ -290,10 +294,10 @@ impl Host {
         }
         let Holding { place, interface, .. } = holding;
         match kernel::remove(interface.index, place.address, place.prefix) {
-            Ok(()) => tracing::info!(volume = %id, address = %place, "this host gave the service address up"),
+            Ok(()) => tracing::info!(volume = %id, address = %place, "service address released"),
             // By itself when the lease ends.
             Err(error) => {
-                tracing::warn!(volume = %id, address = %place, %error, "a service address is not taken off yet")
+                tracing::warn!(volume = %id, address = %place, %error, "cannot remove the service address; it will expire")
             }
         }
         self.addresses().forget(id);
@@ -341,7 +345,7 @@ impl Host {
         let is_late = |holding: &Holding| self.env().now().since(holding.renewed) >= LEASE;
         if held.values().any(is_late) {
             // The kernel took it off, and somebody else may have it by now.
-            tracing::warn!("this process stood still for longer than its service addresses lasted");
+            tracing::warn!("the daemon stalled for longer than the lease of its service addresses");
             let newest = self.env().timeout(NEWEST_FOR, self.newest_view()).await;
             let is_known = match newest {
                 Some(Ok(newest)) => {
@@ -429,16 +433,16 @@ impl Host {
             holding.renewed = now;
             fault = announced.err().map(|error| match error.kind() {
                 std::io::ErrorKind::PermissionDenied => {
-                    "neighbours are not told: the daemon needs CAP_NET_RAW".to_owned()
+                    "cannot announce the address: the daemon needs CAP_NET_RAW".to_owned()
                 }
-                _ => format!("neighbours are not told: {error}"),
+                _ => format!("cannot announce the address: {error}"),
             });
         }
         let port = self.nbd_port();
         if is_new {
             for client in &holding.orphans {
                 if let Err(error) = kernel::disown(SocketAddr::new(place.address, port), *client) {
-                    tracing::debug!(volume = %id, %client, %error, "a client is not told that its connection is gone");
+                    tracing::debug!(volume = %id, %client, %error, "cannot reset a client's stale connection");
                 }
             }
         }
@@ -469,7 +473,7 @@ impl Host {
         let noted = self.group().propose(command);
         drop(self.env().spawn("address clients", async move {
             if let Err(error) = noted.await {
-                tracing::debug!(%error, "not noted who is connected");
+                tracing::debug!(%error, "cannot record the connected clients");
             }
         }));
     }
@@ -479,10 +483,10 @@ impl Host {
     pub async fn serve_for_address(self: &Arc<Self>, id: VolumeId) -> Reply {
         let failed = |message: String| Reply::Failed { message };
         if self.addresses().closing.load(Ordering::Relaxed) {
-            return failed("this node is about to end".into());
+            return failed("this node is shutting down".into());
         }
         let newest = self.env().timeout(NEWEST_FOR, self.newest_view()).await;
-        let Some(Ok(view)) = newest else { return failed("the metadata does not answer".into()) };
+        let Some(Ok(view)) = newest else { return failed("the metadata service does not respond".into()) };
         let (Some(volume), Some(record)) = (view.volume(id), view.addresses.get(&id)) else { return Reply::Done };
         let is_up = view.node(self.node_id()).is_some_and(|node| node.state == NodeState::Up);
         let leaves = is_up && leaves_its_server(&view, id);
@@ -503,11 +507,11 @@ impl Host {
         }
         let (host, name) = (Arc::clone(self), volume.name.as_str().to_owned());
         drop(self.env().spawn("serve for address", async move {
-            tracing::info!(volume = name, "served here for its address");
+            tracing::info!(volume = name, "now serving the volume for its service address");
             let known = host.view().hosts.served.get(&id).copied();
             let taken = if leaves { host.attach(&name).await.map(Some) } else { host.take_unserved(id, known).await };
             if let Err(error) = taken {
-                tracing::warn!(volume = name, %error, "cannot serve the volume for its address");
+                tracing::warn!(volume = name, %error, "cannot serve the volume for its service address");
             }
         }));
         Reply::Done
@@ -597,9 +601,9 @@ fn remove_leftovers(host: &Host) {
         });
         let is_it = |found: &&Assigned| is_leased(found) && found.address == record.place.address;
         for found in assigned.iter().filter(is_it).filter(|_| !is_a_neighbours) {
-            tracing::info!(volume = %id, address = %record.place, "a service address that was left here is taken off");
+            tracing::info!(volume = %id, address = %record.place, "removing a stale service address");
             if let Err(error) = kernel::remove(found.interface, found.address, found.prefix) {
-                tracing::warn!(volume = %id, address = %record.place, %error, "it is still there");
+                tracing::warn!(volume = %id, address = %record.place, %error, "cannot remove the stale service address");
             }
         }
     }
@@ -646,14 +650,14 @@ pub async fn assign(host: Arc<Host>) {
 }
 
 async fn ask_to_serve(host: &Arc<Host>, id: VolumeId, node: NodeId) {
-    tracing::info!(volume = %id, %node, "a volume that has an address needs a server: a node is asked to be it");
+    tracing::info!(volume = %id, %node, "a volume with a service address has no owner; asking a node to serve it");
     let answer = if node == host.node_id() {
         Some(host.serve_for_address(id).await)
     } else {
         host.ask_serve(node, &Serve { volume: id }, SERVE_WITHIN).await
     };
     if answer != Some(Reply::Done) {
-        tracing::warn!(volume = %id, %node, ?answer, "a node does not serve a volume for its address");
+        tracing::warn!(volume = %id, %node, ?answer, "the node did not take over the volume with a service address");
     }
 }
 
@@ -701,7 +705,9 @@ impl Exports for OneVolume {
         } else if let Some(attached) = self.served() {
             Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>)
         } else {
-            Err(OpenError::Unavailable("the volume has moved, and its address with it: connect again".into()))
+            Err(OpenError::Unavailable(
+                "the volume and its service address have moved to another host; reconnect".into(),
+            ))
         };
         Box::pin(std::future::ready(opened))
     }

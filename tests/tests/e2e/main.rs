@@ -28,6 +28,7 @@ mod homes;
 mod hosts;
 mod idle;
 mod images;
+mod limits;
 mod linear;
 mod links;
 mod living;

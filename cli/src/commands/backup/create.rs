@@ -22,12 +22,12 @@ pub(in crate::commands) struct CreateArgs {
     /// The volume.
     #[arg(value_parser = name)]
     volume: String,
-    /// Where to: `s3://BUCKET/PREFIX`, or a directory.
+    /// The repository: `s3://BUCKET/PREFIX` or a directory.
     #[arg(long = "to", value_parser = place, value_name = "PLACE")]
     place: Place,
     #[command(flatten)]
     key: KeyArgs,
-    /// Send all data, not only what has changed: this backup needs no earlier one.
+    /// Create a full backup, which does not depend on earlier ones.
     #[arg(long)]
     whole: bool,
 }
@@ -47,7 +47,10 @@ type Base = (BackupId, String);
 
 pub(super) async fn create(client: &Client, args: CreateArgs, output: Output) -> Result<(), Failure> {
     let status = fetch(client).await?;
-    let cluster = status.cluster.parse().map_err(|_| refused("internal", "the cluster has no identity".into(), ""))?;
+    let cluster = status
+        .cluster
+        .parse()
+        .map_err(|_| refused("internal", "the daemon reported an invalid cluster ID".into(), ""))?;
     let volume = volume::named(status.volumes, &args.volume)?;
     let _turn = Turn::take(cluster, &volume, &args.place)?;
     let mut there = snapshots::list(client, &args.place).await?;
@@ -55,9 +58,9 @@ pub(super) async fn create(client: &Client, args: CreateArgs, output: Output) ->
     there.retain(|snapshot| snapshot.volume == volume.name);
     let run = Run { place: &args.place, repository, cluster, volume, whole: args.whole };
     let made = unless_interrupted(run.create(client, there)).await;
-    let backup = made.map_err(|error| error.and("what was sent by now is not sent again"))?;
+    let backup = made.map_err(|error| error.and("the next run resumes this backup"))?;
     let (id, sent) = (Told::short(&backup), format_bytes(backup.sent_bytes));
-    let told = format!("backup {id} of volume {} made at {}: {sent} sent", backup.name, args.place);
+    let told = format!("backup {id} of volume {} created at {}: {sent} sent", backup.name, args.place);
     output::done(output, &Told::of(&backup), &told);
     Ok(())
 }
@@ -73,10 +76,11 @@ async fn open(args: &CreateArgs, there: &[SnapshotInfo]) -> Result<Repository, F
             Ok(made)
         }
         (Err(Error::NoRepository), Some(SnapshotInfo { volume, name, .. })) => {
-            let text =
-                format!("there were backups at {place}, and now there are none: is it mounted, and the name right?");
+            let text = format!(
+                "the repository at {place} had backups but is now missing; check the location and that it is mounted"
+            );
             let next = format!(
-                "if they are gone for good: `xsan snapshot delete {volume}@{name}`, and the same for others like it"
+                "if the repository is permanently lost, run `xsan snapshot delete {volume}@{name}` and delete its other snapshots too"
             );
             Err(refused("not_found", text, &next))
         }
@@ -95,7 +99,7 @@ impl Run<'_> {
         let first_left = there.iter().rposition(is_done).map_or(0, |last| last + 1);
         for snapshot in &there[first_left..] {
             let backup = self.back_up(snapshot, base(&backups, &damaged, &there)).await?;
-            output::remark(&format!("the backup that was interrupted is complete: {}", Told::short(&backup)));
+            output::remark(&format!("completed the interrupted backup {}", Told::short(&backup)));
             backups.push(backup);
         }
         let snapshot = snapshots::make(client, self.place, &self.volume.name, &there).await?;
@@ -123,7 +127,9 @@ impl Run<'_> {
             let (progress, on_progress) = progress();
             match progress.during(self.repository.back_up(Arc::new(source), new, on_progress)).await {
                 Err(error) if base.is_some() && is_of_base(&error) => {
-                    output::remark(&format!("the backup before cannot be built upon, so all data is sent: {error}"));
+                    output::remark(&format!(
+                        "cannot use the previous backup as a base; creating a full backup: {error}"
+                    ));
                     base = None;
                 }
                 made => return made.map_err(|error| failure(self.place, &error)),
@@ -142,7 +148,7 @@ fn base(backups: &[Backup], damaged: &BTreeMap<BackupId, Depth>, there: &[Snapsh
     let of = |backup: &Backup| there.iter().find(|snapshot| snapshot.id == backup.snapshot);
     let mut newest_first = backups.iter().rev().filter_map(|backup| Some((backup, of(backup)?))).peekable();
     while let Some((backup, _)) = newest_first.next_if(|(backup, _)| damaged.contains_key(&backup.id)) {
-        output::remark(&format!("backup {} is damaged, so nothing is built upon it", Told::short(backup)));
+        output::remark(&format!("backup {} is damaged and is not used as a base", Told::short(backup)));
     }
     newest_first.next().map(|(backup, snapshot)| (backup.id, snapshot.name.clone()))
 }

@@ -1,6 +1,6 @@
 //! `xsan backup list`, and how backups are shown and named.
 
-use super::place::{KeyArgs, open, place};
+use super::place::{KeyArgs, open, place, quoted};
 use crate::commands::{Failure, Output, output, refused};
 use clap::Args;
 use serde::Serialize;
@@ -10,7 +10,7 @@ use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct ListArgs {
-    /// Where they are: `s3://BUCKET/PREFIX`, or a directory.
+    /// The repository: `s3://BUCKET/PREFIX` or a directory.
     #[arg(value_parser = place)]
     place: Place,
     #[command(flatten)]
@@ -59,12 +59,12 @@ pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> 
             table(&list, &list.backups);
             if !list.marked.is_empty() {
                 output::put(&format!(
-                    "`xsan backup verify {} --full` tells what is damaged, and what to do",
-                    args.place
+                    "`xsan backup verify {} --full` shows what is damaged and what to do",
+                    quoted(&args.place)
                 ));
             }
             for (id, fault) in &list.damaged {
-                output::put(&format!("backup {id} is damaged, nobody knows of what it is: {fault}"));
+                output::put(&format!("backup {id} is damaged and its volume is unknown: {fault}"));
             }
         }
     }
@@ -84,7 +84,7 @@ fn told(list: &List) -> Vec<Told> {
         damaged.map(|(id, fault)| Told { id: id.to_string(), damage: Some(fault.to_string()), ..Told::default() });
     let backup = |backup: &Backup| {
         let is_damaged = list.marked.contains_key(&backup.id);
-        let damage = is_damaged.then(|| "`xsan backup verify` has found that it lacks data".to_owned());
+        let damage = is_damaged.then(|| "`xsan backup verify` found missing data".to_owned());
         Told { damage, ..Told::of(backup) }
     };
     list.backups.iter().map(backup).chain(damaged).collect()
@@ -99,7 +99,7 @@ pub(super) fn table<'a>(list: &List, backups: impl IntoIterator<Item = &'a Backu
         ("backup", true, |_, backup| Told::short(backup)),
         ("volume", true, |_, backup| backup.name.clone()),
         ("cluster", has_namesakes(list), |_, backup| backup.cluster.to_string()[..8].to_owned()),
-        ("made", true, |_, backup| output::time_of(backup.made_at)),
+        ("created", true, |_, backup| output::time_of(backup.made_at)),
         ("size", true, |_, backup| format_bytes(backup.bytes)),
         ("sent", true, |_, backup| format_bytes(backup.sent_bytes)),
         ("state", !list.marked.is_empty(), |list, backup| {
@@ -125,7 +125,7 @@ pub(super) fn find<'a>(list: &'a List, named: &str, place: &Place) -> Result<&'a
     let of_volume: Vec<&Backup> = list.backups.iter().filter(|backup| backup.name == named).collect();
     let clusters: BTreeSet<_> = of_volume.iter().map(|backup| backup.cluster).collect();
     if clusters.len() > 1 {
-        let text = format!("several clusters have backups of a volume {named:?} there");
+        let text = format!("several clusters have backups of a volume named {named:?} in this repository");
         return Err(Failure::Usage(text, Some(name_by_id(place))));
     }
     of_volume.last().map_or_else(|| by_id(list, named, place), |newest| Ok(newest))
@@ -137,12 +137,15 @@ pub(super) fn by_id<'a>(list: &'a List, begin: &str, place: &Place) -> Result<&'
     match list.backups.iter().filter(begins_so).collect::<Vec<_>>()[..] {
         [one] => Ok(one),
         [] => Err(refused("not_found", format!("there is no backup {begin:?} at {place}"), &name_by_id(place))),
-        _ => Err(Failure::Usage(format!("several backups begin with {begin:?}"), Some("say more of it".into()))),
+        _ => Err(Failure::Usage(
+            format!("several backup IDs begin with {begin:?}"),
+            Some("specify more characters of the ID".into()),
+        )),
     }
 }
 
 fn name_by_id(place: &Place) -> String {
-    format!("`xsan backup list {place}`, then name it by its id")
+    format!("run `xsan backup list {}` and specify the backup by its ID", quoted(place))
 }
 
 #[cfg(test)]

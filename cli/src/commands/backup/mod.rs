@@ -25,29 +25,30 @@ use xsan_host::admin::client::Client;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum BackupCommand {
-    /// Send what has changed since the last backup. The guest goes on.
+    /// Back up a volume while it is in use. Backups after the first are incremental.
     #[command(after_help = "Examples:
   xsan backup create vm1 --to /mnt/nas/xsan
   xsan backup create vm1 --to s3://bucket/xsan --key-file /etc/xsan/backup.key
 
-S3 is reached with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_REGION, and AWS_ENDPOINT_URL if it is not Amazon's.")]
+For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For a server other than Amazon's, also set AWS_ENDPOINT_URL.")]
     Create(create::CreateArgs),
     /// List backups.
     List(list::ListArgs),
-    /// Look for what is damaged or missing. Exits 0 if nothing is, 3 otherwise.
+    /// Check backups for damaged or missing objects. Exits with 3 if there are any.
     Verify(verify::VerifyArgs),
-    /// Make a volume of a backup, in any cluster.
+    /// Restore a backup to a new volume, in any cluster.
     #[command(after_help = "Examples:
-  xsan backup restore vm1 vm1-again --from /mnt/nas/xsan          its newest backup
-  xsan backup restore 3f9c2a10 vm1-monday --from /mnt/nas/xsan    the one with this id")]
+  xsan backup restore vm1 vm1-again --from /mnt/nas/xsan          # the newest backup of vm1
+  xsan backup restore 3f9c2a10 vm1-monday --from /mnt/nas/xsan    # the backup with this ID")]
     Restore(restore::RestoreArgs),
-    /// Delete old backups, and what no other one needs. Without ids, `--keep`, `--daily` or `--weekly` all stay, and it only
-    /// tidies up.
+    /// Delete old backups and the data that no remaining backup needs.
+    ///
+    /// Without backup IDs, `--keep`, `--daily` or `--weekly`, all backups are kept and only unreferenced data is deleted.
     #[command(after_help = "Examples:
   xsan backup prune /mnt/nas/xsan --keep 3 --daily 7 --weekly 8
-  xsan backup prune /mnt/nas/xsan 3f9c2a10                        the one with this id
+  xsan backup prune /mnt/nas/xsan 3f9c2a10                        # the backup with this ID
 
-The newest backup of each volume stays, unless its id is given.")]
+The newest backup of each volume is kept unless you specify its ID.")]
     Prune(prune::PruneArgs),
 }
 

@@ -5,9 +5,17 @@ use clap::Args;
 use std::path::PathBuf;
 use std::sync::Arc;
 use xsan_backup::{Error, Objects, Place, PlaceError, Repository, S3Settings, UserKey};
-use xsan_env::os;
+use xsan_env::{input, os, quote};
 use xsan_host::admin::server::kind_name;
 use xsan_types::ErrorKind;
+
+/// Any file can serve as a key, so this is larger than the limit for other small files.
+const KEY_FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// A location as an argument of a suggested command.
+pub(super) fn quoted(place: &Place) -> String {
+    quote::shell(place.to_string())
+}
 
 /// Of a command line. A directory always has the same name, wherever the command is given.
 pub(super) fn place(text: &str) -> Result<Place, String> {
@@ -20,8 +28,8 @@ pub(super) fn place(text: &str) -> Result<Place, String> {
 
 #[derive(Debug, Args)]
 pub(super) struct KeyArgs {
-    /// A file with the key that backups are encrypted with. The first backup at a place decides whether they are. Lost
-    /// key, lost backups.
+    /// File with the encryption key. The first backup determines whether a repository is encrypted. Without the key,
+    /// encrypted backups cannot be restored.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
@@ -56,10 +64,14 @@ pub(super) async fn open(place: &Place, key: &KeyArgs) -> Result<Repository, Fai
 
 fn read_key(path: &PathBuf) -> Result<UserKey, Failure> {
     let shown = path.display();
-    let bytes = std::fs::read(path).map_err(|error| {
-        refused(kind_name(xsan_env::error::kind(&error)), format!("key file {shown}: {error}"), "name the right one")
+    let bytes = input::read(path, KEY_FILE_BYTES_MAX).map_err(|error| {
+        refused(
+            kind_name(xsan_env::error::kind(&error)),
+            format!("key file {shown}: {error}"),
+            "check the path of the key file",
+        )
     })?;
-    let next = format!("make one: head -c 32 /dev/urandom | base64 > {shown}");
+    let next = format!("create a key: head -c 32 /dev/urandom | base64 > {}", quote::shell(path));
     UserKey::new(&bytes).ok_or_else(|| Failure::Usage(format!("key file {shown} is empty"), Some(next)))
 }
 
@@ -77,21 +89,28 @@ fn next_step(place: &Place, error: &Error) -> String {
         Error::Place(PlaceError::Variable(name)) => format!("export {name}=…"),
         Error::Place(PlaceError::Endpoint(_)) => "export AWS_ENDPOINT_URL=https://HOST:PORT".into(),
         Error::Place(PlaceError::Refused { place: Place::Directory(path), .. }) => {
-            format!("mount it, or make it: mkdir -p {}", path.display())
+            format!("mount the directory, or create it: mkdir -p {}", quote::shell(path))
         }
         Error::NoRepository => {
-            "is it mounted, and the name right? `xsan backup create VOLUME --to PLACE` makes the first".into()
+            "check the location and that it is mounted; `xsan backup create VOLUME --to PLACE` creates a repository"
+                .into()
         }
-        Error::KeyNeeded => "name the file that it is in: --key-file FILE".into(),
-        Error::KeyWrong => "name the file that was given with the first backup; without it they cannot be read".into(),
-        Error::KeyUnused => "leave --key-file out, or choose another place for backups that are encrypted".into(),
-        Error::Unknown(_) => format!("`xsan backup list {place}`"),
-        Error::Damaged { .. } => format!("`xsan backup verify {place} --full` tells which backups need it"),
-        Error::Source(_) | Error::Target(_) => "`xsan health` tells whether something is wrong with the cluster".into(),
-        Error::GivenUp(_) => "give the same command again".into(),
+        Error::KeyNeeded => "specify the key with --key-file FILE".into(),
+        Error::KeyWrong => {
+            "specify the key file that was used for the first backup; the backups cannot be read without it".into()
+        }
+        Error::KeyUnused => "omit --key-file, or choose another location for encrypted backups".into(),
+        Error::Unknown(_) => format!("list the backups with `xsan backup list {}`", quoted(place)),
+        Error::Damaged { .. } => {
+            format!("`xsan backup verify {} --full` shows which backups are affected", quoted(place))
+        }
+        Error::Source(_) | Error::Target(_) => "check the cluster with `xsan health`".into(),
+        Error::GivenUp(_) => "run the command again".into(),
         _ => match error.kind() {
-            ErrorKind::NoSpace => "make room there, then give the same command again".into(),
-            ErrorKind::Unavailable | ErrorKind::Closed => "give the same command again when it answers".into(),
+            ErrorKind::NoSpace => "free some space in the repository and run the command again".into(),
+            ErrorKind::Unavailable | ErrorKind::Closed => {
+                "run the command again when the repository is reachable".into()
+            }
             ErrorKind::Invalid if matches!(error, Error::Store(_)) => not_allowed(place),
             _ => String::new(),
         },
@@ -101,10 +120,12 @@ fn next_step(place: &Place, error: &Error) -> String {
 /// The store has refused who asks, or what it was asked for.
 fn not_allowed(place: &Place) -> String {
     match place {
-        Place::Directory(path) => format!("let this user read and write there: ls -ld {}", path.display()),
+        Place::Directory(path) => {
+            format!("give this user read and write access; check with: ls -ld {}", quote::shell(path))
+        }
         Place::S3 { bucket, .. } => format!(
-            "bucket {bucket} must be there, and AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and \
-             AWS_ENDPOINT_URL be of somebody who may list, read, write and delete in it"
+            "check that bucket {bucket} exists, and that AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and \
+             AWS_ENDPOINT_URL allow listing, reading, writing and deleting its objects"
         ),
     }
 }

@@ -2,8 +2,8 @@
 
 use super::leftovers;
 use super::list::{by_id, read, table};
-use super::place::{KeyArgs, failure, place};
-use crate::commands::arguments::name;
+use super::place::{KeyArgs, failure, place, quoted};
+use crate::commands::arguments::{count, name};
 use crate::commands::volume::confirm;
 use crate::commands::{Failure, Output, output, refused};
 use clap::Args;
@@ -11,30 +11,31 @@ use raft_meta::Schedule;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, List, Place, Pruned};
+use xsan_env::quote;
 use xsan_host::serving::schedule::kept;
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct PruneArgs {
-    /// Where they are: `s3://BUCKET/PREFIX`, or a directory.
+    /// The repository: `s3://BUCKET/PREFIX` or a directory.
     #[arg(value_parser = place)]
     place: Place,
-    /// Delete these, also if nothing else is said and if they are the newest: their ids.
+    /// IDs of backups to delete, regardless of the retention options.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
-    /// Keep so many of the newest of each volume.
-    #[arg(long, value_name = "COUNT")]
+    /// Keep this many of the newest backups of each volume.
+    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
     keep: Option<u32>,
-    /// Keep the last one of each of so many days as well.
-    #[arg(long, value_name = "COUNT")]
+    /// Also keep the last backup of each day, for this many days.
+    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
     daily: Option<u32>,
-    /// Keep the last one of each of so many weeks as well.
-    #[arg(long, value_name = "COUNT")]
+    /// Also keep the last backup of each week, for this many weeks.
+    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
     weekly: Option<u32>,
-    /// Only backups of this volume.
+    /// Apply the retention options only to this volume.
     #[arg(long, value_parser = name, value_name = "NAME")]
     volume: Option<String>,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
@@ -48,7 +49,7 @@ struct Done {
     freed_bytes: u64,
     /// Backups that were never completed, and were given up.
     given_up: usize,
-    /// Backups that are being made, or can be gone on with.
+    /// Backups that are in progress or can be resumed.
     unfinished: usize,
     /// Damaged ones that stay.
     damaged: Vec<String>,
@@ -62,7 +63,11 @@ pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure
     let backups: Vec<&Backup> = list.backups.iter().filter(of_it).collect();
     if let Some(name) = args.volume.as_ref().filter(|_| backups.is_empty()) {
         let text = format!("there is no backup of volume {name} at {}", args.place);
-        return Err(refused("not_found", text, &format!("`xsan backup list {}`", args.place)));
+        return Err(refused(
+            "not_found",
+            text,
+            &format!("list the backups with `xsan backup list {}`", quoted(&args.place)),
+        ));
     }
     let mut ids = rule(&args).map_or_else(BTreeSet::new, |rule| outdated(&backups, &list.marked, &rule));
     for named in &args.backups {
@@ -76,8 +81,8 @@ pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure
         if !args.yes && output == Output::Text {
             table(&list, going);
         }
-        let lost = if list.damaged.is_empty() { "" } else { ", with those that are lost by damage" };
-        confirm(args.yes, &format!("Delete {} backups{lost}? This cannot be undone.", ids.len()))?;
+        let lost = if list.damaged.is_empty() { "" } else { ", including the unreadable ones" };
+        confirm(args.yes, &format!("Delete {}{lost}? This cannot be undone.", output::counted(ids.len(), "backup")))?;
     }
     let mut pruned = repository.prune(&ids, GIVEN_UP_AFTER).await.map_err(|error| failure(&args.place, &error))?;
     if let Place::Directory(path) = &args.place {
@@ -118,19 +123,19 @@ fn outdated(backups: &[&Backup], damaged: &BTreeMap<BackupId, Depth>, rule: &Sch
 
 /// Says which of the backups that stay are damaged, and of which volumes there is no sound one; answers the ids.
 fn warn_of_damage(staying: &[&Backup], list: &List, place: &Place) -> Vec<String> {
+    let place = quoted(place);
     let (damaged, sound): (Vec<&Backup>, Vec<&Backup>) =
         staying.iter().partition(|backup| list.marked.contains_key(&backup.id));
     if !damaged.is_empty() {
-        let text = format!("{} of the backups that stay are damaged, and do not count", damaged.len());
-        output::remark(&format!("warning: {text}: `xsan backup verify {place} --full` tells more"));
+        let text = format!("{} of the remaining backups are damaged and do not count towards retention", damaged.len());
+        output::remark(&format!("warning: {text}; `xsan backup verify {place} --full` shows details"));
     }
     let volume = |backup: &&Backup| (backup.cluster, backup.volume);
     let sound: BTreeSet<_> = sound.iter().map(volume).collect();
     let lost = damaged.iter().filter(|backup| !sound.contains(&volume(backup)));
     for name in lost.map(|backup| &backup.name).collect::<BTreeSet<_>>() {
-        output::remark(&format!(
-            "warning: no backup of volume {name} is sound: `xsan backup create {name} --to {place}`"
-        ));
+        let create = format!("xsan backup create {} --to {place}", quote::shell(name));
+        output::remark(&format!("warning: volume {name} has no intact backup; run `{create}`"));
     }
     damaged.iter().map(|backup| backup.id.to_string()).collect()
 }
@@ -141,7 +146,11 @@ fn tell(deleted: &[BackupId], pruned: Pruned, damaged: Vec<String>, output: Outp
     let done = Done { deleted: deleted_ids, freed_bytes: bytes, given_up, unfinished, damaged };
     let more = match unfinished {
         0 => String::new(),
-        count => format!("; {count} are being made, or can be gone on with"),
+        unfinished => format!("; {unfinished} in progress or resumable"),
     };
-    output::done(output, &done, &format!("{} backups deleted, {} freed{more}", deleted.len(), format_bytes(bytes)));
+    output::done(
+        output,
+        &done,
+        &format!("{} deleted, {} freed{more}", output::counted(deleted.len(), "backup"), format_bytes(bytes)),
+    );
 }

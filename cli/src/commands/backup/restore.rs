@@ -23,17 +23,17 @@ const PIECES: usize = 32;
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct RestoreArgs {
-    /// Its id, or the name of a volume for its newest.
+    /// The ID of a backup, or a volume name for the newest backup of that volume.
     backup: String,
-    /// The volume that is made of it.
+    /// The name of the volume to create.
     #[arg(value_parser = name, value_name = "NEW-VOLUME")]
     volume: String,
-    /// Where it is: `s3://BUCKET/PREFIX`, or a directory.
+    /// The repository: `s3://BUCKET/PREFIX` or a directory.
     #[arg(long = "from", value_parser = place, value_name = "PLACE")]
     place: Place,
     #[command(flatten)]
     new: NewVolume,
-    /// Leave out what is damaged: it reads as zeroes then.
+    /// Skip damaged data. The skipped ranges read as zeroes.
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
@@ -56,7 +56,7 @@ impl xsan_backup::Target for Pieces {
 pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
     let (repository, list) = read(&args.place, &args.key).await?;
     let backup = find(&list, &args.backup, &args.place)?;
-    let if_taken = "choose another name; if an interrupted restore has left it, it is not complete: delete it";
+    let if_taken = "choose another name; if an interrupted restore left this volume, it is incomplete: delete it";
     let made = make(client, &args.volume, backup.bytes, args.new.clone(), if_taken).await?;
     let restoring = async {
         look_for_room(client, &repository, backup, &made, &args).await?;
@@ -68,12 +68,16 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) 
     };
     let lost: u64 = restored.lost.iter().map(|range| range.count * BLOCK_BYTES).sum();
     if lost > 0 {
-        output::remark(&format!("warning: {} were damaged and read as zeroes now", format_bytes(lost)));
+        output::remark(&format!("warning: {} of damaged data was skipped and reads as zeroes", format_bytes(lost)));
     }
     let volume = volume::find_and_warn(client, &args.volume).await?;
     let (of, made) = (&backup.name, output::time_of(backup.made_at));
     let (id, uri) = (Told::short(backup), &volume.uri);
-    output::done(output, &volume, &format!("volume {} is as {of} was at {made} (backup {id}): {uri}", volume.name));
+    output::done(
+        output,
+        &volume,
+        &format!("volume {} restored from backup {id} of {of}, created {made}: {uri}", volume.name),
+    );
     Ok(())
 }
 
@@ -88,13 +92,13 @@ async fn look_for_room(
     let data = repository.data_bytes(backup.id).await.map_err(|error| failure(&args.place, &error))?;
     let Some(free) = too_little_room(client, volume, data).await else { return Ok(()) };
     let (data, free, pool) = (format_bytes(data), format_bytes(free), &volume.pool);
-    let text = format!("the backup has {data} of data, and pool {pool} has room for {free}");
+    let text = format!("the backup has {data} of data, but pool {pool} has only {free} of free space");
     if policy::compresses(client, volume).await {
         // Nobody knows before how much it shrinks.
         warn_of_full_pool(client, volume, &text).await;
         return Ok(());
     }
-    let next = "make room (`xsan pool list`, `xsan volume list`), choose another pool (--pool NAME), or a policy that compresses (--policy NAME)";
+    let next = "free some space (see `xsan pool list` and `xsan volume list`), or choose another pool (--pool NAME) or a policy with compression (--policy NAME)";
     Err(refused("no_space", text, next))
 }
 

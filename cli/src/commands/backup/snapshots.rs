@@ -19,8 +19,8 @@ pub(super) async fn list(client: &Client, place: &Place) -> Result<Vec<SnapshotI
     let mut snapshots: Vec<SnapshotInfo> = client.call(Method::GET, "/v1/snapshots", &Done {}).await?;
     snapshots.retain(|snapshot| snapshot.name.starts_with(&prefix(place)));
     if snapshots.iter().any(|snapshot| snapshot.id.is_empty()) {
-        let text = "the host that was asked runs an older release, which knows no backups";
-        return Err(refused("unavailable", text.into(), "upgrade it, or ask another one: --admin SOCKET"));
+        let text = "this host runs an older release that does not support backups";
+        return Err(refused("unavailable", text.into(), "upgrade it, or run the command on another host"));
     }
     snapshots.sort_by_key(|snapshot| snapshot.created_millis);
     Ok(snapshots)
@@ -41,7 +41,13 @@ pub(super) async fn make(
     let made: CreatedSnapshot = client.call(Method::POST, "/v1/snapshots", &request).await?;
     let is_it = |snapshot: &SnapshotInfo| snapshot.volume == volume && snapshot.name == made.name;
     let found = list(client, place).await?.into_iter().find(is_it);
-    found.ok_or_else(|| refused("not_found", format!("somebody deleted {volume}@{}", made.name), "try again"))
+    found.ok_or_else(|| {
+        refused(
+            "not_found",
+            format!("snapshot {volume}@{} was deleted during the backup", made.name),
+            "run the command again",
+        )
+    })
 }
 
 /// Deletes one that no backup needs any more. If that fails it takes room, and the next backup tries again.
@@ -50,6 +56,6 @@ pub(super) async fn delete(client: &Client, snapshot: &SnapshotInfo) {
     let deleted: Result<Done, _> =
         client.call(Method::DELETE, &format!("/v1/volumes/{volume}/snapshots/{name}"), &Done {}).await;
     if let Err(error) = deleted {
-        output::remark(&format!("warning: snapshot {volume}@{name} stays for now: {error}"));
+        output::remark(&format!("warning: cannot delete snapshot {volume}@{name}: {error}"));
     }
 }

@@ -71,7 +71,7 @@ impl Source for Snapshot {
                 let maps = disk.maps(at, end - at).await.map_err(failed)?;
                 let covered = told(&maps, at..end, self.how.since.is_some());
                 if covered.1 == at {
-                    return Err(io::Error::other("the server tells nothing of what has data"));
+                    return Err(io::Error::other("the NBD server does not report allocated ranges"));
                 }
                 (changes, at) = covered;
             }

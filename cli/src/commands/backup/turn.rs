@@ -20,10 +20,10 @@ impl Turn {
         match address.and_then(|address| UnixListener::bind_addr(&address)) {
             Ok(listener) => Ok(Self(listener)),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                let text = format!("another command makes a backup of volume {} at {place} now", volume.name);
-                Err(refused("unavailable", text, "give the same command again when that is done"))
+                let text = format!("another backup of volume {} to {place} is running", volume.name);
+                Err(refused("unavailable", text, "run the command again when it has finished"))
             }
-            Err(error) => Err(refused("internal", format!("take a turn for the backup: {error}"), "")),
+            Err(error) => Err(refused("internal", format!("cannot acquire the backup lock: {error}"), "")),
         }
     }
 }

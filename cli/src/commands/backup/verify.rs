@@ -1,23 +1,24 @@
 //! `xsan backup verify`.
 
 use super::list::{find, read};
-use super::place::{KeyArgs, failure, place};
+use super::place::{KeyArgs, failure, place, quoted};
 use super::progress;
 use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
 use xsan_backup::{BackupId, DamagedBackup, Depth, List, Place, Report};
+use xsan_env::quote;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct VerifyArgs {
-    /// Where they are: `s3://BUCKET/PREFIX`, or a directory.
+    /// The repository: `s3://BUCKET/PREFIX` or a directory.
     #[arg(value_parser = place)]
     place: Place,
-    /// Only these: their ids, or names of volumes for their newest.
+    /// Verify only these backups: IDs, or volume names for the newest backup of a volume.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
-    /// Read every byte. Otherwise only indexes are read, and whether all the rest is there in its full size.
+    /// Read every byte. By default, only the indexes are read and other objects are checked for presence and size.
     #[arg(long)]
     full: bool,
     #[command(flatten)]
@@ -59,7 +60,7 @@ pub(super) async fn verify(args: VerifyArgs, output: Output) -> Result<(), Failu
     let report = progress.during(repository.verify(depth, only, on_progress)).await;
     let report = report.map_err(|error| failure(place, &error))?;
     if let Err(error) = repository.remember(depth, &report).await {
-        let text = "this could not be noted there, so `create` and `prune` do not know of it";
+        let text = "cannot record the result in the repository, so `create` and `prune` will not use it";
         output::remark(&format!("warning: {text}: {error}"));
     }
     let found = found(&report, &list, depth);
@@ -98,30 +99,31 @@ fn tell(found: &Found, args: &VerifyArgs) {
     for object in &found.objects {
         output::put(&format!("{}: {}", object.name, object.fault));
     }
-    let place = &args.place;
+    let place = quoted(&args.place);
     for Damaged { id, volume, lost_bytes, .. } in &found.damaged {
         let id = &id[..8];
         let Some(volume) = volume else {
-            output::put(&format!("backup {id} is lost, and so is of what it was"));
-            output::put(&format!("  to have it out of the way: xsan backup prune {place}"));
+            output::put(&format!("backup {id} is lost and its volume is unknown"));
+            output::put(&format!("  remove it: xsan backup prune {place}"));
             continue;
         };
         output::put(&format!(
             "backup {id} of volume {volume} is damaged: {} cannot be read",
             format_bytes(*lost_bytes)
         ));
-        output::put(&format!("  for a sound one of now: xsan backup create {volume} --to {place} --whole"));
+        let volume = quote::shell(volume);
+        output::put(&format!("  create a new full backup: xsan backup create {volume} --to {place} --whole"));
         output::put(&format!(
-            "  for the rest of this one: xsan backup restore {id} NEW-VOLUME --from {place} --skip-damaged"
+            "  restore the intact data: xsan backup restore {id} NEW-VOLUME --from {place} --skip-damaged"
         ));
     }
     for id in &found.damaged_before {
         let id = &id[..8];
-        output::put(&format!("backup {id} was damaged when every byte was read"));
-        output::put(&format!("  whether it still is: xsan backup verify {place} {id} --full"));
+        output::put(&format!("backup {id} was found damaged by an earlier full verification"));
+        output::put(&format!("  check it again: xsan backup verify {place} {id} --full"));
     }
     if found.is_nothing() {
-        let how = if args.full { "every byte was read" } else { "all is there; --full reads every byte" };
-        output::put(&format!("{} backups are sound: {how}", found.backups));
+        let how = if args.full { "every byte was read" } else { "all objects are present; --full reads every byte" };
+        output::put(&format!("{} intact: {how}", output::counted(found.backups, "backup")));
     }
 }

@@ -1,6 +1,6 @@
 //! `xsan virt check`: whether guests of this host can have volumes as disks.
 
-use super::{disk, virsh};
+use super::virsh;
 use crate::commands::Failure;
 use crate::commands::output::line;
 use crate::commands::service::qemu_user_of_this_host;
@@ -46,12 +46,20 @@ pub(super) async fn all(status: &ClusterStatus) -> Vec<Finding> {
         Err(Failure::Client(xsan_host::admin::client::ClientError::Refused(error))) => {
             found.push(lacking("libvirt", error.message, &error.next_step.unwrap_or_default()));
         }
-        Err(_) => found.push(lacking("libvirt", "it does not answer".into(), "`virsh version --daemon` says why")),
+        Err(_) => found.push(lacking(
+            "libvirt",
+            "libvirt does not respond".into(),
+            "`virsh version --daemon` shows the error",
+        )),
     }
-    let socket = status.nbd.iter().find_map(|uri| disk::socket(uri));
+    let socket = status.nbd.iter().find_map(|uri| xsan_gateway::uri::socket(uri));
     found.push(match socket {
-        Some(path) => rights(Path::new(path)),
-        None => lacking("socket", "this node has no NBD socket".into(), "ask a host that runs `xsan node run`"),
+        Some(path) => rights(&path),
+        None => lacking(
+            "socket",
+            "this node has no NBD socket".into(),
+            "run this command on a host that runs `xsan node run`",
+        ),
     });
     found
 }
@@ -59,24 +67,24 @@ pub(super) async fn all(status: &ClusterStatus) -> Vec<Finding> {
 fn versions(told: &str, is_followed: bool) -> Vec<Finding> {
     let after = |words: &str| told.lines().find_map(|line| line.strip_prefix(words)).map(str::trim);
     let version = after("Running against daemon:").unwrap_or("of an unknown version");
-    let mut found = vec![fine("libvirt", format!("libvirt {version} answers"))];
+    let mut found = vec![fine("libvirt", format!("libvirt {version} is running"))];
     found.push(match after("Running hypervisor:") {
         Some(qemu) => fine("qemu", format!("guests run on {qemu}")),
-        None => lacking("qemu", "libvirt finds no QEMU".into(), "apt install qemu-system-x86"),
+        None => lacking("qemu", "libvirt cannot find QEMU".into(), "apt install qemu-system-x86"),
     });
     let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
     let known = numbers.next().zip(numbers.next());
     found.push(match known {
         Some(known) if known < RECONNECT_SINCE && is_followed => fine(
             "reconnect",
-            format!("libvirt {version} pauses guests while their disks are away, and `xsan virt resume --follow` lets them go on"),
+            format!("libvirt {version} pauses guests while their disks are unavailable, and `xsan virt resume --follow` resumes them"),
         ),
         Some(known) if known < RECONNECT_SINCE => lacking(
             "reconnect",
-            format!("libvirt {version} leaves `<reconnect>` out: a guest is paused when its host's daemon restarts"),
-            "use libvirt 9.2 or newer, or keep `xsan virt resume --follow` running (scripts/xsan-guests.service)",
+            format!("libvirt {version} ignores `<reconnect>`: a guest is paused when its host's daemon restarts"),
+            "use libvirt 9.2 or newer, or keep `xsan virt resume --follow` running (xsan-guests.service)",
         ),
-        _ => fine("reconnect", "guests wait for their disks while a host or its daemon is away".into()),
+        _ => fine("reconnect", "guests wait for their disks while a host or its daemon is offline".into()),
     });
     found
 }
@@ -96,10 +104,10 @@ fn follows() -> bool {
 fn rights(socket: &Path) -> Finding {
     let path = socket.display();
     let Ok(found) = std::fs::metadata(socket) else {
-        return lacking("socket", format!("{path} is not there"), "start the daemon of this host");
+        return lacking("socket", format!("{path} does not exist"), "start the daemon of this host");
     };
     let Some((name, user, group)) = qemu_user_of_this_host() else {
-        return fine("socket", format!("{path} is there; libvirt has no user of its own for QEMU here"));
+        return fine("socket", format!("{path} exists; this host has no dedicated QEMU user"));
     };
     let (mode, owner, owners) = (found.mode(), found.uid(), found.gid());
     let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
@@ -109,10 +117,10 @@ fn rights(socket: &Path) -> Finding {
         () => mode & 0o006 == 0o006,
     };
     match may {
-        true => fine("socket", format!("QEMU, which runs as {name}, may use {path}")),
+        true => fine("socket", format!("QEMU runs as {name} and can access {path}")),
         false => lacking(
             "socket",
-            format!("QEMU runs as {name}, which may not use {path}"),
+            format!("QEMU runs as {name} and cannot access {path}"),
             "restart the daemon of this host, or set `socket_group` in its settings",
         ),
     }

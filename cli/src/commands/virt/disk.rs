@@ -1,31 +1,38 @@
 //! A volume as a disk in a guest's definition.
 
+use crate::commands::{Failure, refused};
 use std::net::SocketAddr;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use xsan_env::{os, quote};
+use xsan_gateway::uri;
 use xsan_host::admin::api::{ClusterStatus, VolumeInfo};
 
 /// Seconds that a guest waits for its disk: QEMU tries again after 1, 3, 7, 15, 31, 47 and 63 seconds, so less would be one attempt too few
 /// for a host that is away for a minute.
 const RECONNECT_SECONDS: u32 = 300;
+/// Time that the daemon has to create the vhost-user socket of a new volume.
+const SOCKET_APPEARS_WITHIN: Duration = Duration::from_secs(2);
 
-/// The `<disk>` element: at the volume's service address if it has one, else at this host's socket. `None`: it has neither.
-pub(super) fn element(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Option<String> {
+/// The `<disk>` element: at the volume's service address if it has one, else at this host's socket.
+pub(super) fn element(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Failure> {
     let host = match &volume.address {
-        Some(address) => at_address(&address.uri),
-        None => status.nbd.iter().find_map(|uri| at_socket(uri)),
+        Some(address) => at_address(&address.uri)
+            .ok_or_else(|| refused("internal", format!("the daemon reported an invalid URI: {}", address.uri), ""))?,
+        None => at_socket(&nbd_socket(status)?)?,
     };
-    host.map(|host| disk(volume, &host, target))
+    Ok(disk(volume, &host, target))
 }
 
-/// The path in `nbd+unix:///NAME?socket=PATH`.
-pub(in crate::commands) fn socket(uri: &str) -> Option<&str> {
-    uri.strip_prefix("nbd+unix:")?.split_once("socket=").map(|(_, path)| path)
+/// The absolute path of this host's NBD socket. QEMU has another working directory.
+fn nbd_socket(status: &ClusterStatus) -> Result<PathBuf, Failure> {
+    let path = status.nbd.iter().find_map(|one| uri::socket(one)).and_then(|path| std::path::absolute(path).ok());
+    path.ok_or_else(|| Failure::Usage("this node has no NBD socket".into(), None))
 }
 
-fn at_socket(uri: &str) -> Option<String> {
-    let path = socket(uri)?;
-    // QEMU does not run in this folder.
-    let path = std::path::absolute(path).ok()?;
-    Some(format!("<host transport='unix' socket='{}'/>", escaped(path.to_str()?)))
+fn at_socket(path: &Path) -> Result<String, Failure> {
+    Ok(format!("<host transport='unix' socket='{}'/>", attribute(path)?))
 }
 
 /// The same for `nbd://ADDRESS:PORT/NAME`.
@@ -54,11 +61,12 @@ fn disk(volume: &VolumeInfo, host: &str, target: &str) -> String {
 }
 
 /// The same as a virtio disk at this host's socket: its guest shares its memory.
-pub(super) fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Option<String> {
-    let nbd = status.nbd.iter().find_map(|uri| socket(uri))?;
-    let dir = std::path::absolute(nbd).ok()?.parent()?.to_owned();
+pub(super) async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Failure> {
+    let mut dir = nbd_socket(status)?;
+    dir.pop();
     let path = crate::commands::virtio::socket(&dir, xsan_types::VolumeId(volume.id));
-    Some(format!(
+    wait_for_socket(&path, &volume.name).await?;
+    Ok(format!(
         "<disk type='vhostuser' device='disk'>
   <driver name='qemu' type='raw'/>
   <source type='unix' path='{}'>
@@ -67,19 +75,38 @@ pub(super) fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) 
   <target dev='{target}' bus='virtio'/>
 </disk>
 ",
-        escaped(path.to_str()?)
+        attribute(&path)?
     ))
 }
 
-fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;")
+/// The daemon creates the socket shortly after the volume, unless it has reached a limit.
+async fn wait_for_socket(path: &Path, volume: &str) -> Result<(), Failure> {
+    let text = format!("volume {volume} has no vhost-user socket at {}", path.display());
+    let env = os::OsRuntime::current();
+    let until = env.now().after(SOCKET_APPEARS_WITHIN);
+    while !std::fs::metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
+        if env.now() > until {
+            let next = "see the daemon's log; usually its limit on open files is too low: raise LimitNOFILE and restart it, \
+                        or omit --virtio to use NBD";
+            return Err(refused("unavailable", text, next));
+        }
+        env.sleep(SOCKET_APPEARS_WITHIN / 20).await;
+    }
+    Ok(())
+}
+
+fn attribute(path: &Path) -> Result<String, Failure> {
+    path.to_str().and_then(quote::xml).ok_or_else(|| {
+        let text = format!("the path {path:?} contains a character that XML cannot represent");
+        Failure::Usage(text, Some("move the node's directory to another path".into()))
+    })
 }
 
 /// The name of a virtio disk.
 pub(super) fn target(text: &str) -> Result<String, String> {
     let letters = text.strip_prefix("vd").unwrap_or_default();
     let is_name = (1..=3).contains(&letters.len()) && letters.bytes().all(|letter| letter.is_ascii_lowercase());
-    if is_name { Ok(text.to_owned()) } else { Err("a virtio disk is called vda, vdb and so on".into()) }
+    if is_name { Ok(text.to_owned()) } else { Err("expected the name of a virtio disk, such as vda or vdb".into()) }
 }
 
 /// The first name that is free.
@@ -94,11 +121,11 @@ mod tests {
 
     #[test]
     fn a_guest_finds_its_disk_where_the_cluster_says_that_it_is() {
-        let socket = at_socket("nbd+unix:///VOLUME?socket=/srv/a&b's/nbd.sock");
-        assert_eq!(socket.as_deref(), Some("<host transport='unix' socket='/srv/a&amp;b&apos;s/nbd.sock'/>"));
+        let socket = at_socket(Path::new("/srv/a&b's\t/nbd.sock")).ok();
+        assert_eq!(socket.as_deref(), Some("<host transport='unix' socket='/srv/a&amp;b&apos;s&#9;/nbd.sock'/>"));
         assert_eq!(at_address("nbd://10.0.0.50:10809/vm1").as_deref(), Some("<host name='10.0.0.50' port='10809'/>"));
         assert_eq!(at_address("nbd://[fd00::50]:10809/vm1").as_deref(), Some("<host name='fd00::50' port='10809'/>"));
-        assert_eq!((at_socket("nbd://10.0.0.1:10809/VOLUME"), at_address("nbd+unix:///vm1?socket=/s")), (None, None));
+        assert_eq!(at_address("nbd+unix:///vm1?socket=/s"), None);
     }
 
     #[test]

@@ -5,16 +5,15 @@ mod disk;
 mod resume;
 mod virsh;
 
-pub(super) use self::disk::socket;
 use self::disk::{free_target, target};
 use self::virsh::Disk;
-use super::arguments::{name, size};
+use super::arguments::{NewSize, name, new_size};
 use super::{Failure, Output, fetch, output, refused};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde::Serialize;
 use std::time::Duration;
-use xsan_env::os;
+use xsan_env::{os, quote};
 use xsan_host::admin::api::{ChangeVolume, ClusterStatus, Done, VolumeInfo};
 use xsan_host::admin::client::{Client, ClientError};
 use xsan_types::format_bytes;
@@ -25,56 +24,58 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VirtCommand {
-    /// Give a guest a volume as a disk.
+    /// Attach a volume to a guest as a disk.
     #[command(after_help = "Example: xsan virt attach web1 data1")]
     Attach {
         #[command(flatten)]
         which: Which,
-        /// What the disk is called in the guest's definition: vda, vdb …; the first free one if left out.
+        /// Target device in the guest's definition, such as vdb. Default: the first free one.
         #[arg(long, value_parser = target)]
         target: Option<String>,
         #[command(flatten)]
         when: When,
     },
-    /// Take a volume from a guest.
+    /// Detach a volume from a guest.
     Detach {
         #[command(flatten)]
         which: Which,
         #[command(flatten)]
         when: When,
     },
-    /// List the guests of this host that have volumes.
+    /// List the guests on this host and their volumes.
     List,
-    /// Make a volume larger, and have its guest see it at once.
+    /// Grow a volume and notify the running guest of the new size.
     #[command(after_help = "Example: xsan virt resize web1 data1 --size 200GiB")]
     Resize {
         #[command(flatten)]
         which: Which,
-        /// The new size, for example 200GiB.
-        #[arg(long, value_parser = size)]
-        size: u64,
+        /// The new size, such as 200GiB, or an increase, such as +10G.
+        #[arg(long, value_parser = new_size, allow_hyphen_values = true)]
+        size: NewSize,
     },
-    /// Print the `<disk>` element that gives a guest on this host a volume: at the volume's service address if it has one, else at this
-    /// host's socket.
-    #[command(after_help = "Example: virsh edit GUEST, and put it under <devices>")]
+    /// Print the libvirt `<disk>` element for a volume.
+    ///
+    /// The element uses the volume's service address if it has one, otherwise this host's socket.
+    #[command(after_help = "Run `virsh edit GUEST` and paste the output under <devices>.")]
     Xml {
         /// The volume.
         #[arg(value_parser = name)]
         volume: String,
-        /// What the guest's disk is called in its definition: vda, vdb …
+        /// Target device in the guest's definition.
         #[arg(long, default_value = "vda", value_parser = target)]
         target: String,
-        /// As a virtio disk: quicker, and without backups, snapshots and migration by libvirt. The guest has to share its memory:
-        /// `<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>`.
+        /// Use vhost-user instead of NBD. It is faster, but libvirt cannot back up, snapshot or migrate the disk.
+        /// The guest needs shared memory: `<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>`.
         #[arg(long)]
         virtio: bool,
     },
-    /// Tell whether guests on this host can have volumes, and what to do if not.
+    /// Check that libvirt and QEMU on this host can use volumes.
     Check,
-    /// Let guests go on that were paused because their volume was away.
-    /// libvirt before 9.2 needs that whenever this host's daemon restarts.
+    /// Resume guests that were paused because a volume was unavailable.
+    ///
+    /// With libvirt older than 9.2, guests pause whenever this host's daemon restarts.
     Resume {
-        /// Do so whenever it happens, until interrupted.
+        /// Keep running, and resume guests whenever they are paused.
         #[arg(long, short)]
         follow: bool,
     },
@@ -82,7 +83,7 @@ pub(super) enum VirtCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct Which {
-    /// The guest, as libvirt calls it.
+    /// The name of the guest (libvirt domain).
     domain: String,
     /// The volume.
     #[arg(value_parser = name)]
@@ -92,10 +93,10 @@ pub(super) struct Which {
 /// Both if neither is said.
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct When {
-    /// Only while the guest runs.
+    /// Change only the running guest.
     #[arg(long)]
     live: bool,
-    /// Only from its next start on.
+    /// Change only the persistent definition, which applies at the next start.
     #[arg(long)]
     config: bool,
 }
@@ -161,9 +162,10 @@ pub(super) async fn run(client: &Client, command: VirtCommand, output: Output) -
         VirtCommand::Xml { volume, target, virtio } => {
             let status = fetch(client).await?;
             let volume = find(&status, &volume)?;
-            let xml =
-                if virtio { disk::virtio(&status, volume, &target) } else { disk::element(&status, volume, &target) };
-            let xml = xml.ok_or_else(without_socket)?;
+            let xml = match virtio {
+                true => disk::virtio(&status, volume, &target).await?,
+                false => disk::element(&status, volume, &target)?,
+            };
             match output {
                 Output::Json => output::json(&Element { xml }),
                 Output::Text => output::write(xml.as_bytes()),
@@ -188,14 +190,6 @@ fn find<'a>(status: &'a ClusterStatus, volume: &str) -> Result<&'a VolumeInfo, F
     found.ok_or_else(|| xsan_host::ClusterError::NoVolume(volume.to_owned()).into())
 }
 
-fn element(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Failure> {
-    disk::element(status, volume, target).ok_or_else(without_socket)
-}
-
-fn without_socket() -> Failure {
-    Failure::Usage("this node has no NBD socket for guests".into(), None)
-}
-
 async fn attach(
     client: &Client,
     which: &Which,
@@ -208,18 +202,22 @@ async fn attach(
     let (now, later) = virsh::disks(domain).await?;
     let others = attachments(std::slice::from_ref(volume)).await?;
     if let Some(other) = others.first().filter(|other| !volume.shared || other.domain == domain) {
-        let text = format!("volume {} is disk {} of guest {} already", other.volume, other.target, other.domain);
-        let next = "`xsan virt detach` takes it away; guests that can share a disk: `xsan volume set-shared`";
-        return Err(refused("exists", text, next));
+        let text =
+            format!("volume {} is already attached as disk {} of guest {}", other.volume, other.target, other.domain);
+        let (guest, name) = (quote::shell(&other.domain), &volume.name);
+        let next = format!(
+            "detach it with `xsan virt detach {guest} {name}`, or allow sharing with `xsan volume set-shared {name}`"
+        );
+        return Err(refused("exists", text, &next));
     }
     let taken = now.iter().chain(&later).map(|disk| disk.target.as_str());
     let target = target.or_else(|| free_target(taken));
     let target = target.ok_or_else(|| Failure::Usage("the guest has too many disks".into(), None))?;
-    let xml = element(&status, volume, &target)?;
+    let xml = disk::element(&status, volume, &target)?;
     let words = ["attach-device", "--domain", domain, "--file", "/dev/stdin"];
     virsh::tell(&[&words, when.words()].concat(), &xml).await.map_err(|error| used_elsewhere(error, volume))?;
-    let since = if when.is_now() && virsh::is_active(domain).await? { "now" } else { "from its next start on" };
-    let told = format!("volume {} is disk {target} of guest {domain} {since}", volume.name);
+    let since = if when.is_now() && virsh::is_active(domain).await? { "" } else { " from its next start" };
+    let told = format!("volume {} is attached as disk {target} of guest {domain}{since}", volume.name);
     output::done(output, &Element { xml }, &told);
     Ok(())
 }
@@ -228,8 +226,8 @@ async fn attach(
 fn used_elsewhere(error: Failure, volume: &VolumeInfo) -> Failure {
     match &error {
         Failure::Client(ClientError::Refused(told)) if told.message.contains("Requested export not available") => {
-            let text = format!("volume {} cannot be had at this host now: {}", volume.name, told.message);
-            refused("unavailable", text, "`xsan volume list` tells which node serves it, and for how many clients")
+            let text = format!("volume {} is currently unavailable on this host: {}", volume.name, told.message);
+            refused("unavailable", text, "`xsan volume list` shows which node serves it and how many clients it has")
         }
         _ => error,
     }
@@ -243,16 +241,20 @@ async fn detach(which: &Which, when: When, output: Output) -> Result<(), Failure
     let live = of_it(&now).filter(|_| is_active && when.is_now());
     let config = of_it(&later).filter(|_| when.config || !when.live);
     if live.is_none() && config.is_none() {
-        let text = format!("volume {volume} is no disk of guest {domain}");
-        return Err(refused("not_found", text, "`xsan virt list` tells who has which"));
+        let text = format!("volume {volume} is not attached to guest {domain}");
+        return Err(refused("not_found", text, "`xsan virt list` shows the attached volumes"));
     }
     let detach = async |target: &str, when: &str| {
         virsh::ask(&["detach-disk", "--domain", domain, "--target", target, when]).await.map(drop)
     };
     if let Some(target) = live {
         if virsh::is_paused_by_error(domain).await? || virsh::state(domain).await?.starts_with("paused") {
-            let text = format!("guest {domain} is paused, and cannot let volume {volume} go");
-            return Err(refused("unavailable", text, "`virsh resume`, and ask again"));
+            let text = format!("guest {domain} is paused and cannot release volume {volume}");
+            return Err(refused(
+                "unavailable",
+                text,
+                &format!("run `virsh resume {}` and retry", quote::shell(domain)),
+            ));
         }
         detach(&target, "--live").await?;
         wait_until_let_go(domain, volume).await?;
@@ -262,7 +264,7 @@ async fn detach(which: &Which, when: When, output: Output) -> Result<(), Failure
     if let Some(target) = config.filter(|_| is_left) {
         detach(&target, "--config").await?;
     }
-    output::done(output, &Done {}, &format!("volume {volume} is no disk of guest {domain} any more"));
+    output::done(output, &Done {}, &format!("volume {volume} detached from guest {domain}"));
     Ok(())
 }
 
@@ -272,9 +274,8 @@ async fn wait_until_let_go(domain: &str, volume: &str) -> Result<(), Failure> {
     let until = env.now().after(GUEST_ANSWERS_WITHIN);
     while virsh::disks(domain).await?.0.iter().any(|disk| disk.is_of(volume)) {
         if env.now() > until {
-            let text =
-                format!("guest {domain} was asked to let volume {volume} go, and still has it; it may do so later");
-            return Err(refused("unavailable", text, "unmount it in the guest, and ask again"));
+            let text = format!("guest {domain} has not released volume {volume} yet; it may still do so");
+            return Err(refused("unavailable", text, "unmount it in the guest and retry"));
         }
         env.sleep(LOOK_EVERY).await;
     }
@@ -327,7 +328,7 @@ async fn network_disks(volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Failur
 fn list(found: &[Attachment]) {
     let when = |one: &Attachment| match (one.now, one.config) {
         _ if one.missing => "no such volume",
-        _ if one.replaced => "another volume has the name now",
+        _ if one.replaced => "name reused by another volume",
         (true, true) => "yes",
         (true, false) => "until it stops",
         (false, _) => "when it starts",
@@ -338,19 +339,20 @@ fn list(found: &[Attachment]) {
     };
     output::table(&["guest", "state", "disk", "volume", "attached"], &[], found.iter().map(row).collect());
     for Attachment { domain, volume, .. } in found.iter().filter(|one| one.missing) {
-        let next =
-            format!("look into `xsan volume trash` and `xsan volume list`, or `xsan virt detach {domain} {volume}`");
+        let detach = format!("xsan virt detach {} {}", quote::shell(domain), quote::shell(volume));
+        let next = format!("check `xsan volume trash` and `xsan volume list`, or run `{detach}`");
         output::remark(&format!("guest {domain} needs volume {volume}, which was deleted or renamed: {next}"));
     }
 }
 
-async fn resize(client: &Client, which: &Which, size: u64, output: Output) -> Result<(), Failure> {
+async fn resize(client: &Client, which: &Which, size: NewSize, output: Output) -> Result<(), Failure> {
     let Which { domain, volume } = which;
     let (now, _) = virsh::disks(domain).await?;
     let Some(disk) = now.iter().find(|disk| disk.is_of(volume)) else {
-        let text = format!("volume {volume} is no disk of guest {domain}");
-        return Err(refused("not_found", text, "without a guest: `xsan volume resize`"));
+        let text = format!("volume {volume} is not attached to guest {domain}");
+        return Err(refused("not_found", text, "use `xsan volume resize` for a volume that is not attached"));
     };
+    let size = super::volume::resolve_size(client, volume, size).await?;
     let path = format!("/v1/volumes/{volume}");
     let request = ChangeVolume { size: Some(size), shrink: false, name: None };
     let _: Done = client.call(Method::PATCH, &path, &request).await?;
@@ -362,7 +364,7 @@ async fn resize(client: &Client, which: &Which, size: u64, output: Output) -> Re
     output::done(
         output,
         &Resized { size },
-        &format!("volume {volume} of guest {domain} has {} now", format_bytes(size)),
+        &format!("volume {volume} of guest {domain} resized to {}", format_bytes(size)),
     );
     Ok(())
 }

@@ -33,7 +33,7 @@ fn print(domains: BTreeSet<String>, output: Output) {
         match output {
             // One document a line: a stream has no end to close a list at.
             Output::Json => output::put(&serde_json::to_string(&Resumed { domain }).unwrap_or_default()),
-            Output::Text => line!("guest {domain} was paused by an I/O error, and is resumed"),
+            Output::Text => line!("guest {domain} was paused by an I/O error and has been resumed"),
         }
     }
 }
@@ -50,8 +50,8 @@ pub(super) async fn once(client: &Client, output: Output) -> Result<(), Failure>
         }
         if env.now() > until {
             let names: Vec<String> = resumed.into_iter().collect();
-            let text = format!("paused again, whenever they are resumed: {}", names.join(", "));
-            return Err(refused("unavailable", text, "`xsan health` tells what is wrong with their volumes"));
+            let text = format!("these guests pause again after each resume: {}", names.join(", "));
+            return Err(refused("unavailable", text, "`xsan health` shows what is wrong with their volumes"));
         }
         all.extend(resumed);
         env.sleep(LOOK_EVERY).await;
@@ -135,6 +135,7 @@ async fn follow_events(client: &Client, env: &Env, output: Output, is_told: &mut
 /// A line for each thing that happens to a guest's state. It ends when the child is dropped.
 fn events() -> Result<(Child, Lines<BufReader<ChildStdout>>), Failure> {
     let mut child = virsh::start(&["event", "--event", "lifecycle", "--loop"])?;
-    let stdout = child.stdout.take().ok_or_else(|| refused("internal", "virsh says nothing".into(), ""))?;
+    let stdout =
+        child.stdout.take().ok_or_else(|| refused("internal", "cannot read the output of virsh".into(), ""))?;
     Ok((child, BufReader::new(stdout).lines()))
 }

@@ -36,9 +36,9 @@ pub(super) fn start(words: &[&str]) -> Result<Child, Failure> {
     command.args(words).env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.kill_on_drop(true).spawn().map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound => {
-            refused("not_found", "there is no `virsh` on this host".into(), "apt install libvirt-clients")
+            refused("not_found", "`virsh` is not installed on this host".into(), "apt install libvirt-clients")
         }
-        _ => refused("internal", format!("virsh does not run: {error}"), ""),
+        _ => refused("internal", format!("cannot run virsh: {error}"), ""),
     })
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn tell(words: &[&str], file: &str) -> Result<String, Failure> 
         let _ = stdin.write_all(file.as_bytes()).await;
     }
     let done = child.wait_with_output().await;
-    let done = done.map_err(|error| refused("internal", format!("virsh does not end: {error}"), ""))?;
+    let done = done.map_err(|error| refused("internal", format!("cannot wait for virsh: {error}"), ""))?;
     if done.status.success() {
         return Ok(String::from_utf8_lossy(&done.stdout).into_owned());
     }
@@ -61,9 +61,9 @@ fn failure(said: &str) -> Failure {
     let said: Vec<&str> = said.lines().map(|line| line.trim_start_matches("error: ").trim()).collect();
     let said = said.into_iter().filter(|line| !line.is_empty()).collect::<Vec<_>>().join(": ");
     let (kind, next) = match &said {
-        said if said.contains("failed to get domain") => ("not_found", "`virsh list --all` names them"),
+        said if said.contains("failed to get domain") => ("not_found", "`virsh list --all` lists the guests"),
         said if said.contains("failed to connect") => {
-            ("unavailable", "start libvirt: `systemctl start libvirtd`; of another user: see LIBVIRT_DEFAULT_URI")
+            ("unavailable", "start libvirt with `systemctl start libvirtd`, or set LIBVIRT_DEFAULT_URI")
         }
         _ => ("invalid", ""),
     };

@@ -1,0 +1,60 @@
+# Run with: promtool test rules monitoring/xsan.rules.test.yml
+rule_files: [xsan.rules.yml]
+tests:
+  - name: a healthy cluster is quiet while an unrelated target is down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="san",instance="h1"}', values: 1x10 }
+      - { series: 'xsan_node_up{job="san",instance="h1",node="h1"}', values: 1x10 }
+      - { series: 'xsan_reservable_iops{job="san",instance="h1"}', values: 0x10 }
+      - { series: 'up{job="web",instance="w1"}', values: 0x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: []
+  - name: a failed disk is reported while the leader is unreachable
+    interval: 1m
+    input_series:
+      - { series: 'up{job="san",instance="h1"}', values: 1x10 }
+      - { series: 'xsan_node_up{job="san",instance="h1",node="h1"}', values: 1x10 }
+      - { series: 'up{job="san",instance="h2"}', values: 0x10 }
+      - { series: 'xsan_device_failed{job="san",instance="h1",device="d"}', values: 1x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="XsanDiskFailed"}', value: 1 }
+          - { labels: '{alertname="XsanLeaderMetricsAbsent"}', value: 1 }
+          - { labels: '{alertname="XsanTargetUnreachable"}', value: 1 }
+  - name: a leader that is not a target is reported
+    interval: 1m
+    input_series:
+      - { series: 'up{job="san",instance="h1"}', values: 1x10 }
+      - { series: 'xsan_node_up{job="san",instance="h1",node="h1"}', values: 1x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="XsanLeaderMetricsAbsent"}', value: 1 }
+  - name: a cluster that was never reachable is reported
+    interval: 1m
+    input_series:
+      - { series: 'up{job="xsan",instance="h1"}', values: 0x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="XsanSilent"}', value: 1 }
+          - { labels: '{alertname="XsanTargetUnreachable"}', value: 1 }
+  - name: refused connections are reported
+    interval: 1m
+    input_series:
+      - { series: 'up{job="san",instance="h1"}', values: 1x10 }
+      - { series: 'xsan_node_up{job="san",instance="h1",node="h1"}', values: 1x10 }
+      - { series: 'xsan_reservable_iops{job="san",instance="h1"}', values: 0x10 }
+      - { series: 'xsan_connections_refused_total{job="san",instance="h1",service="clients"}', values: 0+1x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="XsanConnectionsRefused"}', value: 1 }
