@@ -62,7 +62,7 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     }
     if let Some(pool) = pool.filter(|pool| pool.worst_down > 0 && volume.redundancy != "empty") {
         let (name, away) = (&pool.name, pool.away.join(", "));
-        return because(State::NotCompliant, format!("pool {name} is degraded ({away} offline); see `xsan health`"));
+        return because(State::NotCompliant, format!("pool {name} is degraded (missing {away}); see `xsan health`"));
     }
     if volume.reservation_missed {
         return because(State::NotCompliant, format!("IOPS reservation not met; see `xsan explain {}`", volume.name));
@@ -84,7 +84,11 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
         .filter(|terms| !is_wanted(terms.pool.as_ref(), &volume.pool) || !is_wanted(terms.ack.as_ref(), &volume.ack));
     match (terms, volume.redundancy.as_str()) {
         (Some(_), _) => because(State::Changing, "the policy is about to be applied".to_owned()),
-        (None, "mending") => because(State::Changing, format!("repairing missing shards on {lacks}")),
+        (None, "mending") => {
+            let repair = volume.repair_waits.map_or("repair is in progress", |wait| wait.reason());
+            let place = if lacks.is_empty() { String::new() } else { format!(" on {lacks}") };
+            because(State::Changing, format!("shards are missing{place}; {repair}"))
+        }
         (None, "unchecked") => because(State::Changing, "checking for missing shards".to_owned()),
         (None, _) => (State::Compliant, None),
     }

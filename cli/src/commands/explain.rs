@@ -225,8 +225,8 @@ fn short(device: &str) -> &str {
 
 fn print(found: &Explained) {
     let line = |what: &str, micros: u64| output::put(&format!("  {what:<34}{:>10}", in_words(micros)));
-    output::put(&format!("{} reads, mean latency {}", found.reads, in_words(found.read_us)));
-    output::put(&format!("{} writes, mean latency {}", found.writes, in_words(found.write_us)));
+    output::put(&format!("{}, mean latency {}", output::counted(found.reads, "read"), in_words(found.read_us)));
+    output::put(&format!("{}, mean latency {}", output::counted(found.writes, "write"), in_words(found.write_us)));
     line("queued for the journal", found.queue_us);
     line("journal replication", found.journal_us);
     line("disk flush", found.flush_us);

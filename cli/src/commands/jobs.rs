@@ -84,10 +84,12 @@ fn print(jobs: &[JobStatus], output: Output) {
     let row = |job: &JobStatus| {
         let rate = job.rate.map_or_else(|| "-".to_owned(), |rate| format!("{}/s", format_bytes(rate)));
         let left = job.eta_seconds.map_or_else(|| "-".to_owned(), output::duration);
-        let state = match &job.reason {
-            Some(reason) => format!("{}: {reason}", job.state),
-            None => job.state.clone(),
+        let state = match job.state.as_str() {
+            "runs" => "running",
+            "waits" => "waiting",
+            other => other,
         };
+        let state = job.reason.as_ref().map_or_else(|| state.to_owned(), |reason| format!("{state}: {reason}"));
         vec![job.job.clone(), job.subject.clone(), bytes(job.done_bytes), bytes(job.total_bytes), rate, left, state]
     };
     match output {
@@ -129,7 +131,8 @@ pub(super) async fn scrub(client: &Client, command: ScrubCommand, output: Output
 fn report(nodes: &[NodeStatus]) {
     let now = os::OsRuntime::current().wall_millis();
     let ago = |millis: u64| match now.saturating_sub(millis) / 60_000 {
-        minutes @ ..120 => format!("{minutes} min ago"),
+        0 => "just now".to_owned(),
+        minutes @ 1..120 => format!("{minutes} min ago"),
         minutes @ 120..2880 => format!("{} hours ago", minutes / 60),
         minutes => format!("{} days ago", minutes / 1440),
     };

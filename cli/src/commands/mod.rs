@@ -50,6 +50,9 @@ use xsan_host::admin::client::{Client, ClientError};
 use xsan_host::events::Event;
 use xsan_host::join::identity;
 
+/// Heading that keeps the options of all commands apart from those of one command.
+const GLOBAL: &str = "Global options";
+
 /// XSAN pools the disks of Linux hosts into fault-tolerant virtual disks for KVM guests.
 #[derive(Debug, Parser)]
 #[command(
@@ -70,13 +73,13 @@ Values:
 )]
 struct Cli {
     /// Admin socket of the daemon. Default: /var/lib/xsan/admin.sock.
-    #[arg(long, global = true, env = "XSAN_ADMIN", value_name = "SOCKET")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "XSAN_ADMIN", value_name = "SOCKET")]
     admin: Option<PathBuf>,
     /// Output format. JSON has stable field names.
-    #[arg(long, global = true, value_enum, default_value_t = Output::Text)]
+    #[arg(long, global = true, help_heading = GLOBAL, value_enum, default_value_t = Output::Text, value_name = "FORMAT")]
     output: Output,
     /// Filter for log messages on stderr, for example `info` or `lsm_block=debug`. Overrides RUST_LOG.
-    #[arg(long, global = true, value_name = "FILTER")]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "FILTER")]
     log: Option<String>,
     #[command(subcommand)]
     command: Command,

@@ -82,7 +82,7 @@ pub(super) enum NodeCommand {
     /// Stop a node of a test cluster (`xsan dev` only).
     ///
     /// Real hosts and `xsan dev --processes` refuse this command. To stop a real host's node, run `xsan node
-    /// maintenance`, then `systemctl stop xsan` on that host.
+    /// maintenance NODE --for 30m`, then `systemctl stop xsan` on that host.
     Stop {
         /// Node name.
         #[arg(value_parser = name)]

@@ -4,6 +4,7 @@ use super::Output;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table, TableComponent};
 use serde::Serialize;
+use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use time::OffsetDateTime;
 use xsan_host::admin::api::{
@@ -11,6 +12,7 @@ use xsan_host::admin::api::{
 };
 use xsan_host::admin::problems::unusable_capacity;
 use xsan_host::admin::snapshots::{SetSchedule, SnapshotInfo};
+use xsan_host::admin::status::RepairWait;
 use xsan_host::events::Event;
 use xsan_types::format_bytes;
 
@@ -85,8 +87,8 @@ pub(super) fn done(output: Output, value: &impl Serialize, sentence: &str) {
 }
 
 /// `1 volume`, `2 volumes`.
-pub(super) fn counted(count: usize, noun: impl std::fmt::Display) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+pub(super) fn counted<N: Display + PartialEq + From<u8>>(count: N, noun: impl Display) -> String {
+    format!("{count} {noun}{}", if count == N::from(1) { "" } else { "s" })
 }
 
 /// A configured duration, without rounding and in a form that flags accept: `90s` is `1m30s`.
@@ -297,6 +299,17 @@ pub(super) fn outlook(lost: &str, outlook: &Outlook) {
     }
 }
 
+/// The API's state of a pool in standard terms. Its values cannot change, because scripts compare them.
+fn pool_state(state: &str) -> String {
+    if let Some(missing) = state.strip_prefix("without ") {
+        format!("degraded (missing {missing})")
+    } else if let Some(needed) = state.strip_prefix("waits for ") {
+        format!("waiting for {needed}")
+    } else {
+        state.strip_prefix("whole").map_or_else(|| state.to_owned(), |rest| format!("healthy{rest}"))
+    }
+}
+
 fn committed(pool: &PoolStatus) -> String {
     pool.room.committed_percent.map_or_else(|| "unknown".to_owned(), |percent| format!("{percent} %"))
 }
@@ -304,7 +317,7 @@ fn committed(pool: &PoolStatus) -> String {
 /// In short, beside nodes and volumes.
 pub(super) fn pools(pools: &[PoolStatus]) {
     let row = |pool: &PoolStatus| {
-        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool.state.clone());
+        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(&pool.state));
         vec![name, scheme, survives(pool), state, pool.volumes.to_string(), known(pool.room.free_bytes)]
     };
     table(&["pool", "scheme", "survives", "state", "volumes", "free"], &[4, 5], pools.iter().map(row).collect());
@@ -313,7 +326,7 @@ pub(super) fn pools(pools: &[PoolStatus]) {
 /// With all that is to be said of their room.
 pub(super) fn pool_list(pools: &[PoolStatus]) {
     let row = |pool: &PoolStatus| {
-        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool.state.clone());
+        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(&pool.state));
         let mut row = vec![name, scheme, survives(pool), state, pool.volumes.to_string(), committed(pool)];
         let room = &pool.room;
         row.extend(
@@ -345,7 +358,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     line!("pool       {}", pool.name);
     line!("scheme     {}", pool.scheme);
     line!("survives   {}", survives(pool));
-    line!("state      {}", pool.state);
+    line!("state      {}", pool_state(&pool.state));
     line!("raw        {}", known(room.raw_bytes));
     line!("reserved   {}", known(room.reserved_bytes));
     line!("unusable   {}", known(room.unusable_bytes));
@@ -396,7 +409,13 @@ fn volume_state(volume: &VolumeInfo) -> String {
         "unchecked" if state == "idle" && volume.reason.is_some() => "not served".to_owned(),
         "unchecked" => format!("{state}, checking"),
         "damaged" => format!("{state}, damaged on {}", volume.lacks.join(", ")),
-        "mending" => format!("{state}, repairing"),
+        "mending" => match volume.repair_waits {
+            None => format!("{state}, repairing"),
+            Some(wait) => format!("{state}, degraded ({})", wait.reason()),
+        },
+        "lacking" if volume.repair_waits == Some(RepairWait::NoSpace) => {
+            format!("{state}, degraded (no free space on {})", volume.lacks.join(", "))
+        }
         "lacking" => format!("{state}, degraded (missing {})", volume.lacks.join(", ")),
         _ => state.to_owned(),
     }
@@ -509,8 +528,8 @@ pub(super) fn volume(volume: &VolumeInfo) {
         engine.segments_with_holes,
         engine.open_segments
     );
-    line!("written     {} in {} writes", format_bytes(engine.write_bytes), engine.writes);
-    line!("read        {} in {} reads", format_bytes(engine.read_bytes), engine.reads);
+    line!("written     {} in {}", format_bytes(engine.write_bytes), counted(engine.writes, "write"));
+    line!("read        {} in {}", format_bytes(engine.read_bytes), counted(engine.reads, "read"));
     line!("checkpoints {}", engine.checkpoints);
 }
 

@@ -23,6 +23,7 @@ pub(super) enum PolicyCommand {
   xsan policy create small --compress
   xsan volume set vm1 --policy gold                # assign it to one volume
   xsan pool set default --policy gold              # make it the default for a pool")]
+    #[command(override_usage = "xsan policy create <OPTIONS> <NAME>")]
     Create {
         /// Policy name: letters, digits, `.`, `_` and `-`.
         #[arg(value_parser = name)]
@@ -33,6 +34,7 @@ pub(super) enum PolicyCommand {
     /// Change a policy. The change applies immediately to all its volumes.
     #[command(after_help = "Example:
   xsan policy set gold --max-iops none             # remove the IOPS limit")]
+    #[command(override_usage = "xsan policy set <OPTIONS> <NAME>")]
     Set {
         /// Policy name.
         #[arg(value_parser = name)]
@@ -80,7 +82,7 @@ pub(super) struct TermArgs {
     failure_domain: Option<FailureDomain>,
     /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the next
     /// flush. `persisted`: once they are durable. `none`: the policy does not set this.
-    #[arg(long, value_parser = ["replicated", "persisted", "none"])]
+    #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted", "none"])]
     ack: Option<String>,
     /// Compress new data. Incompressible data is stored uncompressed.
     #[arg(long)]

@@ -29,6 +29,7 @@ pub(super) enum PoolCommand {
     },
     /// Change the settings of a pool.
     #[command(
+        override_usage = "xsan pool set <OPTIONS> <NAME>",
         group = ArgGroup::new("change").required(true).multiple(true).args([
             "on_full", "unprotected_writes", "rebuild_after", "tier", "cold_after", "no_tier", "policy", "no_policy",
         ]),
@@ -45,11 +46,11 @@ pub(super) enum PoolCommand {
         name: String,
         /// What happens to writes while the pool is full. `error`: they fail with ENOSPC. `wait`: they wait for free
         /// space, without a time limit.
-        #[arg(long, value_parser = on_full())]
+        #[arg(long, value_name = "ACTION", value_parser = on_full())]
         on_full: Option<OnFull>,
         /// What happens during an outage when there is no space for extra copies of new data. `allow`: writes continue with
         /// less redundancy. `wait`: the pool counts as full.
-        #[arg(long, value_parser = arguments::unprotected_writes())]
+        #[arg(long, value_name = "ACTION", value_parser = arguments::unprotected_writes())]
         unprotected_writes: Option<UnprotectedWrites>,
         /// How long a host or disk may be offline before its data is rebuilt elsewhere, for example 10m, 1h30m or
         /// `never`. If pools share disks, the longest time applies.
@@ -100,11 +101,11 @@ pub(super) struct CreatePoolArgs {
     failure_domain: Option<FailureDomain>,
     /// What happens to writes while the pool is full. `error`: they fail with ENOSPC. `wait`: they wait for free space,
     /// without a time limit.
-    #[arg(long, default_value = "error", value_parser = on_full())]
+    #[arg(long, default_value = "error", value_name = "ACTION", value_parser = on_full())]
     on_full: OnFull,
     /// What happens during an outage when there is no space for extra copies of new data. `allow` (the default): writes
     /// continue with less redundancy. `wait`: the pool counts as full.
-    #[arg(long, value_parser = arguments::unprotected_writes())]
+    #[arg(long, value_name = "ACTION", value_parser = arguments::unprotected_writes())]
     unprotected_writes: Option<UnprotectedWrites>,
     /// How long a host or disk may be offline before its data is rebuilt elsewhere, for example 90s, 1h30m or `never`.
     /// Default: 10m.

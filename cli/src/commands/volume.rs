@@ -30,7 +30,7 @@ pub(super) enum VolumeCommand {
         pool: Option<String>,
         /// When writes are acknowledged. `replicated` (the default): once all journal replicas have them; they are
         /// durable after the next flush. `persisted`: once they are durable.
-        #[arg(long, value_parser = ["replicated", "persisted"])]
+        #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted"])]
         ack: Option<String>,
         /// Service address for NBD clients on the network, for example 10.0.0.50/24. It follows the volume on failover.
         #[arg(long, value_name = "ADDR/PREFIX")]
@@ -44,7 +44,7 @@ pub(super) enum VolumeCommand {
         #[arg(long)]
         shared: bool,
         /// Limit on the volume's live data, for example 50GiB. Default: no quota.
-        #[arg(long, value_parser = size)]
+        #[arg(long, value_name = "SIZE", value_parser = size)]
         quota: Option<u64>,
         /// Storage policy (see `xsan policy`). Default: the pool's policy.
         #[arg(long, value_name = "NAME", value_parser = name)]
@@ -124,6 +124,7 @@ Without `set -o pipefail`, the pipeline succeeds even if `xz` fails. The command
     },
     /// Change the pool, quota, policy or write acknowledgement of a volume online.
     #[command(
+        override_usage = "xsan volume set <OPTIONS> <NAME>",
         group = clap::ArgGroup::new("change").required(true).multiple(true).args(["quota", "no_quota", "policy", "no_policy", "pool", "ack"]),
         after_help = "Examples:
   xsan volume set vm1 --quota 50GiB
@@ -137,7 +138,7 @@ Without `set -o pipefail`, the pipeline succeeds even if `xz` fails. The command
         name: String,
         /// Limit on the volume's live data, for example 50GiB. At the quota, writes that need more space fail with
         /// ENOSPC; existing data can still be read, overwritten and trimmed.
-        #[arg(long, value_parser = size)]
+        #[arg(long, value_name = "SIZE", value_parser = size)]
         quota: Option<u64>,
         /// Remove the quota.
         #[arg(long, conflicts_with = "quota")]
@@ -154,7 +155,7 @@ Without `set -o pipefail`, the pipeline succeeds even if `xz` fails. The command
         pool: Option<String>,
         /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the
         /// next flush. `persisted`: once they are durable.
-        #[arg(long, value_parser = ["replicated", "persisted"])]
+        #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted"])]
         ack: Option<String>,
     },
     /// Set or remove the service address of a volume.
@@ -444,11 +445,14 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
     if let Some(room) = room.filter(|room| volume.size > *room) {
         let (size, room) = (format_bytes(volume.size), format_bytes(room));
         let fit = if super::policy::compresses(client, &volume).await {
-            "fits only if it compresses well"
+            "it can be filled only with compressible data"
         } else {
-            "does not fit"
+            "it cannot be filled completely"
         };
-        let text = format!("warning: {size} of data {fit}: the usable capacity of pool {} is {room}", volume.pool);
+        let text = format!(
+            "warning: volume {name} ({size}) is larger than the usable capacity of pool {} ({room}); {fit}",
+            volume.pool
+        );
         output::remark(&text);
     }
     Ok(volume)
