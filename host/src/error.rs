@@ -308,6 +308,16 @@ pub enum ClusterError {
         /// Asked for.
         asked: usize,
     },
+    /// A refusal that only one place raises, with its own advice.
+    #[error("{message}")]
+    Refused {
+        /// Decides the exit code.
+        kind: ErrorKind,
+        /// What is wrong.
+        message: String,
+        /// What to do.
+        next_step: String,
+    },
     /// A request that makes no sense.
     #[error("{0}")]
     Invalid(String),
@@ -397,6 +407,7 @@ impl ClusterError {
             Self::Used(_) | Self::GivenUp { .. } | Self::Needed { .. } => ErrorKind::Exists,
             Self::OlderCopy { .. } | Self::HoldsCluster { .. } => ErrorKind::Exists,
             Self::Join(_) | Self::AddedAlready { .. } => ErrorKind::Invalid,
+            Self::Refused { kind, .. } => *kind,
             Self::Closing | Self::Left => ErrorKind::Closed,
             Self::Busy(_) => ErrorKind::Unavailable,
             Self::Node { .. } => ErrorKind::Unavailable,
@@ -557,6 +568,7 @@ impl ClusterError {
             Self::Meta(MetaError::Placement(_)) => {
                 "use a scheme with fewer shards, or add nodes: each shard needs its own failure domain".into()
             }
+            Self::Refused { next_step, .. } => next_step.clone(),
             _ => match self.kind() {
                 ErrorKind::Unavailable => "run `xsan status` to see what is offline, then try again".into(),
                 ErrorKind::NoSpace => "delete volumes or add space; see `xsan status`".into(),

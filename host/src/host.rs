@@ -658,7 +658,8 @@ impl Cluster for Host {
 
 fn not_here() -> Done<'static, ()> {
     Box::pin(std::future::ready(Err(ClusterError::Invalid(
-        "nodes are processes of their own here: stop one on its host (`systemctl stop xsan`), start it with `xsan node run`"
+        "this command works only with `xsan dev` in a single process. On a host, run `systemctl stop xsan` or \
+         `systemctl start xsan`; without systemd, see docs/operate/daemon.md"
             .into(),
     ))))
 }

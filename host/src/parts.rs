@@ -7,7 +7,7 @@ use crate::membership::links::{Links, MetaTransport, Tcp};
 use crate::membership::rejoin;
 use crate::metadata_copy;
 use crate::serving::tiers::{self, Reach};
-use crate::settings::Settings;
+use crate::settings::{Settings, changes};
 use crate::storage::devices::{Disks, open_devices};
 use crate::storage::{Storage, lock_directory};
 use raft_meta::{Consensus, FormatError, GroupOptions, MetaState, RaftGroup};
@@ -71,7 +71,8 @@ impl Parts {
         let lock = Some(lock_directory(env, dir).await?);
         let identity = Identity::read(dir)?.ok_or_else(|| ClusterError::NoMember(dir.to_owned()))?;
         let buffers = BufPool::new(options.arena_bytes, 64 << 20);
-        let driver = IoDriver::start(env, &buffers, options.backend).map_err(ClusterError::io("disk I/O"))?;
+        let driver =
+            IoDriver::start(env, &buffers, options.backend).map_err(ClusterError::io("cannot start disk I/O"))?;
         let storage = Storage::new(env, driver, &buffers);
         let endpoint =
             Endpoint::new(env, buffers.clone(), identity.cluster, identity.node).with_tls(identity.tls(env)?);
@@ -81,7 +82,9 @@ impl Parts {
         }
         // Its replica says nothing and hears nothing before `set_group`.
         let group = open_group(env, dir, &identity, &links).await?;
-        if let Err(error) = refuse_clone(env, &links, &group.view(), &identity, &settings).await {
+        changes::warn(&settings);
+        let checked = refuse_clone(env, &links, &group.view(), &identity, &settings).await;
+        if let Err(error) = checked.and_then(|()| changes::check(&group.view(), identity.node, &settings, dir)) {
             group.close().await;
             return Err(error);
         }
@@ -148,7 +151,7 @@ pub async fn prepare_repair(
                 group.preload_view(copy.position, copy.state);
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "a metadata copy cannot be read"),
+            Err(error) => tracing::warn!(%error, "cannot read a metadata copy"),
         }
     }
     let Some(damage) = group.condition().damage else { return Ok(()) };
@@ -158,8 +161,8 @@ pub async fn prepare_repair(
     }
     tracing::error!(
         path = %path.display(), damage,
-        "the metadata replica is damaged or missing; it is repaired as soon as the other hosts have a quorum. \
-         If they cannot reach one, stop the daemons and use `xsan cluster recover`"
+        "the metadata replica is damaged or missing; the other hosts will repair it as soon as they have quorum. \
+         If they cannot reach quorum, stop the daemons and run `xsan cluster recover`"
     );
     Ok(())
 }

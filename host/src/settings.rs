@@ -1,16 +1,30 @@
 //! `xsan.toml`: what a host's daemon is told. Nothing in it is a secret.
 
+pub mod changes;
+mod reference;
+
 use crate::error::ClusterError;
+use raft_meta::Name;
+use raft_meta::hosts::TEXT_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use xsan_env::input;
 use xsan_types::{format_bytes, parse_bytes};
 
 /// Port of the nodes, if none is named.
 pub const NODE_PORT: u16 = 7400;
 /// Name of the file in a node's directory.
 pub const FILE: &str = "xsan.toml";
+/// Largest size of that file.
+pub const FILE_BYTES_MAX: u64 = input::SMALL_FILE_BYTES_MAX;
+/// Most I/O threads.
+pub const WORKERS_MAX: usize = 256;
+/// Most devices of one node.
+pub const DEVICES_MAX: usize = 256;
+/// Most characters of the file that an error message quotes.
+const EXCERPT_CHARS: usize = 80;
 
 /// A host's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +109,7 @@ impl Settings {
     /// # Errors
     /// The file cannot be read; what in it is wrong.
     pub fn read(path: &Path) -> Result<Self, ClusterError> {
-        let text = std::fs::read_to_string(path);
+        let text = input::read_to_string(path, FILE_BYTES_MAX);
         let text = text.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
         Self::parse(&text).map_err(|error| ClusterError::Invalid(format!("{}: {error}", path.display())))
     }
@@ -105,10 +119,47 @@ impl Settings {
     /// # Errors
     /// What in it is wrong.
     pub fn parse(text: &str) -> Result<Self, ClusterError> {
-        let settings: Self = toml::from_str(text).map_err(|error| ClusterError::Invalid(error.to_string()))?;
-        settings.mode()?;
-        settings.block_cache_bytes()?;
+        let settings: Self = toml::from_str(text).map_err(|error| syntax_error(text, &error))?;
+        settings.check()?;
         Ok(settings)
+    }
+
+    /// Checks that every value is in its range.
+    ///
+    /// # Errors
+    /// The first one that is not.
+    pub fn check(&self) -> Result<(), ClusterError> {
+        let require = |key, value: Option<&String>, is_valid: fn(&str) -> bool| match value {
+            Some(value) if !is_valid(value) => Err(out_of_range(key, &format!("{value:?}"))),
+            _ => Ok(()),
+        };
+        let is_name = |text: &str| text.parse::<Name>().is_ok();
+        require("host", Some(&self.host), is_name)?;
+        require("name", Some(&self.name), is_name)?;
+        require("rack", self.rack.as_ref(), is_name)?;
+        require("zone", self.zone.as_ref(), is_name)?;
+        require("address", Some(&self.address), is_address)?;
+        require("service_interface", self.service_interface.as_ref(), |name| (1..=15).contains(&name.len()))?;
+        require("socket_group", self.socket_group.as_ref(), |name| (1..=255).contains(&name.len()))?;
+        if self.workers > WORKERS_MAX {
+            return Err(out_of_range("workers", &self.workers.to_string()));
+        }
+        if let Some(devices) = self.devices.as_ref().filter(|devices| devices.len() > DEVICES_MAX) {
+            return Err(out_of_range("devices", &format!("[{} paths]", devices.len())));
+        }
+        if let Some(path) = self.devices.iter().flatten().find(|path| !(1..4096).contains(&path.as_os_str().len())) {
+            return Err(out_of_range("devices", &format!("[{path:?}]")));
+        }
+        self.mode()?;
+        self.block_cache_bytes().map(drop)
+    }
+
+    /// Explains why nothing can connect, if the node advertises an IPv6 address and listens on IPv4.
+    #[must_use]
+    pub fn family_mismatch(&self) -> Option<String> {
+        let Self { listen, address, .. } = self;
+        (listen.is_ipv4() && address.starts_with('['))
+            .then(|| format!("the address {address} is IPv6, but the node listens on {listen}, which is IPv4 only"))
     }
 
     /// The text that says them.
@@ -117,7 +168,7 @@ impl Settings {
     /// A path that is no text.
     pub fn text(&self) -> Result<String, ClusterError> {
         let text = toml::to_string(self).map_err(|error| ClusterError::Invalid(error.to_string()))?;
-        Ok(format!("# Settings of this node; read when it starts.\n{text}"))
+        Ok(format!("# Settings of this node. Restart the daemon after a change.\n{text}"))
     }
 
     /// Writes them to `path`.
@@ -125,6 +176,8 @@ impl Settings {
     /// # Errors
     /// The operating system's.
     pub fn write(&self, path: &Path) -> Result<(), ClusterError> {
+        // The daemon must be able to read what it writes.
+        self.check()?;
         replace(path, self.text()?.as_bytes()).map_err(ClusterError::io(format!("cannot write {}", path.display())))
     }
 
@@ -134,7 +187,7 @@ impl Settings {
     /// Not an octal mode.
     pub fn mode(&self) -> Result<u32, ClusterError> {
         let mode = u32::from_str_radix(&self.socket_mode, 8).ok().filter(|mode| *mode <= 0o777);
-        mode.ok_or_else(|| ClusterError::Invalid(format!("socket_mode {:?} is no octal mode", self.socket_mode)))
+        mode.ok_or_else(|| out_of_range("socket_mode", &format!("{:?}", self.socket_mode)))
     }
 
     /// Memory for the block cache.
@@ -143,7 +196,7 @@ impl Settings {
     /// Not a size.
     pub fn block_cache_bytes(&self) -> Result<u64, ClusterError> {
         let Some(text) = &self.block_cache else { return Ok(0) };
-        parse_bytes(text).map_err(|error| ClusterError::Invalid(format!("block_cache {text:?}: {error}")))
+        parse_bytes(text).map_err(|_| out_of_range("block_cache", &format!("{text:?}")))
     }
 
     /// Whether nobody has said who may use the NBD socket: then QEMU may, as libvirt runs it.
@@ -159,6 +212,40 @@ impl Settings {
     }
 }
 
+/// `HOST:PORT`, where other hosts could connect.
+fn is_address(text: &str) -> bool {
+    let Some((host, port)) = text.rsplit_once(':') else { return false };
+    let is_host = match text.parse::<SocketAddr>() {
+        Ok(address) => !address.ip().is_unspecified(),
+        Err(_) => !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || c.is_control() || c == '/'),
+    };
+    is_host && text.len() <= TEXT_BYTES_MAX && port.parse::<u16>().is_ok_and(|port| port != 0)
+}
+
+/// The start of `text`, without control characters.
+fn excerpt(text: &str, chars_max: usize) -> String {
+    let start = text.chars().take(chars_max).map(|c| if c.is_control() { ' ' } else { c });
+    start.chain(text.chars().nth(chars_max).map(|_| '…')).collect()
+}
+
+fn out_of_range(key: &str, value: &str) -> ClusterError {
+    let range = reference::all().into_iter().find(|setting| setting.key == key).map(|setting| setting.range);
+    let (value, range) = (excerpt(value, EXCERPT_CHARS), range.unwrap_or_default());
+    ClusterError::Invalid(format!("{key} = {value} is not valid: it must be {range}"))
+}
+
+/// The parser's own text would quote the entire line.
+fn syntax_error(text: &str, error: &toml::de::Error) -> ClusterError {
+    // Long enough for the list of valid keys.
+    let message = excerpt(error.message(), 4 * EXCERPT_CHARS);
+    let Some(before) = error.span().filter(|span| span.end > 0).and_then(|span| text.get(..span.start)) else {
+        return ClusterError::Invalid(message);
+    };
+    let number = before.matches('\n').count();
+    let line = excerpt(text.lines().nth(number).unwrap_or_default(), EXCERPT_CHARS);
+    ClusterError::Invalid(format!("line {} ({line}): {message}", number + 1))
+}
+
 /// Refuses a block cache that must be a slip. One that is too large would fill for days, until the kernel ends the daemon.
 ///
 /// # Errors
@@ -171,7 +258,7 @@ pub fn check_block_cache(bytes: u64) -> Result<(), ClusterError> {
     }
     let [bytes, least, most] = [bytes, LEAST, most].map(format_bytes);
     Err(ClusterError::Invalid(format!(
-        "a block_cache of {bytes} is refused: say 0 for none, or {least} to {most} (half of this machine's memory)"
+        "a block_cache of {bytes} is out of range: use 0 for none, or {least} to {most} (half of this host's memory)"
     )))
 }
 
@@ -232,6 +319,28 @@ mod tests {
             assert!(error.contains(told) && error.contains(FILE), "{error}");
         }
         std::fs::remove_dir_all(dir).expect("removed");
+    }
+
+    #[test]
+    fn values_out_of_range_are_refused_by_name_and_long_input_is_not_echoed() {
+        let long = "x".repeat(100_000);
+        let wrong = [
+            ("workers", "100000".to_owned()),
+            ("workers", "-1".to_owned()),
+            ("workers", format!("'{long}'")),
+            ("rack", "'a b'".to_owned()),
+            ("block_cache", format!("'{long}'")),
+            ("service_interface", "''".to_owned()),
+            ("devices", format!("[{}]", "'a',".repeat(DEVICES_MAX + 1))),
+            ("devices", format!("['{long}']")),
+        ];
+        let valid = "name = 'n'\nhost = 'h'\nlisten = '0.0.0.0:1'\naddress = 'h:1'";
+        for (key, value) in wrong {
+            let error = Settings::parse(&format!("{valid}\n{key} = {value}")).expect_err("refused").to_string();
+            assert!(error.contains(key) && error.len() < 600, "{error}");
+        }
+        let addresses = ["h1:7400", "[fd00::1]:1", "h1", "h1:0", "0.0.0.0:7400", ":1", "a b:1"];
+        assert_eq!(addresses.map(is_address), [true, true, false, false, false, false, false]);
     }
 
     #[test]

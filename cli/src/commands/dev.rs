@@ -5,65 +5,67 @@ use super::arguments::size;
 use super::serve::{Signals, Sockets};
 use super::{output, processes};
 use clap::Args;
+use clap::builder::RangedU64ValueParser;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use xsan_env::net::UnixOptions;
-use xsan_env::os;
+use xsan_env::{descriptors, input, os};
 use xsan_gateway::nbd::handshake::TlsMode;
 use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::{Tls, server_config};
 use xsan_host::ClusterError;
+use xsan_host::settings::WORKERS_MAX;
 use xsan_host::{DevCluster, DevOptions};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The directory holds everything: stop the process at any moment, also with SIGKILL, and start it again on the
-same directory. Default pool: rs(4,2) with 6 and more nodes, rs(2,2) with 4 or 5, rs(2,1) with 3, two copies with 2."
+    after_help = "The directory holds all state. You can stop the process at any time, even with SIGKILL, and restart it on the same
+directory. The default pool is 4+2 with 6 or more nodes, 2+2 with 4 or 5, 2+1 with 3, and two replicas with 2."
 )]
 pub(super) struct DevArgs {
-    /// Where the cluster lies; made if it does not exist.
+    /// Directory of the cluster. It is created if it does not exist.
     #[arg(long)]
     pub dir: PathBuf,
-    /// Storage nodes of a new cluster (6 by default).
+    /// Number of nodes in a new cluster. Default: 6.
     #[arg(long)]
     pub nodes: Option<usize>,
-    /// Serve NBD on this TCP address as well, for example 127.0.0.1:10809.
+    /// Also serve NBD on this TCP address, for example 127.0.0.1:10809.
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen: Option<SocketAddr>,
-    /// Let Prometheus read `/metrics` on this TCP address; with a process per node the second one has the next port, and so on.
+    /// Serve `/metrics` for Prometheus on this TCP address. With --processes, the nodes use consecutive ports.
     #[arg(long, value_name = "ADDR:PORT")]
     pub metrics_listen: Option<SocketAddr>,
-    /// A process per node, as on hosts of their own: DIR/n1 … with `pid`, `admin.sock`, `nbd.sock` and `xsan.toml` each.
+    /// Run one process per node, as on separate hosts. Each has DIR/nN with `pid`, `admin.sock`, `nbd.sock` and `xsan.toml`.
     #[arg(long)]
     processes: bool,
-    /// Size of each node's device; by default a share of the free space. Space is taken as it is used. Smaller ones of a cluster
-    /// that is there grow to it.
+    /// Size of each node's sparse device file. Default: a share of the free space. Smaller devices of an existing cluster
+    /// grow to this size.
     #[arg(long, value_parser = size)]
     pub device_size: Option<u64>,
-    /// Let several connections over TCP share a volume (NBD multi-conn), as those on the unix socket do: faster, but requests of a
-    /// client that was cut off may arrive after those of its next connection.
+    /// Let several TCP connections share a volume (NBD multi-conn), as on the Unix socket. This is faster, but requests of a
+    /// disconnected client may arrive after those of its next connection.
     #[arg(long, requires = "listen")]
     pub tcp_multi_conn: bool,
-    /// Threads that serve I/O: 1 if left out.
-    #[arg(long)]
+    /// Number of I/O threads, at most 256. Default: 1.
+    #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(..=WORKERS_MAX as u64))]
     pub workers: Option<usize>,
-    /// Memory of each process for blocks that guests have read: for example 1GiB. None if left out.
+    /// Size of the read cache of each process, for example 1GiB. Default: none.
     #[arg(long, value_parser = cache_size, value_name = "SIZE")]
     pub block_cache: Option<u64>,
-    /// Mode of the NBD socket, octal: 660 if left out.
+    /// File mode of the NBD socket, in octal. Default: 660.
     #[arg(long, value_parser = octal)]
     pub socket_mode: Option<u32>,
     /// Group of the NBD socket, for example libvirt-qemu.
     #[arg(long)]
     pub socket_group: Option<String>,
-    /// PEM certificate chain: clients on TCP must use TLS. (Nodes that are processes have none for clients yet.)
+    /// PEM certificate chain. TCP clients must then use TLS. Not available with --processes.
     #[arg(long, requires_all = ["tls_key", "listen"], conflicts_with = "processes", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
     /// PEM private key of the certificate.
     #[arg(long, requires = "tls_cert", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// PEM certificates of those who sign clients: only their clients are let in.
+    /// PEM certificates of client CAs. Only clients with a certificate from one of them can connect.
     #[arg(long, requires = "tls_cert", value_name = "FILE")]
     tls_client_ca: Option<PathBuf>,
 }
@@ -77,7 +79,7 @@ fn octal(text: &str) -> Result<u32, String> {
     u32::from_str_radix(text, 8)
         .ok()
         .filter(|mode| *mode <= 0o777)
-        .ok_or_else(|| "an octal mode, for example 660".into())
+        .ok_or_else(|| "expected an octal mode, for example 660".into())
 }
 
 impl DevArgs {
@@ -90,6 +92,7 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     if args.processes {
         return processes::run(args).await;
     }
+    descriptors::raise_limit();
     let env = os::OsRuntime::current();
     let mut signals = Signals::new()?;
     let began = env.now();
@@ -126,8 +129,10 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
 
 fn tls(args: &DevArgs, env: &xsan_env::Env) -> Result<Tls, Failure> {
     let (Some(certificate), Some(key)) = (&args.tls_cert, &args.tls_key) else { return Ok(Tls::off()) };
-    let read =
-        |path: &PathBuf| std::fs::read(path).map_err(ClusterError::io(format!("cannot read {}", path.display())));
+    let read = |path: &PathBuf| {
+        input::read(path, input::SMALL_FILE_BYTES_MAX)
+            .map_err(ClusterError::io(format!("cannot read {}", path.display())))
+    };
     let (certificate, key) = (read(certificate)?, read(key)?);
     let ca = args.tls_client_ca.as_ref().map(read).transpose()?;
     let config = server_config(env, &certificate, &key, ca.as_deref())

@@ -10,6 +10,11 @@ use xsan_host::admin::client::Client;
 pub(super) enum DeviceCommand {
     /// List the devices of all nodes.
     List,
+    /// List this host's disks, and show which are usable.
+    ///
+    /// The command needs no daemon, and writes nothing to the disks. For each disk that cannot become a new device, it
+    /// prints the reason.
+    Scan(super::host::scan::ScanArgs),
     /// Add a disk on this host to the cluster.
     ///
     /// The cluster rebalances data onto a blank disk automatically. A disk that already belongs to this cluster keeps

@@ -362,6 +362,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Top(args) => top::run(&client()?, args, cli.output).await,
         Command::WhatIf { lose } => what_if(&client()?, lose, cli.output).await,
         Command::Events { follow } => events(&client()?, follow, cli.output).await,
+        Command::Device(DeviceCommand::Scan(args)) => host::scan::run(args, client().ok(), cli.output).await,
         Command::Device(DeviceCommand::List) => device::list(&client()?, cli.output).await,
         Command::Device(command) => moves::device(&client()?, command, cli.output).await,
         Command::Job(command) => jobs::job(&client()?, command, cli.output).await,

@@ -74,7 +74,7 @@ pub(super) fn guests_left(status: &ClusterStatus, name: &str) -> Option<String> 
 pub(super) async fn device(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {
     warn_of(client, "JOB_PAUSED", "moves").await;
     match command {
-        DeviceCommand::List => unreachable!("done before"),
+        DeviceCommand::List | DeviceCommand::Scan(_) => unreachable!("done before"),
         DeviceCommand::Add { path, accept_data_loss } => {
             let added = add(client, AddDevice { path, replaces: None, accept_data_loss }).await?;
             output::done(

@@ -3,8 +3,9 @@
 //! The processes end with this one: each reads from a pipe that this one holds open.
 
 use super::dev::DevArgs;
+use super::host::start;
 use super::serve::Signals;
-use super::{Failure, host, log, output};
+use super::{Failure, log, output};
 use hyper::Method;
 use raft_meta::OnFull;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,7 +15,9 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStdin, Command};
 use xsan_env::os_disk::Backend;
+use xsan_env::quote::shell;
 use xsan_env::{Env, os};
+use xsan_gateway::uri;
 use xsan_host::ClusterError;
 use xsan_host::admin::api::{ClusterStatus, CreatePool, Done, JoinToken};
 use xsan_host::admin::client::Client;
@@ -56,12 +59,12 @@ pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
     let mut signals = Signals::new()?;
     let began = env.now();
-    let dir = std::path::absolute(&wanted.dir).map_err(ClusterError::io("directory"))?;
+    let dir = std::path::absolute(&wanted.dir).map_err(ClusterError::io("cannot resolve the directory"))?;
     let _lock = lock_directory(&env, &dir).await?;
     if dir.join("meta").exists() {
         return Err(Failure::Usage(
-            format!("{} holds a cluster that runs in one process", dir.display()),
-            Some("leave `--processes` out, or name another directory".into()),
+            format!("{} holds a cluster that runs in a single process", dir.display()),
+            Some("omit `--processes`, or choose another directory".into()),
         ));
     }
     let members = members(&dir);
@@ -89,15 +92,10 @@ pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
             for number in 1..=count {
                 output::announce!("      n{number}  {}", node_dir(&dir, number).display());
             }
-            output::announce!(
-                "      any of them: xsan --admin {} status",
-                node_dir(&dir, 1).join("admin.sock").display()
-            );
-            output::announce!(
-                "      NBD          nbd+unix:///VOLUME?socket={}",
-                node_dir(&dir, 1).join("nbd.sock").display()
-            );
-            watch(&mut signals, &mut children).await;
+            let first = node_dir(&dir, 1);
+            output::announce!("      any of them: xsan --admin {} status", shell(first.join("admin.sock")));
+            output::announce!("      NBD          {}", uri::unix("VOLUME", &first.join("nbd.sock")));
+            watch(&dir, &mut signals, &mut children).await;
         }
         Some(Err(failure)) => {
             end(&env, children).await;
@@ -157,7 +155,7 @@ async fn make(
         children.push(spawn(dir, number)?);
     }
     for number in 1..=members.max(1) {
-        unless_one_ends(dir, children, host::wait_until(env, &node_dir(dir, number), |_| true)).await?;
+        unless_one_ends(dir, children, start::wait_until(env, &node_dir(dir, number), |_| true)).await?;
     }
     let client = Client::new(env.clone(), node_dir(dir, 1).join("admin.sock"));
     if members < count {
@@ -177,7 +175,7 @@ async fn make(
         }
     }
     let up = |status: &ClusterStatus| status.nodes.iter().filter(|node| node.state == "up" && node.answers).count();
-    unless_one_ends(dir, children, host::wait_until(env, &node_dir(dir, 1), |status| up(status) >= count)).await?;
+    unless_one_ends(dir, children, start::wait_until(env, &node_dir(dir, 1), |status| up(status) >= count)).await?;
     let status: ClusterStatus = client.call(Method::GET, "/v1/status", &Done {}).await?;
     if status.pools.is_empty() && !dir.join("made").exists() {
         let (name, scheme) = (Some("default".into()), default_scheme(count));
@@ -191,7 +189,7 @@ async fn make(
         };
         let _: Done = client.call(Method::POST, "/v1/pools", &request).await?;
     }
-    std::fs::write(dir.join("made"), "").map_err(ClusterError::io("cannot write"))?;
+    std::fs::write(dir.join("made"), "").map_err(ClusterError::io(format!("cannot write to {}", dir.display())))?;
     Ok(())
 }
 
@@ -220,7 +218,7 @@ impl DevArgs {
 }
 
 fn new_settings(number: usize, wanted: &DevArgs, ports: &mut Ports) -> Result<Settings, Failure> {
-    let listen = ports.keep((Ipv4Addr::LOCALHOST, 0).into()).map_err(ClusterError::io("a free port"))?;
+    let listen = ports.keep((Ipv4Addr::LOCALHOST, 0).into()).map_err(ClusterError::io("cannot find a free port"))?;
     let mut settings = Settings::new(&format!("n{number}"), "localhost", listen, &listen.to_string());
     wanted.change(number, &mut settings);
     Ok(settings)
@@ -228,14 +226,14 @@ fn new_settings(number: usize, wanted: &DevArgs, ports: &mut Ports) -> Result<Se
 
 fn spawn(dir: &Path, number: usize) -> Result<Process, Failure> {
     let dir = node_dir(dir, number);
-    let program = std::env::current_exe().map_err(ClusterError::io("this program"))?;
+    let program = std::env::current_exe().map_err(ClusterError::io("cannot find the xsan program"))?;
     let log = dir.join(log::FILE);
     let log = std::fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(&log)
         .map_err(ClusterError::io(format!("cannot write {}", log.display())))?;
-    let out = log.try_clone().map_err(ClusterError::io("log"))?;
+    let out = log.try_clone().map_err(ClusterError::io("cannot open the log"))?;
     let mut child = Command::new(program)
         .args(["node", "run", "--until-stdin-ends", "--config"])
         .arg(dir.join(settings::FILE))
@@ -266,22 +264,22 @@ async fn unless_one_ends(
         done = waiting => done,
         (number, how) = next_end(children) => {
             let log = node_dir(dir, number).join(log::FILE);
-            Err(Failure::Usage(format!("n{number} ended at its start ({how})"), Some(format!("see {}", log.display()))))
+            let why = start::last_error(&start::log_tail(&log, 0)).0;
+            Err(Failure::Usage(format!("n{number} failed to start ({how}): {why}"), Some(format!("see {}", log.display()))))
         }
     }
 }
 
 /// Until a signal; tells of processes that end before.
-async fn watch(signals: &mut Signals, children: &mut Vec<Process>) {
+async fn watch(dir: &Path, signals: &mut Signals, children: &mut Vec<Process>) {
     loop {
         let (ended, how) = tokio::select! {
             biased;
             () = signals.wait() => return,
             end = next_end(children) => end,
         };
-        output::announce!(
-            "xsan: n{ended} has ended ({how}); start it again: xsan node run --config DIR/n{ended}/xsan.toml"
-        );
+        let config = shell(node_dir(dir, ended).join(settings::FILE));
+        output::announce!("xsan: n{ended} has exited ({how}); to restart it: xsan node run --config {config}");
         children.retain(|process| process.number != ended);
         if children.is_empty() {
             signals.wait().await;
@@ -295,7 +293,7 @@ async fn end(env: &Env, children: Vec<Process>) {
     let ends = children.into_iter().map(|Process { number, mut child, pipe }| async move {
         drop(pipe);
         if env.timeout(END_FOR, child.wait()).await.is_none() {
-            tracing::warn!("n{number} does not end: killed");
+            tracing::warn!("n{number} did not stop in time and was killed");
             // It is gone either way.
             let _ = child.kill().await;
         }

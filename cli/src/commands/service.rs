@@ -33,7 +33,9 @@ impl Manager {
         };
         let connected = std::env::var_os("NOTIFY_SOCKET").map(|name| connect(name.as_bytes()));
         Self(connected.and_then(|connected| {
-            connected.inspect_err(|error| tracing::warn!(%error, "systemd cannot be told how this service goes")).ok()
+            connected
+                .inspect_err(|error| tracing::warn!(%error, "cannot connect to the notification socket of systemd"))
+                .ok()
         }))
     }
 
@@ -41,7 +43,7 @@ impl Manager {
         if let Some(socket) = &self.0
             && let Err(error) = socket.send(state.as_bytes())
         {
-            tracing::warn!(%error, state, "systemd was not told");
+            tracing::warn!(%error, state, "cannot notify systemd");
         }
     }
 
@@ -55,10 +57,10 @@ impl Manager {
             }
         });
         if env.timeout(READY_WITHIN, &mut answers).await.is_none() {
-            self.tell("READY=1\nSTATUS=waits for other hosts: see `xsan status`");
+            self.tell("READY=1\nSTATUS=waiting for quorum: see `xsan status`");
             answers.await;
         }
-        self.tell("READY=1\nSTATUS=serves");
+        self.tell("READY=1\nSTATUS=serving");
     }
 }
 
@@ -67,7 +69,7 @@ pub(super) fn give_to_qemu(socket: &Path) {
     if let Some((_, user, _)) = qemu_user_of_this_host()
         && let Err(error) = std::os::unix::fs::chown(socket, Some(user), None)
     {
-        tracing::warn!(%error, user, socket = %socket.display(), "QEMU as libvirt runs it may not use the socket");
+        tracing::warn!(%error, user, socket = %socket.display(), "cannot give the socket to libvirt's QEMU user");
     }
 }
 

@@ -1,35 +1,35 @@
 //! A host that joins with a token.
 
+use super::callback::{STEP_WITHIN, connect, no_answer};
 use super::identity::{Identity, write_secret};
 use super::messages::{Admitted, JoinAnswer, JoinRequest};
 use super::new_disks::NewDisks;
-use super::{Mute, Named, Place, begin, discard, meta_directory, named, refused};
+use super::{Mute, Named, Place, begin, discard, meta_directory, named, refused, write_settings};
 use crate::error::ClusterError;
 use crate::membership::links::{Links, Tcp};
-use crate::settings;
 use raft_meta::format::SNAPSHOT_VERSION;
 use raft_meta::{FormatError, GroupOptions, RaftGroup, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_env::{BufPool, Env, Stream};
+use xsan_env::{BufPool, Env, input};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::NodeKey;
 use xsan_wire::config::Endpoint;
 use xsan_wire::join::JoinToken;
 
 /// How long the cluster has to let a host in.
-const JOIN_FOR: Duration = Duration::from_secs(30);
+pub(super) const JOIN_FOR: Duration = Duration::from_secs(30);
 /// How long a node of the cluster has to show itself to a host that was let in.
 const FOUND_WITHIN: Duration = Duration::from_secs(2);
 const JOINING_FILE: &str = "joining.json";
 
 /// What a host on its way in must remember.
 #[derive(Serialize, Deserialize)]
-struct Joining {
+pub(super) struct Joining {
     key: String,
-    public: Vec<u8>,
+    pub public: Vec<u8>,
     /// What it was let in as: disks that were formatted for this node are its own when it tries again.
     #[serde(default)]
     node: Option<NodeId>,
@@ -88,8 +88,8 @@ pub async fn join_with(
     let mut disks = NewDisks::open(env, place, Some(cluster), joining.node).await?;
     if replaces && disks.makes_file() && place.device_bytes.is_none() {
         return Err(refused(format!(
-            "no disk was named, so the data of {} would go into a file in {}. Name its data disks, or blank ones, with \
-             `--device PATH`; or ask for such a file with `--device-size SIZE`",
+            "no disk was specified, so the data of {} would go into a file in {}. Specify its data disks or blank disks with \
+             `--device PATH`, or request such a file with `--device-size SIZE`",
             place.settings.name,
             place.dir.display()
         )));
@@ -130,7 +130,7 @@ pub async fn join_with(
     // Before this host counts as a member: until then the same command can be given again.
     find_others(env, &identity).await?;
     disks.format(cluster, admitted.node, &admitted.devices, admitted.blank_stamp).await?;
-    place.settings.write(&place.dir.join(settings::FILE))?;
+    write_settings(place)?;
     identity.write(&place.dir)?;
     discard(&place.dir.join(JOINING_FILE))?;
     let kept = request.brought.iter().map(|disk| disk.device).filter(|device| admitted.devices.contains(device));
@@ -149,8 +149,8 @@ async fn find_others(env: &Env, identity: &Identity) -> Result<(), ClusterError>
     }
     let known: Vec<&str> = identity.peers.values().map(String::as_str).collect();
     Err(refused(format!(
-        "the cluster lets this host in, but none of its nodes is reached from here where it says that they are: {}. \
-         Correct `address` in their xsan.toml, restart them, and give this command again",
+        "the cluster admitted this host, but none of its nodes is reachable at its advertised address: {}. \
+         Correct `address` in their xsan.toml, restart them, and run this command again",
         known.join(", ")
     )))
 }
@@ -162,20 +162,9 @@ async fn ask_peers(
     request: &JoinRequest,
 ) -> Result<Admitted, ClusterError> {
     let body = serde_json::to_vec(request).map_err(refused)?;
-    let mut last = refused("no host of the cluster was named");
+    let mut last = refused("no peer was specified");
     for peer in peers {
-        let stream = match env.timeout(JOIN_FOR, Stream::connect_host(peer)).await {
-            Some(Ok(stream)) => stream,
-            Some(Err(error)) => {
-                last = refused(format!("cannot reach {error}"));
-                continue;
-            }
-            None => {
-                last = refused(format!("{peer} does not answer"));
-                continue;
-            }
-        };
-        match xsan_wire::join::join(env, stream, token, &body, JOIN_FOR).await {
+        match exchange(env, token, peer, &body, JOIN_FOR).await {
             Ok(answer) => match serde_json::from_slice(&answer) {
                 Ok(JoinAnswer::Admitted(admitted)) => return Ok(admitted),
                 Ok(JoinAnswer::Refused { message, loses_data: true, .. }) => {
@@ -187,17 +176,30 @@ async fn ask_peers(
                         break;
                     }
                 }
-                Err(error) => last = refused(format!("the answer of {peer} cannot be read: {error}")),
+                Err(error) => last = refused(format!("cannot parse the answer of {peer}: {error}")),
             },
-            Err(error) => last = refused(format!("{peer}: {error}")),
+            Err(failure) => last = refused(failure),
         }
     }
     Err(last)
 }
 
+/// Sends one request to a member, which has `patience` to answer it.
+pub(super) async fn exchange(
+    env: &Env,
+    token: &JoinToken,
+    peer: &str,
+    body: &[u8],
+    patience: Duration,
+) -> Result<Vec<u8>, String> {
+    let connected = env.timeout(STEP_WITHIN, connect(peer)).await.unwrap_or_else(|| Err(no_answer()));
+    let stream = connected.map_err(|error| format!("cannot reach {peer}: {error}"))?;
+    xsan_wire::join::join(env, stream, token, body, patience).await.map_err(|error| format!("{peer}: {error}"))
+}
+
 /// The key of a host on its way in: made once, so that a second request is recognised as a repeat.
-fn joining_key(dir: &Path) -> Result<Joining, ClusterError> {
-    if let Ok(text) = std::fs::read(dir.join(JOINING_FILE))
+pub(super) fn joining_key(dir: &Path) -> Result<Joining, ClusterError> {
+    if let Ok(text) = input::read(dir.join(JOINING_FILE), input::SMALL_FILE_BYTES_MAX)
         && let Ok(joining) = serde_json::from_slice(&text)
     {
         return Ok(joining);

@@ -1,6 +1,9 @@
 //! Lets hosts in.
 
-use super::messages::{Admitted, BroughtDisk, JoinAnswer, JoinRequest};
+use super::callback;
+use super::messages::{
+    Admitted, BroughtDisk, CallBack, Check, CheckAnswer, CheckRequest, JoinAnswer, JoinRequest, Member,
+};
 use super::plan::{Plan, plan};
 use super::refused;
 use crate::error::ClusterError;
@@ -8,7 +11,9 @@ use crate::host::Host;
 use crate::storage::adoption::node_name;
 use crate::survival;
 use raft_meta::format::{SAFEGUARDS_SINCE, SNAPSHOT_VERSION_UNTOLD};
-use raft_meta::{Candidacy, Command, Consensus, DiskCommand, MetaError, Name, Outcome, SafeguardCommand, ShownToken};
+use raft_meta::{
+    Candidacy, Command, Consensus, DiskCommand, MetaError, Name, NodeState, Outcome, SafeguardCommand, ShownToken,
+};
 use std::sync::Weak;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{ErrorKind, NodeId};
@@ -22,6 +27,17 @@ impl JoinService for JoinDesk {
     fn join(&self, request: Vec<u8>, from: String) -> BoxFuture<'static, Vec<u8>> {
         let host = Weak::clone(&self.0);
         Box::pin(async move {
+            if let Ok(CheckRequest { check }) = serde_json::from_slice(&request) {
+                let answer = match host.upgrade() {
+                    Some(host) => answer_check(&host, check).await,
+                    None => Err(ClusterError::Closing),
+                };
+                let answer = answer.unwrap_or_else(|error| {
+                    tracing::warn!(from, %error, "refused a host that wants to join");
+                    CheckAnswer::Denied { message: error.to_string(), retry: is_temporary(&error) }
+                });
+                return serde_json::to_vec(&answer).unwrap_or_default();
+            }
             let admitted = match host.upgrade() {
                 Some(host) => admit(&host, &request, &from).await,
                 None => Err(ClusterError::Closing),
@@ -29,9 +45,8 @@ impl JoinService for JoinDesk {
             let answer = match admitted {
                 Ok(admitted) => JoinAnswer::Admitted(admitted),
                 Err(error) => {
-                    tracing::warn!(from, %error, "a host was not let in");
-                    // It is cut off from the majority, or closing: that says nothing about the host.
-                    let retry = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Closed);
+                    tracing::warn!(from, %error, "refused a host that wants to join");
+                    let retry = is_temporary(&error);
                     let message = match (&error, error.next_step()) {
                         (ClusterError::GivenUp { .. } | ClusterError::Needed { .. }, Some(next)) => {
                             format!("{error}; {next}")
@@ -46,6 +61,55 @@ impl JoinService for JoinDesk {
     }
 }
 
+/// This member is cut off from the majority, or closing: that says nothing about the joining host.
+fn is_temporary(error: &ClusterError) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Closed)
+}
+
+/// Answers a host whose token would admit it.
+async fn answer_check(host: &Host, check: Check) -> Result<CheckAnswer, ClusterError> {
+    let Check { number, secret, public_key, call_back } = check;
+    if call_back.is_none() {
+        host.newest_view().await?;
+    }
+    // A host that an earlier attempt has admitted may have used the token up.
+    let view = host.view();
+    let earlier = view.hosts.nodes.iter().find(|(_, record)| record.public_key == public_key);
+    let name = match earlier.and_then(|(&id, _)| view.node(id)) {
+        Some(node) => node.name.clone(),
+        None => "candidate".parse()?,
+    };
+    let candidacy = Candidacy {
+        token: Some(ShownToken { number, secret_hash: JoinToken::hash_of(&secret) }),
+        now_millis: host.env().wall_millis(),
+        host: name.clone(),
+        name,
+        rack: None,
+        zone: None,
+        address: earlier.map(|(_, record)| record.address.clone()).unwrap_or_default(),
+        public_key,
+        replica: earlier.map_or(0, |(_, record)| record.replica),
+        replaces: false,
+    };
+    authorize(host.group(), &candidacy, false).await?;
+    if let Some(CallBack { address, nonce }) = call_back {
+        return Ok(CheckAnswer::CalledBack(callback::call(host.env(), &address, nonce).await.err()));
+    }
+    let members = view.hosts.nodes.iter().filter_map(|(&id, record)| {
+        let node = view.node(id)?;
+        Some(Member {
+            name: node.name.to_string(),
+            host: node.host.to_string(),
+            rack: node.rack.as_ref().map(ToString::to_string),
+            zone: node.zone.as_ref().map(ToString::to_string),
+            address: record.address.clone(),
+            is_up: matches!(node.state, NodeState::Up | NodeState::Draining),
+            is_candidate: record.public_key == candidacy.public_key,
+        })
+    });
+    Ok(CheckAnswer::Members(members.collect()))
+}
+
 /// What a host's request says, as the metadata wants it, how many devices it brings, and which version of the metadata it knows.
 ///
 /// # Errors
@@ -56,8 +120,7 @@ pub fn read_request(request: &[u8], now_millis: u64) -> Result<(Candidacy, Optio
 }
 
 fn parse(request: &[u8]) -> Result<JoinRequest, ClusterError> {
-    serde_json::from_slice(request)
-        .map_err(|error| ClusterError::Invalid(format!("the request cannot be read: {error}")))
+    serde_json::from_slice(request).map_err(|error| ClusterError::Invalid(format!("cannot parse the request: {error}")))
 }
 
 fn candidacy_of(request: &JoinRequest, now_millis: u64) -> Candidacy {
@@ -80,7 +143,7 @@ async fn admit(host: &Host, request: &[u8], from: &str) -> Result<Admitted, Clus
     let candidacy = candidacy_of(&request, host.env().wall_millis());
     if host.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNTOLD) {
         let text =
-            "the release of xsan on this host is too old for the cluster: install the one that its other hosts run";
+            "the XSAN release on this host is too old for the cluster: install the release that the other hosts run";
         return Err(ClusterError::Invalid(text.into()));
     }
     let Admission { node, blank_stamp, warnings } =
@@ -94,7 +157,7 @@ async fn admit(host: &Host, request: &[u8], from: &str) -> Result<Admitted, Clus
     let peers = view.hosts.nodes.iter().filter(|&(&id, _)| id != node);
     let mut devices: Vec<_> = view.devices_of(node).collect();
     devices.sort_by_key(|device| std::cmp::Reverse(device.capacity));
-    tracing::info!(%node, from, "a host joins the cluster");
+    tracing::info!(%node, from, "a host is joining the cluster");
     Ok(Admitted {
         node,
         authority: authority.certificate.clone(),
@@ -202,11 +265,13 @@ fn refuse_left_out(view: &raft_meta::MetaState, name: &Name) -> Result<(), Clust
 async fn propose_node(consensus: &dyn Consensus, name: &Name, command: Command) -> Result<NodeId, ClusterError> {
     let refusal = match consensus.propose(command).await {
         Ok(Outcome::Node(node)) => return Ok(node),
-        Ok(_) => "the metadata answered another command".to_owned(),
+        Ok(_) => "the metadata returned an unexpected result".to_owned(),
         Err(MetaError::NameTaken) => {
-            format!("the name is taken: give another `--name`, or `--replace` if {name} is lost")
+            format!(
+                "the name is taken: pass another `--name`, or `--replace` if this host replaces the failed node {name}"
+            )
         }
-        Err(MetaError::NotDown(_)) => format!("{name} is not down: it cannot be replaced"),
+        Err(MetaError::NotDown(_)) => format!("{name} is not down, so it cannot be replaced"),
         Err(error) => return Err(error.into()),
     };
     Err(ClusterError::Invalid(refusal))

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use xsan_env::Env;
+use xsan_env::{Env, input};
 use xsan_types::{ClusterId, NodeId};
 use xsan_wire::Tls;
 
@@ -38,12 +38,19 @@ impl Identity {
     /// It cannot be read.
     pub fn read(dir: &Path) -> Result<Option<Self>, ClusterError> {
         let path = dir.join(FILE);
-        let text = match std::fs::read(&path) {
+        let text = match input::read(&path, input::SMALL_FILE_BYTES_MAX) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(ClusterError::io(format!("cannot read {}", path.display()))(error)),
         };
-        Self::parse(&text).map(Some).map_err(|error| ClusterError::Invalid(format!("{}: {error}", path.display())))
+        // The parser's message could quote the key, or a huge value.
+        Self::parse(&text).map(Some).map_err(|error| {
+            let (line, column) = (error.line(), error.column());
+            ClusterError::Invalid(format!(
+                "{} is not a valid identity file: see line {line}, column {column}",
+                path.display()
+            ))
+        })
     }
 
     /// The identity that `text` says.

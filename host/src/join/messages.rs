@@ -1,5 +1,6 @@
 //! What a host on its way in says to the cluster, and what it is told (docs/protocol/wire.md).
 
+use super::callback::{CallFailure, Nonce};
 use raft_meta::Name;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -44,7 +45,57 @@ pub struct BroughtDisk {
     pub path: std::path::PathBuf,
 }
 
-/// The answer to it.
+/// A question before a join. It changes nothing. An older release cannot mistake it for a [`JoinRequest`], and answers `Refused`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct CheckRequest {
+    pub check: Check,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Check {
+    pub number: u64,
+    pub secret: [u8; 16],
+    pub public_key: Vec<u8>,
+    /// Without it, the answer lists the members.
+    pub call_back: Option<CallBack>,
+}
+
+/// Asks a member to connect to the joining host.
+#[derive(Serialize, Deserialize)]
+pub(super) struct CallBack {
+    pub address: String,
+    pub nonce: Nonce,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum CheckAnswer {
+    Members(Vec<Member>),
+    /// `None`: it succeeded.
+    CalledBack(Option<CallFailure>),
+    Denied {
+        message: String,
+        retry: bool,
+    },
+}
+
+/// A node of the cluster. Default values are left out, so that several hundred fit into an answer.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Member {
+    pub name: String,
+    pub host: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    pub address: String,
+    pub is_up: bool,
+    /// An earlier attempt of the asking host created it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_candidate: bool,
+}
+
+/// The answer to a [`JoinRequest`].
 #[derive(Serialize, Deserialize)]
 pub(super) enum JoinAnswer {
     Admitted(Admitted),

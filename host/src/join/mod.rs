@@ -3,13 +3,18 @@
 //! Layout of a node's directory: `xsan.toml` (settings), `identity.json` (who it is; without it the directory is of no member), `lock`,
 //! `pid`, `meta/` (its replica of the metadata), `device.img` if no device is named, `index-DEVICE/` per device, `admin.sock`,
 //! `nbd.sock`. `joining.json` holds the key of a host on its way in, so that a join that was cut short can be asked for again.
+//! `unfinished`: see [`unfinished`]. `applied-name`: see [`settings::changes`].
 
+mod callback;
 mod candidate;
 mod desk;
 pub mod identity;
 mod messages;
+mod naming;
 mod new_disks;
 mod plan;
+pub mod preflight;
+pub mod unfinished;
 
 pub use candidate::{JoinOptions, Joined, join, join_with};
 pub use desk::{Admission, JoinDesk, admit_node, read_request};
@@ -109,7 +114,7 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
     };
     group.propose(Command::SetAuthority(authority)).await?;
     let Outcome::Node(admitted) = group.propose(Command::AdmitNode(candidacy)).await? else {
-        return Err(ClusterError::Invalid("the metadata answered another command".into()));
+        return Err(ClusterError::Invalid("the metadata returned an unexpected result".into()));
     };
     assert_eq!(admitted, node, "the first node of a cluster");
     disks.format(cluster, node, &[], 0).await?;
@@ -123,7 +128,7 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
         key: key.pem(),
         peers: BTreeMap::new(),
     };
-    place.settings.write(&place.dir.join(settings::FILE))?;
+    write_settings(place)?;
     identity.write(&place.dir)?;
     Ok(token)
 }
@@ -141,7 +146,9 @@ pub async fn new_token(
 ) -> Result<JoinToken, ClusterError> {
     let view = consensus.view();
     let Some(authority) = &view.hosts.authority else {
-        return Err(ClusterError::Invalid("a cluster inside one process lets no hosts in".into()));
+        return Err(ClusterError::Invalid(
+            "hosts cannot join a development cluster that runs in a single process".into(),
+        ));
     };
     let token = JoinToken::new(cluster, &authority.certificate, env.random()).map_err(refused)?;
     let now_millis = env.wall_millis();
@@ -161,8 +168,15 @@ async fn begin(env: &Env, place: &Place) -> Result<std::fs::File, ClusterError> 
     let lock = lock_directory(env, &place.dir).await?;
     // Whoever had it before may have made the directory a member's.
     refuse_member()?;
-    named(&place.settings)?;
+    place.settings.check()?;
     Ok(lock)
+}
+
+fn write_settings(Place { dir, settings, .. }: &Place) -> Result<(), ClusterError> {
+    // The directory may have held another node.
+    unfinished::clear(dir);
+    settings::changes::record_name(dir, &settings.name)?;
+    settings.write(&dir.join(settings::FILE))
 }
 
 struct Named {

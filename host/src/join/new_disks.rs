@@ -4,7 +4,8 @@ use super::messages::BroughtDisk;
 use super::{Place, discard};
 use crate::error::ClusterError;
 use crate::storage::adoption::{check_cluster, read_label};
-use crate::storage::devices::{index_of, refuse_used};
+use crate::storage::blank::{refuse_repeated, refuse_used};
+use crate::storage::devices::index_of;
 use crate::storage::{Storage, share_of_space};
 use std::path::Path;
 use std::sync::Arc;
@@ -40,12 +41,14 @@ impl<'a> NewDisks<'a> {
         before: Option<NodeId>,
     ) -> Result<Self, ClusterError> {
         let buffers = BufPool::new(0, 4 << 20);
-        let driver = IoDriver::start(env, &buffers, place.backend).map_err(ClusterError::io("disk I/O"))?;
+        let driver =
+            IoDriver::start(env, &buffers, place.backend).map_err(ClusterError::io("cannot start disk I/O"))?;
         let storage = Storage::new(env, driver, &buffers);
         let mut disks = Self { env, place, storage, named: Vec::new(), brought: Vec::new(), file_bytes: None };
         let is_named = place.settings.devices.is_some();
-        // (One that is named twice is in use when it is opened again.)
-        for path in place.settings.device_paths(&place.dir) {
+        let paths = place.settings.device_paths(&place.dir);
+        paths.iter().enumerate().try_for_each(|(at, path)| refuse_repeated(path, &paths[..at]))?;
+        for path in paths {
             if !is_named && std::fs::metadata(&path).ok().is_none_or(|file| file.len() < DEVICE_BYTES_MIN) {
                 continue;
             }
@@ -80,7 +83,7 @@ impl<'a> NewDisks<'a> {
         check_cluster(label, path, cluster)?;
         if let Some(other) = self.brought.iter().find(|other| other.device == device) {
             let (one, other) = (other.path.display(), path.display());
-            return Err(ClusterError::Invalid(format!("{one} and {other} are both device {device}: name only one")));
+            return Err(ClusterError::Invalid(format!("{one} and {other} are both device {device}: specify only one")));
         }
         self.brought.push(BroughtDisk { device, stamp: label.stamp, path: path.to_owned() });
         Ok(())
@@ -103,8 +106,8 @@ impl<'a> NewDisks<'a> {
     pub(super) async fn forget_earlier(&mut self) -> Result<(), ClusterError> {
         let zeroes = Buf::copied(&vec![0; SUPERBLOCKS_BYTES]);
         for (disk, known) in self.named.iter_mut().filter(|(_, known)| known.is_some()) {
-            disk.write(0, zeroes.clone()).await.map_err(ClusterError::io("cannot format"))?;
-            disk.flush().await.map_err(ClusterError::io("cannot format"))?;
+            disk.write(0, zeroes.clone()).await.map_err(ClusterError::io("cannot format the disk"))?;
+            disk.flush().await.map_err(ClusterError::io("cannot format the disk"))?;
             *known = None;
         }
         Ok(())
@@ -145,7 +148,7 @@ impl<'a> NewDisks<'a> {
                 self.storage.format(disk, identity).await?;
             }
             if stamp > 0 {
-                Node::write_stamp(disk, identity, stamp).await.map_err(ClusterError::io("cannot format"))?;
+                Node::write_stamp(disk, identity, stamp).await.map_err(ClusterError::io("cannot format the disk"))?;
             }
         }
         Ok(())
@@ -161,7 +164,9 @@ pub(super) fn check_count(taken: usize, here: usize) -> Result<(), ClusterError>
     if taken == 0 || taken == here {
         return Ok(());
     }
-    Err(ClusterError::Invalid(format!("the node that is replaced has {taken} device(s), here are {here}")))
+    Err(ClusterError::Invalid(format!(
+        "the replaced node has {taken} device(s), but this host has {here}: specify the same number with --device"
+    )))
 }
 
 #[cfg(test)]

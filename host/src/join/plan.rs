@@ -53,8 +53,8 @@ pub(super) fn plan(
     if kept > 0 && blanks == 0 {
         plan.warnings.extend(absent.iter().map(|device| {
             format!(
-                "no disk was named for device {device}, so it is missing: `xsan device add PATH` when its disk is back, \
-                 or `xsan device replace {device} PATH` with a blank one"
+                "no disk was specified for device {device}, so it is missing: run `xsan device add PATH` when its disk is \
+                 available, or `xsan device replace {device} PATH` with a blank disk"
             )
         }));
         return Ok(plan);
@@ -72,17 +72,20 @@ fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, Clus
     let name = candidacy.name.as_str();
     let refusal = match view.node_named(name) {
         None => {
-            format!("no node is called {name}: whoever replaces a lost one takes its name, `--replace --name LOST`")
+            format!("there is no node {name}: a replacement takes the name of the failed node, `--replace --name NODE`")
         }
         Some(old) if view.admitted_before(candidacy) == Some(old.id) => return Ok(old.id),
         Some(old) if !matches!(old.state, NodeState::Down | NodeState::Joining) => {
-            format!("{name} is not down: it cannot be replaced")
+            format!("{name} is not down, so it cannot be replaced")
         }
         Some(old) if (&old.host, &old.rack, &old.zone) != (&candidacy.host, &candidacy.rack, &candidacy.zone) => {
             let flags = [("host", Some(&old.host)), ("rack", old.rack.as_ref()), ("zone", old.zone.as_ref())];
             let flags: Vec<String> =
                 flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag} {}", value?))).collect();
-            format!("a replacement of {name} has the same host, rack and zone: name exactly `{}`", flags.join(" "))
+            format!(
+                "a replacement of {name} must have the same host, rack and zone: pass exactly `{}`",
+                flags.join(" ")
+            )
         }
         Some(old) => return Ok(old.id),
     };

@@ -22,7 +22,7 @@ pub(crate) async fn read_label(disk: &Arc<dyn Disk>, path: &Path) -> Result<Opti
         return Ok(label);
     }
     let why = match Node::check_new(disk).await {
-        Err(NodeOpenError::SuperblockDamaged) => "it has become shorter, or both of its superblocks are damaged",
+        Err(NodeOpenError::SuperblockDamaged) => "the disk has shrunk, or both of its superblocks are damaged",
         Err(NodeOpenError::Version { .. }) => "a newer release wrote it",
         _ => return Ok(None),
     };
@@ -72,13 +72,13 @@ pub(crate) fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> 
             severity: "warning".into(),
             subject: name.to_string(),
             message: format!(
-                "pool {name} has several shards of some data on one {domain}, because a disk was moved there: \
-                 it survives fewer losses than its scheme promises"
+                "pool {name} has several shards of some segments on one {domain}, because a disk was moved there: \
+                 the pool tolerates fewer failures than its scheme provides"
             ),
             advice: match pool.next {
-                Some(_) => "wait until the data has moved: `xsan job watch`".into(),
+                Some(_) => "wait for the rebalance to finish: `xsan job watch`".into(),
                 None => format!(
-                    "the data moves by itself when {width} {domain}s have disks; if fewer do, add a disk on another {domain}: \
+                    "XSAN rebalances the data once {width} {domain}s have disks; if fewer do, add a disk on another {domain}: \
                      `xsan device add PATH`"
                 ),
             },
@@ -135,7 +135,7 @@ impl Host {
             return Err(older_copy(&view, device, path));
         }
         self.propose(Command::Safeguard(SafeguardCommand::Disk(DiskCommand::Move { device, from, to }))).await?;
-        tracing::info!(%device, from = node_name(&view, from), "a disk of another node was adopted");
+        tracing::info!(%device, from = node_name(&view, from), "adopted a disk of another node");
         Ok(())
     }
 
@@ -145,7 +145,7 @@ impl Host {
         let stamp = superseding_stamp(label.stamp.max(self.view().witnessed_stamp(device)));
         // The volumes are marked before the disk can pass for current.
         self.propose(Command::Safeguard(SafeguardCommand::Disk(DiskCommand::AcceptCopy { device, stamp }))).await?;
-        tracing::warn!(%device, "an older copy was accepted as the device");
+        tracing::warn!(%device, "accepted an older copy as the device");
         self.relabel(disk, &DiskLabel { stamp, ..*label }).await
     }
 

@@ -5,6 +5,7 @@ use crate::host::Host;
 use crate::join::identity::Identity;
 use crate::settings::{self, Settings};
 use crate::storage::adoption::{check_cluster, check_servable, older_copy, read_label};
+use crate::storage::blank::{refuse_repeated, refuse_used};
 use crate::storage::follow::hear_newest;
 use crate::storage::probe::{self, DiskProbe};
 use crate::storage::{Storage, lasting_name};
@@ -13,14 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
+use xsan_env::quote::shell;
 use xsan_env::runtime::TaskHandle;
-use xsan_env::{BufPool, Disk, Env};
+use xsan_env::{Disk, Env, input};
 use xsan_node::{DeviceIdentity, DiskLabel, Node};
 use xsan_types::DeviceId;
 use xsan_wire::node::{NodeApi, NodeError};
 
-/// What must be empty on a disk before it becomes a device.
-const BLANK_BYTES: usize = 1 << 20;
 /// How often a disk that is not there is looked for.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
@@ -65,6 +65,10 @@ pub(crate) async fn open_devices(
 ) -> Result<(BTreeMap<DeviceId, Arc<dyn Disk>>, Disks), ClusterError> {
     let (mut opened, mut disks) = (BTreeMap::new(), Disks::default());
     for path in settings.device_paths(dir) {
+        if let Err(error) = refuse_repeated(&path, disks.served.keys()) {
+            tracing::warn!(%error, "skipping an entry of `devices`");
+            continue;
+        }
         match open_device(storage, (dir, &settings.name), &path, own, node).await {
             Ok(Some((label, disk))) => {
                 let device = label.identity.device;
@@ -75,20 +79,20 @@ pub(crate) async fn open_devices(
             }
             Ok(None) => {
                 let why = format!(
-                    "{} comes from another host or installation: if the metadata assigns it to this node, it is served when it \
-                     has been scanned",
+                    "{} comes from another host or installation: if the metadata assigns it to this node, the node scans it \
+                     and then serves it",
                     path.display()
                 );
                 disks.unopened.insert(path, Unopened { why, may_appear: true });
             }
             Err(error) => {
-                tracing::error!(path = %path.display(), %error, "a device cannot be opened: the node runs without it");
+                tracing::error!(path = %path.display(), %error, "cannot open a device: the node runs without it");
                 disks.unopened.insert(path, Unopened::because(&error));
             }
         }
     }
     if let Err(error) = keep_lasting_names(dir, &mut disks) {
-        tracing::warn!(%error, "the settings keep names of disks that may change");
+        tracing::warn!(%error, "cannot record stable disk names in the settings; the current names may change at boot");
     }
     Ok((opened, disks))
 }
@@ -103,9 +107,11 @@ fn keep_lasting_names(dir: &Path, disks: &mut Disks) -> Result<(), ClusterError>
     let file = dir.join(settings::FILE);
     let unreadable = |source| ClusterError::io(format!("cannot read {}", file.display()))(source);
     // In the text: what people wrote beside them stays.
-    let text = renamed.iter().fold(std::fs::read_to_string(&file).map_err(unreadable)?, |text, (path, name)| {
-        text.replace(&format!("{path:?}"), &format!("{name:?}"))
-    });
+    let text = renamed
+        .iter()
+        .fold(input::read_to_string(&file, settings::FILE_BYTES_MAX).map_err(unreadable)?, |text, (path, name)| {
+            text.replace(&format!("{path:?}"), &format!("{name:?}"))
+        });
     settings::replace(&file, text.as_bytes()).map_err(ClusterError::io(format!("cannot write {}", file.display())))?;
     let served = std::mem::take(&mut disks.served).into_iter();
     disks.served = served.map(|(path, device)| (renamed.get(&path).cloned().unwrap_or(path), device)).collect();
@@ -158,25 +164,17 @@ async fn open_device(
 
 /// The label of a disk that should be a device of this cluster.
 async fn label_of_device(disk: &Arc<dyn Disk>, path: &Path, own: &Identity) -> Result<DiskLabel, ClusterError> {
-    let blank = || ClusterError::Invalid(format!("{} is blank or no device: see `xsan debug device`", path.display()));
+    let blank = || {
+        let text = format!(
+            "{} is not an XSAN device: `xsan device add {}` adds it if it is blank",
+            path.display(),
+            shell(path)
+        );
+        ClusterError::Invalid(text)
+    };
     let label = read_label(disk, path).await?.ok_or_else(blank)?;
     check_cluster(&label, path, own.cluster)?;
     Ok(label)
-}
-
-/// A disk that holds anything is not touched.
-pub(crate) async fn refuse_used(buffers: &BufPool, disk: &Arc<dyn Disk>, path: &Path) -> Result<(), ClusterError> {
-    let bytes = usize::try_from(disk.geometry().bytes).unwrap_or(usize::MAX).min(BLANK_BYTES);
-    let read = disk.read(0, buffers.get(bytes)).await;
-    let read = read.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
-    if xsan_node::stamp::is_in(&read) {
-        let owner = "an XSAN cluster, but its superblocks are overwritten".to_owned();
-        return Err(ClusterError::Foreign { path: path.to_owned(), owner });
-    }
-    if read.iter().any(|byte| *byte != 0) {
-        return Err(ClusterError::Used(path.to_owned()));
-    }
-    Ok(())
 }
 
 /// Disks under watch.
@@ -237,7 +235,7 @@ impl Host {
     /// # Errors
     /// As [`Host::add_device`].
     pub async fn add_disk(&self, path: &Path, accept_older: bool) -> Result<DeviceId, ClusterError> {
-        let mut path = std::path::absolute(path).map_err(ClusterError::io("device"))?;
+        let mut path = std::path::absolute(path).map_err(ClusterError::io("cannot resolve the path of the device"))?;
         // One at a time: the settings are read, changed and written.
         let _changing = self.changing_devices.lock().await;
         let file = self.dir().join(settings::FILE);
@@ -252,6 +250,10 @@ impl Host {
                 true => Err(ClusterError::AddedAlready { path, device }),
                 false => self.make_known(device).await,
             };
+        }
+        let served = self.disks.lock().unwrap_or_else(PoisonError::into_inner).served.clone();
+        if let Some((_, &device)) = served.iter().find(|(other, _)| refuse_repeated(&path, [*other]).is_err()) {
+            return Err(ClusterError::AddedAlready { path, device });
         }
         let disk = self.storage().open_disk(&path, None).await?;
         let own: BTreeSet<DeviceId> = self.view().devices_of(self.node_id()).map(|device| device.id).collect();
@@ -307,7 +309,7 @@ impl Host {
         self.storage().add_unless_outdated(self.node(), name, &opened, outdated).await?;
         self.note_served_disk(path, device);
         self.watch(device, disk);
-        tracing::info!(%device, path = %path.display(), "a device is served");
+        tracing::info!(%device, path = %path.display(), "serving a device");
         if !label.is_new {
             self.witness(&[device]).await;
             // The device has missed deleted volumes and new journal sets while it was not open.
@@ -328,7 +330,7 @@ impl Host {
                 // See `forget_devices`.
                 Err(ClusterError::GivenUp { .. }) => {}
                 Err(error) => {
-                    tracing::error!(path = %path.display(), %error, "a disk is refused: the node runs without it");
+                    tracing::error!(path = %path.display(), %error, "refused a disk: the node runs without it");
                     let (host, why) = (Arc::clone(self), Unopened::because(&error));
                     // Its disk may hang.
                     drop(self.env().spawn("refused disk", async move { host.close_refused(device, why).await }));
@@ -343,7 +345,7 @@ impl Host {
         self.probes.lock().unwrap_or_else(PoisonError::into_inner).forget(device);
         // It describes the refused disk now, and would mislead when the current one returns.
         if let Err(error) = discard_index(self.env(), self.dir(), device).await {
-            tracing::error!(%device, %error, "the index of a refused disk is still there");
+            tracing::error!(%device, %error, "cannot delete the index of a refused disk");
         }
         let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(path) = disks.served.iter().find(|(_, served)| **served == device).map(|(path, _)| path.clone()) {
@@ -364,7 +366,7 @@ impl Host {
     async fn serve_appeared(&self) {
         let _changing = self.changing_devices.lock().await;
         let refuse = |path: PathBuf, error: ClusterError| {
-            tracing::warn!(path = %path.display(), %error, "a disk that has appeared is not served");
+            tracing::warn!(path = %path.display(), %error, "cannot serve a disk that has appeared");
             // Not again before somebody says so.
             let why = Unopened { may_appear: false, ..Unopened::because(&error) };
             self.disks.lock().unwrap_or_else(PoisonError::into_inner).unopened.insert(path, why);
@@ -431,7 +433,7 @@ impl Host {
             // Its disk may hang.
             drop(self.env().spawn("removed device", async move {
                 if let Err(error) = host.forget_device(device).await {
-                    tracing::error!(%device, %error, "a removed device is still in the settings of this node");
+                    tracing::error!(%device, %error, "cannot delete a removed device from the settings of this node");
                 }
             }));
         }
@@ -450,7 +452,7 @@ impl Host {
             None if self.unopened().is_empty() => return Ok(()),
             None => {
                 return Err(ClusterError::Invalid(format!(
-                    "no disk of {} is known to be device {device}: remove its line by hand",
+                    "cannot tell which path in {} is device {device}: remove it from `devices` manually",
                     file.display()
                 )));
             }
@@ -461,7 +463,7 @@ impl Host {
         let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
         disks.served.remove(&path);
         disks.unopened.remove(&path);
-        tracing::info!(%device, "this node no longer serves a device; its disk may be taken out");
+        tracing::info!(%device, "this node no longer serves a device; its disk can be removed");
         Ok(())
     }
 

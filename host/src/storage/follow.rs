@@ -105,7 +105,7 @@ pub(crate) async fn free_outdated(node: &Node, meta: &dyn Consensus, told: &mut 
         }
         match node.registered(register).await {
             Ok(()) => drop(told.insert(volume.id, register)),
-            Err(error) => tracing::warn!(volume = %volume.name, %error, "cannot free what is old"),
+            Err(error) => tracing::warn!(volume = %volume.name, %error, "cannot free obsolete data"),
         }
     }
 }

@@ -1,12 +1,15 @@
 //! A storage node's devices: made, opened, with their shard indexes. The same for a node of `xsan dev` and a host's daemon.
 
 pub(crate) mod adoption;
+pub(crate) mod blank;
 pub mod devices;
 pub mod follow;
 pub mod growth;
 pub mod handle;
 pub mod probe;
 pub mod room;
+pub mod scan;
+mod signatures;
 pub(crate) mod witness;
 
 use crate::error::ClusterError;
@@ -96,8 +99,8 @@ impl Storage {
     pub(crate) async fn add_device(&self, node: &Node, name: &str, disk: &OpenDisk) -> Result<DeviceId, ClusterError> {
         let outdated = |device| {
             let reason = format!(
-                "{}. Bring the newer disk back. Only if its data is nowhere else: delete {} and restart the node, which then \
-                 takes it as it is",
+                "{}. Reconnect the newer disk. Only if no other copy of its data exists, delete {} and restart the node, which \
+                 then accepts this disk as it is",
                 NodeOpenError::Outdated(device),
                 disk.1.display()
             );
@@ -120,11 +123,11 @@ impl Storage {
                 let aside = index.with_extension(format!("damaged-{}", self.env.wall_millis()));
                 tracing::warn!(
                     node = name, %error, aside = %aside.display(),
-                    "the shard index is damaged: it is set aside and made anew from the device"
+                    "the shard index is damaged: moving it aside and rebuilding it from the device"
                 );
                 let from = index.clone();
                 let moved = self.env.blocking(move || std::fs::rename(from, aside)).await;
-                moved.map_err(ClusterError::io(format!("cannot set {} aside", index.display())))?;
+                moved.map_err(ClusterError::io(format!("cannot rename {}", index.display())))?;
                 self.open_device(node, disk).await
             }
             opened => opened,
@@ -146,7 +149,7 @@ impl Storage {
 /// # Errors
 /// Those of the operating system.
 pub fn share_of_space(dir: &Path, of: usize) -> Result<u64, ClusterError> {
-    let free = xsan_env::file::free_bytes(dir).map_err(ClusterError::io("cannot see the free space"))?;
+    let free = xsan_env::file::free_bytes(dir).map_err(ClusterError::io("cannot determine the free space"))?;
     Ok((free / 10 * 8 / of as u64).max(DEVICE_BYTES_MIN) / (1 << 20) * (1 << 20))
 }
 

@@ -29,6 +29,7 @@ mod hosts;
 mod idle;
 mod images;
 mod limits;
+mod installation;
 mod linear;
 mod links;
 mod living;

@@ -1,0 +1,135 @@
+//! The options of `cluster init` and `node join`, and the settings that follow from them.
+
+use super::DIR;
+use crate::commands::address::{own_address, with_port};
+use crate::commands::arguments::size;
+use crate::commands::{Failure, output};
+use clap::Args;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+use xsan_env::Env;
+use xsan_env::addresses::assigned;
+use xsan_env::os_disk::Backend;
+use xsan_host::ClusterError;
+use xsan_host::join::preflight::Intent;
+use xsan_host::join::{Place, unfinished};
+use xsan_host::settings::{NODE_PORT, Settings};
+use xsan_host::storage::lasting_name;
+use xsan_types::ClusterId;
+
+#[derive(Debug, Args)]
+pub(in crate::commands) struct NewNode {
+    /// A blank block device or file for data; repeat it for several. `node join` also accepts data disks of the cluster.
+    /// `xsan device scan` lists this host's disks. Default: a file in the node's directory.
+    #[arg(long, value_name = "PATH")]
+    device: Vec<PathBuf>,
+    /// Directory for the node's settings, identity and metadata.
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// Name of the node. Default: the value of --host.
+    #[arg(long)]
+    name: Option<String>,
+    /// Name of the machine. Nodes with the same value are one failure domain. Default: the host name, followed by this host's
+    /// address if another machine in the cluster has that name.
+    #[arg(long)]
+    host: Option<String>,
+    /// Rack of the machine.
+    #[arg(long)]
+    rack: Option<String>,
+    /// Zone of the rack.
+    #[arg(long)]
+    zone: Option<String>,
+    /// Where to listen for other nodes. Default: port 7400 on all addresses, in the IP version of --address.
+    #[arg(long, value_name = "ADDR:PORT")]
+    listen: Option<SocketAddr>,
+    /// Where other nodes connect to this one, as HOST or HOST:PORT. Default: this host's address.
+    #[arg(long)]
+    address: Option<String>,
+    /// Also serve NBD on this TCP address.
+    #[arg(long, value_name = "ADDR:PORT")]
+    nbd: Option<SocketAddr>,
+    /// Serve `/metrics` for Prometheus on this TCP address. Anyone who can connect can read names and statistics.
+    #[arg(long, value_name = "ADDR:PORT")]
+    metrics_listen: Option<SocketAddr>,
+    /// Size of the data file that is created without --device. Default: 80 % of the free space.
+    #[arg(long, value_parser = size)]
+    device_size: Option<u64>,
+    /// Do not test that this host and the other hosts can reach each other.
+    #[arg(long)]
+    pub skip_network_checks: bool,
+    /// Do not start the daemon.
+    #[arg(long)]
+    pub no_start: bool,
+}
+
+impl NewNode {
+    pub(super) fn place(&self, peer: Option<&str>) -> Result<Place, Failure> {
+        let host = self.host.clone().map_or_else(host_name, Ok)?;
+        let address = match &self.address {
+            Some(address) => with_port(address),
+            None => {
+                let listen = self.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, NODE_PORT).into());
+                SocketAddr::new(own_address(listen.ip(), peer)?, listen.port()).to_string()
+            }
+        };
+        let listen = self.listen.unwrap_or_else(|| SocketAddr::new(any_address(&address), NODE_PORT));
+        let devices: std::io::Result<Vec<PathBuf>> =
+            self.device.iter().map(|path| std::path::absolute(path).map(lasting_name)).collect();
+        let devices = devices.map_err(ClusterError::io("cannot resolve the path of a device"))?;
+        if self.device_size.is_some() && !devices.is_empty() {
+            output::remark("warning: --device-size has no effect with --device");
+        }
+        let settings = Settings {
+            rack: self.rack.clone(),
+            zone: self.zone.clone(),
+            nbd: self.nbd,
+            metrics_listen: self.metrics_listen,
+            devices: Some(devices).filter(|devices| !devices.is_empty()),
+            ..Settings::new(self.name.as_ref().unwrap_or(&host), &host, listen, &address)
+        };
+        let dir = std::path::absolute(&self.dir).map_err(ClusterError::io("cannot resolve the directory"))?;
+        Ok(Place { dir, settings, device_bytes: self.device_size, sharers: 1, backend: Backend::Auto })
+    }
+
+    pub(super) fn intent(&self, replaces: bool) -> Intent {
+        let (default_name, default_host) = (self.name.is_none(), self.host.is_none());
+        Intent { replaces, default_name, default_host, skip_network: self.skip_network_checks }
+    }
+
+    /// Continues an earlier attempt whose daemon failed to start, if there is one.
+    pub(super) async fn resume(
+        &self,
+        env: &Env,
+        place: &mut Place,
+        cluster: Option<ClusterId>,
+    ) -> Result<bool, Failure> {
+        let devices = place.settings.devices.clone();
+        let asks_same = |stored: &Settings| {
+            self.name.as_ref().is_none_or(|name| *name == stored.name)
+                && self.host.as_ref().is_none_or(|host| *host == stored.host)
+                && (&self.rack, &self.zone, &devices) == (&stored.rack, &stored.zone, &stored.devices)
+        };
+        Ok(unfinished::resume(env, place, cluster, self.skip_network_checks, asks_same).await?)
+    }
+}
+
+fn host_name() -> Result<String, Failure> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    Ok(name.map_err(ClusterError::io("cannot read the host name"))?.trim().to_owned())
+}
+
+/// The wildcard address that accepts connections to `address`. That of IPv6 accepts IPv4 as well.
+fn any_address(address: &str) -> IpAddr {
+    let is_ipv6 = match address.parse::<SocketAddr>() {
+        Ok(address) => address.is_ipv6(),
+        // Debian resolves a host's own name to 127.0.1.1, so the interfaces count too.
+        Err(_) => {
+            let own = assigned().unwrap_or_default().into_iter().map(|found| found.address);
+            let own: Vec<IpAddr> = own.filter(|address| !address.is_loopback()).collect();
+            let mut resolved = address.to_socket_addrs().into_iter().flatten();
+            own.iter().any(IpAddr::is_ipv6)
+                && (own.iter().all(IpAddr::is_ipv6) || resolved.any(|found| found.is_ipv6()))
+        }
+    };
+    if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}

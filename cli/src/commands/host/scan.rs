@@ -1,0 +1,49 @@
+//! `xsan device scan`.
+
+use super::DIR;
+use crate::commands::{Failure, Output, output};
+use clap::Args;
+use std::path::{Path, PathBuf};
+use xsan_env::os;
+use xsan_host::admin::client::Client;
+use xsan_host::join::identity::Identity;
+use xsan_host::storage::scan::{ScannedDisk, scan};
+use xsan_types::format_bytes;
+
+#[derive(Debug, Args)]
+pub(in crate::commands) struct ScanArgs {
+    /// The node's directory, which identifies this host's cluster. Default: the directory of the admin socket, or
+    /// /var/lib/xsan.
+    #[arg(long)]
+    dir: Option<PathBuf>,
+}
+
+/// `client` is only used for the location of its socket.
+pub(in crate::commands) async fn run(args: ScanArgs, client: Option<Client>, output: Output) -> Result<(), Failure> {
+    let of_socket = client.as_ref().and_then(|client| client.socket().parent());
+    let dir = args.dir.as_deref().or(of_socket).unwrap_or(Path::new(DIR));
+    let identity = Identity::read(dir).unwrap_or_else(|error| {
+        output::remark(&format!("warning: cannot tell which cluster this host belongs to: {error}"));
+        None
+    });
+    let disks = scan(&os::OsRuntime::current(), identity.map(|identity| identity.cluster)).await?;
+    match output {
+        Output::Json => output::json(&disks),
+        Output::Text if disks.is_empty() => output::put("this host has no disks"),
+        Output::Text => {
+            output::table(&["path", "size", "type", "model", "usable", "reason"], &[1], disks.iter().map(row).collect())
+        }
+    }
+    Ok(())
+}
+
+fn row(disk: &ScannedDisk) -> Vec<String> {
+    vec![
+        disk.path.display().to_string(),
+        format_bytes(disk.size),
+        disk.kind.to_owned(),
+        disk.model.clone().unwrap_or_default(),
+        if disk.usable { "yes" } else { "no" }.to_owned(),
+        disk.reason.clone().unwrap_or_default(),
+    ]
+}
