@@ -684,7 +684,7 @@ impl Found {
             let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
             let text = format!(
                 "pool {name} cannot reach {away} and tolerates only {} failed {}(s): guest I/O is blocked until \
-                 {needed} of them return(s)",
+                 at least {needed} can be reached again",
                 pool.tolerates, pool.failure_domain
             );
             self.add(

@@ -62,7 +62,11 @@ const SECTIONS: [Section; 9] = [
          number of requests.",
         |name, _| name.starts_with("xsan_volume_"),
     ),
-    ("Jobs", "The metadata leader reports these metrics.", |name, _| name.starts_with("xsan_job")),
+    (
+        "Jobs",
+        "The metadata leader reports these metrics. Prometheus stores the `job` label as `exported_job`.",
+        |name, _| name.starts_with("xsan_job"),
+    ),
     ("Pool I/O", "Each host reports its own I/O to a pool.", |name, _| name.starts_with("xsan_pool_")),
     ("Cold tier", "Each host reports its own requests to a pool's bucket.", |name, _| name.starts_with("xsan_tier_")),
 ];

@@ -52,7 +52,7 @@ impl RepairWait {
             Self::Queued => {
                 "idle volumes are repaired a few at a time; if the volume stays queued, check the log of the metadata leader"
             }
-            Self::Checking => "no action is needed; repair starts when the check is done",
+            Self::Checking => "no action is needed; the check usually takes a few seconds",
             Self::NoProgress => {
                 "wait one minute; if this persists, check `xsan device list` for full or failed disks, and the log of the node \
                  that serves the volume (for an idle volume, the metadata leader)"
