@@ -9,13 +9,14 @@ use crate::storage::follow::hear_newest;
 use lsm_block::store::stand_ins::original;
 use raft_meta::{Command, Consensus, Job, MetaError, MetaState, Pool};
 use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_node::{Assignment, Node};
 use xsan_placement::DeviceState;
-use xsan_types::{DeviceId, Epoch, NodeId, PgId, PoolId, ShardId, ShardIndex, VolumeId};
+use xsan_types::{DeviceId, Epoch, NodeId, PgId, PoolId, SegmentName, ShardId, ShardIndex, VolumeId};
 use xsan_wire::node::{HoldShard, NodeApi, NodeError, PutShard, Room, ShardInfo};
 
 /// Shards of one device on their way at a time.
@@ -50,6 +51,24 @@ fn is_settled(view: &MetaState, shard: ShardId) -> bool {
     let place = place(view, pg, shard.index);
     let before = view.pools.get(&pg.pool).map(|pool| view.tables_before(pool)).unwrap_or_default();
     before.iter().all(|table| table.group(pg).and_then(|group| *group.get(index)?) == place)
+}
+
+/// Whether an owner may still read or seal the open rows of a segment. That ends for good when the register decides its name (P7).
+///
+/// A move must not wait until such rows are deleted: a failed device deletes nothing, and an owner does not repeat a delete that was lost.
+fn may_be_unsealed(view: &MetaState, name: SegmentName) -> bool {
+    let Some(volume) = view.volume(name.volume) else { return false };
+    let register = volume.register();
+    // The last generation that can have served. A newer one may be in the middle of a failover, which reads these rows.
+    let served = register.set.as_ref().map_or(register.generation, |set| set.id.generation);
+    let is_checkpointed = register.checkpoint.is_some_and(|checkpoint| name.number < checkpoint.border);
+    match name.generation.cmp(&served) {
+        // Its register is outdated and decides nothing (RFC 0040).
+        _ if view.is_held(volume.id) => true,
+        Ordering::Less => false,
+        Ordering::Equal => !is_checkpointed && !volume.register.is_handed_over(),
+        Ordering::Greater => true,
+    }
 }
 
 /// The metadata as a storage node needs it.
@@ -190,7 +209,8 @@ impl Carrying<'_> {
         carrier.node.set_map(&map);
         let open = carrier.node.settle(self.device).await.map_err(|error| error.to_string())?;
         let mut open_volumes = BTreeSet::new();
-        for &shard in open.iter().filter(|shard| shard.segment.pg.pool == self.pool) {
+        let may_be_needed = |name: SegmentName| name.pg.pool == self.pool && may_be_unsealed(self.view, name);
+        for &shard in open.iter().filter(|shard| may_be_needed(shard.segment)) {
             if !open_volumes.contains(&shard.segment.volume) && !self.is_sealed_there(shard).await {
                 open_volumes.insert(shard.segment.volume);
             }
