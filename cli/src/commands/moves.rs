@@ -98,7 +98,9 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
         DeviceCommand::Replace { device, path, yes, accept_data_loss, no_wait } => {
             let (old_node, found) = find(client, &device).await?;
             let (request, old) = (give_up(client, &found, yes, accept_data_loss).await?, found.id);
-            let added = add(client, AddDevice { path, replaces: Some(old.clone()), accept_data_loss: false }).await?;
+            // In this request the flag would also accept an older copy, so consent for a failed disk goes with its removal.
+            let replaces = (!(found.failed && request.accept_data_loss)).then(|| old.clone());
+            let added = add(client, AddDevice { path, replaces, accept_data_loss: false }).await?;
             let outcome = remove(client, &old, request, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
@@ -124,12 +126,13 @@ async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure
 /// How a device is to be removed. A missing one is given up, if that is what is wanted.
 async fn give_up(client: &Client, device: &DeviceInfo, yes: bool, accepted: bool) -> Result<RemoveDevice, Failure> {
     let (id, mut request) = (&device.id, RemoveDevice { lost: device.missing, accept_data_loss: accepted });
-    if device.missing && !accepted {
+    if (device.missing || device.failed) && !accepted {
         match consent::loss_without(client, id).await? {
             Some(loss) => {
                 consent::accept_data_loss(&loss)?;
                 request.accept_data_loss = true;
             }
+            None if !device.missing => {}
             None => volume::confirm(
                 yes,
                 &format!("Device {id} is missing. Mark it as lost? The cluster will not accept it again."),

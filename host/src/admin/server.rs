@@ -553,7 +553,9 @@ async fn drain_node(
     let node = find_node(&admin, &name)?;
     let devices: BTreeSet<DeviceId> = admin.cluster.view().devices_of(node).map(|device| device.id).collect();
     if !request.cancel {
-        moves::room::check_without(&admin.cluster.facts().await, &devices)?;
+        let facts = admin.cluster.facts().await;
+        moves::room::check_without(&facts, &devices)?;
+        moves::failed::check_drain(&facts, &devices)?;
     }
     let state = if request.cancel { DeviceState::In } else { DeviceState::Out };
     for device in devices {
@@ -587,6 +589,10 @@ fn find_device(admin: &Admin, id: &str) -> Result<DeviceId, ClusterError> {
 
 async fn add_device(State(admin): State<Admin>, Json(request): Json<AddDevice>) -> Answer<AddedDevice> {
     let replaced = request.replaces.as_deref().map(|id| find_device(&admin, id)).transpose()?;
+    if let Some(replaced) = replaced {
+        // Before the new device changes the map, which has all volumes checked again.
+        moves::failed::check_removal(&admin.cluster.facts().await, replaced, request.accept_data_loss)?;
+    }
     let (done, added) = tokio::sync::oneshot::channel();
     let cluster = Arc::clone(&admin.cluster);
     // A client that hangs up must not leave it half done.
@@ -638,6 +644,7 @@ async fn remove_device(
         survival::check_consent(&facts, &BTreeSet::from([device]), request.accept_data_loss)?;
         admin.cluster.propose(Command::LoseDevice { device }).await?;
     } else if !is_out || facts.view.set_aside.contains(&device) {
+        moves::failed::check_removal(&facts, device, request.accept_data_loss)?;
         moves::room::check_without(&facts, &BTreeSet::from([device]))?;
         admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
     }

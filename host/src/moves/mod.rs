@@ -1,6 +1,7 @@
 //! Where data should be: while this node leads, it plans moves, and ends those of lost devices (RFC 0006).
 
 pub mod carry;
+pub mod failed;
 pub mod maps;
 pub mod room;
 
