@@ -124,12 +124,14 @@ impl Tracked {
     /// Uses the volume until it is aborted. After an error it starts again on any host.
     pub(super) async fn run_guest(self: Arc<Self>) {
         let mut dice = Dice::new(self.fleet.env.random());
+        // That canary shows only if the first request to fail is a read.
+        let kinds = if self.fleet.canary == Canary::ErrorsAreZeroes { 2 } else { 10 };
         loop {
             let Ok(mut connection) = self.open(&self.name).await else { continue };
             loop {
                 let length = if dice.chance(200) { PIECE_BYTES } else { SECTOR * dice.between(1, 64) };
                 let offset = dice.below((VOLUME_BYTES - length) / SECTOR + 1) * SECTOR;
-                let done = match dice.below(10) {
+                let done = match dice.below(kinds) {
                     0..2 => self.read(&mut connection, offset, length).await,
                     2..5 => self.flush(&mut connection).await,
                     _ => self.write(&mut connection, offset, length).await,
