@@ -136,7 +136,7 @@ impl Canary {
         matches!(self, Self::ErrorsAreZeroes | Self::ShardsAreVolatile) || self.needs_loss()
     }
 
-    /// Whether the rule matters only when data is lost. Its runs always destroy two hosts.
+    /// Whether the rule matters only when data is lost. Its runs always destroy two data disks.
     #[must_use]
     pub fn needs_loss(self) -> bool {
         matches!(self, Self::SalvageHidesDoubts | Self::ConsentIsAssumed)

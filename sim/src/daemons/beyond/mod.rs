@@ -105,7 +105,7 @@ impl Beyond {
                 continue;
             }
             let blow = match self.story.dice.below(10) {
-                _ if must_destroy => Blow::Destroyed,
+                _ if must_destroy => Blow::DataDiskLost,
                 0 => Blow::Killed,
                 1 => Blow::PowerLoss,
                 2 => Blow::ReplicaDamaged,
