@@ -106,9 +106,8 @@ fn complete_surveys_recover_a_volume_as_it_was_and_fence_every_old_replica() {
     let mut surveys = surveys(&old);
     // Guest data behind the checkpoint: one disk that can tell is enough.
     surveys.iter_mut().for_each(|survey| add_segment(survey, 1, 6, survey.node == NodeId(2)));
-    // Neither of these can have been complete.
+    // This cannot have been complete.
     add_segment(&mut surveys[0], 1, 7, false);
-    add_set(&mut surveys[0], &set(1, 2));
     let (verdict, new) = recover(&surveys, &[]);
     assert_eq!((verdict, generation(&new), new.recoveries()), (Verdict::Current, 2, 1));
     let (before, after) = (old.volumes[&VOLUME].register(), new.volumes[&VOLUME].register());

@@ -325,7 +325,8 @@ async fn a_host_image_from_just_before_a_crash_reverts_no_flushed_write() {
     guest.flush().await.expect("a flush");
     let mut peer = 0;
     eventually(60, "one other host has a journal member", || {
-        let peers: Vec<usize> = (1..=2).filter(|node| devices(&hosts, *node)[0]["members"] == 1).collect();
+        let nodes = hosts.ok(1, &["node", "list"]);
+        let peers: Vec<usize> = (1..=2).filter(|node| nodes[node - 1]["members"] == 1).collect();
         peer = *peers.first().unwrap_or(&0);
         if peers.len() == 1 { Ok(()) } else { Err(format!("{peers:?}")) }
     });

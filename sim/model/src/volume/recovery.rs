@@ -160,7 +160,8 @@ impl Volume {
         let member = &set.members[place];
         let is_live = state.node(member.node).incarnation == member.incarnation;
         let replicas = member.answered - state.records_in(member.sealed);
-        self.hold(Rule::DamageIsKnown) && (is_live || self.hold(Rule::Watermarks)) && !member.stored.covers(replicas)
+        let has_marks = self.hold(Rule::Watermarks) && member.condition == Condition::Whole;
+        self.hold(Rule::DamageIsKnown) && (is_live || has_marks) && !member.stored.covers(replicas)
     }
 
     /// The names to apply. `None`: the shards of one cannot be found now, so wait (P10.4).
