@@ -78,7 +78,7 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
     assert!([0, 1].iter().all(|at| compliance.json()[at]["state"] == "not_compliant"), "{}", compliance.stdout);
     assert_eq!(compliance.code, 3);
     eventually(60, "it is told why these two are not rebuilt", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("more than one node is away") => Ok(()),
+        told if told.contains("more than one node is offline") => Ok(()),
         told => Err(told),
     });
 
@@ -188,7 +188,8 @@ fn nobody_is_told_to_stop_a_host_that_the_cluster_cannot_do_without() {
         let mut command = std::process::Command::new(xsan_tests::cluster::program());
         command.arg("--admin").arg(hosts.dir(1).join("admin.sock")).args(["node", "maintenance", "n3", "--for", "5m"]);
         let told = xsan_tests::cluster::outcome(&mut command);
-        if told.stdout.contains("do not stop it yet: 1 of 3 voters") { Ok(()) } else { Err(told.stdout + &told.stderr) }
+        let warning = "do not stop it yet: the metadata would lose quorum, with 1 of 3 voters left";
+        if told.stdout.contains(warning) { Ok(()) } else { Err(told.stdout + &told.stderr) }
     });
     // The example of its help reboots the host if this ends with 0.
     let told = hosts.run(1, &["node", "maintenance", "n3", "--for", "5m"]);
@@ -251,9 +252,9 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
         told => Err(told),
     });
     let outlook = hosts.run(1, &["what-if", "--lose", "n3"]);
-    assert!(outlook.code == 3 && outlook.stdout.contains("up to 2 parts"), "{}", outlook.stdout);
+    assert!(outlook.code == 3 && outlook.stdout.contains("up to 2 shards"), "{}", outlook.stdout);
     lose_disk(&mut hosts, 3);
-    let without = "without a disk of n2, a disk of n3";
+    let without = "cannot reach a disk of n2, a disk of n3";
     eventually(60, "health names the disks", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("POOL_STALLED") && told.contains(without) && !told.contains("NODE_") => Ok(()),
         told => Err(told),
@@ -264,7 +265,7 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     assert_eq!(status.json()["volumes"][0]["redundancy"], "waiting");
     let explained = hosts.ok(1, &["explain", "vm1", "--for", "1s"]);
     assert!(explained["findings"][0].as_str().is_some_and(|first| first.contains(without)), "{explained}");
-    assert!(hosts.run(1, &["health"]).stdout.contains("may lose data for good"));
+    assert!(hosts.run(1, &["health"]).stdout.contains("can cause permanent data loss"));
     let asked = hosts.run(1, &["device", "remove", node(&hosts, "n3")["device"].as_str().expect("an id")]);
     assert!(asked.code != 0 && asked.stderr.contains("may lose data of volume vm1"), "{asked:?}");
 

@@ -196,7 +196,7 @@ fn an_address_that_is_somebody_elses_is_refused() {
         assert!(refused.code != 0 && refused.stderr.contains(why), "{arguments:?}: {refused:?}");
     };
     refuse(&["create", "vm2", "--size", "1GiB", "--address", "10.77.0.50/24"], "10.77.0.50");
-    refuse(&["create", "vm2", "--size", "1GiB", "--address", "10.77.0.0/24"], "no address");
+    refuse(&["create", "vm2", "--size", "1GiB", "--address", "10.77.0.0/24"], "not a valid host address");
     assert_eq!(hosts.run(1, &["volume", "stat", "vm2"]).code, 4, "nothing was made");
     // The guest's host has it, and says so on the network.
     refuse(&["set-address", "vm1", "10.77.0.4/24"], "in use");

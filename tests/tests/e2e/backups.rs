@@ -75,7 +75,7 @@ async fn a_backup_sends_what_has_changed_and_comes_back_as_it_was() {
     std::fs::rename(&place, format!("{place}.away")).expect("a rename");
     std::fs::create_dir(&place).expect("a folder");
     let unmounted = cluster.run(&["backup", "create", "vm1", "--to", &place]);
-    assert!(unmounted.code == NOT_FOUND && unmounted.stderr.contains("is it mounted"), "{unmounted:?}");
+    assert!(unmounted.code == NOT_FOUND && unmounted.stderr.contains("that it is mounted"), "{unmounted:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,7 +125,7 @@ async fn damage_is_found_and_a_wrong_key_is_refused() {
     assert_eq!(with(&create, &right).code, 0);
     for key in [&wrong[..], &[]] {
         let refused = with(&create, key);
-        assert!(refused.code == INVALID && refused.stderr.contains("name the file"), "{refused:?}");
+        assert!(refused.code == INVALID && refused.stderr.contains("specify the key"), "{refused:?}");
         assert_eq!(with(&["backup", "list", &place], key).code, INVALID);
     }
 
@@ -181,10 +181,10 @@ async fn a_sound_backup_stays_and_none_is_built_upon_a_damaged_one() {
     let prune = ["backup", "prune", &place, "--keep", "2", "--yes"];
     let pruned = cluster.run(&prune);
     assert_eq!(pruned.json()["deleted"], serde_json::json!([ids[1]]), "not the sound one: {pruned:?}");
-    assert!(pruned.stderr.contains("2 of the backups that stay are damaged"), "{pruned:?}");
+    assert!(pruned.stderr.contains("2 of the remaining backups are damaged"), "{pruned:?}");
     let made = cluster.run(&create);
     assert!(made.json()["sent_bytes"].as_u64() > Some(4 << 20), "all of it: {made:?}");
-    assert!(made.stderr.contains("nothing is built upon it"), "{made:?}");
+    assert!(made.stderr.contains("is not used as a base"), "{made:?}");
     assert_eq!(cluster.run(&["backup", "verify", &place, "--full", "vm1"]).code, 0);
 
     // Nobody has looked, and a pack is missing.
@@ -212,7 +212,7 @@ async fn what_cannot_fit_is_not_restored_and_nobody_else_reads_a_backup() {
 
     let before = free();
     let refused = cluster.run(&["backup", "restore", "vm1", "vm2", "--from", &place]);
-    assert!(refused.code == NO_SPACE && refused.stderr.contains("has room for"), "{refused:?}");
+    assert!(refused.code == NO_SPACE && refused.stderr.contains("of free space"), "{refused:?}");
     assert_eq!(cluster.run(&["volume", "stat", "vm2"]).code, NOT_FOUND, "it is removed again");
     assert!(free() + (8 << 20) > before, "nothing was written");
 }

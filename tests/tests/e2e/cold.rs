@@ -54,7 +54,7 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     guest.write(BYTES, &content[..MIB as usize], 0).await.expect("a write");
     eventually(60, "new data stays on the hosts", || {
         let health = hosts.run(2, &["health"]).stdout;
-        if health.contains("nothing more goes there") { Ok(()) } else { Err(health) }
+        if health.contains("uploads of cold data have stopped") { Ok(()) } else { Err(health) }
     });
     let mut reading = Box::pin(guest.read(0, MIB));
     assert!(tokio::time::timeout(Duration::from_secs(5), &mut reading).await.is_err(), "it waits");

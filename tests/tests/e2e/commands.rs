@@ -185,7 +185,7 @@ fn the_port_of_a_killed_node_is_kept_and_one_that_is_taken_ends_the_start() {
     let _taken = TcpListener::bind(port).expect("it may be named");
     let dir = hosts.dir(1).parent().expect("the cluster's").to_owned();
     let refused = outcome(Command::new(program()).args(["dev", "--processes", "--dir"]).arg(dir));
-    assert!(refused.code == INVALID && refused.stderr.contains("n1 ended at its start"), "{refused:?}");
+    assert!(refused.code == INVALID && refused.stderr.contains("n1 failed to start"), "{refused:?}");
 }
 
 #[test]

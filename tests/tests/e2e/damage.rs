@@ -241,7 +241,7 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
         assert!(mended.iter().flatten().all(|is_mended| *is_mended), "{mended:?}");
         assert!(nodes.iter().all(|node| !mended[node - 1].is_empty()), "{nodes:?}: {mended:?}");
         let events = written.cluster.run(&["events"]).stdout;
-        assert!(events.contains("was mended") && events.contains("a superblock or the log"), "{events}");
+        assert!(events.contains("repaired a damaged shard") && events.contains("a superblock or the log"), "{events}");
         written.cluster.stop();
     }
     written.cluster.start();

@@ -75,13 +75,13 @@ fn unplug(hosts: &mut Hosts, node: usize) -> PathBuf {
     hosts.kill(node);
     rename(&hosts.dir(node).join("device.img"), &disk);
     hosts.restart(node);
-    wait_for_health(hosts, &[&format!("node n{node} does not serve")]);
+    wait_for_health(hosts, &[&format!("of node n{node} is offline")]);
     disk
 }
 
 fn assert_refused(outcome: &Outcome, words: &str) {
     assert!(outcome.code != 0 && outcome.stderr.contains(words), "no {words:?} in {outcome:?}");
-    assert!(!outcome.stderr.contains("dd if") && !outcome.stderr.contains("wipe its"), "{outcome:?}");
+    assert!(!outcome.stderr.contains("dd if") && !outcome.stderr.contains("wipe the start"), "{outcome:?}");
 }
 
 /// A newly installed host.
@@ -222,7 +222,7 @@ async fn a_blank_disk_does_not_replace_a_needed_one_and_the_old_disk_is_not_mist
     hosts.ok(2, &["device", "add", text(&unplugged)]);
     host.replace(&mut hosts, &[&new]);
     hosts.wait_until_whole(1, 60);
-    assert_refused(&hosts.run(3, &["device", "add", text(&old)]), "do not wipe it");
+    assert_refused(&hosts.run(3, &["device", "add", text(&old)]), "do not wipe the disk");
     hosts.kill(3);
     let aside = shelf(&hosts, "aside.img");
     rename(&new, &aside);

@@ -320,14 +320,14 @@ async fn commands_are_answered_by_any_node_and_hosts_are_let_in_by_good_tokens_o
     let taken = join(&token, "n2");
     assert!(taken.code != 0 && taken.stderr.contains("name is taken"), "{taken:?}");
     let mistyped = join(&token[..token.len() - 1], "x1");
-    assert!(mistyped.code == 2 && mistyped.stderr.contains("cut short or mistyped"), "{mistyped:?}");
+    assert!(mistyped.code == 2 && mistyped.stderr.contains("truncated or mistyped"), "{mistyped:?}");
     let foreign = Hosts::started(1);
     let other = foreign.ok(1, &["cluster", "token"])["token"].as_str().expect("a token").to_owned();
     let foreign = join(&other, "x2");
-    assert!(foreign.code != 0 && foreign.stderr.contains("not of the cluster"), "{foreign:?}");
+    assert!(foreign.code != 0 && foreign.stderr.contains("does not belong to the token's cluster"), "{foreign:?}");
     assert_eq!(join(&token, "x3").code, 0);
     let used = join(&token, "x4");
-    assert!(used.code != 0 && used.stderr.contains("used as often"), "{used:?}");
+    assert!(used.code != 0 && used.stderr.contains("maximum number of uses"), "{used:?}");
     let nodes = hosts.ok(3, &["node", "list"]);
     assert_eq!(nodes.as_array().map(Vec::len), Some(4), "n1 to n3 and x3: {nodes}");
 }

@@ -223,7 +223,7 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
     eventually(30, "events, the pool and what-if say the same", || {
         let (events, pools) = (hosts.run(1, &["events"]).stdout, hosts.ok(1, &["pool", "list"]));
         let outlook = hosts.run(1, &["what-if", "--lose", "n1"]).stdout;
-        let agree = events.contains("data_lost") && pools[0]["survives"] == 0 && outlook.contains("lost already");
+        let agree = events.contains("data_lost") && pools[0]["survives"] == 0 && outlook.contains("already lost");
         if agree { Ok(()) } else { Err(format!("{events}{pools}{outlook}")) }
     });
     let refused = hosts.connect(2, "vm1").await.map(drop).expect_err("too little is left").to_string();

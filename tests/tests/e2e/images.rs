@@ -101,7 +101,7 @@ fn an_image_that_was_cut_short_is_refused() {
         succeed("qemu-img", &["convert", "-f", "raw", "-O", format, &raw, &name(&image)]);
         let file = std::fs::File::options().write(true).open(&image).expect("a file");
         file.set_len(4 << 20).expect("cut");
-        assert_refused(&cluster, &cluster.run(&["volume", "import", &name(&image), "new"]), CORRUPT, "cut short");
+        assert_refused(&cluster, &cluster.run(&["volume", "import", &name(&image), "new"]), CORRUPT, "truncated");
     }
 }
 
@@ -123,7 +123,7 @@ fn raw_images_need_no_other_program_and_pass_through_pipes() {
     let mut imported = volume(&cluster, &["import", "-", "vm2", "--size", "32MiB"]);
     let imported = outcome_of_pipe(exported, &mut imported);
     assert_eq!(imported.code, 0, "{imported:?}");
-    assert!(imported.stderr.contains(&format!("{} bytes came", 32 << 20)), "{imported:?}");
+    assert!(imported.stderr.contains(&format!("read {} bytes", 32 << 20)), "{imported:?}");
     let mut bytes = Vec::new();
     let mut exported = volume(&cluster, &["export", "vm2", "-"]).spawn().expect("a process");
     exported.stdout.take().expect("its output").read_to_end(&mut bytes).expect("read");
@@ -197,7 +197,7 @@ fn an_import_that_fails_leaves_things_as_they_were() {
     let refused = run(&["import", &name(&large), "vm1"]);
     assert!(refused.code == EXISTS && refused.stderr.contains("--existing"), "{refused:?}");
     let full = run(&["import", &name(&large), "vm1", "--existing"]);
-    assert!(full.code == NO_SPACE && full.stderr.contains("empty again"), "{full:?}");
+    assert!(full.code == NO_SPACE && full.stderr.contains("emptied again"), "{full:?}");
     let small = raw_image(&cluster, 4 * MIB);
     let filled = run(&["import", &name(&small), "vm1", "--existing"]);
     assert_eq!(filled.code, 0, "it was emptied again: {filled:?}");
@@ -207,13 +207,13 @@ fn an_import_that_fails_leaves_things_as_they_were() {
     let pipe = |size: &str| volume(&cluster, &["import", "-", "new", "--size", size]).stdin(Stdio::piped()).spawn();
     let mut importing = pipe("1MiB").expect("a process");
     let _ = importing.stdin.take().expect("its input").write_all(&data.repeat(3));
-    assert_refused(&cluster, &end(importing), INVALID, "larger `--size`");
+    assert_refused(&cluster, &end(importing), INVALID, "larger --size");
 
     let mut sizeless = volume(&cluster, &["import", "-", "new"]).stdin(Stdio::piped()).spawn().expect("a process");
     sizeless.stdin.take().expect("its input").write_all(&[1; 4096]).expect("written");
     assert_refused(&cluster, &end(sizeless), INVALID, "--size");
     let nothing = pipe("1MiB").expect("a process");
-    assert_refused(&cluster, &end(nothing), INVALID, "nothing came");
+    assert_refused(&cluster, &end(nothing), INVALID, "standard input is empty");
 
     // The second one is what a dropped ssh session sends.
     for signal in ["-INT", "-HUP"] {
@@ -225,7 +225,7 @@ fn an_import_that_fails_leaves_things_as_they_were() {
         });
         let stdin = importing.stdin.take();
         interrupt(&importing, signal);
-        assert_refused(&cluster, &end(importing), INTERRUPTED, "removed again");
+        assert_refused(&cluster, &end(importing), INTERRUPTED, "volume new was deleted");
         drop(stdin);
     }
 }
@@ -258,7 +258,7 @@ async fn an_image_of_a_volume_has_no_halves_of_writes() {
     let mut rest = Vec::new();
     exporting.stdout.take().expect("its output").read_to_end(&mut rest).expect("read");
     let outcome = end(exporting);
-    assert!(outcome.code == UNAVAILABLE && outcome.stderr.contains("somebody wrote"), "{outcome:?}");
+    assert!(outcome.code == UNAVAILABLE && outcome.stderr.contains("a client wrote"), "{outcome:?}");
 }
 
 #[test]
@@ -336,14 +336,14 @@ fn what_is_no_image_or_no_volume_is_told_in_words() {
     let table: &[(&[&str], i32, &str)] = &[
         (&["import", &packed, "new"], INVALID, "xz -dc"),
         (&["import", &missing, "new"], NOT_FOUND, "no.raw"),
-        (&["import", &folder, "new"], INVALID, "folder"),
-        (&["import", &raw, "new", "--size", "1B", "--pool", "nope"], INVALID, "more than"),
+        (&["import", &folder, "new"], INVALID, "is a directory"),
+        (&["import", &raw, "new", "--size", "1B", "--pool", "nope"], INVALID, "larger than --size"),
         (&["import", &raw, "new", "--pool", "nope"], NOT_FOUND, "nope"),
         (&["export", "nope", &other], NOT_FOUND, "nope"),
         (&["export", "vm1@monday", &other], NOT_FOUND, "vm1@monday"),
         (&["export", "vm1", &name(&beside(&cluster, "new"))], INVALID, "--format"),
         (&["export", "vm1", "/dev/null", "--force", "--format", "raw"], INVALID, "- > /dev/null"),
-        (&["export", "vm1", "-", "--format", "qcow2"], INVALID, "pipe"),
+        (&["export", "vm1", "-", "--format", "qcow2"], INVALID, "standard output"),
     ];
     for (arguments, code, words) in table {
         assert_refused(&cluster, &outcome(&mut volume(&cluster, arguments)), *code, words);

@@ -81,7 +81,7 @@ async fn fail_over_from(hosts: &Hosts, victim: usize, other: usize) {
     for at in 1..=hosts.count() {
         wait_for_problem(hosts, at, "LINK_BROKEN", &[&name, "MTU"]);
     }
-    wait_for_problem(hosts, other, "NODE_DOWN", &[&name, "a restart does not help"]);
+    wait_for_problem(hosts, other, "NODE_DOWN", &[&name, "a restart will not help"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,7 +141,7 @@ async fn a_slow_disk_is_named_and_the_advice_is_to_replace_it() {
     hosts.machine(3).hang(true);
     let replace = format!("xsan device replace {device}");
     wait_for_problem(&hosts, 1, "DEVICE_SLOW", &[&replace]);
-    wait_for_problem(&hosts, 1, "NODE_DOWN", &["a restart does not help", &replace]);
+    wait_for_problem(&hosts, 1, "NODE_DOWN", &["a restart will not help", &replace]);
     write(&hosts, 1, 2).await;
     hosts.machine(3).hang(false);
     hosts.wait_until_whole(1, 90);

@@ -143,7 +143,7 @@ fn a_join_that_cannot_end_says_why_and_can_be_repeated() {
     site.wait_until(1, 2, "up");
     // It runs, and has its directory's lock.
     let again = site.enter(2, &join);
-    assert!(again.code == 5 && again.stderr.contains("node of a cluster already"), "{again:?}");
+    assert!(again.code == 5 && again.stderr.contains("already belongs to a cluster"), "{again:?}");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn systemd_is_told_when_the_daemon_serves_and_when_it_ends() {
         String::from_utf8_lossy(&message[..length]).into_owned()
     };
     site.start(1, Some(&path));
-    assert_eq!(heard(), "READY=1\nSTATUS=serves");
+    assert_eq!(heard(), "READY=1\nSTATUS=serving");
     site.stop(1);
     assert!(heard().starts_with("STOPPING=1\n"));
 }

@@ -68,7 +68,7 @@ async fn a_block_whose_good_copy_is_away_is_not_called_lost() {
     hosts.kill(3);
     (1..=2).for_each(|node| damage(&hosts, node, &[7], &mut random));
     let refused = hosts.run(1, &["volume", "lost", "vm1", "--read"]);
-    assert!(refused.code != 0 && refused.stderr.contains("it is not known"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("cannot determine which data"), "{refused:?}");
     hosts.restart(3);
     hosts.wait_until_whole(1, 60);
     assert_eq!(unreadable(&hosts, 1), json!([]));

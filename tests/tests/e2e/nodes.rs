@@ -43,7 +43,7 @@ async fn two_lost_nodes_cost_nothing() {
     assert_eq!(outlook["survives"], true, "{outlook}");
     let three = cluster.run(&["what-if", "--lose", "n1,n2,n3"]);
     assert_eq!((three.code, &three.json()["survives"]), (3, &false.into()), "{}", three.stdout);
-    assert!(three.stdout.contains("pool default: up to 3 parts"), "{}", three.stdout);
+    assert!(three.stdout.contains("pool default: some data would be missing up to 3 shards"), "{}", three.stdout);
     assert!(three.json()["no_rebuild"].as_str().is_some_and(|why| why.contains("does not fit")), "{}", three.stdout);
 
     stop(&cluster, &["n2", "n5"]);
@@ -145,7 +145,7 @@ async fn three_lost_nodes_make_io_wait_and_resume() {
     eventually(20, "status says why I/O waits", || {
         let status = cluster.status();
         let told = status["reasons"].as_array().is_some_and(|reasons| {
-            reasons.iter().any(|reason| reason.as_str().is_some_and(|reason| reason.contains("wait")))
+            reasons.iter().any(|reason| reason.as_str().is_some_and(|reason| reason.contains("is blocked")))
         });
         if status["health"] == "stalled" && told { Ok(()) } else { Err(status.to_string()) }
     });

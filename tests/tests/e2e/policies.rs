@@ -79,7 +79,7 @@ fn no_more_is_reserved_than_the_cluster_was_measured_to_keep() {
 
     // Less can be kept than before.
     let lowered = cluster.run(&["policy", "reservable", "5"]);
-    assert!(lowered.code == 0 && lowered.stderr.contains("only 5 can be kept"), "{lowered:?}");
+    assert!(lowered.code == 0 && lowered.stderr.contains("only 5 are reservable"), "{lowered:?}");
     assert!(cluster.run(&["health"]).stdout.contains("OVERBOOKED"));
 }
 

@@ -231,11 +231,11 @@ fn a_disk_that_was_given_up_is_told_of_as_such() {
             told => Err(told),
         });
     };
-    health_says("when its disk is back");
+    health_says("when the disk is back");
     hosts.ok(4, &["device", "remove", device.as_str().expect("an id"), "--yes", "--no-wait"]);
-    health_says("is not taken back");
+    health_says("cannot be added again");
     let refused = hosts.run(4, &["device", "add", &aside.to_string_lossy()]);
-    assert!(refused.code != 0 && refused.stderr.contains("was given up"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("was marked lost"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -344,11 +344,11 @@ async fn a_rebuild_that_lacks_room_says_so_and_goes_on_with_new_disks() {
     hosts.kill(4);
     fill_up_and_resume(&hosts).await;
     eventually(120, "the rebuild says why it waits", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("where there is no room") && told.contains("add a host") => Ok(()),
+        told if told.contains("the destination is full") && told.contains("add a host") => Ok(()),
         told => Err(told),
     });
     eventually(60, "NODE_DOWN says that the rebuild waits", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("its rebuild on them waits") && !told.contains("node drain n4") => Ok(()),
+        told if told.contains("the rebuild is waiting") && !told.contains("node drain n4") => Ok(()),
         told => Err(told),
     });
     (1..=3).for_each(|node| add_disk(&hosts, node));

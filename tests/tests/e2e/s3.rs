@@ -129,7 +129,7 @@ async fn a_second_backup_of_a_volume_to_the_same_place_is_refused_until_the_firs
         _ => Ok(()),
     });
     let second = case.run(&case.create());
-    assert!(second.code == UNAVAILABLE && second.stderr.contains("another command"), "{second:?}");
+    assert!(second.code == UNAVAILABLE && second.stderr.contains("another backup"), "{second:?}");
     first.kill().expect("it runs");
     first.wait().expect("it ends");
     case.proxy.fail(Fault::Silent, 0..0);
@@ -155,11 +155,11 @@ async fn whoever_uses_a_server_that_goes_on_failing_is_told_what_to_do() {
     let cluster = Cluster::started();
     let faults = [
         (Fault::Forbidden, INVALID, "AccessDenied", "AWS_ACCESS_KEY_ID"),
-        (Fault::Throttled, UNAVAILABLE, "SlowDown", "when it answers"),
-        (Fault::Silent, UNAVAILABLE, "has said nothing", "when it answers"),
-        (Fault::Cut, UNAVAILABLE, "the connection ended", "when it answers"),
+        (Fault::Throttled, UNAVAILABLE, "SlowDown", "when the repository is reachable"),
+        (Fault::Silent, UNAVAILABLE, "did not respond", "when the repository is reachable"),
+        (Fault::Cut, UNAVAILABLE, "the connection closed", "when the repository is reachable"),
         (Fault::Lying, CORRUPT, "", "xsan backup verify"),
-        (Fault::Full, NO_SPACE, "StorageFull", "make room"),
+        (Fault::Full, NO_SPACE, "StorageFull", "free some space"),
     ];
     let mut cases = Vec::new();
     for (fault, ..) in faults {

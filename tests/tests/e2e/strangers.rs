@@ -67,7 +67,7 @@ async fn a_copy_of_a_node_that_runs_ends_with_an_error_and_the_original_goes_on(
         let refused = run(&clone);
         assert!(refused.code != 0 && refused.code != 124, "{refused:?}");
         let told = format!("{}{}", refused.stderr, refused.stdout);
-        for words in ["n3 runs already", &setting(&hosts.dir(3), "address"), "copy of its files", "node join"] {
+        for words in ["n3 is already running", &setting(&hosts.dir(3), "address"), "copy of its files", "node join"] {
             assert!(told.contains(words), "{words}: {told}");
         }
     }
@@ -89,7 +89,7 @@ async fn a_device_of_another_cluster_or_node_is_refused_and_not_touched() {
     hosts.kill(3);
     let cases = [
         (foreign.dir(1), "belongs to another cluster", "belongs to another cluster"),
-        (hosts.dir(2), "belongs to node n2", "do not wipe it"),
+        (hosts.dir(2), "belongs to node n2", "do not wipe the disk"),
     ];
     for (from, why, taken) in cases {
         copy(&from.join("device.img"), &stray);
@@ -189,7 +189,7 @@ async fn a_join_that_is_refused_for_its_disks_changes_nothing() {
     let refused = join(&hosts, "n4", &["--replace", "--device", &used]);
     assert!(refused.code == 5 && refused.stderr.contains("used.img"), "{refused:?}");
     let refused = join(&hosts, "n4", &["--replace", "--device", &blank, "--device", &other]);
-    assert!(refused.code == 2 && refused.stderr.contains("1 device(s), here are 2"), "{refused:?}");
+    assert!(refused.code == 2 && refused.stderr.contains("1 device(s), but this host has 2"), "{refused:?}");
     assert!(is_blank(&blank) && is_blank(&other));
     assert_eq!(hosts.ok(1, &["node", "list"]).as_array().map(Vec::len), Some(4));
     // Nobody has taken its place.

@@ -96,10 +96,10 @@ async fn a_volume_that_needs_a_stopped_host_is_an_error_and_its_disk_is_not_give
     let error = problem(&hosts, "VOLUME_UNAVAILABLE", |message, _| message.contains("volume vm1 needs n2:"));
     assert_eq!(error["severity"], "error");
     problem(&hosts, "NODE_DOWN", |message, advice| {
-        message.contains("vm1 cannot do without it") && advice.contains("would lose data of volume vm1")
+        message.contains("it is needed by volume vm1") && advice.contains("would lose data of volume vm1")
     });
     let status = hosts.run(1, &["status"]);
-    assert!(status.code == 3 && !status.stdout.contains("guests go on"), "{status:?}");
+    assert!(status.code == 3 && !status.stdout.contains("no action is needed; until repair finishes"), "{status:?}");
     let status = status.json();
     assert_eq!((&status["health"], &status["pools"][0]["state"]), (&json!("stalled"), &json!("waits for n2")));
     assert_eq!(
@@ -137,7 +137,7 @@ async fn the_advice_for_a_lost_host_works_as_printed() {
     let listen = hosts.setting(3, "listen");
     hosts.kill(3);
     std::fs::remove_dir_all(hosts.dir(3)).expect("lost");
-    let down = problem(&hosts, "NODE_DOWN", |_, advice| advice.contains("or blank ones"));
+    let down = problem(&hosts, "NODE_DOWN", |_, advice| advice.contains("or blank disks"));
     assert!(!down["advice"].to_string().contains("drain"), "2+1 does not fit on two hosts: {down}");
     let token = hosts.ok(1, &words(&advised(&down, "xsan cluster token", &[])))["token"].clone();
     let (blank, dir) = (blank_disk(&hosts, 3, DEVICE_BYTES), hosts.dir(3).to_string_lossy().into_owned());
@@ -155,7 +155,7 @@ async fn the_advice_for_a_lost_host_works_as_printed() {
 async fn two_hosts_are_warned_that_either_one_stops_the_guests() {
     let mut hosts = cluster(2);
     let made = hosts.ok(1, &["pool", "create", "--replicas", "2"]);
-    assert!(made["warnings"].to_string().contains("stops until `xsan cluster recover`"), "{made}");
+    assert!(made["warnings"].to_string().contains("stops until you run `xsan cluster recover`"), "{made}");
     write(&hosts, 0..4).await;
     hosts.wait_until_whole(1, 60);
     let health = hosts.ok(1, &["health"]);
@@ -209,7 +209,7 @@ async fn without_a_quorum_a_guest_that_connects_waits() {
     hosts.kill_all();
     hosts.restart(1);
     problem(&hosts, "METADATA_SILENT", |_, advice| advice.contains("`xsan cluster recover --dry-run`"));
-    problem(&hosts, "NODE_SILENT", |message, _| message.contains("when the metadata last had a quorum"));
+    problem(&hosts, "NODE_SILENT", |message, _| message.contains("when the metadata last had quorum"));
     let dir = hosts.dir(1);
     let mut guest = std::pin::pin!(xsan_tests::cluster::connect(&dir, "vm1"));
     // Longer than one attempt to reach the metadata.
@@ -226,7 +226,7 @@ async fn a_new_volume_prefers_redundancy_and_unusable_capacity_is_reported() {
     hosts.ok(1, &["pool", "create", "single", "--replicas", "1"]);
     hosts.ok(1, &["pool", "delete", "default"]);
     let made = hosts.run(1, &["volume", "create", "old", "--size", "1MiB"]);
-    assert!(made.code == 0 && made.stderr.contains("pool single keeps one copy"), "{made:?}");
+    assert!(made.code == 0 && made.stderr.contains("pool single has no redundancy"), "{made:?}");
     hosts.ok(1, &["pool", "create", "safe", "--ec", "2+1"]);
     assert_eq!(hosts.ok(1, &["volume", "create", "vm1", "--size", "8MiB"])["pool"], "safe");
     write(&hosts, 0..4).await;
