@@ -698,7 +698,8 @@ mod tests {
         assert_eq!(volume_bytes(5000).expect("a size"), 8192);
         assert_eq!(volume_bytes(SIZE_MAX).expect("a size"), SIZE_MAX);
         for asked in [0, SIZE_MAX + 1, u64::MAX] {
-            assert_eq!(volume_bytes(asked).expect_err("refused").to_string(), "a volume has 4 KiB to 1048576 TiB");
+            let error = volume_bytes(asked).expect_err("refused").to_string();
+            assert_eq!(error, "the size of a volume must be between 4 KiB and 1048576 TiB");
         }
     }
 }
