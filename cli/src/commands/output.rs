@@ -398,6 +398,20 @@ pub(super) fn tokens(tokens: &[TokenInfo]) {
     table(&["token", "uses left", "expires in"], &[1, 2], tokens.iter().map(row).collect());
 }
 
+/// Short enough for a table; `xsan health` has the full reason.
+fn repair_wait(wait: RepairWait) -> &'static str {
+    match wait {
+        RepairWait::Offline => "devices offline",
+        RepairWait::NoSpace => "no free space",
+        RepairWait::NoTarget => "too few devices",
+        RepairWait::Held => "held by recovery",
+        RepairWait::NoQuorum => "no quorum",
+        RepairWait::Queued => "repair queued",
+        RepairWait::Checking => "checking",
+        RepairWait::NoProgress => "repair not progressing",
+    }
+}
+
 /// What a volume does, and what is wrong with it.
 fn volume_state(volume: &VolumeInfo) -> String {
     let state = volume.state.as_str();
@@ -411,7 +425,7 @@ fn volume_state(volume: &VolumeInfo) -> String {
         "damaged" => format!("{state}, damaged on {}", volume.lacks.join(", ")),
         "mending" => match volume.repair_waits {
             None => format!("{state}, repairing"),
-            Some(wait) => format!("{state}, degraded ({})", wait.reason()),
+            Some(wait) => format!("{state}, degraded ({})", repair_wait(wait)),
         },
         "lacking" if volume.repair_waits == Some(RepairWait::NoSpace) => {
             format!("{state}, degraded (no free space on {})", volume.lacks.join(", "))
