@@ -24,6 +24,8 @@ use xsan_host::survival::{self, Fate, Scenario};
 use xsan_wire::node::NodeApi;
 
 const VOLUMES: u64 = 4;
+/// The hosts that the pool needs.
+const HOSTS_MIN: usize = 3;
 /// With more, no metadata may be left.
 const DESTROYED_MAX: usize = 2;
 /// Failed hosts are marked down by then, and requests that waited for them have ended.
@@ -98,6 +100,8 @@ impl Beyond {
         }
         let (at_once, hit) = (self.story.dice.chance(500), self.story.dice.between(400, 1_100));
         let (mut machines, mut destroyed) = (self.fleet.machines(), 0);
+        // Health offers to drain or remove a host only if the others are mostly intact.
+        let hit = if machines.len() > HOSTS_MIN && self.story.dice.chance(500) { hit / 2 } else { hit };
         while !machines.is_empty() {
             let machine = machines.swap_remove(self.story.dice.below(machines.len() as u64) as usize);
             let must_destroy = self.fleet.canary.needs_loss() && destroyed < DESTROYED_MAX;

@@ -2,7 +2,7 @@
 
 use super::advice::suggests;
 use super::workload::Tracked;
-use super::{recovery, salvage};
+use super::{HOSTS_MIN, recovery, salvage};
 use crate::canary::Canary;
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::{Daemon, Machine};
@@ -29,8 +29,6 @@ const NAMED_WITHIN: Duration = Duration::from_secs(15);
 const QUORUM_WITHIN: Duration = Duration::from_secs(20);
 /// How long volumes that have not been checked yet are waited for, before their loss is accepted.
 const CHECKED_WITHIN: Duration = Duration::from_secs(150);
-/// The hosts that the pool needs.
-const HOSTS_MIN: usize = 3;
 
 /// A `node join --replace` that has not succeeded yet.
 struct Join {
@@ -60,9 +58,10 @@ impl<'a> Operator<'a> {
     pub(super) fn new(story: &'a mut Story, volumes: &'a [Arc<Tracked>]) -> Self {
         let fleet = Arc::clone(&story.fleet);
         let machines = fleet.machines();
-        let may_retire = machines.len() > HOSTS_MIN && story.dice.chance(700);
+        let may_retire = machines.len() > HOSTS_MIN && story.dice.chance(800);
+        let stopped = machines.into_iter().filter(|machine| may_retire && machine.daemon().is_none());
         Self {
-            retiring: machines.into_iter().find(|machine| may_retire && machine.daemon().is_none()),
+            retiring: stopped.min_by_key(|machine| (machine.has_system_disk(), machine.has_disk())),
             acted_at: fleet.env.now(),
             story,
             fleet,
