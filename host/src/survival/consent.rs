@@ -63,11 +63,13 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
             }
             // It has no owner that could check it, so waiting does not help.
             _ if view.is_held(id) => (
-                "kept closed after a cluster recovery, so it cannot be checked; salvage it first".to_owned(),
+                "kept closed after a cluster recovery, so it cannot be checked; salvage it first, or afterwards if the salvage \
+                 waits for a disk that will not return"
+                    .to_owned(),
                 false,
                 false,
             ),
-            (Condition::Closed(fault), _) => (format!("not checked yet: {}", fault.why), false, true),
+            (Condition::Closed(fault), _) => (format!("it cannot be opened for a check: {}", fault.why), false, true),
             _ => ("not checked yet, which takes up to two minutes after a host failure".to_owned(), false, true),
         };
         Some(AtRisk { id, name: volume.name.to_string(), is_certain, is_pending, why })
