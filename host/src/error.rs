@@ -1,5 +1,6 @@
 //! What the cluster tells its user.
 
+use crate::words::counted;
 use lsm_block::{StoreError, VolumeError};
 use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
@@ -57,7 +58,7 @@ pub enum ClusterError {
         until: String,
     },
     /// The volume has snapshots that would go with it.
-    #[error("volume {name:?} has {count} snapshot(s), which would be deleted with it")]
+    #[error("volume {name:?} has {}, which would be deleted with it", counted(*count, "snapshot"))]
     HasSnapshots {
         /// Which.
         name: String,
@@ -73,7 +74,7 @@ pub enum ClusterError {
         clones: Vec<String>,
     },
     /// A volume would change behind the back of its clients.
-    #[error("volume {name:?} is in use by {clients} client(s), whose cached data a rollback would invalidate")]
+    #[error("volume {name:?} is in use by {}, whose cached data a rollback would invalidate", counted(*clients, "client"))]
     RollbackInUse {
         /// Which.
         name: String,
@@ -92,7 +93,7 @@ pub enum ClusterError {
         volume: String,
     },
     /// The pool has volumes.
-    #[error("pool {pool:?} contains {count} volume(s), including {volume:?}")]
+    #[error("pool {pool:?} contains {}, including {volume:?}", counted(*count, "volume"))]
     PoolInUse {
         /// Which.
         pool: String,
@@ -154,7 +155,7 @@ pub enum ClusterError {
         new: u64,
     },
     /// The volume has clients.
-    #[error("volume {name:?} is in use by {clients} client(s)")]
+    #[error("volume {name:?} is in use by {}", counted(*clients, "client"))]
     InUse {
         /// Which.
         name: String,

@@ -3,6 +3,7 @@
 use crate::keeper::Reports;
 use crate::repair::condition::{Condition, Fault, Known};
 use crate::report::is_full;
+use crate::words::{counted, exact_duration};
 use raft_meta::{Consensus, Job, MetaState, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
@@ -124,7 +125,7 @@ impl Watch {
             unchecked += usize::from(condition == Condition::Unchecked);
         }
         if lacking > 0 && !self.lacking {
-            let text = format!("{lacking} volume(s) are degraded: see `xsan health`");
+            let text = format!("{} degraded: see `xsan health`", counted(lacking, "volume"));
             news.push(("redundancy_lost".into(), "volumes".into(), text));
             self.lacking = true;
         } else if lacking + unchecked == 0 && all_there(view, known) && std::mem::take(&mut self.lacking) {
@@ -274,14 +275,22 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     for node in now.nodes.values().filter(|node| before.maintenance(node.id) != now.maintenance(node.id)) {
         let text = match now.maintenance(node.id) {
             Some(time) => {
-                format!("node {} entered maintenance mode and may be offline for {} s", node.name, time.as_secs())
+                format!(
+                    "node {} entered maintenance mode and may be offline for {}",
+                    node.name,
+                    exact_duration(time.as_secs())
+                )
             }
             None => format!("node {} left maintenance mode", node.name),
         };
         told.push(("maintenance", node.name.to_string(), text));
     }
     for job in [Job::Moves, Job::Scrub].into_iter().filter(|job| before.is_paused(*job) != now.is_paused(*job)) {
-        let text = format!("{job}: {}", if now.is_paused(job) { "paused" } else { "resumed" });
+        let work = match job {
+            Job::Moves => "rebalancing",
+            Job::Scrub => "scrubbing",
+        };
+        let text = format!("{work} was {}", if now.is_paused(job) { "paused" } else { "resumed" });
         told.push(("job", job.to_string(), text));
     }
 }
@@ -293,24 +302,27 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     for pool in now.pools.values().filter(|pool| before.pools.contains_key(&pool.id)) {
         let name = pool.name.to_string();
         if before.on_full(pool.id) != now.on_full(pool.id) {
-            let text = format!("pool {name}: on full: {}", now.on_full(pool.id));
+            let text = format!("pool {name}: on-full set to {}", now.on_full(pool.id));
             told.push(("pool_set", name.clone(), text));
         }
         if before.unprotected_writes(pool.id) != now.unprotected_writes(pool.id) {
-            let text = format!("pool {name}: unprotected writes: {}", now.unprotected_writes(pool.id));
+            let text = format!("pool {name}: unprotected-writes set to {}", now.unprotected_writes(pool.id));
             told.push(("pool_set", name.clone(), text));
         }
         if before.tiers.get(&pool.id) != now.tiers.get(&pool.id) {
             let cold = match now.tiers.get(&pool.id) {
                 None => "stays on its hosts".to_owned(),
                 Some(tier) if tier.cold_after_seconds == 0 => format!("is being recalled from {}", tier.place),
-                Some(tier) => format!("moves to {} after {} s", tier.place, tier.cold_after_seconds),
+                Some(tier) => {
+                    format!("moves to {} after {}", tier.place, exact_duration(tier.cold_after_seconds.into()))
+                }
             };
             told.push(("pool_set", name.clone(), format!("pool {name}: cold data {cold}")));
         }
         if before.rebuild_after(pool.id) != now.rebuild_after(pool.id) {
             let time = now.rebuild_after(pool.id);
-            let time = time.map_or_else(|| "only on request".into(), |time| format!("after {} s", time.as_secs()));
+            let time = time
+                .map_or_else(|| "only on request".into(), |time| format!("after {}", exact_duration(time.as_secs())));
             told.push(("pool_set", name.clone(), format!("pool {name}: offline devices are rebuilt {time}")));
         }
     }
@@ -349,18 +361,18 @@ fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         }
         if before.quota(volume.id) != now.quota(volume.id) {
             let quota = now.quota(volume.id).map_or_else(|| "none".into(), xsan_types::format_bytes);
-            told.push(("volume_set", name.clone(), format!("volume {name}: quota: {quota}")));
+            told.push(("volume_set", name.clone(), format!("volume {name}: quota set to {quota}")));
         }
         if old.pool != volume.pool {
             let pool = now.pools.get(&volume.pool).map_or("", |pool| pool.name.as_str());
-            told.push(("volume_set", name.clone(), format!("volume {name}: pool: {pool}")));
+            told.push(("volume_set", name.clone(), format!("volume {name}: pool set to {pool}")));
         }
         if before.leaving.contains_key(&volume.id) && !now.leaving.contains_key(&volume.id) {
             told.push(("volume_moved", name.clone(), format!("volume {name} finished migrating to its new pool")));
         }
         let policy = |state: &MetaState| state.policy_of(volume.id).map(|(name, _)| name.to_string());
         if policy(before) != policy(now) {
-            let text = format!("volume {name}: policy: {}", policy(now).unwrap_or_else(|| "none".into()));
+            let text = format!("volume {name}: policy set to {}", policy(now).unwrap_or_else(|| "none".into()));
             told.push(("volume_set", name.clone(), text));
         }
         let place = |state: &MetaState| state.addresses.get(&volume.id).map(|record| record.place.to_string());

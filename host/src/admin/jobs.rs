@@ -142,7 +142,7 @@ fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
     for volume in volumes.iter().filter(|volume| volume.redundancy == "mending") {
         match volume.engine.as_ref().filter(|engine| engine.segments_with_holes > 0) {
             Some(engine) => {
-                let count = format!("{} of {} segments are degraded", engine.segments_with_holes, engine.segments);
+                let count = format!("{} of {} segments degraded", engine.segments_with_holes, engine.segments);
                 jobs.push(job(format!("volume {}", volume.name), volume.repair_waits, Some(count)));
             }
             None => uncounted.entry(volume.repair_waits).or_default().push(volume.name.as_str()),

@@ -14,7 +14,7 @@ use crate::report::is_full;
 use crate::serving::export::KeptOut;
 use crate::storage::growth::Growth;
 use crate::survival::Survival;
-use crate::words::names;
+use crate::words::{counted, names};
 use lsm_block::StoreError;
 use raft_meta::{Job, NodeState, OnFull};
 use std::collections::BTreeMap;
@@ -342,8 +342,8 @@ impl Found {
         }
         for ((name, device, left), count) in counts {
             let text = format!(
-                "volume {name} has {count} damaged shard(s) on device {device} of {} that could not be repaired: \
-                 {left}",
+                "volume {name} has {} on device {device} of {} that could not be repaired: {left}",
+                counted(count, "damaged shard"),
                 node.name
             );
             let advice = format!(
@@ -683,9 +683,9 @@ impl Found {
         for pool in seen.pools.iter().filter(|pool| is_stalled(pool, seen.volumes)) {
             let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
             let text = format!(
-                "pool {name} cannot reach {away} and tolerates only {} failed {}(s): guest I/O is blocked until \
+                "pool {name} cannot reach {away} and tolerates only {}: guest I/O is blocked until \
                  at least {needed} can be reached again",
-                pool.tolerates, pool.failure_domain
+                counted(pool.tolerates, &format!("failed {}", pool.failure_domain))
             );
             self.add(
                 "POOL_STALLED",

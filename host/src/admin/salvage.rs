@@ -196,7 +196,11 @@ async fn prepare(
     let facts = cluster.facts().await;
     for volume in [source, target] {
         if let Some(clients @ 1..) = facts.volume(volume.id).map(|report| report.clients) {
-            let text = format!("volume {} has {clients} client(s); disconnect them before the salvage", volume.name);
+            let text = format!(
+                "volume {} is in use by {}: disconnect all clients before the salvage",
+                volume.name,
+                crate::words::counted(clients, "client")
+            );
             return Err(ClusterError::Invalid(text));
         }
     }

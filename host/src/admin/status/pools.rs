@@ -100,7 +100,7 @@ fn pool_state(away: &[String], waits_for: &[String], volumes: &[&VolumeInfo], le
         (_, _, 0, _) if count("lacking") > 0 => "degraded: a disk is full or has failed".to_owned(),
         (_, _, some @ 1.., _) => of_all(some, "degraded"),
         (_, _, _, some @ 1..) => of_all(some, "being checked"),
-        _ if leaving > 0 => format!("whole; {leaving} volume(s) migrating to another pool"),
+        _ if leaving > 0 => format!("whole; {} migrating to another pool", crate::words::counted(leaving, "volume")),
         _ => "whole".to_owned(),
     }
 }
