@@ -39,13 +39,12 @@ const REQUESTS: [(&str, &str); 5] = [
     ("tiers.json", "/v1/tiers"),
 ];
 
-const TOOLS: [(&str, &str); 7] = [
+const TOOLS: [(&str, &str); 6] = [
     ("journal.log", "journalctl --no-pager --utc -o short-iso-precise -n 50000 -u xsan -u xsan-guests"),
     ("kernel.log", "journalctl --no-pager --utc -o short-iso-precise -n 5000 -k -p warning"),
     ("system/uname.txt", "uname -a"),
     ("system/disks.txt", "lsblk -o NAME,SIZE,TYPE,ROTA,LOG-SEC,MODEL,FSTYPE,MOUNTPOINT"),
     ("system/file-systems.txt", "df -hTl"),
-    ("system/memory.txt", "free -h"),
     ("system/network.txt", "ip -s address"),
 ];
 
@@ -168,6 +167,7 @@ async fn collect(env: &Env, socket: &Path, dir: &Path) -> Vec<Item> {
         (name, read_end(&path).map(Content::Text).map_err(|error| format!("cannot read {}: {error}", path.display())))
     };
     items.push(file("system/os-release.txt", "/etc/os-release".into()));
+    items.push(file("system/memory.txt", "/proc/meminfo".into()));
     items.push(file(settings::FILE, dir.join(settings::FILE)));
     // A daemon that systemd starts writes no log file.
     let logs = [log::FILE, "xsan.log.old"].into_iter().filter(|name| dir.join(name).exists());
