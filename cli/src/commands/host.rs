@@ -302,7 +302,13 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let gateway = Server::new(env.clone(), host.buffers().clone(), exports, limits);
     host.set_gateway(gateway.clone());
     let sockets = Sockets { dir: dir.clone(), unix, for_qemu: is_for_qemu, tcp, metrics };
-    let serving = sockets.serve(&env, Arc::<Host>::clone(&host), &gateway).await?;
+    let serving = sockets.serve(&env, Arc::<Host>::clone(&host), &gateway).await;
+    let serving = serving.map_err(|failure| match &host.settings().socket_group {
+        Some(group) if failure.error().is_some_and(|error| error.kind == "not_found") => {
+            failure.and(&format!("create the group {group:?}, or correct `socket_group` in {}", config.display()))
+        }
+        _ => failure,
+    })?;
     let pid = dir.join("pid");
     std::fs::write(&pid, format!("{}\n", std::process::id())).map_err(ClusterError::io("cannot write the pid file"))?;
     let seconds = env.now().since(began).as_secs_f64();

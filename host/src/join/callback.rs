@@ -41,7 +41,8 @@ pub(super) async fn call(env: &Env, address: &str, nonce: Nonce) -> Result<(), C
         let is_answered = stream.write_all(&nonce).await.is_ok() && stream.read_exact(&mut reply).await.is_ok();
         if is_answered && reply == nonce.map(|byte| !byte) { Ok(stream) } else { Err(CallFailure::Stranger) }
     };
-    let stream = env.timeout(STEP_WITHIN, greet).await.ok_or_else(|| CallFailure::Unreachable(no_answer()))??;
+    let stream =
+        env.timeout(STEP_WITHIN, greet).await.ok_or_else(|| CallFailure::Unreachable(no_answer(STEP_WITHIN)))??;
     let exchange = async {
         let mut block = vec![0; LARGE_BYTES];
         stream.write_all(&block).await?;
@@ -57,8 +58,8 @@ pub(super) async fn connect(address: &str) -> Result<Stream, String> {
     Stream::connect_host(address).await.map_err(|error| without_address(error.to_string()))
 }
 
-pub(super) fn no_answer() -> String {
-    format!("no answer within {} s", STEP_WITHIN.as_secs())
+pub(super) fn no_answer(within: Duration) -> String {
+    format!("no answer within {} s", within.as_secs())
 }
 
 /// Answers calls until it is dropped. Members may connect meanwhile to reach a node that had this address; they are disconnected.

@@ -1,6 +1,6 @@
 //! A host that joins with a token.
 
-use super::callback::{STEP_WITHIN, connect, no_answer};
+use super::callback::{connect, no_answer};
 use super::identity::{Identity, write_secret};
 use super::messages::{Admitted, JoinAnswer, JoinRequest};
 use super::new_disks::NewDisks;
@@ -184,7 +184,7 @@ async fn ask_peers(
     Err(last)
 }
 
-/// Sends one request to a member, which has `patience` to answer it.
+/// Sends one request to a member, which has `patience` to accept the connection, and again to answer.
 pub(super) async fn exchange(
     env: &Env,
     token: &JoinToken,
@@ -192,7 +192,7 @@ pub(super) async fn exchange(
     body: &[u8],
     patience: Duration,
 ) -> Result<Vec<u8>, String> {
-    let connected = env.timeout(STEP_WITHIN, connect(peer)).await.unwrap_or_else(|| Err(no_answer()));
+    let connected = env.timeout(patience, connect(peer)).await.unwrap_or_else(|| Err(no_answer(patience)));
     let stream = connected.map_err(|error| format!("cannot reach {peer}: {error}"))?;
     xsan_wire::join::join(env, stream, token, body, patience).await.map_err(|error| format!("{peer}: {error}"))
 }

@@ -79,7 +79,7 @@ impl Site {
     fn refused(&self, host: usize, command: &str, words: &[&str]) -> String {
         let done = self.run(host, command);
         let is_explained = words.iter().all(|word| done.stderr.contains(word));
-        assert!([2, 5].contains(&done.code) && is_explained, "h{host}# {command}: expected {words:?} in {done:?}");
+        assert!([2, 4, 5].contains(&done.code) && is_explained, "h{host}# {command}: expected {words:?} in {done:?}");
         done.stderr
     }
 
@@ -245,7 +245,7 @@ fn a_changed_setting_is_applied_or_refused() {
         (r#"$a zone = "z1""#, "remove `zone`"),
         (r#"s/^name = .*/name = "h1"/"#, "another node has that name"),
         (r#"s/^address = .*/address = "[fd00::2]:7400"/"#, "IPv6"),
-        (r#"$a socket_group = "no-such-group""#, "group"),
+        (r#"$a socket_group = "no-such-group""#, "`socket_group`"),
         ("s/^workers = .*/workers = 100000/", "0 to 256"),
         ("$a wrokers = 2", "wrokers"),
     ];
