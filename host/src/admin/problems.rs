@@ -142,6 +142,14 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
 
 struct Found(Vec<Problem>);
 
+/// A lost volume whose journal set names an emptied device. If it does not open, no owner replaces that set.
+fn lost_volume_with_journal_on<'a>(seen: &Seen<'a>, device: &str) -> Option<&'a str> {
+    let view = &seen.facts.view;
+    let device = *view.devices.keys().find(|id| id.to_string() == device && !view.is_placed(**id))?;
+    let mut lost = seen.volumes.iter().filter(|volume| volume.redundancy == "lost");
+    lost.find(|volume| view.journals_on(device).any(|other| other.id.0 == volume.id)).map(|volume| volume.name.as_str())
+}
+
 /// Whether a node does what it is for.
 fn serves(node: &NodeStatus) -> bool {
     node.answers && node.state != "down" && node.state != "joining"
@@ -639,6 +647,14 @@ impl Found {
         for told in seen.moves {
             let Some(reason) = &told.waits_for else { continue };
             let text = format!("data migration from device {} of node {} is waiting: {reason}", told.device, told.node);
+            if let Some(name) = lost_volume_with_journal_on(seen, &told.device) {
+                let advice = format!(
+                    "volume {name} is lost, and may keep the device listed until it is deleted: copy its data with \
+                     `xsan volume salvage {name} {name}-salvaged`, check the copy, then run `xsan volume delete {name} --now`"
+                );
+                self.add("MOVE_WAITS", severity, &told.device, text, advice);
+                continue;
+            }
             let (severity, advice) = match told.lacks_room {
                 true => {
                     ("warning", "bring offline nodes back, add a host, add a device to each full host, or delete data")
