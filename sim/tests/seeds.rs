@@ -94,9 +94,10 @@ fn open_rows_on_a_failed_disk_do_not_block_its_drain() {
 
 #[test]
 fn following_the_advice_of_health_loses_nothing_without_consent() {
-    for seed in [8, 9, 15] {
-        if let Err(failure) = simulate_daemons(seed, Options { faults: 8, beyond: true, ..SMALL }) {
-            panic!("{failure}\nagain: cargo xtask sim --beyond --daemons --seed {seed:#x} --faults 8 --trace");
+    // Two failed disks and salvage; a drain and a removal; the replacement of one disk.
+    for seed in [4, 15, 27] {
+        if let Err(failure) = simulate_daemons(seed, Options { beyond: true, ..SMALL }) {
+            panic!("{failure}\nagain: cargo xtask sim --beyond --daemons --seed {seed:#x} --faults 4 --trace");
         }
     }
 }

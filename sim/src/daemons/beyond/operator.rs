@@ -7,7 +7,7 @@ use crate::canary::Canary;
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::{Daemon, Machine};
 use crate::daemons::story::Story;
-use raft_meta::{Candidacy, NodeState};
+use raft_meta::{Candidacy, MetaState, NodeState, Volume};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -88,7 +88,7 @@ impl<'a> Operator<'a> {
                 let daemon = &running[self.story.dice.below(running.len() as u64) as usize];
                 self.follow_up_on_drain(daemon).await;
                 let status = cluster_status(&*daemon.host, &[]).await;
-                if self.is_done(&status) {
+                if self.is_done(&daemon.host.view(), &status) {
                     return;
                 }
                 if self.fleet.env.now().since(began) > DONE_WITHIN {
@@ -102,15 +102,23 @@ impl<'a> Operator<'a> {
         }
     }
 
-    fn is_done(&self, status: &ClusterStatus) -> bool {
+    fn is_done(&self, view: &MetaState, status: &ClusterStatus) -> bool {
         let blocks = |problem: &Problem| {
-            let codes = ["NODE_", "METADATA_", "LINK_", "DEVICE_MISSING", "DEVICE_FAILED", "VOLUME_SUSPECT"];
+            let codes = ["NODE_", "METADATA_", "LINK_", "VOLUME_SUSPECT"];
             codes.iter().any(|code| problem.code.starts_with(code))
                 || problem.code == "VOLUME_LOST" && !self.salvaged.contains(&problem.subject)
+        };
+        let is_lost = |volume: &Volume| status.volumes.iter().any(|it| it.id == volume.id.0 && it.redundancy == "lost");
+        // A lost volume that does not open keeps its journal set until it is deleted, and the checks still need it.
+        let is_kept = |device: DeviceId| !view.is_placed(device) && view.journals_on(device).any(is_lost);
+        let is_settled = |device: &DeviceId| {
+            let mut machines = self.fleet.machines().into_iter();
+            machines.any(|machine| machine.has_disk() && machine.device() == *device) || is_kept(*device)
         };
         let voters = status.nodes.iter().filter(|node| node.metadata.is_some()).count();
         self.are_all_running()
             && self.drained.is_none()
+            && view.devices.keys().all(is_settled)
             && self.fleet.cables.is_mended()
             && voters == self.fleet.machines().len()
             && !status.problems.iter().any(blocks)
