@@ -3,9 +3,10 @@
 use crate::support::{NAME, World, is_closed};
 use futures::FutureExt;
 use std::time::Duration;
-use xsan_gateway::Limits;
+use xsan_env::Listener;
 use xsan_gateway::client::{Client, Connect, Request};
 use xsan_gateway::nbd::proto::{Style, command};
+use xsan_gateway::{Limits, Tls};
 
 fn world(limits: Limits) -> World {
     World::with(true, limits, |info| info.size = 1 << 30)
@@ -50,7 +51,10 @@ async fn endless_haggling_is_closed() {
 async fn connections_above_the_limit_are_refused_with_the_reason() {
     let world = world(Limits { connections_max: 2, ..Limits::default() });
     let (_one, two) = (world.haggle().await, world.haggle().await);
-    let error = Client::connect(world.dial(), &Connect::to(NAME)).await.map(drop).expect_err("refused");
+    let (listener, dialer) = Listener::memory(64 << 10);
+    let _listening = world.server.listen(listener, Tls::off());
+    let third = dialer.connect().await.expect("accepted");
+    let error = Client::connect(third, &Connect::to(NAME)).await.map(drop).expect_err("refused");
     assert!(error.to_string().contains("too many connections: a host accepts at most 2"), "{error}");
     drop(two);
     // The place is free again as soon as the server has seen the end.

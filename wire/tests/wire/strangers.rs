@@ -95,6 +95,21 @@ fn one_connection_too_many_is_refused() {
     });
 }
 
+#[test]
+fn idle_connections_do_not_lock_a_node_out() {
+    run(|env| async move {
+        let far = pair(&env);
+        let connect = |_| {
+            let (ours, theirs) = Stream::memory_pair(64);
+            far.server.accept(theirs);
+            ours
+        };
+        let idle: Vec<Stream> = (0..=xsan_wire::Limits::default().connections_max).map(connect).collect();
+        still_serves(&far).await;
+        assert!(!matches!(idle[0].read(&mut [0]).await, Ok(1)), "the oldest is closed");
+    });
+}
+
 /// A pair with certificates, and what belongs to it.
 fn secure(env: &Env, ca: &Ca) -> Pair {
     pair_of(
