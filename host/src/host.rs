@@ -92,6 +92,7 @@ pub struct Host {
     group: RaftGroup,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) copies: Arc<Copies>,
+    settings_file: OnceLock<PathBuf>,
     node: Arc<Node>,
     pub(crate) probes: Mutex<Probes>,
     pub(crate) disks: Mutex<Disks>,
@@ -170,6 +171,7 @@ impl Host {
             group,
             consensus,
             copies,
+            settings_file: OnceLock::new(),
             probes: Mutex::default(),
             disks: Mutex::new(parts.disks),
             changing_devices: tokio::sync::Mutex::default(),
@@ -387,6 +389,15 @@ impl Host {
             self.links.forget(node.id);
             self.server.cut(node.id);
         }
+    }
+
+    /// Names the file that the settings were read from. Changes of the devices are written there.
+    pub fn set_settings_file(&self, path: PathBuf) {
+        self.settings_file.get_or_init(|| path);
+    }
+
+    pub(crate) fn settings_file(&self) -> PathBuf {
+        self.settings_file.get().cloned().unwrap_or_else(|| self.dir.join(crate::settings::FILE))
     }
 
     /// What this process says of itself.

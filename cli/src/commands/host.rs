@@ -298,6 +298,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let metrics = settings.metrics_listen;
     let limits = Limits { tcp_multi_conn: settings.nbd_multi_conn, ..Limits::default() };
     let host = Host::open(&env, &dir, settings, HostOptions::default()).await?;
+    host.set_settings_file(config.clone());
     let exports = Arc::new(HostExports(Arc::clone(&host)));
     let gateway = Server::new(env.clone(), host.buffers().clone(), exports, limits);
     host.set_gateway(gateway.clone());

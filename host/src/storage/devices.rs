@@ -238,7 +238,7 @@ impl Host {
         let mut path = std::path::absolute(path).map_err(ClusterError::io("cannot resolve the path of the device"))?;
         // One at a time: the settings are read, changed and written.
         let _changing = self.changing_devices.lock().await;
-        let file = self.dir().join(settings::FILE);
+        let file = self.settings_file();
         let mut changed = Settings::read(&file)?;
         let mut paths = changed.device_paths(self.dir());
         if !paths.contains(&path) {
@@ -443,7 +443,7 @@ impl Host {
         let _changing = self.changing_devices.lock().await;
         self.node().remove_device(device).await;
         self.probes.lock().unwrap_or_else(PoisonError::into_inner).forget(device);
-        let file = self.dir().join(settings::FILE);
+        let file = self.settings_file();
         let mut changed = Settings::read(&file)?;
         let mut paths = changed.device_paths(self.dir());
         let path = match self.path_of(device) {
