@@ -8,7 +8,7 @@ use xsan_types::{DeviceId, ErrorKind, NodeId};
 #[non_exhaustive]
 pub enum PlacementError {
     /// Fewer failure domains with room than positions.
-    #[error("the pool needs {needed} {domain}s with devices, but the cluster has {found}")]
+    #[error("the pool needs {needed} {domain}s with devices, but can use only {found}")]
     TooFewDomains {
         /// The level at which domains are counted.
         domain: FailureDomain,

@@ -262,7 +262,7 @@ fn too_few_domains_say_how_many_there_are_and_are_needed() {
     let refused = assign(&topology(&devices), shape(6, FailureDomain::Host), None);
     let expected = PlacementError::TooFewDomains { domain: FailureDomain::Host, found: 5, needed: 6 };
     assert_eq!(refused, Err(expected.clone()));
-    assert_eq!(expected.to_string(), "the pool needs 6 hosts with devices, but the cluster has 5");
+    assert_eq!(expected.to_string(), "the pool needs 6 hosts with devices, but can use only 5");
     assert!(assign(&topology(&devices), shape(6, FailureDomain::Device), None).is_ok());
 }
 

@@ -193,3 +193,22 @@ async fn a_raw_block_device_stores_like_a_file() {
     hosts.kill(3);
     read_back(&hosts, 1, &ledger, "from the block device").await;
 }
+
+#[test]
+fn an_added_disk_is_recorded_in_the_settings_file_that_the_daemon_read() {
+    let mut hosts = Hosts::with_devices_of(1, "64MiB");
+    hosts.kill_all();
+    let (config, disk) = (hosts.dir(1).join("other.toml"), hosts.dir(1).with_file_name("second.img"));
+    std::fs::copy(hosts.dir(1).join("xsan.toml"), &config).expect("copied");
+    std::fs::File::create(&disk).and_then(|file| file.set_len(64 << 20)).expect("a blank file");
+    let mut command = std::process::Command::new(xsan_tests::cluster::program());
+    command.args(["node", "run", "--until-stdin-ends", "--config"]).arg(&config).stdin(std::process::Stdio::piped());
+    let mut daemon = command.spawn().expect("the daemon starts");
+    eventually(60, "the disk is added", || match hosts.run(1, &["device", "add", disk.to_str().expect("UTF-8")]) {
+        added if added.code == 0 => Ok(()),
+        refused => Err(refused.stderr),
+    });
+    // This closes its standard input.
+    daemon.wait().expect("the daemon stops");
+    assert!(std::fs::read_to_string(config).expect("the settings").contains("second.img"));
+}
