@@ -1,4 +1,4 @@
-//! `xsan backup …`: volumes go to a repository outside of the cluster, and come back (docs/backups.md).
+//! `xsan backup …`: volumes go to a repository outside of the cluster, and come back (docs/use/backups.md).
 //!
 //! `xsan-backup` does the work. Here are its two ends, a snapshot that is read ([`source`]) and a volume that is filled
 //! ([`restore`]), and the choice of what a backup builds upon ([`create`]).
