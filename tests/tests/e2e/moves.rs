@@ -196,7 +196,7 @@ async fn a_drain_ends_though_the_owner_of_open_rows_has_crashed() {
         hosts.ok(1, &["volume", "create", name, "--size", "64MiB"]);
         let mut guest = hosts.connect(1, name).await.expect("served");
         for piece in 0..3u8 {
-            guest.write(u64::from(piece) << 20, &[piece + 1; 1 << 20], 0).await.expect("a large write");
+            guest.write(u64::from(piece) << 20, &vec![piece + 1; 1 << 20], 0).await.expect("a large write");
         }
     }
     hosts.kill(1);
