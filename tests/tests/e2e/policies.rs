@@ -41,9 +41,9 @@ async fn all_clients_of_a_volume_together_do_no_more_than_its_policy_allows() {
     assert!(write(&mut other, 10).await > Duration::from_millis(400));
     assert_eq!(cluster.run(&["policy", "delete", "slow"]).code, 2, "somebody has it");
 
-    // What waits goes on when a limit is taken away: a thousand seconds' worth of writes.
+    // What waits goes on when a limit is taken away: 200 seconds' worth of writes.
     cluster.ok(&["policy", "set", "slow", "--max-iops", "10"]);
-    let busy = tokio::spawn(async move { write(&mut guest, 10_000).await });
+    let busy = tokio::spawn(async move { write(&mut guest, 2_000).await });
     eventually(30, "it is told that a volume is at its limit", || {
         let used = cluster.ok(&["top"]);
         let is_held = |volume: &serde_json::Value| volume["volume"] == "vm1" && volume["is_held"] == true;
