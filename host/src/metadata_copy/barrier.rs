@@ -1,17 +1,18 @@
 //! The rule that keeps the copies exact: nobody acts on a change of the metadata before the data disks hold it.
 
-use super::writer::ANSWER_TIMEOUT;
+use super::writer::{ANSWER_TIMEOUT, FREE_TIMEOUT};
 use super::{Copies, Position};
 use crate::membership::COPY_BARRIER;
 use crate::membership::links::Links;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
+use raft_meta::format::SAFEGUARDS_SINCE;
 use raft_meta::{Command, Consensus, MetaError, MetaState, NodeState, Outcome, RaftGroup};
 use std::sync::Arc;
 use tokio::sync::watch;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
-use xsan_types::NodeId;
+use xsan_types::{NodeId, RegisterChange};
 use xsan_wire::{Class, ServiceId};
 
 /// A replica whose proposals are answered only when the data disks of enough hosts hold them.
@@ -31,9 +32,10 @@ impl CopiedConsensus {
         Self { env: env.clone(), own, group: group.clone(), copies: Arc::clone(copies), links: Arc::clone(links) }
     }
 
-    /// Waits until one host more than any pool may lose holds the current view, or until all hosts that are up have answered.
-    async fn wait_for_hosts(&self) {
-        let (position, view) = (self.group.position(), self.group.view());
+    /// Waits until one host more than any pool may lose holds `position`, or until all hosts that are up have answered. Returns
+    /// whether any host holds it.
+    async fn wait_for_hosts(&self, position: Position) -> bool {
+        let view = self.group.view();
         let tolerated = view.pools.values().map(|pool| pool.scheme.tolerates()).fold(1, usize::max);
         let nodes = view
             .nodes
@@ -44,10 +46,13 @@ impl CopiedConsensus {
         for node in nodes {
             answers.push(self.holds(node, position));
         }
-        let enough = answers.filter(|holds| future::ready(*holds)).take(tolerated + 1).count();
+        let mut is_held = false;
+        let holders = answers.filter(|holds| future::ready(*holds)).take(tolerated + 1);
+        let enough = holders.inspect(|_| is_held = true).count();
         if self.env.timeout(ANSWER_TIMEOUT, enough).await.is_none() {
             tracing::debug!(index = position.index, "a change is answered before enough data disks hold it");
         }
+        is_held
     }
 
     /// A host of an older release refuses the request, which counts as "no".
@@ -62,12 +67,36 @@ impl CopiedConsensus {
     }
 }
 
+/// Whether guests write to another journal set after this command. A recovery that missed it would lose those writes.
+fn registers_set(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::ChangeRegister { change: RegisterChange::Set(Some(_)) | RegisterChange::Commit { .. }, .. }
+    )
+}
+
+/// Repeats `is_held` until it is true. If no disk takes the copy, it ends after the nodes have freed the former journal set, which a
+/// recovery notices.
+async fn wait_for_first_copy<F: Future<Output = bool>>(env: &Env, mut is_held: impl FnMut() -> F) {
+    let deadline = env.now().after(FREE_TIMEOUT + 4 * ANSWER_TIMEOUT);
+    while !is_held().await && env.now() < deadline {
+        env.sleep(ANSWER_TIMEOUT / 5).await;
+    }
+}
+
 impl Consensus for CopiedConsensus {
     fn propose(&self, command: Command) -> BoxFuture<'static, Result<Outcome, MetaError>> {
+        let registers_set = registers_set(&command);
         let (this, proposed) = (self.clone(), self.group.propose(command));
         Box::pin(async move {
             let outcome = proposed.await?;
-            this.wait_for_hosts().await;
+            let position = this.group.position();
+            // Before that version, hosts of an older release may be the only ones with disks.
+            if registers_set && this.group.view().version() >= SAFEGUARDS_SINCE {
+                wait_for_first_copy(&this.env, || this.wait_for_hosts(position)).await;
+            } else {
+                this.wait_for_hosts(position).await;
+            }
             Ok(outcome)
         })
     }
@@ -91,5 +120,18 @@ impl Consensus for CopiedConsensus {
     fn copy_barrier(&self) -> BoxFuture<'static, ()> {
         let (copies, position) = (Arc::clone(&self.copies), self.group.position());
         Box::pin(async move { copies.all_hold(position).await })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_new_journal_set_waits_until_a_disk_has_the_copy() {
+        let mut answers = vec![true, false, false];
+        let ask = || future::ready(answers.pop().expect("it asks again after a yes"));
+        wait_for_first_copy(&xsan_env::OsRuntime::current(), ask).await;
+        assert!(answers.is_empty());
     }
 }

@@ -18,7 +18,7 @@ use xsan_wire::node::NodeError;
 /// How long the answer to a change waits for the disks at most. It bounds what a silent host adds to a failover.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long freeing space waits for the disks at most. Nobody waits for it, so it can be patient.
-const FREE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const FREE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failed write.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 

@@ -102,11 +102,10 @@ impl<'a> Evidence<'a> {
     pub fn newer(&self, volume: &Volume) -> Newer {
         // Older generations were fenced before the metadata ends, so all that they registered is in it.
         let mut first = volume.register_view().generation;
-        let next = first.max(Generation(volume.register().generation.0.saturating_add(1)));
-        if self.has_log_of_owner(volume) {
-            first = next;
+        if self.has_log_of_owner(volume) || self.has_all_copies(volume) {
+            first = first.max(Generation(volume.register().generation.0.saturating_add(1)));
         }
-        if self.has_checkpoint(volume, if self.has_all_copies(volume) { next } else { first }) {
+        if self.has_checkpoint(volume, first) {
             return Newer::Ambiguous;
         }
         let mut sets: BTreeMap<SetId, Vec<SetMember>> = BTreeMap::new();
@@ -138,8 +137,8 @@ impl<'a> Evidence<'a> {
         intact.any(|intact| Some(intact) == replica)
     }
 
-    /// An owner also waits until disk copies have a change (RFC 0039), but that wait has a timeout. A checkpoint that all copies lack
-    /// may still be ignored while the registered set and its manifests are intact. A set may not: guests write to it at once.
+    /// An owner also waits until disk copies have a change (RFC 0039), so all copies together are as good as its log. That wait
+    /// has a timeout. Therefore this holds only if no disk shows that a change was acted on: a freed member, or a trimmed manifest.
     fn has_all_copies(&self, volume: &Volume) -> bool {
         let register = volume.register();
         let border = register.checkpoint.map_or(0, |checkpoint| checkpoint.border);

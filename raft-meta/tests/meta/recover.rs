@@ -172,10 +172,8 @@ fn all_disk_copies_prove_the_same_unless_a_disk_shows_otherwise() {
 }
 
 #[test]
-fn a_newer_journal_set_that_all_disk_copies_lack_holds_the_volume() {
-    let mut state = cluster("2+1");
-    state.apply(&Command::Safeguard(SafeguardCommand::Enable)).unwrap();
-    let mut surveys = surveys(&state);
+fn a_newer_journal_set_on_a_single_disk_holds_the_volume() {
+    let mut surveys = surveys(&cluster("2+1"));
     add_set(&mut surveys[0], &set(1, 2));
     assert_eq!(recover(&surveys, &[]).0, Verdict::Held);
 }

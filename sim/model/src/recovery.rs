@@ -3,8 +3,8 @@
 //!
 //! Three hosts with one disk each, and one volume. Its state is one *object*: a journal set or a checkpoint, which the rule treats
 //! alike. An owner writes a new object to some disks, registers it, and then frees the older ones. Every host's metadata may lag
-//! by any amount, except that the owner's replica has what the owner acts on. So has one disk copy, unless the objects are sets.
-//! Recovery may start at any moment, with any hosts missing, and with or without the owner's replica.
+//! by any amount, except that the owner's replica and one disk copy have what the owner acts on. Recovery may start at any moment, with any
+//! hosts missing, and with or without the owner's replica.
 
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
@@ -15,7 +15,6 @@ rules! {
         HoldNewer = "hold-newer", "a volume is held if a disk has an object that may be newer than the register's";
         OwnersLogOnly = "owners-log-only", "such an object is ignored only with the intact replica of its owner, or with all copies";
         CopyFirst = "copy-first", "an owner acts on a change only when a disk copy has it";
-        SetsNeedTheLog = "sets-need-the-log", "copies excuse no journal set: an owner uses it even if the wait for them has timed out";
         OwnGenerationOnly = "own-generation-only", "those say nothing about later generations";
         CountMissing = "count-missing", "a missing disk counts as one that may have the object";
         SuspectUnseen = "suspect-unseen", "a volume is suspect if an object fits on the missing disks alone";
@@ -64,20 +63,16 @@ pub struct Recovery {
     takes: u8,
     /// Disks that an object needs before it may be registered.
     least: u32,
-    /// The objects are journal sets, which an owner may use before any copy has them.
-    are_sets: bool,
 }
 
 impl Ruled for Recovery {
     type Rule = RecoveryRule;
     const NAME: &'static str = "recovery";
-    const WORDS: &'static str =
-        "w (objects written, at most 3), take, least (disks that an object needs, 1 or 2), sets (no wait for a copy)";
+    const WORDS: &'static str = "w (objects written, at most 3), take, least (disks that an object needs, 1 or 2)";
     const NEEDED: &'static [(RecoveryRule, &'static str)] = &[
         (RecoveryRule::HoldNewer, "w=2"),
         (RecoveryRule::OwnersLogOnly, "w=1"),
         (RecoveryRule::CopyFirst, "w=1"),
-        (RecoveryRule::SetsNeedTheLog, "w=2 take=1 sets"),
         (RecoveryRule::OwnGenerationOnly, "w=1 take=1"),
         (RecoveryRule::CountMissing, "w=1"),
         (RecoveryRule::SuspectUnseen, "w=1 least=1"),
@@ -85,13 +80,12 @@ impl Ruled for Recovery {
     ];
 
     fn build(words: &[&str], rules: Rules<RecoveryRule>) -> Result<Self, String> {
-        let mut model = Self { rules, writes: 0, takes: 0, least: 2, are_sets: false };
+        let mut model = Self { rules, writes: 0, takes: 0, least: 2 };
         read_words(words, |name, number| {
             match (name, number) {
                 ("w", 0..=3) => model.writes = number.into(),
                 ("take", 0..SKIPPED) => model.takes = number,
                 ("least", 1..=2) => model.least = number.into(),
-                ("sets", _) => model.are_sets = number != 0,
                 _ => return None,
             }
             Some(())
@@ -126,7 +120,7 @@ impl Recovery {
             let mut next = *state;
             next.register.object = state.newest;
             next.replicas[owner] = next.register;
-            if self.rules.hold(RecoveryRule::CopyFirst) && !self.are_sets {
+            if self.rules.hold(RecoveryRule::CopyFirst) {
                 (next.replicas[copy], next.copies[copy]) = (next.register, next.register);
             }
             next.objects[..state.newest].fill(Object::default());
@@ -141,9 +135,8 @@ impl Recovery {
         let source = (0..HOSTS).filter(|host| has(surveyed, *host)).map(metadata).max()?;
         let missing = (ALL & !surveyed).count_ones();
         let seen = || state.objects.iter().enumerate().filter(|(_, object)| object.disks & surveyed != 0);
-        let has_all_copies = missing == 0 && !(self.are_sets && hold(RecoveryRule::SetsNeedTheLog));
         let has_log =
-            has_all_copies || has(if hold(RecoveryRule::OwnersLogOnly) { intact } else { surveyed }, source.owner);
+            missing == 0 || has(if hold(RecoveryRule::OwnersLogOnly) { intact } else { surveyed }, source.owner);
         let is_newer = |(id, object): (usize, &Object)| {
             let is_known =
                 has_log && (object.generation == source.generation || !hold(RecoveryRule::OwnGenerationOnly));
