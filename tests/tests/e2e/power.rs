@@ -131,7 +131,7 @@ async fn a_flush_after_a_member_lost_power_is_kept_when_the_other_member_is_lost
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_hides_its_restart_is_noticed() {
     // A stamp or a copy of the metadata may happen to flush the write before the power is lost.
-    for _ in 0..4 {
+    for _ in 0..NOTICED_WITHIN {
         if !a_flushed_write_is_there("incarnation").await {
             return;
         }
