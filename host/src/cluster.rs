@@ -45,6 +45,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn follow_pools(&self) -> Done<'_, ()>;
     /// Whether this process leads the metadata: one of all does, or none.
     fn leads(&self) -> bool;
+    /// The node that this process is; `None` if it runs several.
+    fn own_node(&self) -> Option<xsan_types::NodeId> {
+        None
+    }
     /// What this process says of itself.
     fn told_here(&self) -> BoxFuture<'_, Reports>;
     /// Everything that can be told.

@@ -570,6 +570,8 @@ impl ClusterError {
                 "use a scheme with fewer shards, or add nodes: each shard needs its own failure domain".into()
             }
             Self::Refused { next_step, .. } => next_step.clone(),
+            // An error of this host's operating system says nothing about the cluster.
+            Self::Io { .. } if self.kind() == ErrorKind::Unavailable => return None,
             _ => match self.kind() {
                 ErrorKind::Unavailable => "run `xsan status` to see what is offline, then try again".into(),
                 ErrorKind::NoSpace => "delete volumes or add space; see `xsan status`".into(),

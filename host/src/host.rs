@@ -409,6 +409,7 @@ impl Host {
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
         report.system_disk = crate::system_disk::SystemDiskReport::of(self).await;
+        report.paths = self.disks.lock().unwrap_or_else(PoisonError::into_inner).paths();
         report.stale_copies = self.copies.stale();
         report.tiers = self.pools.tiers_told();
         report.links = self.link_report();
@@ -550,6 +551,9 @@ impl Keeper for Host {
 }
 
 impl Cluster for Host {
+    fn own_node(&self) -> Option<NodeId> {
+        Some(self.node_id())
+    }
     fn env(&self) -> &Env {
         &self.env
     }

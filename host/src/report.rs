@@ -159,6 +159,9 @@ pub struct NodeReport {
     /// Its disks that answer too slowly.
     #[serde(default)]
     pub slow_disks: Vec<crate::storage::probe::SlowDisk>,
+    /// The paths of its devices.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub paths: BTreeMap<DeviceId, String>,
     /// Its devices on which the metadata copy cannot be written.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale_copies: Vec<DeviceId>,

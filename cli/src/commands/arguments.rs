@@ -22,7 +22,8 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
 fn with_unit(text: &str, bytes: u64, example: &str) -> Result<u64, String> {
     let number = text.trim().trim_end_matches("/s");
     if (1..BYTES_UNSAID_MIN).contains(&bytes) && number.ends_with(|last: char| last.is_ascii_digit()) {
-        return Err(format!("that is only {bytes} bytes; add a unit, for example {number}{example}"));
+        let (counted, number) = (super::output::counted(bytes, "byte"), if bytes < 10_000 { number } else { "100" });
+        return Err(format!("that is only {counted}; add a unit, for example {number}{example}"));
     }
     Ok(bytes)
 }
@@ -68,6 +69,12 @@ pub(super) fn count<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 /// The name of a volume, pool or node. Nothing else may come into the path of a request.
 pub(super) fn name(text: &str) -> Result<String, String> {
     text.parse::<Name>().map(Into::into).map_err(|error| error.to_string())
+}
+
+/// `VOLUME` or `VOLUME@NAME`.
+pub(super) fn name_or_snapshot(text: &str) -> Result<String, String> {
+    text.splitn(2, '@').try_for_each(|part| name(part).map(drop))?;
+    Ok(text.to_owned())
 }
 
 /// What becomes of writes while a pool is full.

@@ -209,7 +209,7 @@ pub(super) async fn join(args: JoinArgs, output: Output) -> Result<(), Failure> 
     let disks = match kept {
         0 => own_file(&place),
         kept => format!(
-            "\nkept the data on {}. The daemon scans each disk before serving it: see `xsan health`",
+            "\nfound data of this cluster on {}. The daemon checks each disk before serving it: see `xsan health`",
             output::counted(kept, "disk")
         ),
     };

@@ -88,7 +88,10 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
             let outcome =
                 remove(client, &found.id, give_up(client, &found, yes, accept_data_loss).await?, no_wait).await?;
             let text = match outcome {
-                RemovedDevice::Removed => format!("device {device} removed; its disk can be taken out"),
+                RemovedDevice::Removed => {
+                    let rest = redundancy_caveat(&fetch(client).await?);
+                    format!("device {device} removed; its disk can be taken out{rest}")
+                }
                 RemovedDevice::Leaving => {
                     format!("device {device} is being evacuated; run this command again later to finish")
                 }
@@ -105,7 +108,8 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
             let text = match outcome {
                 RemovedDevice::Removed => {
                     let (node, _) = find(client, &added.device).await?;
-                    format!("device {} on {node} has replaced device {old} on {old_node}", added.device)
+                    let rest = redundancy_caveat(&fetch(client).await?);
+                    format!("device {} on {node} has replaced device {old} on {old_node}{rest}", added.device)
                 }
                 RemovedDevice::Leaving => {
                     format!("device {old} is being evacuated; run `xsan device remove {old}` later to finish")
@@ -115,6 +119,17 @@ pub(super) async fn device(client: &Client, command: DeviceCommand, output: Outp
         }
     }
     Ok(())
+}
+
+/// The shards of a missing or failed disk are rebuilt after it has left the placement, and only if enough other disks are online.
+fn redundancy_caveat(status: &ClusterStatus) -> String {
+    match status.volumes.iter().filter(|volume| !matches!(volume.redundancy.as_str(), "whole" | "empty")).count() {
+        0 => String::new(),
+        count => format!(
+            "\nfull redundancy is not restored or not confirmed yet for {}: wait until `xsan health` reports no problem",
+            output::counted(count, "volume")
+        ),
+    }
 }
 
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {

@@ -171,18 +171,19 @@ pub(super) fn moving(told: &MoveStatus) -> String {
 
 pub(super) fn nodes(nodes: &[NodeStatus]) {
     let row = |node: &NodeStatus| {
-        let used = if node.state == "up" {
+        let used = if node.state == "up" && node.answers {
             format!("{} of {}", format_bytes(node.used), format_bytes(node.capacity))
         } else {
             "-".to_owned()
         };
         let state = match (node.failed, node.answers || node.state == "down") {
-            (true, _) => "failed".to_owned(),
+            (true, _) => format!("{} (disk failed)", node.state),
             (false, true) => node.state.clone(),
             (false, false) => format!("{} (not responding)", node.state),
         };
         let metadata = node.metadata.map_or_else(|| "-".to_owned(), |role| role.to_string());
-        let (shards, journals) = (node.shards.to_string(), node.members.to_string());
+        let [shards, journals] =
+            [node.shards, node.members].map(|count| if node.answers { count.to_string() } else { "-".to_owned() });
         vec![node.name.clone(), state, used, shards, journals, metadata, version(node).to_owned()]
     };
     let header = ["node", "state", "used", "shards", "journals", "metadata", "version"];
@@ -222,9 +223,10 @@ pub(super) fn devices(devices: &[(&NodeStatus, &DeviceInfo)]) {
             node.name.clone(),
             state.to_owned(),
             format!("{used} of {}", format_bytes(device.capacity)),
+            device.path.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     };
-    table(&["device", "node", "state", "used"], &[3], devices.iter().map(row).collect());
+    table(&["device", "node", "state", "used", "path"], &[3], devices.iter().map(row).collect());
 }
 
 pub(super) fn node(node: &NodeStatus) {
@@ -273,7 +275,7 @@ fn survives(pool: &PoolStatus) -> String {
         None => format!("up to {} (not checked yet)", counted(pool.tolerates.saturating_sub(pool.worst_down), domain)),
     };
     match pool.quorum_survives.filter(|quorum| *quorum < pool.survives.unwrap_or(pool.tolerates)) {
-        Some(quorum) => format!("{data}; quorum: only {quorum}"),
+        Some(quorum) => format!("{data}; quorum survives {}", counted(quorum, "host")),
         None => data,
     }
 }

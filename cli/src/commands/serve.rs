@@ -69,14 +69,14 @@ impl Sockets {
         }
         let mut nbd = vec![uri::unix("VOLUME", &socket)];
         if let Some((address, tls)) = self.tcp {
-            let what = format!("cannot listen on {address}");
+            let what = format!("cannot listen on {address} for NBD (setting `nbd`)");
             let listener = Listener::tcp(address).await.map_err(ClusterError::io(what))?;
             listening.push(gateway.listen(listener, tls));
             nbd.push(uri::tcp("VOLUME", address));
         }
         let mut told = Vec::new();
         if let Some(address) = self.metrics {
-            let what = format!("cannot listen on {address}");
+            let what = format!("cannot listen on {address} for metrics (setting `metrics_listen`)");
             let listener = Listener::tcp(address).await.map_err(ClusterError::io(what))?;
             told.push(env.spawn("metrics", metrics::serve(Arc::clone(&cluster), listener)));
         }

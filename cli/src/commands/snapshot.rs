@@ -51,8 +51,8 @@ pub(super) enum SnapshotCommand {
 A snapshot excludes data that is still in the guest's cache. To include it, use the QEMU guest agent:
   virsh domfsfreeze GUEST && xsan snapshot create vm1; virsh domfsthaw GUEST")]
     Create {
-        /// Volume name.
-        #[arg(value_parser = name)]
+        /// Volume name, or VOLUME@NAME to name the snapshot.
+        #[arg(value_parser = super::arguments::name_or_snapshot)]
         volume: String,
         /// Snapshot another volume at the same instant and under the same name. Can be repeated.
         #[arg(long = "with", value_parser = name, value_name = "VOLUME")]
@@ -132,6 +132,14 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
 pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Output) -> Result<(), Failure> {
     match command {
         SnapshotCommand::Create { volume, others, name, lock } => {
+            let (volume, name) = match (volume.split_once('@'), name) {
+                (None, name) => (volume, name),
+                (Some((volume, name)), None) => (volume.to_owned(), Some(name.to_owned())),
+                (Some(_), Some(_)) => {
+                    let advice = "use either VOLUME@NAME or --name".to_owned();
+                    return Err(Failure::Usage("the snapshot is named twice".into(), Some(advice)));
+                }
+            };
             let volumes: Vec<String> = std::iter::once(volume).chain(others).collect();
             let request = CreateSnapshot { volumes: volumes.clone(), name, lock_seconds: lock.unwrap_or(0).into() };
             let made: CreatedSnapshot = client.call(Method::POST, "/v1/snapshots", &request).await?;

@@ -233,6 +233,9 @@ pub enum Rebuild {
 pub struct DeviceInfo {
     /// Its identity.
     pub id: String,
+    /// Its path on its host; null if the node does not serve it, does not respond, or is too old to report it.
+    #[serde(default)]
+    pub path: Option<String>,
     /// Bytes for shards and replicas (of a node that does not answer: as it was known last).
     pub capacity: u64,
     /// Bytes by which its share of the data is counted: the capacity of the first disk that was this device.

@@ -262,7 +262,10 @@ fn most_patient(pools: &[PoolStatus]) -> String {
 /// What becomes of the data of a node, or of its device, while that is away.
 fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if holds_nothing(node) && !matches!(node.rebuild, Some(Rebuild::Done)) {
-        return "it holds no data".to_owned();
+        let votes =
+            node.state == "down" && node.metadata.is_some_and(|role| role != crate::report::MetadataRole::Learner);
+        let quorum = if votes { ", but it is still a voter, so the quorum survives one failure less" } else { "" };
+        return format!("it holds no data{quorum}");
     }
     if seen.pools.iter().any(|pool| is_stalled(pool, seen.volumes)) {
         return match &node.rebuild {
@@ -294,11 +297,13 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
         Some(Rebuild::ByHand { reason }) => format!(", and no rebuild will start automatically: {reason}"),
     };
     let unchecked = seen.volumes_unchecked_without(node);
-    let doubt = match unchecked.is_empty() {
-        true => String::new(),
-        false => format!("; XSAN has not yet checked that enough shards remain for {}", these(&unchecked)),
-    };
-    format!("its data is served from the remaining disks{rebuilt}{doubt}")
+    match unchecked.is_empty() {
+        true => format!("its data is served from the remaining disks{rebuilt}"),
+        false => format!(
+            "its data is offline{rebuilt}; XSAN has not yet checked that enough shards remain for {}",
+            these(&unchecked)
+        ),
+    }
 }
 
 impl Found {
@@ -424,9 +429,11 @@ impl Found {
             };
             self.warn("DEVICE_MISSING", name, text, advice);
         }
-        for DeviceInfo { id, state, .. } in node.devices.iter().filter(|device| device.failed) {
+        for DeviceInfo { id, state, path, .. } in node.devices.iter().filter(|device| device.failed) {
+            let path = path.as_ref().map_or_else(String::new, |path| format!("; its disk is {path}"));
             let rest = if state == "empty" { "; its data is now on other devices" } else { "" };
-            let text = format!("device {id} of node {name} has failed: it rejects writes or cannot be read{rest}");
+            let text =
+                format!("device {id} of node {name} has failed: it rejects writes or cannot be read{rest}{path}");
             let advice = format!("on {name}, run `xsan device replace {id} PATH`{}", seen.or_remove(id));
             let advice = match state.as_str() {
                 "in" => advice,
@@ -636,7 +643,7 @@ impl Found {
                 "JOURNAL_SHORT",
                 subject(&short),
                 text,
-                "bring the offline hosts back; the journal then uses them automatically",
+                "bring the offline hosts or disks back, or replace them; the journal then uses them automatically",
             );
         }
     }

@@ -590,6 +590,9 @@ fn find_device(admin: &Admin, id: &str) -> Result<DeviceId, ClusterError> {
 async fn add_device(State(admin): State<Admin>, Json(request): Json<AddDevice>) -> Answer<AddedDevice> {
     let replaced = request.replaces.as_deref().map(|id| find_device(&admin, id)).transpose()?;
     if let Some(replaced) = replaced {
+        if let Some(node) = admin.cluster.own_node() {
+            moves::room::check_replacement(&admin.cluster.view(), replaced, node)?;
+        }
         // Before the new device changes the map, which has all volumes checked again.
         moves::failed::check_removal(&admin.cluster.facts().await, replaced, request.accept_data_loss)?;
     }
@@ -608,7 +611,11 @@ async fn add_device(State(admin): State<Admin>, Json(request): Json<AddDevice>) 
         return Err(ClusterError::Invalid(text).into());
     }
     if let Some(replaced) = replaced {
-        moves::room::check_without(&admin.cluster.facts().await, &BTreeSet::from([replaced]))?;
+        moves::room::check_without(&admin.cluster.facts().await, &BTreeSet::from([replaced])).map_err(|error| {
+            ClusterError::Invalid(format!(
+                "the new disk was added as device {device}, but device {replaced} stays in use: {error}"
+            ))
+        })?;
         admin.cluster.propose(Command::SetDeviceState { device: replaced, state: DeviceState::Out }).await?;
     }
     Ok(Json(AddedDevice { device: device.to_string() }))

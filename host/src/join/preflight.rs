@@ -239,7 +239,8 @@ impl Checker<'_> {
                 Err(failure) => failures.push(failure),
             }
         }
-        Err(refused(failures.join("; ")))
+        let advice = "Check that --peer names a host of the cluster, and that its daemon is running";
+        Err(refused(format!("{}. {advice}", failures.join("; "))))
     }
 
     /// Checks the links to all running members, and reports all that fail. Returns warnings.

@@ -76,6 +76,23 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
     .map_err(ClusterError::Invalid)
 }
 
+/// Refuses to replace `device` with a disk of `node` if a pool would then lack a failure domain. It needs no new disk yet.
+///
+/// # Errors
+/// Which pool would not fit, and where to run the command instead.
+pub fn check_replacement(view: &MetaState, device: DeviceId, node: xsan_types::NodeId) -> Result<(), ClusterError> {
+    let mut after = view.clone();
+    let Some(record) = after.devices.get_mut(&device).filter(|record| record.node != node) else { return Ok(()) };
+    let owner = crate::storage::adoption::node_name(view, std::mem::replace(&mut record.node, node));
+    match after.pools.values().filter(|pool| misfit(view, pool).is_none()).find_map(|pool| misfit(&after, pool)) {
+        Some(why) => Err(ClusterError::Invalid(format!(
+            "device {device} belongs to node {owner}, and with a disk of this host instead, {why}. Nothing was changed; \
+             run the command on {owner}"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Why a pool does not fit on the devices that are in.
 #[must_use]
 pub fn misfit(view: &MetaState, pool: &Pool) -> Option<String> {

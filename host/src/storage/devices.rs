@@ -34,6 +34,13 @@ pub struct Disks {
     unverified: Vec<(PathBuf, DiskLabel)>,
 }
 
+impl Disks {
+    /// Where each served device is, as text for people.
+    pub(crate) fn paths(&self) -> BTreeMap<DeviceId, String> {
+        self.served.iter().map(|(path, device)| (*device, path.display().to_string())).collect()
+    }
+}
+
 #[derive(Clone, Debug)]
 struct Unopened {
     why: String,

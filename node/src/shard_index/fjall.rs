@@ -201,7 +201,8 @@ impl ShardIndex for FjallIndex {
     fn watermarks(&self) -> Arc<Scratch> {
         let open = |directory: PathBuf| {
             let name = format!("watermarks1-{:032x}", xxh3_128(directory.as_os_str().as_encoded_bytes()));
-            Scratch::open(&name, &directory)
+            // The node's directory: nodes in several mount namespaces see each other's, but not what is in it.
+            Scratch::open(&name, directory.parent().unwrap_or(&directory))
         };
         let opened = std::path::absolute(&self.directory).and_then(open).inspect_err(|error| {
             tracing::warn!(%error, "cannot use /dev/shm: after a restart of this daemon, a failover waits for all journal copies");

@@ -195,6 +195,19 @@ async fn a_raw_block_device_stores_like_a_file() {
 }
 
 #[test]
+fn a_replacement_on_the_wrong_host_is_refused_before_the_new_disk_is_touched() {
+    let hosts = Hosts::with_devices_of(3, "64MiB");
+    let old = hosts.ok(1, &["node", "show", "n3"])["devices"][0].clone();
+    assert_eq!(old["path"].as_str(), hosts.dir(3).join("device.img").to_str());
+    let disk = hosts.dir(1).with_file_name("new.img");
+    std::fs::File::create(&disk).and_then(|file| file.set_len(64 << 20)).expect("a blank file");
+    let id = old["id"].as_str().expect("an id");
+    let refused = hosts.run(1, &["device", "replace", id, disk.to_str().expect("UTF-8")]);
+    assert!(refused.code == 2 && refused.stderr.contains("run the command on n3"), "{refused:?}");
+    assert!(std::fs::read(&disk).expect("the disk")[..1 << 20].iter().all(|byte| *byte == 0));
+}
+
+#[test]
 fn an_added_disk_is_recorded_in_the_settings_file_that_the_daemon_read() {
     let mut hosts = Hosts::with_devices_of(1, "64MiB");
     hosts.kill_all();

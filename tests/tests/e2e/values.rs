@@ -17,6 +17,7 @@ fn values_are_accepted_as_typed_and_ambiguous_ones_are_refused_with_an_example()
     let policy = ok("policy create gold --max-iops 10k --max-bandwidth 100MB/s --burst 1m30s");
     let terms = ["max_iops", "max_bandwidth", "burst_seconds"].map(|field| policy[field].as_u64());
     assert_eq!(terms, [10_000, 100 << 20, 90].map(Some), "{policy}");
+    assert_eq!(ok("snapshot create vm1@first")["name"], "first");
     ok("snapshot schedule vm1 --every 1w");
     assert_eq!(ok("volume stat vm1")["schedule"]["every_seconds"], 7 * 86_400);
     ok("pool set default --rebuild-after 30min");

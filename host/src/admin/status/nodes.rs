@@ -16,6 +16,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         .iter()
         .map(|device| DeviceInfo {
             id: device.id.to_string(),
+            path: node.report.as_ref().and_then(|report| report.paths.get(&device.id).cloned()),
             capacity: device.capacity,
             weight: facts.view.devices.get(&device.id).map_or(0, |record| record.capacity),
             used: device.used,
@@ -30,6 +31,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
     let untold = facts.view.devices_of(node.id).filter(|device| !told.iter().any(|known| known.id == device.id));
     devices.extend(untold.map(|device| DeviceInfo {
         id: device.id.to_string(),
+        path: None,
         capacity: device.capacity,
         weight: device.capacity,
         used: 0,
