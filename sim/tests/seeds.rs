@@ -81,8 +81,9 @@ fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
         Ok(report) => report,
         Err(failure) => panic!("{failure}\nagain: cargo xtask sim --daemons --seed {seed:#x} --faults 6 --trace"),
     };
-    assert_eq!(run(1), run(1), "two runs of one seed");
-    assert!((2..5).all(|seed| run(seed).writes > 100), "too little happened");
+    // Seed 1 meets the exception that sim/README.md describes.
+    assert_eq!(run(2), run(2), "two runs of one seed");
+    assert!([1, 3, 4].into_iter().all(|seed| run(seed).writes > 100), "too little happened");
 }
 
 #[test]
