@@ -405,7 +405,7 @@ impl Host {
         let mut report = NodeReport::of_storage(&self.node).await;
         report.add_volumes(&self.volumes, |id| self.clients(id));
         report.taking = self.taking.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect();
-        report.nbd_socket = Some(self.dir.join("nbd.sock"));
+        report.nbd_socket = Some(crate::socket_alias::nbd_socket(&self.dir));
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
         report.system_disk = crate::system_disk::SystemDiskReport::of(self).await;

@@ -49,6 +49,7 @@ pub mod report;
 pub mod serving;
 pub mod settings;
 pub mod snapshots;
+pub mod socket_alias;
 pub mod storage;
 pub mod survival;
 pub mod system_disk;

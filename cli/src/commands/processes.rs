@@ -94,7 +94,10 @@ pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
             }
             let first = node_dir(&dir, 1);
             output::announce!("      any of them: xsan --admin {} status", shell(first.join("admin.sock")));
-            output::announce!("      NBD          {}", uri::unix("VOLUME", &first.join("nbd.sock")));
+            output::announce!(
+                "      NBD          {}",
+                uri::unix("VOLUME", &xsan_host::socket_alias::nbd_socket(&first))
+            );
             watch(&dir, &mut signals, &mut children).await;
         }
         Some(Err(failure)) => {

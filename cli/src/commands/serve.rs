@@ -60,14 +60,7 @@ impl Sockets {
         let mut listening = vec![gateway.listen(listener, Tls::off())];
         let virtio = virtio::keep(Arc::clone(&cluster), gateway.clone(), self.dir.clone(), self.unix, self.for_qemu);
         listening.push(env.spawn("virtio sockets", virtio));
-        // QEMU 10.0 decodes the query of a URI twice, so no spelling of these characters suits both QEMU and libnbd.
-        if socket.to_string_lossy().contains(['&', '%']) {
-            tracing::warn!(
-                socket = %socket.display(),
-                "QEMU may reject NBD URIs of a socket whose path contains & or %; give it nbd:unix:PATH:exportname=VOLUME"
-            );
-        }
-        let mut nbd = vec![uri::unix("VOLUME", &socket)];
+        let mut nbd = vec![uri::unix("VOLUME", &xsan_host::socket_alias::nbd_socket(&self.dir))];
         if let Some((address, tls)) = self.tcp {
             let what = format!("cannot listen on {address} for NBD (setting `nbd`)");
             let listener = Listener::tcp(address).await.map_err(ClusterError::io(what))?;

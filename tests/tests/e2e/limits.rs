@@ -157,6 +157,8 @@ fn printed_uris_commands_and_xml_work_with_any_path() {
     let uri = volume["uri"].as_str().expect("a URI");
     let size = outcome(Command::new("nbdinfo").args(["--size", uri]));
     assert_eq!(size.stdout.trim(), "1048576", "{uri}: {size:?}");
+    let info = outcome(Command::new("qemu-img").args(["info", uri]));
+    assert_eq!(info.code, 0, "{uri}: {info:?}");
     for command in [&["virt", "xml", "vm1"][..], &["virt", "xml", "vm1", "--virtio"]] {
         let xml = daemon.ok(command).stdout;
         assert!(xml.contains("/ö a#b&apos;&#9;%41/"), "{xml}");

@@ -54,7 +54,7 @@ pub(super) async fn all(status: &ClusterStatus) -> Vec<Finding> {
     }
     let socket = status.nbd.iter().find_map(|uri| xsan_gateway::uri::socket(uri));
     found.push(match socket {
-        Some(path) => rights(&path),
+        Some(path) => rights(&xsan_host::socket_alias::resolve(path)),
         None => lacking(
             "socket",
             "this node has no NBD socket".into(),

@@ -28,7 +28,7 @@ pub(super) fn element(status: &ClusterStatus, volume: &VolumeInfo, target: &str)
 /// The absolute path of this host's NBD socket. QEMU has another working directory.
 fn nbd_socket(status: &ClusterStatus) -> Result<PathBuf, Failure> {
     let path = status.nbd.iter().find_map(|one| uri::socket(one)).and_then(|path| std::path::absolute(path).ok());
-    path.ok_or_else(|| Failure::Usage("this node has no NBD socket".into(), None))
+    path.map(xsan_host::socket_alias::resolve).ok_or_else(|| Failure::Usage("this node has no NBD socket".into(), None))
 }
 
 fn at_socket(path: &Path) -> Result<String, Failure> {

@@ -133,7 +133,7 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
 
 pub(super) fn volume_infos(facts: &Facts, known: &Known<'_>, survival: &Survival, now_millis: u64) -> Vec<VolumeInfo> {
     let view = &facts.view;
-    let socket = facts.dir.join("nbd.sock");
+    let socket = crate::socket_alias::nbd_socket(&facts.dir);
     let offline: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, offline_devices(facts, pool))).collect();
     let info = |volume: &raft_meta::Volume| {
         let name = volume.name.as_str().to_owned();
