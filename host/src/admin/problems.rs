@@ -142,12 +142,16 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
 
 struct Found(Vec<Problem>);
 
-/// A lost volume whose journal set names an emptied device. If it does not open, no owner replaces that set.
-fn lost_volume_with_journal_on<'a>(seen: &Seen<'a>, device: &str) -> Option<&'a str> {
+/// A lost volume that has open rows on a device, or whose journal set names an emptied one. If it does not open, no owner seals
+/// those rows or replaces that set.
+fn lost_volume_on<'a>(seen: &Seen<'a>, device: &str) -> Option<&'a str> {
     let view = &seen.facts.view;
-    let device = *view.devices.keys().find(|id| id.to_string() == device && !view.is_placed(**id))?;
+    let device = *view.devices.keys().find(|id| id.to_string() == device)?;
+    let carries = seen.facts.reports().flat_map(|report| &report.carries).filter(|carry| carry.device == device);
+    let journals = view.journals_on(device).filter(|_| !view.is_placed(device)).map(|volume| volume.id.0);
+    let blocking: Vec<u64> = carries.flat_map(|carry| &carry.open_volumes).map(|id| id.0).chain(journals).collect();
     let mut lost = seen.volumes.iter().filter(|volume| volume.redundancy == "lost");
-    lost.find(|volume| view.journals_on(device).any(|other| other.id.0 == volume.id)).map(|volume| volume.name.as_str())
+    lost.find(|volume| blocking.contains(&volume.id)).map(|volume| volume.name.as_str())
 }
 
 /// Whether a node does what it is for.
@@ -298,6 +302,9 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     };
     let unchecked = seen.volumes_unchecked_without(node);
     match unchecked.is_empty() {
+        true if seen.volumes.iter().any(|volume| volume.redundancy == "lost") => {
+            format!("its data is offline{rebuilt}")
+        }
         true => format!("its data is served from the remaining disks{rebuilt}"),
         false => format!(
             "its data is offline{rebuilt}; XSAN has not yet checked that enough shards remain for {}",
@@ -654,9 +661,9 @@ impl Found {
         for told in seen.moves {
             let Some(reason) = &told.waits_for else { continue };
             let text = format!("data migration from device {} of node {} is waiting: {reason}", told.device, told.node);
-            if let Some(name) = lost_volume_with_journal_on(seen, &told.device) {
+            if let Some(name) = lost_volume_on(seen, &told.device) {
                 let advice = format!(
-                    "volume {name} is lost, and may keep the device listed until it is deleted: copy its data with \
+                    "volume {name} is lost, and may block this move until it is deleted: copy its data with \
                      `xsan volume salvage {name} {name}-salvaged`, check the copy, then run `xsan volume delete {name} --now`"
                 );
                 self.add("MOVE_WAITS", severity, &told.device, text, advice);

@@ -110,7 +110,13 @@ impl<'a> Operator<'a> {
         };
         let is_lost = |volume: &Volume| status.volumes.iter().any(|it| it.id == volume.id.0 && it.redundancy == "lost");
         // A lost volume that does not open keeps its journal set until it is deleted, and the checks still need it.
-        let is_kept = |device: DeviceId| !view.is_placed(device) && view.journals_on(device).any(is_lost);
+        // So it does with its open rows, which hold up the move that would remove a lost device.
+        let is_blocked =
+            status.problems.iter().any(|it| it.code == "MOVE_WAITS" && it.advice.contains("`xsan volume delete"));
+        let is_kept = |device: DeviceId| {
+            (!view.is_placed(device) && view.journals_on(device).any(is_lost))
+                || (is_blocked && view.is_given_up(device))
+        };
         let is_settled = |device: &DeviceId| {
             let mut machines = self.fleet.machines().into_iter();
             machines.any(|machine| machine.has_disk() && machine.device() == *device) || is_kept(*device)
