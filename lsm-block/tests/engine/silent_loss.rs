@@ -96,6 +96,17 @@ fn damage_to_a_record_that_was_never_acknowledged_does_not_close_the_volume() {
 }
 
 #[test]
+fn a_member_that_lost_power_opens_the_volume_as_suspect_when_a_live_one_is_unreadable() {
+    in_jumping_time(async |env| {
+        let (rig, devices) = with_journals(&env, [three_records(), three_records()[..2 * RECORD].to_vec()]).await;
+        rig.store.set_bad_sectors(devices[0], 0..3 * RECORD as u64);
+        rig.store.power_loss(devices[1]);
+        rig.store.start(devices[1]);
+        assert_eq!(recovered(&rig).await, ([1, 2, 0], true));
+    });
+}
+
+#[test]
 fn an_intact_restarted_member_is_enough() {
     in_jumping_time(async |env| {
         let (rig, devices) = with_journals(&env, [three_records(), three_records()]).await;

@@ -52,7 +52,7 @@ impl Recovery<'_> {
                 })
                 .collect();
             let mut scan = replay::Scan::new(self.config, name, sources);
-            while let Some(Replayed { header, data }) = scan.next().await? {
+            while let Some(Replayed { header, data }) = self.next_record(journal, &mut scan).await? {
                 bands.marks.extend(header.durability.mark);
                 match header.rows {
                     None => self.keep(&mut resealed, &header, vec![data]).await?,

@@ -3,7 +3,7 @@
 use super::close::Journal;
 use super::{REPEAT_AFTER, Recovery};
 use crate::error::VolumeError;
-use crate::volume::replay::Scan;
+use crate::volume::replay::{Replayed, Scan};
 use xsan_types::{MemberState, RegisterError};
 
 /// Reasons, as the operator sees them.
@@ -15,7 +15,27 @@ const JOURNAL_DAMAGED: &str =
 const JOURNAL_UNVERIFIED: &str =
     "only one copy of the journal was left and its host had lost power; the latest writes could not be verified";
 
+const JOURNAL_SHORT: &str =
+    "one copy of the journal was unreadable and another had lost power; the latest writes may be missing";
+
 impl Recovery<'_> {
+    /// The next record. If all members have answered and none can give a record that is known to be written, one that has only lost
+    /// power still has all that was flushed. The log then ends there.
+    pub(super) async fn next_record(
+        &mut self,
+        journal: &Journal,
+        scan: &mut Scan<'_>,
+    ) -> Result<Option<Replayed>, VolumeError> {
+        let has_lost_power = journal.members.iter().any(|(_, closed)| closed.state == MemberState::Flushed);
+        match scan.next().await {
+            Err(VolumeError::ReplicaDamaged { .. }) if journal.silent == 0 && has_lost_power => {
+                self.suspicion = self.suspicion.or(Some(JOURNAL_SHORT));
+                Ok(None)
+            }
+            next => next,
+        }
+    }
+
     /// Decides whether the end that `scan` has found may be damage. If a member knows its length, the scan has checked that.
     /// None does after a power loss, or after a restart of an older release.
     pub(super) async fn check_log_end(&mut self, journal: &Journal, scan: &mut Scan<'_>) -> Result<(), VolumeError> {
