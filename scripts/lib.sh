@@ -144,11 +144,13 @@ simulate() {
 # free_mib FOLDER: room for a user on the file system that holds FOLDER.
 free_mib() { df --output=avail -BM "$1" | tail -n 1 | tr -dc 0-9; }
 
-# build_xsan: sets XSAN to the release binary; XSAN_BIN names one that is built already.
+# build_xsan [PROFILE [CARGO OPTION...]]: builds the program (default profile: release) and sets XSAN to its path. XSAN_BIN names one
+# that is built already.
 build_xsan() {
+  local profile=${1:-release}
   if [[ -z ${XSAN_BIN:-} ]]; then
-    (cd "$ROOT" && cargo build --release --bin xsan) || die "the build failed"
+    (cd "$ROOT" && cargo build --profile "$profile" --bin xsan "${@:2}") || die "the build failed"
   fi
-  XSAN=$(realpath -m "${XSAN_BIN:-$BUILT/release/xsan}")
+  XSAN=$(realpath -m "${XSAN_BIN:-$BUILT/$profile/xsan}")
   [[ -x $XSAN ]] || die "$XSAN is not a program"
 }
