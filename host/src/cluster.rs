@@ -12,13 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+pub use xsan_cluster::Done;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Registry};
 use xsan_placement::FailureDomain;
 use xsan_types::{CheckpointRef, Scheme, VolumeId};
-
-/// How a request ends.
-pub type Done<'a, T> = BoxFuture<'a, Result<T, ClusterError>>;
 
 /// A cluster as its administrator sees it, whatever runs it.
 pub trait Cluster: Send + Sync + 'static {

@@ -7,31 +7,15 @@ use crate::events::News;
 use crate::moves::{self, Rebuilds};
 use crate::repair::absence::Absences;
 use crate::repair::care;
-use crate::report::NodeReport;
 use crate::serving::volumes::VolumeManager;
 use crate::trash::emptying;
 use raft_meta::{Command, MetaState, Outcome, RaftGroup, ReplicaId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+pub use xsan_cluster::report::Reports;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{Env, Moment};
-use xsan_types::{DeviceId, NodeId};
-
-/// What processes say of themselves.
-#[derive(Debug, Default)]
-pub struct Reports {
-    /// Nodes that answer.
-    pub nodes: BTreeMap<NodeId, NodeReport>,
-    /// Processes that serve volumes and are no node.
-    pub others: Vec<NodeReport>,
-}
-
-impl Reports {
-    /// All of them.
-    pub fn all(&self) -> impl Iterator<Item = &NodeReport> {
-        self.nodes.values().chain(&self.others)
-    }
-}
+use xsan_types::DeviceId;
 
 /// What a process remembers that may lead.
 #[derive(Default)]

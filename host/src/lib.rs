@@ -28,12 +28,13 @@
 )]
 
 pub mod admin;
+
 #[cfg(feature = "canary")]
 pub mod canary;
 pub mod cluster;
 pub mod connectivity;
 pub mod dev;
-pub mod error;
+pub use xsan_cluster::error;
 pub mod events;
 pub mod host;
 pub mod join;
@@ -42,21 +43,20 @@ pub mod membership;
 pub mod metadata_copy;
 pub mod moves;
 pub mod parts;
-pub mod peers;
+pub use xsan_cluster::peers;
 pub mod recover;
 pub mod repair;
-pub mod report;
+pub use xsan_cluster::report;
 pub mod serving;
 pub mod settings;
 pub mod snapshots;
-pub mod socket_alias;
+pub use xsan_api::socket_alias;
 pub mod storage;
-pub mod survival;
+pub use xsan_control::survival;
 pub mod system_disk;
 pub mod tiers;
 pub mod trash;
-pub mod version;
-mod words;
+pub use xsan_cluster::version;
 
 pub use cluster::{Cluster, Done, create_pool, delete_pool};
 pub use dev::{DevCluster, DevOptions};

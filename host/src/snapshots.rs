@@ -8,7 +8,7 @@ use raft_meta::format::SNAPSHOTS_SINCE;
 use raft_meta::register::PINS_MAX;
 use raft_meta::{Command, MetaError, MetaState, Name, Outcome, Schedule, Snapshot, SnapshotCommand, Volume};
 use std::collections::BTreeSet;
-use time::OffsetDateTime;
+pub use xsan_api::text::name_of_time;
 use xsan_types::{ErrorKind, VolumeId};
 
 /// A snapshot that somebody named: `VOLUME@SNAPSHOT`.
@@ -35,15 +35,6 @@ impl Which {
 
 fn volume_named(view: &MetaState, name: &str) -> Result<VolumeId, ClusterError> {
     view.volume_named(name).map(|volume| volume.id).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
-}
-
-/// A day and time in UTC that can be part of a name.
-#[must_use]
-pub fn name_of_time(millis: u64) -> String {
-    let at = i64::try_from(millis / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
-    let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
-    format!("{year}-{:02}-{day:02}T{hour:02}.{minute:02}.{second:02}Z", u8::from(month))
 }
 
 /// What a new snapshot is to be.

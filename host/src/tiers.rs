@@ -6,43 +6,8 @@ use crate::repair::condition::Known;
 use crate::report::{Facts, NodeReport};
 use raft_meta::format::TRASH_SINCE;
 use raft_meta::{Command, MetaState, Pool, Tier};
+pub use xsan_cluster::capacity::Held;
 use xsan_types::PoolId;
-
-/// What a pool has in its bucket.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Held {
-    /// Bytes of all segments there…
-    pub bytes: u64,
-    /// …and of the live data in them.
-    pub live_bytes: u64,
-    /// Names of volumes of which nobody knows what they have there.
-    pub unknown: Vec<String>,
-}
-
-impl Held {
-    /// As far as nodes say.
-    #[must_use]
-    pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
-        let mut held = Self::default();
-        let own = view.volumes_in(pool.id);
-        for volume in own.filter(|volume| volume.register().checkpoint.is_some()) {
-            match known.space(volume) {
-                Some(space) => {
-                    held.bytes += space.cold_bytes;
-                    held.live_bytes += space.cold_live_bytes;
-                }
-                None => held.unknown.push(volume.name.to_string()),
-            }
-        }
-        held
-    }
-
-    /// Whether nothing in the bucket is needed by anybody.
-    #[must_use]
-    pub fn is_nothing(&self) -> bool {
-        self.bytes == 0 && self.unknown.is_empty()
-    }
-}
 
 fn find<'a>(view: &'a MetaState, name: &str) -> Result<&'a Pool, ClusterError> {
     view.pool_named(name).ok_or_else(|| ClusterError::NoPool(name.to_owned()))

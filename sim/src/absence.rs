@@ -1,15 +1,15 @@
 //! A host that does not come back. What it held is rebuilt on the others without anybody's word. Then as many may be lost as
 //! before. And a host that comes back meanwhile or after that: it gets its former positions, and is not sent what it still has.
 
-use crate::invariant;
-use crate::operations;
 use crate::planner::Planner;
 use crate::world::{Host, World};
+use crate::{invariant, operations};
 use raft_meta::Consensus;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use xsan_cluster::report::DeviceReport;
 use xsan_host::moves::carry::place;
-use xsan_host::report::{DeviceReport, NodeReport};
+use xsan_host::report::NodeReport;
 use xsan_placement::{DeviceState, Position};
 use xsan_types::PoolId;
 

@@ -6,11 +6,11 @@ use crate::world::{Running, World};
 use futures::FutureExt;
 use raft_meta::{Command, Consensus, MetaState, Outcome, RaftGroup, ReplicaId};
 use std::sync::Arc;
+use xsan_cluster::report::{Asked, layout};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_host::events::News;
 use xsan_host::keeper::{Keeper, Memory, Reports};
-use xsan_host::repair::condition::{Asked, layout};
 use xsan_host::report::NodeReport;
 use xsan_host::{Done, VolumeManager};
 

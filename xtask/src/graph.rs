@@ -22,7 +22,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-objects", &["xsan-types", "xsan-env"]),
     ("xsan-backup", &["xsan-types", "xsan-env", "xsan-objects"]),
     ("xsan-tier", &["xsan-types", "xsan-env", "xsan-objects", "xsan-pool"]),
-    ("xsan-host", COMPOSED),
+    ("xsan-api", &["xsan-types", "xsan-env", "xsan-placement", "raft-meta", "xsan-tier"]),
+    ("xsan-virt", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
+    ("xsan-cluster", &WITH_API),
+    // These three do not know each other.
+    ("xsan-control", &WITH_CLUSTER),
+    ("xsan-serving", &WITH_CLUSTER),
+    ("xsan-storage", &WITH_CLUSTER),
+    ("xsan-host", &DAEMON),
     ("xsan-cli", &WITH_HOST),
     ("xsan-sim", &WITH_HOST),
     ("xsan-fuzz", &WITH_HOST),
@@ -48,9 +55,11 @@ const COMPOSED: &[&str] = &[
     "xsan-backup",
     "xsan-tier",
 ];
-const WITH_HOST: [&str; 14] = with(COMPOSED, "xsan-host");
-const WITH_CLI: [&str; 15] = with(&WITH_HOST, "xsan-cli");
-const WITH_SIM: [&str; 16] = with(&WITH_CLI, "xsan-sim");
+const WITH_API: [&str; 14] = with(COMPOSED, &["xsan-api"]);
+const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
+const DAEMON: [&str; 18] = with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage"]);
+const WITH_HOST: [&str; 20] = with(&DAEMON, &["xsan-host", "xsan-virt"]);
+const WITH_SIM: [&str; 22] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];
@@ -58,12 +67,12 @@ const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsa
 /// Features that break rules and make faults: for tests, never in a release.
 const BROKEN: &[&str] = &["canary", "faults"];
 
-const fn with<const N: usize>(base: &[&'static str], last: &'static str) -> [&'static str; N] {
-    assert!(base.len() + 1 == N);
-    let mut all = [last; N];
+const fn with<const N: usize>(base: &[&'static str], more: &[&'static str]) -> [&'static str; N] {
+    assert!(base.len() + more.len() == N);
+    let mut all = [""; N];
     let mut i = 0;
-    while i < base.len() {
-        all[i] = base[i];
+    while i < N {
+        all[i] = if i < base.len() { base[i] } else { more[i - base.len()] };
         i += 1;
     }
     all

@@ -28,8 +28,20 @@ struct Banned {
 /// Crates that may contain `unsafe`: kernels, system calls, and the C libraries that benches compare with.
 const UNSAFE_IN: &[&str] = &["erasure/", "env/", "benches/"];
 /// Crates that may use the banned calls of clippy.toml, beside tests and examples: see the reasons there.
-const BANNED_CALLS_IN: &[&str] =
-    &["env/", "xtask/", "tests/", "benches/", "fuzz/", "cli/", "host/", "sim/src/main.rs", "sim/model/src/main.rs"];
+const BANNED_CALLS_IN: &[&str] = &[
+    "env/",
+    "xtask/",
+    "tests/",
+    "benches/",
+    "fuzz/",
+    "cli/",
+    "host/",
+    "virt/",
+    "storage/",
+    "api/src/socket_alias.rs",
+    "sim/src/main.rs",
+    "sim/model/src/main.rs",
+];
 /// Crates that may use fjall, each in one file only, so that the index can be replaced.
 const FJALL_IN: &[&str] = &["node/src/", "lsm-block/src/"];
 /// Paths of one person's machine. Split, so that this file does not find itself.

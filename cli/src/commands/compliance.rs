@@ -2,10 +2,10 @@
 
 use super::{Failure, Output, fetch, output, policy};
 use serde::Serialize;
+use xsan_api::text::in_words;
 use xsan_host::admin::api::{PoolStatus, VolumeInfo};
 use xsan_host::admin::client::Client;
 use xsan_host::admin::policies::PolicyTerms;
-use xsan_host::admin::problems::in_words;
 use xsan_types::format_bytes;
 
 /// How a volume keeps to what is wanted of it.

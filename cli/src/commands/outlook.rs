@@ -3,9 +3,9 @@
 use super::{Failure, Output, fetch, moves, output};
 use hyper::Method;
 use serde::Serialize;
+use xsan_api::text::unusable_capacity;
 use xsan_host::admin::api::{ClusterStatus, CreatedPool, Outlook, PoolStatus, VolumeInfo, WhatIf};
 use xsan_host::admin::client::Client;
-use xsan_host::admin::problems::unusable_capacity;
 
 /// What stopping a node would mean.
 pub(super) async fn without(client: &Client, node: &str) -> Result<Outlook, Failure> {

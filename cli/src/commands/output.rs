@@ -7,12 +7,12 @@ use serde::Serialize;
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use time::OffsetDateTime;
+use xsan_api::RepairWait;
+use xsan_api::text::unusable_capacity;
 use xsan_host::admin::api::{
     ApiError, ClusterStatus, DeviceInfo, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem, TokenInfo, VolumeInfo,
 };
-use xsan_host::admin::problems::unusable_capacity;
 use xsan_host::admin::snapshots::{SetSchedule, SnapshotInfo};
-use xsan_host::admin::status::RepairWait;
 use xsan_host::events::Event;
 use xsan_types::format_bytes;
 

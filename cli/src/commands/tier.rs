@@ -3,9 +3,9 @@
 use super::{Failure, Output, output};
 use clap::Subcommand;
 use hyper::Method;
+use xsan_api::text::in_words;
 use xsan_host::admin::api::Done;
 use xsan_host::admin::client::Client;
-use xsan_host::admin::problems::in_words;
 use xsan_host::admin::tiers::{SetTier, TierInfo};
 use xsan_types::format_bytes;
 

@@ -4,8 +4,8 @@ use super::volume::find;
 use super::{Failure, Output, output};
 use hyper::Method;
 use std::io::{IsTerminal, Write};
+use xsan_api::text::in_words;
 use xsan_host::admin::client::Client;
-use xsan_host::admin::problems::in_words;
 use xsan_host::admin::trash::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_types::format_bytes;
 

@@ -2,11 +2,11 @@
 //! and what is true of the whole cluster is told by the one that leads the metadata.
 
 use super::api::{ClusterStatus, JobStatus, Problem};
-use super::server::listener::{self, METRICS};
+use super::server::listener;
+use super::server::listener::METRICS;
 use super::status::cluster_status;
 use crate::Cluster;
 use crate::keeper::Reports;
-use crate::report::{DeviceReport, VolumeReport};
 use axum::Router;
 use axum::extract::State;
 use axum::http::header::{CONNECTION, CONTENT_TYPE};
@@ -15,6 +15,7 @@ use axum::routing::get;
 use raft_meta::{MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use xsan_cluster::report::{DeviceReport, VolumeReport};
 use xsan_env::Listener;
 use xsan_env::metrics::{Sample, Value, labelled, render};
 use xsan_types::{NodeId, VolumeId};

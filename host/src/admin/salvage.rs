@@ -12,66 +12,16 @@ use lsm_block::VolumeError;
 use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
 use raft_meta::format::SAFEGUARDS_SINCE;
 use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
+pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_types::{CheckpointRef, VolumeId};
 
 /// Block versions that a salvage keeps in memory: 16 GiB of data in about 160 MiB.
 const VERSIONS_MAX: u64 = 4 << 20;
 /// Salvages that one process runs at a time. More are refused.
 const RUNNING_MAX: usize = 4;
-
-/// Fills an empty volume with what can be read of another one.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SalvageVolume {
-    /// The damaged volume.
-    pub source: String,
-}
-
-/// How far a salvage is.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SalvageStatus {
-    /// `scanning`, then `copying`.
-    pub phase: String,
-    /// Of `total_bytes`.
-    pub done_bytes: u64,
-    /// Stored bytes to examine in this phase; 0: not known yet.
-    pub total_bytes: u64,
-}
-
-/// Bytes of the new volume that may differ from the source for one reason.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Doubtful {
-    /// How many.
-    pub bytes: u64,
-    /// In order. Of more than 100,000 the last one covers all the rest.
-    pub ranges: Vec<LostRange>,
-}
-
-impl From<DoubtfulRanges> for Doubtful {
-    fn from(doubtful: DoubtfulRanges) -> Self {
-        Self { bytes: doubtful.bytes, ranges: doubtful.ranges.into_iter().map(LostRange::from).collect() }
-    }
-}
-
-/// The result of a salvage. Outside of its ranges the new volume equals the source.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Salvaged {
-    /// No range is doubtful.
-    pub is_exact: bool,
-    /// Data that was written to the new volume.
-    pub copied_bytes: u64,
-    /// The newest known version cannot be read. The new volume has zeroes.
-    pub lost: Doubtful,
-    /// The newest version found was copied. It may have been overwritten, trimmed or rolled back since.
-    pub unconfirmed: Doubtful,
-    /// No data was found, but some may have existed. The new volume has zeroes.
-    pub empty: Doubtful,
-    /// What could not be examined, one sentence each.
-    pub notes: Vec<String>,
-}
 
 /// The salvages of this process, by target. One has ended when its sender is dropped.
 #[derive(Clone, Default)]
@@ -180,9 +130,9 @@ async fn salvage(
     Ok(Json(Salvaged {
         is_exact,
         copied_bytes: report.copied_bytes,
-        lost: report.lost.into(),
-        unconfirmed: report.unconfirmed.into(),
-        empty: report.empty.into(),
+        lost: doubtful(report.lost),
+        unconfirmed: doubtful(report.unconfirmed),
+        empty: doubtful(report.empty),
         notes: report.notes,
     }))
 }
@@ -199,7 +149,7 @@ async fn prepare(
             let text = format!(
                 "volume {} is in use by {}: disconnect all clients before the salvage",
                 volume.name,
-                crate::words::counted(clients, "client")
+                xsan_api::text::counted(clients, "client")
             );
             return Err(ClusterError::Invalid(text));
         }
@@ -232,4 +182,8 @@ fn origin_of(view: &MetaState, clone: VolumeId) -> Option<CheckpointRef> {
     };
     let pins = view.volumes.values().flat_map(|volume| volume.register().pins.iter().map(|root| (root, volume.id)));
     pins.filter(|(root, volume)| is_needed(root, *volume)).map(|(root, _)| *root).max_by_key(|root| root.segment.number)
+}
+
+fn doubtful(found: DoubtfulRanges) -> Doubtful {
+    Doubtful { bytes: found.bytes, ranges: found.ranges.into_iter().map(LostRange::from).collect() }
 }

@@ -33,6 +33,7 @@ use raft_meta::{
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+pub use xsan_api::kind_name;
 use xsan_env::net::{Listener, Stream};
 use xsan_placement::{DeviceState, FailureDomain};
 use xsan_types::{BLOCK_BYTES, DeviceId, ErrorKind, NodeId, PoolId, VolumeId, format_bytes};
@@ -54,22 +55,6 @@ pub(super) struct Refusal(ClusterError);
 impl<E: Into<ClusterError>> From<E> for Refusal {
     fn from(error: E) -> Self {
         Self(error.into())
-    }
-}
-
-/// The name of a kind in the API and in docs/errors.md.
-#[must_use]
-pub fn kind_name(kind: ErrorKind) -> &'static str {
-    match kind {
-        ErrorKind::Invalid => "invalid",
-        ErrorKind::NotFound => "not_found",
-        ErrorKind::Exists => "exists",
-        ErrorKind::NoSpace => "no_space",
-        ErrorKind::Unavailable => "unavailable",
-        ErrorKind::Fenced => "fenced",
-        ErrorKind::Corrupt => "corrupt",
-        ErrorKind::Closed => "closed",
-        _ => "internal",
     }
 }
 
@@ -392,7 +377,7 @@ async fn set_quota(
 async fn lost_data(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<LostData> {
     let (LostParts { ranges, unsure, is_index_lost }, unopened) = super::salvage::lost(&*admin.cluster, &name).await?;
     let facts = admin.cluster.facts().await;
-    let mut doubts = super::status::doubts(&facts, &name);
+    let mut doubts = xsan_control::status::doubts(&facts, &name);
     doubts.extend(super::suspects::doubt(&facts.view, &name));
     doubts.extend(unopened);
     let ranges = ranges.into_iter().map(LostRange::from);

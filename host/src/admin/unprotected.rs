@@ -1,78 +1,11 @@
 //! Writes during an outage that find no space for their redundancy (RFC 0035), in the admin API.
 
-use super::api::Problem;
 use super::server::Admin;
 use crate::error::ClusterError;
-use crate::repair::protection::Protection;
-use crate::report::Facts;
-use crate::words::names;
-use raft_meta::{Command, SafeguardCommand, UnprotectedWrites, Volume};
-use std::collections::BTreeMap;
-use xsan_types::{Generation, VolumeId};
+use raft_meta::{Command, SafeguardCommand, UnprotectedWrites};
 
 /// Changes the setting of a pool.
 pub(super) async fn set(admin: &Admin, name: &str, to: UnprotectedWrites) -> Result<(), ClusterError> {
     let pool = admin.cluster.view().pool_named(name).ok_or_else(|| ClusterError::NoPool(name.to_owned()))?.id;
     admin.cluster.propose(Command::Safeguard(SafeguardCommand::SetUnprotectedWrites { pool, to })).await.map(drop)
-}
-
-/// What the newest owner of each volume has reported.
-fn newest(facts: &Facts) -> BTreeMap<VolumeId, ((Generation, bool), Protection)> {
-    let mut newest = BTreeMap::new();
-    let findings = facts.reports().flat_map(|report| &report.findings);
-    for finding in findings.filter(|finding| !finding.is_outdated(&facts.view)) {
-        let reported = ((finding.generation, finding.is_last), finding.protection);
-        let known = newest.entry(finding.volume).or_insert(reported);
-        if reported.0 > known.0 {
-            *known = reported;
-        }
-    }
-    newest
-}
-
-/// For each pool, an error if data lacks its stand-ins, and one if writes wait for them.
-pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
-    let newest = newest(facts);
-    let mut problems = Vec::new();
-    for pool in facts.view.pools.values() {
-        let name = &pool.name;
-        let volumes = |is_affected: fn(&Protection) -> bool| {
-            let applies = |volume: &&Volume| newest.get(&volume.id).is_some_and(|(_, known)| is_affected(known));
-            let own = facts.view.volumes_in(pool.id).filter(|volume| !facts.view.is_trashed(volume.id));
-            let affected: Vec<&str> = own.filter(applies).map(|volume| volume.name.as_str()).collect();
-            (!affected.is_empty()).then(|| names(&affected))
-        };
-        let error = |code: &str, message, advice| Problem {
-            code: code.to_owned(),
-            severity: "error".to_owned(),
-            subject: name.to_string(),
-            message,
-            advice,
-        };
-        let remedy = "bring offline hosts and disks back, or add space (`xsan device add PATH`)";
-        if let Some(volumes) = volumes(|known| known.unprotected > 0) {
-            let message = format!(
-                "pool {name} has no space for the extra copies that protect writes during an outage: \
-                 recent data of {volumes} has less redundancy, or none"
-            );
-            let advice = match facts.view.unprotected_writes(pool.id) {
-                UnprotectedWrites::Allow => {
-                    format!("{remedy}; `xsan pool set {name} --unprotected-writes wait` stops further such writes")
-                }
-                UnprotectedWrites::Wait => remedy.to_owned(),
-            };
-            problems.push(error("WRITES_UNPROTECTED", message, advice));
-        }
-        if let Some(volumes) = volumes(|known| known.is_waiting) {
-            let message = format!(
-                "pool {name} has no space for the extra copies that protect writes during an outage: \
-                 writes to {volumes} are stopped"
-            );
-            let advice = format!(
-                "{remedy}; `xsan pool set {name} --unprotected-writes allow` lets writes use the remaining space"
-            );
-            problems.push(error("WRITES_WAIT_FOR_REDUNDANCY", message, advice));
-        }
-    }
-    problems
 }

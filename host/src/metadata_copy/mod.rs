@@ -4,7 +4,6 @@
 //! answer to a change until enough hosts have it on their disks.
 
 mod barrier;
-pub(crate) mod problems;
 mod writer;
 
 pub use barrier::CopiedConsensus;

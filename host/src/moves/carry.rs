@@ -8,11 +8,12 @@ use crate::peers::Peers;
 use crate::storage::follow::hear_newest;
 use lsm_block::store::stand_ins::original;
 use raft_meta::{Command, Consensus, Job, MetaError, MetaState, Pool};
-use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+pub use xsan_cluster::maps::{awaits_its_positions, places_before};
+pub use xsan_cluster::report::CarryReport;
 use xsan_env::Env;
 use xsan_node::{Assignment, Node};
 use xsan_placement::DeviceState;
@@ -29,14 +30,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const FREE_AFTER: Duration = Duration::from_secs(10);
 /// How long the newest map is waited for.
 const NEWEST_FOR: Duration = Duration::from_secs(5);
-
-/// While a pool's data moves: the tables before, the newest first, but for devices that nothing will be had of again.
-#[must_use]
-pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
-    let still_there = |device: &Option<DeviceId>| device.filter(|device| !view.is_given_up(*device));
-    let group = |group: &Vec<Option<DeviceId>>| group.iter().map(still_there).collect();
-    view.tables_before(pool).into_iter().map(|table| table.positions.iter().map(group).collect()).collect()
-}
 
 /// The device a position belongs to; `None` for a hole, and for groups that the metadata does not know.
 #[must_use]
@@ -86,28 +79,6 @@ impl Assignment for HostMap {
     fn is_given_up(&self, device: DeviceId) -> bool {
         self.0.is_given_up(device)
     }
-}
-
-/// How far a device is with what it has to carry. Travels as JSON: fields are added, never changed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CarryReport {
-    /// The pool that moves.
-    pub pool: PoolId,
-    /// The device that is left.
-    pub device: DeviceId,
-    /// Bytes that were found at their new places, or brought there.
-    pub done_bytes: u64,
-    /// Bytes that it held of positions that leave it when it began.
-    pub total_bytes: u64,
-    /// Milliseconds since it began.
-    pub running_millis: u64,
-    /// Shards that were wrong and are left to be rebuilt from others.
-    pub damaged: u64,
-    /// Why it does not go on.
-    pub waits_for: Option<String>,
-    /// Volumes with rows on the device that only their owner can seal.
-    #[serde(default)]
-    pub open_volumes: BTreeSet<VolumeId>,
 }
 
 /// What became of one shard.
@@ -362,25 +333,8 @@ impl Pages<'_> {
     }
 }
 
-impl CarryReport {
-    /// Bytes a second; 0: not known.
-    pub(crate) fn rate(&self) -> u64 {
-        self.done_bytes.saturating_mul(1000).checked_div(self.running_millis).unwrap_or(0)
-    }
-
-    fn of(pool: PoolId, device: DeviceId) -> Self {
-        Self { pool, device, ..Self::default() }
-    }
-}
-
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Whether a device that was set aside keeps its shards of a pool for now: the next move gives it those positions back.
-/// If the move under way sends it others, it needs the room.
-pub(super) fn awaits_its_positions(view: &MetaState, pool: &Pool, device: DeviceId) -> bool {
-    view.has_former_positions(pool.id, device) && !pool.places().holds(device)
 }
 
 /// Frees for all pools that changed since the last time, also while they move; whether something is left to be done.

@@ -1,19 +1,20 @@
 //! Where data should be: while this node leads, it plans moves, and ends those of lost devices (RFC 0006).
 
 pub mod carry;
-pub mod failed;
-pub mod maps;
-pub mod room;
+pub use xsan_cluster::maps;
+pub use xsan_control::headroom as room;
+pub use xsan_control::survival::failed_device as failed;
 
 use crate::error::ClusterError;
 use crate::keeper::{Keeper, Reports};
 use crate::moves::maps::answers;
-use crate::repair::condition::{Condition, Known};
+use crate::repair::condition::Known;
 use raft_meta::format::TURN_BACK_SINCE;
 use raft_meta::{Command, Consensus, Job, MetaError, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
+pub use xsan_cluster::redundancy::lacks_nothing_at;
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, Epoch, PoolId};
 
@@ -158,15 +159,6 @@ pub fn rebuilt_since(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) -
     // What was found before the last plan says nothing of the present places.
     let planned = |pool: &PoolId| view.pools.get(pool).map(|pool| pool.map_epoch).unwrap_or_default();
     rebuilds.iter().map(|(pool, (_, epoch))| (*pool, planned(pool).max(*epoch))).collect()
-}
-
-/// Whether a volume has at `new_places` all parts that belong there. Other parts may be lacking until the next move.
-pub(crate) fn lacks_nothing_at(new_places: &BTreeSet<DeviceId>, condition: &Condition) -> bool {
-    match condition {
-        Condition::Blank | Condition::Whole => true,
-        Condition::Lacks(devices) => !devices.is_empty() && devices.is_disjoint(new_places),
-        Condition::Unchecked | Condition::Closed(_) => false,
-    }
 }
 
 /// Says for lost devices that they are emptied, once every volume of the pool has what they held elsewhere. Those that nobody serves are taken over to

@@ -2,9 +2,6 @@
 //! ([`condition`](crate::repair::condition)). Kept in a file, so that a restart has no volume checked again.
 
 use crate::host::Host;
-use crate::repair::condition::{Asked, Fault, Finding, Silent, layout};
-use crate::repair::protection::Protection;
-use crate::report::space;
 use crate::serving::volumes::Attached;
 use lsm_block::VolumeStatus;
 use raft_meta::MetaState;
@@ -13,6 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
+use xsan_cluster::report::{Asked, Fault, Finding, Protection, Silent, layout, space};
 use xsan_env::Env;
 use xsan_placement::PgTable;
 use xsan_types::{DeviceId, Epoch, ErrorKind, Generation, PgId, PoolId, VolumeId};

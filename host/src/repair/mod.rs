@@ -2,13 +2,12 @@
 
 pub mod absence;
 pub mod care;
-pub mod condition;
+pub use xsan_cluster::redundancy as condition;
 pub mod findings;
 pub mod orders;
-pub mod protection;
 pub mod scrub;
 mod unmended;
-pub mod what_if;
+pub use xsan_control::what_if;
 
 /// The size limit of the saved findings and of the saved scrub report. A larger file is ignored, and its work is repeated.
 const STATE_FILE_BYTES_MAX: u64 = 64 << 20;

@@ -9,12 +9,12 @@ use crate::events::News;
 use crate::serving::volumes::VolumeManager;
 use lsm_block::store::{SegmentStore, StoreError, Work};
 use raft_meta::Job;
-use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
+pub use xsan_api::{Damage, ScrubReport};
 use xsan_env::{Env, Moment};
 use xsan_node::{Node, Symptom};
 use xsan_types::{DeviceId, ShardId, VolumeId};
@@ -34,48 +34,6 @@ const DAMAGE_MAX: usize = 100;
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// Name of the file in a node's directory.
 const FILE: &str = "scrub.json";
-
-/// What was found, and how far it is. Travels between nodes as JSON, and is kept as such: fields are added, never changed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ScrubReport {
-    /// When the pass that runs, or ran last, began, milliseconds since 1970. At first: when the node began to count.
-    pub began_millis: u64,
-    /// When the last whole pass ended; null: none has yet.
-    pub ended_millis: Option<u64>,
-    /// A pass runs.
-    pub is_running: bool,
-    /// Bytes that it has read.
-    pub done_bytes: u64,
-    /// Bytes to be read, about.
-    pub total_bytes: u64,
-    /// Shards that could not be read in this pass, or the last one.
-    pub unread: u64,
-    /// Bytes a second, if it is hurried.
-    pub rate: Option<u64>,
-    /// Damaged shards, the newest last.
-    pub damage: Vec<Damage>,
-    /// The last shard that was read.
-    pub at: Option<(DeviceId, ShardId)>,
-}
-
-/// A shard whose bytes were wrong.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Damage {
-    /// When it was found, milliseconds since 1970.
-    pub at_millis: u64,
-    /// On which device.
-    pub device: DeviceId,
-    /// Of which volume.
-    pub volume: VolumeId,
-    /// Which.
-    pub shard: String,
-    /// The same for programs; null if an earlier release has found it.
-    #[serde(default)]
-    pub id: Option<ShardId>,
-    /// Why it could not be mended; null: it was.
-    pub left: Option<String>,
-}
 
 /// Reads and mends for the devices of one node.
 pub struct Scrubber {

@@ -15,13 +15,14 @@ use raft_meta::addresses::CLIENTS_MAX;
 use raft_meta::{
     AddressCommand, AddressRecord, Command, Consensus, MetaState, Node, NodeState, Served, ServiceAddress,
 };
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
+pub use xsan_api::NBD_PORT;
+pub use xsan_cluster::report::AddressReport;
 use xsan_env::addresses::{self as kernel, Assigned, Interface};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{Listener, Moment};
@@ -29,8 +30,6 @@ use xsan_gateway::tls::Tls;
 use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
 use xsan_types::{NodeId, VolumeId};
 
-/// The NBD port of service addresses, if the settings name none.
-pub const NBD_PORT: u16 = 10809;
 /// How long the kernel keeps an address that nobody renews.
 const LEASE: Duration = Duration::from_secs(3);
 /// How often addresses are renewed.
@@ -61,17 +60,6 @@ struct Holding {
     told: Option<Vec<SocketAddr>>,
     /// Clients of the host before: told that their connections are gone.
     orphans: Vec<SocketAddr>,
-}
-
-/// What a node tells of an address. Travels as JSON: fields are added, never changed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddressReport {
-    /// The interface that has it; `None`: this host does not have it.
-    pub interface: Option<String>,
-    /// The port clients are listened for.
-    pub port: u16,
-    /// Why it does not have it, or what does not work.
-    pub fault: Option<String>,
 }
 
 /// The addresses of a host.

@@ -10,10 +10,10 @@ use crate::serving::volumes::{Attached, VolumeManager};
 use lsm_block::index::StatusRun;
 use lsm_block::{Piece, VolumeError};
 use raft_meta::MetaState;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+pub use xsan_cluster::report::KeptOut;
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::server::Server;
@@ -27,17 +27,6 @@ const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
 
 /// How long clients that are to connect again are answered first what they have asked for.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
-
-/// A client that wants to change a volume and may not, because another one does.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptOut {
-    /// Which volume.
-    pub volume: VolumeId,
-    /// Where the client comes from.
-    pub client: String,
-    /// And the other one.
-    pub writer: String,
-}
 
 /// Those of all volumes that a process serves.
 #[must_use]

@@ -4,9 +4,9 @@
 use crate::serving::volumes::Attached;
 use lsm_block::{SegmentStore, VolumeStatus};
 use raft_meta::{Consensus, HomeCommand};
-use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+pub use xsan_cluster::report::HomeMove;
 use xsan_env::{Env, Moment, TaskHandle};
 use xsan_types::{Epoch, VolumeId};
 
@@ -18,21 +18,6 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// The rate is that of so long, or longer.
 const RATE_OF: Duration = Duration::from_secs(20);
-
-/// How far the move of a volume is. Travels between nodes as JSON: fields are added, never changed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HomeMove {
-    /// Live data that was elsewhere when this host began.
-    pub total_bytes: u64,
-    /// Of it what is left.
-    pub left_bytes: u64,
-    /// Bytes a second, lately.
-    pub rate: u64,
-    /// All that is left there is needed by snapshots or clones alone.
-    pub is_held: bool,
-    /// Why it stands still.
-    pub waits_for: Option<String>,
-}
 
 /// What is done about the move of a served volume.
 #[derive(Default)]

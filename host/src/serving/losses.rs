@@ -9,6 +9,7 @@ use raft_meta::Node;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::time::Duration;
+pub use xsan_api::{LostRange, Unreadable};
 use xsan_env::Env;
 use xsan_types::VolumeId;
 
@@ -51,47 +52,6 @@ impl LostParts {
             }
             env.sleep(LOOK_EVERY).await;
         }
-    }
-}
-
-/// Bytes that a loss has hit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LostRange {
-    /// Of the first one.
-    pub offset: u64,
-    /// How many.
-    pub bytes: u64,
-}
-
-impl From<Range<u64>> for LostRange {
-    fn from(range: Range<u64>) -> Self {
-        Self { offset: range.start, bytes: range.end.saturating_sub(range.start) }
-    }
-}
-
-/// What was found by reading a part of a volume. Travels between nodes as JSON: fields are added, never changed.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Unreadable {
-    /// What cannot be read, whoever comes back; in order.
-    pub ranges: Vec<LostRange>,
-    /// The first byte that was not read yet.
-    pub end: u64,
-    /// Bytes of the volume.
-    pub size: u64,
-}
-
-impl Unreadable {
-    /// Adds what was found in the next part.
-    pub fn append(&mut self, next: Self) {
-        for range in next.ranges {
-            match self.ranges.last_mut() {
-                Some(last) if last.offset.saturating_add(last.bytes) == range.offset => {
-                    last.bytes = last.bytes.saturating_add(range.bytes);
-                }
-                _ => self.ranges.push(range),
-            }
-        }
-        (self.end, self.size) = (next.end, next.size);
     }
 }
 

@@ -2,11 +2,11 @@
 
 use lsm_block::Cooling;
 use raft_meta::{MetaState, Tier as Setting};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+pub use xsan_cluster::report::{TierReport, Trouble};
 use xsan_env::{Buf, Env, Registry};
 use xsan_objects::{Objects, Place, S3Settings};
 use xsan_pool::{Answer, Bucket, Pool};
@@ -28,31 +28,6 @@ pub fn of_machine(env: &Env) -> Reach {
         let variable = |name: &str| std::env::var(name).ok();
         place.objects_at_once(&env, || S3Settings::from_variables(variable)).map_err(|error| error.to_string())
     })
-}
-
-/// What a process says of a pool's bucket. Travels between nodes as JSON: fields are added, never changed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TierReport {
-    /// What the process goes by: see [`Setting`]. Null: it is of an older release.
-    #[serde(default)]
-    pub cold_after_seconds: Option<u32>,
-    /// What it was asked for since the process runs.
-    pub requests: Requests,
-    /// Guests wait for what is there.
-    #[serde(default)]
-    pub reads_fail: Option<Trouble>,
-    /// Nothing more goes there.
-    #[serde(default)]
-    pub writes_fail: Option<Trouble>,
-}
-
-/// What is wrong with a bucket.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
-    /// For so long.
-    pub seconds: u64,
-    /// What it said last.
-    pub reason: String,
 }
 
 /// A pool's bucket, reached when it is needed: a directory may be mounted later.

@@ -2,16 +2,16 @@
 //! cleanly when the process stops.
 
 use crate::error::ClusterError;
-use crate::repair::condition::Finding;
 use crate::repair::findings::Findings;
-use crate::serving::homes::{self, HomeCare};
+use crate::serving::homes;
+use crate::serving::homes::HomeCare;
 use crate::serving::latency::Latency;
 use crate::serving::limits::{Limits, Waiting};
 use crate::serving::registers::{MetaRegisters, follow_home};
 use crate::serving::shares::{Reservation, Share, Shares};
 use crate::serving::snapshots::SnapshotCare;
 use crate::serving::throttle::Throttle;
-use crate::storage::growth::{Growth, Growths};
+use crate::storage::growth::Growths;
 use lsm_block::index::PageCache;
 use lsm_block::{
     AckPolicy, BlockCache, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, RwLock as AsyncRwLock, watch};
+use xsan_cluster::report::{Finding, Growth};
 use xsan_env::{BufPool, Env, Moment};
 use xsan_pool::{HomeStore, Pools};
 use xsan_types::{ChangeToken, CheckpointRef, ErrorKind, Generation, PoolId, RegisterChange, RegisterView, VolumeId};

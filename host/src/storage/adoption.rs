@@ -1,6 +1,5 @@
 //! Whether a disk that already holds a device may be served by this node, and how it becomes this node's (RFC 0037).
 
-use crate::admin::api::Problem;
 use crate::error::ClusterError;
 use crate::host::Host;
 use crate::storage::devices::discard_index;
@@ -8,6 +7,7 @@ use raft_meta::disks::{next_era, superseding_stamp};
 use raft_meta::{Command, DiskCommand, MetaState, NodeState, SafeguardCommand};
 use std::path::Path;
 use std::sync::Arc;
+pub use xsan_cluster::maps::node_name;
 use xsan_env::Disk;
 use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeOpenError};
 use xsan_types::{ClusterId, DeviceId, NodeId};
@@ -38,11 +38,6 @@ pub(crate) fn check_cluster(label: &DiskLabel, path: &Path, cluster: ClusterId) 
     }
 }
 
-/// The name of a node, also of one that was removed.
-pub(crate) fn node_name(view: &MetaState, node: NodeId) -> String {
-    view.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
-}
-
 /// The node to which the metadata assigns a disk. A device that it has not heard of yet belongs to the node on its label.
 ///
 /// # Errors
@@ -61,29 +56,6 @@ pub(crate) fn assigned_node(view: &MetaState, label: &DiskLabel, path: &Path) ->
 pub(crate) fn older_copy(view: &MetaState, device: DeviceId, path: &Path) -> ClusterError {
     let volumes = view.journals_on(device).map(|volume| volume.name.to_string()).collect();
     ClusterError::OlderCopy { path: path.to_owned(), device, volumes }
-}
-
-/// Warns of pools in which a moved disk has put two shards of a segment into one failure domain.
-pub(crate) fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
-    view.pools.values().filter(|pool| view.shared_positions(pool) > 0).map(|pool| {
-        let (name, domain, width) = (&pool.name, pool.failure_domain, pool.scheme.width());
-        Problem {
-            code: "FAILURE_DOMAIN_SHARED".into(),
-            severity: "warning".into(),
-            subject: name.to_string(),
-            message: format!(
-                "pool {name} has several shards of some segments on one {domain}, because a disk was moved there: \
-                 the pool tolerates fewer failures than its scheme provides"
-            ),
-            advice: match pool.next {
-                Some(_) => "wait for the rebalance to finish: `xsan job watch`".into(),
-                None => format!(
-                    "XSAN rebalances the data once {width} {domain}s have disks; if fewer do, add a disk on another {domain}: \
-                     `xsan device add PATH`"
-                ),
-            },
-        }
-    })
 }
 
 /// Whether `own` may serve a disk as it is. `view` must be current.

@@ -2,9 +2,9 @@
 
 use crate::host::WRITE_HANGS_AFTER;
 use raft_meta::detector::Options;
-use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+pub use xsan_cluster::report::{SlowDisk, Slowness};
 use xsan_env::{BufPool, Disk, Env, Moment};
 use xsan_node::format::{SUPERBLOCK_OFFSETS, Superblock};
 use xsan_node::{Node, NodeCounters};
@@ -25,29 +25,6 @@ const SLOW_REQUESTS_PER_SECOND: u64 = 25;
 const SLOW_BYTES_PER_SECOND: u64 = 16 << 20;
 /// Its reads and writes take this long on average.
 const SLOW_LATENCY: Duration = Duration::from_millis(80);
-
-/// How a disk is slow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Slowness {
-    /// A request has been unanswered for long enough to have the host marked down.
-    Waiting,
-    /// One was, so recently that the host may still be marked down.
-    Waited,
-    /// It answers, but completes very few requests.
-    LowThroughput,
-}
-
-/// A disk that answers too slowly.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SlowDisk {
-    /// Which.
-    pub device: DeviceId,
-    /// How long the request took, or has taken so far. With low throughput, the average.
-    pub delay_millis: u64,
-    /// What was seen.
-    pub slowness: Slowness,
-}
 
 /// Finds a disk that is busy all the time and still completes very little. Pure.
 #[derive(Default)]

@@ -85,7 +85,7 @@ async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: Dele
     let now_millis = cluster.env().wall_millis();
     let kept_seconds = kept_seconds(view, id, now_millis);
     // Time that passed before it came may be counted for it as well, once.
-    let seconds = u32::try_from(kept_seconds + u64::from(emptying::PASS_SECONDS)).unwrap_or(u32::MAX);
+    let seconds = u32::try_from(kept_seconds + u64::from(xsan_control::trash::PASS_SECONDS)).unwrap_or(u32::MAX);
     cluster.propose(TrashCommand::Put { volume: id, now_millis, seconds }.into()).await?;
     cluster.close_trashed(id).await;
     Ok(kept_seconds)

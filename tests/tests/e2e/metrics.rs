@@ -15,9 +15,9 @@ const RULES: &str = include_str!("../../../monitoring/xsan.rules.yml");
 const DASHBOARD: &str = include_str!("../../../monitoring/xsan.dashboard.json");
 /// Where the codes of problems are made.
 const PROBLEMS: &str = concat!(
-    include_str!("../../../host/src/admin/problems.rs"),
-    include_str!("../../../host/src/admin/problems/outage.rs"),
-    include_str!("../../../host/src/admin/suspects.rs")
+    include_str!("../../../control/src/health/mod.rs"),
+    include_str!("../../../control/src/health/outage.rs"),
+    include_str!("../../../control/src/health/suspects.rs")
 );
 
 /// The answer to a request without a body, headers included.

@@ -18,9 +18,10 @@ use operator::Operator;
 use std::sync::Arc;
 use std::time::Duration;
 use workload::Tracked;
-use xsan_host::Cluster;
+use xsan_api::Fate;
 use xsan_host::serving::losses::Unreadable;
-use xsan_host::survival::{self, Fate, Scenario};
+use xsan_host::survival::Scenario;
+use xsan_host::{Cluster, survival};
 use xsan_wire::node::NodeApi;
 
 const VOLUMES: u64 = 4;

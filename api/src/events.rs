@@ -1,0 +1,22 @@
+//! Entries of the event log.
+
+use serde::{Deserialize, Serialize};
+
+/// Something that happened.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// Counts up in one process, from 1.
+    pub number: u64,
+    /// When this process learned of it, milliseconds since 1970.
+    pub at_millis: u64,
+    /// What kind, for programs: `node_state`, `node_joined`, `node_removed`, `node_renamed`, `pool_made`, `pool_removed`, `volume_made`,
+    /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`,
+    /// `volume_restored`, `volume_moved`, `volume_flattened`, `redundancy_lost`, `redundancy_back`,
+    /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `data_lost`, `pool_set`, `volume_set`,
+    /// `rebuild_began`, `rebuild_ended`, `device_added`, `device_removed`, `device_taken_in`, `maintenance`, `job`.
+    pub kind: String,
+    /// The node, pool or volume.
+    pub subject: String,
+    /// For people.
+    pub message: String,
+}

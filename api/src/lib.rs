@@ -1,0 +1,36 @@
+//! The admin API as its clients see it: requests, responses, and the [`client`] (docs/protocol/admin.md).
+//!
+//! Field names are stable, because scripts read them.
+#![forbid(unsafe_code)]
+
+pub mod client;
+mod counters;
+mod error;
+mod events;
+pub mod health_codes;
+mod losses;
+mod nodes;
+mod policies;
+mod requests;
+mod snapshots;
+pub mod socket_alias;
+mod status;
+pub mod text;
+mod tiers;
+mod trash;
+mod volumes;
+mod what_if;
+
+pub use counters::*;
+pub use error::*;
+pub use events::*;
+pub use losses::*;
+pub use nodes::*;
+pub use policies::*;
+pub use requests::*;
+pub use snapshots::*;
+pub use status::*;
+pub use tiers::*;
+pub use trash::*;
+pub use volumes::*;
+pub use what_if::*;

@@ -1,0 +1,65 @@
+//! Formatting of lists, counts and durations in messages.
+
+use crate::PoolStatus;
+use time::OffsetDateTime;
+use xsan_types::format_bytes;
+
+/// How many names a list shows.
+const NAMED: usize = 3;
+
+/// `v1, v2, v3 and 9 more`.
+pub fn names(all: &[&str]) -> String {
+    let named = all[..all.len().min(NAMED)].join(", ");
+    match all.len().saturating_sub(NAMED) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+/// `1 volume`, `2 volumes`.
+pub fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// A configured duration, exactly, in the largest unit that divides it: `90 s`, `90 min`, `30 d`.
+pub fn exact_duration(seconds: u64) -> String {
+    let fits = |(size, _): &(u64, &str)| seconds >= *size && seconds.is_multiple_of(*size);
+    let (size, unit) = [(86_400, "d"), (3600, "h"), (60, "min")].into_iter().find(fits).unwrap_or((1, "s"));
+    format!("{} {unit}", seconds / size)
+}
+
+/// `50 s`, `20 min`, `3 hours`, `9 days`.
+#[must_use]
+pub fn in_words(seconds: u64) -> String {
+    match seconds / 3600 {
+        _ if seconds < 120 => format!("{seconds} s"),
+        ..2 => format!("{} min", seconds.div_ceil(60)),
+        hours @ 2..48 => format!("{hours} hours"),
+        hours => format!("{} days", hours / 24),
+    }
+}
+
+/// A day and time in UTC that can be part of a name.
+#[must_use]
+pub fn name_of_time(millis: u64) -> String {
+    let at = i64::try_from(millis / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
+    let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
+    format!("{year}-{:02}-{day:02}T{hour:02}.{minute:02}.{second:02}Z", u8::from(month))
+}
+
+/// A pool is reported if it cannot use this much of its devices, in percent.
+const UNUSABLE_PERCENT: u64 = 20;
+
+/// Says so if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
+#[must_use]
+pub fn unusable_capacity(pool: &PoolStatus) -> Option<String> {
+    let (raw, unusable) = (pool.room.raw_bytes?, pool.room.unusable_bytes?);
+    (unusable > raw / 100 * UNUSABLE_PERCENT).then(|| {
+        let (name, width, domain) = (&pool.name, pool.scheme.width(), pool.failure_domain);
+        let (raw, unusable) = (format_bytes(raw), format_bytes(unusable));
+        format!(
+            "pool {name} cannot use {unusable} of its {raw}: every segment needs {width} different {domain}s, and the smaller ones fill first"
+        )
+    })
+}

@@ -1,0 +1,213 @@
+//! The used and free space of pools, computed from the reports of nodes. No I/O.
+
+use crate::redundancy::Known;
+use crate::report::Space;
+use raft_meta::{MetaState, Pool};
+use std::collections::BTreeMap;
+use xsan_types::DeviceId;
+use xsan_wire::node::room_bytes;
+
+/// Of one pool, as if no other one lay on its devices. Bytes are guests' bytes, without parity and copies, where nothing else is said.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Room {
+    /// Of all its devices.
+    pub raw_bytes: u64,
+    /// Of them what guests' data never fills (RFC 0010).
+    pub reserved_bytes: u64,
+    /// What finds room in it while it is empty.
+    pub usable_bytes: u64,
+    /// What finds room in it, garbage that is cleaned for it included. A device that does not answer counts as empty. Mostly
+    /// others are full before it.
+    pub free_bytes: u64,
+    /// Garbage makes no room now: with one more loss the data beside it would be gone (RFC 0013).
+    pub keeps_garbage: bool,
+    /// All its devices answer.
+    pub all_answer: bool,
+    /// What its volumes take; `None`: of some nobody knows it.
+    pub volumes: Option<Space>,
+}
+
+impl Room {
+    /// As far as it is known.
+    #[must_use]
+    pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
+        let mut devices = BTreeMap::new();
+        let mut all_answer = true;
+        for device in pool.places().positions.iter().flatten().flatten() {
+            devices.entry(*device).or_insert_with(|| {
+                let told = known.device(*device);
+                all_answer &= told.is_some();
+                let record = view.devices.get(device).map_or(0, |record| record.capacity);
+                told.map_or((record, 0), |told| (told.capacity, told.used))
+            });
+        }
+        let raw_bytes = devices.values().map(|(capacity, _)| capacity).sum();
+        let fillable: u64 = devices.values().map(|(capacity, _)| room_bytes(*capacity, 0)).sum();
+        let fits = |is_empty: bool| {
+            let room = |(capacity, used): &(u64, u64)| room_bytes(*capacity, if is_empty { 0 } else { *used });
+            fitting_bytes(pool, &devices.iter().map(|(device, fill)| (*device, room(fill))).collect())
+        };
+        let (usable_bytes, volumes) = (fits(true), known.pool_space(pool));
+        let keeps_garbage = pool.scheme.tolerates() < 2 && !all_answer;
+        let cleaned = volumes.filter(|_| !keeps_garbage).map_or(0, |space| space.cleanable_bytes());
+        Self {
+            raw_bytes,
+            reserved_bytes: raw_bytes - fillable,
+            usable_bytes,
+            free_bytes: (fits(false) + cleaned).min(usable_bytes),
+            keeps_garbage,
+            all_answer,
+            volumes,
+        }
+    }
+
+    /// What is taken of the usable bytes.
+    #[must_use]
+    pub fn taken_bytes(&self) -> u64 {
+        self.usable_bytes.saturating_sub(self.free_bytes)
+    }
+
+    /// The same, in percent.
+    #[must_use]
+    pub fn taken_percent(&self) -> u64 {
+        self.taken_bytes().saturating_mul(100).checked_div(self.usable_bytes).unwrap_or(0)
+    }
+}
+
+/// How much fits if each device takes what `room` says. Segments go to all placement groups alike, and to none that has a full device.
+fn fitting_bytes(pool: &Pool, room: &BTreeMap<DeviceId, u64>) -> u64 {
+    let devices: Vec<DeviceId> = room.keys().copied().collect();
+    let mut left: Vec<u64> = room.values().copied().collect();
+    let groups = pool.places().positions.iter();
+    let groups = groups.map(|group| group.iter().flatten().filter_map(|device| devices.binary_search(device).ok()));
+    let mut open: Vec<Vec<usize>> = groups.map(Iterator::collect).filter(|group: &Vec<_>| !group.is_empty()).collect();
+    let mut bytes = 0;
+    while !open.is_empty() {
+        let mut shards = vec![0; left.len()];
+        open.iter().flatten().for_each(|&at| shards[at] += 1);
+        // Until the next device is full.
+        let used = left.iter().zip(&shards).filter(|(_, shards)| **shards > 0);
+        let each = used.map(|(left, shards)| left / shards).min().unwrap_or(0);
+        left.iter_mut().zip(&shards).for_each(|(left, shards)| *left -= each * shards);
+        bytes += each * open.len() as u64 * pool.scheme.k() as u64;
+        open.retain(|group| group.iter().all(|&at| left[at] >= shards[at]));
+    }
+    bytes
+}
+
+/// What a pool has in its bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Held {
+    /// Bytes of all segments there…
+    pub bytes: u64,
+    /// …and of the live data in them.
+    pub live_bytes: u64,
+    /// Names of volumes of which nobody knows what they have there.
+    pub unknown: Vec<String>,
+}
+
+impl Held {
+    /// As far as nodes say.
+    #[must_use]
+    pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
+        let mut held = Self::default();
+        let own = view.volumes_in(pool.id);
+        for volume in own.filter(|volume| volume.register().checkpoint.is_some()) {
+            match known.space(volume) {
+                Some(space) => {
+                    held.bytes += space.cold_bytes;
+                    held.live_bytes += space.cold_live_bytes;
+                }
+                None => held.unknown.push(volume.name.to_string()),
+            }
+        }
+        held
+    }
+
+    /// Whether nothing in the bucket is needed by anybody.
+    #[must_use]
+    pub fn is_nothing(&self) -> bool {
+        self.bytes == 0 && self.unknown.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::{DeviceReport, NodeReport};
+    use raft_meta::{AckPolicy, Command, NodeState};
+    use xsan_api::DeviceIo;
+    use xsan_types::{ClusterId, NodeId, Scheme};
+
+    const GIB: u64 = 1 << 30;
+
+    /// A node for each of these capacities in GiB, with a pool over them.
+    fn cluster(scheme: Scheme, capacities: &[u64]) -> MetaState {
+        let mut state = MetaState::new(ClusterId(1), true);
+        for (number, capacity) in (1..).zip(capacities) {
+            let [name, host] = [format!("n{number}"), "h".into()].map(|text: String| text.parse().expect("a name"));
+            state.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+            let (device, node, capacity) = (DeviceId(u128::from(number)), NodeId(number), capacity * GIB);
+            state.apply(&Command::AddDevice { device, node, capacity }).expect("added");
+            state.apply(&Command::SetNodeState { node, state: NodeState::Up }).expect("up");
+        }
+        let (name, ack) = ("p".parse().expect("a name"), AckPolicy::Replicated);
+        let pool = Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(128), ack };
+        state.apply(&pool).expect("a pool");
+        state
+    }
+
+    fn report(state: &MetaState, number: u128, used: u64) -> NodeReport {
+        let capacity = state.devices[&DeviceId(number)].capacity;
+        let (id, used) = (DeviceId(number), used * GIB);
+        let device = DeviceReport {
+            id,
+            capacity,
+            used,
+            shards: 0,
+            members: 0,
+            failed: false,
+            lacks_room: false,
+            io: DeviceIo::default(),
+        };
+        NodeReport { devices: vec![device], ..NodeReport::default() }
+    }
+
+    fn room(state: &MetaState, reports: &[NodeReport]) -> Room {
+        Room::of(state, &Known::new(state, reports), state.pools.values().next().expect("a pool"))
+    }
+
+    #[track_caller]
+    fn assert_about(bytes: u64, gib: u64) {
+        assert!(bytes.abs_diff(gib * GIB) <= gib * GIB / 20, "{bytes} bytes are not about {gib} GiB");
+    }
+
+    #[test]
+    fn usable_is_what_redundancy_and_the_reserve_leave() {
+        let state = cluster(Scheme::rs(2, 1).expect("a scheme"), &[100, 100, 100]);
+        let reports: Vec<_> =
+            [10, 40, 10].iter().zip(1..).map(|(used, number)| report(&state, number, *used)).collect();
+        let room = room(&state, &reports);
+        assert_eq!(room.raw_bytes, 300 * GIB);
+        assert!(room.reserved_bytes > 3 * GIB && room.reserved_bytes < 4 * GIB, "{room:?}");
+        assert_about(room.usable_bytes, 198);
+        assert_about(room.free_bytes, 118);
+        assert!(room.all_answer);
+    }
+
+    #[test]
+    fn garbage_that_snapshots_keep_is_no_room() {
+        let space = Space { live_bytes: 32 * GIB, stored_bytes: 42 * GIB, ..Space::default() };
+        assert_eq!(space.cleanable_bytes(), 9 * GIB);
+        assert_eq!(Space { pinned_garbage_bytes: 8 * GIB, ..space }.cleanable_bytes(), 2 * GIB);
+    }
+
+    #[test]
+    fn a_pool_is_not_full_before_every_group_has_a_full_device() {
+        let state = cluster(Scheme::replica(2).expect("a scheme"), &[100, 100, 100, 100]);
+        let room = room(&state, &[report(&state, 1, 99)]);
+        // Two copies on the three others.
+        assert!(room.free_bytes > 120 * GIB && room.free_bytes < 149 * GIB, "{room:?}");
+        assert!(!room.all_answer, "nobody has said how full those are");
+    }
+}

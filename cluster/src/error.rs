@@ -1,0 +1,582 @@
+//! Errors of admin operations and of the daemon, each with advice for the operator.
+
+use lsm_block::{StoreError, VolumeError};
+use raft_meta::{FormatError, MetaError, NameError};
+use std::io;
+use std::path::PathBuf;
+use xsan_api::text::counted;
+use xsan_env::quote::shell;
+use xsan_pool::PoolError;
+use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
+
+/// Why a command was not done. The text says what is wrong; [`ClusterError::next_step`] what to do.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClusterError {
+    /// No such volume.
+    #[error("volume {0:?} does not exist")]
+    NoVolume(String),
+    /// No such pool.
+    #[error("pool {0:?} does not exist")]
+    NoPool(String),
+    /// There is no pool at all; the command that makes one.
+    #[error("the cluster has no pool yet, and a volume needs one")]
+    NoPoolYet(String),
+    /// No such node.
+    #[error("node {0:?} does not exist")]
+    NoNode(String),
+    /// No such device.
+    #[error("device {0:?} does not exist")]
+    NoDevice(String),
+    /// There is a volume of that name.
+    #[error("volume {0:?} already exists")]
+    VolumeExists(String),
+    /// No such snapshot.
+    #[error("volume {volume:?} has no snapshot {snapshot:?}")]
+    NoSnapshot {
+        /// Of which.
+        volume: String,
+        /// Which.
+        snapshot: String,
+    },
+    /// There is a snapshot of that name.
+    #[error("volume {volume:?} already has a snapshot {snapshot:?}")]
+    SnapshotExists {
+        /// Of which.
+        volume: String,
+        /// Which.
+        snapshot: String,
+    },
+    /// A snapshot cannot be deleted yet.
+    #[error("snapshot {volume}@{snapshot} is locked until {until}")]
+    SnapshotLocked {
+        /// Of which.
+        volume: String,
+        /// Which.
+        snapshot: String,
+        /// In UTC.
+        until: String,
+    },
+    /// The volume has snapshots that would go with it.
+    #[error("volume {name:?} has {}, which would be deleted with it", counted(*count, "snapshot"))]
+    HasSnapshots {
+        /// Which.
+        name: String,
+        /// How many.
+        count: usize,
+    },
+    /// Other volumes read the volume's data.
+    #[error("volume {name:?} cannot be deleted: these clones or their snapshots depend on it: {}", clones.join(", "))]
+    HasClones {
+        /// Which.
+        name: String,
+        /// Their names.
+        clones: Vec<String>,
+    },
+    /// A volume would change behind the back of its clients.
+    #[error("volume {name:?} is in use by {}, whose cached data a rollback would invalidate", counted(*clients, "client"))]
+    RollbackInUse {
+        /// Which.
+        name: String,
+        /// How many.
+        clients: usize,
+    },
+    /// There is a pool of that name.
+    #[error("pool {0:?} already exists")]
+    PoolExists(String),
+    /// Volumes still have data in it.
+    #[error("volume {volume:?} is still migrating out of pool {pool:?}")]
+    PoolIsLeft {
+        /// Which.
+        pool: String,
+        /// The name of one.
+        volume: String,
+    },
+    /// The pool has volumes.
+    #[error("pool {pool:?} contains {}, including {volume:?}", counted(*count, "volume"))]
+    PoolInUse {
+        /// Which.
+        pool: String,
+        /// How many.
+        count: usize,
+        /// The name of one.
+        volume: String,
+    },
+    /// The pool has no volumes but deleted ones.
+    #[error("pool {pool:?} still has volumes in the trash, including {volume:?}")]
+    PoolHasTrash {
+        /// Which.
+        pool: String,
+        /// The name of one.
+        volume: String,
+    },
+    /// Deleted clones read the volume's data.
+    #[error("volume {name:?} cannot be deleted permanently: these clones in the trash depend on it: {}", clones.join(", "))]
+    HasTrashedClones {
+        /// Which.
+        name: String,
+        /// Their names.
+        clones: Vec<String>,
+    },
+    /// No volume of that name can be had back.
+    #[error("volume {0:?} is not in the trash")]
+    NotInTrash(String),
+    /// A volume that is to be had back would have the name of another one.
+    #[error("volume {taken:?} already exists")]
+    RestoreExists {
+        /// Its name in the trash.
+        name: String,
+        /// The name that it would have.
+        taken: String,
+    },
+    /// Some hosts may be of an older release, which would stop at the trash.
+    #[error(
+        "volume {name:?} cannot be moved to the trash: these hosts are not responding and may run an older release: \
+         {hosts}"
+    )]
+    NoTrashYet {
+        /// Which.
+        name: String,
+        /// Their names.
+        hosts: String,
+    },
+    /// Nobody said that a volume may lose its end.
+    #[error(
+        "shrinking volume {name:?} from {} to {} would discard the data beyond the new size",
+        format_bytes(*old),
+        format_bytes(*new)
+    )]
+    Shrinks {
+        /// Which.
+        name: String,
+        /// Its size in bytes.
+        old: u64,
+        /// The wanted one.
+        new: u64,
+    },
+    /// The volume has clients.
+    #[error("volume {name:?} is in use by {}", counted(*clients, "client"))]
+    InUse {
+        /// Which.
+        name: String,
+        /// How many.
+        clients: usize,
+    },
+    /// Another node serves the volume, for clients of its own.
+    #[error("volume {name:?} is served by {node}")]
+    ServedElsewhere {
+        /// Which.
+        name: String,
+        /// Where.
+        node: String,
+    },
+    /// A volume's data is gone.
+    #[error("volume {name} is lost: {why}")]
+    Lost {
+        /// Which.
+        name: String,
+        /// What became of it.
+        why: String,
+    },
+    /// A command would discard data that no other device is known to hold. The text names the volumes.
+    #[error("{0}")]
+    WouldLoseData(String),
+    /// A volume could not be handed over in time: its next owner recovers it.
+    #[error("the handover of volume {0:?} timed out")]
+    HandOver(String),
+    /// A node does not answer.
+    #[error("{0} is not responding")]
+    NoAnswer(String),
+    /// A part of a volume could not be read, and need not be lost.
+    #[error("cannot determine which data of volume {name} is lost: {why}")]
+    Unread {
+        /// Which.
+        name: String,
+        /// What its server met.
+        why: String,
+    },
+    /// Another process is this node.
+    #[error("node {node} is already running at {address}: this directory is a copy of its files")]
+    Cloned {
+        /// Its name.
+        node: String,
+        /// Where the other one answers.
+        address: String,
+    },
+    /// The directory is that of no member.
+    #[error("{0} does not belong to a cluster yet")]
+    NoMember(PathBuf),
+    /// The directory is that of a member.
+    #[error("{0} already belongs to a cluster")]
+    Member(PathBuf),
+    /// A disk that should become a device holds something.
+    #[error("{0} is not blank: it holds data or a file system")]
+    Used(PathBuf),
+    /// A disk that should become a device is one of this node.
+    #[error("{path} is already device {device} of this node")]
+    AddedAlready {
+        /// The disk.
+        path: PathBuf,
+        /// Which.
+        device: DeviceId,
+    },
+    /// A disk that should become a device was one of this cluster.
+    #[error("{path} is not blank: it was device {device}, which was marked lost and cannot be added again")]
+    GivenUp {
+        /// The disk.
+        path: PathBuf,
+        /// What it was.
+        device: DeviceId,
+    },
+    /// A disk that should become a device is one that the cluster counts on.
+    #[error("{path} is device {device} of node {node}, or a copy of it; nothing on it was changed")]
+    Needed {
+        /// The disk.
+        path: PathBuf,
+        /// What it says it is.
+        device: DeviceId,
+        /// Whose.
+        node: String,
+    },
+    /// A disk that is a device already, of somebody else.
+    #[error("{path} belongs to {owner}; nothing on it was changed")]
+    Foreign {
+        /// Where.
+        path: PathBuf,
+        /// Whose it is.
+        owner: String,
+    },
+    /// A disk lacks writes that its device had acknowledged.
+    #[error(
+        "{path} is an older copy of device {device}: it was restored from an image, another disk has replaced it, or it is damaged{}",
+        if volumes.is_empty() { String::new() } else { format!("; accepting it may lose writes of {}", volumes.join(", ")) }
+    )]
+    OlderCopy {
+        /// The disk.
+        path: PathBuf,
+        /// What it says it is.
+        device: DeviceId,
+        /// Volumes that have a journal member on the device.
+        volumes: Vec<String>,
+    },
+    /// A disk for a new cluster holds data of an existing one.
+    #[error("{path} holds data of cluster {cluster}; nothing on it was changed")]
+    HoldsCluster {
+        /// The disk.
+        path: PathBuf,
+        /// The cluster.
+        cluster: xsan_types::ClusterId,
+    },
+    /// A host could not join.
+    #[error("cannot join: {0}")]
+    Join(String),
+    /// A place that cannot be a pool's bucket.
+    #[error("this host cannot use {place}: {why}")]
+    NoBucket {
+        /// Where.
+        place: String,
+        /// What it said.
+        why: String,
+    },
+    /// Data of a pool is in its bucket, or may be.
+    #[error("pool {pool} already has a different bucket, which may hold data or have uploads in progress")]
+    TierInUse {
+        /// Which.
+        pool: String,
+    },
+    /// Some hosts run an older release, and would stop at what was asked for.
+    #[error("this operation requires the new release on all hosts, but these run an older one: {0}")]
+    OlderHosts(String),
+    /// Some hosts may run an older release.
+    #[error("this operation requires the new release on all hosts, but these are not responding: {0}")]
+    SilentHosts(String),
+    /// The process is shutting down.
+    #[error("the cluster is shutting down")]
+    Closing,
+    /// What was to be done for a client is of no use to it any more.
+    #[error("the client has disconnected")]
+    Left,
+    /// Another process runs on the directory.
+    #[error("another process is already running the cluster in {0}")]
+    Busy(PathBuf),
+    /// The directory holds a cluster of another size.
+    #[error("the cluster in {dir} has {found} nodes, but {asked} were requested")]
+    NodeCount {
+        /// Where.
+        dir: PathBuf,
+        /// There.
+        found: usize,
+        /// Asked for.
+        asked: usize,
+    },
+    /// A refusal that only one place raises, with its own advice.
+    #[error("{message}")]
+    Refused {
+        /// Decides the exit code.
+        kind: ErrorKind,
+        /// What is wrong.
+        message: String,
+        /// What to do.
+        next_step: String,
+    },
+    /// A request that makes no sense.
+    #[error("{0}")]
+    Invalid(String),
+    /// A node's disk cannot be opened.
+    #[error("node {node}: {reason}")]
+    Node {
+        /// Which.
+        node: String,
+        /// Why.
+        reason: String,
+    },
+    /// A name that is not allowed.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// Metadata refused.
+    #[error(transparent)]
+    Meta(#[from] MetaError),
+    /// The metadata replica is damaged, and no other host can repair it.
+    #[error("the metadata replica in {} is damaged or missing ({damage}), and no other host is known to have one", path.display())]
+    ReplicaDamaged {
+        /// Its directory.
+        path: PathBuf,
+        /// What is wrong with it.
+        damage: String,
+    },
+    /// Stored metadata cannot be opened.
+    #[error("the metadata cannot be opened: {0}")]
+    Format(#[from] FormatError),
+    /// A volume's engine.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    /// A volume's register.
+    #[error(transparent)]
+    Register(#[from] RegisterError),
+    /// The store below a volume.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// A pool.
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    /// A disk cannot be opened.
+    #[error("cannot open a disk: {0}")]
+    Disk(#[source] io::Error),
+    /// The operating system.
+    #[error("{what}: {source}")]
+    Io {
+        /// Doing what.
+        what: String,
+        /// Its answer.
+        source: io::Error,
+    },
+}
+
+impl ClusterError {
+    /// Wraps an answer of the operating system.
+    pub fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        let what = what.into();
+        move |source| Self::Io { what, source }
+    }
+
+    /// What the caller can do.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NoVolume(_) | Self::NoPool(_) | Self::NoNode(_) | Self::NoDevice(_) => ErrorKind::NotFound,
+            Self::NoPoolYet(_) => ErrorKind::NotFound,
+            Self::VolumeExists(_) | Self::SnapshotExists { .. } => ErrorKind::Exists,
+            Self::NoSnapshot { .. } => ErrorKind::NotFound,
+            Self::SnapshotLocked { .. } | Self::HasSnapshots { .. } | Self::HasClones { .. } => ErrorKind::Invalid,
+            Self::RollbackInUse { .. } | Self::HasTrashedClones { .. } => ErrorKind::Invalid,
+            Self::NotInTrash(_) => ErrorKind::NotFound,
+            Self::RestoreExists { .. } => ErrorKind::Exists,
+            Self::OlderHosts(_) | Self::SilentHosts(_) | Self::NoTrashYet { .. } => ErrorKind::Unavailable,
+            Self::PoolInUse { .. } | Self::PoolIsLeft { .. } | Self::PoolHasTrash { .. } | Self::Shrinks { .. } => {
+                ErrorKind::Invalid
+            }
+            Self::NoBucket { .. } | Self::TierInUse { .. } => ErrorKind::Invalid,
+            Self::PoolExists(_) => ErrorKind::Exists,
+            Self::InUse { .. } | Self::NodeCount { .. } | Self::Invalid(_) | Self::Name(_) => ErrorKind::Invalid,
+            Self::ServedElsewhere { .. } | Self::NoAnswer(_) | Self::Unread { .. } | Self::HandOver(_) => {
+                ErrorKind::Unavailable
+            }
+            Self::NoMember(_) => ErrorKind::NotFound,
+            Self::Lost { .. } => ErrorKind::Corrupt,
+            Self::WouldLoseData(_) => ErrorKind::Invalid,
+            Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) => ErrorKind::Exists,
+            Self::Used(_) | Self::GivenUp { .. } | Self::Needed { .. } => ErrorKind::Exists,
+            Self::OlderCopy { .. } | Self::HoldsCluster { .. } => ErrorKind::Exists,
+            Self::Join(_) | Self::AddedAlready { .. } => ErrorKind::Invalid,
+            Self::Refused { kind, .. } => *kind,
+            Self::Closing | Self::Left => ErrorKind::Closed,
+            Self::Busy(_) => ErrorKind::Unavailable,
+            Self::Node { .. } => ErrorKind::Unavailable,
+            Self::Meta(error) => error.kind(),
+            Self::Format(error) => error.kind(),
+            Self::ReplicaDamaged { .. } => ErrorKind::Corrupt,
+            Self::Volume(error) => error.kind(),
+            Self::Register(error) => error.kind(),
+            Self::Store(error) => error.kind(),
+            Self::Pool(error) => error.kind(),
+            Self::Disk(source) | Self::Io { source, .. } => xsan_env::error::kind(source),
+        }
+    }
+
+    /// What to do about it, for people.
+    #[must_use]
+    pub fn next_step(&self) -> Option<String> {
+        Some(match self {
+            Self::NoVolume(_) => "see `xsan volume list`, or `xsan volume trash` for deleted volumes".into(),
+            Self::NotInTrash(_) => "see `xsan volume trash`".into(),
+            Self::RestoreExists { name, .. } => {
+                format!("restore it under another name: `xsan volume restore {name} --as NEW`")
+            }
+            Self::NoTrashYet { name, .. } => {
+                format!("bring the hosts back and try again, or delete the volume permanently: `xsan volume delete \
+                     {name} --now`")
+            }
+            Self::HasTrashedClones { clones, .. } => {
+                format!("delete the clones permanently first: `xsan volume delete {} --now`", clones.first().map_or("NAME", String::as_str))
+            }
+            Self::PoolHasTrash { volume, .. } => {
+                format!("check `xsan volume trash`, and permanently delete the volumes if you do not need them: `xsan \
+                     volume delete {volume} --now`")
+            }
+            Self::NoPool(_) => "see `xsan pool list`".into(),
+            Self::NoPoolYet(command) => format!("create a pool first: `{command}`"),
+            Self::VolumeExists(_) | Self::SnapshotExists { .. } => "choose another name".into(),
+            Self::NoSnapshot { volume, .. } => format!("see `xsan snapshot list {volume}`"),
+            Self::SnapshotLocked { .. } => "wait until the lock expires; it cannot be removed earlier".into(),
+            Self::HasSnapshots { name, .. } => {
+                format!("to delete the snapshots too, run `xsan volume delete {name} --with-snapshots`")
+            }
+            Self::HasClones { name, clones } => format!(
+                "flatten the clones first (`xsan volume flatten {}`), or move the volume to the trash, where it \
+                 stays until no clone needs it: `xsan volume delete {name} --with-snapshots`",
+                clones.first().map_or("NAME", String::as_str)
+            ),
+            Self::RollbackInUse { .. } => "shut down the guest first; nothing was changed".into(),
+            Self::OlderHosts(_) => "upgrade those hosts one at a time, then try again".into(),
+            Self::SilentHosts(_) => {
+                "bring the hosts back and try again; for a host that will not return, run `xsan node drain \
+                 NAME`, then `xsan node remove NAME`".into()
+            }
+            Self::NoNode(_) => "see `xsan node list`".into(),
+            Self::NoDevice(_) => "see `xsan device list`".into(),
+            Self::NoBucket { place, .. } if !place.starts_with("s3:") => {
+                "the directory must exist, be shared by all hosts under the same path, and be writable by the daemon".into()
+            }
+            Self::NoBucket { .. } => {
+                "on every host, the daemon needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and \
+                 AWS_ENDPOINT_URL for providers other than Amazon; see docs/use/cold-data.md".into()
+            }
+            Self::TierInUse { pool } => {
+                format!(
+                    "remove the current bucket first: run `xsan pool set {pool} --no-tier`, and run it again \
+                     when `xsan tier status` shows that the bucket holds no needed data"
+                )
+            }
+            Self::PoolExists(_) => "use the existing pool, or choose another name: `xsan pool create NAME`".into(),
+            Self::PoolInUse { volume, .. } => {
+                format!("move the volumes to another pool (`xsan volume set {volume} --pool POOL`), or delete them")
+            }
+            Self::PoolIsLeft { .. } => "see `xsan job list` for the progress of the migration".into(),
+            Self::Shrinks { .. } => "if you do not need that data, repeat the command with `--shrink`".into(),
+            Self::InUse { name, .. } => {
+                format!("disconnect the clients (for a guest, use `xsan virt detach`), or force the deletion with `xsan \
+                     volume delete {name} --force`")
+            }
+            Self::ServedElsewhere { name, .. } => format!("connect to that node, or move the volume here with `xsan volume attach {name}`"),
+            Self::Lost { name, .. } => format!(
+                "if a host or disk that held the data still exists and is not marked lost, bring it back; \
+                 otherwise copy the readable data with `xsan volume salvage {name} {name}-salvaged`, or restore \
+                 the volume from a backup"
+            ),
+            Self::Unread { .. } => "`xsan health` lists the offline hosts and disks; bring them back, or replace or remove them, then \
+                 try again".into(),
+            Self::WouldLoseData(_) => {
+                "no device was marked lost; bring back the hosts and disks that `xsan health` lists, or pass \
+                 --accept-data-loss".into()
+            }
+            Self::NoAnswer(_) => "see `xsan status`".into(),
+            Self::NoMember(_) => "create a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
+            Self::Needed { node, .. } => {
+                format!("do not wipe the disk; you can add it when {node} is down or `xsan device list` shows the device \
+                     as missing")
+            }
+            Self::OlderCopy { path, .. } => format!(
+                "keep this disk, and add the current disk or replace the device (docs/recover/disk.md). If no \
+                 other copy of its data exists, run `xsan device add {} --accept-data-loss`",
+                shell(path)
+            ),
+            Self::HoldsCluster { .. } => {
+                "if that cluster is running, join it with `xsan node join TOKEN --peer HOST --replace --name \
+                 NAME --device PATH`; if its hosts have lost their directories, run `xsan cluster recover`; to \
+                 reuse the disk, see docs/recover/disk.md"
+                    .into()
+            }
+            Self::ReplicaDamaged { .. } => {
+                "its files are unchanged, and the data disks hold a copy: restore it with `xsan cluster recover` (docs/recover/metadata-replica.md)".into()
+            }
+            Self::AddedAlready { .. } => "to finish a `device replace`, or to release the path of a failed disk, run `xsan device remove OLD`".into(),
+            Self::GivenUp { .. } => {
+                "keep the disk while `xsan health` reports a problem, because it may hold the only copy of some \
+                 data; then see docs/recover/disk.md, \"Reusing a disk\""
+                    .into()
+            }
+            Self::Used(path) => {
+                format!(
+                    "if you do not need its contents, wipe the start of the disk: `dd if=/dev/zero of={} bs=1M \
+                     count=8 conv=notrunc`",
+                    shell(path)
+                )
+            }
+            Self::Cloned { .. } => {
+                "do not run this copy; to move a node to another host, stop it on the old host first; to add a \
+                 node, run `xsan node join` with a new directory".into()
+            }
+            Self::Foreign { .. } => {
+                "return the disk to its original host; to move or reuse it, see docs/recover/disk.md".into()
+            }
+            Self::Member(_) => {
+                "see `xsan status`; to join another cluster, remove the node from this one first: see \
+                 docs/operate/hosts-and-disks.md, \"Removing a host\"".into()
+            }
+            Self::Busy(dir) => {
+                format!("stop the other process, or connect to it: `xsan --admin {} status`", shell(dir.join("admin.sock")))
+            }
+            Self::Disk(_) => "specify a blank, unused disk; `lsblk -f` lists the disks and their contents".into(),
+            Self::NodeCount { found, .. } => format!("omit `--nodes`, or pass `--nodes {found}`"),
+            Self::Meta(MetaError::DeviceInUse(_)) => {
+                "move its data first with `xsan node drain NAME` or `xsan device remove DEVICE`".into()
+            }
+            Self::Meta(MetaError::NameTaken) => "choose another name".into(),
+            Self::Meta(MetaError::NoPolicy) => "see `xsan policy list`".into(),
+            Self::Meta(MetaError::PolicyInUse) => {
+                "find its users with `xsan policy show NAME`, and unassign it with `xsan volume set VOLUME \
+                 --no-policy` or `xsan pool set POOL --no-policy`".into()
+            }
+            Self::Meta(MetaError::Overbooked { .. }) => {
+                "set the cluster's reservable IOPS with `xsan policy reservable --measure` (or pass a number), \
+                 or lower the reservations (see `xsan policy list`)".into()
+            }
+            Self::Meta(MetaError::PoolOfPolicy) => {
+                "find the policy with `xsan policy list`, then change its pool or run `xsan policy set NAME \
+                 --pool none`".into()
+            }
+            Self::Meta(MetaError::PoolInUse(_)) => "delete the pool's volumes first: see `xsan volume list`".into(),
+            Self::Meta(MetaError::Placement(_)) => {
+                "use a scheme with fewer shards, or add nodes: each shard needs its own failure domain".into()
+            }
+            Self::Refused { next_step, .. } => next_step.clone(),
+            // An error of this host's operating system says nothing about the cluster.
+            Self::Io { .. } if self.kind() == ErrorKind::Unavailable => return None,
+            _ => match self.kind() {
+                ErrorKind::Unavailable => "run `xsan status` to see what is offline, then try again".into(),
+                ErrorKind::NoSpace => "delete volumes or add space; see `xsan status`".into(),
+                _ => return None,
+            },
+        })
+    }
+}

@@ -1,0 +1,80 @@
+//! The bounded event log of a process.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+use xsan_api::Event;
+use xsan_env::Env;
+
+/// Events that a process remembers; older ones are forgotten.
+const EVENTS_MAX: usize = 1000;
+
+/// The events of a process.
+pub struct Events {
+    known: Mutex<VecDeque<Event>>,
+    newest: watch::Sender<u64>,
+}
+
+impl Default for Events {
+    fn default() -> Self {
+        Self { known: Mutex::default(), newest: watch::Sender::new(0) }
+    }
+}
+
+impl Events {
+    /// Takes down what happened: kind, subject, message.
+    pub fn add(&self, at_millis: u64, happened: Vec<(impl Into<String>, String, String)>) {
+        if happened.is_empty() {
+            return;
+        }
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut number = *self.newest.borrow();
+        for (kind, subject, message) in happened {
+            number += 1;
+            let kind = kind.into();
+            tracing::info!(kind, subject, "{message}");
+            known.push_back(Event { number, at_millis, kind, subject, message });
+        }
+        let surplus = known.len().saturating_sub(EVENTS_MAX);
+        known.drain(..surplus);
+        self.newest.send_replace(number);
+    }
+
+    /// Events after number `after`; waits up to `patience` for the first one.
+    pub async fn after(&self, env: &Env, after: u64, patience: Duration) -> Vec<Event> {
+        let mut newest = self.newest.subscribe();
+        // Late or never: what is there is told.
+        let _ = env.timeout(patience, newest.wait_for(|newest| *newest > after)).await;
+        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        known.iter().filter(|event| event.number > after).cloned().collect()
+    }
+}
+
+/// What the leader sees that asks all nodes, and tells them: kind, subject, message.
+pub type News = Vec<(String, String, String)>;
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::disallowed_methods, reason = "tests")]
+    use super::*;
+    use std::sync::Arc;
+
+    #[tokio::test]
+    async fn who_waits_is_told_and_old_events_are_forgotten() {
+        let env = xsan_env::os::OsRuntime::current();
+        let events = Arc::new(Events::default());
+        let waiting = {
+            let (env, events) = (env.clone(), Arc::clone(&events));
+            tokio::spawn(async move { events.after(&env, 0, Duration::from_secs(30)).await })
+        };
+        for number in 0..EVENTS_MAX + 5 {
+            events.add(7, vec![("pool_made", format!("p{number}"), String::new())]);
+        }
+        assert!(!waiting.await.expect("woken").is_empty());
+        let all = events.after(&env, 0, Duration::ZERO).await;
+        assert_eq!((all.len(), all[0].number), (EVENTS_MAX, 6));
+        let last = events.after(&env, EVENTS_MAX as u64 + 4, Duration::ZERO).await;
+        assert_eq!((last.len(), last[0].subject.as_str()), (1, "p1004"));
+    }
+}

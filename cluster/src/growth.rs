@@ -1,0 +1,105 @@
+//! How quickly pools fill. The leader keeps a week of samples in memory. A new leader starts without them, and reports the
+//! period that it has measured.
+
+use crate::capacity::Room;
+use crate::redundancy::Known;
+use crate::report::Growth;
+use raft_meta::MetaState;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use xsan_env::Moment;
+use xsan_types::PoolId;
+
+/// How long is remembered.
+const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Between two things that are remembered of a pool. Nothing is said of shorter times.
+const STEP: Duration = Duration::from_secs(600);
+/// Who has not looked for so long does not lead any more.
+const RECENT: Duration = Duration::from_secs(60);
+
+/// What was taken of pools, and when.
+#[derive(Default)]
+pub struct Growths(Mutex<BTreeMap<PoolId, VecDeque<(Moment, u64)>>>);
+
+impl Growths {
+    fn known(&self) -> MutexGuard<'_, BTreeMap<PoolId, VecDeque<(Moment, u64)>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes down how full pools are, as far as all of it is known.
+    pub fn look(&self, now: Moment, view: &MetaState, known: &Known<'_>) {
+        self.known().retain(|pool, _| view.pools.contains_key(pool));
+        for pool in view.pools.values() {
+            let room = Room::of(view, known, pool);
+            if room.all_answer && room.volumes.is_some() {
+                self.note(now, pool.id, room.taken_bytes());
+            }
+        }
+    }
+
+    fn note(&self, now: Moment, pool: PoolId, taken: u64) {
+        let mut known = self.known();
+        let looks = known.entry(pool).or_default();
+        // The newest one is replaced until it is far enough from the one before it.
+        if let [.., (before, _), (last, _)] = *looks.make_contiguous()
+            && last.since(before) < STEP
+        {
+            looks.pop_back();
+        }
+        looks.push_back((now, taken));
+        while looks.front().is_some_and(|(at, _)| now.since(*at) > WEEK) {
+            looks.pop_front();
+        }
+    }
+
+    /// Pools that fill, if this process still looks.
+    #[must_use]
+    pub fn told(&self, now: Moment) -> BTreeMap<PoolId, Growth> {
+        let growth = |looks: &VecDeque<(Moment, u64)>| {
+            let ((first, before), (last, taken)) = (looks.front()?, looks.back()?);
+            let (bytes, time) = (taken.saturating_sub(*before), last.since(*first));
+            let counts = bytes > 0 && time >= STEP && now.since(*last) < RECENT;
+            counts.then_some(Growth { bytes, seconds: time.as_secs() })
+        };
+        self.known().iter().filter_map(|(pool, looks)| Some((*pool, growth(looks)?))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POOL: PoolId = PoolId(1);
+    const HOUR: u64 = 3600;
+
+    fn at(seconds: u64) -> Moment {
+        Moment(0).after(Duration::from_secs(seconds))
+    }
+
+    /// Looked at every 10 s up to `until`, with what was taken then.
+    fn looked(until: u64, taken: impl Fn(u64) -> u64) -> Option<Growth> {
+        let growths = Growths::default();
+        (0..=until).step_by(10).for_each(|second| growths.note(at(second), POOL, taken(second)));
+        assert!(growths.known()[&POOL].len() <= 1010, "memory is bounded");
+        assert_eq!(growths.told(at(until + 100)), BTreeMap::new(), "it leads no more");
+        growths.told(at(until)).get(&POOL).copied()
+    }
+
+    #[test]
+    fn growth_is_told_with_the_time_over_which_it_was_measured() {
+        assert_eq!(looked(300, |second| second), None, "too short to say anything");
+        assert_eq!(looked(3 * HOUR, |second| second * 5), Some(Growth { bytes: 15 * HOUR, seconds: 3 * HOUR }));
+        assert_eq!(looked(3 * HOUR, |_| 7), None, "it does not grow");
+        assert_eq!(looked(3 * HOUR, |second| 9 * HOUR - second), None, "it shrinks");
+    }
+
+    #[test]
+    fn only_the_last_week_counts() {
+        let growth =
+            looked(20 * 24 * HOUR, |second| if second < 10 * 24 * HOUR { 0 } else { second }).expect("it grows");
+        assert!(growth.seconds <= 7 * 24 * HOUR && growth.seconds > 7 * 24 * HOUR - 1200, "{growth:?}");
+        assert_eq!(growth.bytes, growth.seconds);
+        assert_eq!(growth.seconds_for(growth.bytes * 2), growth.seconds * 2);
+    }
+}

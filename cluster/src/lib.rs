@@ -1,0 +1,21 @@
+//! The vocabulary that the parts of a daemon share: what processes [`report`], what follows from those reports about
+//! [`redundancy`] and [`capacity`], how [`peers`] are reached, and the [`error`] of an admin operation.
+#![forbid(unsafe_code)]
+
+pub mod capacity;
+pub mod error;
+pub mod events;
+pub mod growth;
+pub mod maps;
+pub mod peers;
+pub mod redundancy;
+pub mod report;
+pub mod schedule;
+pub mod version;
+
+pub use error::ClusterError;
+pub use events::Events;
+pub use report::Facts;
+
+/// The result of an admin operation that is in progress.
+pub type Done<'a, T> = xsan_env::runtime::BoxFuture<'a, Result<T, ClusterError>>;

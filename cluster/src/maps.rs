@@ -1,0 +1,233 @@
+//! Builds the device maps that pools use, from the metadata and from the devices that nodes report.
+
+use crate::peers::Peers;
+use raft_meta::Pool;
+use raft_meta::format::SAFEGUARDS_SINCE;
+use raft_meta::{MetaState, Name, Node, NodeState, UnprotectedWrites};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use xsan_placement::{DeviceState, FailureDomain};
+use xsan_pool::{DeviceView, PoolView, StandIns};
+use xsan_types::{DeviceId, NodeId, PoolId, ShardId};
+use xsan_wire::node::DeviceStatus;
+
+/// Devices as they were heard of last, and how their nodes are reached.
+pub struct Maps {
+    peers: Arc<dyn Peers>,
+    statuses: Mutex<BTreeMap<DeviceId, DeviceStatus>>,
+    /// Devices that their nodes, which answer, do not serve.
+    absent: Mutex<BTreeSet<DeviceId>>,
+}
+
+impl Maps {
+    /// Nothing was heard yet.
+    #[must_use]
+    pub fn new(peers: Arc<dyn Peers>) -> Self {
+        Self { peers, statuses: Mutex::default(), absent: Mutex::default() }
+    }
+
+    /// The map of one pool.
+    #[must_use]
+    pub fn pool_view(&self, view: &MetaState, pool: &raft_meta::Pool) -> Arc<PoolView> {
+        let statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
+        let absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut devices = BTreeMap::new();
+        for device in view.devices.values() {
+            let Some(node) = view.node(device.node) else { continue };
+            let status = statuses.get(&device.id);
+            let seen = DeviceView {
+                node: self.peers.storage_of(node.id),
+                domain: Arc::from(domain(node, device.id, pool.failure_domain)),
+                up: answers(node.state) && !absent.contains(&device.id) && !self.peers.is_cut_off(node.id),
+                leaving: device.state == DeviceState::Out,
+                free: status.map_or(0, DeviceStatus::free),
+                is_full: status.is_some_and(|status| !status.has_room()),
+                is_local: self.peers.own() == Some(node.id),
+                helper: self.peers.helper_at(node.id),
+            };
+            devices.insert(device.id, seen);
+        }
+        let table = pool.places().positions.clone();
+        Arc::new(PoolView {
+            epoch: view.epoch,
+            table,
+            before: places_before(view, pool),
+            given_up: given_up(view, pool),
+            devices,
+            stand_ins: stand_ins(view, pool.id),
+        })
+    }
+
+    /// Asks every node that should answer for its devices.
+    pub async fn ask(&self, view: &MetaState) {
+        let nodes = view.nodes.values().filter(|node| answers(node.state));
+        let asked = nodes.map(|node| {
+            let answer = self.peers.storage_of(node.id).devices();
+            async move { (node.id, answer.await) }
+        });
+        for (node, answer) in futures::future::join_all(asked).await {
+            match answer {
+                Ok(devices) => {
+                    self.note_absent(view, node, &devices);
+                    self.learn(node, devices);
+                }
+                Err(error) => tracing::debug!(%node, %error, "node did not report its devices"),
+            }
+        }
+    }
+
+    /// Whether a node that answers does not serve all its devices.
+    #[must_use]
+    pub fn lacks_devices(&self) -> bool {
+        !self.absent.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
+    fn note_absent(&self, view: &MetaState, node: NodeId, served: &[DeviceStatus]) {
+        let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        absent.retain(|device| view.devices.contains_key(device));
+        for device in view.devices_of(node) {
+            if served.iter().any(|status| status.device == device.id) {
+                absent.remove(&device.id);
+            } else if absent.insert(device.id) {
+                tracing::warn!(%node, device = %device.id, "device is missing on its node");
+            }
+        }
+    }
+
+    fn learn(&self, node: NodeId, devices: Vec<DeviceStatus>) {
+        let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
+        for status in devices {
+            let before = statuses.insert(status.device, status);
+            if before.is_some_and(|before| before.incarnation != status.incarnation) {
+                self.peers.renew(node);
+            }
+        }
+    }
+}
+
+/// Whether a pool writes stand-ins: not before every host can read them.
+pub fn stand_ins(view: &MetaState, pool: PoolId) -> StandIns {
+    match view.unprotected_writes(pool) {
+        _ if view.version() < SAFEGUARDS_SINCE => StandIns::Off,
+        UnprotectedWrites::Allow => StandIns::IfSpace,
+        UnprotectedWrites::Wait => StandIns::Required,
+    }
+}
+
+/// Where a stand-in for `shard` goes when its holder is drained: with the holder's own position of that group, else to a failure
+/// domain that has none, else to any other position. `None`: no such device is online.
+pub fn stand_in_successor(view: &MetaState, holder: DeviceId, shard: ShardId) -> Option<DeviceId> {
+    let pg = shard.segment.pg;
+    let pool = view.pools.get(&pg.pool)?;
+    let places = pool.places().group(pg)?;
+    let node_of = |device: DeviceId| view.node(view.devices.get(&device)?.node);
+    let domain_of = |device: DeviceId| Some(domain(node_of(device)?, device, pool.failure_domain));
+    let taken: Vec<Option<String>> = places.iter().map(|place| domain_of((*place)?)).collect();
+    let before = view.tables_before(pool).into_iter().filter_map(|table| table.group(pg));
+    let followed = before.filter_map(|group| *places.get(group.iter().position(|place| *place == Some(holder))?)?);
+    let spare = view.devices.keys().copied().filter(|device| !taken.contains(&domain_of(*device)));
+    let hole = places.get(usize::from(shard.index.0)).copied().flatten();
+    followed.chain(spare).chain(places.iter().flatten().copied()).find(|&device| {
+        let stays = view.devices.get(&device).is_some_and(|record| record.state != DeviceState::Out);
+        stays && Some(device) != hole && node_of(device).is_some_and(|node| answers(node.state))
+    })
+}
+
+/// See [`PoolView::given_up`].
+fn given_up(view: &MetaState, pool: &raft_meta::Pool) -> BTreeSet<(u32, usize)> {
+    let mut positions = BTreeSet::new();
+    // The present table, too: a disk is given up some seconds before its move is planned.
+    let before = view.tables_before(pool).into_iter().map(|table| &table.positions);
+    for (group, places) in before.chain([&pool.places().positions]).flat_map(|groups| (0..).zip(groups)) {
+        let is_gone = |index: &usize| places[*index].is_some_and(|device| view.is_given_up(device));
+        positions.extend((0..places.len()).filter(is_gone).map(|index| (group, index)));
+    }
+    positions
+}
+
+/// Whether a node in this state is asked anything.
+#[must_use]
+pub fn answers(state: NodeState) -> bool {
+    matches!(state, NodeState::Up | NodeState::Suspect | NodeState::Draining)
+}
+
+/// What fails together with a device; the same as for placement.
+pub fn domain(node: &Node, device: DeviceId, level: FailureDomain) -> String {
+    // Where nobody named one, all are in the same.
+    let text = |name: &Option<Name>| name.as_ref().map_or_else(String::new, ToString::to_string);
+    match level {
+        FailureDomain::Device => device.to_string(),
+        FailureDomain::Node => node.id.to_string(),
+        FailureDomain::Host => node.host.to_string(),
+        FailureDomain::Rack => format!("{}/{}", text(&node.zone), text(&node.rack)),
+        FailureDomain::Zone => text(&node.zone),
+    }
+}
+
+/// While a pool's data moves: the tables before, the newest first, but for devices that nothing will be had of again.
+#[must_use]
+pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
+    let still_there = |device: &Option<DeviceId>| device.filter(|device| !view.is_given_up(*device));
+    let group = |group: &Vec<Option<DeviceId>>| group.iter().map(still_there).collect();
+    view.tables_before(pool).into_iter().map(|table| table.positions.iter().map(group).collect()).collect()
+}
+
+/// Whether a device that was set aside keeps its shards of a pool for now: the next move gives it those positions back.
+/// If the move under way sends it others, it needs the room.
+pub fn awaits_its_positions(view: &MetaState, pool: &Pool, device: DeviceId) -> bool {
+    view.has_former_positions(pool.id, device) && !pool.places().holds(device)
+}
+
+/// The name of a node, also of one that was removed.
+pub fn node_name(view: &MetaState, node: NodeId) -> String {
+    view.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::Command;
+    use xsan_types::ClusterId;
+
+    #[test]
+    fn a_disk_counts_as_given_up_before_its_move_is_planned() {
+        let mut state = MetaState::new(ClusterId(1), true);
+        let [name, host, pool] = ["n1", "h1", "p"].map(|text| text.parse().expect("a name"));
+        let (node, device, ack) = (NodeId(1), DeviceId(1), raft_meta::AckPolicy::Replicated);
+        let scheme = xsan_types::Scheme::replica(1).expect("a scheme");
+        for command in [
+            Command::AddNode { name, host, rack: None, zone: None },
+            Command::AddDevice { device, node, capacity: 1 << 30 },
+            Command::SetNodeState { node, state: NodeState::Up },
+            Command::CreatePool { name: pool, scheme, failure_domain: None, pg_count: Some(4), ack },
+            Command::LoseDevice { device },
+        ] {
+            state.apply(&command).expect("applied");
+        }
+        assert_eq!(given_up(&state, state.pool_named("p").expect("made")).len(), 4);
+    }
+
+    #[test]
+    fn journals_and_shards_agree_on_what_fails_together() {
+        let mut state = MetaState::new(ClusterId(1), false);
+        let places =
+            [("a", "", ""), ("b", "", ""), ("c", "r1", "z1"), ("d", "r1", "z1"), ("e", "r1", "z2"), ("f", "r2", "z2")];
+        for (number, (host, rack, zone)) in (1..).zip(places) {
+            let [host, name] = [host, &format!("n{number}")].map(|text| text.parse().expect("a name"));
+            let (rack, zone) = (rack.parse().ok(), zone.parse().ok());
+            state.apply(&Command::AddNode { name, host, rack, zone }).expect("added");
+            let (device, node) = (DeviceId(u128::from(number)), NodeId(number));
+            state.apply(&Command::AddDevice { device, node, capacity: 1 }).expect("added");
+        }
+        let topology = state.topology().expect("a tree");
+        for level in [FailureDomain::Node, FailureDomain::Host, FailureDomain::Rack, FailureDomain::Zone] {
+            for (one, other) in
+                topology.devices().iter().flat_map(|one| topology.devices().iter().map(move |o| (one, o)))
+            {
+                let domain = |device: &xsan_placement::Device| domain(&state.nodes[&device.node], device.id, level);
+                let together = topology.share_domain(one, other, level);
+                assert_eq!(domain(one) == domain(other), together, "{level}: {one:?}, {other:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! What a host reports about its network links and its system disk.
+
+use raft_meta::raft::Condition;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use xsan_types::NodeId;
+
+/// Why two hosts exchange no data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LinkFault {
+    /// No message is answered.
+    Unreachable,
+    /// Small messages are answered, large ones are not.
+    LargeMessagesLost,
+}
+
+/// The fault of one link, as one of its ends sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FaultReport {
+    /// What is wrong.
+    pub fault: LinkFault,
+    /// Time since it was detected.
+    pub seconds: u64,
+}
+
+/// What a host knows of its links. Empty from a release that does not probe them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkReport {
+    /// Peers with which it exchanges no data, including those that are dead.
+    pub faults: BTreeMap<NodeId, FaultReport>,
+    /// Peers that have sent or answered a probe in the last seconds.
+    pub running: BTreeSet<NodeId>,
+}
+
+/// What is wrong with a host's system disk. Fields are added, never changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SystemDiskReport {
+    /// The host's directory.
+    pub dir: PathBuf,
+    /// Free and total bytes of its file system, if free space is low.
+    pub low_space: Option<(u64, u64)>,
+    /// The state of its metadata replica.
+    pub replica: Condition,
+}

@@ -1,0 +1,227 @@
+//! What processes report about themselves, and the [`Facts`] of a cluster that are gathered from these reports on request.
+//!
+//! Reports travel between nodes as JSON: fields are added, never changed.
+
+mod device;
+mod finding;
+mod host;
+mod pool;
+mod volume;
+
+pub use device::*;
+pub use finding::*;
+pub use host::*;
+pub use pool::*;
+pub use volume::*;
+
+use raft_meta::MetaState;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use xsan_api::{MetadataRole, UnopenedDisk};
+use xsan_api::{ProcessCounters, ScrubReport};
+use xsan_node::Node;
+use xsan_types::{DeviceId, NodeId, PoolId, VolumeId};
+use xsan_wire::node::NodeApi;
+
+/// A whole cluster.
+pub struct Facts {
+    /// The metadata.
+    pub view: Arc<MetaState>,
+    /// The metadata answers; else `view` may be old.
+    pub metadata_answers: bool,
+    /// Every node that is not removed, in order.
+    pub nodes: Vec<NodeFacts>,
+    /// What the process tells that is no node's: the volumes of a process whose nodes are all stopped.
+    pub unplaced: Option<NodeReport>,
+    /// `uring` or `threads`, of the process that was asked.
+    pub io_backend: &'static str,
+    /// The directory with the NBD socket of the process that was asked.
+    pub dir: std::path::PathBuf,
+}
+
+/// A node.
+pub struct NodeFacts {
+    /// Which.
+    pub id: NodeId,
+    /// Its state as the metadata has it.
+    pub state: raft_meta::NodeState,
+    /// Since when, milliseconds since 1970.
+    pub since_millis: u64,
+    /// Why.
+    pub reason: String,
+    /// Where it listens; empty inside one process.
+    pub address: String,
+    /// Its part in the metadata; `None`: it holds no replica, or all nodes share a process.
+    pub metadata: Option<MetadataRole>,
+    /// What it says of itself; `None`: it did not answer, or is called down.
+    pub report: Option<NodeReport>,
+    /// What it says if it is called down. While a disk of it hangs, it may serve guests all the same.
+    pub while_down: Option<NodeReport>,
+}
+
+impl NodeFacts {
+    /// Either of the two.
+    #[must_use]
+    pub fn told(&self) -> Option<&NodeReport> {
+        self.report.as_ref().or(self.while_down.as_ref())
+    }
+}
+
+/// What a process says of itself. Travels between nodes as JSON: fields are added, never changed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The newest version of the metadata that it knows (RFC 0011).
+    #[serde(default)]
+    pub metadata_version: u16,
+    /// The version and commit of its program. Release 8acb475 and older report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// Where it serves NBD to clients of its host.
+    #[serde(default)]
+    pub nbd_socket: Option<std::path::PathBuf>,
+    /// Its devices.
+    pub devices: Vec<DeviceReport>,
+    /// Volumes that it serves.
+    pub volumes: BTreeMap<VolumeId, VolumeReport>,
+    /// Volumes that it is taking over.
+    #[serde(default)]
+    pub taking: BTreeSet<VolumeId>,
+    /// Take-overs that are late, and what they have last waited for.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub take_overs_waiting: BTreeMap<VolumeId, String>,
+    /// What it did.
+    pub counters: ProcessCounters,
+    /// Clients that may not write, because others do.
+    #[serde(default)]
+    pub kept_out: Vec<KeptOut>,
+    /// What its devices carry elsewhere.
+    #[serde(default)]
+    pub carries: Vec<CarryReport>,
+    /// Service addresses, of volumes that it serves or was asked to serve.
+    #[serde(default)]
+    pub addresses: BTreeMap<VolumeId, AddressReport>,
+    /// Disks that it should serve and cannot.
+    #[serde(default)]
+    pub unopened: Vec<UnopenedDisk>,
+    /// What it knows of volumes' redundancy.
+    #[serde(default)]
+    pub findings: Vec<Finding>,
+    /// Pools that fill, if it leads.
+    #[serde(default)]
+    pub growths: BTreeMap<PoolId, Growth>,
+    /// How far it is with reading its shards again, and what it found.
+    #[serde(default)]
+    pub scrub: Option<ScrubReport>,
+    /// Buckets of pools, as it reaches them.
+    #[serde(default)]
+    pub tiers: BTreeMap<PoolId, TierReport>,
+    /// For how many seconds devices are away, if it leads.
+    #[serde(default)]
+    pub away: BTreeMap<DeviceId, u64>,
+    /// Its links to other hosts.
+    #[serde(default)]
+    pub links: LinkReport,
+    /// Its disks that answer too slowly.
+    #[serde(default)]
+    pub slow_disks: Vec<SlowDisk>,
+    /// The paths of its devices.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub paths: BTreeMap<DeviceId, String>,
+    /// Its devices on which the metadata copy cannot be written.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stale_copies: Vec<DeviceId>,
+    /// What is wrong with its system disk or its metadata replica, if anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system_disk: Option<SystemDiskReport>,
+}
+
+impl Facts {
+    /// Whether a device's node answers, and does not serve it.
+    #[must_use]
+    pub fn is_missing(&self, device: DeviceId) -> bool {
+        let Some(record) = self.view.devices.get(&device) else { return false };
+        let report = self.nodes.iter().find(|node| node.id == record.node).and_then(|node| node.report.as_ref());
+        report.is_some_and(|report| !report.devices.iter().any(|served| served.id == device))
+    }
+
+    /// Whether a device has failed. What it holds may still be read, but nobody should count on that.
+    #[must_use]
+    pub fn has_failed(&self, device: DeviceId) -> bool {
+        self.reports().flat_map(|report| &report.devices).any(|told| told.id == device && told.failed)
+    }
+
+    /// All reports that came.
+    pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.nodes.iter().filter_map(NodeFacts::told).chain(&self.unplaced)
+    }
+
+    /// A served volume; of two that both believe to serve it, the one that does not wait.
+    #[must_use]
+    pub fn volume(&self, id: VolumeId) -> Option<&VolumeReport> {
+        let told = self.reports().filter_map(|report| report.volumes.get(&id));
+        told.min_by_key(|volume| volume.state != "serving")
+    }
+}
+
+impl NodeReport {
+    /// What of it counts while its node is called down: not its devices, nor volumes that others have taken.
+    #[must_use]
+    pub fn while_down(mut self, view: &MetaState) -> Self {
+        let is_of_owner = |finding: &&Finding| {
+            view.volume(finding.volume).is_some_and(|volume| volume.register().generation == finding.generation)
+        };
+        let owned: BTreeSet<VolumeId> =
+            self.findings.iter().filter(is_of_owner).map(|finding| finding.volume).collect();
+        self.volumes.retain(|id, _| owned.contains(id));
+        Self { devices: Vec::new(), carries: Vec::new(), unopened: Vec::new(), scrub: None, ..self }
+    }
+
+    /// What a storage node says; empty if it does not answer.
+    pub async fn of_storage(node: &Node) -> Self {
+        let devices = node.devices().await.unwrap_or_default();
+        let counters = node.counters();
+        Self {
+            metadata_version: raft_meta::format::SNAPSHOT_VERSION,
+            version: crate::version::get(),
+            devices: devices.iter().map(|status| device_report(node, status)).collect(),
+            counters: ProcessCounters {
+                device_read_bytes: counters.device_read_bytes,
+                device_reads: counters.device_reads,
+                device_write_bytes: counters.device_write_bytes,
+                device_writes: counters.device_writes,
+                device_flushes: counters.device_flushes,
+                corrupt_found: counters.corrupt_found,
+                ..ProcessCounters::default()
+            },
+            ..Self::default()
+        }
+    }
+
+    /// Adds the volumes of the process; `clients` counts those of a volume.
+    pub fn add_volumes(&mut self, volumes: &impl ServedVolumes, clients: impl Fn(VolumeId) -> usize) {
+        volumes.report(self, &clients);
+    }
+}
+
+/// What processes say of themselves.
+#[derive(Debug, Default)]
+pub struct Reports {
+    /// Nodes that answer.
+    pub nodes: BTreeMap<NodeId, NodeReport>,
+    /// Processes that serve volumes and are no node.
+    pub others: Vec<NodeReport>,
+}
+
+impl Reports {
+    /// All of them.
+    pub fn all(&self) -> impl Iterator<Item = &NodeReport> {
+        self.nodes.values().chain(&self.others)
+    }
+}
+
+/// The volumes that a process serves, as a source of its report.
+pub trait ServedVolumes {
+    /// Adds them to `report`; `clients` counts the clients of a volume.
+    fn report(&self, report: &mut NodeReport, clients: &dyn Fn(VolumeId) -> usize);
+}

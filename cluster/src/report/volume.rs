@@ -1,0 +1,229 @@
+//! What a process reports about the volumes that it serves.
+
+use lsm_block::{Health, VolumeStatus};
+use raft_meta::Volume;
+use serde::{Deserialize, Serialize};
+use xsan_api::{EngineStatus, GuestLatency};
+use xsan_types::{BLOCK_BYTES, VolumeId};
+
+/// Cleaning leaves garbage of this part of the live data.
+const GARBAGE_LEFT: u64 = 32;
+
+/// What a volume takes, in guests' bytes: without parity and copies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Space {
+    /// What guests have written and not discarded, at most.
+    pub live_bytes: u64,
+    /// What is stored of it, dead blocks and the index included.
+    pub stored_bytes: u64,
+    /// By so much live data takes less of it, because it is compressed.
+    #[serde(default)]
+    pub saved_bytes: u64,
+    /// Of what is stored, what only snapshots need.
+    #[serde(default)]
+    pub held_bytes: u64,
+    /// Garbage that cleaning cannot give back before snapshots go.
+    #[serde(default)]
+    pub pinned_garbage_bytes: u64,
+    /// Live data that is stored with another volume: the volume is a clone.
+    #[serde(default)]
+    pub borrowed_bytes: u64,
+    /// Bytes of segments in the pool's bucket, no part of what is stored.
+    #[serde(default)]
+    pub cold_bytes: u64,
+    /// Live data in them.
+    #[serde(default)]
+    pub cold_live_bytes: u64,
+    /// Segments in pools that are not its own any more.
+    #[serde(default)]
+    pub elsewhere_segments: u64,
+    /// Live data in them.
+    #[serde(default)]
+    pub elsewhere_bytes: u64,
+}
+
+impl Space {
+    /// Whether there is nothing to do about what the volume has elsewhere: its snapshots need it.
+    /// Without snapshots the next checkpoint drops it.
+    #[must_use]
+    pub fn is_held_elsewhere(&self, volume: &Volume) -> bool {
+        self.elsewhere_segments > 0 && self.elsewhere_bytes == 0 && !volume.register().pins.is_empty()
+    }
+
+    /// What is stored, not live, and needed by no snapshot.
+    #[must_use]
+    pub fn garbage_bytes(&self) -> u64 {
+        let stored = self.stored_bytes + self.saved_bytes + self.borrowed_bytes + self.cold_live_bytes;
+        stored.saturating_sub(self.live_bytes).saturating_sub(self.held_bytes)
+    }
+
+    /// What of that cleaning gives back.
+    #[must_use]
+    pub fn cleanable_bytes(&self) -> u64 {
+        // A little stays in segments that are nearly all alive.
+        self.garbage_bytes().saturating_sub(
+            self.pinned_garbage_bytes.max(self.live_bytes.saturating_sub(self.saved_bytes) / GARBAGE_LEFT),
+        )
+    }
+}
+
+impl std::iter::Sum for Space {
+    fn sum<I: Iterator<Item = Self>>(spaces: I) -> Self {
+        spaces.fold(Self::default(), |sum, one| Self {
+            live_bytes: sum.live_bytes + one.live_bytes,
+            stored_bytes: sum.stored_bytes + one.stored_bytes,
+            saved_bytes: sum.saved_bytes + one.saved_bytes,
+            held_bytes: sum.held_bytes + one.held_bytes,
+            pinned_garbage_bytes: sum.pinned_garbage_bytes + one.pinned_garbage_bytes,
+            borrowed_bytes: sum.borrowed_bytes + one.borrowed_bytes,
+            cold_bytes: sum.cold_bytes + one.cold_bytes,
+            cold_live_bytes: sum.cold_live_bytes + one.cold_live_bytes,
+            elsewhere_segments: sum.elsewhere_segments + one.elsewhere_segments,
+            elsewhere_bytes: sum.elsewhere_bytes + one.elsewhere_bytes,
+        })
+    }
+}
+
+/// A served volume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VolumeReport {
+    /// `serving`, `waiting` or `closed`.
+    pub state: String,
+    /// Why it waits.
+    pub reason: Option<String>,
+    /// Bytes.
+    pub size: u64,
+    /// NBD clients.
+    pub clients: usize,
+    /// It is only looked after there: nobody asked for it.
+    #[serde(default)]
+    pub in_care: bool,
+    /// What it takes; `None`: told by an older release.
+    #[serde(default)]
+    pub space: Option<Space>,
+    /// The engine.
+    pub engine: EngineStatus,
+    /// How long its guests waited.
+    #[serde(default)]
+    pub latency_us: GuestLatency,
+    /// It has lately got less than its policy reserves.
+    #[serde(default)]
+    pub reservation_missed: bool,
+    /// How far it is if it moves to another pool.
+    #[serde(default)]
+    pub home_move: Option<HomeMove>,
+}
+
+/// What an engine says that its volume takes.
+#[must_use]
+pub fn space(status: &VolumeStatus) -> Space {
+    let &VolumeStatus { live_bytes, stored_bytes, held_bytes, borrowed_bytes, cold, elsewhere, .. } = status;
+    Space {
+        live_bytes,
+        stored_bytes,
+        saved_bytes: status.saved_bytes,
+        held_bytes,
+        pinned_garbage_bytes: status.pinned_garbage_bytes,
+        borrowed_bytes,
+        cold_bytes: cold.bytes,
+        cold_live_bytes: cold.live_bytes,
+        elsewhere_segments: elsewhere.segments,
+        elsewhere_bytes: elsewhere.live_bytes,
+    }
+}
+
+/// The report of a volume, as far as its engine knows it.
+#[must_use]
+pub fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
+    let (state, reason) = match &status.health {
+        Health::Serving => ("serving", None),
+        Health::Waiting { reason, .. } => ("waiting", Some(reason.clone())),
+        Health::Fenced(_) | Health::Closed => ("closed", None),
+    };
+    VolumeReport {
+        state: state.into(),
+        reason,
+        size: status.size,
+        clients,
+        in_care: false,
+        space: Some(space(status)),
+        engine: engine_status(status),
+        latency_us: GuestLatency::default(),
+        reservation_missed: false,
+        home_move: None,
+    }
+}
+
+fn engine_status(status: &VolumeStatus) -> EngineStatus {
+    let counters = status.counters;
+    EngineStatus {
+        members: status.members.len(),
+        members_wanted: status.members_wanted,
+        segments: status.segments,
+        segments_with_holes: status.segments_with_holes,
+        segments_lost: status.segments_lost,
+        repair_rate: status.repair_rate,
+        repair_gives_way: status.repair_gives_way,
+        unchecked: status.unchecked,
+        checked_epoch: status.checked_epoch.0,
+        copy_waits_for: status.fetch_waits.map(str::to_owned),
+        open_segments: status.open_segments,
+        delta_bytes: status.delta_bytes,
+        reads: counters.reads,
+        read_bytes: counters.read_bytes,
+        cache_hits: counters.cache_hits,
+        cache_misses: counters.cache_misses,
+        writes: counters.writes,
+        write_bytes: counters.write_bytes,
+        flushes: counters.flushes,
+        batches: counters.batches,
+        journal_bytes: counters.journal_bytes,
+        row_bytes: counters.row_bytes,
+        merge_reads: counters.merge_reads,
+        seals: counters.seals,
+        checkpoints: counters.checkpoints,
+        set_changes: counters.set_changes,
+        freed_segments: counters.freed_segments,
+        copied_bytes: counters.copied_blocks * BLOCK_BYTES,
+        queue_micros: counters.queue_micros,
+        journal_micros: counters.journal_micros,
+        flush_micros: counters.flush_micros,
+    }
+}
+
+/// What a node tells of an address. Travels as JSON: fields are added, never changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressReport {
+    /// The interface that has it; `None`: this host does not have it.
+    pub interface: Option<String>,
+    /// The port clients are listened for.
+    pub port: u16,
+    /// Why it does not have it, or what does not work.
+    pub fault: Option<String>,
+}
+
+/// A client that wants to change a volume and may not, because another one does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptOut {
+    /// Which volume.
+    pub volume: VolumeId,
+    /// Where the client comes from.
+    pub client: String,
+    /// And the other one.
+    pub writer: String,
+}
+
+/// How far the move of a volume is. Travels between nodes as JSON: fields are added, never changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HomeMove {
+    /// Live data that was elsewhere when this host began.
+    pub total_bytes: u64,
+    /// Of it what is left.
+    pub left_bytes: u64,
+    /// Bytes a second, lately.
+    pub rate: u64,
+    /// All that is left there is needed by snapshots or clones alone.
+    pub is_held: bool,
+    /// Why it stands still.
+    pub waits_for: Option<String>,
+}

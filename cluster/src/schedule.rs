@@ -1,0 +1,117 @@
+//! When a scheduled snapshot is due, and which ones the retention keeps. No I/O: the caller passes the current time.
+
+use raft_meta::{Name, Schedule, Snapshot};
+use std::collections::BTreeSet;
+
+/// Nobody is told of less.
+const LATE_SECONDS: u64 = 120;
+const DAY_MILLIS: u64 = 24 * 3600 * 1000;
+const WEEK_MILLIS: u64 = 7 * DAY_MILLIS;
+/// 1970 began on a Thursday; weeks begin on Mondays.
+const MONDAY_MILLIS: u64 = 3 * DAY_MILLIS;
+
+/// Milliseconds until the next snapshot is due; 0: now. Locked or named ones of people do not count.
+#[must_use]
+pub fn due_in(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> u64 {
+    let newest = snapshots.iter().filter(|one| one.is_scheduled).map(|one| one.created_millis).max();
+    // One from the future was made by a clock that was wrong.
+    let passed = newest.and_then(|newest| now_millis.checked_sub(newest));
+    passed.map_or(0, |passed| (u64::from(schedule.every_seconds) * 1000).saturating_sub(passed))
+}
+
+/// For how many seconds the next one is late. A volume that is being opened, and a checkpoint, take their time.
+#[must_use]
+pub fn late_by(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Option<u64> {
+    let newest = snapshots.iter().filter(|one| one.is_scheduled).map(|one| one.created_millis).max()?;
+    let late = (now_millis.saturating_sub(newest) / 1000).saturating_sub(schedule.every_seconds.into());
+    (late > LATE_SECONDS + u64::from(schedule.every_seconds) / 4).then_some(late)
+}
+
+/// Snapshots of the schedule that are kept no longer.
+#[must_use]
+pub fn outdated(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Vec<Name> {
+    let own = || snapshots.iter().filter(|one| one.is_scheduled);
+    let kept = kept(schedule, own().map(|one| (one.created_millis, &one.name)).collect());
+    let is_outdated = |one: &&Snapshot| !kept.contains(&one.name) && one.locked_until_millis <= now_millis;
+    own().filter(is_outdated).map(|one| one.name.clone()).collect()
+}
+
+/// Which of these things a schedule keeps, by the times when they were made: the newest, and the last ones of days and weeks.
+#[must_use]
+pub fn kept<T: Copy + Ord>(schedule: &Schedule, mut made: Vec<(u64, T)>) -> BTreeSet<T> {
+    made.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
+    let mut kept: BTreeSet<T> = made.iter().take(schedule.keep as usize).map(|(_, one)| *one).collect();
+    for (length, offset, count) in [(DAY_MILLIS, 0, schedule.daily), (WEEK_MILLIS, MONDAY_MILLIS, schedule.weekly)] {
+        let mut periods = BTreeSet::new();
+        for (at, one) in &made {
+            let is_last = periods.insert(at.saturating_add(offset) / length);
+            if periods.len() > count as usize {
+                break;
+            }
+            kept.extend(is_last.then_some(*one));
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: u64 = 3600 * 1000;
+
+    fn made(millis: u64) -> Snapshot {
+        let name = format!("s{millis}").parse().expect("a name");
+        Snapshot { name, created_millis: millis, locked_until_millis: 0, is_scheduled: true }
+    }
+
+    #[test]
+    fn the_next_one_is_due_so_long_after_the_last_one() {
+        let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 0, weekly: 0 };
+        assert_eq!(due_in(&schedule, &[], HOUR), 0);
+        assert_eq!(due_in(&schedule, &[made(HOUR), made(3 * HOUR)], 3 * HOUR + 1000), HOUR - 1000);
+        assert_eq!(due_in(&schedule, &[made(HOUR)], 9 * HOUR), 0);
+        assert_eq!(due_in(&schedule, &[made(9 * HOUR)], HOUR), 0, "a clock was wrong");
+        let by_hand = Snapshot { is_scheduled: false, ..made(9 * HOUR) };
+        assert_eq!(due_in(&schedule, &[by_hand], 9 * HOUR), 0);
+    }
+
+    /// Sixty days of a snapshot an hour, each time without what is outdated.
+    #[test]
+    fn the_last_hours_days_and_weeks_are_kept() {
+        let schedule = Schedule { every_seconds: 3600, keep: 24, daily: 7, weekly: 4 };
+        let mut snapshots: Vec<Snapshot> = vec![Snapshot { is_scheduled: false, ..made(5) }];
+        // A Monday, at midnight.
+        let first = 4 * DAY_MILLIS;
+        for hour in 0..60 * 24 {
+            let now = first + hour * HOUR;
+            snapshots.push(made(now));
+            let outdated = outdated(&schedule, &snapshots, now);
+            snapshots.retain(|one| !outdated.contains(&one.name));
+        }
+        let hours: Vec<u64> = snapshots[1..].iter().map(|one| (one.created_millis - first) / HOUR).collect();
+        let last = 60 * 24 - 1;
+        let days = (0..7).map(|day| last - day * 24);
+        // The sixtieth day is a Thursday.
+        let weeks = [last, 56 * 24 - 1, 49 * 24 - 1, 42 * 24 - 1];
+        let expected: BTreeSet<u64> = (0..24).map(|hour| last - hour).chain(days).chain(weeks).collect();
+        assert_eq!(hours, expected.into_iter().collect::<Vec<_>>());
+        assert!(!snapshots[0].is_scheduled, "what people made is theirs");
+    }
+
+    #[test]
+    fn one_that_does_not_come_is_late() {
+        let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 0, weekly: 0 };
+        assert_eq!(late_by(&schedule, &[made(HOUR)], 2 * HOUR + 60_000), None);
+        assert_eq!(late_by(&schedule, &[made(HOUR)], 3 * HOUR), Some(3600));
+    }
+
+    #[test]
+    fn locked_ones_stay() {
+        let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 0, weekly: 0 };
+        let locked = Snapshot { locked_until_millis: 9 * HOUR, ..made(HOUR) };
+        let all = [locked, made(2 * HOUR), made(3 * HOUR)];
+        assert_eq!(outdated(&schedule, &all, 3 * HOUR), [made(2 * HOUR).name]);
+        assert_eq!(outdated(&schedule, &all, 9 * HOUR).len(), 2);
+    }
+}

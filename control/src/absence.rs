@@ -1,0 +1,367 @@
+//! Devices that are away: since when, and when the cluster stops waiting for them (RFC 0014).
+
+use crate::headroom::{check_room, misfit};
+use raft_meta::{Command, Job, MetaState, NodeState, Pool};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use xsan_api::Rebuild;
+use xsan_cluster::maps::answers;
+use xsan_cluster::report::{NodeReport, Reports};
+use xsan_env::Moment;
+use xsan_placement::DeviceState;
+use xsan_types::DeviceId;
+
+/// How old what was seen last may be. Whoever leads looks more often while somebody is away.
+const FRESH_FOR: Duration = Duration::from_secs(15);
+
+/// A longer pause between two looks means that others may have led meanwhile.
+const GOES_ON_FOR: Duration = Duration::from_secs(30);
+
+/// Since when devices are away, by the clock of the process that leads. Pure: time is told.
+#[derive(Debug, Default)]
+pub struct Absences {
+    since: BTreeMap<DeviceId, Moment>,
+    looked: Moment,
+}
+
+impl Absences {
+    /// Takes in what nodes say now. Whoever led before may have counted for longer.
+    pub fn learn(&mut self, now: Moment, view: &MetaState, reports: &Reports) {
+        let told = |device: &DeviceId| reports.all().filter_map(|report| report.away.get(device)).max().copied();
+        let known = std::mem::take(&mut self.since);
+        // What was seen when this process led before says nothing of now.
+        let known = if now.since(self.looked) < GOES_ON_FOR { known } else { BTreeMap::new() };
+        for device in view.devices.keys().filter(|device| is_away(view, reports, **device, known.contains_key(device)))
+        {
+            let told = Duration::from_secs(told(device).unwrap_or(0));
+            let since = Moment(now.0.saturating_sub(u64::try_from(told.as_nanos()).unwrap_or(u64::MAX)));
+            self.since.insert(*device, known.get(device).copied().unwrap_or(since).min(since));
+        }
+        self.looked = now;
+    }
+
+    /// How long a device is away, at least; zero for one that is there.
+    #[must_use]
+    pub fn of(&self, now: Moment, device: DeviceId) -> Duration {
+        self.since.get(&device).map_or(Duration::ZERO, |since| now.since(*since))
+    }
+
+    /// Seconds, to be told to others; nothing if this process does not look any more.
+    #[must_use]
+    pub fn told(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
+        let is_fresh = now.since(self.looked) < FRESH_FOR;
+        let since = self.since.iter().filter(|_| is_fresh);
+        since.map(|(device, since)| (*device, now.since(*since).as_secs())).collect()
+    }
+
+    /// Takes in the reports, and returns the commands that mark devices out after a long absence, or in after their return.
+    pub fn decide(&mut self, now: Moment, view: &MetaState, reports: &Reports) -> Vec<Command> {
+        self.learn(now, view, reports);
+        let away: BTreeMap<DeviceId, Duration> =
+            self.since.keys().map(|device| (*device, self.of(now, *device))).collect();
+        let is_back = |device: &&DeviceId| reports.nodes.values().any(|report| serves(report, **device));
+        let back = view.set_aside.iter().filter(|device| !away.contains_key(device)).filter(is_back);
+        let back = back.map(|&device| Command::SetDeviceState { device, state: DeviceState::In });
+        let mut commands: Vec<Command> = back.collect();
+        let due = prospect(view, &reports.all().collect::<Vec<_>>(), &away).due(view);
+        if !due.is_empty() && commands.is_empty() {
+            tracing::warn!(devices = ?due, "marking devices out because they have been offline too long; their data will be rebuilt");
+            commands.push(Command::SetAside { devices: due, epoch: view.epoch });
+        }
+        commands
+    }
+
+    /// Whether any device is away.
+    #[must_use]
+    pub fn any(&self) -> bool {
+        !self.since.is_empty()
+    }
+}
+
+fn is_away(view: &MetaState, reports: &Reports, device: DeviceId, was_away: bool) -> bool {
+    let Some(node) = view.devices.get(&device).and_then(|record| view.node(record.node)) else { return false };
+    match reports.nodes.get(&node.id) {
+        _ if node.state == NodeState::Down => true,
+        // Another host has its place.
+        _ if node.state == NodeState::Joining => false,
+        Some(report) if answers(node.state) => !serves(report, device),
+        // Silence says nothing new.
+        _ => was_away,
+    }
+}
+
+fn serves(report: &NodeReport, device: DeviceId) -> bool {
+    report.devices.iter().any(|served| served.id == device && !served.failed)
+}
+
+/// What becomes of the data of devices that are away.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Prospect {
+    /// How long each is still waited for. Others are waited for until somebody says otherwise.
+    pub left: BTreeMap<DeviceId, Duration>,
+    /// Why none is set aside when that time is over.
+    pub obstacle: Option<String>,
+    /// Those that hold nothing yet. A rebuild does not count on their room.
+    pub unused: BTreeSet<DeviceId>,
+}
+
+impl Prospect {
+    /// Those that are to be set aside now. The unused ones of their nodes go with them: the rebuild would be planned onto these.
+    fn due(&self, view: &MetaState) -> BTreeSet<DeviceId> {
+        let due: BTreeSet<DeviceId> =
+            self.left.iter().filter(|(_, left)| left.is_zero()).map(|(device, _)| *device).collect();
+        let node = |device: &DeviceId| view.devices.get(device).map(|record| record.node);
+        let beside = self.unused.iter().filter(|unused| due.iter().any(|device| node(device) == node(unused)));
+        due.iter().chain(beside).copied().filter(|_| self.obstacle.is_none()).collect()
+    }
+}
+
+/// Looks ahead. `away`: for how long.
+#[must_use]
+pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<DeviceId, Duration>) -> Prospect {
+    let is_in = |device: &DeviceId| view.devices.get(device).is_some_and(|record| record.state == DeviceState::In);
+    let missing: BTreeSet<DeviceId> = away.keys().copied().filter(is_in).collect();
+    let wait = |device: &DeviceId| Some((*device, patience(view, *device)?.saturating_sub(away[device])));
+    let left: BTreeMap<DeviceId, Duration> = missing.iter().filter_map(wait).collect();
+    let obstacle = if left.is_empty() { None } else { obstacle(view, reports, &missing) };
+    Prospect { left, obstacle, unused: missing.into_iter().filter(|device| !view.is_placed(*device)).collect() }
+}
+
+/// What becomes of the data of these devices; `None`: nothing of it is away.
+#[must_use]
+pub fn rebuild(
+    view: &MetaState,
+    away: &BTreeMap<DeviceId, Duration>,
+    prospect: &Prospect,
+    devices: &[DeviceId],
+) -> Option<Rebuild> {
+    let has_no_share_yet = |device: DeviceId| {
+        !view.is_placed(device) && view.pools.keys().any(|pool| view.has_former_positions(*pool, device))
+    };
+    // One that was taken in and has gone again is as good as set aside.
+    let is_aside =
+        |device: &&DeviceId| view.set_aside.contains(device) || away.contains_key(device) && has_no_share_yet(**device);
+    let (aside, others): (Vec<DeviceId>, Vec<DeviceId>) = devices.iter().partition(is_aside);
+    let Some(missing) = others.iter().find(|device| away.contains_key(device) && view.is_placed(**device)) else {
+        let is_running = aside.iter().any(|device| view.is_placed(*device));
+        return (!aside.is_empty()).then_some(if is_running { Rebuild::Runs } else { Rebuild::Done });
+    };
+    let left = devices.iter().filter_map(|device| prospect.left.get(device)).max();
+    Some(match (left, &prospect.obstacle) {
+        (Some(_), Some(obstacle)) => Rebuild::ByHand { reason: obstacle.clone() },
+        (Some(left), None) => Rebuild::Waits { seconds: left.as_secs() },
+        (None, _) => {
+            let pool = pools_on(view, *missing).find(|pool| view.rebuild_after(pool.id).is_none())?;
+            let reason = format!(
+                "automatic rebuild is disabled for pool {0} (to enable it, run `xsan pool set {0} \
+                 --rebuild-after 10m` when all hosts are up)",
+                pool.name
+            );
+            Rebuild::ByHand { reason }
+        }
+    })
+}
+
+fn pools_on(view: &MetaState, device: DeviceId) -> impl Iterator<Item = &Pool> {
+    view.pools.values().filter(move |pool| view.is_on(pool, device))
+}
+
+/// How long a device is waited for; `None`: until somebody says otherwise, or it holds nothing.
+fn patience(view: &MetaState, device: DeviceId) -> Option<Duration> {
+    let pools: Option<Vec<Duration>> = pools_on(view, device).map(|pool| view.rebuild_after(pool.id)).collect();
+    let maintenance = view.devices.get(&device).and_then(|record| view.maintenance(record.node));
+    pools?.into_iter().max().map(|most| most.max(maintenance.unwrap_or_default()))
+}
+
+fn obstacle(view: &MetaState, reports: &[&NodeReport], missing: &BTreeSet<DeviceId>) -> Option<String> {
+    if view.is_paused(Job::Moves) {
+        return Some("rebalancing is paused (run `xsan job resume moves`)".to_owned());
+    }
+    let topology = view.topology().ok()?;
+    let devices: Vec<_> = topology.devices().iter().filter(|device| missing.contains(&device.id)).collect();
+    for pool in view.pools.values() {
+        let of_it: Vec<_> = devices.iter().filter(|device| view.is_on(pool, device.id)).collect();
+        let is_elsewhere = |one: &_| !topology.share_domain(of_it[0], one, pool.failure_domain);
+        if of_it.iter().any(|one| is_elsewhere(one)) {
+            return Some(format!("more than one {} is offline", pool.failure_domain));
+        }
+    }
+    let mut after = view.clone();
+    for record in after.devices.values_mut().filter(|record| missing.contains(&record.id)) {
+        record.state = DeviceState::Out;
+    }
+    let mut pools = view.pools.values().filter(|pool| missing.iter().any(|device| view.is_on(pool, *device)));
+    pools.find_map(|pool| misfit(&after, pool)).or_else(|| check_room(view, reports, missing).err())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::AckPolicy;
+    use xsan_api::DeviceIo;
+    use xsan_cluster::report::DeviceReport;
+    use xsan_types::{ClusterId, NodeId, PoolId, Scheme};
+
+    const GIB: u64 = 1 << 30;
+
+    fn device(number: u32) -> DeviceId {
+        DeviceId(number.into())
+    }
+
+    /// Nodes that are up, with a device each, and a pool of two copies that waits for ten minutes.
+    fn cluster(nodes: u32) -> MetaState {
+        let mut state = MetaState::new(ClusterId(1), false);
+        for number in 1..=nodes {
+            let [name, host] = [format!("n{number}"), format!("h{number}")].map(|text| text.parse().expect("a name"));
+            let (node, device, capacity) = (NodeId(number), device(number), 10 * GIB);
+            let commands = [
+                Command::AddNode { name, host, rack: None, zone: None },
+                Command::AddDevice { device, node, capacity },
+                Command::SetNodeState { node, state: NodeState::Up },
+            ];
+            commands.iter().for_each(|command| drop(state.apply(command).expect("done")));
+        }
+        let (name, scheme) = ("p".parse().expect("a name"), Scheme::replica(2).expect("a scheme"));
+        let ack = AckPolicy::Replicated;
+        let pool = Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(64), ack };
+        state.apply(&pool).expect("a pool");
+        state.apply(&Command::SetRebuildAfter { pool: PoolId(1), seconds: 600 }).expect("set");
+        state
+    }
+
+    fn down(state: &mut MetaState, node: u32) {
+        state.apply(&Command::SetNodeState { node: NodeId(node), state: NodeState::Down }).expect("down");
+    }
+
+    /// What nodes that are up say.
+    fn reports(state: &MetaState, used: u64) -> Reports {
+        let report = |node: &raft_meta::Node| {
+            let device = device(node.id.0);
+            let told = DeviceReport {
+                id: device,
+                capacity: 10 * GIB,
+                used,
+                shards: 0,
+                members: 0,
+                failed: false,
+                lacks_room: false,
+                io: DeviceIo::default(),
+            };
+            (node.id, NodeReport { devices: vec![told], ..NodeReport::default() })
+        };
+        let up = state.nodes.values().filter(|node| node.state == NodeState::Up);
+        Reports { nodes: up.map(report).collect(), others: Vec::new() }
+    }
+
+    fn at(seconds: u64) -> Moment {
+        Moment(0).after(Duration::from_secs(seconds))
+    }
+
+    fn seen(state: &MetaState, used: u64, away: &[(u32, u64)]) -> Prospect {
+        let away = away.iter().map(|(number, seconds)| (device(*number), Duration::from_secs(*seconds))).collect();
+        prospect(state, &reports(state, used).all().collect::<Vec<_>>(), &away)
+    }
+
+    #[test]
+    fn a_lost_host_is_waited_for_as_long_as_its_pools_say() {
+        let mut state = cluster(4);
+        down(&mut state, 2);
+        let left = |prospect: Prospect| prospect.left.get(&device(2)).map(Duration::as_secs);
+        assert_eq!(left(seen(&state, GIB, &[(2, 100)])), Some(500));
+        state.apply(&Command::SetMaintenance { node: NodeId(2), seconds: 3600 }).expect("set");
+        assert_eq!(left(seen(&state, GIB, &[(2, 700)])), Some(2900));
+        state.apply(&Command::SetRebuildAfter { pool: PoolId(1), seconds: 0 }).expect("set");
+        assert_eq!(seen(&state, GIB, &[(2, 7000)]), Prospect::default());
+    }
+
+    #[test]
+    fn what_would_not_help_is_not_done() {
+        let mut state = cluster(4);
+        down(&mut state, 2);
+        assert_eq!(seen(&state, GIB, &[(2, 700)]).obstacle, None);
+        assert!(
+            seen(&state, 9 * GIB, &[(2, 700)]).obstacle.is_some_and(|why| why.contains("must be free on n")),
+            "no room"
+        );
+        down(&mut state, 3);
+        let two = seen(&state, GIB, &[(2, 700), (3, 1)]);
+        assert_eq!(two.obstacle.as_deref(), Some("more than one host is offline"));
+        // The first one is given up, and its data on its way elsewhere: then the second is one alone.
+        state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
+        state.apply(&Command::PlanMove { pool: PoolId(1), holes_allowed: false }).expect("planned");
+        assert_eq!(seen(&state, GIB, &[(2, 1400), (3, 700)]).obstacle, None);
+        let mut small = cluster(2);
+        down(&mut small, 2);
+        assert!(seen(&small, GIB, &[(2, 700)]).obstacle.is_some_and(|why| why.contains("does not fit")));
+    }
+
+    #[test]
+    fn a_rebuild_does_not_count_on_a_new_disk_that_is_away_itself() {
+        for (owner, due) in [(2, vec![device(2), device(9)]), (3, vec![device(2)])] {
+            let mut state = cluster(4);
+            let new = Command::AddDevice { device: device(9), node: NodeId(owner), capacity: 100 * GIB };
+            state.apply(&new).expect("added");
+            down(&mut state, 2);
+            let away = [(2, 700), (9, 1)];
+            assert_eq!(seen(&state, GIB, &away).due(&state), due.into_iter().collect());
+            assert_eq!(seen(&state, 8 * GIB, &away).due(&state), [].into(), "only the new disk has room");
+            assert_eq!(seen(&state, GIB, &[(2, 1), (9, 700)]).due(&state), [].into(), "it begins no rebuild");
+        }
+    }
+
+    #[test]
+    fn a_host_that_dies_again_after_its_rebuild_has_turned_back_needs_no_more_room() {
+        let (mut state, pool) = (cluster(4), PoolId(1));
+        state.apply(&Command::TurnBack { pool }).expect("done");
+        state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
+        let back = Command::SetDeviceState { device: device(2), state: DeviceState::In };
+        for command in [Command::PlanMove { pool, holes_allowed: false }, back, Command::TurnBack { pool }] {
+            state.apply(&command).expect("done");
+        }
+        down(&mut state, 2);
+        assert_eq!(seen(&state, 8 * GIB, &[(2, 700)]).due(&state), [device(2)].into());
+    }
+
+    #[test]
+    fn what_a_returned_host_keeps_does_not_hold_up_the_next_rebuild() {
+        let (mut state, pool) = (cluster(7), PoolId(1));
+        state.apply(&Command::RememberPositions).expect("done");
+        state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
+        let back = Command::SetDeviceState { device: device(2), state: DeviceState::In };
+        for command in [Command::PlanMove { pool, holes_allowed: false }, back] {
+            state.apply(&command).expect("done");
+        }
+        down(&mut state, 3);
+        assert!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle.is_some(), "it frees nothing during its own rebuild");
+        state.apply(&Command::FinishMove { pool }).expect("done");
+        assert_eq!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle, None);
+        let away = [(device(2), Duration::from_secs(700))].into();
+        let told = rebuild(&state, &away, &Prospect::default(), &[device(2)]);
+        assert!(matches!(told, Some(Rebuild::Done)), "nothing is missing if it goes again now");
+    }
+
+    #[test]
+    fn absences_are_counted_on_by_the_next_leader_and_end_when_a_device_is_served() {
+        let mut state = cluster(4);
+        let (mut first, mut second) = (Absences::default(), Absences::default());
+        down(&mut state, 2);
+        first.learn(at(1000), &state, &reports(&state, GIB));
+        let mut told = reports(&state, GIB);
+        told.others.push(NodeReport { away: first.told(at(1010)), ..NodeReport::default() });
+        // Another clock.
+        second.learn(at(50), &state, &told);
+        assert_eq!(second.of(at(55), device(2)), Duration::from_secs(15));
+        assert!(first.told(at(1016)).is_empty(), "whoever does not look any more says nothing");
+        state.apply(&Command::SetNodeState { node: NodeId(2), state: NodeState::Up }).expect("up");
+        let mut without_disk = reports(&state, GIB);
+        without_disk.nodes.entry(NodeId(2)).or_default().devices.clear();
+        second.learn(at(60), &state, &without_disk);
+        assert_eq!(second.of(at(60), device(2)), Duration::from_secs(20), "its host is back, and it is not");
+        second.learn(at(61), &state, &reports(&state, GIB));
+        assert!(!second.any());
+        down(&mut state, 2);
+        second.learn(at(70), &state, &reports(&state, GIB));
+        second.learn(at(5000), &state, &reports(&state, GIB));
+        assert_eq!(second.of(at(5000), device(2)), Duration::ZERO, "others led meanwhile, and it may have been back");
+    }
+}

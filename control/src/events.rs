@@ -1,0 +1,373 @@
+//! Derives events from two states of the metadata, and from successive reports of the nodes.
+
+use raft_meta::{Job, MetaState, NodeState};
+use std::collections::BTreeSet;
+use xsan_api::text::{counted, exact_duration};
+use xsan_cluster::events::News;
+use xsan_cluster::redundancy::{Condition, Known};
+use xsan_cluster::report::{Fault, Reports, is_full};
+use xsan_placement::DeviceState;
+use xsan_types::{DeviceId, PoolId, VolumeId};
+
+/// A device has room again when this part of it is free. With less it would be told again and again while it is cleaned.
+const ROOM_AGAIN: u64 = 8;
+
+/// Whether no data belongs on a device that is away, or comes from one.
+fn all_there(view: &MetaState, known: &Known<'_>) -> bool {
+    view.devices.keys().filter(|device| view.is_placed(**device)).all(|device| known.is_present(*device))
+}
+
+/// Pools with a position on a node that is down.
+fn pools_without_a_host(view: &MetaState) -> BTreeSet<PoolId> {
+    let down = view.nodes.values().filter(|node| node.state == NodeState::Down);
+    let devices: Vec<DeviceId> = down.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).collect();
+    let short = view.pools.values().filter(|pool| devices.iter().any(|device| pool.table.holds(*device)));
+    short.map(|pool| pool.id).collect()
+}
+
+/// What the leader saw last.
+#[derive(Default)]
+pub struct Watch {
+    lacking: bool,
+    full: BTreeSet<DeviceId>,
+    /// Volumes whose writes found no room.
+    refused: BTreeSet<VolumeId>,
+    /// Volumes that have lost data.
+    lost: BTreeSet<VolumeId>,
+}
+
+impl Watch {
+    /// What has changed since.
+    pub fn news(&mut self, view: &MetaState, known: &Known<'_>, reports: &Reports) -> News {
+        let mut news = News::new();
+        let short = pools_without_a_host(view);
+        let (mut lacking, mut unchecked) = (0, 0);
+        for volume in view.volumes.values().filter(|volume| !volume.is_deleted()) {
+            let condition = known.condition(volume);
+            lacking += usize::from(match condition {
+                Condition::Blank => false,
+                _ if !known.damaged(volume).is_empty() => true,
+                // What is known of an idle volume stays as it is while a host is away.
+                Condition::Whole | Condition::Unchecked => view.pools_of(volume).any(|pool| short.contains(&pool)),
+                Condition::Lacks(_) | Condition::Closed(_) => true,
+            });
+            unchecked += usize::from(condition == Condition::Unchecked);
+        }
+        if lacking > 0 && !self.lacking {
+            let text = format!("{} degraded: see `xsan health`", counted(lacking, "volume"));
+            news.push(("redundancy_lost".into(), "volumes".into(), text));
+            self.lacking = true;
+        } else if lacking + unchecked == 0 && all_there(view, known) && std::mem::take(&mut self.lacking) {
+            let text = "all volumes have full redundancy again".to_owned();
+            news.push(("redundancy_back".into(), "volumes".into(), text));
+        }
+        self.look_for_losses(view, known, &mut news);
+        self.look_for_refusals(view, reports, &mut news);
+        for device in reports.all().flat_map(|report| &report.devices) {
+            let node = view.devices.get(&device.id).and_then(|record| view.node(record.node));
+            let node = node.map_or_else(String::new, |node| node.name.to_string());
+            if is_full(device.capacity, device.used) {
+                if self.full.insert(device.id) {
+                    let text = format!("device {} of node {node} is full", device.id);
+                    news.push(("device_full".into(), node, text));
+                }
+            } else if !is_full(device.capacity, device.used + device.capacity / ROOM_AGAIN)
+                && self.full.remove(&device.id)
+            {
+                let text = format!("device {} of node {node} has free space again", device.id);
+                news.push(("device_has_room".into(), node, text));
+            }
+        }
+        news
+    }
+}
+
+impl Watch {
+    fn look_for_losses(&mut self, view: &MetaState, known: &Known<'_>, news: &mut News) {
+        let before = std::mem::take(&mut self.lost);
+        for volume in view.volumes.values().filter(|volume| !volume.is_deleted()) {
+            let Condition::Closed(Fault { is_lost: true, why }) = known.condition(volume) else { continue };
+            self.lost.insert(volume.id);
+            if !before.contains(&volume.id) {
+                news.push(("data_lost".into(), volume.name.to_string(), why));
+            }
+        }
+    }
+
+    fn look_for_refusals(&mut self, view: &MetaState, reports: &Reports, news: &mut News) {
+        let no_room = lsm_block::StoreError::NoSpace.to_string();
+        let served = reports.all().flat_map(|report| &report.volumes);
+        let lacks = served.filter(|(_, told)| told.reason.as_ref() == Some(&no_room)).map(|(id, _)| *id);
+        let lacks: BTreeSet<VolumeId> = lacks.collect();
+        let name = |id: &VolumeId| view.volume(*id).map(|volume| volume.name.to_string());
+        for name in lacks.difference(&self.refused).filter_map(name) {
+            news.push((
+                "volume_full".into(),
+                name.clone(),
+                format!("the pool of volume {name} has no free space for its writes"),
+            ));
+        }
+        // Told once, until there is room: whoever does not ask for any has none.
+        if self.full.is_empty() {
+            self.refused.clear();
+        }
+        self.refused.extend(lacks);
+    }
+}
+
+type Happened = (&'static str, String, String);
+
+/// What is to be told of the way from one state to another.
+#[must_use]
+pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
+    let mut told = Vec::new();
+    nodes(before, now, &mut told);
+    devices(before, now, &mut told);
+    jobs(before, now, &mut told);
+    pools(before, now, &mut told);
+    volumes(before, now, &mut told);
+    clones(before, now, &mut told);
+    told
+}
+
+fn nodes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    for node in now.nodes.values() {
+        let name = node.name.to_string();
+        let Some(old) = before.nodes.get(&node.id) else {
+            told.push(("node_joined", name.clone(), format!("node {name} joined")));
+            continue;
+        };
+        if old.name != node.name {
+            told.push(("node_renamed", name.clone(), format!("node {} was renamed to {name}", old.name)));
+        }
+        if old.state != node.state {
+            // What was noted of an earlier change says nothing of this one.
+            let record =
+                |state: &MetaState| state.hosts.nodes.get(&node.id).map(|at| (at.since_millis, at.reason.clone()));
+            let noted = record(now).filter(|_| record(before) != record(now));
+            let why = noted.map_or_else(String::new, |(_, reason)| format!(": {reason}"));
+            let kind = if now.node(node.id).is_none() { "node_removed" } else { "node_state" };
+            told.push((kind, name.clone(), format!("node {name} was {} and is {}{why}", old.state, node.state)));
+        }
+    }
+}
+
+fn devices(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    for (kind, what, with, without) in
+        [("device_added", "added", now, before), ("device_removed", "removed", before, now)]
+    {
+        for device in with.devices.values().filter(|device| !without.devices.contains_key(&device.id)) {
+            let node = with.nodes.get(&device.node).map_or_else(String::new, |node| node.name.to_string());
+            told.push((kind, node.clone(), format!("device {} of {node} was {what}", device.id)));
+        }
+    }
+}
+
+/// What the cluster does by itself, or is kept from.
+fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    let name = |device: &DeviceId| {
+        let node = now.devices.get(device).and_then(|record| now.node(record.node));
+        node.map_or_else(String::new, |node| node.name.to_string())
+    };
+    for device in now.set_aside.difference(&before.set_aside).filter(|device| before.is_placed(**device)) {
+        let text = format!(
+            "device {device} of {} was marked out because it was offline or failed for too long: its data will \
+             be rebuilt on other devices",
+            name(device)
+        );
+        told.push(("rebuild_began", name(device), text));
+    }
+    let was_rebuilt = |device: &&DeviceId| before.is_placed(**device) && !now.is_placed(**device);
+    for device in now.set_aside.iter().filter(was_rebuilt) {
+        let text = format!("the rebuild of device {device} of {} is complete", name(device));
+        told.push(("rebuild_ended", name(device), text));
+    }
+    let is = |state, view: &MetaState, device: &DeviceId| {
+        view.devices.get(device).is_some_and(|record| record.state == state)
+    };
+    for device in
+        now.devices.keys().filter(|device| is(DeviceState::Out, before, device) && is(DeviceState::In, now, device))
+    {
+        let text = format!("device {device} of {} was marked in and receives data again", name(device));
+        told.push(("device_taken_in", name(device), text));
+    }
+    for node in now.nodes.values().filter(|node| before.maintenance(node.id) != now.maintenance(node.id)) {
+        let text = match now.maintenance(node.id) {
+            Some(time) => {
+                format!(
+                    "node {} entered maintenance mode and may be offline for {}",
+                    node.name,
+                    exact_duration(time.as_secs())
+                )
+            }
+            None => format!("node {} left maintenance mode", node.name),
+        };
+        told.push(("maintenance", node.name.to_string(), text));
+    }
+    for job in [Job::Moves, Job::Scrub].into_iter().filter(|job| before.is_paused(*job) != now.is_paused(*job)) {
+        let work = match job {
+            Job::Moves => "rebalancing",
+            Job::Scrub => "scrubbing",
+        };
+        let text = format!("{work} was {}", if now.is_paused(job) { "paused" } else { "resumed" });
+        told.push(("job", job.to_string(), text));
+    }
+}
+
+fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    for pool in now.pools.values().filter(|pool| !before.pools.contains_key(&pool.id)) {
+        told.push(("pool_made", pool.name.to_string(), format!("pool {} was created: {}", pool.name, pool.scheme)));
+    }
+    for pool in now.pools.values().filter(|pool| before.pools.contains_key(&pool.id)) {
+        let name = pool.name.to_string();
+        if before.on_full(pool.id) != now.on_full(pool.id) {
+            let text = format!("pool {name}: on-full set to {}", now.on_full(pool.id));
+            told.push(("pool_set", name.clone(), text));
+        }
+        if before.unprotected_writes(pool.id) != now.unprotected_writes(pool.id) {
+            let text = format!("pool {name}: unprotected-writes set to {}", now.unprotected_writes(pool.id));
+            told.push(("pool_set", name.clone(), text));
+        }
+        if before.tiers.get(&pool.id) != now.tiers.get(&pool.id) {
+            let cold = match now.tiers.get(&pool.id) {
+                None => "stays on its hosts".to_owned(),
+                Some(tier) if tier.cold_after_seconds == 0 => format!("is being recalled from {}", tier.place),
+                Some(tier) => {
+                    format!("moves to {} after {}", tier.place, exact_duration(tier.cold_after_seconds.into()))
+                }
+            };
+            told.push(("pool_set", name.clone(), format!("pool {name}: cold data {cold}")));
+        }
+        if before.rebuild_after(pool.id) != now.rebuild_after(pool.id) {
+            let time = now.rebuild_after(pool.id);
+            let time = time
+                .map_or_else(|| "only on request".into(), |time| format!("after {}", exact_duration(time.as_secs())));
+            told.push(("pool_set", name.clone(), format!("pool {name}: offline devices are rebuilt {time}")));
+        }
+    }
+    for pool in before.pools.values().filter(|pool| !now.pools.contains_key(&pool.id)) {
+        told.push(("pool_removed", pool.name.to_string(), format!("pool {} was removed", pool.name)));
+    }
+}
+
+fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    for volume in now.volumes.values() {
+        let name = volume.name.to_string();
+        let Some(old) = before.volumes.get(&volume.id) else {
+            told.push(("volume_made", name.clone(), format!("volume {name} was created")));
+            continue;
+        };
+        if volume.is_deleted() {
+            if !old.is_deleted() {
+                let from = if before.is_trashed(volume.id) { " from the trash" } else { "" };
+                told.push(("volume_removed", name.clone(), format!("volume {name} was removed{from}")));
+            }
+            continue;
+        }
+        if before.is_trashed(volume.id) != now.is_trashed(volume.id) {
+            told.push(match now.is_trashed(volume.id) {
+                true => ("volume_trashed", name.clone(), format!("volume {name} was moved to the trash")),
+                false => ("volume_restored", name.clone(), format!("volume {name} was restored from the trash")),
+            });
+        }
+        if old.name != volume.name {
+            told.push(("volume_renamed", name.clone(), format!("volume {} was renamed to {name}", old.name)));
+        }
+        let (old_size, size) = (old.register().size, volume.register().size);
+        if old_size != size {
+            let text = format!("volume {name} was resized to {}", xsan_types::format_bytes(size));
+            told.push(("volume_resized", name.clone(), text));
+        }
+        if before.quota(volume.id) != now.quota(volume.id) {
+            let quota = now.quota(volume.id).map_or_else(|| "none".into(), xsan_types::format_bytes);
+            told.push(("volume_set", name.clone(), format!("volume {name}: quota set to {quota}")));
+        }
+        if old.pool != volume.pool {
+            let pool = now.pools.get(&volume.pool).map_or("", |pool| pool.name.as_str());
+            told.push(("volume_set", name.clone(), format!("volume {name}: pool set to {pool}")));
+        }
+        if before.leaving.contains_key(&volume.id) && !now.leaving.contains_key(&volume.id) {
+            told.push(("volume_moved", name.clone(), format!("volume {name} finished migrating to its new pool")));
+        }
+        let policy = |state: &MetaState| state.policy_of(volume.id).map(|(name, _)| name.to_string());
+        if policy(before) != policy(now) {
+            let text = format!("volume {name}: policy set to {}", policy(now).unwrap_or_else(|| "none".into()));
+            told.push(("volume_set", name.clone(), text));
+        }
+        let place = |state: &MetaState| state.addresses.get(&volume.id).map(|record| record.place.to_string());
+        if place(before) != place(now) {
+            let text = match place(now) {
+                Some(place) => format!("volume {name} has the service address {place}"),
+                None => format!("volume {name} no longer has a service address"),
+            };
+            told.push(("volume_address", name.clone(), text));
+        }
+        let served = |state: &MetaState| state.hosts.served.get(&volume.id).map(|served| served.node);
+        if served(before) != served(now) {
+            let text = match served(now).and_then(|node| now.node(node)) {
+                Some(node) => format!("volume {name} is served by {}", node.name),
+                None => format!("volume {name} is no longer served"),
+            };
+            told.push(("volume_served", name, text));
+        }
+    }
+}
+
+fn clones(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    let ended = before.flattening.difference(&now.flattening).filter_map(|id| now.volume(*id));
+    for name in ended.filter(|volume| !now.is_clone(volume.id)).map(|volume| volume.name.to_string()) {
+        told.push((
+            "volume_flattened",
+            name.clone(),
+            format!("volume {name} was flattened and no longer depends on another volume"),
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::{Command, NodeState};
+    use xsan_types::{ClusterId, NodeId};
+
+    #[test]
+    fn what_changes_is_told_once_and_nothing_else_is() {
+        let mut before = MetaState::new(ClusterId(1), true);
+        let (name, host) = ("n1".parse().expect("a name"), "h".parse().expect("a name"));
+        before.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        assert_eq!(differences(&before, &before), []);
+        let mut now = before.clone();
+        let (node, state) = (NodeId(1), NodeState::Up);
+        now.apply(&Command::SetNodeState { node, state }).expect("up");
+        let told = differences(&before, &now);
+        assert_eq!(told.len(), 1);
+        assert_eq!((told[0].0, told[0].2.as_str()), ("node_state", "node n1 was joining and is up"));
+        let empty = MetaState::new(ClusterId(1), true);
+        assert_eq!(differences(&empty, &now)[0].0, "node_joined");
+    }
+
+    #[test]
+    fn a_device_is_said_to_get_data_again_only_if_it_is_in() {
+        let mut aside = MetaState::new(ClusterId(1), true);
+        let (name, host, device) = ("n1".parse().expect("a name"), "h".parse().expect("a name"), DeviceId(1));
+        aside.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        aside.apply(&Command::AddDevice { device, node: NodeId(1), capacity: 1 << 30 }).expect("added");
+        aside.apply(&Command::SetAside { devices: [device].into(), epoch: aside.epoch }).expect("set aside");
+        for (state, is_told) in [(DeviceState::In, true), (DeviceState::Out, false)] {
+            let mut now = aside.clone();
+            now.apply(&Command::SetDeviceState { device, state }).expect("set");
+            assert_eq!(differences(&aside, &now).iter().any(|told| told.0 == "device_taken_in"), is_told);
+        }
+    }
+
+    #[test]
+    fn disks_that_come_and_go_are_told_of() {
+        let mut without = MetaState::new(ClusterId(1), true);
+        let (name, host) = ("n1".parse().expect("a name"), "h".parse().expect("a name"));
+        without.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        let mut with = without.clone();
+        with.apply(&Command::AddDevice { device: DeviceId(1), node: NodeId(1), capacity: 1 << 30 }).expect("added");
+        let kinds = |before, now| differences(before, now).into_iter().map(|told| told.0).collect::<Vec<_>>();
+        assert_eq!([kinds(&without, &with), kinds(&with, &without)], [["device_added"], ["device_removed"]]);
+    }
+}

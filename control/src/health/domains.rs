@@ -1,0 +1,27 @@
+//! Pools with several shards of a segment in one failure domain (RFC 0037).
+
+use raft_meta::MetaState;
+use xsan_api::Problem;
+
+/// Warns of pools in which a moved disk has put two shards of a segment into one failure domain.
+pub fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
+    view.pools.values().filter(|pool| view.shared_positions(pool) > 0).map(|pool| {
+        let (name, domain, width) = (&pool.name, pool.failure_domain, pool.scheme.width());
+        Problem {
+            code: "FAILURE_DOMAIN_SHARED".into(),
+            severity: "warning".into(),
+            subject: name.to_string(),
+            message: format!(
+                "pool {name} has several shards of some segments on one {domain}, because a disk was moved there: \
+                 the pool tolerates fewer failures than its scheme provides"
+            ),
+            advice: match pool.next {
+                Some(_) => "wait for the rebalance to finish: `xsan job watch`".into(),
+                None => format!(
+                    "XSAN rebalances the data once {width} {domain}s have disks; if fewer do, add a disk on another {domain}: \
+                     `xsan device add PATH`"
+                ),
+            },
+        }
+    })
+}

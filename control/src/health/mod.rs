@@ -1,0 +1,831 @@
+//! The problems that `xsan health` reports: what happened, what it means for guests, and what to do.
+
+mod domains;
+pub mod links;
+mod metadata_copy;
+mod outage;
+pub mod suspects;
+mod system_disk;
+mod unprotected;
+
+use crate::survival::Survival;
+use lsm_block::StoreError;
+use raft_meta::{Job, NodeState, OnFull};
+use std::collections::BTreeMap;
+use xsan_api::text::in_words;
+use xsan_api::text::{counted, names};
+use xsan_api::{
+    DeviceInfo, Event, MoveStatus, NodeStatus, PoolStatus, Problem, Rebuild, RepairWait, Reservable, TierInfo,
+    VolumeInfo,
+};
+use xsan_cluster::report::{Facts, Growth, KeptOut, is_full};
+use xsan_types::format_bytes;
+
+/// What there is to be judged.
+pub struct Seen<'a> {
+    /// What the statuses below were computed from.
+    pub facts: &'a Facts,
+    /// What can be read at present.
+    pub survival: &'a Survival,
+    /// What has happened since this process started.
+    pub events: &'a [Event],
+    /// Nodes.
+    pub nodes: &'a [NodeStatus],
+    /// Pools.
+    pub pools: &'a [PoolStatus],
+    /// How full they are.
+    pub filling: &'a [Filling<'a>],
+    /// Volumes.
+    pub volumes: &'a [VolumeInfo],
+    /// Data on its way.
+    pub moves: &'a [MoveStatus],
+    /// Work that somebody has paused.
+    pub paused: &'a [Job],
+    /// Buckets of pools.
+    pub tiers: &'a [TierInfo],
+    /// Clients that are kept from writing, by the name of their volume.
+    pub kept_out: &'a [(&'a str, &'a KeptOut)],
+    /// What is reserved, and what may be.
+    pub reservable: Reservable,
+    /// Else all of this may be old.
+    pub metadata_answers: bool,
+    /// The time, since 1970.
+    pub now_millis: u64,
+}
+
+/// How full a pool is.
+pub struct Filling<'a> {
+    /// Its name.
+    pub pool: &'a str,
+    /// Of the usable bytes, taken for good.
+    pub taken_bytes: u64,
+    /// All that finds room.
+    pub usable_bytes: u64,
+    /// How quickly it fills, if it does and somebody has looked for long enough.
+    pub growth: Option<Growth>,
+    /// It has volumes: nobody else cares.
+    pub is_used: bool,
+    /// Deleted volumes of it can still be had back.
+    pub has_trash: bool,
+    /// Garbage is not cleaned while somebody is away.
+    pub keeps_garbage: bool,
+}
+
+impl Filling<'_> {
+    fn percent(&self) -> u64 {
+        self.taken_bytes.saturating_mul(100).checked_div(self.usable_bytes).unwrap_or(0)
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        self.is_used && self.percent() >= NEARFULL_PERCENT
+    }
+}
+
+/// Pools that are fuller are told of, in percent.
+const NEARFULL_PERCENT: u64 = 80;
+/// Volumes that have more of their quota are told of, in percent.
+const QUOTA_PERCENT: u64 = 95;
+/// What helps then.
+const MORE_SPACE: &str =
+    "add devices (`xsan device add PATH`), delete volumes or snapshots, or run fstrim in the guests";
+/// The same where garbage stays while hosts are away.
+const MORE_SPACE_OR_HOSTS: &str =
+    "bring the offline hosts back, add devices (`xsan device add PATH`), or delete volumes";
+/// What is to be said beside these where deleted volumes take room.
+const TRASH: &str = "; volumes in the trash also use space: see `xsan volume trash`";
+/// A host that joins for longer is stuck, in seconds.
+const JOINS_FOR: u64 = 60;
+/// A device with less of its weight is told of, in percent. Disks of one nominal size differ by less.
+const SMALL_PERCENT: u64 = 90;
+
+/// Everything, the worst last.
+#[must_use]
+pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
+    let mut found = Found(Vec::new());
+    if let Some(removed) = seen.nodes.iter().find(|node| node.state == NodeState::Removed.to_string()) {
+        // What it knows of the others is old, and nobody tells it more.
+        found.removed(&removed.name);
+        return found.0;
+    }
+    found.single_voter(seen);
+    for node in seen.nodes {
+        found.node(node, seen);
+        found.devices(node, seen);
+        found.maintenance(node);
+        found.damage(node, seen.volumes);
+    }
+    // While garbage makes room, a full device is nobody's concern.
+    if seen.filling.iter().any(Filling::is_nearly_full) {
+        found.full_devices(seen.nodes, &more_space(seen.filling));
+        found.drained(seen.nodes);
+    }
+    found.nearly_full(seen.filling);
+    found.unusable_capacity(seen);
+    found.quotas(seen.volumes);
+    found.reservations(seen.volumes, seen.reservable);
+    found.tiers(seen.tiers);
+    found.late_snapshots(seen.volumes);
+    found.addresses(seen.volumes);
+    found.redundancy(seen);
+    found.0.extend(domains::shared_domains(&seen.facts.view));
+    found.moves(seen);
+    found.paused(seen.paused);
+    found.second_writers(seen.kept_out);
+    found.unserved(seen);
+    found.stalled_pools(seen);
+    found.unavailable_volumes(seen);
+    found.waiting_volumes(seen);
+    found.silent_metadata(seen);
+    found.0.extend(suspects::problems(seen.volumes));
+    found.lost(seen.volumes);
+    found.0
+}
+
+struct Found(Vec<Problem>);
+
+/// A lost volume that has open rows on a device, or whose journal set names an emptied one. If it does not open, no owner seals
+/// those rows or replaces that set.
+fn lost_volume_on<'a>(seen: &Seen<'a>, device: &str) -> Option<&'a str> {
+    let view = &seen.facts.view;
+    let device = *view.devices.keys().find(|id| id.to_string() == device)?;
+    let carries = seen.facts.reports().flat_map(|report| &report.carries).filter(|carry| carry.device == device);
+    let journals = view.journals_on(device).filter(|_| !view.is_placed(device)).map(|volume| volume.id.0);
+    let blocking: Vec<u64> = carries.flat_map(|carry| &carry.open_volumes).map(|id| id.0).chain(journals).collect();
+    let mut lost = seen.volumes.iter().filter(|volume| volume.redundancy == "lost");
+    lost.find(|volume| blocking.contains(&volume.id)).map(|volume| volume.name.as_str())
+}
+
+/// Whether a node does what it is for.
+fn serves(node: &NodeStatus) -> bool {
+    node.answers && node.state != "down" && node.state != "joining"
+}
+
+fn has_full_device(node: &NodeStatus) -> bool {
+    node.devices.iter().any(|device| is_full(device.capacity, device.used))
+}
+
+/// What helps these pools.
+fn more_space<'a>(pools: impl IntoIterator<Item = &'a Filling<'a>>) -> String {
+    let has_trash = pools.into_iter().any(|pool| pool.has_trash);
+    format!("{MORE_SPACE}{}", if has_trash { TRASH } else { "" })
+}
+
+/// What to do about shards that are missing on these nodes, if some of them are offline.
+fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> Option<String> {
+    let away = nodes.iter().filter(|node| !serves(node) && lacks.contains(&node.name));
+    let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
+    let first = away.first()?;
+    Some(match nodes.iter().all(|node| node.address.is_empty()) {
+        true => format!("run `xsan node start {first}`"),
+        false => format!(
+            "bring {} back online; the health entry of each node explains how to restart or replace it",
+            away.join(", ")
+        ),
+    })
+}
+
+/// What to do about degraded volumes that lack shards on the same nodes, and whose repair waits for the same thing.
+fn repair_advice(seen: &Seen<'_>, volumes: &[&VolumeInfo], lacks: &[String], wait: Option<RepairWait>) -> String {
+    let advice = match wait {
+        None => "no action is needed; until repair finishes, the pool tolerates fewer failures (see `xsan pool list`)",
+        Some(wait @ RepairWait::Offline) => {
+            let cause = seen.advice_for_running(lacks).or_else(|| bring_back(lacks, seen.nodes));
+            return cause.unwrap_or_else(|| wait.advice().to_owned());
+        }
+        Some(wait) => wait.advice(),
+    };
+    if volumes.iter().all(|volume| seen.is_readable(volume)) {
+        return advice.to_owned();
+    }
+    let caution = "do not stop any host or remove any disk: XSAN has not yet confirmed that enough shards remain";
+    wait.map_or_else(|| caution.to_owned(), |_| format!("{caution}; {advice}"))
+}
+
+fn volume_names(volumes: &[&VolumeInfo]) -> String {
+    names(&volumes.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>())
+}
+
+/// What guests notice of a volume that does not go on.
+fn effect(volume: &VolumeInfo, is_refused: bool) -> &'static str {
+    match (volume.clients, is_refused) {
+        (_, true) => "writes are rejected",
+        (0, _) => "new connections are blocked",
+        (_, false) => "guest I/O is blocked",
+    }
+}
+
+/// `volume v1`, `3 volumes (v1, v2, v3)`.
+fn these(volumes: &[&VolumeInfo]) -> String {
+    match volumes {
+        [only] => format!("volume {}", only.name),
+        _ => format!("{} volumes ({})", volumes.len(), volume_names(volumes)),
+    }
+}
+
+/// The one that it is about, or its pool.
+fn subject<'a>(volumes: &[&'a VolumeInfo]) -> &'a str {
+    match volumes {
+        [only] => &only.name,
+        _ => volumes.first().map_or("", |first| &first.pool),
+    }
+}
+
+/// Whether more is away than a pool survives. One without volumes keeps nobody waiting.
+fn is_stalled(pool: &PoolStatus, volumes: &[VolumeInfo]) -> bool {
+    pool.needed_back > 0
+        && pool.worst_down > pool.tolerates
+        && volumes.iter().any(|volume| volume.has_data_in(&pool.name))
+}
+
+fn is_drained(node: &NodeStatus) -> bool {
+    !node.devices.is_empty() && node.devices.iter().all(|device| device.state == "empty")
+}
+
+fn holds_nothing(node: &NodeStatus) -> bool {
+    node.devices.is_empty() || is_drained(node)
+}
+
+/// Which pool a rebuild waits for, if those that miss something differ in that.
+fn most_patient(pools: &[PoolStatus]) -> String {
+    let waiting = || pools.iter().filter(|pool| !pool.away.is_empty());
+    let most = waiting().max_by_key(|pool| pool.rebuild_after_seconds);
+    let most = most.filter(|most| waiting().any(|pool| pool.rebuild_after_seconds != most.rebuild_after_seconds));
+    most.map_or_else(String::new, |most| format!(" (pool {} has the longest rebuild delay)", most.name))
+}
+
+/// What becomes of the data of a node, or of its device, while that is away.
+fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
+    if holds_nothing(node) && !matches!(node.rebuild, Some(Rebuild::Done)) {
+        let votes = node.state == "down" && node.metadata.is_some_and(|role| role != xsan_api::MetadataRole::Learner);
+        let quorum = if votes { ", but it is still a voter, so the quorum survives one failure less" } else { "" };
+        return format!("it holds no data{quorum}");
+    }
+    if seen.pools.iter().any(|pool| is_stalled(pool, seen.volumes)) {
+        return match &node.rebuild {
+            Some(Rebuild::ByHand { reason }) => {
+                format!("some data is unavailable, and no rebuild will start automatically: {reason}")
+            }
+            _ => "some data is unavailable".to_owned(),
+        };
+    }
+    let needy = seen.volumes_that_need(node);
+    if !needy.is_empty() {
+        return format!("it is needed by {}", these(&needy));
+    }
+    let is_held_up =
+        seen.moves.iter().any(|told| told.node == node.name && told.is_rebuilt && told.waits_for.is_some());
+    let is_planned = seen.moves.iter().any(|status| status.node == node.name && status.is_rebuilt);
+    let rebuilt = match &node.rebuild {
+        None | Some(Rebuild::Runs) if is_held_up => ", and the rebuild is waiting".to_owned(),
+        None => String::new(),
+        Some(Rebuild::Runs) if !is_planned && seen.paused.contains(&Job::Moves) => {
+            ", and the rebuild cannot start while rebalancing is paused".to_owned()
+        }
+        Some(Rebuild::Runs) if !is_planned => ", and the rebuild has not started yet".to_owned(),
+        Some(Rebuild::Waits { seconds }) => {
+            format!(", and a rebuild starts in {}{}", in_words(*seconds), most_patient(seen.pools))
+        }
+        Some(Rebuild::Runs) => ", and a rebuild is in progress".to_owned(),
+        Some(Rebuild::Done) => ", and the rebuild is complete".to_owned(),
+        Some(Rebuild::ByHand { reason }) => format!(", and no rebuild will start automatically: {reason}"),
+    };
+    let unchecked = seen.volumes_unchecked_without(node);
+    match unchecked.is_empty() {
+        true if seen.volumes.iter().any(|volume| volume.redundancy == "lost") => {
+            format!("its data is offline{rebuilt}")
+        }
+        true => format!("its data is served from the remaining disks{rebuilt}"),
+        false => format!(
+            "its data is offline{rebuilt}; XSAN has not yet checked that enough shards remain for {}",
+            these(&unchecked)
+        ),
+    }
+}
+
+impl Found {
+    fn add(&mut self, code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) {
+        let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
+        self.0.push(Problem { code, severity, subject, message, advice: advice.into() });
+    }
+
+    fn warn(&mut self, code: &str, subject: &str, message: String, advice: impl Into<String>) {
+        self.add(code, "warning", subject, message, advice);
+    }
+
+    fn node(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
+        let name = node.name.as_str();
+        let seconds = seen.now_millis.saturating_sub(node.since_millis) / 1000;
+        match node.state.as_str() {
+            _ if serves(node) => {}
+            "joining" => {
+                let severity = if seconds < JOINS_FOR { "notice" } else { "warning" };
+                let text = format!("node {name} has been joining for {seconds} s and holds no data yet");
+                let advice = "wait one minute, then check the node's log: it may have failed to open its devices";
+                self.add("NODE_JOINING", severity, name, text, advice);
+            }
+            "down" => {
+                let (reason, advice) = seen.why_down(node);
+                let text = format!("node {name} has been down for {seconds} s ({reason}); {}", fate(node, seen));
+                self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)));
+            }
+            state if !seen.metadata_answers => {
+                let text = format!("node {name} is not responding; it was {state} when the metadata last had quorum");
+                self.warn("NODE_SILENT", name, text, "restart the node, or check its host and network");
+            }
+            state => {
+                let text = format!("node {name} is marked {state} but is not responding");
+                self.warn("NODE_SILENT", name, text, "check the node's host and network");
+            }
+        }
+    }
+
+    fn damage(&mut self, node: &NodeStatus, volumes: &[VolumeInfo]) {
+        let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+        for damage in node.scrub.iter().flat_map(|report| &report.damage) {
+            // What was deleted is nobody's loss.
+            let volume = volumes.iter().find(|volume| volume.id == damage.volume.0);
+            let is_held = node.devices.iter().any(|one| one.id == damage.device.to_string() && one.state != "empty");
+            if let (Some(left), Some(volume), true) = (&damage.left, volume, is_held) {
+                *counts.entry((&volume.name, damage.device, left)).or_default() += 1;
+            }
+        }
+        for ((name, device, left), count) in counts {
+            let text = format!(
+                "volume {name} has {} on device {device} of {} that could not be repaired: {left}",
+                counted(count, "damaged shard"),
+                node.name
+            );
+            let advice = format!(
+                "bring offline hosts and disks back, then run `xsan scrub start`; if the damage remains, run \
+                 `xsan volume lost {name} --read` to see whether you must restore from a backup"
+            );
+            self.add("DATA_DAMAGED", "error", name, text, advice);
+        }
+    }
+
+    fn maintenance(&mut self, node: &NodeStatus) {
+        let is_over = matches!(node.rebuild, Some(Rebuild::Runs | Rebuild::Done));
+        if let Some(seconds) = node.maintenance_seconds.filter(|_| !is_over) {
+            let (name, time) = (&node.name, in_words(seconds));
+            let text =
+                format!("node {name} is in maintenance mode: it can be offline for {time} before its data is rebuilt");
+            let advice = match serves(node) {
+                true => format!(
+                    "stop the node when `xsan node maintenance {name} --for {seconds}s` reports that it is safe; \
+                     to end maintenance mode, run `xsan node maintenance {name} --end`"
+                ),
+                false => {
+                    format!("start the node; to allow the rebuild instead, run `xsan node maintenance {name} --end`")
+                }
+            };
+            self.add("NODE_MAINTENANCE", "notice", name, text, advice);
+        }
+    }
+
+    fn paused(&mut self, jobs: &[Job]) {
+        for job in jobs {
+            let text = match job {
+                Job::Moves => "rebalancing is paused: no new data move or rebuild starts; a running rebuild continues",
+                Job::Scrub => "scrubbing is paused: damage is found only when the data is read",
+            };
+            self.add("JOB_PAUSED", "notice", &job.to_string(), text.to_owned(), format!("run `xsan job resume {job}`"));
+        }
+    }
+
+    fn removed(&mut self, name: &str) {
+        let text =
+            format!("this host (node {name}) was removed from the cluster: it serves no volumes and cannot reconnect");
+        let advice = "stop the daemon; keep the disks while `xsan health` on another host reports a problem, because they may \
+             hold needed data; to reuse the host, see docs/operate/hosts-and-disks.md, \"Removing a host\"";
+        self.add("NODE_REMOVED", "error", name, text, advice);
+    }
+
+    fn devices(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
+        let name = node.name.as_str();
+        let why: String = node.unopened.iter().map(|disk| format!("; {}", disk.why)).collect();
+        if !why.is_empty() && !node.devices.iter().any(|device| device.missing) {
+            let text = format!("node {name} cannot open a configured disk{why}");
+            let advice =
+                "run `xsan device add PATH` when the disk is available, or remove it from the node's xsan.toml";
+            self.warn("DEVICE_MISSING", name, text, advice);
+        }
+        for missing in node.devices.iter().filter(|device| device.missing) {
+            let (id, fate) = (&missing.id, fate(node, seen));
+            let text = format!("device {id} of node {name} is offline{why}; {fate}");
+            let back = format!("on {name}, run `xsan device add PATH` when the disk is back");
+            let advice = if missing.given_up {
+                format!(
+                    "the device was marked lost and cannot be added again; run `xsan device remove {id}` when no \
+                     data depends on it"
+                )
+            } else if let Some(loss) = seen.loss_without(id) {
+                format!("{back}; `xsan device replace` and `xsan device remove` can cause permanent data loss: {loss}")
+            } else {
+                format!("{back}, or `xsan device replace {id} PATH` with a blank disk{}", seen.or_remove(id))
+            };
+            self.warn("DEVICE_MISSING", name, text, advice);
+        }
+        for DeviceInfo { id, state, path, .. } in node.devices.iter().filter(|device| device.failed) {
+            let path = path.as_ref().map_or_else(String::new, |path| format!("; its disk is {path}"));
+            let rest = if state == "empty" { "; its data is now on other devices" } else { "" };
+            let text =
+                format!("device {id} of node {name} has failed: it rejects writes or cannot be read{rest}{path}");
+            let advice = format!("on {name}, run `xsan device replace {id} PATH`{}", seen.or_remove(id));
+            let advice = match state.as_str() {
+                "in" => advice,
+                _ => format!(
+                    "run `xsan device remove {id}` to finish removing it; if no other device can take its data: \
+                     {advice}"
+                ),
+            };
+            let advice = match seen.volumes_that_need(node).is_empty() {
+                true => advice,
+                false => {
+                    format!("keep the disk, and first bring the other offline hosts and disks back; then {advice}")
+                }
+            };
+            self.warn("DEVICE_FAILED", name, text, advice);
+        }
+        for full in node.devices.iter().filter(|device| device.lacks_room) {
+            let text = format!(
+                "the file system that holds device {} of node {name} is full: the device cannot store new shards",
+                full.id
+            );
+            let advice = "free space on that file system, which must have enough for the device's full size, or run `xsan \
+                 device remove DEVICE`";
+            self.warn("DEVICE_FULL", name, text, advice);
+        }
+        let gets_data = node.devices.iter().filter(|device| device.state == "in");
+        for small in gets_data.filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
+            let (id, has, had) = (&small.id, format_bytes(small.capacity), format_bytes(small.weight));
+            let text = format!(
+                "device {id} of node {name} has {has} but receives the data of the {had} device that it \
+                 replaced: it will fill up before the others, and new data will then be degraded"
+            );
+            let advice = format!(
+                "on {name}, run `xsan device replace {id} PATH` with a larger disk, or enlarge the disk and \
+                     restart the daemon"
+            );
+            self.warn("DEVICE_SMALL", name, text, advice);
+        }
+    }
+
+    /// In a full pool that is all of them: it is told once.
+    fn full_devices(&mut self, nodes: &[NodeStatus], advice: &str) {
+        let full: Vec<&str> =
+            nodes.iter().filter(|node| has_full_device(node)).map(|node| node.name.as_str()).collect();
+        let (who, subject) = match full[..] {
+            [] => return,
+            [only] => (format!("a device of node {only} is full"), only),
+            _ => (format!("devices of {} nodes ({}) are full", full.len(), names(&full)), "devices"),
+        };
+        self.warn("DEVICE_FULL", subject, format!("{who}: new writes go to other devices or wait"), advice);
+    }
+
+    /// Room that is there and not used. A host that replaces a drained one is drained without anybody's word.
+    fn drained(&mut self, nodes: &[NodeStatus]) {
+        let is_spare = |node: &&NodeStatus| serves(node) && node.state == "draining" && is_drained(node);
+        for NodeStatus { name, .. } in nodes.iter().filter(is_spare) {
+            let text = format!("node {name} is drained and stores no data, although free space is low");
+            self.warn(
+                "NODE_DRAINED",
+                name,
+                text,
+                format!("to use the node again, run `xsan node drain {name} --cancel`"),
+            );
+        }
+    }
+
+    fn nearly_full(&mut self, pools: &[Filling<'_>]) {
+        for filling in pools.iter().filter(|filling| filling.is_nearly_full()) {
+            let Filling { pool, taken_bytes, usable_bytes, growth, .. } = *filling;
+            let forecast = growth.filter(|_| usable_bytes > taken_bytes).map_or_else(String::new, |growth| {
+                let left = in_words(growth.seconds_for(usable_bytes.saturating_sub(taken_bytes)));
+                format!("; at the growth rate of the last {} it will be full in {left}", in_words(growth.seconds))
+            });
+            let (garbage, advice) = match filling.keeps_garbage {
+                true => ("; overwritten data is not reclaimed until all hosts are back online", MORE_SPACE_OR_HOSTS),
+                false => ("", MORE_SPACE),
+            };
+            let advice = format!("{advice}{}", if filling.has_trash { TRASH } else { "" });
+            let percent = filling.percent();
+            self.warn("NEARFULL", pool, format!("pool {pool} is {percent} % full{forecast}{garbage}"), advice);
+        }
+    }
+
+    fn tiers(&mut self, tiers: &[TierInfo]) {
+        for tier in tiers {
+            let worst = tier.troubles.iter().max_by_key(|trouble| (trouble.reads, trouble.seconds));
+            let Some(trouble) = worst else { continue };
+            let effect =
+                if trouble.reads { "reads of cold data are blocked" } else { "uploads of cold data have stopped" };
+            let nodes: Vec<&str> = tier.troubles.iter().map(|trouble| trouble.node.as_str()).collect();
+            let text = format!(
+                "pool {}: {} could not use bucket {} for the last {}, and {effect}: {}",
+                tier.pool,
+                names(&nodes),
+                tier.place,
+                in_words(trouble.seconds),
+                trouble.reason
+            );
+            let advice = "check that these hosts can reach the bucket and write to it, and that it has free space; XSAN \
+                 retries automatically";
+            self.warn("TIER_SILENT", &tier.pool, text, advice);
+        }
+    }
+
+    fn quotas(&mut self, volumes: &[VolumeInfo]) {
+        for volume in volumes {
+            let (Some(quota), Some(live), name) = (volume.quota_bytes, volume.live_bytes, &volume.name) else {
+                continue;
+            };
+            let percent = live.saturating_mul(100).checked_div(quota).unwrap_or(100);
+            if percent >= QUOTA_PERCENT {
+                let text = format!(
+                    "volume {name} uses {percent} % of its {} quota: writes that would exceed it are rejected",
+                    format_bytes(quota)
+                );
+                let advice =
+                    format!("run fstrim in the guest, or raise the quota with `xsan volume set {name} --quota SIZE`");
+                self.warn("QUOTA_REACHED", name, text, advice);
+            }
+        }
+    }
+
+    fn reservations(&mut self, volumes: &[VolumeInfo], Reservable { iops, reserved_iops }: Reservable) {
+        // A volume came back from the trash, or less can be kept than before.
+        if reserved_iops > iops {
+            let text = format!("{reserved_iops} IOPS are reserved, but only {iops} IOPS are reservable");
+            let advice = "lower the reservations (see `xsan policy list`), or raise the reservable IOPS (see `xsan policy \
+                 reservable --help`)";
+            self.warn("OVERBOOKED", "policies", text, advice);
+        }
+        let missed: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.reservation_missed).collect();
+        if let Some(VolumeInfo { name, .. }) = missed.first() {
+            let text = format!(
+                "{} received fewer IOPS than reserved, although all other volumes were throttled",
+                these(&missed)
+            );
+            let advice = format!(
+                "run `xsan explain {name}` to find the cause; if it persists, lower the reservations (see `xsan \
+                 policy list`)"
+            );
+            self.warn("RESERVATION_MISSED", subject(&missed), text, advice);
+        }
+    }
+
+    fn late_snapshots(&mut self, volumes: &[VolumeInfo]) {
+        for volume in volumes {
+            let (Some(late), name) = (volume.snapshot_late_seconds, &volume.name) else { continue };
+            let text = format!("the scheduled snapshot of volume {name} is {} overdue", in_words(late));
+            let advice =
+                "check the log of the node that serves the volume; the usual causes are a full pool and offline hosts";
+            self.warn("SNAPSHOT_LATE", name, text, advice);
+        }
+    }
+
+    fn addresses(&mut self, volumes: &[VolumeInfo]) {
+        for volume in volumes {
+            let Some(told) = &volume.address else { continue };
+            let Some(fault) = &told.fault else { continue };
+            let text = format!("volume {}: service address {} is not working: {fault}", volume.name, told.address);
+            let advice = "check the daemon's privileges, the network interface for that subnet, and that the nodes are up; \
+                 see docs/use/failover.md, \"Service addresses\"";
+            self.warn("ADDRESS_FAULT", &volume.name, text, advice);
+        }
+    }
+
+    /// Many volumes have the same trouble at once: it is told once for each set of nodes.
+    fn redundancy(&mut self, seen: &Seen<'_>) {
+        let volumes = seen.volumes;
+        let mut groups: BTreeMap<_, Vec<&VolumeInfo>> = BTreeMap::new();
+        for volume in volumes {
+            groups.entry((volume.redundancy.as_str(), &volume.lacks, volume.repair_waits)).or_default().push(volume);
+        }
+        for ((redundancy, lacks, wait), group) in groups {
+            let (who, subject) = (these(&group), subject(&group));
+            match redundancy {
+                "unchecked" => {
+                    let text = format!(
+                        "checking {} of {} volumes for missing shards: {}",
+                        group.len(),
+                        volumes.len(),
+                        volume_names(&group)
+                    );
+                    let advice =
+                        "no action is needed; the check takes a few seconds, or up to two minutes after a host failure";
+                    self.add("POSITIONS_UNCHECKED", "notice", subject, text, advice);
+                }
+                "mending" | "lacking" => {
+                    let verb = if group.len() == 1 { "is" } else { "are" };
+                    let state = if wait == Some(RepairWait::Offline) { "unavailable" } else { "missing" };
+                    let on = if lacks.is_empty() { String::new() } else { format!(" on {}", lacks.join(", ")) };
+                    let repair = wait.map_or("repair is in progress", RepairWait::reason);
+                    let text = format!("{who} {verb} degraded: shards are {state}{on}; {repair}");
+                    self.warn("POSITIONS_MISSING", subject, text, repair_advice(seen, &group, lacks, wait));
+                }
+                _ => {}
+            }
+        }
+        let is_short =
+            |volume: &&VolumeInfo| volume.engine.as_ref().is_some_and(|engine| engine.members < engine.members_wanted);
+        let short: Vec<&VolumeInfo> = volumes.iter().filter(is_short).collect();
+        if !short.is_empty() {
+            let text = format!(
+                "{}: the journal is degraded, so the newest writes have fewer copies than required",
+                these(&short)
+            );
+            self.warn(
+                "JOURNAL_SHORT",
+                subject(&short),
+                text,
+                "bring the offline hosts or disks back, or replace them; the journal then uses them automatically",
+            );
+        }
+    }
+
+    fn moves(&mut self, seen: &Seen<'_>) {
+        // A wait of some seconds is a part of every move; it is one for somebody only if somebody is away, or room lacks.
+        let severity = if seen.nodes.iter().all(serves) { "notice" } else { "warning" };
+        for told in seen.moves {
+            let Some(reason) = &told.waits_for else { continue };
+            let text = format!("data migration from device {} of node {} is waiting: {reason}", told.device, told.node);
+            if let Some(name) = lost_volume_on(seen, &told.device) {
+                let advice = format!(
+                    "volume {name} is lost, and may block this move until it is deleted: copy its data with \
+                     `xsan volume salvage {name} {name}-salvaged`, check the copy, then run `xsan volume delete {name} --now`"
+                );
+                self.add("MOVE_WAITS", severity, &told.device, text, advice);
+                continue;
+            }
+            let (severity, advice) = match told.lacks_room {
+                true => {
+                    ("warning", "bring offline nodes back, add a host, add a device to each full host, or delete data")
+                }
+                false => (severity, "XSAN retries automatically; if the wait persists, bring offline nodes back"),
+            };
+            self.add("MOVE_WAITS", severity, &told.device, text, advice);
+        }
+    }
+
+    fn second_writers(&mut self, kept_out: &[(&str, &KeptOut)]) {
+        for (name, KeptOut { client, writer, .. }) in kept_out {
+            let text = format!("volume {name}: writes from {client} are blocked because {writer} is already writing");
+            let advice = format!(
+                "during a live migration, the guest continues when its source exits; if two guests use the \
+                 volume, stop the second and start it again after the first has stopped; to allow several \
+                 writers, run `xsan volume set-shared {name}`"
+            );
+            self.warn("TWO_WRITERS", name, text, advice);
+        }
+    }
+
+    /// Volumes whose server has ended without handing them over.
+    fn unserved(&mut self, seen: &Seen<'_>) {
+        let mut groups: BTreeMap<&str, Vec<&VolumeInfo>> = BTreeMap::new();
+        for volume in seen.volumes.iter().filter(|volume| volume.state == "idle" && volume.redundancy == "unchecked") {
+            if let Some(reason) = &volume.reason {
+                groups.entry(reason).or_default().push(volume);
+            }
+        }
+        for (reason, group) in groups {
+            let text = format!("no node is serving {}: {reason}", these(&group));
+            let advice = match seen.metadata_answers {
+                true => "any host serves guests that reconnect; restart the guests of a failed host on another host",
+                false => "bring the offline nodes back; new connections are blocked until the metadata has quorum",
+            };
+            self.warn("VOLUME_UNSERVED", subject(&group), text, advice);
+        }
+    }
+
+    fn stalled_pools(&mut self, seen: &Seen<'_>) {
+        for pool in seen.pools.iter().filter(|pool| is_stalled(pool, seen.volumes)) {
+            let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
+            let text = format!(
+                "pool {name} cannot reach {away} and tolerates only {}: guest I/O is blocked until \
+                 at least {needed} can be reached again",
+                counted(pool.tolerates, &format!("failed {}", pool.failure_domain))
+            );
+            self.add(
+                "POOL_STALLED",
+                "error",
+                name,
+                text,
+                "bring the offline hosts and disks back; waiting does not lose data",
+            );
+        }
+    }
+
+    fn waiting_volumes(&mut self, seen: &Seen<'_>) {
+        let away = seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining");
+        let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
+        let names = away.join(", ");
+        let mut devices = seen.nodes.iter().flat_map(|node| &node.devices);
+        let has_unusable_disk = devices.any(|device| (device.missing || device.failed) && device.state != "empty");
+        // One without a reason of its own waits with its pool, and that is told once for all of them.
+        let waits = |volume: &&VolumeInfo| {
+            volume.state == "waiting" || volume.redundancy == "waiting" && volume.reason.is_some()
+        };
+        for volume in seen.volumes.iter().filter(waits) {
+            let reason = volume.reason.as_deref().unwrap_or("too few nodes are online");
+            let lacks_room = reason == StoreError::NoSpace.to_string();
+            let refuses = |pool: &PoolStatus| pool.name == volume.pool && pool.on_full == OnFull::Error;
+            let effect = effect(volume, lacks_room && seen.pools.iter().any(refuses));
+            let waits_for_nodes = !away.is_empty() && !lacks_room;
+            let text = match waits_for_nodes {
+                false => format!("volume {}: {effect}: {reason}", volume.name),
+                true => format!("volume {}: {effect}, waiting for {names}: {reason}", volume.name),
+            };
+            let advice = match (lacks_room, waits_for_nodes) {
+                (true, _) => &more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
+                (false, true) => "bring the offline nodes back; I/O then resumes automatically",
+                (false, false) if !volume.lacks.is_empty() && volume.redundancy == "waiting" || has_unusable_disk => {
+                    "bring the missing disks back; I/O then resumes automatically"
+                }
+                (false, false)
+                    if seen.tiers.iter().any(|tier| tier.pool == volume.pool && !tier.troubles.is_empty()) =>
+                {
+                    "see `xsan tier status`; I/O resumes when the bucket responds"
+                }
+                (false, false) => {
+                    "I/O should resume automatically; if it does not, check the log of the node that serves the \
+                     volume"
+                }
+            };
+            self.add("VOLUME_WAITS", "error", &volume.name, text, advice);
+        }
+    }
+
+    fn silent_metadata(&mut self, seen: &Seen<'_>) {
+        if !seen.metadata_answers {
+            let text = "the metadata has no quorum: too few voters are reachable; this report may be out of date";
+            let advice = outage::advice_for_quorum(seen);
+            self.add("METADATA_SILENT", "error", "metadata", text.to_owned(), advice);
+        }
+    }
+
+    fn lost(&mut self, volumes: &[VolumeInfo]) {
+        for volume in volumes.iter().filter(|volume| volume.redundancy == "lost") {
+            let name = &volume.name;
+            let text = volume.reason.clone().unwrap_or_else(|| format!("volume {name} is lost"));
+            let snapshots = if volume.snapshots > 0 {
+                "; the volume is reported as lost while snapshots or clones need the lost data"
+            } else {
+                ""
+            };
+            let advice = format!(
+                "if a host or disk that held the data still exists and is not marked lost, bring it back; `xsan \
+                 volume lost {name} --read` lists what to restore from a backup, and `xsan volume salvage {name} \
+                 {name}-salvaged` copies the readable data to a new volume{snapshots}"
+            );
+            self.add("VOLUME_LOST", "error", name, text, advice);
+        }
+    }
+}
+
+/// [`all`] problems, and those of links, system disks and metadata copies, which correct the advice for their symptoms.
+#[must_use]
+pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
+    let (facts, mut problems) = (seen.facts, all(seen));
+    links::add_to(&mut problems, facts);
+    for node in &facts.nodes {
+        if let Some((report, record)) = node.told().zip(facts.view.nodes.get(&node.id)) {
+            problems.extend(metadata_copy::stale_copies(record.name.as_str(), report));
+        }
+    }
+    system_disk::add_problems(facts, &mut problems);
+    problems.extend(unprotected::problems(facts));
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    fn told(taken: u64, growth: Option<Growth>) -> Vec<String> {
+        let mut found = Found(Vec::new());
+        found.nearly_full(&[Filling {
+            pool: "p",
+            taken_bytes: taken * GIB,
+            usable_bytes: 100 * GIB,
+            growth,
+            is_used: true,
+            has_trash: false,
+            keeps_garbage: false,
+        }]);
+        found.0.into_iter().map(|problem| problem.message).collect()
+    }
+
+    #[test]
+    fn a_pool_that_is_nearly_full_says_when_it_will_be_if_it_fills() {
+        let growth = |bytes: u64, hours: u64| Some(Growth { bytes: bytes * GIB, seconds: hours * 3600 });
+        assert!(told(79, growth(1, 1)).is_empty());
+        assert_eq!(told(80, None), ["pool p is 80 % full"]);
+        let week = "pool p is 82 % full; at the growth rate of the last 7 days it will be full in 9 days";
+        assert_eq!(told(82, growth(14, 7 * 24)), [week]);
+        let hours = "pool p is 99 % full; at the growth rate of the last 3 hours it will be full in 36 min";
+        assert_eq!(told(99, growth(5, 3)), [hours]);
+    }
+}

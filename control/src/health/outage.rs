@@ -1,0 +1,198 @@
+//! Problems and advice that follow from what survives (RFC 0042).
+
+use super::links::advice_for;
+use super::{Found, Seen, holds_nothing, subject, these};
+use crate::headroom::check_without;
+use crate::survival::links::broken_links;
+use crate::survival::offline::names_of_away;
+use crate::survival::{AtRisk, Verdict, data_loss};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_api::text::in_words;
+use xsan_api::text::unusable_capacity;
+use xsan_api::{Fate, NodeStatus, Rebuild, VolumeInfo};
+use xsan_types::{DeviceId, NodeId, VolumeId};
+
+/// A node flaps if it went down so often within the time for which the detector remembers that.
+const FLAPS_MIN: usize = 3;
+
+impl Seen<'_> {
+    fn devices_of(&self, node: &NodeStatus) -> BTreeSet<DeviceId> {
+        self.facts.view.devices_of(NodeId(node.id)).map(|device| device.id).collect()
+    }
+
+    fn volumes_where(&self, test: impl Fn(&Verdict) -> bool) -> Vec<&VolumeInfo> {
+        let matches = |volume: &&VolumeInfo| self.survival.volumes.get(&VolumeId(volume.id)).is_some_and(&test);
+        self.volumes.iter().filter(matches).collect()
+    }
+
+    pub(super) fn is_readable(&self, volume: &VolumeInfo) -> bool {
+        self.survival.volumes.get(&VolumeId(volume.id)).is_some_and(|verdict| verdict.fate == Fate::Readable)
+    }
+
+    /// Volumes that cannot be read in full, or opened, while devices of a node are offline.
+    pub(super) fn volumes_that_need(&self, node: &NodeStatus) -> Vec<&VolumeInfo> {
+        let devices = self.devices_of(node);
+        self.volumes_where(|verdict| {
+            !verdict.waits_for.is_disjoint(&devices)
+                || verdict.fate == Fate::Waits && verdict.needed_back == 0 && !verdict.relies_on.is_disjoint(&devices)
+        })
+    }
+
+    /// Volumes that may need them.
+    pub(super) fn volumes_unchecked_without(&self, node: &NodeStatus) -> Vec<&VolumeInfo> {
+        let devices = self.devices_of(node);
+        self.volumes_where(|verdict| verdict.fate == Fate::Unknown && !verdict.relies_on.is_disjoint(&devices))
+    }
+
+    /// The advice for the first of these nodes that runs, but has a broken link or a slow disk.
+    pub(super) fn advice_for_running(&self, names: &[String]) -> Option<String> {
+        let mut named = self.nodes.iter().filter(|node| names.contains(&node.name));
+        named.find_map(|node| advice_for(self.facts, NodeId(node.id)))
+    }
+
+    /// Why a node is down, and what to do if it flaps. The detector holds such a node down although it runs.
+    pub(super) fn why_down(&self, node: &NodeStatus) -> (String, Option<String>) {
+        let detector = raft_meta::detector::Options::default();
+        let since = self.now_millis.saturating_sub(detector.flaps_within.as_millis() as u64);
+        let recent = self.events.iter().filter(|event| event.at_millis >= since && event.subject == node.name);
+        let downs = recent.filter(|event| event.kind == "node_state" && event.message.contains(" and is down")).count();
+        if downs < FLAPS_MIN {
+            return (node.reason.clone(), None);
+        }
+        let flaps = format!("it is flapping: down {downs} times in {}", in_words(detector.flaps_within.as_secs()));
+        if !self.facts.nodes.iter().any(|facts| facts.id.0 == node.id && facts.while_down.is_some()) {
+            return (format!("{}; {flaps}", node.reason), None);
+        }
+        let advice = format!(
+            "check the node's log and network; XSAN marks it up after it has been stable for up to {}",
+            in_words(detector.back_off_max.as_secs())
+        );
+        (format!("it responds, but {flaps}"), Some(advice))
+    }
+
+    fn device(&self, id: &str) -> BTreeSet<DeviceId> {
+        self.facts.view.devices.keys().copied().filter(|device| device.to_string() == id).collect()
+    }
+
+    /// What giving up a device would lose, if anything.
+    pub(super) fn loss_without(&self, id: &str) -> Option<String> {
+        AtRisk::describe(&data_loss(self.facts, &self.device(id)))
+    }
+
+    /// The alternative to replacing a device, if the others have space for its data.
+    pub(super) fn or_remove(&self, id: &str) -> String {
+        let fits = check_without(self.facts, &self.device(id)).is_ok();
+        if fits { format!(", or `xsan device remove {id}`") } else { String::new() }
+    }
+
+    /// The command with which another host, or the same one after a reinstallation, takes the place of a node.
+    fn replace_command(&self, node: &NodeStatus) -> String {
+        let peer = self.nodes.iter().find(|peer| super::serves(peer)).map_or("HOST", |peer| peer.address.as_str());
+        let peer = xsan_env::quote::shell(peer);
+        let devices = " --device PATH".repeat(node.devices.len().max(1));
+        format!(
+            "`xsan node join TOKEN --peer {peer} --replace --name {} --host {}{devices}` (get TOKEN from `xsan \
+             cluster token`)",
+            node.name, node.host
+        )
+    }
+}
+
+/// What to do about a node that is down. It names only commands that would be accepted now.
+pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
+    let name = &node.name;
+    // A node that shares this process has no address of its own.
+    if node.address.is_empty() {
+        return format!("run `xsan node start {name}`");
+    }
+    if !seen.metadata_answers {
+        return "restart the node; it cannot be replaced or removed while the metadata has no quorum".to_owned();
+    }
+    if holds_nothing(node) || node.rebuild == Some(Rebuild::Done) {
+        return format!("restart the node; if it will not return, run `xsan node remove {name}`");
+    }
+    let (devices, replace) = (seen.devices_of(node), seen.replace_command(node));
+    let at_risk = data_loss(seen.facts, &devices);
+    if let Some(loss) = AtRisk::describe(&at_risk) {
+        return format!(
+            "restart the node, and keep its data disks; if its system disk is lost, join again with those disks: \
+             {replace}. Do not use blank disks instead: {loss}"
+        );
+    }
+    let rebuild = if node.devices.iter().all(|device| device.state != "in") {
+        format!("remove it after its rebuild (`xsan node remove {name}`), or ")
+    } else if check_without(seen.facts, &devices).is_ok() {
+        format!("rebuild its data on the other nodes (`xsan node drain {name}`), or ")
+    } else {
+        String::new()
+    };
+    format!(
+        "restart the node; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}"
+    )
+}
+
+/// What to do while the metadata has no quorum.
+pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
+    let effect = "without quorum, open volumes keep working unless a host of their journal fails, new connections are \
+         blocked, and the configuration cannot be changed";
+    if !broken_links(seen.facts).is_empty() {
+        return format!("repair the broken links, and start the hosts that are down; {effect}");
+    }
+    format!(
+        "start the hosts that are down; {effect}. If they are permanently lost, stop the daemon on every \
+         surviving host, then run `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
+    )
+}
+
+impl Found {
+    /// Volumes that need offline devices, whether or not a request waits at the moment.
+    pub(super) fn unavailable_volumes(&mut self, seen: &Seen<'_>) {
+        let mut groups: BTreeMap<(&str, &BTreeSet<DeviceId>, usize), Vec<&VolumeInfo>> = BTreeMap::new();
+        for volume in seen.volumes.iter().filter(|volume| volume.redundancy != "lost") {
+            if let Some(verdict) = seen.survival.volumes.get(&VolumeId(volume.id)).filter(|it| it.needed_back > 0) {
+                groups.entry((&volume.pool, &verdict.waits_for, verdict.needed_back)).or_default().push(volume);
+            }
+        }
+        for ((_, devices, needed), group) in groups {
+            let names = names_of_away(seen.facts, devices);
+            let other_cause = seen.advice_for_running(&names);
+            let which = if needed < names.len() { format!("at least {needed} of ") } else { String::new() };
+            let (verb, names) = (if group.len() == 1 { "needs" } else { "need" }, names.join(", "));
+            let text = format!("{} {verb} {which}{names}: I/O that depends on them is blocked", these(&group));
+            let advice = other_cause.unwrap_or_else(|| {
+                format!(
+                    "bring {names} back online, and do not wipe, replace or remove their disks; waiting does not \
+                     lose data"
+                )
+            });
+            self.add("VOLUME_UNAVAILABLE", "error", subject(&group), text, advice);
+        }
+    }
+
+    /// A pool promises redundancy, and the metadata has none.
+    pub(super) fn single_voter(&mut self, seen: &Seen<'_>) {
+        let voters = &seen.survival.quorum.voters;
+        let Some(voter) = seen.nodes.iter().find(|node| voters.len() == 1 && voters.contains(&NodeId(node.id))) else {
+            return;
+        };
+        if seen.pools.iter().any(|pool| pool.tolerates > 0) {
+            let text = format!(
+                "{} is the only metadata voter: if it is lost, the cluster stops until you run `xsan cluster recover`",
+                voter.name
+            );
+            let advice = "add a third host (`xsan cluster token`); with two hosts, guest I/O is also blocked while either \
+                 host is down";
+            self.add("SINGLE_VOTER", "info", &voter.name, text, advice);
+        }
+    }
+
+    /// Explains why a pool is nearly full although some of its devices are not.
+    pub(super) fn unusable_capacity(&mut self, seen: &Seen<'_>) {
+        for (pool, _) in seen.pools.iter().zip(seen.filling).filter(|(_, filling)| filling.is_nearly_full()) {
+            if let Some(text) = unusable_capacity(pool) {
+                let advice = format!("add devices to the smaller {}s with `xsan device add PATH`", pool.failure_domain);
+                self.add("CAPACITY_UNUSABLE", "info", &pool.name, text, advice);
+            }
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Suspect volumes: they may lack flushed writes although every read succeeds.
+
+use raft_meta::MetaState;
+use xsan_api::{Problem, VolumeInfo};
+
+/// Advice for a volume whose newer data would be discarded.
+#[must_use]
+pub fn salvage_first(name: &str) -> String {
+    format!(
+        "copy it with `xsan volume salvage {name} {name}-salvaged` and check the copy; then \
+         `xsan volume clear-suspect {name} --accept-data-loss` discards the newer data and opens the older state"
+    )
+}
+
+/// What `xsan volume lost` must add about a suspect volume: reading cannot find such blocks.
+pub fn doubt(view: &MetaState, name: &str) -> Option<String> {
+    Some(describe(name, view.suspicion(view.volume_named(name)?.id)?))
+}
+
+fn describe(name: &str, reason: &str) -> String {
+    format!("volume {name} is suspect and may contain outdated blocks: {reason}")
+}
+
+/// One error for each suspect volume.
+pub fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> {
+    volumes.iter().filter_map(|volume| {
+        let (name, reason) = (&volume.name, volume.suspect.as_ref()?);
+        Some(Problem {
+            code: "VOLUME_SUSPECT".to_owned(),
+            severity: "error".to_owned(),
+            subject: name.clone(),
+            message: describe(name, reason),
+            advice: match volume.held {
+                true => salvage_first(name),
+                false => format!(
+                    "check the data inside the guest or restore it from a backup, then run `xsan volume clear-suspect {name}`"
+                ),
+            },
+        })
+    })
+}

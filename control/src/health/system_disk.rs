@@ -1,0 +1,76 @@
+//! Problems of a host's system disk and of the metadata replica on it (RFC 0038).
+
+use xsan_api::Problem;
+use xsan_cluster::report::{Facts, SystemDiskReport};
+use xsan_types::format_bytes;
+
+fn space_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
+    let dir = report.dir.display();
+    let disk = format!("the system disk of node {name} (the file system of {dir})");
+    let (code, severity, message) = match report.low_space {
+        _ if report.replica.is_out_of_space => (
+            "SYSTEM_DISK_FULL",
+            "error",
+            format!("{disk} is full: its metadata replica has stopped, so {name} cannot open or change volumes"),
+        ),
+        Some((0, _)) => {
+            ("SYSTEM_DISK_FULL", "warning", format!("{disk} is full: its metadata replica is about to stop"))
+        }
+        Some((free, total)) => {
+            let (free, total) = (format_bytes(free), format_bytes(total));
+            ("SYSTEM_DISK_LOW", "warning", format!("{disk} has only {free} of {total} free"))
+        }
+        None => return None,
+    };
+    let advice = format!(
+        "on {name}, free space on that file system, but do not delete anything in {dir}; the node then \
+             resumes automatically"
+    );
+    Some(problem(code, severity, name, message, advice))
+}
+
+fn replica_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
+    let meta = report.dir.join("meta");
+    let meta = meta.display();
+    let damage = report.replica.damage.as_ref()?;
+    let message = format!(
+        "the metadata replica of node {name} in {meta} is damaged ({damage}); the node repairs it from the \
+             other hosts as soon as they have quorum"
+    );
+    let advice = "start the other hosts, and finish any upgrade in progress; if too many replicas are lost to reach \
+             quorum, see docs/recover/metadata-replica.md for `xsan cluster recover`";
+    Some(problem("REPLICA_DAMAGED", "warning", name, message, advice.to_owned()))
+}
+
+fn problem(code: &str, severity: &str, subject: &str, message: String, advice: String) -> Problem {
+    Problem { code: code.to_owned(), severity: severity.to_owned(), subject: subject.to_owned(), message, advice }
+}
+
+/// Adds the problems of all system disks, and corrects other problems that are only their symptoms.
+pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
+    for node in &facts.nodes {
+        let Some(report) = node.told().and_then(|report| report.system_disk.as_ref()) else { continue };
+        let Some(name) = facts.view.nodes.get(&node.id).map(|node| node.name.as_str()) else { continue };
+        let (space, replica) = (space_problem(report, name), replica_problem(report, name));
+        let full = space.as_ref().filter(|_| report.replica.is_out_of_space);
+        if let Some(cause) = full.or(replica.as_ref()) {
+            for symptom in problems.iter_mut() {
+                match symptom.code.as_str() {
+                    // The daemon runs: without its replica it only does not know where to send heartbeats.
+                    "NODE_DOWN" if symptom.subject == name => {
+                        symptom.advice = format!("the node's daemon is running; see {}: {}", cause.code, cause.advice);
+                    }
+                    "METADATA_SILENT" if full.is_some() => {
+                        symptom.message = format!(
+                            "the metadata has no quorum, and the system disk of node {name} is full; this report \
+                             may be out of date"
+                        );
+                        symptom.advice = format!("{}. If that does not help: {}", cause.advice, symptom.advice);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        problems.extend(space.into_iter().chain(replica));
+    }
+}

@@ -1,0 +1,13 @@
+//! The decisions of a cluster, as pure functions from observed state (the metadata and the reports of nodes) to conclusions and
+//! commands. Nothing here performs I/O or reads a clock: `xsan-host` gathers the input and carries out the result.
+#![forbid(unsafe_code)]
+
+pub mod absence;
+pub mod events;
+pub mod headroom;
+pub mod health;
+pub mod repair;
+pub mod status;
+pub mod survival;
+pub mod trash;
+pub mod what_if;

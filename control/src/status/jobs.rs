@@ -1,0 +1,203 @@
+//! The list of background jobs and their progress, derived from the rest of the status.
+
+use lsm_block::segment::SEGMENT_BYTES;
+use raft_meta::Job;
+use std::collections::BTreeMap;
+use xsan_api::text::{in_words, names};
+use xsan_api::{JobStatus, MoveStatus, NodeStatus, Rebuild, RepairWait, TierInfo, VolumeInfo};
+use xsan_types::format_bytes;
+
+/// Why nothing moves of a device that is to be emptied.
+const UNPLANNED: &str = "no destination has been chosen for the data yet";
+
+/// What runs, waits or is paused. `paused`: those that somebody has paused.
+#[must_use]
+pub fn all(
+    moves: &[MoveStatus],
+    nodes: &[NodeStatus],
+    volumes: &[VolumeInfo],
+    tiers: &[TierInfo],
+    paused: impl Fn(Job) -> bool,
+) -> Vec<JobStatus> {
+    let pause = |job: JobStatus, of: Job| match paused(of) {
+        true => {
+            let reason = Some(format!("resume with `xsan job resume {of}`"));
+            JobStatus { state: "paused".into(), reason, rate: None, eta_seconds: None, ..job }
+        }
+        false => job,
+    };
+    let rebuilds = nodes.iter().filter_map(|node| rebuild(node, moves));
+    let drains = nodes.iter().filter_map(|node| drain(node, moves)).map(|job| pause(job, Job::Moves));
+    // A rebuild that runs goes on: data is less safe until it is done.
+    let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
+    let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
+    let changes = volumes.iter().filter_map(super::pool_moves::job).chain(volumes.iter().filter_map(flatten));
+    let changes = changes.chain(tiers.iter().filter_map(|tier| recall(tier, volumes)));
+    moves
+        .chain(rebuilds)
+        .chain(drains)
+        .chain(changes)
+        .chain(repairs(volumes))
+        .chain(check(volumes))
+        .chain(scrubs)
+        .collect()
+}
+
+fn moving(told: &MoveStatus) -> JobStatus {
+    let what = if told.is_rebuilt { "rebuild" } else { "move" };
+    JobStatus {
+        job: what.into(),
+        subject: format!(
+            "pool {}, device {} of {}",
+            told.pool,
+            told.device.get(..8).unwrap_or(&told.device),
+            told.node
+        ),
+        state: if told.waits_for.is_some() { "waits" } else { "runs" }.into(),
+        done_bytes: Some(told.done_bytes),
+        total_bytes: Some(told.total_bytes).filter(|bytes| *bytes > 0),
+        rate: Some(told.rate).filter(|rate| *rate > 0),
+        eta_seconds: told.eta_seconds,
+        reason: told.waits_for.clone().or_else(|| told.gives_way.then(|| "throttled to protect guest I/O".to_owned())),
+    }
+}
+
+/// One that has not begun.
+fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
+    let reason = match node.rebuild.as_ref()? {
+        Rebuild::Waits { seconds } => format!("starts in {}", in_words(*seconds)),
+        Rebuild::ByHand { reason } => format!("will not start automatically: {reason}"),
+        Rebuild::Runs if moves.is_empty() => UNPLANNED.to_owned(),
+        _ => return None,
+    };
+    Some(JobStatus {
+        job: "rebuild".into(),
+        subject: format!("{}node {}", if node.answers { "a disk of " } else { "" }, node.name),
+        state: "waits".into(),
+        reason: Some(reason),
+        ..JobStatus::default()
+    })
+}
+
+/// One that has not begun.
+fn drain(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
+    let is_wanted = node.rebuild != Some(Rebuild::Runs) && node.devices.iter().any(|device| device.state == "leaving");
+    (is_wanted && moves.is_empty()).then(|| JobStatus {
+        job: "move".into(),
+        subject: format!("node {}", node.name),
+        state: "waits".into(),
+        reason: Some(UNPLANNED.into()),
+        ..JobStatus::default()
+    })
+}
+
+fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
+    let is_held = volume.borrowed_bytes == Some(0) && volume.snapshots > 0;
+    let reason = match is_held {
+        true => Some("all data is copied, but older snapshots still depend on the parent volume".to_owned()),
+        false => volume.engine.as_ref().and_then(|engine| engine.copy_waits_for.clone()),
+    };
+    volume.flattens.then(|| JobStatus {
+        job: "flatten".into(),
+        subject: format!("volume {}", volume.name),
+        state: if reason.is_some() { "waits" } else { "runs" }.into(),
+        done_bytes: volume.live_bytes.zip(volume.borrowed_bytes).map(|(live, left)| live.saturating_sub(left)),
+        total_bytes: volume.live_bytes,
+        reason,
+        ..JobStatus::default()
+    })
+}
+
+/// Of a pool that gives its bucket up.
+fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
+    let mut cold = volumes.iter().filter(|volume| volume.pool == tier.pool && volume.cold_bytes > Some(0)).peekable();
+    let lost_bytes = |volume: &VolumeInfo| Some(volume.engine.as_ref()?.segments_lost as u64 * SEGMENT_BYTES);
+    let is_stuck = cold.peek().is_some() && cold.all(|volume| volume.cold_bytes <= lost_bytes(volume));
+    let why = if is_stuck { "; some of that data is lost: see `xsan health`" } else { "" };
+    (tier.cold_after_seconds == 0 && tier.live_bytes > 0).then(|| JobStatus {
+        job: "recall".into(),
+        subject: format!("pool {}", tier.pool),
+        state: if tier.troubles.is_empty() && !is_stuck { "runs" } else { "waits" }.into(),
+        reason: Some(format!("{} remaining in {}{why}", format_bytes(tier.live_bytes), tier.place)),
+        ..JobStatus::default()
+    })
+}
+
+/// One job for each volume that has counted its degraded segments, and one for all others that wait for the same thing.
+fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
+    let job = |subject, wait: Option<RepairWait>, count: Option<String>| {
+        let reasons: Vec<&str> = count.as_deref().into_iter().chain(wait.map(RepairWait::reason)).collect();
+        JobStatus {
+            job: "repair".into(),
+            subject,
+            state: if matches!(wait, None | Some(RepairWait::Checking)) { "runs" } else { "waits" }.into(),
+            reason: (!reasons.is_empty()).then(|| reasons.join("; ")),
+            ..JobStatus::default()
+        }
+    };
+    let (mut jobs, mut uncounted) = (Vec::new(), BTreeMap::<_, Vec<&str>>::new());
+    for volume in volumes.iter().filter(|volume| volume.redundancy == "mending") {
+        match volume.engine.as_ref().filter(|engine| engine.segments_with_holes > 0) {
+            Some(engine) => {
+                let count = format!("{} of {} segments degraded", engine.segments_with_holes, engine.segments);
+                jobs.push(job(format!("volume {}", volume.name), volume.repair_waits, Some(count)));
+            }
+            None => uncounted.entry(volume.repair_waits).or_default().push(volume.name.as_str()),
+        }
+    }
+    jobs.extend(uncounted.into_iter().map(|(wait, volumes)| job(format!("volume {}", names(&volumes)), wait, None)));
+    jobs
+}
+
+/// Whoever watches jobs must not take the time before a repair for its end.
+fn check(volumes: &[VolumeInfo]) -> Option<JobStatus> {
+    let unchecked = volumes.iter().filter(|volume| volume.redundancy == "unchecked");
+    let unchecked: Vec<&str> = unchecked.map(|volume| volume.name.as_str()).collect();
+    (!unchecked.is_empty()).then(|| JobStatus {
+        job: "check".into(),
+        subject: format!("volume {}", names(&unchecked)),
+        state: "runs".into(),
+        reason: Some("checking for missing shards".into()),
+        ..JobStatus::default()
+    })
+}
+
+fn scrub(node: &NodeStatus) -> Option<JobStatus> {
+    let report = node.scrub.as_ref().filter(|report| report.is_running)?;
+    Some(JobStatus {
+        job: "scrub".into(),
+        subject: format!("node {}", node.name),
+        state: "runs".into(),
+        done_bytes: Some(report.done_bytes),
+        total_bytes: Some(report.total_bytes),
+        rate: report.rate,
+        eta_seconds: report
+            .rate
+            .and_then(|rate| report.total_bytes.saturating_sub(report.done_bytes).checked_div(rate)),
+        reason: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cold_data_that_comes_back_is_a_job_until_all_is_here() {
+        let jobs = |cold_after_seconds, live_bytes| {
+            let tier = TierInfo {
+                pool: "p".into(),
+                place: "s3://b".into(),
+                cold_after_seconds,
+                bytes: live_bytes,
+                live_bytes,
+                unknown: Vec::new(),
+                recall_reads: 0,
+                requests: xsan_tier::Requests::default(),
+                troubles: Vec::new(),
+            };
+            all(&[], &[], &[], &[tier], |_| false).len()
+        };
+        assert_eq!([jobs(60, 4096), jobs(0, 4096), jobs(0, 0)], [0, 1, 0]);
+    }
+}

@@ -1,0 +1,121 @@
+//! The status of a cluster, computed from the facts on every request. Nothing is repeated from an earlier answer.
+
+pub mod jobs;
+mod moves;
+mod nodes;
+mod pool_moves;
+mod pools;
+mod repair;
+pub mod tiers;
+mod volumes;
+
+use std::path::Path;
+pub use volumes::doubts;
+use xsan_api::Event;
+
+use crate::health::{self, Filling, Seen};
+use crate::survival::{Scenario, assess_with};
+use moves::move_statuses;
+use nodes::{node_status, tell_rebuilds};
+use pools::{filling, pool_statuses};
+use raft_meta::Job;
+use volumes::volume_infos;
+use xsan_api::{ClusterStatus, NodeStatus, Problem, ProcessCounters};
+use xsan_cluster::capacity::Room;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::{Facts, KeptOut};
+
+/// What a status is computed from.
+pub struct Observation<'a> {
+    /// The metadata and the reports of the nodes.
+    pub facts: &'a Facts,
+    /// The event log of the process that was asked.
+    pub events: &'a [Event],
+    /// The wall clock, in milliseconds since 1970.
+    pub now_millis: u64,
+    /// The NBD addresses of that process.
+    pub nbd: &'a [String],
+    /// Its NBD socket, as URIs name it.
+    pub nbd_socket: &'a Path,
+}
+
+/// Computes the status.
+#[must_use]
+pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
+    let &Observation { facts, events, now_millis, nbd, nbd_socket } = observed;
+    let view = &facts.view;
+    let known = Known::new(view, facts.reports());
+    let mut nodes: Vec<NodeStatus> = facts.nodes.iter().map(|node| node_status(facts, node)).collect();
+    tell_rebuilds(facts, &mut nodes);
+    let survival = assess_with(facts, &known, &Scenario::default());
+    let volumes = volume_infos(facts, &known, &survival, now_millis, nbd_socket);
+    let rooms: Vec<Room> = view.pools.values().map(|pool| Room::of(view, &known, pool)).collect();
+    let pools = pool_statuses(facts, &known, &survival, &volumes, &rooms);
+    let filling: Vec<Filling<'_>> =
+        view.pools.values().zip(&rooms).map(|(pool, room)| filling(facts, pool, room)).collect();
+    let moves = move_statuses(facts, &known);
+    let paused: Vec<Job> = [Job::Moves, Job::Scrub].into_iter().filter(|job| facts.view.is_paused(*job)).collect();
+    let kept_out: Vec<(&str, &KeptOut)> = facts
+        .reports()
+        .flat_map(|report| &report.kept_out)
+        .filter_map(|kept_out| Some((view.volume(kept_out.volume)?.name.as_str(), kept_out)))
+        .collect();
+    let tiers = crate::status::tiers::infos(facts);
+    let problems = health::diagnose(&Seen {
+        facts,
+        survival: &survival,
+        events,
+        nodes: &nodes,
+        pools: &pools,
+        filling: &filling,
+        volumes: &volumes,
+        moves: &moves,
+        paused: &paused,
+        tiers: &tiers,
+        kept_out: &kept_out,
+        reservable: xsan_api::Reservable::of(view),
+        metadata_answers: facts.metadata_answers,
+        now_millis,
+    });
+    let has = |severity: &str| problems.iter().any(|problem| problem.severity == severity);
+    let reasons = problems.iter().filter(|problem| problem.affects_health());
+    let reasons: Vec<String> = reasons.map(|problem| problem.message.clone()).collect();
+    let health = match (problems.iter().any(Problem::stalls), has("error") || has("warning"), reasons.is_empty()) {
+        (true, ..) => "stalled",
+        (_, true, _) => "degraded",
+        (.., false) => "settling",
+        (.., true) => "ok",
+    };
+    ClusterStatus {
+        health: health.to_owned(),
+        reasons,
+        problems,
+        cluster: view.cluster.to_string(),
+        single_host: view.single_host,
+        epoch: view.epoch.0,
+        io_backend: facts.io_backend.to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        nbd: nbd.to_vec(),
+        counters: counters(facts),
+        jobs: jobs::all(&moves, &nodes, &volumes, &tiers, |job| view.is_paused(job)),
+        moves,
+        nodes,
+        pools,
+        volumes,
+    }
+}
+
+fn counters(facts: &Facts) -> ProcessCounters {
+    let mut sums = ProcessCounters::default();
+    for told in facts.reports().map(|report| report.counters) {
+        sums.guest_read_bytes += told.guest_read_bytes;
+        sums.guest_write_bytes += told.guest_write_bytes;
+        sums.device_read_bytes += told.device_read_bytes;
+        sums.device_reads += told.device_reads;
+        sums.device_write_bytes += told.device_write_bytes;
+        sums.device_writes += told.device_writes;
+        sums.device_flushes += told.device_flushes;
+        sums.corrupt_found += told.corrupt_found;
+    }
+    sums
+}

@@ -1,0 +1,91 @@
+//! The status of nodes and their devices.
+
+use crate::absence;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use xsan_api::{DeviceInfo, DeviceIo, NodeStatus};
+use xsan_cluster::report::{DeviceReport, Facts, NodeFacts};
+use xsan_placement::DeviceState;
+use xsan_types::DeviceId;
+
+pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
+    let record = facts.view.nodes.get(&node.id);
+    let told: &[DeviceReport] = node.report.as_ref().map_or(&[], |report| &report.devices);
+    let mut devices: Vec<DeviceInfo> = told
+        .iter()
+        .map(|device| DeviceInfo {
+            id: device.id.to_string(),
+            path: node.report.as_ref().and_then(|report| report.paths.get(&device.id).cloned()),
+            capacity: device.capacity,
+            weight: facts.view.devices.get(&device.id).map_or(0, |record| record.capacity),
+            used: device.used,
+            failed: device.failed,
+            lacks_room: device.lacks_room,
+            missing: false,
+            given_up: facts.view.is_given_up(device.id),
+            state: device_state(facts, device.id),
+            io: device.io,
+        })
+        .collect();
+    let untold = facts.view.devices_of(node.id).filter(|device| !told.iter().any(|known| known.id == device.id));
+    devices.extend(untold.map(|device| DeviceInfo {
+        id: device.id.to_string(),
+        path: None,
+        capacity: device.capacity,
+        weight: device.capacity,
+        used: 0,
+        failed: false,
+        lacks_room: false,
+        missing: facts.is_missing(device.id),
+        given_up: facts.view.is_given_up(device.id),
+        state: device_state(facts, device.id),
+        io: DeviceIo::default(),
+    }));
+    let sum = |field: fn(&DeviceReport) -> u64| node.report.iter().flat_map(|report| &report.devices).map(field).sum();
+    NodeStatus {
+        name: record.map_or_else(|| node.id.to_string(), |record| record.name.to_string()),
+        id: node.id.0,
+        state: node.state.to_string(),
+        since_millis: node.since_millis,
+        reason: node.reason.clone(),
+        answers: node.report.is_some(),
+        host: record.map_or_else(String::new, |record| record.host.to_string()),
+        address: node.address.clone(),
+        metadata: node.metadata,
+        device: devices.first().map_or_else(String::new, |device| device.id.clone()),
+        capacity: sum(|device| device.capacity),
+        used: sum(|device| device.used),
+        shards: sum(|device| device.shards),
+        members: sum(|device| device.members),
+        failed: devices.iter().any(|device| device.failed),
+        unopened: node.report.as_ref().map_or_else(Vec::new, |report| report.unopened.clone()),
+        rebuild: None,
+        scrub: node.report.as_ref().and_then(|report| report.scrub.clone()),
+        maintenance_seconds: facts.view.maintenance(node.id).map(|time| time.as_secs()),
+        version: node.told().and_then(|report| report.version.clone()),
+        devices,
+    }
+}
+
+/// What becomes of data that is away.
+pub(super) fn tell_rebuilds(facts: &Facts, nodes: &mut [NodeStatus]) {
+    let mut away: BTreeMap<DeviceId, Duration> = BTreeMap::new();
+    for (&device, &seconds) in facts.reports().flat_map(|report| &report.away) {
+        let told = away.entry(device).or_default();
+        *told = Duration::from_secs(seconds).max(*told);
+    }
+    let prospect = absence::prospect(&facts.view, &facts.reports().collect::<Vec<_>>(), &away);
+    for (node, told) in facts.nodes.iter().zip(nodes) {
+        let devices: Vec<DeviceId> = facts.view.devices_of(node.id).map(|device| device.id).collect();
+        told.rebuild = absence::rebuild(&facts.view, &away, &prospect, &devices);
+    }
+}
+
+fn device_state(facts: &Facts, id: DeviceId) -> String {
+    match facts.view.devices.get(&id).map(|device| device.state) {
+        Some(DeviceState::In) => "in",
+        Some(DeviceState::Out) if facts.view.is_in_use(id) => "leaving",
+        Some(DeviceState::Out) | None => "empty",
+    }
+    .to_owned()
+}

@@ -1,0 +1,105 @@
+//! The status of pools: their capacity, and how many more failures they survive.
+
+use crate::health::Filling;
+use crate::survival::Survival;
+use crate::survival::offline::{has_too_few_shards, names_of_away, offline_devices};
+use xsan_api::{PoolRoom, PoolStatus, VolumeInfo};
+use xsan_cluster::capacity::Room;
+use xsan_cluster::redundancy::{Known, most_of_a_group};
+use xsan_cluster::report::Facts;
+
+pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room) -> Filling<'a> {
+    // A leader before this one may have measured for longer.
+    let growth = facts.reports().filter_map(|report| report.growths.get(&pool.id)).max_by_key(|growth| growth.seconds);
+    let (taken_bytes, usable_bytes) = (room.taken_bytes(), room.usable_bytes);
+    let is_used = facts.view.volumes_in(pool.id).next().is_some();
+    Filling {
+        pool: pool.name.as_str(),
+        taken_bytes,
+        usable_bytes,
+        growth: growth.copied(),
+        is_used,
+        has_trash: facts.view.trashed().any(|(volume, _)| volume.pool == pool.id),
+        keeps_garbage: room.keeps_garbage,
+    }
+}
+
+fn pool_room(pool: &raft_meta::Pool, room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> PoolRoom {
+    let volume_bytes = volumes.iter().map(|volume| volume.size).sum::<u64>();
+    let filled_bytes = (room.usable_bytes / pool.scheme.k() as u64).saturating_mul(pool.scheme.width() as u64);
+    PoolRoom {
+        raw_bytes: Some(room.raw_bytes),
+        reserved_bytes: Some(room.reserved_bytes),
+        unusable_bytes: Some(room.raw_bytes.saturating_sub(room.reserved_bytes).saturating_sub(filled_bytes)),
+        usable_bytes: Some(room.usable_bytes),
+        // What clones share is there once.
+        live_bytes: room.volumes.map(|space| space.live_bytes.saturating_sub(space.borrowed_bytes)),
+        saved_bytes: room.volumes.map(|space| space.saved_bytes),
+        garbage_bytes: room.volumes.map(|space| space.garbage_bytes()),
+        snapshot_bytes: room.volumes.map(|space| space.held_bytes),
+        cold_bytes: room.volumes.map(|space| space.cold_live_bytes),
+        trash_bytes,
+        free_bytes: room.all_answer.then_some(room.free_bytes),
+        volume_bytes: Some(volume_bytes),
+        committed_percent: volume_bytes.saturating_mul(100).checked_div(room.usable_bytes),
+    }
+}
+
+pub(super) fn pool_statuses(
+    facts: &Facts,
+    known: &Known<'_>,
+    survival: &Survival,
+    volumes: &[VolumeInfo],
+    rooms: &[Room],
+) -> Vec<PoolStatus> {
+    let view = &facts.view;
+    let status = |(pool, room): (&raft_meta::Pool, &Room)| {
+        let (away, verdict) = (offline_devices(facts, pool), survival.pools.get(&pool.id).cloned().unwrap_or_default());
+        let has_losses = view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume));
+        let waits_for = names_of_away(facts, &verdict.waits_for);
+        let names = names_of_away(facts, &away);
+        let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
+        let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
+        let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
+        let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
+        PoolStatus {
+            name: pool.name.as_str().to_owned(),
+            scheme: pool.scheme,
+            placement_groups: pool.table.positions.len(),
+            failure_domain: pool.failure_domain,
+            tolerates: pool.scheme.tolerates(),
+            worst_down: most_of_a_group(pool, &away),
+            positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),
+            positions: pool.table.positions.iter().flatten().count(),
+            volumes: own.len(),
+            survives: if has_losses { Some(0) } else { verdict.spare },
+            quorum_survives: survival.quorum.spare(view, pool.failure_domain),
+            state: pool_state(&names, &waits_for, &with_leaving, with_leaving.len() - own.len()),
+            away: names,
+            needed_back: verdict.needed_back,
+            on_full: view.on_full(pool.id),
+            unprotected_writes: view.unprotected_writes(pool.id),
+            policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
+            rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
+            room: pool_room(pool, room, &own, trash_bytes),
+        }
+    };
+    view.pools.values().zip(rooms).map(status).collect()
+}
+
+/// How a pool is, for people.
+fn pool_state(away: &[String], waits_for: &[String], volumes: &[&VolumeInfo], leaving: usize) -> String {
+    let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
+    let of_all = |some: usize, what: &str| format!("{some} of {} volumes {what}", volumes.len());
+    match (count("lost"), away, count("mending"), count("unchecked")) {
+        (lost @ 1.., ..) => of_all(lost, "lost"),
+        _ if !waits_for.is_empty() && !volumes.is_empty() => format!("waits for {}", waits_for.join(", ")),
+        _ if count("damaged") > 0 => of_all(count("damaged"), "damaged"),
+        (_, [_, ..], ..) => format!("without {}", away.join(", ")),
+        (_, _, 0, _) if count("lacking") > 0 => "degraded: a disk is full or has failed".to_owned(),
+        (_, _, some @ 1.., _) => of_all(some, "degraded"),
+        (_, _, _, some @ 1..) => of_all(some, "being checked"),
+        _ if leaving > 0 => format!("whole; {} migrating to another pool", xsan_api::text::counted(leaving, "volume")),
+        _ => "whole".to_owned(),
+    }
+}

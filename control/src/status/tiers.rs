@@ -1,0 +1,41 @@
+//! The status of cold tiers (RFC 0018).
+
+use xsan_api::{TierInfo, TierTrouble};
+use xsan_cluster::capacity::Held;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::{Facts, TierReport};
+
+/// Those of all pools.
+pub fn infos(facts: &Facts) -> Vec<TierInfo> {
+    let known = Known::new(&facts.view, facts.reports());
+    let info = |pool: &raft_meta::Pool| {
+        let tier = facts.view.tiers.get(&pool.id)?;
+        let Held { bytes, live_bytes, unknown } = Held::of(&facts.view, &known, pool);
+        // Compressed data comes back compressed.
+        let live_bytes = live_bytes.min(bytes);
+        let told: Vec<&TierReport> = facts.reports().filter_map(|report| report.tiers.get(&pool.id)).collect();
+        Some(TierInfo {
+            pool: pool.name.to_string(),
+            place: tier.place.clone(),
+            cold_after_seconds: tier.cold_after_seconds,
+            bytes,
+            live_bytes,
+            unknown,
+            recall_reads: live_bytes.div_ceil(xsan_tier::PIECE_BYTES),
+            requests: told.iter().map(|report| report.requests).sum(),
+            troubles: troubles(facts, pool.id),
+        })
+    };
+    facts.view.pools.values().filter_map(info).collect()
+}
+
+fn troubles(facts: &Facts, pool: xsan_types::PoolId) -> Vec<TierTrouble> {
+    let trouble = |node: &xsan_cluster::report::NodeFacts| {
+        let told = node.told()?.tiers.get(&pool)?;
+        let trouble = told.reads_fail.clone().or_else(|| told.writes_fail.clone())?;
+        let name = facts.view.nodes.get(&node.id).map_or_else(String::new, |node| node.name.to_string());
+        let reads = told.reads_fail.is_some();
+        Some(TierTrouble { node: name, reads, seconds: trouble.seconds, reason: trouble.reason })
+    };
+    facts.nodes.iter().filter_map(trouble).collect()
+}

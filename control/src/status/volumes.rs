@@ -1,0 +1,299 @@
+//! The status of volumes: their redundancy, who serves them, and why one is not served.
+
+use super::pool_moves::pool_move;
+use super::repair::RepairFacts;
+use crate::survival::offline::{Away, names_of_away, names_of_nodes, offline_devices};
+use crate::survival::{Scenario, Survival, assess_with};
+use raft_meta::Schedule;
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_api::{AddressInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo};
+use xsan_cluster::redundancy::{Condition, Known};
+use xsan_cluster::report::{Facts, Fault, NodeFacts};
+use xsan_cluster::schedule::late_by;
+use xsan_gateway::uri;
+use xsan_types::{DeviceId, NodeId};
+
+/// A volume's redundancy in a word, and the devices that lack parts of it.
+fn redundancy(
+    condition: &Condition,
+    away: Away,
+    damaged: BTreeSet<DeviceId>,
+    intake: impl Fn(DeviceId) -> Intake,
+) -> (&'static str, BTreeSet<DeviceId>) {
+    match condition {
+        Condition::Blank => ("empty", BTreeSet::new()),
+        Condition::Closed(fault) if fault.is_lost => ("lost", BTreeSet::new()),
+        _ if away.needed > 0 => ("waiting", away.devices),
+        Condition::Closed(_) => ("waiting", BTreeSet::new()),
+        _ if !damaged.is_empty() => ("damaged", damaged),
+        Condition::Unchecked => ("unchecked", BTreeSet::new()),
+        Condition::Whole if away.devices.is_empty() => ("whole", BTreeSet::new()),
+        Condition::Whole => ("lacking", away.devices),
+        Condition::Lacks(lacks) => {
+            let those =
+                |wanted| lacks.iter().copied().filter(|device| intake(*device) == wanted).collect::<BTreeSet<_>>();
+            let (filled, gone) = (those(Intake::Open), &those(Intake::Gone) | &away.devices);
+            // Until its owner has asked who lacks the parts, they are taken for those of the devices that are away.
+            if !filled.is_empty() || lacks.is_empty() && gone.is_empty() {
+                return ("mending", filled);
+            }
+            // A rebuild that lacks room leaves parts missing on all hosts. Naming them would read like a loss.
+            ("lacking", if gone.is_empty() { those(Intake::Full) } else { gone })
+        }
+    }
+}
+
+/// Whether what a device lacks can be filled in now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Intake {
+    Open,
+    Full,
+    Gone,
+}
+
+fn intake(known: &Known<'_>, device: DeviceId) -> Intake {
+    match known.device(device).filter(|_| known.is_present(device)) {
+        Some(told) if told.is_full() => Intake::Full,
+        Some(_) => Intake::Open,
+        None => Intake::Gone,
+    }
+}
+
+fn repair_facts<'a>(facts: &'a Facts, volume: &raft_meta::Volume) -> RepairFacts<'a> {
+    let view = &facts.view;
+    let mut pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
+    RepairFacts {
+        engine: facts.volume(volume.id).filter(|report| report.state != "closed").map(|report| &report.engine),
+        lacks_target: pools.any(|pool| pool.places().positions.iter().flatten().any(Option::is_none)),
+        is_held: view.is_held(volume.id),
+        has_quorum: facts.metadata_answers,
+    }
+}
+
+fn closed_because(condition: &Condition) -> Option<String> {
+    match condition {
+        Condition::Closed(fault) => Some(fault.why.clone()),
+        _ => None,
+    }
+}
+
+/// What the take-over of a volume waits for. Its guests wait too, long before it gives up.
+fn take_over_fault(facts: &Facts, volume: &raft_meta::Volume) -> Option<Fault> {
+    let why = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume.id))?;
+    Some(Fault { is_lost: false, why: format!("failover is delayed: {why}") })
+}
+
+/// What a clone shares with a volume that has lost data.
+fn origin_fault(known: &Known<'_>, volume: &raft_meta::Volume) -> Option<Fault> {
+    let origin = known.lost_origin(volume).filter(|_| !known.is_lost(volume))?;
+    Some(Fault { is_lost: true, why: shares_a_loss(volume, origin) })
+}
+
+fn shares_a_loss(clone: &raft_meta::Volume, origin: &raft_meta::Volume) -> String {
+    let (clone, origin) = (&clone.name, &origin.name);
+    format!("volume {clone} is a clone of {origin}, which has lost data: the blocks that they share may be lost")
+}
+
+/// Why more of a volume may be lost than its owner knows, one sentence each.
+pub fn doubts(facts: &Facts, name: &str) -> Vec<String> {
+    let Some(volume) = facts.view.volume_named(name) else { return Vec::new() };
+    let known = Known::new(&facts.view, facts.reports());
+    let damaged = names_of_nodes(facts, &known.damaged(volume)).join(", ");
+    let damage = (!damaged.is_empty()).then(|| format!("shards on {damaged} are damaged and could not be repaired"));
+    let away = Away::of(assess_with(facts, &known, &Scenario::default()).volumes.get(&volume.id), BTreeSet::new());
+    let names = names_of_away(facts, &away.devices).join(", ");
+    let silent = (away.needed > 0).then(|| format!("some of its data is unavailable without {names}"));
+    let shared = known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin));
+    let is_pinned = known.is_lost(volume) && !volume.register().pins.is_empty();
+    let pinned =
+        is_pinned.then(|| format!("its snapshots or clones may need the lost data: see `xsan snapshot list {name}`"));
+    [shared, pinned, damage, silent].into_iter().flatten().collect()
+}
+
+/// Why an idle volume is not as its guests left it.
+fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, condition: &Condition) -> Option<String> {
+    if let why @ Some(_) = closed_because(condition) {
+        return why;
+    }
+    let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
+    // The metadata names a taker before it serves.
+    let is_taking = |node: NodeId| {
+        let report = facts.nodes.iter().find(|one| one.id == node).and_then(NodeFacts::told);
+        report.is_some_and(|report| report.taking.contains(&volume.id))
+    };
+    known.lost_its_server(volume).then(|| match server {
+        Some(server) if is_taking(server.id) => format!("failover to {} is in progress", server.name),
+        Some(server) => format!("the daemon on {}, which served it, has stopped", server.name),
+        None => "the process that served it has stopped".to_owned(),
+    })
+}
+
+pub(super) fn volume_infos(
+    facts: &Facts,
+    known: &Known<'_>,
+    survival: &Survival,
+    now_millis: u64,
+    socket: &std::path::Path,
+) -> Vec<VolumeInfo> {
+    let view = &facts.view;
+    let offline: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, offline_devices(facts, pool))).collect();
+    let info = |volume: &raft_meta::Volume| {
+        let name = volume.name.as_str().to_owned();
+        // What is only looked after is nobody's.
+        let told = facts.volume(volume.id).filter(|told| !told.in_care);
+        let waits = || take_over_fault(facts, volume).filter(|_| !known.is_served(volume));
+        let fault = origin_fault(known, volume).or_else(waits);
+        let condition = fault.map_or_else(|| known.condition(volume), Condition::Closed);
+        let space = known.space(volume);
+        let offline = view.pools_of(volume).filter_map(|pool| offline.get(&pool)).flatten().copied();
+        let away = Away::of(survival.volumes.get(&volume.id), offline.collect());
+        let owner =
+            facts.nodes.iter().find(|node| node.told().is_some_and(|told| told.volumes.contains_key(&volume.id)));
+        let is_cut_off = |device: DeviceId| {
+            let ends = owner.zip(view.devices.get(&device)).map(|(owner, device)| [owner.id, device.node]);
+            ends.is_some_and(|[one, other]| survival.broken_links.contains(&[one.min(other), one.max(other)]))
+        };
+        let intake = |device| if is_cut_off(device) { Intake::Gone } else { intake(known, device) };
+        let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), intake);
+        let repair_waits = match redundancy {
+            "mending" => repair_facts(facts, volume).wait(),
+            "lacking" if lacks.iter().all(|device| intake(*device) == Intake::Full) => Some(RepairWait::NoSpace),
+            "lacking" => Some(RepairWait::Offline),
+            _ => None,
+        };
+        let server = facts.nodes.iter().find(|node| {
+            node.told()
+                .and_then(|report| report.volumes.get(&volume.id))
+                .is_some_and(|v| v.state != "closed" && !v.in_care)
+        });
+        let served_at = server.and_then(|node| node.told()?.nbd_socket.as_deref());
+        VolumeInfo {
+            id: volume.id.0,
+            pool: view.pools.get(&volume.pool).map_or_else(String::new, |pool| pool.name.as_str().to_owned()),
+            pool_move: pool_move(view, volume, facts.volume(volume.id)),
+            size: told.map_or(volume.register().size, |told| told.size),
+            live_bytes: space.map(|space| space.live_bytes),
+            stored_bytes: space.map(|space| space.stored_bytes),
+            saved_bytes: space.map(|space| space.saved_bytes),
+            snapshot_bytes: space.map(|space| space.held_bytes),
+            cold_bytes: space.map(|space| space.cold_live_bytes),
+            borrowed_bytes: space.filter(|_| view.is_clone(volume.id)).map(|space| space.borrowed_bytes),
+            borrowed_from: {
+                let pools = view.pools_read_by(volume).into_iter().filter_map(|pool| view.pools.get(&pool));
+                pools.map(|pool| pool.name.to_string()).collect()
+            },
+            flattens: view.flattening.contains(&volume.id),
+            snapshots: view.snapshots_of(volume.id).count(),
+            schedule: view.schedules.get(&volume.id).map(|&Schedule { every_seconds, keep, daily, weekly }| {
+                SetSchedule { every_seconds, keep, daily, weekly }
+            }),
+            snapshot_late_seconds: told.and_then(|_| {
+                let snapshots: Vec<_> = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
+                late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)
+            }),
+            suspect: view.suspicion(volume.id).map(str::to_owned),
+            held: view.is_held(volume.id),
+            quota_bytes: view.quota(volume.id),
+            policy: view.policy_of(volume.id).map(|(name, _)| name.to_string()),
+            ack: volume.ack.to_string(),
+            state: told.map_or("idle", |told| told.state.as_str()).to_owned(),
+            reason: match told {
+                Some(told) if redundancy != "lost" => told.reason.clone(),
+                Some(_) => closed_because(&condition),
+                None => idle_because(facts, known, volume, &condition),
+            },
+            redundancy: redundancy.to_owned(),
+            repair_waits,
+            lacks: names_of_nodes(facts, &lacks),
+            node: server
+                .filter(|node| !node.address.is_empty())
+                .and_then(|node| view.node(node.id))
+                .map(|node| node.name.to_string()),
+            clients: told.map_or(0, |told| told.clients),
+            shared: view.is_shared(volume.id),
+            generation: volume.register().generation.0,
+            uri: uri::unix(&name, served_at.unwrap_or(socket)),
+            address: address_info(facts, volume),
+            engine: told.map(|told| told.engine.clone()),
+            latency_us: told.map(|told| told.latency_us.clone()),
+            compress: view.compresses(volume.id),
+            reserved_iops: view.reservation(volume.id),
+            reservation_missed: told.is_some_and(|told| told.reservation_missed),
+            name,
+        }
+    };
+    view.volume_names.values().filter_map(|&id| view.volume(id)).map(info).collect()
+}
+
+/// Where a volume is reached on the network, and by whom it is held there.
+fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo> {
+    let view = &facts.view;
+    let record = view.addresses.get(&volume.id)?;
+    let place = &record.place;
+    let told = facts.nodes.iter().filter_map(|node| Some((node, node.told()?.addresses.get(&volume.id)?)));
+    let told: Vec<_> = told.collect();
+    let name = |node: &NodeFacts| view.node(node.id).map_or_else(String::new, |node| node.name.to_string());
+    let holder = told.iter().find(|(_, report)| report.interface.is_some());
+    let fault = match holder {
+        Some((_, report)) => report.fault.clone(),
+        None => {
+            let faults =
+                told.iter().filter_map(|(node, report)| Some(format!("{}: {}", name(node), report.fault.as_ref()?)));
+            let faults: Vec<String> = faults.collect();
+            Some(if faults.is_empty() { "no node has configured it yet".to_owned() } else { faults.join("; ") })
+        }
+    };
+    let port = holder.map_or(NBD_PORT, |(_, report)| report.port);
+    Some(AddressInfo {
+        address: place.to_string(),
+        interface: place.interface.clone(),
+        node: holder.map(|(node, _)| name(node)),
+        uri: uri::tcp(volume.name.as_str(), std::net::SocketAddr::new(place.address, port)),
+        fault,
+        clients: record.clients.iter().map(ToString::to_string).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FULL: u128 = 9;
+
+    fn told(condition: &Condition, away: &[u128], needed: usize) -> (&'static str, Vec<u128>) {
+        let devices: BTreeSet<DeviceId> = away.iter().copied().map(DeviceId).collect();
+        let intake = |device: DeviceId| match device.0 {
+            FULL => Intake::Full,
+            device if away.contains(&device) => Intake::Gone,
+            _ => Intake::Open,
+        };
+        let (word, lacks) = redundancy(condition, Away { devices, needed }, BTreeSet::new(), intake);
+        (word, lacks.into_iter().map(|device| device.0).collect())
+    }
+
+    #[test]
+    fn parts_are_not_said_to_be_filled_in_when_their_device_may_be_away() {
+        let not_asked = Condition::Lacks(BTreeSet::new());
+        assert_eq!(told(&not_asked, &[3], 0), ("lacking", vec![3]));
+        assert_eq!(told(&not_asked, &[], 0), ("mending", vec![]));
+        assert_eq!(told(&Condition::Lacks([DeviceId(2)].into()), &[3], 0), ("mending", vec![2]));
+    }
+
+    #[test]
+    fn only_those_are_named_that_a_word_is_true_of() {
+        let lacks = |devices: &[u128]| Condition::Lacks(devices.iter().copied().map(DeviceId).collect());
+        assert_eq!(told(&lacks(&[2, 3, FULL]), &[3], 0), ("mending", vec![2]));
+        assert_eq!(told(&lacks(&[FULL]), &[3], 0), ("lacking", vec![3]));
+        assert_eq!(told(&lacks(&[FULL]), &[], 0), ("lacking", vec![FULL]));
+    }
+
+    #[test]
+    fn every_volume_with_data_waits_when_more_is_away_than_its_pool_survives() {
+        for condition in [Condition::Whole, Condition::Unchecked, Condition::Lacks([DeviceId(4)].into())] {
+            assert_eq!(told(&condition, &[1, 2], 1), ("waiting", vec![1, 2]), "{condition:?}");
+        }
+        assert_eq!(told(&Condition::Blank, &[1, 2], 1).0, "empty");
+        let lost = Condition::Closed(Fault { is_lost: true, why: String::new() });
+        assert_eq!(told(&lost, &[1, 2], 1).0, "lost");
+    }
+}

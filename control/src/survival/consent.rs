@@ -1,0 +1,98 @@
+//! Which volumes lose data if the contents of devices are discarded. Commands that discard them ask here first.
+
+use super::offline::names_of_away;
+use super::{Scenario, assess_with};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_api::Fate;
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::redundancy::{Condition, Known};
+use xsan_cluster::report::Facts;
+use xsan_types::{DeviceId, VolumeId};
+
+/// A volume that may have data which only the discarded devices hold.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AtRisk {
+    /// Its identity.
+    pub id: VolumeId,
+    /// Its name.
+    pub name: String,
+    /// No device that is offline now could prevent the loss.
+    pub is_certain: bool,
+    /// It is listed only because it has not been checked yet: ask again later.
+    pub is_pending: bool,
+    /// The reason, for people.
+    pub why: String,
+}
+
+impl AtRisk {
+    /// One sentence that names every volume; `None`: there are none.
+    #[must_use]
+    pub fn describe(volumes: &[Self]) -> Option<String> {
+        let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        volumes.iter().for_each(|volume| by_reason.entry(&volume.why).or_default().push(&volume.name));
+        let describe = |(why, names): (&&str, &Vec<&str>)| {
+            format!("{} {} ({why})", if names.len() == 1 { "volume" } else { "volumes" }, names.join(", "))
+        };
+        let all: Vec<String> = by_reason.iter().map(describe).collect();
+        let verb = if volumes.iter().any(|volume| volume.is_certain) { "would" } else { "may" };
+        (!all.is_empty()).then(|| format!("this {verb} lose data of {}", all.join("; ")))
+    }
+}
+
+/// The volumes that are not known to be readable without the contents of `destroyed`.
+#[must_use]
+pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
+    let view = &facts.view;
+    let destroyed: BTreeSet<DeviceId> = destroyed.iter().copied().filter(|device| !view.is_given_up(*device)).collect();
+    let known = Known::new(view, facts.reports());
+    let survival = assess_with(facts, &known, &Scenario { destroyed: destroyed.clone(), ..Scenario::default() });
+    let affected = survival.volumes.iter().filter(|(_, verdict)| !verdict.relies_on.is_disjoint(&destroyed));
+    let at_risk = affected.filter_map(|(&id, verdict)| {
+        let volume = view.volume(id)?;
+        let others = names_of_away(facts, &verdict.waits_for).join(", ");
+        let is_short = verdict.lacks_journal
+            || view.pools.get(&volume.pool).is_some_and(|pool| verdict.missing > pool.scheme.tolerates());
+        let (why, is_certain, is_pending) = match (known.condition(volume), verdict.fate) {
+            _ if known.is_lost(volume) => ("data is already lost, and more may be lost".to_owned(), false, false),
+            (_, Fate::Lost) if verdict.lacks_journal => {
+                ("the newest writes are on no other disk".to_owned(), true, false)
+            }
+            (_, Fate::Lost) => ("too few shards are on other disks".to_owned(), true, false),
+            (_, Fate::Waits) if is_short && !others.is_empty() => {
+                (format!("the online disks hold too few shards; also offline: {others}"), false, false)
+            }
+            // It has no owner that could check it, so waiting does not help.
+            _ if view.is_held(id) => (
+                "kept closed after a cluster recovery, so it cannot be checked; salvage it first, or afterwards if the salvage \
+                 waits for a disk that will not return"
+                    .to_owned(),
+                false,
+                false,
+            ),
+            (Condition::Closed(fault), _) => (format!("it cannot be opened for a check: {}", fault.why), false, true),
+            _ => ("not checked yet, which takes up to two minutes after a host failure".to_owned(), false, true),
+        };
+        Some(AtRisk { id, name: volume.name.to_string(), is_certain, is_pending, why })
+    });
+    at_risk.collect()
+}
+
+/// Refuses to discard the contents of `destroyed` if that may lose data, unless the operator has accepted the loss.
+///
+/// # Errors
+/// [`ClusterError::WouldLoseData`], which names the volumes.
+pub fn check_consent(
+    facts: &Facts,
+    destroyed: &BTreeSet<DeviceId>,
+    accept_data_loss: bool,
+) -> Result<(), ClusterError> {
+    match AtRisk::describe(&data_loss(facts, destroyed)) {
+        Some(loss) if accept_data_loss => {
+            tracing::warn!(devices = ?destroyed, loss, "the administrator accepted data loss");
+            Ok(())
+        }
+        Some(loss) => Err(ClusterError::WouldLoseData(loss)),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,280 @@
+//! What survives a scenario: which volumes can be read, which wait for which devices, which lose data, and whether the metadata keeps
+//! its quorum (RFC 0042). Pure: every command that reports or risks availability asks here, so they cannot disagree.
+//!
+//! The answer errs on the safe side. It counts by placement group, and assumes that a volume has data in every group of its pools.
+
+mod consent;
+pub mod failed_device;
+mod groups;
+pub mod links;
+pub(crate) mod offline;
+mod quorum;
+#[cfg(test)]
+mod tests;
+
+pub use consent::{AtRisk, check_consent, data_loss};
+pub use quorum::Quorum;
+
+use groups::{Devices, Gaps};
+use links::Links;
+use raft_meta::{MetaState, Pool, Volume};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_api::Fate;
+use xsan_cluster::maps::{answers, domain};
+use xsan_cluster::redundancy::{Condition, Known};
+use xsan_cluster::report::{Facts, NodeFacts};
+use xsan_types::{DeviceId, NodeId, PoolId, VolumeId};
+
+/// Failures on top of those that exist. The default is the present.
+///
+/// In any other scenario, failed and damaged devices count as offline: they may still be readable, but no plan should rely on them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scenario {
+    /// Nodes that stop and keep their disks.
+    pub stopped: BTreeSet<NodeId>,
+    /// Devices whose contents are gone for good.
+    pub destroyed: BTreeSet<DeviceId>,
+}
+
+/// The outcome for a volume, or the worst outcome in a pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verdict {
+    /// In one word.
+    pub fate: Fate,
+    /// Most shards of one segment that are known to be unavailable.
+    pub missing: usize,
+    /// How many more failure domains its data survives; `None`: not known.
+    pub spare: Option<usize>,
+    /// Offline devices that requests wait for.
+    pub waits_for: BTreeSet<DeviceId>,
+    /// How many of them must return.
+    pub needed_back: usize,
+    /// Offline or destroyed devices that may hold data which cannot be read from the others.
+    pub relies_on: BTreeSet<DeviceId>,
+    /// Every member of the journal set is unavailable.
+    pub lacks_journal: bool,
+    /// Too few failure domains are left to form a journal set, which every request needs (P3).
+    pub lacks_domains: bool,
+}
+
+impl Verdict {
+    /// The worse of both in every respect.
+    fn and(mut self, other: &Self) -> Self {
+        self.fate = self.fate.max(other.fate);
+        self.missing = self.missing.max(other.missing);
+        self.spare = match (self.spare, other.spare) {
+            (Some(0), _) | (_, Some(0)) => Some(0),
+            (one, other) => one.zip(other).map(|(one, other)| one.min(other)),
+        };
+        self.waits_for.extend(&other.waits_for);
+        self.needed_back = self.needed_back.max(other.needed_back);
+        self.relies_on.extend(&other.relies_on);
+        self.lacks_journal |= other.lacks_journal;
+        self.lacks_domains |= other.lacks_domains;
+        self
+    }
+}
+
+/// The outcome of a scenario.
+#[derive(Clone, Debug)]
+pub struct Survival {
+    /// Every volume that is not deleted, including those in the trash.
+    pub volumes: BTreeMap<VolumeId, Verdict>,
+    /// Every pool: the worst of its volumes, and of data that would be written to it now.
+    pub pools: BTreeMap<PoolId, Verdict>,
+    /// The metadata.
+    pub quorum: Quorum,
+    /// Pairs of running nodes that cannot exchange data.
+    pub broken_links: Vec<[NodeId; 2]>,
+}
+
+/// Works out what survives `scenario`.
+#[must_use]
+pub fn assess(facts: &Facts, scenario: &Scenario) -> Survival {
+    assess_with(facts, &Known::new(&facts.view, facts.reports()), scenario)
+}
+
+/// As [`assess`], for a caller that has `known` already.
+#[must_use]
+pub fn assess_with(facts: &Facts, known: &Known<'_>, scenario: &Scenario) -> Survival {
+    assess_over(facts, known, scenario, &Links::of(facts))
+}
+
+/// How many shards of one segment of a pool are unavailable at worst without `offline`: certainly, and possibly.
+pub(crate) fn shards_missing(
+    view: &MetaState,
+    known: &Known<'_>,
+    pool: &Pool,
+    offline: &BTreeSet<DeviceId>,
+) -> (usize, usize) {
+    let damaged = view.volumes_in(pool.id).flat_map(|volume| known.damaged(volume));
+    let devices = Devices { offline: damaged.chain(offline.iter().copied()).collect(), ..Devices::default() };
+    let checked = view.volumes_in(pool.id).filter(|volume| known.condition(volume).is_known());
+    let gaps = checked.map(|volume| Gaps::of(view, known, volume, &known.condition(volume))).chain([Gaps::default()]);
+    let counts = gaps.map(|gaps| groups::most_missing(pool, &devices, &gaps));
+    counts.fold((0, 0), |most, one| (most.0.max(one.0), most.1.max(one.1)))
+}
+
+fn assess_over(facts: &Facts, known: &Known<'_>, scenario: &Scenario, links: &Links) -> Survival {
+    let view = &*facts.view;
+    // A node behind a broken link runs, although it sends no report to this host.
+    let runs = |node: &&NodeFacts| answers(node.state) && (node.report.is_some() || links.touch(node.id));
+    let running: BTreeSet<NodeId> =
+        facts.nodes.iter().filter(runs).map(|node| node.id).filter(|node| !scenario.stopped.contains(node)).collect();
+    let quorum = Quorum::of(facts, &running, links);
+    let mut assessor = Assessor::new(facts, known, scenario, &running, links, &quorum);
+    let all = || view.volumes.values().filter(|volume| !volume.is_deleted());
+    let mut volumes: BTreeMap<VolumeId, Verdict> = all().map(|volume| (volume.id, assessor.volume(volume))).collect();
+    let mut pools = BTreeMap::new();
+    for pool in view.pools.values() {
+        let mut verdict = assessor.best(|assessor, host| assessor.pool(pool, host, &Gaps::default(), &BTreeSet::new()));
+        for volume in view.volumes_in(pool.id) {
+            let Some(own) = volumes.get(&volume.id) else { continue };
+            // An unchecked volume in the trash does not put the redundancy of the others in doubt.
+            let spare = if view.is_trashed(volume.id) { own.spare.or(verdict.spare) } else { own.spare };
+            verdict = verdict.and(&Verdict { spare, ..own.clone() });
+        }
+        pools.insert(pool.id, verdict);
+    }
+    share_with_clones(view, known, &mut volumes);
+    Survival { volumes, pools, quorum, broken_links: links.among(&running) }
+}
+
+/// A clone reads the segments of its origins, which its own owner does not check.
+fn share_with_clones(view: &MetaState, known: &Known<'_>, volumes: &mut BTreeMap<VolumeId, Verdict>) {
+    let has_pins = |id: &VolumeId| view.volume(*id).is_some_and(|volume| !volume.register().pins.is_empty());
+    let origins = volumes.iter().filter(|(id, verdict)| verdict.fate != Fate::Readable && has_pins(id));
+    let origins: Vec<(VolumeId, Verdict)> = origins.map(|(id, verdict)| (*id, verdict.clone())).collect();
+    for (origin, shared) in origins {
+        for clone in view.readers_of(origin).into_iter().filter_map(|clone| view.volume(clone)) {
+            if known.space(clone).is_none_or(|space| space.borrowed_bytes > 0)
+                && let Some(own) = volumes.get_mut(&clone.id)
+            {
+                *own = Verdict { lacks_journal: own.lacks_journal, ..own.clone().and(&shared) };
+            }
+        }
+    }
+}
+
+/// A host, described by the devices that it cannot reach over its links.
+type Viewpoint = BTreeSet<DeviceId>;
+
+/// Judges the volumes of one scenario. Most volumes of a pool are in the same state, so each state is counted once.
+struct Assessor<'a> {
+    view: &'a MetaState,
+    known: &'a Known<'a>,
+    is_present: bool,
+    devices: Devices,
+    /// Running hosts that reach a possible leader.
+    hosts: BTreeMap<NodeId, Viewpoint>,
+    /// Who serves a volume now.
+    servers: BTreeMap<VolumeId, NodeId>,
+    counted: BTreeMap<(PoolId, Viewpoint, Gaps, BTreeSet<DeviceId>), Verdict>,
+}
+
+impl<'a> Assessor<'a> {
+    fn new(
+        facts: &'a Facts,
+        known: &'a Known<'a>,
+        scenario: &Scenario,
+        running: &BTreeSet<NodeId>,
+        links: &Links,
+        quorum: &Quorum,
+    ) -> Self {
+        let view = &*facts.view;
+        let all = || view.devices.values();
+        let given_up = all().map(|device| device.id).filter(|device| view.is_given_up(*device));
+        // Whether a failed device can still be read is not known.
+        let is_unusable = |device| facts.is_missing(device) || facts.has_failed(device);
+        let offline = all().filter(|device| !running.contains(&device.node) || is_unusable(device.id));
+        let devices = Devices {
+            destroyed: given_up.chain(scenario.destroyed.iter().copied()).collect(),
+            offline: offline.map(|device| device.id).collect(),
+            unreliable: BTreeSet::new(),
+        };
+        let viewpoint = |host: NodeId| all().filter(|device| !links.work(host, device.node)).map(|it| it.id).collect();
+        let hosts = running.iter().filter(|host| !quorum.holds || quorum.is_reached_by(**host));
+        let reports = facts.nodes.iter().filter_map(|node| Some((node.id, node.report.as_ref()?)));
+        let servers = reports.flat_map(|(node, report)| {
+            report.volumes.iter().filter(|(_, served)| served.clients > 0).map(move |(volume, _)| (*volume, node))
+        });
+        Self {
+            view,
+            known,
+            is_present: *scenario == Scenario::default(),
+            devices,
+            hosts: hosts.map(|host| (*host, viewpoint(*host))).collect(),
+            servers: servers.collect(),
+            counted: BTreeMap::new(),
+        }
+    }
+
+    /// The verdict of the host that is best off: a volume without guests can be opened anywhere.
+    fn best(&mut self, judge: impl Fn(&mut Self, &Viewpoint) -> Verdict) -> Verdict {
+        if self.hosts.is_empty() || self.hosts.values().any(BTreeSet::is_empty) {
+            return judge(self, &Viewpoint::new());
+        }
+        let viewpoints: BTreeSet<Viewpoint> = self.hosts.values().cloned().collect();
+        let verdicts = viewpoints.iter().map(|host| judge(self, host));
+        verdicts.min_by_key(|verdict| (verdict.fate, verdict.missing)).unwrap_or_default()
+    }
+
+    fn volume(&mut self, volume: &Volume) -> Verdict {
+        // Its guests stay on their host unless that stops.
+        match self.servers.get(&volume.id).and_then(|server| self.hosts.get(server)).cloned() {
+            Some(host) => self.volume_from(volume, &host),
+            None => self.best(|assessor, host| assessor.volume_from(volume, host)),
+        }
+    }
+
+    fn volume_from(&mut self, volume: &Volume, host: &Viewpoint) -> Verdict {
+        let (view, condition) = (self.view, self.known.condition(volume));
+        let mut verdict = Verdict { spare: Some(usize::MAX), ..Verdict::default() };
+        let (gaps, damaged) = (Gaps::of(view, self.known, volume, &condition), self.known.damaged(volume));
+        for pool in view.pools_of(volume).filter_map(|pool| view.pools.get(&pool)) {
+            verdict = verdict.and(&self.pool(pool, host, &gaps, &damaged));
+        }
+        match &condition {
+            Condition::Blank => return Verdict { spare: verdict.spare, ..Verdict::default() },
+            Condition::Closed(fault) if fault.is_lost => {
+                // A lost volume does not hide the redundancy of what is left of it.
+                let pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
+                let spare = pools.filter_map(|pool| self.pool(pool, host, &Gaps::default(), &damaged).spare).min();
+                verdict = Verdict { fate: Fate::Lost, spare, ..verdict };
+            }
+            Condition::Closed(_) => verdict.fate = verdict.fate.max(Fate::Waits),
+            _ => {}
+        }
+        let members: BTreeSet<DeviceId> =
+            volume.register().set.iter().flat_map(|set| &set.members).map(|member| member.device).collect();
+        match self.seen_from(host, &BTreeSet::new()).judge_journal(&members) {
+            Some(journal) => verdict.and(&journal),
+            None => verdict,
+        }
+    }
+
+    fn seen_from(&self, host: &Viewpoint, damaged: &BTreeSet<DeviceId>) -> Devices {
+        let mut devices = self.devices.clone();
+        devices.offline.extend(host);
+        devices.unreliable.extend(damaged);
+        if !self.is_present {
+            devices.offline.append(&mut devices.unreliable);
+        }
+        devices
+    }
+
+    fn pool(&mut self, pool: &Pool, host: &Viewpoint, gaps: &Gaps, damaged: &BTreeSet<DeviceId>) -> Verdict {
+        let key = (pool.id, host.clone(), gaps.clone(), damaged.clone());
+        if let Some(verdict) = self.counted.get(&key) {
+            return verdict.clone();
+        }
+        let view = self.view;
+        let domains = view.devices.values().filter_map(|device| {
+            let node = view.node(device.node)?;
+            Some((device.id, domain(node, device.id, pool.failure_domain)))
+        });
+        let verdict = groups::judge(pool, &domains.collect(), &self.seen_from(host, damaged), gaps);
+        self.counted.insert(key, verdict.clone());
+        verdict
+    }
+}

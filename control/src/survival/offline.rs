@@ -1,0 +1,57 @@
+//! Which devices are offline or lost. The statuses of pools, volumes and moves share these judgements.
+
+use super::Verdict;
+use std::collections::BTreeSet;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::Facts;
+use xsan_types::DeviceId;
+
+/// Whether a volume has lost so many shards that repair cannot help. (A loss in a bucket leaves no position missing.)
+pub(crate) fn has_too_few_shards(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume) -> bool {
+    let has_cold = known.space(volume).is_some_and(|space| space.cold_bytes > 0);
+    known.is_lost(volume) && facts.volume(volume.id).map_or(!has_cold, |told| told.engine.segments_with_holes > 0)
+}
+
+/// Whether nobody can carry what a device holds.
+pub(crate) fn is_away(facts: &Facts, device: DeviceId) -> bool {
+    let node = facts.view.devices.get(&device).map(|record| record.node);
+    facts.is_missing(device) || facts.nodes.iter().any(|facts| Some(facts.id) == node && facts.report.is_none())
+}
+
+/// What is away of all that a volume has data in.
+pub(crate) struct Away {
+    /// The devices that it waits for; if there are none, all that nobody can count on.
+    pub(crate) devices: BTreeSet<DeviceId>,
+    /// So many of them must return before every request is answered.
+    pub(crate) needed: usize,
+}
+
+impl Away {
+    /// Of a volume with this verdict, in whose pools `offline` are.
+    pub(crate) fn of(verdict: Option<&Verdict>, offline: BTreeSet<DeviceId>) -> Self {
+        match verdict.filter(|verdict| verdict.needed_back > 0) {
+            Some(verdict) => Self { devices: verdict.waits_for.clone(), needed: verdict.needed_back },
+            None => Self { devices: offline, needed: 0 },
+        }
+    }
+}
+
+/// Devices that have a position in a pool or are getting one, and that nobody can count on.
+pub(crate) fn offline_devices(facts: &Facts, pool: &raft_meta::Pool) -> BTreeSet<DeviceId> {
+    let gone = facts.view.devices.keys().copied().filter(|device| is_away(facts, *device) || facts.has_failed(*device));
+    gone.filter(|device| pool.table.holds(*device) || pool.places().holds(*device)).collect()
+}
+
+/// The nodes of these devices, each once.
+pub(crate) fn names_of_nodes(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
+    let node = |device: &DeviceId| facts.view.node(facts.view.devices.get(device)?.node);
+    let nodes: BTreeSet<String> = devices.iter().filter_map(node).map(|node| node.name.to_string()).collect();
+    nodes.into_iter().collect()
+}
+
+/// Devices that are away, for people: `n2`, or `a disk of n3` if its node answers.
+pub(crate) fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
+    let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device) || facts.has_failed(**device));
+    let disks = names_of_nodes(facts, &missing).into_iter().map(|node| format!("a disk of {node}"));
+    names_of_nodes(facts, &silent).into_iter().chain(disks).collect()
+}

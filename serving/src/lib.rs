@@ -1,0 +1,2 @@
+//! Attached volumes, their QoS and their service addresses.
+#![forbid(unsafe_code)]

@@ -1,0 +1,2 @@
+//! The devices of a host.
+#![forbid(unsafe_code)]

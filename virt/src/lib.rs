@@ -1,0 +1,1 @@
+//! Volumes as disks of libvirt guests, and disk images.
