@@ -3,12 +3,14 @@
 //! The kernel's own interface, without a program or a library between: three netlink messages (rtnetlink(7)) and three frames (ARP,
 //! RFC 826 and 5227; neighbour advertisement, RFC 4861; TCP). Changing anything needs CAP_NET_ADMIN, frames CAP_NET_RAW. All calls
 //! are short; only [`who_has`] waits, and belongs on a thread that may.
-#![allow(unsafe_code)]
 
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, ipproto};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::num::NonZero;
+use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 /// A network interface.
@@ -47,28 +49,8 @@ const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 const TO_ALL: [u8; 6] = [0xff; 6];
 
-fn socket(family: libc::c_int, kind: libc::c_int, protocol: libc::c_int) -> io::Result<File> {
-    // SAFETY: no pointers are passed.
-    let descriptor = unsafe { libc::socket(family, kind | libc::SOCK_CLOEXEC, protocol) };
-    if descriptor < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor is new, open, and nobody else's.
-    Ok(File::from(unsafe { OwnedFd::from_raw_fd(descriptor) }))
-}
-
-fn give_up_reading_after(socket: &File, patience: Duration) -> io::Result<()> {
-    let seconds = libc::time_t::try_from(patience.as_secs()).unwrap_or(libc::time_t::MAX);
-    // Zero would mean for ever.
-    let micros = libc::suseconds_t::from(i32::try_from(patience.subsec_micros()).unwrap_or(0).max(1));
-    let time = libc::timeval { tv_sec: seconds, tv_usec: micros };
-    let length = libc::socklen_t::try_from(size_of_val(&time)).expect("a few bytes");
-    // SAFETY: the option's value is a timeval of that length, alive during the call; the descriptor is open.
-    let result = unsafe {
-        let value = (&raw const time).cast();
-        libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVTIMEO, value, length)
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+fn raw_socket(family: AddressFamily, protocol: Option<Protocol>) -> io::Result<File> {
+    Ok(rustix::net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?.into())
 }
 
 /// A request to the kernel.
@@ -98,8 +80,9 @@ impl Message {
     fn ask(mut self, kind: u16, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         let length = u32::try_from(self.0.len()).expect("a short message");
         self.0[..4].copy_from_slice(&length.to_ne_bytes());
-        let mut socket = socket(libc::AF_NETLINK, libc::SOCK_RAW, libc::NETLINK_ROUTE)?;
-        give_up_reading_after(&socket, ANSWER_WITHIN)?;
+        // The default protocol is NETLINK_ROUTE.
+        let mut socket = raw_socket(AddressFamily::NETLINK, None)?;
+        set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_WITHIN))?;
         // Sent to the kernel, which is where an unconnected netlink socket sends to.
         socket.write_all(&self.0)?;
         let mut answer = vec![0; ANSWER_BYTES];
@@ -268,9 +251,10 @@ pub fn remove(interface: u32, address: IpAddr, prefix: u8) -> io::Result<()> {
 }
 
 /// A socket for whole frames of one interface.
+#[allow(unsafe_code, reason = "rustix has no address type for packet sockets")]
 fn frames(interface: u32, ethertype: u16) -> io::Result<File> {
     let protocol = ethertype.to_be();
-    let socket = socket(libc::AF_PACKET, libc::SOCK_RAW, libc::c_int::from(protocol))?;
+    let socket = raw_socket(AddressFamily::PACKET, NonZero::new(protocol.into()).map(Protocol::from_raw))?;
     // SAFETY: all bit patterns of this plain C struct are valid, zeroes too.
     let mut place: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     place.sll_family = u16::try_from(libc::AF_PACKET).expect("a small number");
@@ -355,7 +339,7 @@ pub fn who_has(interface: &Interface, address: Ipv4Addr, patience: Duration) -> 
             if left.is_zero() {
                 break;
             }
-            give_up_reading_after(&socket, left)?;
+            set_socket_timeout(&socket, Timeout::Recv, Some(left))?;
             match socket.read(&mut answer) {
                 Ok(count) => {
                     if let Some(who) = arp_sender(&answer[..count], address).filter(|who| *who != hardware) {
@@ -397,42 +381,17 @@ pub fn disown(own: SocketAddr, client: SocketAddr) -> io::Result<()> {
             let mut header = [&start[..], &from.octets(), &to.octets()].concat();
             // In network order; the checksum is the kernel's work.
             header[2..4].copy_from_slice(&(length + 20).to_be_bytes());
-            (libc::AF_INET, header)
+            (AddressFamily::INET, header)
         }
         (IpAddr::V6(from), IpAddr::V6(to)) => {
             let start = [&[0x60, 0, 0, 0][..], &length.to_be_bytes(), &[6, 64]].concat();
-            (libc::AF_INET6, [&start[..], &from.octets(), &to.octets()].concat())
+            (AddressFamily::INET6, [&start[..], &from.octets(), &to.octets()].concat())
         }
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
-    let mut socket = socket(family, libc::SOCK_RAW, libc::IPPROTO_RAW)?;
-    connect(&socket, client.ip())?;
+    let mut socket = raw_socket(family, Some(ipproto::RAW))?;
+    rustix::net::connect(&socket, &SocketAddr::new(client.ip(), 0))?;
     socket.write_all(&[header, segment].concat())
-}
-
-/// Names where a raw socket sends to.
-fn connect(socket: &File, to: IpAddr) -> io::Result<()> {
-    let result = match to {
-        IpAddr::V4(to) => {
-            // SAFETY: all bit patterns of this plain C struct are valid, zeroes too.
-            let mut place: libc::sockaddr_in = unsafe { std::mem::zeroed() };
-            place.sin_family = u16::try_from(libc::AF_INET).expect("a small number");
-            place.sin_addr.s_addr = u32::from_ne_bytes(to.octets());
-            let length = libc::socklen_t::try_from(size_of_val(&place)).expect("a few bytes");
-            // SAFETY: the address is a sockaddr_in of that length, alive during the call; the descriptor is open.
-            unsafe { libc::connect(socket.as_raw_fd(), (&raw const place).cast(), length) }
-        }
-        IpAddr::V6(to) => {
-            // SAFETY: all bit patterns of this plain C struct are valid, zeroes too.
-            let mut place: libc::sockaddr_in6 = unsafe { std::mem::zeroed() };
-            place.sin6_family = u16::try_from(libc::AF_INET6).expect("a small number");
-            place.sin6_addr.s6_addr = to.octets();
-            let length = libc::socklen_t::try_from(size_of_val(&place)).expect("a few bytes");
-            // SAFETY: the address is a sockaddr_in6 of that length, alive during the call; the descriptor is open.
-            unsafe { libc::connect(socket.as_raw_fd(), (&raw const place).cast(), length) }
-        }
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //!
 //! The kernel always assigns the lowest free descriptor number. A purpose that may only keep descriptors below some number
 //! therefore leaves all higher ones to the others, without any accounting.
-#![allow(unsafe_code)]
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::File;
 use std::io;
 use std::os::fd::RawFd;
@@ -12,7 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The daemon raises its limit no further. This is the kernel's default maximum (`fs.nr_open`).
-const WANTED: libc::rlim_t = 1 << 20;
+const WANTED: u64 = 1 << 20;
 /// A smaller limit cannot hold the gateway's 4,096 connections and is reported at startup.
 const RECOMMENDED: usize = 16_384;
 /// Refusals are logged at most this often for each service.
@@ -21,26 +21,18 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Kept open so that a listener can still accept and close a connection when no descriptor is free.
 static SPARE: Mutex<Option<File>> = Mutex::new(None);
 
-fn limits() -> libc::rlimit {
-    let mut limits = libc::rlimit { rlim_cur: 1024, rlim_max: 1024 };
-    // SAFETY: `limits` is valid for writes. A failed call leaves the usual default in it.
-    unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limits) };
-    limits
-}
-
 /// The number of files that this process may open. It is read at each call, so `prlimit` affects a running daemon.
 #[must_use]
 pub fn limit() -> usize {
-    usize::try_from(limits().rlim_cur).unwrap_or(usize::MAX)
+    getrlimit(Resource::Nofile).current.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
 }
 
 /// Raises the soft limit to the hard limit and opens the spare descriptor. A daemon calls this before it opens its disks.
 pub fn raise_limit() {
-    let mut limits = limits();
-    limits.rlim_cur = limits.rlim_max.min(WANTED).max(limits.rlim_cur);
-    // SAFETY: `limits` is valid for reads.
-    if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limits) } != 0 {
-        tracing::warn!(error = %io::Error::last_os_error(), "cannot raise the limit on open files");
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = current.map(|current| maximum.unwrap_or(WANTED).min(WANTED).max(current));
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
+        tracing::warn!(%error, "cannot raise the limit on open files");
     }
     if limit() < RECOMMENDED {
         tracing::warn!(

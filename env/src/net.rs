@@ -2,7 +2,6 @@
 //!
 //! A [`Stream`] can be used in two ways: shared (`&self`: `try_read`, `read`, `write_all_vectored` …, one reader and
 //! one writer at a time, what the hot paths use), or owned through `AsyncRead + AsyncWrite` (what TLS and HTTP want).
-#![allow(unsafe_code)]
 
 mod files;
 mod listen;
@@ -14,10 +13,11 @@ pub use pipe::Pipe;
 pub use watch::Watch;
 
 use crate::descriptors::Purpose;
+use rustix::net::{Shutdown, sockopt};
 use std::fmt;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -27,7 +27,7 @@ use tokio::net::{TcpStream, UnixStream};
 /// Send buffer asked for on unix sockets (the kernel caps it at `net.core.wmem_max`): a whole large reply fits.
 /// Measured against the default of 208 KiB: 78 instead of 95 us of CPU per 256 KiB reply, 270 instead of 340 us per 1
 /// MiB reply.
-const UNIX_SEND_BYTES: libc::c_int = 4 << 20;
+const UNIX_SEND_BYTES: usize = 4 << 20;
 
 /// A connected byte stream.
 pub enum Stream {
@@ -98,7 +98,7 @@ impl Stream {
 
     fn unix(stream: UnixStream) -> Self {
         // A refusal leaves the default size: slower, not wrong.
-        let _ = set_option(&stream, libc::SOL_SOCKET, libc::SO_SNDBUF, UNIX_SEND_BYTES);
+        let _ = sockopt::set_socket_send_buffer_size(&stream, UNIX_SEND_BYTES);
         Self::Unix(stream)
     }
 
@@ -256,8 +256,8 @@ impl Stream {
     /// Ends the connection both ways at once, also for whoever waits on it here: reads end, writes fail (P12).
     pub fn cut(&self) {
         match self {
-            Self::Tcp(stream) => shutdown(stream.as_raw_fd(), libc::SHUT_RDWR),
-            Self::Unix(stream) => shutdown(stream.as_raw_fd(), libc::SHUT_RDWR),
+            Self::Tcp(stream) => shutdown(stream, Shutdown::Both),
+            Self::Unix(stream) => shutdown(stream, Shutdown::Both),
             Self::Memory(pipe) => pipe.cut(),
         }
     }
@@ -265,8 +265,8 @@ impl Stream {
     /// Says that nothing more will be written; the other end reads its end.
     pub fn finish_writing(&self) {
         match self {
-            Self::Tcp(stream) => shutdown(stream.as_raw_fd(), libc::SHUT_WR),
-            Self::Unix(stream) => shutdown(stream.as_raw_fd(), libc::SHUT_WR),
+            Self::Tcp(stream) => shutdown(stream, Shutdown::Write),
+            Self::Unix(stream) => shutdown(stream, Shutdown::Write),
             Self::Memory(pipe) => pipe.finish_writing(),
         }
     }
@@ -276,17 +276,9 @@ fn is_retry(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 
-fn set_option(socket: &impl AsRawFd, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    let length = libc::socklen_t::try_from(size_of_val(&value)).expect("four bytes");
-    // SAFETY: the option's value is a C int of that length, alive during the call; the descriptor is open.
-    let set = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), length) };
-    if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-fn shutdown(descriptor: RawFd, how: libc::c_int) {
+fn shutdown(socket: &impl AsFd, how: Shutdown) {
     // Fails only when the peer is gone already, which is what the caller wants.
-    // SAFETY: the descriptor is open: its stream is borrowed by the caller.
-    let _ = unsafe { libc::shutdown(descriptor, how) };
+    let _ = rustix::net::shutdown(socket, how);
 }
 
 impl AsyncRead for Stream {

@@ -1,7 +1,8 @@
 //! The real world: tokio tasks and timers, the kernel's clocks and randomness. Owner: the process; one per runtime.
-#![allow(unsafe_code)]
 
 use crate::runtime::{BoxFuture, Env, Moment, TaskHandle};
+use rustix::rand::{GetRandomFlags, getrandom};
+use rustix::time::{ClockId, clock_gettime};
 use std::any::Any;
 use std::cell::RefCell;
 use std::io;
@@ -60,42 +61,29 @@ fn read_boot_id() -> io::Result<u128> {
 
 /// Nanoseconds of CLOCK_BOOTTIME.
 fn boot_time_nanos() -> u64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is valid for writes; CLOCK_BOOTTIME exists since Linux 2.6.39.
-    let result = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
-    assert_eq!(result, 0, "CLOCK_BOOTTIME is readable");
+    let time = clock_gettime(ClockId::Boottime);
     time.tv_sec.cast_unsigned() * 1_000_000_000 + time.tv_nsec.cast_unsigned()
 }
 
 thread_local! {
-    /// Random words fetched together: getrandom is a system call on the C libraries we meet.
-    static RANDOM: RefCell<([u64; 32], usize)> = const { RefCell::new(([0; 32], 32)) };
+    /// Random words and the number already used. They are fetched together because getrandom is a system call.
+    static RANDOM: RefCell<([[u8; 8]; 32], usize)> = const { RefCell::new(([[0; 8]; 32], 32)) };
 }
 
 fn random_word() -> u64 {
     RANDOM.with_borrow_mut(|(words, used)| {
         if *used == words.len() {
-            fill_random(words);
+            // Once the kernel's pool is initialized, requests of up to 256 bytes are never short.
+            let bytes = words.as_flattened_mut();
+            let filled = rustix::io::retry_on_intr(|| getrandom(&mut *bytes, GetRandomFlags::empty()));
+            assert_eq!(filled, Ok(bytes.len()), "getrandom");
             *used = 0;
         }
         // A word is handed out once: identities and tokens are made of them.
         let word = std::mem::take(&mut words[*used]);
         *used += 1;
-        word
+        u64::from_ne_bytes(word)
     })
-}
-
-fn fill_random(words: &mut [u64; 32]) {
-    let bytes = size_of_val(words);
-    loop {
-        // SAFETY: the buffer has `bytes` bytes and any bit pattern is a valid u64.
-        let got = unsafe { libc::getrandom(words.as_mut_ptr().cast(), bytes, 0) };
-        if usize::try_from(got) == Ok(bytes) {
-            return;
-        }
-        let error = io::Error::last_os_error();
-        assert!(got >= 0 || error.kind() == io::ErrorKind::Interrupted, "getrandom: {error}");
-    }
 }
 
 /// Tells about a task that ends by a panic; tokio would keep it to itself until somebody joins.
@@ -181,13 +169,13 @@ async fn ended(work: JoinHandle<Box<dyn Any + Send>>) -> Box<dyn Any + Send> {
 }
 
 /// How far threads stand back that compute for nobody in particular: a tenth of a processor is left to them if others want all of it.
-const NICE: libc::c_int = 10;
+const NICE: i32 = 10;
 
 /// Threads for work that no guest waits for, on half of the processors; `None` if they cannot be had.
 static BEHIND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let stand_back = || {
-        // SAFETY: two numbers go in. On Linux it means the calling thread alone. If it is refused, the thread competes with the others.
-        unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
+        // On Linux this affects only the calling thread. If it fails, the thread competes with the others.
+        let _ = rustix::process::setpriority_process(None, NICE);
     };
     let threads = std::thread::available_parallelism().map_or(1, |count| count.get().div_ceil(2));
     let builder = &mut Builder::new_current_thread();

@@ -80,9 +80,7 @@ impl Scratch {
 
 /// Everybody may create entries in `/dev/shm`, so the directory must prove to be this user's.
 fn private_directory() -> io::Result<PathBuf> {
-    #[allow(unsafe_code)]
-    // SAFETY: the call has no arguments and cannot fail.
-    let user = unsafe { libc::geteuid() };
+    let user = rustix::process::geteuid().as_raw();
     let directory = PathBuf::from(format!("/dev/shm/xsan-{user}"));
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
     let found = fs::symlink_metadata(&directory)?;

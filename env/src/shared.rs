@@ -1,28 +1,19 @@
 //! What processes of one host share beside sockets: events, and memory that has a file.
-#![allow(unsafe_code)]
 
+use rustix::event::EventfdFlags;
+use rustix::fs::{MemfdFlags, OFlags, SealFlags};
 use std::ffi::CStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsRawFd, FromRawFd};
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use vm_memory::{Bytes, FileOffset, MmapRegion, VolatileMemory};
 
-fn checked(result: libc::c_int) -> io::Result<libc::c_int> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
-}
-
-/// Whoever made the file may have asked for calls that wait: here none may.
+/// Sets `O_NONBLOCK`: the process that created the file may have left it blocking.
 fn never_wait(file: &File) -> io::Result<()> {
-    // SAFETY: the descriptor is open; flags are read and written.
-    unsafe {
-        let flags = checked(libc::fcntl(file.as_raw_fd(), libc::F_GETFL))?;
-        checked(libc::fcntl(file.as_raw_fd(), libc::F_SETFL, flags | libc::O_NONBLOCK))?;
-    }
-    Ok(())
+    Ok(rustix::fs::fcntl_setfl(file, rustix::fs::fcntl_getfl(file)? | OFlags::NONBLOCK)?)
 }
 
 /// Another process tells by it that something happened (eventfd).
@@ -34,6 +25,7 @@ impl Event {
     ///
     /// # Errors
     /// It is no such file.
+    #[allow(unsafe_code)]
     pub fn new(SharedFile(file): SharedFile) -> io::Result<Self> {
         never_wait(&file)?;
         // SAFETY: the file is the registration's own, and stays open as long.
@@ -85,8 +77,7 @@ impl SharedFile {
     /// # Errors
     /// Those of the operating system.
     pub fn event() -> io::Result<Self> {
-        // SAFETY: a new descriptor that nobody else owns.
-        Ok(Self(unsafe { File::from_raw_fd(checked(libc::eventfd(0, libc::EFD_CLOEXEC))?) }))
+        Ok(Self(rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?.into()))
     }
 
     /// Memory without a place in a file system. Its size never changes.
@@ -94,15 +85,9 @@ impl SharedFile {
     /// # Errors
     /// Those of the operating system.
     pub fn memory(name: &CStr, bytes: u64) -> io::Result<Self> {
-        // SAFETY: a string that ends; the descriptor is new and owned by nobody else.
-        let file = unsafe {
-            let flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING;
-            File::from_raw_fd(checked(libc::memfd_create(name.as_ptr(), flags))?)
-        };
+        let file = File::from(rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
         file.set_len(bytes)?;
-        let seals = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_SEAL;
-        // SAFETY: numbers go in.
-        checked(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_ADD_SEALS, seals) })?;
+        rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
         Ok(Self(file))
     }
 
@@ -117,9 +102,7 @@ impl SharedFile {
     /// Whether it can never become shorter. Else who reads memory that it had would be ended by the kernel.
     #[must_use]
     pub fn cannot_shrink(&self) -> bool {
-        // SAFETY: the descriptor is open; nothing is written.
-        let seals = unsafe { libc::fcntl(self.0.as_raw_fd(), libc::F_GET_SEALS) };
-        seals >= 0 && seals & libc::F_SEAL_SHRINK != 0
+        rustix::fs::fcntl_get_seals(&self.0).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
     }
 
     /// Maps a part of it.
@@ -130,6 +113,11 @@ impl SharedFile {
         let invalid = |text| io::Error::new(io::ErrorKind::InvalidInput, text);
         if !self.cannot_shrink() {
             return Err(invalid("shared memory must be a memfd that is sealed against shrinking"));
+        }
+        // The kernel maps pages beyond the end of a file, and raises SIGBUS when they are accessed.
+        let length = self.0.metadata()?.len();
+        if offset.checked_add(bytes).is_none_or(|end| end > length) {
+            return Err(invalid("the memory region extends beyond the end of its file"));
         }
         let bytes = usize::try_from(bytes).map_err(|_| invalid("the memory region is too large"))?;
         let mapped = MmapRegion::from_file(FileOffset::new(self.0, offset), bytes);
@@ -205,5 +193,14 @@ mod tests {
         assert!(sealed.map(0, 4096).is_ok());
         let other = SharedFile(File::open("/dev/zero").expect("there"));
         assert!(other.map(0, 4096).is_err());
+    }
+
+    #[test]
+    fn a_region_that_extends_beyond_its_file_is_refused() {
+        let map = |offset, bytes| SharedFile::memory(c"test", 8192).expect("a file").map(offset, bytes);
+        assert!(map(4096, 4096).is_ok());
+        for (offset, bytes) in [(0, 8193), (4096, 8192), (8192, 4096), (4096, u64::MAX)] {
+            assert_eq!(map(offset, bytes).expect_err("too long").kind(), io::ErrorKind::InvalidInput);
+        }
     }
 }

@@ -214,6 +214,7 @@ async fn remove_stale(path: &Path) -> io::Result<()> {
 }
 
 /// Number of a group of the host.
+#[allow(unsafe_code, reason = "only the C library can query the name services")]
 fn group_id(name: &str) -> io::Result<u32> {
     if let Ok(number) = name.parse() {
         return Ok(number);

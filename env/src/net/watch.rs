@@ -1,7 +1,9 @@
 //! Whether the other end of a connection is still there, seen beside whoever reads and writes it.
 
-use super::{Stream, set_option};
+use super::Stream;
 use crate::descriptors::Purpose;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::net::sockopt;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,13 +53,13 @@ impl Watch {
     }
 
     fn has_hung_up(&self) -> bool {
-        let mut polled = libc::pollfd { fd: self.socket.as_raw_fd(), events: 0, revents: 0 };
-        // SAFETY: one entry, alive during the call, which does not wait.
-        let found = unsafe { libc::poll(&raw mut polled, 1, 0) };
-        found > 0 && polled.revents & (libc::POLLHUP | libc::POLLERR) != 0
+        let mut polled = [PollFd::new(&self.socket, PollFlags::empty())];
+        rustix::event::poll(&mut polled, Some(&Timespec::default())).is_ok()
+            && polled[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
     }
 
     /// How often the kernel has sent again what the peer does not confirm, or asked in vain whether it has room.
+    #[allow(unsafe_code, reason = "rustix has no TCP_INFO")]
     fn unanswered(&self) -> u8 {
         // SAFETY: a structure of integers; zeroes are valid.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
@@ -72,16 +74,12 @@ impl Watch {
 }
 
 /// After `idle` without traffic the peer is asked five times, at a fifth of that; then reads and writes fail.
-pub(super) fn keep_alive(socket: &impl AsRawFd, idle: Duration) {
-    let seconds = libc::c_int::try_from(idle.as_secs()).unwrap_or(libc::c_int::MAX).max(1);
-    for (level, option, value) in [
-        (libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1),
-        (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, (seconds / 5).max(1)),
-        (libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 5),
-        // Last: it starts the clock anew, with what was set before.
-        (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, seconds),
-    ] {
-        // A refusal leaves a dead connection in place for longer: a loss of memory, not of data.
-        let _ = set_option(socket, level, option, value);
-    }
+pub(super) fn keep_alive(socket: &impl AsFd, idle: Duration) {
+    let seconds = idle.as_secs().max(1);
+    // A failure only keeps a dead connection open for longer, which costs memory but no data.
+    let _ = sockopt::set_socket_keepalive(socket, true);
+    let _ = sockopt::set_tcp_keepintvl(socket, Duration::from_secs((seconds / 5).max(1)));
+    let _ = sockopt::set_tcp_keepcnt(socket, 5);
+    // Set last, because it restarts the timer with the values above.
+    let _ = sockopt::set_tcp_keepidle(socket, Duration::from_secs(seconds));
 }

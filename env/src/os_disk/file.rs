@@ -5,8 +5,9 @@ use super::witness::Witness;
 use crate::disk::Geometry;
 use crate::error::{EnvError, file_error};
 use crate::runtime::Env;
-use std::fs::{File, Metadata, OpenOptions};
-use std::io;
+use rustix::fs::{AtFlags, StatxFlags};
+use std::fs::{File, Metadata, OpenOptions, TryLockError};
+use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -84,6 +85,11 @@ impl DiskFile {
         self.geometry
     }
 
+    /// Only block devices report a physical sector.
+    pub(crate) fn physical_sector(&self) -> u32 {
+        rustix::fs::ioctl_blkpbszget(&self.file).unwrap_or(0).max(self.geometry.sector)
+    }
+
     pub(crate) fn attachment(&self) -> u64 {
         self.attachment
     }
@@ -111,8 +117,7 @@ impl Drop for DiskFile {
     fn drop(&mut self) {
         // The ring's table may hold the open file a little longer than we do; the lock must not last that long. No request
         // is in flight any more: each holds the file.
-        // SAFETY: the descriptor is open.
-        let _ = unsafe { libc::flock(self.descriptor(), libc::LOCK_UN) };
+        let _ = self.file.unlock();
         let slot = *self.slot.get_mut();
         if let (Some(on_close), true) = (self.on_close.get(), slot != NO_SLOT) {
             on_close(slot);
@@ -182,15 +187,10 @@ fn open_direct(path: &Path, create: bool, is_device: bool) -> io::Result<(File, 
 }
 
 fn lock(file: &File, path: &Path) -> io::Result<()> {
-    // SAFETY: the descriptor is open.
-    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
-        return Ok(());
-    }
-    let error = io::Error::last_os_error();
-    if error.kind() == io::ErrorKind::WouldBlock {
-        return Err(EnvError::InUse(path.to_owned()).into_io());
-    }
-    Err(file_error("lock", path, error))
+    file.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => EnvError::InUse(path.to_owned()).into_io(),
+        TryLockError::Error(source) => file_error("lock", path, source),
+    })
 }
 
 /// Gives a new file its size and makes that and its name durable.
@@ -202,22 +202,8 @@ fn size_new(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
     File::open(parent).and_then(|directory| directory.sync_all()).map_err(|source| file_error("sync", parent, source))
 }
 
-fn device_geometry(file: &File) -> io::Result<Geometry> {
-    // linux/fs.h; the C library crate does not have the first one on every target.
-    const BLKGETSIZE64: libc::c_ulong = 0x8008_1272;
-    const BLKSSZGET: libc::c_ulong = 0x1268;
-    let (mut bytes, mut sector) = (0u64, 0 as libc::c_int);
-    // SAFETY: both requests write one value of these types.
-    let results = unsafe {
-        [
-            libc::ioctl(file.as_raw_fd(), BLKGETSIZE64 as _, &raw mut bytes),
-            libc::ioctl(file.as_raw_fd(), BLKSSZGET as _, &raw mut sector),
-        ]
-    };
-    if results != [0, 0] {
-        return Err(io::Error::last_os_error());
-    }
-    let sector = u32::try_from(sector).map_err(|_| io::ErrorKind::InvalidData)?;
+fn device_geometry(mut file: &File) -> io::Result<Geometry> {
+    let (bytes, sector) = (file.seek(SeekFrom::End(0))?, rustix::fs::ioctl_blksszget(file)?);
     Ok(Geometry { bytes: bytes / u64::from(sector.max(1)) * u64::from(sector), sector })
 }
 
@@ -225,22 +211,15 @@ fn device_geometry(file: &File) -> io::Result<Geometry> {
 /// 0 where the kernel does not tell, as below a file system that is on no single disk.
 fn attachment(found: &Metadata) -> u64 {
     let number = if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
-    let disk = PathBuf::from(format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)));
+    let disk = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
     let read = |path: PathBuf| std::fs::read_to_string(path).ok()?.trim().parse().ok();
     read(disk.join("diskseq")).or_else(|| read(disk.join("../diskseq"))).unwrap_or_default()
 }
 
 /// What direct I/O on this file asks of offsets, lengths and memory; 512 where the kernel does not tell.
 fn file_sector(file: &File) -> u32 {
-    let mut found = std::mem::MaybeUninit::<libc::statx>::zeroed();
-    // SAFETY: an empty path with AT_EMPTY_PATH asks about the descriptor; `found` is valid for writes.
-    let result = unsafe {
-        libc::statx(file.as_raw_fd(), c"".as_ptr(), libc::AT_EMPTY_PATH, libc::STATX_DIOALIGN, found.as_mut_ptr())
-    };
-    // SAFETY: zeroed is a valid value, and so is what the kernel wrote.
-    let found = unsafe { found.assume_init() };
-    if result != 0 || found.stx_mask & libc::STATX_DIOALIGN == 0 {
-        return 512;
-    }
-    found.stx_dio_offset_align.max(found.stx_dio_mem_align).max(512)
+    rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
+        .ok()
+        .filter(|found| found.stx_mask & StatxFlags::DIOALIGN.bits() != 0)
+        .map_or(512, |found| found.stx_dio_offset_align.max(found.stx_dio_mem_align).max(512))
 }
