@@ -94,7 +94,8 @@ impl Node {
             node: identity.node,
             device: identity.device,
             bytes: geometry.bytes,
-            sector: geometry.sector,
+            // Log frames and journal records are padded to it, so that no write shares a physical sector with flushed data.
+            sector: if disk.physical_sector() > 512 { 4096 } else { 512 },
             log_half_bytes,
             active_half: 0,
             log_epoch: 1,
@@ -219,6 +220,12 @@ impl Node {
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.config.node
+    }
+
+    /// The cluster that it belongs to.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.config.cluster
     }
 
     /// Tells the node whose positions are whose; older maps than the one it knows change nothing.

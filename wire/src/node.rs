@@ -126,7 +126,7 @@ pub struct CreateMember {
 pub struct CreatedMember {
     /// The process that made it.
     pub incarnation: Incarnation,
-    /// Logical sector of the device: offsets and lengths of appends are multiples of it.
+    /// Offsets and lengths of appends should be multiples of it. A 512e disk reports 4096, and also accepts multiples of 512.
     pub sector: u32,
 }
 
@@ -184,7 +184,7 @@ pub struct DeviceStatus {
     pub capacity: u64,
     /// Of them allocated.
     pub used: u64,
-    /// Logical sector.
+    /// See [`CreatedMember::sector`].
     pub sector: u32,
     /// Shards on it.
     pub shards: u64,
@@ -331,4 +331,16 @@ pub trait NodeApi: Send + Sync + 'static {
         bytes: u64,
         hash: [u8; 32],
     ) -> NodeResult<()>;
+}
+
+/// Implements methods of [`NodeApi`] for a wrapper around another node.
+///
+/// `via: name(arguments) -> Answer;` expands to a method that returns `self.via(|node| node.name(arguments))`.
+#[macro_export]
+macro_rules! forward_node_calls {
+    ($($via:ident: $name:ident($($argument:ident: $type:ty),*) -> $answer:ty;)*) => {$(
+        fn $name(&self, $($argument: $type),*) -> $crate::node::NodeResult<$answer> {
+            self.$via(|node| node.$name($($argument),*))
+        }
+    )*};
 }
