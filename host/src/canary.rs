@@ -54,6 +54,12 @@ struct Broken {
     rule: Rule,
 }
 
+impl Broken {
+    fn forward<T>(&self, call: impl FnOnce(&dyn NodeApi) -> NodeResult<T>) -> NodeResult<T> {
+        call(&*self.node)
+    }
+}
+
 /// Breaks the rule that the environment names.
 ///
 /// # Panics
@@ -118,84 +124,23 @@ impl NodeApi for Broken {
         }
     }
 
-    fn devices(&self) -> NodeResult<Vec<DeviceStatus>> {
-        self.node.devices()
-    }
-    fn create_member(&self, request: CreateMember) -> NodeResult<CreatedMember> {
-        self.node.create_member(request)
-    }
-    fn close(&self, device: DeviceId, volume: VolumeId, generation: Generation) -> NodeResult<Vec<ClosedMember>> {
-        self.node.close(device, volume, generation)
-    }
-    fn read_replica(
-        &self,
-        device: DeviceId,
-        volume: VolumeId,
-        set: SetId,
-        segment: SegmentName,
-        offset: u64,
-        length: u32,
-    ) -> NodeResult<Buf> {
-        self.node.read_replica(device, volume, set, segment, offset, length)
-    }
-    fn sealed(&self, member: MemberRef, segment: SealedSegment) -> NodeResult<()> {
-        self.node.sealed(member, segment)
-    }
-    fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> NodeResult<()> {
-        self.node.trim_manifest(member, border, undecided)
-    }
-    fn registered(&self, view: RegisterView) -> NodeResult<()> {
-        self.node.registered(view)
-    }
-    fn put_shard(&self, request: PutShard) -> NodeResult<()> {
-        self.node.put_shard(request)
-    }
-    fn hold_shard(&self, request: HoldShard) -> NodeResult<()> {
-        self.node.hold_shard(request)
-    }
-    fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
-        self.node.read_shard(device, shard, offset, length)
-    }
-    fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
-        self.node.repair_shard(device, shard, offset, data)
-    }
-    fn shard_info(&self, device: DeviceId, shard: ShardId) -> NodeResult<ShardInfo> {
-        self.node.shard_info(device, shard)
-    }
-    fn verify_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {
-        self.node.verify_shard(device, shard)
-    }
-    fn delete_segments(&self, segments: Vec<SegmentName>) -> NodeResult<()> {
-        self.node.delete_segments(segments)
-    }
-    fn list_shards(
-        &self,
-        device: DeviceId,
-        volume: VolumeId,
-        after: Option<ShardId>,
-        limit: u32,
-    ) -> NodeResult<Vec<ShardInfo>> {
-        self.node.list_shards(device, volume, after, limit)
-    }
-    fn append_shard(
-        &self,
-        device: DeviceId,
-        incarnation: Incarnation,
-        shard: ShardId,
-        offset: u64,
-        data: Vec<Buf>,
-        room: Room,
-    ) -> NodeResult<u64> {
-        self.node.append_shard(device, incarnation, shard, offset, data, room)
-    }
-    fn finish_shard(
-        &self,
-        device: DeviceId,
-        incarnation: Incarnation,
-        shard: ShardId,
-        bytes: u64,
-        hash: [u8; 32],
-    ) -> NodeResult<()> {
-        self.node.finish_shard(device, incarnation, shard, bytes, hash)
+    xsan_wire::forward_node_calls! {
+        forward: devices() -> Vec<DeviceStatus>;
+        forward: create_member(request: CreateMember) -> CreatedMember;
+        forward: close(device: DeviceId, volume: VolumeId, generation: Generation) -> Vec<ClosedMember>;
+        forward: read_replica(device: DeviceId, volume: VolumeId, set: SetId, segment: SegmentName, offset: u64, length: u32) -> Buf;
+        forward: sealed(member: MemberRef, segment: SealedSegment) -> ();
+        forward: trim_manifest(member: MemberRef, border: u64, undecided: Vec<u64>) -> ();
+        forward: registered(view: RegisterView) -> ();
+        forward: put_shard(request: PutShard) -> ();
+        forward: hold_shard(request: HoldShard) -> ();
+        forward: read_shard(device: DeviceId, shard: ShardId, offset: u64, length: u32) -> Buf;
+        forward: repair_shard(device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> ();
+        forward: shard_info(device: DeviceId, shard: ShardId) -> ShardInfo;
+        forward: verify_shard(device: DeviceId, shard: ShardId) -> ();
+        forward: delete_segments(segments: Vec<SegmentName>) -> ();
+        forward: list_shards(device: DeviceId, volume: VolumeId, after: Option<ShardId>, limit: u32) -> Vec<ShardInfo>;
+        forward: append_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: Room) -> u64;
+        forward: finish_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, bytes: u64, hash: [u8; 32]) -> ();
     }
 }

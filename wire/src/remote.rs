@@ -36,6 +36,12 @@ impl RemoteNode {
         Self { peer, class: None }
     }
 
+    /// All calls use the bulk connection, so that the reads of repair and scrubbing never queue ahead of a guest's.
+    #[must_use]
+    pub fn bulk(peer: Arc<Peer>) -> Self {
+        Self { peer, class: Some(Class::Bulk) }
+    }
+
     /// The peer behind it.
     #[must_use]
     pub fn peer(&self) -> &Arc<Peer> {
@@ -190,7 +196,7 @@ impl NodeApi for RemoteNode {
     }
 
     fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
-        Self { peer: Arc::clone(&self.peer), class: Some(Class::Bulk) }.read_shard(device, shard, offset, length)
+        Self::bulk(Arc::clone(&self.peer)).read_shard(device, shard, offset, length)
     }
 
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {

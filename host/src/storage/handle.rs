@@ -91,96 +91,27 @@ impl NodeHandle {
 }
 
 impl NodeApi for NodeHandle {
-    fn devices(&self) -> NodeResult<Vec<DeviceStatus>> {
-        self.call_in_bulk(|node| node.devices())
-    }
-    fn create_member(&self, request: CreateMember) -> NodeResult<CreatedMember> {
-        self.call(|node| node.create_member(request))
-    }
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64> {
-        self.call(|node| node.append(member, segment, offset, data, room))
-    }
-    fn flush(&self, request: FlushRequest) -> NodeResult<()> {
-        self.call(|node| node.flush(request))
-    }
-    fn confirm(&self, member: MemberRef) -> NodeResult<()> {
-        self.call(|node| node.confirm(member))
-    }
-    fn close(&self, device: DeviceId, volume: VolumeId, generation: Generation) -> NodeResult<Vec<ClosedMember>> {
-        self.call(|node| node.close(device, volume, generation))
-    }
-    fn read_replica(
-        &self,
-        device: DeviceId,
-        volume: VolumeId,
-        set: SetId,
-        segment: SegmentName,
-        offset: u64,
-        length: u32,
-    ) -> NodeResult<Buf> {
-        self.call(|node| node.read_replica(device, volume, set, segment, offset, length))
-    }
-    fn sealed(&self, member: MemberRef, segment: SealedSegment) -> NodeResult<()> {
-        self.call(|node| node.sealed(member, segment))
-    }
-    fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> NodeResult<()> {
-        self.call(|node| node.trim_manifest(member, border, undecided))
-    }
-    fn registered(&self, view: RegisterView) -> NodeResult<()> {
-        self.call_in_bulk(|node| node.registered(view))
-    }
-    fn put_shard(&self, request: PutShard) -> NodeResult<()> {
-        self.call_in_bulk(|node| node.put_shard(request))
-    }
-    fn hold_shard(&self, request: HoldShard) -> NodeResult<()> {
-        self.call_in_bulk(|node| node.hold_shard(request))
-    }
-    fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
-        self.call(|node| node.read_shard(device, shard, offset, length))
-    }
-    fn read_shard_in_bulk(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
-        self.call_in_bulk(|node| node.read_shard_in_bulk(device, shard, offset, length))
-    }
-    fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
-        self.call_in_bulk(|node| node.repair_shard(device, shard, offset, data))
-    }
-    fn shard_info(&self, device: DeviceId, shard: ShardId) -> NodeResult<ShardInfo> {
-        self.call(|node| node.shard_info(device, shard))
-    }
-    fn verify_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {
-        self.call_in_bulk(|node| node.verify_shard(device, shard))
-    }
-    fn delete_segments(&self, segments: Vec<SegmentName>) -> NodeResult<()> {
-        self.call_in_bulk(|node| node.delete_segments(segments))
-    }
-    fn list_shards(
-        &self,
-        device: DeviceId,
-        volume: VolumeId,
-        after: Option<ShardId>,
-        limit: u32,
-    ) -> NodeResult<Vec<ShardInfo>> {
-        self.call_in_bulk(|node| node.list_shards(device, volume, after, limit))
-    }
-    fn append_shard(
-        &self,
-        device: DeviceId,
-        incarnation: Incarnation,
-        shard: ShardId,
-        offset: u64,
-        data: Vec<Buf>,
-        room: Room,
-    ) -> NodeResult<u64> {
-        self.call(|node| node.append_shard(device, incarnation, shard, offset, data, room))
-    }
-    fn finish_shard(
-        &self,
-        device: DeviceId,
-        incarnation: Incarnation,
-        shard: ShardId,
-        bytes: u64,
-        hash: [u8; 32],
-    ) -> NodeResult<()> {
-        self.call(|node| node.finish_shard(device, incarnation, shard, bytes, hash))
+    xsan_wire::forward_node_calls! {
+        call_in_bulk: devices() -> Vec<DeviceStatus>;
+        call: create_member(request: CreateMember) -> CreatedMember;
+        call: append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> u64;
+        call: flush(request: FlushRequest) -> ();
+        call: confirm(member: MemberRef) -> ();
+        call: close(device: DeviceId, volume: VolumeId, generation: Generation) -> Vec<ClosedMember>;
+        call: read_replica(device: DeviceId, volume: VolumeId, set: SetId, segment: SegmentName, offset: u64, length: u32) -> Buf;
+        call: sealed(member: MemberRef, segment: SealedSegment) -> ();
+        call: trim_manifest(member: MemberRef, border: u64, undecided: Vec<u64>) -> ();
+        call_in_bulk: registered(view: RegisterView) -> ();
+        call_in_bulk: put_shard(request: PutShard) -> ();
+        call_in_bulk: hold_shard(request: HoldShard) -> ();
+        call: read_shard(device: DeviceId, shard: ShardId, offset: u64, length: u32) -> Buf;
+        call_in_bulk: read_shard_in_bulk(device: DeviceId, shard: ShardId, offset: u64, length: u32) -> Buf;
+        call_in_bulk: repair_shard(device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> ();
+        call: shard_info(device: DeviceId, shard: ShardId) -> ShardInfo;
+        call_in_bulk: verify_shard(device: DeviceId, shard: ShardId) -> ();
+        call_in_bulk: delete_segments(segments: Vec<SegmentName>) -> ();
+        call_in_bulk: list_shards(device: DeviceId, volume: VolumeId, after: Option<ShardId>, limit: u32) -> Vec<ShardInfo>;
+        call: append_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: Room) -> u64;
+        call: finish_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, bytes: u64, hash: [u8; 32]) -> ();
     }
 }
