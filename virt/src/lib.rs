@@ -1,1 +1,21 @@
-//! Volumes as disks of libvirt guests, and disk images.
+//! Volumes as disks of libvirt guests, and the import and export of disk images (docs/install/virtual-machines.md).
+//!
+//! This crate is a client of the daemon: it uses the admin API and NBD, and prints nothing. With the feature `libvirt` it links
+//! libvirt's library. Without it, it runs `virsh`.
+#![cfg_attr(not(feature = "libvirt"), forbid(unsafe_code))]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it starts programs and reads image files")]
+
+pub mod check;
+mod daemon;
+mod definition;
+pub mod disk;
+mod error;
+pub mod guests;
+pub mod image;
+mod libvirt;
+pub mod migration;
+mod monitor;
+pub mod resume;
+
+pub use error::Error;
+pub use libvirt::Scope;

@@ -373,7 +373,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Volume(command) => volume::run(&client()?, command, cli.output).await,
         Command::Snapshot(command) => snapshot::run(&client()?, command, cli.output).await,
         Command::Backup(command) => backup::run(client(), command, cli.output).await,
-        Command::Virt(command) => virt::run(&client()?, command, cli.output).await,
+        Command::Virt(command) => virt::run(client(), command, cli.output).await,
         Command::Cluster(command) => host::cluster(command, client().ok(), cli.output).await,
         Command::Node(NodeCommand::Join(args)) => host::join(*args, cli.output).await,
         Command::Node(NodeCommand::Run(args)) => host::run(args).await,

@@ -13,9 +13,6 @@ use xsan_host::Host;
 const READY_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// What libvirt runs QEMU as: on Debian and Ubuntu, and on Fedora and openSUSE.
-const QEMU_USERS: [&str; 2] = ["libvirt-qemu", "qemu"];
-
 /// Who started this process, if it wants to know how it goes.
 #[derive(Clone)]
 pub(super) struct Manager(Option<Arc<UnixDatagram>>);
@@ -66,42 +63,9 @@ impl Manager {
 
 /// Makes a socket that of the user that libvirt runs QEMU as, if there is one. (Its group may have other members.)
 pub(super) fn give_to_qemu(socket: &Path) {
-    if let Some((_, user, _)) = qemu_user_of_this_host()
+    if let Some((_, user, _)) = xsan_virt::check::qemu_user()
         && let Err(error) = std::os::unix::fs::chown(socket, Some(user), None)
     {
         tracing::warn!(%error, user, socket = %socket.display(), "cannot give the socket to libvirt's QEMU user");
-    }
-}
-
-/// What libvirt runs QEMU as on this host: name, user and group. `None`: as root, or there is no libvirt.
-pub(super) fn qemu_user_of_this_host() -> Option<(&'static str, u32, u32)> {
-    // Users of packages stand in this file.
-    qemu_user(&std::fs::read_to_string("/etc/passwd").unwrap_or_default())
-}
-
-/// The same by the lines of passwd(5).
-fn qemu_user(users: &str) -> Option<(&'static str, u32, u32)> {
-    let numbers = |wanted: &'static str| {
-        let mut fields = users.lines().map(|line| line.split(':')).find_map(|mut fields| {
-            let is_it = fields.next() == Some(wanted);
-            is_it.then_some(fields)
-        })?;
-        let user = fields.nth(1)?.parse().ok()?;
-        Some((wanted, user, fields.next()?.parse().ok()?))
-    };
-    QEMU_USERS.into_iter().find_map(numbers)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_user_that_libvirt_runs_guests_as_is_found() {
-        let root = "root:x:0:0:root:/root:/bin/bash\n";
-        let debian = format!("{root}libvirt-qemu:x:64055:994:Libvirt Qemu:/var/lib/libvirt:/usr/sbin/nologin\n");
-        let fedora = format!("{root}qemu:x:107:107:qemu user:/:/sbin/nologin\n");
-        let found = [Some(("libvirt-qemu", 64055, 994)), Some(("qemu", 107, 107)), None];
-        assert_eq!([&debian, &fedora, root].map(qemu_user), found);
     }
 }

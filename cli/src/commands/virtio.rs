@@ -16,20 +16,14 @@ use xsan_gateway::server::Server;
 use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
 use xsan_host::Cluster;
 use xsan_types::VolumeId;
+use xsan_virt::disk::{VIRTIO_FOLDER, virtio_socket as socket};
 
-/// Where the sockets lie in a server's directory.
-const FOLDER: &str = "virtio";
 /// They take this part of the files that the process may open. Guests, nodes and disks need the rest.
 const FILES_DIVISOR: usize = 4;
 /// Interval between attempts to create a socket while clients use the descriptors.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The socket of a volume. A new name changes nothing.
-pub(super) fn socket(dir: &Path, volume: VolumeId) -> PathBuf {
-    dir.join(FOLDER).join(volume.to_string())
-}
-
-/// Keeps them: one for each volume that there is.
+/// Keeps one socket for each volume.
 pub(super) async fn keep(
     cluster: Arc<dyn Cluster>,
     gateway: Server,
@@ -37,7 +31,7 @@ pub(super) async fn keep(
     options: UnixOptions,
     for_qemu: bool,
 ) {
-    let folder = dir.join(FOLDER);
+    let folder = dir.join(VIRTIO_FOLDER);
     if let Err(error) = prepare(&folder) {
         tracing::warn!(folder = %folder.display(), %error, "cannot create the directory for vhost-user sockets");
         return;

@@ -207,7 +207,7 @@ Without `set -o pipefail`, the pipeline succeeds even if `xz` fails. The command
     ///
     /// Clients that are connected through another node are disconnected.
     #[command(after_help = "\
-Before a live migration, run on the destination host:
+Before a live migration without XSAN's libvirt hook, run on the destination host:
   xsan volume attach vm1 --standby")]
     Attach {
         /// Volume name.

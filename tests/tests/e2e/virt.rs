@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use xsan_tests::cluster::{outcome, program};
-use xsan_tests::{Cluster, Outcome, eventually};
+use xsan_tests::{Cluster, Hosts, Outcome, eventually};
 
 const VIRSH: &str = r#"#!/bin/sh
 disks=${0%/*}/disks state=${0%/*}/state
@@ -18,17 +18,19 @@ case $1 in
   resume) echo running >"$state" ;;
   qemu-monitor-command) grep -q 'I/O' "$state" && echo '{"return":{"status":"io-error"}}' || echo '{"return":{"status":"paused"}}' ;;
   event) exec tail -n +1 -s 0.1 -f "${0%/*}/events" --pid="$PPID" ;;
-  domblklist)
+  dumpxml)
     if [ "$3" != web1 ]; then echo "error: failed to get domain '$3'" >&2; exit 1; fi
-    echo ' Type      Device   Target   Source'; echo '---------------'; cat "$disks" ;;
-  attach-device)
-    tee "${0%/*}/xml" | sed -n "s/.*protocol='nbd' name='\([^']*\)'.*/\1/p; s/.*<target dev='\([^']*\)'.*/\1/p" |
-      { read -r name; read -r target; echo " network   disk     $target      $name" >>"$disks"; } ;;
-  dumpxml) cat "${0%/*}/xml" ;;
-  detach-disk) sed -i "/ $5 /d" "$disks" ;;
+    echo '<domain><devices>'; cat "$disks"; echo '</devices></domain>' ;;
+  attach-device) { tr -d '\n'; echo; } >>"$disks" ;;
+  detach-device) grep -vF "$(cat)" "$disks" >"$disks.new"; mv "$disks.new" "$disks" ;;
   *) echo "error: unknown command: '$1'" >&2; exit 1 ;;
 esac
 "#;
+
+/// Disks that are not volumes, one on each line.
+const OTHER_DISKS: &str = "<disk type='file'><source file='/srv/system.img'/><target dev='vda'/></disk>
+<disk type='network'><source protocol='nbd' name='other'><host socket='/nowhere/nbd.sock'/></source><target dev='sda'/></disk>
+";
 
 fn with_virsh(cluster: &Cluster) -> PathBuf {
     let folder = cluster.home().join("bin");
@@ -36,11 +38,7 @@ fn with_virsh(cluster: &Cluster) -> PathBuf {
     let program = folder.join("virsh");
     std::fs::write(&program, VIRSH).expect("a program");
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("one that runs");
-    std::fs::write(
-        folder.join("disks"),
-        " file      disk     vda      /srv/system.img\n network   disk     sda      rbd/other\n",
-    )
-    .expect("its disks");
+    std::fs::write(folder.join("disks"), OTHER_DISKS).expect("its disks");
     std::fs::write(folder.join("state"), "shut off\n").expect("it is off");
     std::fs::write(folder.join("events"), "").expect("nothing has happened");
     folder
@@ -129,4 +127,41 @@ fn guests_that_were_paused_when_their_disk_was_away_go_on() {
     }
     assert_eq!(lines.next().expect("a line").expect("text"), r#"{"domain":"web1"}"#);
     following.kill().and_then(|()| following.wait()).expect("it has ended");
+}
+
+/// Runs the shipped hook as libvirt does, for a guest with these disks.
+fn hook(programs: &Path, operation: &str, disks: &str) -> Outcome {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/libvirt-hook");
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", r#"printf %s "$1" | "$0" web1 "$2" begin -"#]).arg(script);
+    command.args([&format!("<domain><devices>{disks}</devices></domain>"), operation]);
+    let outcome = outcome(command.env_clear().env("PATH", programs));
+    assert_eq!(outcome.stdout, "", "libvirt would use it as the guest's definition");
+    outcome
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_hook_prepares_a_migration_and_never_affects_other_guests() {
+    let mut hosts = Hosts::started(3);
+    let programs = hosts.dir(2).join("bin");
+    std::fs::create_dir(&programs).expect("a folder");
+    assert_eq!(hook(&programs, "migrate", OTHER_DISKS).code, 0, "the hook outlives a removed package");
+    std::os::unix::fs::symlink(program(), programs.join("xsan")).expect("a link");
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB"]);
+    let mut source = hosts.connect(1, "vm1").await.expect("the guest's disk");
+    source.write(0, &[1; 4096], 0).await.expect("a write");
+    let element = || hosts.run(2, &["virt", "xml", "vm1"]);
+    eventually(30, "the destination knows the volume", || (element().code == 0).then_some(()).ok_or("not yet".into()));
+    let disks = format!("{OTHER_DISKS}{}", element().json()["xml"].as_str().expect("an element"));
+
+    assert_eq!(hook(&programs, "prepare", &disks).code, 0);
+    assert!(hosts.connect(2, "vm1").await.is_err(), "a second start of the guest gets no standby");
+    assert_eq!(hook(&programs, "migrate", &disks).code, 0);
+    let mut destination = hosts.connect(2, "vm1").await.expect("on standby");
+    assert_eq!(destination.read(0, 4096).await.expect("a read"), [1; 4096]);
+
+    hosts.kill(2);
+    let cancelled = hook(&programs, "migrate", &disks);
+    assert!(cancelled.code != 0 && cancelled.stderr.contains("cannot prepare volume vm1"), "{cancelled:?}");
+    assert_eq!((hook(&programs, "migrate", OTHER_DISKS).code, hook(&programs, "reconnect", &disks).code), (0, 0));
 }

@@ -44,9 +44,7 @@ impl Snapshot {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let disk = match idle {
             Some(disk) => disk,
-            None => connect(&self.volume, &self.how)
-                .await
-                .map_err(|failure| io::Error::other(failure.error().map_or_else(String::new, |error| error.message)))?,
+            None => connect(&self.volume, &self.how).await.map_err(|error| io::Error::other(error.to_string()))?,
         };
         Ok((disk, turn))
     }

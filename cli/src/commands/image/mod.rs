@@ -1,121 +1,162 @@
-//! `xsan volume import` and `xsan volume export`: volumes from images, and images of volumes.
-//!
-//! [`copy`] moves the data, whatever the format: a raw image is a file, any other one is served by QEMU like a volume ([`qemu`]).
+//! `xsan volume import` and `xsan volume export`, and what other commands that copy data share with them. The work is done by
+//! `xsan_virt::image`.
 
-mod copy;
-mod export;
-mod format;
 mod hangup;
-mod import;
-mod opened;
 mod progress;
-mod qemu;
-mod source;
-mod target;
 
-pub(super) use self::copy::{Disk, Piece};
-pub(super) use self::export::{ExportArgs, export};
-pub(super) use self::import::{ImportArgs, NewVolume, import, make, too_little_room, undo, warn_of_full_pool};
 pub(super) use self::progress::Progress;
-pub(super) use self::target::Target;
+pub(super) use xsan_virt::image::{Disk, Piece, Target, connect, of_volume, open, undo};
 
+use super::arguments::{name, size};
 use super::serve::Signals;
-use super::{Failure, refused, volume};
-use std::future::Future;
-use std::io;
-use std::path::Path;
-use std::time::Duration;
-use xsan_env::net::Stream;
-use xsan_env::os;
-use xsan_gateway::client::{Client, ClientError, Connect};
-use xsan_host::admin::api::VolumeInfo;
-use xsan_host::admin::client::Client as AdminClient;
-use xsan_host::admin::server::kind_name;
-use xsan_types::ErrorKind;
+use super::snapshot::which;
+use super::{Failure, Output, fetch, output, policy, refused, volume};
+use clap::Args;
+use std::path::PathBuf;
+use xsan_api::VolumeInfo;
+use xsan_api::client::Client;
+use xsan_types::format_bytes;
+use xsan_virt::image::{self, Export, ExportOptions, Format, Import, ImportOptions};
 
-/// What to do about an image that somebody changes.
-const IN_USE: &str = "shut down the guest that uses it, and try again";
-
-/// A volume that has clients for so long is in use; before, they may be about to leave.
-const LOOKS: u32 = 10;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-
-/// A volume, and whether somebody uses it.
-async fn look_at(client: &AdminClient, name: &str) -> Result<(VolumeInfo, bool), Failure> {
-    let mut volume = volume::find(client, name).await?;
-    for _ in 0..LOOKS {
-        if volume.clients == 0 {
-            break;
-        }
-        os::OsRuntime::current().sleep(LOOK_EVERY).await;
-        volume = volume::find(client, name).await?;
-    }
-    let is_used = volume.clients > 0;
-    Ok((volume, is_used))
+#[derive(Debug, Args)]
+pub(super) struct ImportArgs {
+    /// Image file or block device, or `-` to read a raw image from standard input.
+    image: PathBuf,
+    /// Name of the volume to create.
+    #[arg(value_parser = name)]
+    volume: String,
+    /// Volume size, for example 100GiB. Default: the size of the image. Required if the image comes from a pipe.
+    #[arg(long, value_parser = size)]
+    size: Option<u64>,
+    #[command(flatten)]
+    new: NewVolume,
+    /// Import into an existing, empty volume, for example one created with a quota or a service address.
+    #[arg(long, conflicts_with_all = ["size", "pool", "policy"])]
+    existing: bool,
+    /// Image format. Default: detected from the content.
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Follow references to other files, such as a backing file. Use this only for trusted images: an image can refer
+    /// to any file on this host.
+    #[arg(long)]
+    trusted: bool,
 }
 
-/// Opens a volume, or a snapshot of it (`vm1@name`), at the socket of the node that serves it.
-pub(super) async fn open(volume: &VolumeInfo, export: &str) -> Result<Disk, Failure> {
-    connect(volume, &Connect::to(export)).await
+/// The settings of a volume that is created for a copy.
+#[derive(Clone, Debug, Args)]
+pub(super) struct NewVolume {
+    /// Pool for the new volume, unless its policy selects one. Default: as for `xsan volume create`.
+    #[arg(long)]
+    pool: Option<String>,
+    /// Storage policy for the new volume, for example one that enables compression. Default: the pool's policy.
+    #[arg(long, value_parser = name)]
+    policy: Option<String>,
 }
 
-/// The same, with what else is asked of the server.
-pub(super) async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Failure> {
-    let export = how.export.as_str();
-    let socket = xsan_gateway::uri::socket(&volume.uri)
-        .ok_or_else(|| Failure::Usage("this node has no NBD socket".into(), None))?;
-    let connected = async { Client::connect(Stream::connect_unix(socket).await?, how).await };
-    connected.await.map_err(|error| match &error {
-        ClientError::Refused { message, .. } if message.contains("cannot be served") => {
-            let next = format!(
-                "run the command on the host that serves the volume, or move it here with `xsan volume attach {}`",
-                volume.name
-            );
-            refused("unavailable", format!("{export}: {message}"), &next)
-        }
-        ClientError::Refused { .. } if export != volume.name => refused(
-            "not_found",
-            format!("snapshot {export} does not exist"),
-            &format!("list the snapshots with `xsan snapshot list {}`", volume.name),
-        ),
-        _ => of_volume(export, &error),
-    })
-}
-
-/// Why a volume cannot be read or written.
-pub(super) fn of_volume(name: &str, error: &ClientError) -> Failure {
-    let next = match error.kind() {
-        ErrorKind::NoSpace => {
-            "check the free space with `xsan pool list`, and the volume's quota with `xsan volume stat`"
-        }
-        ErrorKind::Unavailable | ErrorKind::Closed => "check `xsan health`, then try again",
-        _ => "",
-    };
-    refused(kind_name(error.kind()), format!("volume {name}: {}", reason(error)), next)
-}
-
-/// Why an image cannot be read or written.
-fn of_image(path: &Path, error: &ClientError) -> Failure {
-    let next = if error.kind() == ErrorKind::NoSpace {
-        "free some space on that file system, or choose another destination"
-    } else {
-        ""
-    };
-    refused(kind_name(error.kind()), format!("image {}: {}", path.display(), reason(error)), next)
-}
-
-fn reason(error: &ClientError) -> String {
-    match error {
-        ClientError::Io(error) => error.to_string(),
-        ClientError::Failed { errno, message } if message.is_empty() => {
-            io::Error::from_raw_os_error(i32::try_from(*errno).unwrap_or_default()).to_string()
-        }
-        ClientError::Failed { message, .. } => message.clone(),
-        error => error.to_string(),
+impl From<NewVolume> for image::NewVolume {
+    fn from(NewVolume { pool, policy }: NewVolume) -> Self {
+        Self { pool, policy }
     }
 }
 
-/// Does something unless somebody ends this process before. What was begun is dropped then, and can be cleared away.
+#[derive(Debug, Args)]
+pub(super) struct ExportArgs {
+    /// Volume or snapshot to export.
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = volume_or_snapshot)]
+    volume: String,
+    /// Image file to create, or `-` to write a raw image to standard output.
+    file: PathBuf,
+    /// Image format. Default: derived from the file name extension.
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Overwrite an existing file.
+    #[arg(long)]
+    force: bool,
+    /// Export a volume that is in use. The image may be inconsistent, and file systems and databases in it may be
+    /// corrupt.
+    #[arg(long)]
+    live: bool,
+}
+
+fn volume_or_snapshot(text: &str) -> Result<String, String> {
+    if text.contains('@') { which(text).map(|which| which.to_string()) } else { name(text) }
+}
+
+pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) -> Result<(), Failure> {
+    let ImportArgs { image, volume, size, new, existing, format, trusted } = args;
+    let options = ImportOptions { image, format, trusted, volume, size, new: (!existing).then(|| new.into()) };
+    let import = Import::prepare(client, options).await?;
+    let volume = import.volume.clone();
+    if let Err(error) = unless_interrupted(fill(client, import)).await {
+        return Err(error.and(&undo(client, &volume, existing).await));
+    }
+    let volume = volume::find_and_warn(client, &volume.name).await?;
+    let (size, pool) = (format_bytes(volume.size), &volume.pool);
+    let text = format!("image imported into volume {} ({size}, pool {pool}): {}", volume.name, volume.uri);
+    output::done(output, &volume, &text);
+    Ok(())
+}
+
+async fn fill(client: &Client, import: Import) -> Result<(), Failure> {
+    let (is_pipe, data) = (import.data_bytes().is_none(), import.data_bytes().unwrap_or(0));
+    if let Some(free) = too_little_room(client, &import.volume, data).await {
+        let (data, free, pool) = (format_bytes(data), format_bytes(free), &import.volume.pool);
+        let text = format!("the image contains up to {data} of data, but pool {pool} has only {free} free");
+        warn_of_full_pool(client, &import.volume, &text).await;
+    }
+    let progress = Progress::new(data);
+    progress.during(import.copy(|bytes| progress.add(bytes))).await?;
+    if is_pipe {
+        // This is the only sign that the previous command in the pipeline has failed.
+        output::remark(&format!("read {} bytes from standard input", progress.done()));
+    }
+    Ok(())
+}
+
+pub(super) async fn export(client: &Client, args: ExportArgs, output: Output) -> Result<(), Failure> {
+    let ExportArgs { volume, file, format, force, live } = args;
+    let export = Export::prepare(client, ExportOptions { volume, file, format, force, live }).await?;
+    let progress = Progress::new(export.data_bytes());
+    let copying = async { Ok(export.copy(client, |bytes| progress.add(bytes)).await?) };
+    let made = unless_interrupted(progress.during(copying)).await?;
+    let (volume, size) = (&made.volume, format_bytes(made.size));
+    match (made.stored_bytes.map(format_bytes), output) {
+        (Some(stored), _) => {
+            let text = format!("{volume} exported to {}: {size}, {stored} on disk", made.file.display());
+            output::done(output, &made, &text);
+        }
+        // Standard output has the image.
+        (None, Output::Json) => output::remark(&serde_json::to_string(&made).unwrap_or_default()),
+        (None, Output::Text) => output::remark(&format!("{volume} exported: {size}")),
+    }
+    Ok(())
+}
+
+/// Creates a volume to copy data into. `if_taken` is the advice if the name is in use.
+pub(super) async fn make(
+    client: &Client,
+    name: &str,
+    size: u64,
+    new: NewVolume,
+    if_taken: &str,
+) -> Result<VolumeInfo, Failure> {
+    Ok(image::create(client, name, size, new.into(), if_taken).await?)
+}
+
+/// The free space of a volume's pool, if it is known to be less than `data` bytes.
+pub(super) async fn too_little_room(client: &Client, volume: &VolumeInfo, data: u64) -> Option<u64> {
+    let pools = fetch(client).await.map(|status| status.pools).unwrap_or_default();
+    let pool = pools.iter().find(|pool| pool.name == volume.pool)?;
+    pool.room.free_bytes.filter(|free| *free < data)
+}
+
+/// Warns that a copy may fill the pool. `lack` states the data size and the free space.
+pub(super) async fn warn_of_full_pool(client: &Client, volume: &VolumeInfo, lack: &str) {
+    let hope = if policy::compresses(client, volume).await { "; it fits only if it compresses well" } else { "" };
+    output::remark(&format!("warning: {lack}{hope}; if the pool fills up, none of its guests can write"));
+}
+
+/// Runs `work` until a signal arrives. It is then dropped, so that the caller can clean up.
 pub(super) async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut signals = Signals::new()?;
     tokio::select! {
@@ -123,5 +164,20 @@ pub(super) async fn unless_interrupted<T>(work: impl Future<Output = Result<T, F
         () = signals.wait() => Err(refused("closed", "interrupted".into(), "")),
         () = hangup::wait() => Err(refused("closed", "interrupted: the terminal was closed".into(), "")),
         done = work => done,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_named_behind_its_volume() {
+        for good in ["vm1", "vm1@monday"] {
+            assert_eq!(volume_or_snapshot(good), Ok(good.to_owned()));
+        }
+        for wrong in ["", "@monday", "vm1@", "a/b@monday"] {
+            assert!(volume_or_snapshot(wrong).is_err(), "{wrong:?}");
+        }
     }
 }

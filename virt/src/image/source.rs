@@ -1,6 +1,6 @@
 //! Where the data of a disk comes from.
 
-use super::copy::{Disk, PIECE_BYTES, Piece, REQUESTS, beside, cut};
+use super::copy::{Disk, PIECE_BYTES, Piece, REQUESTS, blocking, cut};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use std::collections::VecDeque;
@@ -22,12 +22,12 @@ pub(super) enum Source {
     Disk(Disk),
     /// A raw image of so many bytes.
     File(File, u64),
-    /// A raw image that arrives; a disk of so many bytes has to hold it.
+    /// A raw image from a pipe, which must fit into this many bytes.
     Stream(Box<dyn Read + Send>, u64),
 }
 
 impl Source {
-    /// Where its data is, in order; of a stream nobody knows.
+    /// The ranges that hold data, in order. They are unknown for a stream.
     pub async fn data(&mut self) -> Result<Vec<Range<u64>>, ClientError> {
         match self {
             Self::Disk(disk) => mapped(disk).await,
@@ -36,12 +36,12 @@ impl Source {
         }
     }
 
-    /// Reads these ranges, until nobody wants more.
+    /// Reads these ranges, until the receiver is dropped.
     pub async fn read(self, ranges: Vec<Range<u64>>, out: Sender<Piece>) -> Result<(), ClientError> {
         match self {
             Self::Disk(disk) => read_disk(disk, ranges, out).await,
-            Self::File(file, _) => beside(move || read_file(&file, ranges, &out)).await,
-            Self::Stream(stream, size) => beside(move || read_stream(stream, size, &out)).await,
+            Self::File(file, _) => blocking(move || read_file(&file, ranges, &out)).await,
+            Self::Stream(stream, size) => blocking(move || read_stream(stream, size, &out)).await,
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// How a file holds the content of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Format {
+pub enum Format {
     /// Raw disk image.
     Raw,
     /// QEMU.
@@ -48,7 +48,7 @@ const PACKED: [(usize, &[u8], &str); 6] = [
 
 impl Format {
     /// By how a file begins.
-    pub fn of(head: &[u8]) -> Self {
+    pub(super) fn of(head: &[u8]) -> Self {
         let begins = |with: &[u8]| head.starts_with(with);
         match () {
             () if begins(b"QFI\xfb\0\0\0\x01") => Self::Qcow,
@@ -64,7 +64,7 @@ impl Format {
     }
 
     /// By the name of a file that is to be made.
-    pub fn named(file: &Path) -> Option<Self> {
+    pub(super) fn named(file: &Path) -> Option<Self> {
         let extension = file.extension()?.to_str()?.to_ascii_lowercase();
         match extension.as_str() {
             "img" | "bin" => Some(Self::Raw),
@@ -73,12 +73,12 @@ impl Format {
     }
 
     /// As QEMU calls it.
-    pub fn name(self) -> String {
+    pub(super) fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
     /// What of an image's data is in files that it names; `None`: it is whole.
-    pub fn elsewhere(self, head: &[u8]) -> Option<String> {
+    pub(super) fn elsewhere(self, head: &[u8]) -> Option<String> {
         let number = |at: usize| head.get(at..at + 8).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
         let backing = || format!("its backing file {}", backing_name(head).unwrap_or_default());
         let text = head.get(VMDK_TEXT.start..head.len().min(VMDK_TEXT.end)).unwrap_or_default();

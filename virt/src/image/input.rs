@@ -1,17 +1,18 @@
-//! An image that is to be imported: what it is, and whether it may be.
+//! Opens an image for an import: detects its format, and refuses images that are unsafe or incomplete.
 
 use super::format::{Format, HEAD_BYTES, VPC, unpacked_by};
-use super::import::ImportArgs;
+use super::import::ImportOptions;
 use super::qemu::{self, Served};
 use super::source::Source;
 use super::{IN_USE, of_image};
-use crate::commands::{Failure, refused};
+use crate::error::{Error, error};
 use std::fs::File;
 use std::io::{Cursor, IsTerminal, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use xsan_gateway::client::ClientError;
+use xsan_types::ErrorKind::{Invalid, Unavailable};
 
 /// An image that is open.
 pub(super) struct Image {
@@ -23,23 +24,21 @@ pub(super) struct Image {
 }
 
 impl Image {
-    pub async fn open(args: &ImportArgs) -> Result<Self, Failure> {
-        let path = &args.image;
+    pub async fn open(options: &ImportOptions) -> Result<Self, Error> {
+        let path = &options.image;
         let failed = |error| of_image(path, &ClientError::Io(error));
         let is_stdin = path == Path::new("-");
         if is_stdin && std::io::stdin().is_terminal() {
-            return Err(Failure::Usage(
-                "cannot read an image from a terminal".into(),
-                Some("specify a file, or pipe the image to standard input".into()),
-            ));
+            let next = "specify a file, or pipe the image to standard input";
+            return Err(error(Invalid, "cannot read an image from a terminal", next));
         }
         let file =
             if is_stdin { std::io::stdin().as_fd().try_clone_to_owned().map(File::from) } else { File::open(path) };
         let mut file = file.map_err(failed)?;
         if file.metadata().map_err(failed)?.is_dir() {
-            return Err(Failure::Usage(format!("{} is a directory", path.display()), None));
+            return Err(error(Invalid, format!("{} is a directory", path.display()), ""));
         }
-        // A pipe has no end to go to.
+        // A pipe cannot seek.
         let size = if is_stdin {
             None
         } else {
@@ -47,17 +46,17 @@ impl Image {
         };
         let mut head = Vec::new();
         (&file).take(HEAD_BYTES).read_to_end(&mut head).map_err(failed)?;
-        let format = format(args, &head, &file, size)?;
+        let format = format(options, &head, &file, size)?;
         let Some(size) = size else {
             if head.is_empty() {
                 let text = "standard input is empty: the previous command in the pipeline probably failed";
-                return Err(refused("invalid", text.into(), "check its error message, then try again"));
+                return Err(error(Invalid, text, "check its error message, then try again"));
             }
             let stream = Box::new(Cursor::new(head).chain(file));
             return Ok(Self { source: Source::Stream(stream, 0), size: None, _served: None });
         };
-        if is_changed(&file) {
-            return Err(refused("unavailable", format!("image {} is in use by a guest", path.display()), IN_USE));
+        if has_writer(&file) {
+            return Err(error(Unavailable, format!("image {} is in use by a guest", path.display()), IN_USE));
         }
         if format == Format::Raw {
             return Ok(Self { source: Source::File(file, size), size: Some(size), _served: None });
@@ -69,38 +68,38 @@ impl Image {
     }
 }
 
-/// The format of an image, if it may be imported so.
-fn format(args: &ImportArgs, head: &[u8], file: &File, size: Option<u64>) -> Result<Format, Failure> {
-    let path = args.image.display();
+/// The format of an image, if it may be imported in that format.
+fn format(options: &ImportOptions, head: &[u8], file: &File, size: Option<u64>) -> Result<Format, Error> {
+    let path = options.image.display();
     let mut end = [0; VPC.len()];
     let is_vpc =
         size.and_then(|size| file.read_exact_at(&mut end, size.checked_sub(512)?).ok()).is_some() && end == *VPC;
     let found = if is_vpc { Format::Vpc } else { Format::of(head) };
-    let format = args.format.unwrap_or(found);
+    let format = options.format.unwrap_or(found);
     if size.is_none() && format != Format::Raw {
         let text = format!("a {} image cannot be read from a pipe", format.name());
-        return Err(Failure::Usage(text, Some("save the image to a file, and import the file".into())));
+        return Err(error(Invalid, text, "save the image to a file, and import the file"));
     }
-    if let Some(tool) = unpacked_by(head).filter(|_| args.format.is_none()) {
+    if let Some(tool) = unpacked_by(head).filter(|_| options.format.is_none()) {
         let next = format!(
             "{tool} {} | xsan volume import - {} --size SIZE",
-            xsan_env::quote::shell(&args.image),
-            args.volume
+            xsan_env::quote::shell(&options.image),
+            options.volume
         );
-        return Err(Failure::Usage(format!("image {path} is compressed or in an archive"), Some(next)));
+        return Err(error(Invalid, format!("image {path} is compressed or in an archive"), &next));
     }
-    match format.elsewhere(head).filter(|_| !args.trusted) {
+    match format.elsewhere(head).filter(|_| !options.trusted) {
         None => Ok(format),
         Some(other) => {
             let text = format!("image {path} is not self-contained: it refers to {other}");
             let next = "an image can refer to any file on this host and expose it to the guest; if you trust the image, pass --trusted";
-            Err(Failure::Usage(text, Some(next.into())))
+            Err(error(Invalid, text, next))
         }
     }
 }
 
-/// Whether QEMU has a file open to change it: then it has locked this byte.
-fn is_changed(file: &File) -> bool {
+/// Whether QEMU has the file open for writing. It then holds a lock on one byte.
+fn has_writer(file: &File) -> bool {
     const WRITES: u64 = 101;
     let Ok(inode) = file.metadata().map(|metadata| format!(":{}", metadata.ino())) else { return false };
     let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();

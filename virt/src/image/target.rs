@@ -1,28 +1,29 @@
-//! Where the data of a disk goes to. It was empty before.
+//! Writes the data of a disk to a destination that is empty.
 
-use super::copy::{Disk, PIECE_BYTES, Piece, REQUESTS, beside, cut};
+use super::copy::{Disk, PIECE_BYTES, Piece, REQUESTS, blocking, cut};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use tokio::sync::mpsc::Receiver;
 use xsan_gateway::client::ClientError;
 
-pub(in crate::commands) enum Target {
+/// The destination of a copy.
+pub enum Target {
     /// A volume, or an image that QEMU serves.
     Disk(Disk),
     /// A raw image.
     File(File),
-    /// A raw image of so many bytes for whoever reads it.
+    /// A raw image of this many bytes, written to a pipe.
     Stream(File, u64),
 }
 
 impl Target {
-    /// Writes what comes, and makes it stable.
+    /// Writes all pieces, and flushes them.
     pub async fn write(self, pieces: Receiver<Piece>) -> Result<(), ClientError> {
         match self {
             Self::Disk(disk) => write_disk(disk, pieces).await,
-            Self::File(file) => beside(move || write_file(&file, pieces)).await,
-            Self::Stream(stream, size) => beside(move || write_stream(stream, size, pieces)).await,
+            Self::File(file) => blocking(move || write_file(&file, pieces)).await,
+            Self::Stream(stream, size) => blocking(move || write_stream(stream, size, pieces)).await,
         }
     }
 }

@@ -2,9 +2,8 @@
 
 use super::copy::Disk;
 use super::format::Format;
-use crate::commands::{Failure, refused};
+use crate::error::{Error, error};
 use std::fs::{File, Permissions};
-use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
@@ -15,19 +14,20 @@ use xsan_env::net::Stream;
 use xsan_env::{input, os, quote};
 use xsan_gateway::client::{Client, Connect};
 use xsan_gateway::nbd::proto::Style;
+use xsan_types::ErrorKind::{Corrupt, Internal, Invalid, NoSpace, NotFound, Unavailable};
 
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// An image that is served. That ends with this value.
+/// A `qemu-nbd` process that serves an image. It is killed when this value is dropped.
 pub(super) struct Served {
     process: Child,
-    /// Its socket, which is nobody else's business, and what it complains about.
+    /// A private folder for its socket and its error output.
     folder: TempDir,
 }
 
 impl Served {
     /// Opens an image, for reading or for writing.
-    pub async fn start(image: &Path, format: Format, writes: bool) -> Result<(Self, Disk), Failure> {
+    pub async fn start(image: &Path, format: Format, writes: bool) -> Result<(Self, Disk), Error> {
         let folder = tempfile::Builder::new().prefix("xsan-").permissions(Permissions::from_mode(0o700)).tempdir();
         let folder = folder.map_err(|error| failed("cannot create a temporary directory", &error))?;
         let complaints = File::create(folder.path().join("said"))
@@ -44,7 +44,7 @@ impl Served {
     }
 
     /// Waits until it listens.
-    async fn connect(&mut self) -> Result<Stream, Failure> {
+    async fn connect(&mut self) -> Result<Stream, Error> {
         loop {
             if let Ok(stream) = Stream::connect_unix(self.folder.path().join("socket")).await {
                 return Ok(stream);
@@ -56,8 +56,8 @@ impl Served {
         }
     }
 
-    /// Waits until it has closed the image: only then that is whole.
-    pub async fn end(mut self) -> Result<(), Failure> {
+    /// Waits until it has closed the image: only then is the image complete.
+    pub async fn end(mut self) -> Result<(), Error> {
         match self.process.wait().await {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(self.complaint(&status.to_string())),
@@ -65,15 +65,15 @@ impl Served {
         }
     }
 
-    fn complaint(&self, otherwise: &str) -> Failure {
+    fn complaint(&self, otherwise: &str) -> Error {
         let said =
             input::read_to_string(self.folder.path().join("said"), input::SMALL_FILE_BYTES_MAX).unwrap_or_default();
         refusal(if said.trim().is_empty() { otherwise } else { &said })
     }
 }
 
-/// Makes an empty image in the place of a file.
-pub(super) async fn create(image: &Path, format: Format, size: u64) -> Result<(), Failure> {
+/// Overwrites a file with an empty image.
+pub(super) async fn create(image: &Path, format: Format, size: u64) -> Result<(), Error> {
     let mut command = tool("qemu-img");
     command.args(["create", "-q", "-f", &format.name()]).arg(image).arg(size.to_string()).stdin(Stdio::null());
     let done = command.output().await.map_err(|error| missing("qemu-img", &error))?;
@@ -81,7 +81,7 @@ pub(super) async fn create(image: &Path, format: Format, size: u64) -> Result<()
 }
 
 /// Refuses an image that is damaged. QEMU would serve one that was cut short, with zeroes for what is missing.
-pub(super) async fn check(image: &Path, format: Format) -> Result<(), Failure> {
+pub(super) async fn check(image: &Path, format: Format) -> Result<(), Error> {
     let mut command = tool("qemu-img");
     command.args(["check", "-q", "-f", &format.name()]).arg(image).stdin(Stdio::null());
     let done = command.output().await.map_err(|error| missing("qemu-img", &error))?;
@@ -89,10 +89,10 @@ pub(super) async fn check(image: &Path, format: Format) -> Result<(), Failure> {
     // A check of a vmdk gives up at the first damage, which has the code of all other failures.
     let has_given_up = said.contains("Check failed");
     match done.status.code() {
-        // Sound; sound, with room in the file that nothing uses; of a format that has no check.
+        // Intact; intact with leaked clusters; a format that has no check.
         Some(0 | 3 | 63) => Ok(()),
-        code if code == Some(2) || has_given_up => Err(refused(
-            "corrupt",
+        code if code == Some(2) || has_given_up => Err(error(
+            Corrupt,
             format!("image {} is corrupt or truncated: some of its data would be missing", image.display()),
             &format!("copy or download it again; `qemu-img check {}` shows the details", quote::shell(image)),
         )),
@@ -102,36 +102,34 @@ pub(super) async fn check(image: &Path, format: Format) -> Result<(), Failure> {
 
 fn tool(name: &str) -> Command {
     let mut command = Command::new(name);
-    // What it says is read below.
+    // Its messages are parsed, so they must not be translated.
     command.env("LC_ALL", "C").kill_on_drop(true);
     command
 }
 
-fn missing(tool: &str, error: &std::io::Error) -> Failure {
-    match error.kind() {
-        ErrorKind::NotFound => refused(
-            "not_found",
+fn missing(tool: &str, cause: &std::io::Error) -> Error {
+    match cause.kind() {
+        std::io::ErrorKind::NotFound => error(
+            NotFound,
             format!("image formats other than raw require `{tool}`, which is not installed on this host"),
             "Debian, Ubuntu: apt install qemu-utils; Fedora, RHEL: dnf install qemu-img",
         ),
-        _ => failed(&format!("cannot run {tool}"), error),
+        _ => failed(&format!("cannot run {tool}"), cause),
     }
 }
 
-fn failed(what: &str, error: &std::io::Error) -> Failure {
-    refused("internal", format!("cannot access the image: {what}: {error}"), "")
+fn failed(what: &str, cause: &std::io::Error) -> Error {
+    error(Internal, format!("cannot access the image: {what}: {cause}"), "")
 }
 
-fn refusal(said: &str) -> Failure {
+fn refusal(said: &str) -> Error {
     let lines = said.lines().map(|line| line.trim_start_matches("qemu-nbd: ").trim_start_matches("qemu-img: ").trim());
     let said = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
     let (kind, next) = match &said {
-        said if said.contains("lock") => ("unavailable", super::IN_USE),
-        said if said.contains("No such file") => ("not_found", "provide the missing file"),
-        said if said.contains("No space left") => {
-            ("no_space", "free some space on that file system, or choose another destination")
-        }
-        _ => ("invalid", "run `qemu-img check` on the image for details"),
+        said if said.contains("lock") => (Unavailable, super::IN_USE),
+        said if said.contains("No such file") => (NotFound, "provide the missing file"),
+        said if said.contains("No space left") => (NoSpace, super::NO_SPACE),
+        _ => (Invalid, "run `qemu-img check` on the image for details"),
     };
-    refused(kind, format!("QEMU: {said}"), next)
+    error(kind, format!("QEMU: {said}"), next)
 }

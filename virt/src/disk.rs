@@ -1,41 +1,47 @@
-//! A volume as a disk in a guest's definition.
+//! The `<disk>` element of a volume, for a guest's definition.
 
-use crate::commands::{Failure, refused};
+use crate::daemon;
+use crate::error::{Error, error};
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::{ClusterStatus, VolumeInfo};
 use xsan_env::{os, quote};
-use xsan_gateway::uri;
-use xsan_host::admin::api::{ClusterStatus, VolumeInfo};
+use xsan_types::ErrorKind::{Internal, Invalid, Unavailable};
+use xsan_types::VolumeId;
 
+/// The folder of the vhost-user sockets, in a node's directory.
+pub const VIRTIO_FOLDER: &str = "virtio";
 /// Seconds that a guest waits for its disk: QEMU tries again after 1, 3, 7, 15, 31, 47 and 63 seconds, so less would be one attempt too few
-/// for a host that is away for a minute.
+/// for a host that is offline for a minute.
 const RECONNECT_SECONDS: u32 = 300;
 /// Time that the daemon has to create the vhost-user socket of a new volume.
 const SOCKET_APPEARS_WITHIN: Duration = Duration::from_secs(2);
 
-/// The `<disk>` element: at the volume's service address if it has one, else at this host's socket.
-pub(super) fn element(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Failure> {
+/// The element of a volume as the device `target`: an NBD disk or, with `use_virtio`, a vhost-user disk.
+pub async fn element(client: &Client, name: &str, target: &str, use_virtio: bool) -> Result<String, Error> {
+    let status = daemon::status(client).await?;
+    let volume = daemon::find(&status, name)?;
+    if use_virtio { virtio(&status, volume, target).await } else { nbd(&status, volume, target) }
+}
+
+/// An NBD disk: at the volume's service address if it has one, otherwise at this host's socket.
+pub(crate) fn nbd(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
     let host = match &volume.address {
         Some(address) => at_address(&address.uri)
-            .ok_or_else(|| refused("internal", format!("the daemon reported an invalid URI: {}", address.uri), ""))?,
-        None => at_socket(&nbd_socket(status)?)?,
+            .ok_or_else(|| error(Internal, format!("the daemon reported an invalid URI: {}", address.uri), ""))?,
+        None => at_socket(&daemon::nbd_socket(status)?)?,
     };
     Ok(disk(volume, &host, target))
 }
 
-/// The absolute path of this host's NBD socket. QEMU has another working directory.
-fn nbd_socket(status: &ClusterStatus) -> Result<PathBuf, Failure> {
-    let path = status.nbd.iter().find_map(|one| uri::socket(one)).and_then(|path| std::path::absolute(path).ok());
-    path.map(xsan_host::socket_alias::resolve).ok_or_else(|| Failure::Usage("this node has no NBD socket".into(), None))
-}
-
-fn at_socket(path: &Path) -> Result<String, Failure> {
+fn at_socket(path: &Path) -> Result<String, Error> {
     Ok(format!("<host transport='unix' socket='{}'/>", attribute(path)?))
 }
 
-/// The same for `nbd://ADDRESS:PORT/NAME`.
+/// The `<host>` element for `nbd://ADDRESS:PORT/NAME`.
 fn at_address(uri: &str) -> Option<String> {
     let (address, _) = uri.strip_prefix("nbd://")?.split_once('/')?;
     let address: SocketAddr = address.parse().ok()?;
@@ -60,11 +66,17 @@ fn disk(volume: &VolumeInfo, host: &str, target: &str) -> String {
     )
 }
 
-/// The same as a virtio disk at this host's socket: its guest shares its memory.
-pub(super) async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Failure> {
-    let mut dir = nbd_socket(status)?;
+/// The vhost-user socket of a volume in a node's directory. It does not change when the volume is renamed.
+#[must_use]
+pub fn virtio_socket(dir: &Path, volume: VolumeId) -> PathBuf {
+    dir.join(VIRTIO_FOLDER).join(volume.to_string())
+}
+
+/// A vhost-user disk at this host's socket. The guest must share its memory.
+async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
+    let mut dir = daemon::nbd_socket(status)?;
     dir.pop();
-    let path = crate::commands::virtio::socket(&dir, xsan_types::VolumeId(volume.id));
+    let path = virtio_socket(&dir, VolumeId(volume.id));
     wait_for_socket(&path, &volume.name).await?;
     Ok(format!(
         "<disk type='vhostuser' device='disk'>
@@ -80,7 +92,7 @@ pub(super) async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: 
 }
 
 /// The daemon creates the socket shortly after the volume, unless it has reached a limit.
-async fn wait_for_socket(path: &Path, volume: &str) -> Result<(), Failure> {
+async fn wait_for_socket(path: &Path, volume: &str) -> Result<(), Error> {
     let text = format!("volume {volume} has no vhost-user socket at {}", path.display());
     let env = os::OsRuntime::current();
     let until = env.now().after(SOCKET_APPEARS_WITHIN);
@@ -88,29 +100,29 @@ async fn wait_for_socket(path: &Path, volume: &str) -> Result<(), Failure> {
         if env.now() > until {
             let next = "see the daemon's log; usually its limit on open files is too low: raise LimitNOFILE and restart it, \
                         or omit --virtio to use NBD";
-            return Err(refused("unavailable", text, next));
+            return Err(error(Unavailable, text, next));
         }
         env.sleep(SOCKET_APPEARS_WITHIN / 20).await;
     }
     Ok(())
 }
 
-fn attribute(path: &Path) -> Result<String, Failure> {
+fn attribute(path: &Path) -> Result<String, Error> {
     path.to_str().and_then(quote::xml).ok_or_else(|| {
         let text = format!("the path {path:?} contains a character that XML cannot represent");
-        Failure::Usage(text, Some("move the node's directory to another path".into()))
+        error(Invalid, text, "move the node's directory to another path")
     })
 }
 
-/// The name of a virtio disk.
-pub(super) fn target(text: &str) -> Result<String, String> {
+/// Parses the name of a virtio disk.
+pub fn target(text: &str) -> Result<String, String> {
     let letters = text.strip_prefix("vd").unwrap_or_default();
     let is_name = (1..=3).contains(&letters.len()) && letters.bytes().all(|letter| letter.is_ascii_lowercase());
     if is_name { Ok(text.to_owned()) } else { Err("expected the name of a virtio disk, such as vda or vdb".into()) }
 }
 
-/// The first name that is free.
-pub(super) fn free_target<'a>(taken: impl Iterator<Item = &'a str> + Clone) -> Option<String> {
+/// The first device name that is not taken.
+pub(crate) fn free_target<'a>(taken: impl Iterator<Item = &'a str> + Clone) -> Option<String> {
     let mut names = ('a'..='z').map(|letter| format!("vd{letter}"));
     names.find(|name| taken.clone().all(|taken| taken != name))
 }

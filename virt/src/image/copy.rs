@@ -1,6 +1,5 @@
 //! Copies the data of a disk: one end reads while the other writes. Holes are neither read nor written.
 
-use super::progress::Progress;
 use super::source::Source;
 use super::target::Target;
 use futures::TryFutureExt;
@@ -10,7 +9,7 @@ use xsan_env::net::Stream;
 use xsan_gateway::client::{Client, ClientError};
 
 /// A connection to a volume, or to an image that QEMU serves.
-pub(in crate::commands) type Disk = Client<Stream>;
+pub type Disk = Client<Stream>;
 
 /// Most bytes of a piece: a volume stores whole rows of such writes at once.
 pub(super) const PIECE_BYTES: u64 = 1 << 20;
@@ -22,14 +21,16 @@ const PIECES: usize = 4;
 const BLOCK: usize = 4096;
 
 /// Some bytes, and where they are on the disk.
-pub(in crate::commands) struct Piece {
+pub struct Piece {
+    /// Where they start, in bytes.
     pub offset: u64,
+    /// The bytes.
     pub bytes: Vec<u8>,
 }
 
 impl Piece {
     /// Its blocks that are not zero, joined where they are neighbours.
-    pub fn data(&self) -> Vec<(u64, &[u8])> {
+    pub(super) fn data(&self) -> Vec<(u64, &[u8])> {
         let blocks = self.bytes.chunks(BLOCK).map(|block| *block == [0; BLOCK][..block.len()]);
         let (mut data, mut at) = (Vec::new(), 0);
         for run in blocks.collect::<Vec<bool>>().chunk_by(bool::eq) {
@@ -49,13 +50,17 @@ pub(super) enum Fault {
     Target(ClientError),
 }
 
-/// Copies these ranges and makes them stable; answers how many bytes were read. Tells people how far it is.
-pub(super) async fn copy(source: Source, ranges: Vec<Range<u64>>, target: Target) -> Result<u64, Fault> {
-    let progress = &Progress::new(ranges.iter().map(|range| range.end - range.start).sum());
+/// Copies these ranges and flushes them. `on_read` receives the length of each piece.
+pub(super) async fn copy(
+    source: Source,
+    ranges: Vec<Range<u64>>,
+    target: Target,
+    on_read: impl Fn(u64),
+) -> Result<(), Fault> {
     let ((sender, mut read), (written, pieces)) = (mpsc::channel::<Piece>(PIECES), mpsc::channel(PIECES));
     let passing = async move {
         while let Some(piece) = read.recv().await {
-            progress.add(piece.bytes.len() as u64);
+            on_read(piece.bytes.len() as u64);
             if written.send(piece).await.is_err() {
                 break;
             }
@@ -64,8 +69,11 @@ pub(super) async fn copy(source: Source, ranges: Vec<Range<u64>>, target: Target
     };
     let reading = source.read(ranges, sender).map_err(Fault::Source);
     let writing = target.write(pieces).map_err(Fault::Target);
-    progress.during(async { tokio::try_join!(reading, passing, writing) }).await?;
-    Ok(progress.done())
+    tokio::try_join!(reading, passing, writing).map(drop)
+}
+
+pub(super) fn bytes_in(ranges: &[Range<u64>]) -> u64 {
+    ranges.iter().map(|range| range.end - range.start).sum()
 }
 
 /// Cuts ranges to the length of pieces: offsets and lengths.
@@ -77,8 +85,8 @@ pub(super) fn cut(ranges: impl IntoIterator<Item = Range<u64>>) -> impl Iterator
     ranges.into_iter().flat_map(pieces)
 }
 
-/// Runs what waits for files beside the connections.
-pub(super) async fn beside<T: Send + 'static>(
+/// Runs file I/O on a blocking thread.
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, ClientError> {
     let done = tokio::task::spawn_blocking(work).await;

@@ -1,0 +1,214 @@
+//! `xsan virt …`: volumes as disks of libvirt's guests. The work is done by `xsan_virt`.
+
+use super::arguments::{NewSize, name, new_size};
+use super::output::line;
+use super::serve::Signals;
+use super::{Failure, Output, output, refused};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use xsan_api::Done;
+use xsan_api::client::Client;
+use xsan_env::quote;
+use xsan_types::format_bytes;
+use xsan_virt::check::{self, Finding};
+use xsan_virt::disk::{self, target};
+use xsan_virt::guests::{self, Attachment};
+use xsan_virt::migration::{self, HOOK_PATH};
+use xsan_virt::{Scope, resume};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum VirtCommand {
+    /// Attach a volume to a guest as a disk.
+    #[command(after_help = "Example: xsan virt attach web1 data1")]
+    Attach {
+        #[command(flatten)]
+        which: Which,
+        /// Target device in the guest's definition, such as vdb. Default: the first free one.
+        #[arg(long, value_parser = target)]
+        target: Option<String>,
+        #[command(flatten)]
+        when: When,
+    },
+    /// Detach a volume from a guest.
+    Detach {
+        #[command(flatten)]
+        which: Which,
+        #[command(flatten)]
+        when: When,
+    },
+    /// List the guests on this host and their volumes.
+    List,
+    /// Grow a volume and notify the running guest of the new size.
+    #[command(after_help = "Example: xsan virt resize web1 data1 --size 200GiB")]
+    Resize {
+        #[command(flatten)]
+        which: Which,
+        /// The new size, such as 200GiB, or an increase, such as +10G.
+        #[arg(long, value_parser = new_size, allow_hyphen_values = true)]
+        size: NewSize,
+    },
+    /// Print the libvirt `<disk>` element for a volume.
+    ///
+    /// The element uses the volume's service address if it has one, otherwise this host's socket.
+    #[command(after_help = "Run `virsh edit GUEST` and paste the output under <devices>.")]
+    Xml {
+        /// The volume.
+        #[arg(value_parser = name)]
+        volume: String,
+        /// Target device in the guest's definition.
+        #[arg(long, default_value = "vda", value_parser = target)]
+        target: String,
+        /// Use vhost-user instead of NBD. It is faster, but libvirt cannot back up, snapshot or migrate the disk.
+        /// The guest needs shared memory: `<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>`.
+        #[arg(long)]
+        virtio: bool,
+    },
+    /// Check that libvirt and QEMU on this host can use volumes.
+    Check,
+    /// Resume guests that were paused because a volume was unavailable.
+    ///
+    /// With libvirt older than 9.2, guests pause whenever this host's daemon restarts.
+    Resume {
+        /// Keep running, and resume guests whenever they are paused.
+        #[arg(long, short)]
+        follow: bool,
+    },
+    /// Install the libvirt hook that prepares live migrations to this host.
+    ///
+    /// The Debian package already contains it. Restart libvirt afterwards.
+    InstallHook,
+    /// Let a guest that migrates to this host open its volumes here.
+    ///
+    /// Reads the guest's definition from standard input. The libvirt hook runs this command.
+    PrepareMigration,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Which {
+    /// The name of the guest (libvirt domain).
+    domain: String,
+    /// The volume.
+    #[arg(value_parser = name)]
+    volume: String,
+}
+
+/// Without either flag, both are changed.
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct When {
+    /// Change only the running guest.
+    #[arg(long)]
+    live: bool,
+    /// Change only the persistent definition, which applies at the next start.
+    #[arg(long)]
+    config: bool,
+}
+
+impl From<When> for Scope {
+    fn from(When { live, config }: When) -> Self {
+        Self { live, config }
+    }
+}
+
+/// Some commands need no daemon, so `client` may be an error.
+pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        VirtCommand::Attach { which: Which { domain, volume }, target, when } => {
+            let disk = guests::attach(&client?, &domain, &volume, target, when.into()).await?;
+            let since = if disk.live { "" } else { " from its next start" };
+            let text = format!("volume {volume} is attached as disk {} of guest {domain}{since}", disk.target);
+            output::done(output, &disk, &text);
+        }
+        VirtCommand::Detach { which: Which { domain, volume }, when } => {
+            guests::detach(&domain, &volume, when.into()).await?;
+            output::done(output, &Done {}, &format!("volume {volume} detached from guest {domain}"));
+        }
+        VirtCommand::List => {
+            let found = guests::list(&client?).await?;
+            match output {
+                Output::Json => output::json(&found),
+                Output::Text => list(&found),
+            }
+        }
+        VirtCommand::Resize { which: Which { domain, volume }, size } => {
+            let client = &client?;
+            let size = super::volume::resolve_size(client, &volume, size).await?;
+            guests::resize(client, &domain, &volume, size).await?;
+            let text = format!("volume {volume} of guest {domain} resized to {}", format_bytes(size));
+            output::done(output, &json!({ "size": size }), &text);
+        }
+        VirtCommand::Xml { volume, target, virtio } => {
+            let xml = disk::element(&client?, &volume, &target, virtio).await?;
+            output::done(output, &json!({ "xml": xml }), xml.trim_end());
+        }
+        VirtCommand::Check => {
+            let found = check::all(&client?).await?;
+            match output {
+                Output::Json => output::json(&found),
+                Output::Text => found.iter().for_each(print_finding),
+            }
+            if !found.iter().all(|one| one.is_ready) {
+                return Err(Failure::Unhealthy);
+            }
+        }
+        VirtCommand::Resume { follow } => resume(client?, follow, output).await?,
+        VirtCommand::InstallHook => {
+            migration::install_hook()?;
+            let text = format!("{HOOK_PATH} installed; restart libvirtd (or virtqemud) to activate it");
+            output::done(output, &json!({ "path": HOOK_PATH }), &text);
+        }
+        VirtCommand::PrepareMigration => {
+            let unreadable = |error| refused("invalid", format!("cannot read the guest's definition: {error}"), "");
+            let volumes = migration::prepare(&std::io::read_to_string(std::io::stdin()).map_err(unreadable)?).await?;
+            let text = format!("{} prepared for the migration", output::counted(volumes.len(), "volume"));
+            output::done(output, &json!({ "volumes": volumes }), &text);
+        }
+    }
+    Ok(())
+}
+
+async fn resume(client: Client, follow: bool, output: Output) -> Result<(), Failure> {
+    let print = |domain: &String| match output {
+        // One document a line, because the stream has no end.
+        Output::Json => output::put(&json!({ "domain": domain }).to_string()),
+        Output::Text => line!("guest {domain} was paused by an I/O error and has been resumed"),
+    };
+    if !follow {
+        return Ok(resume::once(&client, print).await?);
+    }
+    // Long waits are expected here, so they are not reported.
+    let (client, mut signals) = (client.telling(|| {}), Signals::new()?);
+    let report = |error| _ = Failure::from(error).report(output);
+    tokio::select! {
+        biased;
+        () = signals.wait() => Ok(()),
+        never = resume::follow(&client, print, report) => match never {},
+    }
+}
+
+fn print_finding(found: &Finding) {
+    let state = if found.is_ready { "ok" } else { "missing" };
+    line!("{state:<8} {}: {}", found.of, found.message);
+    if let Some(next) = &found.next_step {
+        line!("         {next}");
+    }
+}
+
+fn list(found: &[Attachment]) {
+    let when = |one: &Attachment| match (one.now, one.config) {
+        _ if one.missing => "no such volume",
+        _ if one.replaced => "name reused by another volume",
+        (true, true) => "yes",
+        (true, false) => "until it stops",
+        (false, _) => "when it starts",
+    };
+    let row = |one: &Attachment| {
+        let Attachment { domain, target, volume, state, .. } = one;
+        vec![domain.clone(), state.clone(), target.clone(), volume.clone(), when(one).to_owned()]
+    };
+    output::table(&["guest", "state", "disk", "volume", "attached"], &[], found.iter().map(row).collect());
+    for Attachment { domain, volume, .. } in found.iter().filter(|one| one.missing) {
+        let detach = format!("xsan virt detach {} {}", quote::shell(domain), quote::shell(volume));
+        let next = format!("check `xsan volume trash` and `xsan volume list`, or run `{detach}`");
+        output::remark(&format!("guest {domain} needs volume {volume}, which was deleted or renamed: {next}"));
+    }
+}

@@ -1,0 +1,76 @@
+//! The disks in a guest's definition (libvirt's domain XML).
+
+use crate::error::{Error, error};
+use roxmltree::{Document, Node};
+use std::path::PathBuf;
+use xsan_types::ErrorKind::Invalid;
+
+/// A disk of a guest.
+#[derive(Debug)]
+pub(crate) struct Disk {
+    /// The target device, such as `vda`.
+    pub target: String,
+    /// The name of the export, if it is an NBD disk. A volume is exported under its name.
+    pub export: Option<String>,
+    /// The unix socket of an NBD disk.
+    pub nbd_socket: Option<PathBuf>,
+    /// The volume that the disk was defined for, if `xsan virt` wrote its serial number.
+    pub volume_id: Option<u64>,
+    /// The `<disk>` element.
+    pub xml: String,
+}
+
+impl Disk {
+    /// Whether it is the NBD export of that volume.
+    pub fn is_volume(&self, name: &str) -> bool {
+        self.export.as_deref() == Some(name)
+    }
+
+    /// Whether another definition of the same guest has this disk too.
+    pub fn is_in(&self, disks: &[Self]) -> bool {
+        disks.iter().any(|other| other.target == self.target && other.export == self.export)
+    }
+}
+
+pub(crate) fn disks(xml: &str) -> Result<Vec<Disk>, Error> {
+    let document = Document::parse(xml)
+        .map_err(|cause| error(Invalid, format!("cannot parse the guest's definition: {cause}"), ""))?;
+    let disk = |disk: Node<'_, '_>| {
+        let nbd = child(disk, "source").filter(|source| source.attribute("protocol") == Some("nbd"));
+        let serial = child(disk, "serial").and_then(|serial| serial.text());
+        Some(Disk {
+            target: child(disk, "target")?.attribute("dev")?.to_owned(),
+            export: nbd.and_then(|source| source.attribute("name")).map(str::to_owned),
+            nbd_socket: nbd.and_then(|source| child(source, "host")?.attribute("socket")).map(PathBuf::from),
+            volume_id: serial.and_then(|serial| serial.strip_prefix("xsan-")?.parse().ok()),
+            xml: xml[disk.range()].to_owned(),
+        })
+    };
+    let devices = child(document.root_element(), "devices").into_iter().flat_map(|devices| devices.children());
+    Ok(devices.filter(|device| device.has_tag_name("disk")).filter_map(disk).collect())
+}
+
+fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
+    parent.children().find(|node| node.has_tag_name(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nbd_disks_among_the_devices_can_be_volumes() {
+        let volume = r#"<disk type="network"><source protocol="nbd" name="vm1"><host socket='/a&amp;b/nbd.sock'/></source>
+            <target dev='vdb'/><serial>xsan-7</serial></disk>"#;
+        let xml = format!(
+            "<domain><metadata>{volume}</metadata><devices><!-- {volume} -->
+               <disk type='network'><source protocol='rbd' name='vm1'/><target dev='vda'/></disk>{volume}
+             </devices></domain>"
+        );
+        let [other, disk] = &disks(&xml).unwrap()[..] else { panic!("two disks") };
+        assert!(!other.is_volume("vm1") && disk.is_volume("vm1"));
+        assert_eq!((&*disk.target, disk.volume_id, &*disk.xml), ("vdb", Some(7), volume));
+        assert_eq!(disk.nbd_socket, Some("/a&b/nbd.sock".into()));
+        assert!(disks("<domain>").is_err());
+    }
+}

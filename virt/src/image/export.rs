@@ -1,0 +1,210 @@
+//! Exports a volume or a snapshot to an image.
+
+use super::copy::{Disk, Fault, bytes_in, copy};
+use super::format::Format;
+use super::of_image;
+use super::qemu::{self, Served};
+use super::source::{Source, mapped};
+use super::target::Target;
+use super::volume::{of_volume, open, settled};
+use crate::daemon;
+use crate::error::{Error, error};
+use serde::Serialize;
+use std::fs::{File, Permissions};
+use std::io::IsTerminal;
+use std::ops::Range;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use tempfile::TempPath;
+use xsan_api::VolumeInfo;
+use xsan_api::client::Client;
+use xsan_gateway::client::ClientError;
+use xsan_types::ErrorKind::{Exists, Invalid, Unavailable};
+
+/// What to export, and where to.
+#[derive(Debug)]
+pub struct ExportOptions {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    pub volume: String,
+    /// The image to create, or `-` for standard output.
+    pub file: PathBuf,
+    /// `None`: derived from the file name.
+    pub format: Option<Format>,
+    /// Whether to overwrite an existing file.
+    pub force: bool,
+    /// Whether to export a volume that is in use.
+    pub live: bool,
+}
+
+/// The result of an export.
+#[derive(Debug, Serialize)]
+pub struct Exported {
+    /// The volume or snapshot.
+    pub volume: String,
+    /// The image.
+    pub file: PathBuf,
+    /// Its format, as QEMU calls it.
+    pub format: String,
+    /// The size of the disk in bytes.
+    pub size: u64,
+    /// The space that the file takes. `None`: it was written to standard output.
+    pub stored_bytes: Option<u64>,
+}
+
+/// An export whose volume is open.
+pub struct Export {
+    options: ExportOptions,
+    format: Format,
+    disk: Disk,
+    ranges: Vec<Range<u64>>,
+    /// The volume at the start, if it must not change during the export.
+    before: Option<VolumeInfo>,
+}
+
+impl Export {
+    /// Opens the volume, and finds its data.
+    pub async fn prepare(client: &Client, options: ExportOptions) -> Result<Self, Error> {
+        let format = format(&options)?;
+        let name = options.volume.split('@').next().unwrap_or_default();
+        let must_be_idle = name == options.volume && !options.live;
+        let volume = if must_be_idle { settled(client, name).await? } else { daemon::volume(client, name).await? };
+        if must_be_idle && volume.clients > 0 {
+            return Err(torn(format!("volume {name} is in use and could change during the export"), &options));
+        }
+        let mut disk = open(&volume, &options.volume).await?;
+        let before = if must_be_idle { Some(daemon::volume(client, name).await?) } else { None };
+        let ranges = mapped(&mut disk).await.map_err(|cause| of_volume(&options.volume, &cause))?;
+        Ok(Self { options, format, disk, ranges, before })
+    }
+
+    /// How many bytes will be read.
+    #[must_use]
+    pub fn data_bytes(&self) -> u64 {
+        bytes_in(&self.ranges)
+    }
+
+    /// Writes the image. If this fails or is dropped, no file remains. `on_read` receives the length of each piece.
+    pub async fn copy(self, client: &Client, on_read: impl Fn(u64)) -> Result<Exported, Error> {
+        let Self { options, format, disk, ranges, before } = self;
+        let size = disk.size();
+        let partial = if options.file == Path::new("-") { None } else { Some(PartialFile::new(&options)?) };
+        let (target, served) = target(partial.as_ref(), format, size, &options.file).await?;
+        copy(Source::Disk(disk), ranges, target, on_read).await.map_err(|fault| match fault {
+            Fault::Source(cause) => of_volume(&options.volume, &cause),
+            Fault::Target(cause) => of_image(&options.file, &cause),
+        })?;
+        if let Some(served) = served {
+            served.end().await?;
+        }
+        if let Some(before) = before
+            && writes(&before) != writes(&daemon::volume(client, &before.name).await?)
+        {
+            return Err(torn(format!("a client wrote to volume {} during the export", before.name), &options));
+        }
+        let stored_bytes = partial.map(|partial| partial.finish(&options)).transpose()?;
+        Ok(Exported { volume: options.volume, file: options.file, format: format.name(), size, stored_bytes })
+    }
+}
+
+fn format(options: &ExportOptions) -> Result<Format, Error> {
+    let is_pipe = options.file == Path::new("-");
+    let usage = |text: &str, next: &str| Err(error(Invalid, text, next));
+    match options.format.or_else(|| Format::named(&options.file)) {
+        None | Some(Format::Raw) if is_pipe && std::io::stdout().is_terminal() => {
+            usage("refusing to write a disk image to a terminal", "specify a file, or redirect standard output")
+        }
+        None | Some(Format::Raw) if is_pipe => Ok(Format::Raw),
+        Some(_) if is_pipe => usage("only raw images can be written to standard output", "specify a file"),
+        Some(format) => Ok(format),
+        None => usage(
+            "cannot derive the image format from the file name",
+            "specify it, for example --format qcow2 or --format raw",
+        ),
+    }
+}
+
+fn torn(text: String, options: &ExportOptions) -> Error {
+    let (name, file) = (&options.volume, xsan_env::quote::shell(&options.file));
+    let next = format!(
+        "shut down the guest, or export a snapshot: `xsan snapshot create {name} --name now && xsan volume export {name}@now {file}`"
+    );
+    error(Unavailable, text, &next)
+}
+
+/// The number of writes to the volume, if it is known.
+fn writes(volume: &VolumeInfo) -> Option<u64> {
+    volume.engine.as_ref().map(|engine| engine.writes)
+}
+
+/// Creates the empty image in `partial` or, without one, on standard output.
+async fn target(
+    partial: Option<&PartialFile>,
+    format: Format,
+    size: u64,
+    file: &Path,
+) -> Result<(Target, Option<Served>), Error> {
+    let failed = |error| of_image(file, &ClientError::Io(error));
+    match partial {
+        None => {
+            let stdout = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
+            Ok((Target::Stream(File::from(stdout), size), None))
+        }
+        Some(partial) if format == Format::Raw => {
+            partial.file.set_len(size).map_err(failed)?;
+            Ok((Target::File(partial.file.try_clone().map_err(failed)?), None))
+        }
+        Some(partial) => {
+            qemu::create(&partial.path, format, size).await?;
+            let (served, image) = Served::start(&partial.path, format, true).await?;
+            Ok((Target::Disk(image), Some(served)))
+        }
+    }
+}
+
+/// An incomplete image, next to its final path. It is removed unless it is finished.
+struct PartialFile {
+    file: File,
+    path: TempPath,
+}
+
+impl PartialFile {
+    fn new(options: &ExportOptions) -> Result<Self, Error> {
+        let file = &options.file;
+        let shown = file.display();
+        let found = file.symlink_metadata();
+        match &found {
+            Ok(_) if !options.force => {
+                return Err(error(Exists, format!("{shown} already exists"), "pass --force to overwrite it"));
+            }
+            Ok(found) if !found.is_file() => {
+                let next = format!("xsan volume export {} - > {}", options.volume, xsan_env::quote::shell(file));
+                return Err(error(Invalid, format!("{shown} is not a regular file"), &next));
+            }
+            _ => {}
+        }
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        let mut part = tempfile::Builder::new();
+        // A guest's disk is private, unless the file that it replaces has another mode.
+        let mode = found.map_or(0o600, |found| found.mode() & 0o777 | 0o600);
+        part.suffix(".part").permissions(Permissions::from_mode(mode));
+        let made = part.prefix(&format!("{name}.")).tempfile_in(folder(file));
+        let (file, path) = made.map_err(|error| of_image(file, &ClientError::Io(error)))?.into_parts();
+        Ok(Self { file, path })
+    }
+
+    /// Renames it to its final path, durably. Returns the space that it takes.
+    fn finish(self, options: &ExportOptions) -> Result<u64, Error> {
+        let failed = |error| of_image(&options.file, &ClientError::Io(error));
+        self.file.sync_all().map_err(failed)?;
+        let path = self.path;
+        let placed = if options.force { path.persist(&options.file) } else { path.persist_noclobber(&options.file) };
+        placed.map_err(|error| failed(error.error))?;
+        File::open(folder(&options.file)).and_then(|folder| folder.sync_all()).map_err(failed)?;
+        Ok(self.file.metadata().map_err(failed)?.blocks() * 512)
+    }
+}
+
+fn folder(file: &Path) -> &Path {
+    file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}

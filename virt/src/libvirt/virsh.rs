@@ -1,0 +1,122 @@
+//! [`Libvirt`] through `virsh`, for builds that do not link libvirt's library.
+
+use super::{Libvirt, Scope, State, Versions, no_such_guest, unreachable};
+use crate::error::{Error, error};
+use futures::stream::{self, BoxStream, StreamExt};
+use std::process::Stdio;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, Command};
+use xsan_types::ErrorKind::{Internal, Invalid, NotFound};
+
+/// Each call runs `virsh` once.
+struct Virsh;
+
+pub(crate) async fn connect() -> Result<impl Libvirt, Error> {
+    Ok(Virsh)
+}
+
+impl Libvirt for Virsh {
+    async fn versions(&self) -> Result<Versions, Error> {
+        let output = run(&["version", "--daemon"], "").await?;
+        let after = |label| output.lines().find_map(|line| Some(line.strip_prefix(label)?.trim().to_owned()));
+        Ok(Versions { daemon: after("Running against daemon:"), hypervisor: after("Running hypervisor:") })
+    }
+
+    async fn domains(&self) -> Result<Vec<String>, Error> {
+        let output = run(&["list", "--all", "--name"], "").await?;
+        Ok(output.lines().map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect())
+    }
+
+    async fn state(&self, domain: &str) -> Result<State, Error> {
+        Ok(State(run(&["domstate", "--domain", domain, "--reason"], "").await?.trim().to_owned()))
+    }
+
+    async fn definition(&self, domain: &str, inactive: bool) -> Result<String, Error> {
+        run(&[&["dumpxml", "--domain", domain], inactive.then_some("--inactive").as_slice()].concat(), "").await
+    }
+
+    async fn attach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error> {
+        change_device("attach-device", domain, xml, scope).await
+    }
+
+    async fn detach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error> {
+        change_device("detach-device", domain, xml, scope).await
+    }
+
+    async fn resize_disk(&self, domain: &str, target: &str, bytes: u64) -> Result<(), Error> {
+        run(&["blockresize", "--domain", domain, "--path", target, "--size", &format!("{bytes}B")], "").await.map(drop)
+    }
+
+    async fn resume(&self, domain: &str) -> Result<(), Error> {
+        run(&["resume", "--domain", domain], "").await.map(drop)
+    }
+
+    async fn monitor(&self, domain: &str, command: &str) -> Result<String, Error> {
+        run(&["qemu-monitor-command", "--domain", domain, "--cmd", command], "").await
+    }
+
+    async fn events(&self) -> Result<BoxStream<'static, ()>, Error> {
+        let mut child = start(&["event", "--event", "lifecycle", "--loop"])?;
+        let stdout = child.stdout.take().ok_or_else(|| error(Internal, "cannot read the output of virsh", ""))?;
+        // The stream owns the process, which ends with it.
+        let events = stream::unfold((child, BufReader::new(stdout).lines()), |(child, mut lines)| async move {
+            lines.next_line().await.ok()?.map(|_| ((), (child, lines)))
+        });
+        Ok(events.boxed())
+    }
+}
+
+async fn change_device(command: &str, domain: &str, xml: &str, scope: Scope) -> Result<(), Error> {
+    let mut arguments = vec![command, "--domain", domain, "--file", "/dev/stdin"];
+    arguments.extend(scope.live.then_some("--live").into_iter().chain(scope.config.then_some("--config")));
+    run(&arguments, xml).await.map(drop)
+}
+
+/// Starts `virsh`. It ends when the handle is dropped.
+fn start(arguments: &[&str]) -> Result<Child, Error> {
+    let mut command = Command::new("virsh");
+    // Its output is parsed, so it must not be translated.
+    command.args(arguments).env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.kill_on_drop(true).spawn().map_err(|cause| match cause.kind() {
+        std::io::ErrorKind::NotFound => {
+            error(NotFound, "`virsh` is not installed on this host", "apt install libvirt-clients")
+        }
+        _ => error(Internal, format!("cannot run virsh: {cause}"), ""),
+    })
+}
+
+/// Runs `virsh` with `input` on its standard input, and returns its output.
+async fn run(arguments: &[&str], input: &str) -> Result<String, Error> {
+    let mut child = start(arguments)?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // If it exits without reading, its own error explains why.
+        let _ = stdin.write_all(input.as_bytes()).await;
+    }
+    let done = child.wait_with_output().await;
+    let done = done.map_err(|cause| error(Internal, format!("cannot wait for virsh: {cause}"), ""))?;
+    if done.status.success() {
+        return Ok(String::from_utf8_lossy(&done.stdout).into_owned());
+    }
+    Err(failure(&String::from_utf8_lossy(&done.stderr)))
+}
+
+fn failure(stderr: &str) -> Error {
+    let lines = stderr.lines().map(|line| line.trim_start_matches("error: ").trim());
+    match format!("libvirt: {}", lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(": ")) {
+        message if message.contains("failed to get domain") => no_such_guest(message),
+        message if message.contains("failed to connect") => unreachable(message),
+        message => error(Invalid, message, ""),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_of_virsh_is_one_sentence_with_the_next_step() {
+        let Error::Refused(error) = failure("error: failed to get domain 'g'\n\n") else { panic!("a refusal") };
+        assert_eq!((error.kind.as_str(), error.message.as_str()), ("not_found", "libvirt: failed to get domain 'g'"));
+        assert!(error.next_step.is_some());
+    }
+}
