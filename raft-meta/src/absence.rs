@@ -3,6 +3,7 @@
 use crate::command::Outcome;
 use crate::error::MetaError;
 use crate::format::RETURNS_SINCE;
+use crate::options::{REBUILD_AFTER, Target};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -48,24 +49,13 @@ impl MetaState {
     /// How long devices may be away before a pool's data on them is rebuilt elsewhere; `None`: as long as nobody says so.
     #[must_use]
     pub fn rebuild_after(&self, pool: PoolId) -> Option<Duration> {
-        self.rebuild_after.get(&pool).map(|seconds| Duration::from_secs((*seconds).into()))
+        self.option(Target::Pool(pool), REBUILD_AFTER).filter(|seconds| *seconds > 0).map(Duration::from_secs)
     }
 
     /// How long a node in maintenance may be away; `None`: it is in none.
     #[must_use]
     pub fn maintenance(&self, node: NodeId) -> Option<Duration> {
         self.maintenance.get(&node).map(|seconds| Duration::from_secs((*seconds).into()))
-    }
-
-    pub(crate) fn set_rebuild_after(&mut self, pool: PoolId, seconds: u32) -> Result<Outcome, MetaError> {
-        if !self.pools.contains_key(&pool) {
-            return Err(MetaError::NoPool(pool));
-        }
-        match seconds {
-            0 => self.rebuild_after.remove(&pool),
-            _ => self.rebuild_after.insert(pool, seconds),
-        };
-        Ok(Outcome::Done)
     }
 
     pub(crate) fn set_maintenance(&mut self, node: NodeId, seconds: u32) -> Result<Outcome, MetaError> {

@@ -6,6 +6,7 @@ use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format;
 use crate::name::Name;
+use crate::options::Target;
 use crate::policies::Policies;
 use crate::register::{VolumeRegister, Writer, size_is_allowed};
 use crate::snapshots::PinId;
@@ -52,16 +53,13 @@ impl MetaState {
                 self.open_volume(*volume)?.ack = *ack;
                 Ok(Outcome::Done)
             }
-            Command::ShareVolume { volume, shared } => self.share_volume(*volume, *shared),
-            Command::SetOnFull { pool, on_full } => self.set_on_full(*pool, *on_full),
-            Command::SetQuota { volume, bytes } => self.set_quota(*volume, *bytes),
+            Command::SetOptions { target, changes } => self.set_options(target, changes),
+            Command::RaiseVersion { .. } => Ok(Outcome::Done),
             Command::SetTier { pool, tier } => self.set_tier(*pool, tier.as_ref()),
             Command::Policy(command) => self.change_policies(command),
             Command::Home(command) => self.change_home(command),
             Command::TurnBack { pool } => self.turn_back(*pool),
             Command::Divert { pool, from, to } => self.divert(*pool, from, to),
-            Command::AllowBands | Command::RememberPositions => Ok(Outcome::Done),
-            Command::SetRebuildAfter { pool, seconds } => self.set_rebuild_after(*pool, *seconds),
             Command::SetAside { devices, epoch } => self.set_aside(devices, *epoch),
             Command::SetMaintenance { node, seconds } => self.set_maintenance(*node, *seconds),
             Command::RedirectMove { pool } => self.redirect_move(*pool),
@@ -74,16 +72,14 @@ impl MetaState {
                 self.note_pins(*volume, change);
                 Ok(outcome)
             }
-            Command::PinCheckpoint { volume, generation, version, token } => {
-                let digest = format::command_digest(command);
-                let writer = Writer { generation: *generation, version: *version, token: *token, digest };
-                self.change_register(*volume, writer, &RegisterChange::Pin)
-            }
-            Command::UnpinCheckpoint { volume, generation, version, token, segment } => {
-                let digest = format::command_digest(command);
-                let writer = Writer { generation: *generation, version: *version, token: *token, digest };
-                self.change_register(*volume, writer, &RegisterChange::Unpin(vec![segment.number]))
-            }
+            Command::PinCheckpoint { .. }
+            | Command::UnpinCheckpoint { .. }
+            | Command::ShareVolume { .. }
+            | Command::SetOnFull { .. }
+            | Command::SetQuota { .. }
+            | Command::SetRebuildAfter { .. }
+            | Command::AllowBands
+            | Command::RememberPositions => self.apply_legacy(command),
             Command::Safeguard(command) => self.apply_safeguard(command),
             Command::Snapshot(command) => self.apply_snapshot(command),
             Command::Trash(command) => self.apply_trash(command),
@@ -270,6 +266,7 @@ impl MetaState {
         self.bump_epoch();
         let (name, map_epoch) = (name.clone(), self.epoch);
         self.pools.insert(id, Pool { id, name, scheme, failure_domain, ack, map_epoch, table, next: None });
+        self.init_pool_options(id);
         Ok(Outcome::Pool(id))
     }
 
@@ -287,11 +284,9 @@ impl MetaState {
         self.emptied.remove(&id);
         self.redirected.remove(&id);
         self.former_positions.remove(&id);
-        self.waiting_pools.remove(&id);
-        self.safeguards.protected_pools.remove(&id);
         self.tiers.remove(&id);
         self.policies.of_pools.remove(&id);
-        self.rebuild_after.remove(&id);
+        self.remove_options(&Target::Pool(id));
         self.bump_epoch();
         Ok(Outcome::Done)
     }
@@ -338,23 +333,18 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    fn share_volume(&mut self, id: VolumeId, shared: bool) -> Result<Outcome, MetaError> {
-        self.open_volume(id)?;
-        if shared {
-            self.shared.insert(id);
-        } else {
-            self.shared.remove(&id);
-        }
-        Ok(Outcome::Done)
-    }
-
     /// One that people may change: it is neither deleted nor in the trash.
     pub(crate) fn open_volume(&mut self, id: VolumeId) -> Result<&mut Volume, MetaError> {
         let is_open = |volume: &&mut Volume| !volume.is_deleted() && !self.trash.contains_key(&id);
         self.volumes.get_mut(&id).filter(is_open).ok_or(MetaError::NoVolume(id))
     }
 
-    fn change_register(&mut self, id: VolumeId, writer: Writer, change: &RegisterChange) -> Result<Outcome, MetaError> {
+    pub(crate) fn change_register(
+        &mut self,
+        id: VolumeId,
+        writer: Writer,
+        change: &RegisterChange,
+    ) -> Result<Outcome, MetaError> {
         if self.is_held(id) {
             return Err(RegisterError::Invalid.into());
         }
@@ -368,11 +358,10 @@ impl MetaState {
             self.trash.remove(&id);
             self.hosts.served.remove(&id);
             self.addresses.remove(&id);
-            self.shared.remove(&id);
-            self.quotas.remove(&id);
             self.policies.of_volumes.remove(&id);
             self.leaving.remove(&id);
             self.safeguards.suspects.remove(&id);
+            self.remove_options(&Target::Volume(id));
         }
         Ok(Outcome::Register(register))
     }
@@ -443,14 +432,11 @@ impl MetaState {
                 self.addresses.values().filter(|other| other.place.address == record.place.address).count() == 1;
             rule(self.volume(*id).is_some() && record.place.is_usable() && alone, BrokenRule::Address(*id))?;
         }
-        for id in &self.shared {
-            rule(self.volume(*id).is_some(), BrokenRule::Shared(*id))?;
+        for (target, tag) in self.options.keys() {
+            rule(self.check_option(target, *tag).is_ok(), BrokenRule::Options(target.clone()))?;
         }
-        for id in self.waiting_pools.iter().chain(self.rebuild_after.keys()).chain(self.tiers.keys()) {
+        for id in self.rebuild_after.keys().chain(self.tiers.keys()) {
             rule(self.pools.contains_key(id), BrokenRule::OnFull(*id))?;
-        }
-        for id in self.quotas.keys() {
-            rule(self.volume(*id).is_some(), BrokenRule::Quota(*id))?;
         }
         let Policies { of_pools, of_volumes, .. } = &self.policies;
         let are_there = of_pools.keys().all(|id| self.pools.contains_key(id))
@@ -504,7 +490,7 @@ pub enum BrokenRule {
     /// An address without a volume, of several, or that no host may have.
     #[error("the service address of volume {0} is invalid")]
     Address(VolumeId),
-    /// The mark of a volume that is not there.
+    /// No longer reported: see `Options`.
     #[error("volume {0} is marked as shared but does not exist")]
     Shared(VolumeId),
     /// The setting of a pool that is not there.
@@ -516,7 +502,7 @@ pub enum BrokenRule {
     /// What leaves pools and is not there, or pools that are not there or are its own.
     #[error("the pool migration record of volume {0} is inconsistent")]
     Leaving(VolumeId),
-    /// The quota of a volume that is not there.
+    /// No longer reported: see `Options`.
     #[error("volume {0} has a quota but does not exist")]
     Quota(VolumeId),
     /// A snapshot or clone of what is not pinned.
@@ -531,4 +517,7 @@ pub enum BrokenRule {
     /// Nodes and devices form no tree.
     #[error(transparent)]
     Topology(PlacementError),
+    /// An option of an object that does not exist, or of another scope.
+    #[error("the options of {0:?} are inconsistent")]
+    Options(Target),
 }

@@ -3,13 +3,14 @@
 use crate::absence::Job;
 use crate::addresses::AddressCommand;
 use crate::format::{
-    ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE,
-    SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
+    ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, OPTIONS_SINCE, REDIRECT_SINCE, RETURNS_SINCE,
+    SAFEGUARDS_SINCE, SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
 use crate::limits::OnFull;
 use crate::name::Name;
+use crate::options::{Changes, Target};
 use crate::policies::PolicyCommand;
 use crate::safeguards::SafeguardCommand;
 use crate::snapshots::SnapshotCommand;
@@ -238,28 +239,28 @@ pub enum Command {
         /// Which.
         device: DeviceId,
     },
-    /// Marks a volume as shared, or takes the mark away.
+    /// Sets the option `shared` in a cluster below version 19.
     ShareVolume {
         /// Which.
         volume: VolumeId,
         /// Whether several clients may write to it at a time.
         shared: bool,
     },
-    /// Says what becomes of guests' writes while a pool is full.
+    /// Sets the option `on-full` in a cluster below version 19.
     SetOnFull {
         /// Which.
         pool: PoolId,
         /// What.
         on_full: OnFull,
     },
-    /// Limits how much live data a volume may have.
+    /// Sets the option `quota` in a cluster below version 19.
     SetQuota {
         /// Which.
         volume: VolumeId,
         /// Bytes; `None`: no limit any more.
         bytes: Option<u64>,
     },
-    /// Says how long devices may be away before a pool's data on them is rebuilt elsewhere (RFC 0014).
+    /// Sets the option `rebuild-after` in a cluster below version 19.
     SetRebuildAfter {
         /// Which.
         pool: PoolId,
@@ -328,10 +329,22 @@ pub enum Command {
     },
     /// Suspect volumes, and the other safeguards of version 18.
     Safeguard(SafeguardCommand),
+    /// Raises the cluster's feature version (RFC 0044). See [`crate::MetaState::raise_command`].
+    RaiseVersion {
+        /// A version that all hosts support.
+        version: u16,
+    },
+    /// Sets or resets options of one object, all or none (RFC 0044). See [`crate::MetaState::option_commands`].
+    SetOptions {
+        /// The volume, pool or policy.
+        target: Target,
+        /// The new values.
+        changes: Changes,
+    },
 }
 
 impl Command {
-    /// The snapshot version that a host must know to know this command; one that does not know it stops there (RFC 0011).
+    /// The feature version that introduced this command. A replica of an older release stops at it (RFC 0011).
     #[must_use]
     pub fn version(&self) -> u16 {
         match self {
@@ -354,6 +367,10 @@ impl Command {
             Self::RememberPositions => RETURNS_SINCE,
             Self::TurnBack { .. } | Self::Divert { .. } => TURN_BACK_SINCE,
             Self::Safeguard(_) => SAFEGUARDS_SINCE,
+            Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),
+            Self::SetOptions { changes, .. } => {
+                changes.keys().map(|tag| tag.definition().since).fold(OPTIONS_SINCE, u16::max)
+            }
             _ => SNAPSHOT_VERSION_UNTOLD,
         }
     }

@@ -3,31 +3,34 @@
 //! Parsing goes in order of trust: magic, version, checksum, lengths against bounds, then meaning. Nothing here panics on
 //! bytes; nothing allocates more than the input is long.
 
-use crate::absence::Job;
-use crate::addresses::AddressRecord;
 use crate::command::Command;
 use crate::error::FormatError;
-use crate::homes::Leaving;
-use crate::hosts::Hosts;
-use crate::moves::SharedTable;
-use crate::policies::Policies;
-use crate::safeguards::Safeguards;
+use crate::migration::snapshot::{decode_state, put_state};
+use crate::options;
 use crate::single::{LOG_FILE, SNAPSHOT_FILE};
-use crate::snapshots::{PinId, PinRecord, Schedule};
 use crate::state::MetaState;
-use crate::tiers::Tier;
-use crate::trash::Trashed;
-use std::collections::{BTreeMap, BTreeSet};
-use xsan_placement::FormerPositions;
-use xsan_types::{ClusterId, Crc32c, DeviceId, NodeId, PoolId, VolumeId, crc32c};
+use xsan_types::{ClusterId, Crc32c, crc32c};
 
 /// Newest version of the envelope around a command.
 pub const COMMAND_VERSION: u16 = 1;
 /// Newest version of the log file.
 pub const LOG_VERSION: u16 = 1;
-/// Newest version of a snapshot. [`MetaState::version`] says which one a state is written in.
-pub const SNAPSHOT_VERSION: u16 = 18;
-/// What hosts know that do not say what they know (RFC 0011): nothing is written in an older version.
+/// Newest format of a snapshot. A state with a lower feature version is written in the format of that number.
+/// To compare releases, use [`FEATURE_VERSION`].
+pub const SNAPSHOT_VERSION: u16 = 19;
+/// Newest feature version that this release supports (RFC 0044): that of its newest command or option.
+pub const FEATURE_VERSION: u16 = {
+    // Start with the version of the newest command.
+    let (mut newest, mut row) = (OPTIONS_SINCE, 0);
+    while row < options::TABLE.len() {
+        if options::TABLE[row].since > newest {
+            newest = options::TABLE[row].since;
+        }
+        row += 1;
+    }
+    newest
+};
+/// The version of hosts that report none (RFC 0011). Nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
 pub const SHARED_SINCE: u16 = 5;
@@ -55,8 +58,10 @@ pub const BANDS_SINCE: u16 = 15;
 pub const RETURNS_SINCE: u16 = 16;
 /// The version that brought moves that turn back, or are diverted.
 pub const TURN_BACK_SINCE: u16 = 17;
-/// The version that brought [`Safeguards`].
+/// The version that brought [`crate::Safeguards`].
 pub const SAFEGUARDS_SINCE: u16 = 18;
+/// The version that brought tagged options, and a feature version that is separate from the snapshot format.
+pub const OPTIONS_SINCE: u16 = 19;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;
@@ -144,6 +149,9 @@ pub fn decode_command(envelope: &[u8], offset: u64) -> Result<Command, FormatErr
     let Some((version, payload)) = u16_at(envelope, 0).zip(envelope.get(2..)) else { return Err(content) };
     match version {
         1 => match postcard::take_from_bytes(payload) {
+            Ok((command, [])) if Command::version(&command) > FEATURE_VERSION => {
+                Err(FormatError::Version { file: "command", found: command.version(), newest: FEATURE_VERSION })
+            }
             Ok((command, [])) => Ok(command),
             _ => Err(content),
         },
@@ -316,7 +324,7 @@ pub fn decode_log(log: &[u8]) -> Result<Log<'_>, FormatError> {
 /// The state after command `last_index`.
 #[must_use]
 pub fn encode_snapshot(state: &MetaState, last_index: u64) -> Vec<u8> {
-    let mut bytes = file_header(SNAPSHOT_MAGIC, state.version(), state.cluster);
+    let mut bytes = file_header(SNAPSHOT_MAGIC, state.version().min(SNAPSHOT_VERSION), state.cluster);
     bytes.extend_from_slice(&last_index.to_le_bytes());
     bytes.extend_from_slice(&[0; 8]);
     let mut bytes = put_state(bytes, state);
@@ -324,95 +332,6 @@ pub fn encode_snapshot(state: &MetaState, last_index: u64) -> Vec<u8> {
     bytes[SNAPSHOT_LENGTH_AT..SNAPSHOT_HEADER_BYTES].copy_from_slice(&payload.to_le_bytes());
     seal(&mut bytes, CRC_AT);
     bytes
-}
-
-/// Appends the state, in the version that it says.
-pub(crate) fn put_state(bytes: Vec<u8>, state: &MetaState) -> Vec<u8> {
-    let mut bytes = postcard::to_extend(state, bytes).expect("every state can be encoded");
-    if state.version() < SAFEGUARDS_SINCE {
-        let safeguards = postcard::to_allocvec(&state.safeguards).expect("every state can be encoded");
-        bytes.truncate(bytes.len() - safeguards.len());
-    }
-    // What a version does not have is empty in such a state, and an empty collection or a 0 is one byte.
-    let missing = match state.version() {
-        ..SHARED_SINCE => 20,
-        SHARED_SINCE..LIMITS_SINCE => 19,
-        LIMITS_SINCE..ABSENCE_SINCE => 17,
-        ABSENCE_SINCE..REDIRECT_SINCE => 13,
-        REDIRECT_SINCE..SNAPSHOTS_SINCE => 12,
-        SNAPSHOTS_SINCE..TRASH_SINCE => 8,
-        TRASH_SINCE..POLICIES_SINCE => 6,
-        POLICIES_SINCE..HOMES_SINCE => 3,
-        HOMES_SINCE..RESERVATIONS_SINCE => 2,
-        RESERVATIONS_SINCE..RETURNS_SINCE => 1,
-        _ => 0,
-    };
-    bytes.truncate(bytes.len() - missing);
-    bytes
-}
-
-/// The state in a snapshot of version `version`, which it fills to the end. Both kinds of snapshot count versions alike.
-///
-/// Version 1 ends before the hosts, version 2 before what moves have emptied, version 3 before addresses and lost
-/// devices, version 4 before shared volumes, version 5 before limits, version 6 before absences, version 7 before moves
-/// that are redirected, version 8 before snapshots, version 9 before the trash and buckets,
-/// version 10 before policies, version 11 before volumes that change their pool, version 12 before reservations,
-/// versions 13 to 15 before former positions, versions 16 and 17 before safeguards: nothing was known of any.
-pub(crate) fn decode_state(payload: &[u8], version: u16) -> Option<MetaState> {
-    let mut whole = std::borrow::Cow::Borrowed(payload);
-    if version < 2 {
-        whole = postcard::to_extend(&Hosts::default(), whole.into_owned()).ok()?.into();
-    }
-    if version < 3 {
-        let moves: (BTreeMap<PoolId, BTreeSet<DeviceId>>, BTreeSet<DeviceId>) = Default::default();
-        whole = postcard::to_extend(&moves, whole.into_owned()).ok()?.into();
-    }
-    if version < 4 {
-        let rest: (BTreeMap<VolumeId, AddressRecord>, BTreeSet<DeviceId>) = Default::default();
-        whole = postcard::to_extend(&rest, whole.into_owned()).ok()?.into();
-    }
-    if version < SHARED_SINCE {
-        whole = postcard::to_extend(&BTreeSet::<VolumeId>::new(), whole.into_owned()).ok()?.into();
-    }
-    if version < LIMITS_SINCE {
-        let limits: (BTreeSet<PoolId>, BTreeMap<VolumeId, u64>) = Default::default();
-        whole = postcard::to_extend(&limits, whole.into_owned()).ok()?.into();
-    }
-    if version < ABSENCE_SINCE {
-        let absences: (BTreeMap<PoolId, u32>, BTreeSet<DeviceId>, BTreeMap<NodeId, u32>) = Default::default();
-        whole = postcard::to_extend(&(absences, BTreeSet::<Job>::new()), whole.into_owned()).ok()?.into();
-    }
-    if version < REDIRECT_SINCE {
-        whole = postcard::to_extend(&BTreeMap::<PoolId, Vec<SharedTable>>::new(), whole.into_owned()).ok()?.into();
-    }
-    if version < SNAPSHOTS_SINCE {
-        let pins = BTreeMap::<VolumeId, BTreeMap<u64, PinRecord>>::new();
-        let origins = BTreeMap::<VolumeId, BTreeSet<PinId>>::new();
-        let rest: (BTreeSet<VolumeId>, BTreeMap<VolumeId, Schedule>) = Default::default();
-        whole = postcard::to_extend(&(pins, origins, rest), whole.into_owned()).ok()?.into();
-    }
-    if version < TRASH_SINCE {
-        let rest: (BTreeMap<VolumeId, Trashed>, BTreeMap<PoolId, Tier>) = Default::default();
-        whole = postcard::to_extend(&rest, whole.into_owned()).ok()?.into();
-    }
-    if version < POLICIES_SINCE {
-        whole = postcard::to_extend(&Policies::default(), whole.into_owned()).ok()?.into();
-    }
-    if version < HOMES_SINCE {
-        whole = postcard::to_extend(&BTreeMap::<VolumeId, Leaving>::new(), whole.into_owned()).ok()?.into();
-    }
-    if version < RESERVATIONS_SINCE {
-        whole = postcard::to_extend(&0_u64, whole.into_owned()).ok()?.into();
-    }
-    if version < RETURNS_SINCE {
-        whole = postcard::to_extend(&BTreeMap::<PoolId, FormerPositions>::new(), whole.into_owned()).ok()?.into();
-    }
-    if version < SAFEGUARDS_SINCE {
-        whole = postcard::to_extend(&Safeguards::default(), whole.into_owned()).ok()?.into();
-    }
-    let (mut state, rest): (MetaState, &[u8]) = postcard::take_from_bytes(&whole).ok()?;
-    state.version = version.max(SNAPSHOT_VERSION_UNTOLD);
-    rest.is_empty().then_some(state)
 }
 
 /// Reads a snapshot: the state and the number of the last command in it.
@@ -432,7 +351,7 @@ pub fn decode_snapshot(bytes: &[u8]) -> Result<(MetaState, u64), FormatError> {
         return Err(content());
     }
     let version = u16_at(bytes, VERSION_AT).ok_or_else(content)?;
-    let state = decode_state(payload, version).filter(|state| state.cluster == cluster).ok_or_else(content)?;
+    let state = decode_state(payload, version, file)?.filter(|state| state.cluster == cluster).ok_or_else(content)?;
     state.check()?;
     Ok((state, index))
 }

@@ -4,7 +4,7 @@
 //! [`MetaState::apply`] is a deterministic function of state and [`Command`], without clock, randomness or I/O. Around
 //! it stands [`Consensus`], which orders commands and makes them durable: [`RaftGroup`] (one voter or several), and
 //! [`SingleReplica`] (one log, one process; what clusters of `xsan dev` were made with). Reading order: [`state`],
-//! [`command`], [`apply`], [`hosts`], [`addresses`], [`limits`], [`register`], [`snapshots`], [`trash`], [`tiers`], [`policies`],
+//! [`command`], [`apply`], [`hosts`], [`addresses`], [`options`], [`register`], [`snapshots`], [`trash`], [`tiers`], [`policies`],
 //! [`homes`], [`consensus`], [`single`], [`mod@format`], [`inspect`], [`mod@raft`], [`detector`].
 //!
 //! Bytes: docs/format/meta.md.
@@ -24,8 +24,10 @@ pub mod homes;
 pub mod hosts;
 pub mod inspect;
 pub mod limits;
+mod migration;
 pub mod moves;
 pub mod name;
+pub mod options;
 pub mod policies;
 pub mod raft;
 pub mod recover;

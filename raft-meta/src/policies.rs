@@ -5,13 +5,13 @@ use crate::error::MetaError;
 use crate::format::{COMPRESSION_SINCE, HOMES_SINCE, POLICIES_SINCE, RESERVATIONS_SINCE};
 use crate::homes::HomeCommand;
 use crate::name::Name;
+use crate::options::{Target, put};
 use crate::state::{AckPolicy, MetaState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use xsan_types::{PoolId, VolumeId};
 
-/// What a policy may say, each with a number. Stored by its place here: new ones go to the end, with a metadata version of
-/// their own.
+/// The policy options that are older than version 19, stored by position. A new option is only a row in [`crate::options`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Term {
     /// Most reads and writes a second.
@@ -215,18 +215,19 @@ impl MetaState {
                 }
                 self.policies.named.remove(name);
                 self.policies.of_volumes.retain(|_, used| used != name);
+                self.remove_options(&Target::Policy(name.clone()));
             }
             PolicyCommand::OfPool { pool, policy } => {
                 if !self.pools.contains_key(pool) {
                     return Err(MetaError::NoPool(*pool));
                 }
                 self.policies.known(policy.as_ref())?;
-                set(&mut self.policies.of_pools, *pool, policy.as_ref());
+                put(&mut self.policies.of_pools, *pool, policy.clone());
             }
             PolicyCommand::OfVolume { volume, policy } => {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
                 self.policies.known(policy.as_ref())?;
-                set(&mut self.policies.of_volumes, *volume, policy.as_ref());
+                put(&mut self.policies.of_volumes, *volume, policy.clone());
             }
             PolicyCommand::SetReservable { iops } => self.reservable_iops = *iops,
             PolicyCommand::CreateVolume { name, pool, size, ack, policy } => {
@@ -238,11 +239,4 @@ impl MetaState {
         }
         Ok(Outcome::Done)
     }
-}
-
-fn set<K: Ord>(policies: &mut BTreeMap<K, Name>, of: K, policy: Option<&Name>) {
-    match policy {
-        Some(name) => policies.insert(of, name.clone()),
-        None => policies.remove(&of),
-    };
 }

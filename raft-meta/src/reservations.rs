@@ -3,6 +3,7 @@
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::homes::HomeCommand;
+use crate::options::Scope;
 use crate::policies::{PolicyCommand, Term};
 use crate::snapshots::SnapshotCommand;
 use crate::state::MetaState;
@@ -26,6 +27,7 @@ impl MetaState {
     pub(crate) fn may_overbook(&self, command: &Command) -> bool {
         match command {
             Command::Policy(command) => !matches!(command, PolicyCommand::SetReservable { .. }),
+            Command::SetOptions { target, .. } => target.scope() == Scope::Policy,
             Command::CreateVolume { .. }
             | Command::Snapshot(SnapshotCommand::Clone { .. })
             | Command::Home(HomeCommand::Change { .. }) => {

@@ -1,6 +1,6 @@
 //! What metadata version 18 adds: the state and the commands that keep a loss from being silent.
 
-use crate::command::Outcome;
+use crate::command::{Command, Outcome};
 use crate::disks::DiskCommand;
 use crate::error::MetaError;
 use crate::hosts::TEXT_BYTES_MAX;
@@ -19,7 +19,7 @@ pub struct Safeguards {
     pub(crate) suspects: BTreeMap<VolumeId, String>,
     /// What cluster recoveries have left.
     pub(crate) recoveries: Recoveries,
-    /// Pools whose writes wait rather than lose redundancy.
+    /// Derived from the option `unprotected-writes`.
     pub(crate) protected_pools: BTreeSet<PoolId>,
     /// By device, the stamp that its disk has reached (RFC 0037).
     pub(crate) stamps: BTreeMap<DeviceId, u64>,
@@ -49,7 +49,7 @@ pub enum SafeguardCommand {
         /// Its new replica.
         replica: ReplicaId,
     },
-    /// Sets what a pool does with writes that find no space for their redundancy during an outage.
+    /// Sets the option `unprotected-writes` in a cluster of version 18.
     SetUnprotectedWrites {
         /// The pool.
         pool: PoolId,
@@ -73,7 +73,9 @@ impl MetaState {
             SafeguardCommand::ReplaceReplica { node, replica } => {
                 self.hosts.nodes.get_mut(node).ok_or(MetaError::NoNode(*node))?.replica = replica.0;
             }
-            SafeguardCommand::SetUnprotectedWrites { pool, to } => return self.set_unprotected_writes(*pool, *to),
+            SafeguardCommand::SetUnprotectedWrites { .. } => {
+                return self.apply_legacy(&Command::Safeguard(command.clone()));
+            }
             SafeguardCommand::Disk(command) => return self.apply_disk(command),
             SafeguardCommand::MarkSuspect { volume, reason } => {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;

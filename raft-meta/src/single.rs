@@ -160,6 +160,42 @@ impl Consensus for SingleReplica {
     }
 }
 
+/// The content of a single replica's files.
+pub(crate) struct Replayed {
+    pub state: MetaState,
+    /// Number of the last command in the state.
+    pub index: u64,
+    /// Commands that came from the log.
+    replayed: u64,
+    /// Length of the log without a torn tail.
+    good_bytes: u64,
+}
+
+/// Reads the log in `directory`, and applies it to `snapshot`.
+pub(crate) async fn replay(directory: &dyn Directory, snapshot: &[u8]) -> Result<Replayed, FormatError> {
+    let (mut state, first) = format::decode_snapshot(snapshot)?;
+    let bytes = directory.read(LOG_FILE).await?.ok_or(FormatError::LogMissing)?;
+    let log = format::decode_log(&bytes)?;
+    if log.cluster != state.cluster {
+        return Err(FormatError::Cluster { log: log.cluster, snapshot: state.cluster });
+    }
+    let mut index = first;
+    for frame in &log.frames {
+        if frame.first_index > index + 1 {
+            return Err(FormatError::Gap { found: frame.first_index, expected: index + 1 });
+        }
+        for (number, (offset, envelope)) in (frame.first_index..).zip(&frame.envelopes) {
+            // Commands up to the snapshot's are left over from before the log could be cut.
+            if number > index {
+                // Refusals are logged too, and are refused again.
+                state.apply(&format::decode_command(envelope, *offset as u64)?).ok();
+                index = number;
+            }
+        }
+    }
+    Ok(Replayed { state, index, replayed: index - first, good_bytes: log.good_bytes as u64 })
+}
+
 /// The task's state.
 struct Writer {
     directory: Arc<dyn Directory>,
@@ -179,38 +215,17 @@ type Proposal = (Box<Command>, oneshot::Sender<Result<Outcome, MetaError>>);
 impl Writer {
     async fn open(directory: Arc<dyn Directory>, options: Options) -> Result<Self, FormatError> {
         let snapshot = directory.read(SNAPSHOT_FILE).await?.ok_or(FormatError::Absent)?;
-        let (mut state, mut index) = format::decode_snapshot(&snapshot)?;
-        let bytes = directory.read(LOG_FILE).await?.ok_or(FormatError::LogMissing)?;
-        let log = format::decode_log(&bytes)?;
-        if log.cluster != state.cluster {
-            return Err(FormatError::Cluster { log: log.cluster, snapshot: state.cluster });
-        }
-        let mut replayed = 0u64;
-        for frame in &log.frames {
-            if frame.first_index > index + 1 {
-                return Err(FormatError::Gap { found: frame.first_index, expected: index + 1 });
-            }
-            for (number, (offset, envelope)) in (frame.first_index..).zip(&frame.envelopes) {
-                // Commands up to the snapshot's are left over from before the log could be cut.
-                if number > index {
-                    let command = format::decode_command(envelope, *offset as u64)?;
-                    // Refusals are logged too, and are refused again.
-                    state.apply(&command).ok();
-                    index = number;
-                    replayed += 1;
-                }
-            }
-        }
+        let Replayed { state, index, replayed, good_bytes } = replay(&*directory, &snapshot).await?;
         tracing::info!(index, replayed, cluster = %state.cluster, "opened the metadata log");
         let file = directory.append(LOG_FILE).await?;
-        let torn_bytes = file.bytes().saturating_sub(log.good_bytes as u64);
+        let torn_bytes = file.bytes().saturating_sub(good_bytes);
         let state = Arc::new(state);
         let (applied, _) = watch::channel(index);
         let shared = Arc::new(Shared { view: Mutex::new(Arc::clone(&state)), applied });
         let snapshot_at_bytes = options.log_bytes_max;
         let mut writer = Self { directory, log: Some(file), state, index, shared, options, snapshot_at_bytes };
         if replayed > 0 || torn_bytes > 0 {
-            writer.settle(log.good_bytes as u64, torn_bytes).await?;
+            writer.settle(good_bytes, torn_bytes).await?;
         }
         Ok(writer)
     }

@@ -7,6 +7,7 @@ use crate::homes::Leaving;
 use crate::hosts::Hosts;
 use crate::moves::SharedTable;
 use crate::name::Name;
+use crate::options::{SHARED, Tag, Target};
 use crate::policies::Policies;
 use crate::register::VolumeRegister;
 use crate::safeguards::Safeguards;
@@ -225,13 +226,13 @@ pub struct MetaState {
     /// Devices that somebody has said are lost with all they held, and that are still named by tables or journal sets (RFC 0006, rule 7).
     /// They are out for good.
     pub lost_devices: BTreeSet<DeviceId>,
-    /// Volumes that several clients may write to at a time.
+    /// Derived from the option `shared`; use [`Self::is_shared`].
     pub shared: BTreeSet<VolumeId>,
-    /// Pools whose guests wait while they are full.
+    /// Derived from the option `on-full`; use [`Self::on_full`].
     pub waiting_pools: BTreeSet<PoolId>,
-    /// Most bytes of live data, of volumes with a limit.
+    /// Derived from the option `quota`; use [`Self::quota`].
     pub quotas: BTreeMap<VolumeId, u64>,
-    /// Of pools whose data is rebuilt by itself: how many seconds devices may be away before (RFC 0014).
+    /// Derived from the option `rebuild-after`; use [`Self::rebuild_after`].
     pub(crate) rebuild_after: BTreeMap<PoolId, u32>,
     /// Devices that are out because they were away for too long. They are taken in again when they are back.
     pub set_aside: BTreeSet<DeviceId>,
@@ -263,7 +264,11 @@ pub struct MetaState {
     pub(crate) former_positions: BTreeMap<PoolId, FormerPositions>,
     /// What version 18 adds.
     pub safeguards: Safeguards,
-    /// See [`Self::version`]. A snapshot says it in its header.
+    // A new field goes here, with a row in `migration::snapshot`. The following two are stored before all others.
+    /// The options that are set; see [`Self::option`].
+    #[serde(skip)]
+    pub(crate) options: BTreeMap<(Target, Tag), u64>,
+    /// See [`Self::version`].
     #[serde(skip)]
     pub(crate) version: u16,
 }
@@ -308,12 +313,13 @@ impl MetaState {
             reservable_iops: 0,
             former_positions: BTreeMap::new(),
             safeguards: Safeguards::default(),
+            options: BTreeMap::new(),
             version: SNAPSHOT_VERSION_UNTOLD,
         }
     }
 
-    /// The snapshot version that is needed to follow this state. It is written in that one, so that hosts of an older release can read it
-    /// until something is used that they do not know. It never falls: the log may still have the command.
+    /// The cluster's feature version: that of the newest command applied so far. Every host must support it. It never
+    /// drops, because the log may still contain the command.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.version
@@ -352,7 +358,7 @@ impl MetaState {
     /// Whether several clients may write to a volume at a time: a cluster file system in the guests, or an application that sees to it.
     #[must_use]
     pub fn is_shared(&self, volume: VolumeId) -> bool {
-        self.shared.contains(&volume)
+        self.flag(Target::Volume(volume), SHARED)
     }
 
     /// Whether nothing will ever be had of a device again: it was lost, or removed.

@@ -1,7 +1,6 @@
 //! What a pool does when writes during an outage find no space for their redundancy (RFC 0035).
 
-use crate::command::Outcome;
-use crate::error::MetaError;
+use crate::options::{Target, UNPROTECTED_WRITES};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -31,20 +30,9 @@ impl MetaState {
     /// The setting of a pool.
     #[must_use]
     pub fn unprotected_writes(&self, pool: PoolId) -> UnprotectedWrites {
-        match self.safeguards.protected_pools.contains(&pool) {
+        match self.flag(Target::Pool(pool), UNPROTECTED_WRITES) {
             true => UnprotectedWrites::Wait,
             false => UnprotectedWrites::Allow,
         }
-    }
-
-    pub(crate) fn set_unprotected_writes(&mut self, pool: PoolId, to: UnprotectedWrites) -> Result<Outcome, MetaError> {
-        if !self.pools.contains_key(&pool) {
-            return Err(MetaError::NoPool(pool));
-        }
-        match to {
-            UnprotectedWrites::Allow => self.safeguards.protected_pools.remove(&pool),
-            UnprotectedWrites::Wait => self.safeguards.protected_pools.insert(pool),
-        };
-        Ok(Outcome::Done)
     }
 }

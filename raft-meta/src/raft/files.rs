@@ -2,7 +2,6 @@
 //! with the same handle. Bytes: docs/format/meta.md.
 
 use crate::error::FormatError;
-use crate::format::{decode_command, decode_log, decode_snapshot};
 use crate::raft::core::Stored;
 use crate::raft::entry::{LogEntry, ReplicaId};
 use crate::raft::format::{
@@ -10,7 +9,7 @@ use crate::raft::format::{
     decode_raft_snapshot, encode_frames, encode_log, encode_raft_snapshot, is_intact,
 };
 use crate::raft::machine::{Configuration, Machine, Member};
-use crate::single::{LOG_FILE, SNAPSHOT_FILE};
+use crate::single::{LOG_FILE, Replayed, SNAPSHOT_FILE, replay};
 use crate::state::MetaState;
 use std::collections::BTreeMap;
 use std::io;
@@ -287,24 +286,7 @@ pub(crate) async fn migrate_single(
         return Ok(false);
     }
     let Some(snapshot) = directory.read(SNAPSHOT_FILE).await? else { return Ok(false) };
-    let (mut state, mut index) = decode_snapshot(&snapshot)?;
-    let bytes = directory.read(LOG_FILE).await?.ok_or(FormatError::LogMissing)?;
-    let log = decode_log(&bytes)?;
-    if log.cluster != state.cluster {
-        return Err(FormatError::Cluster { log: log.cluster, snapshot: state.cluster });
-    }
-    for frame in &log.frames {
-        if frame.first_index > index + 1 {
-            return Err(FormatError::Gap { found: frame.first_index, expected: index + 1 });
-        }
-        for (number, (offset, envelope)) in (frame.first_index..).zip(&frame.envelopes) {
-            if number > index {
-                // Refusals are logged too, and are refused again.
-                state.apply(&decode_command(envelope, *offset as u64)?).ok();
-                index = number;
-            }
-        }
-    }
+    let Replayed { state, index, .. } = replay(&**directory, &snapshot).await?;
     write_new(directory, first_machine(replica, node, state, index.max(1)), replica).await?;
     tracing::info!(index, %replica, "converted the single metadata replica to a Raft group with one voter");
     Ok(true)

@@ -4,7 +4,8 @@
 //! bytes; nothing allocates more than the input is long.
 
 use crate::error::FormatError;
-use crate::format::{NUMBER_MAX, SNAPSHOT_VERSION, crc_without, decode_state, put_state, seal};
+use crate::format::{NUMBER_MAX, SNAPSHOT_VERSION, crc_without, seal};
+use crate::migration::snapshot::{decode_state, put_state};
 use crate::raft::bytes::{Put, Reader};
 use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, ReplicaId, put_entry, read_entries};
 use crate::raft::machine::{Configuration, Machine, Member, Session};
@@ -299,7 +300,7 @@ fn read_replicas(reader: &mut Reader<'_>) -> Option<Vec<ReplicaId>> {
 /// What a replica knows after some entry.
 #[must_use]
 pub fn encode_raft_snapshot(machine: &Machine) -> Vec<u8> {
-    let mut bytes = file_header(SNAPSHOT_MAGIC, machine.state.version(), machine.state.cluster);
+    let mut bytes = file_header(SNAPSHOT_MAGIC, machine.state.version().min(SNAPSHOT_VERSION), machine.state.cluster);
     for number in [machine.index, machine.term, machine.digest] {
         bytes.put_u64(number);
     }
@@ -338,17 +339,14 @@ pub fn decode_raft_snapshot(bytes: &[u8]) -> Result<Machine, FormatError> {
     let content = FormatError::Content { file, offset: COMMON_BYTES as u64 };
     let version =
         bytes.get(VERSION_AT..VERSION_AT + 2).and_then(|bytes| bytes.try_into().ok()).map_or(0, u16::from_le_bytes);
-    let Some(machine) = read_machine(Reader::new(bytes.get(COMMON_BYTES..).unwrap_or_default()), version) else {
-        return Err(content);
-    };
-    if machine.state.cluster != cluster {
-        return Err(content);
-    }
+    let machine = read_machine(Reader::new(bytes.get(COMMON_BYTES..).unwrap_or_default()), version).transpose()?;
+    let machine = machine.filter(|machine| machine.state.cluster == cluster).ok_or(content)?;
     machine.state.check()?;
     Ok(machine)
 }
 
-fn read_machine(mut reader: Reader<'_>, version: u16) -> Option<Machine> {
+/// `None`: the bytes cannot be decoded. An error: they are of a newer release.
+fn read_machine(mut reader: Reader<'_>, version: u16) -> Option<Result<Machine, FormatError>> {
     let (index, term, digest) = (reader.u64()?, reader.u64()?, reader.u64()?);
     let configuration = Configuration {
         voters: read_replicas(&mut reader)?,
@@ -370,9 +368,9 @@ fn read_machine(mut reader: Reader<'_>, version: u16) -> Option<Machine> {
         let known = members.contains_key(&replica) && sessions.insert(replica, session).is_none();
         known.then_some(())?;
     }
-    let state = Arc::new(decode_state(reader.rest(), version)?);
+    let state = decode_state(reader.rest(), version, RAFT_SNAPSHOT_FILE).transpose()?.map(Arc::new);
     // A replica that has just joined knows nobody; every other one knows a voter, and the entry it stands at.
     let numbers = index <= NUMBER_MAX && term <= NUMBER_MAX && (index == 0) == (term == 0);
     let sound = numbers && configuration.is_sound() && (index == 0) == configuration.voters.is_empty();
-    sound.then_some(Machine { index, term, digest, configuration, members, sessions, state })
+    sound.then(|| Ok(Machine { index, term, digest, configuration, members, sessions, state: state? }))
 }

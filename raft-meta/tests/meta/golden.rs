@@ -792,10 +792,10 @@ fn files_of_a_newer_release_are_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(format::decode_log(&bytes), Err(FormatError::Version { file: "meta.log", found: 2, newest: 1 })));
     let mut bytes = snapshot();
-    bytes[8] = 19;
+    bytes[8] = 20;
     let error = format::decode_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 19, newest: 18 }));
-    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 19"));
+    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 20, newest: 19 }));
+    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 20"));
     // A newer command in a log of this version: shown as unreadable, refused when opened.
     let mut newer = format::encode_command(&create_volume("x"));
     newer[0] = 7;

@@ -415,6 +415,15 @@ fn a_snapshot_of_version_17_is_read_and_still_written_alike() {
 }
 
 #[test]
+fn a_snapshot_of_version_19_is_read_and_still_written_alike() {
+    let mut machine = machine_with_compression();
+    Arc::make_mut(&mut machine.state).apply(&Command::RaiseVersion { version: 19 }).unwrap();
+    let bytes = golden("raft-snapshot-v19.bin", || encode_raft_snapshot(&machine));
+    assert_eq!(decode_raft_snapshot(&bytes).unwrap(), machine);
+    assert!(bytes == encode_raft_snapshot(&machine), "the layout of version 19 has changed");
+}
+
+#[test]
 fn messages_of_version_1_are_read_and_still_written_alike() {
     let bytes = golden("raft-messages-v1.bin", message_file);
     let (mut rest, mut read) = (&bytes[..], Vec::new());
@@ -480,9 +489,9 @@ fn what_a_newer_release_wrote_is_refused_by_name_and_version() {
     bytes[8] = 2;
     assert!(matches!(decode_raft_log(&bytes), Err(FormatError::Version { file: "raft.log", found: 2, newest: 1 })));
     let mut bytes = encode_raft_snapshot(&machine());
-    bytes[8] = 19;
+    bytes[8] = 20;
     let error = decode_raft_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 19, newest: 18 }));
+    assert!(matches!(error, FormatError::Version { file: "raft.snapshot", found: 20, newest: 19 }));
     let mut bytes = encode(&messages()[0]);
     bytes[0] = 9;
     assert_eq!(decode(&bytes), Err(MessageError::Version { found: 9 }));

@@ -1,0 +1,106 @@
+//! The options that are older than version 19, when each had its own command and its own field in the snapshot.
+
+use crate::command::{Command, Outcome};
+use crate::error::MetaError;
+use crate::format::OPTIONS_SINCE;
+use crate::limits::OnFull;
+use crate::options::{Changes, ON_FULL, QUOTA, REBUILD_AFTER, SHARED, Tag, Target, UNPROTECTED_WRITES};
+use crate::safeguards::SafeguardCommand;
+use crate::state::MetaState;
+use crate::unprotected::UnprotectedWrites;
+use xsan_types::PoolId;
+
+impl MetaState {
+    /// The commands that make `changes`: one [`Command::SetOptions`], or the older commands while older hosts may be members.
+    #[must_use]
+    pub fn option_commands(&self, target: Target, changes: Changes) -> Vec<Command> {
+        if changes.is_empty() {
+            return Vec::new();
+        }
+        let is_old = self.version < OPTIONS_SINCE && changes.keys().all(|tag| tag.definition().since < OPTIONS_SINCE);
+        let old = || match self.change_of_terms(&target, &changes) {
+            Some(command) => Some(vec![command.into()]),
+            None => changes.iter().map(|(tag, value)| legacy_command(&target, *tag, *value)).collect(),
+        };
+        is_old.then(old).flatten().unwrap_or_else(|| {
+            // The version is raised first, because a refused command stays in the log without raising it.
+            let command = Command::SetOptions { target, changes };
+            self.raise_command(command.version()).into_iter().chain([command]).collect()
+        })
+    }
+
+    /// Applies the old command of an option. Any other command changes nothing but the version.
+    pub(super) fn apply_legacy_option(&mut self, command: &Command) -> Result<Outcome, MetaError> {
+        let (target, tag, value) = match *command {
+            Command::ShareVolume { volume, shared } => {
+                self.open_volume(volume)?;
+                (Target::Volume(volume), SHARED, shared.then_some(1))
+            }
+            Command::SetQuota { volume, bytes } => (Target::Volume(volume), QUOTA, bytes),
+            Command::SetOnFull { pool, on_full } => {
+                (Target::Pool(pool), ON_FULL, (on_full == OnFull::Wait).then_some(1))
+            }
+            Command::SetRebuildAfter { pool, seconds } => (Target::Pool(pool), REBUILD_AFTER, Some(seconds.into())),
+            Command::Safeguard(SafeguardCommand::SetUnprotectedWrites { pool, to }) => {
+                (Target::Pool(pool), UNPROTECTED_WRITES, (to == UnprotectedWrites::Wait).then_some(1))
+            }
+            _ => return Ok(Outcome::Done),
+        };
+        self.set_options(&target, &Changes::from([(tag, value)]))
+    }
+
+    /// Older hosts create a pool with `rebuild-after` = never, and set the default with a second command.
+    pub(crate) fn init_pool_options(&mut self, pool: PoolId) {
+        if self.version < OPTIONS_SINCE {
+            self.options.insert((Target::Pool(pool), REBUILD_AFTER), 0);
+        }
+        self.export_options();
+    }
+
+    /// Fills the options from the fields of a snapshot older than version 19.
+    pub(super) fn import_options(&mut self) {
+        let rebuild_after = |pool| self.rebuild_after.get(pool).map_or(0, |seconds| u64::from(*seconds));
+        self.options = (self.shared.iter().map(|id| ((Target::Volume(*id), SHARED), 1)))
+            .chain(self.quotas.iter().map(|(id, bytes)| ((Target::Volume(*id), QUOTA), *bytes)))
+            .chain(self.waiting_pools.iter().map(|id| ((Target::Pool(*id), ON_FULL), 1)))
+            .chain(self.pools.keys().map(|id| ((Target::Pool(*id), REBUILD_AFTER), rebuild_after(id))))
+            .chain(self.safeguards.protected_pools.iter().map(|id| ((Target::Pool(*id), UNPROTECTED_WRITES), 1)))
+            .collect();
+    }
+
+    /// Derives those fields from the options. Older snapshots contain them, and some are public.
+    pub(crate) fn export_options(&mut self) {
+        let options = || self.options.iter().map(|((target, tag), value)| (target, *tag, *value));
+        let of_volumes = |wanted| {
+            options().filter_map(move |option| match option {
+                (Target::Volume(id), tag, value) if tag == wanted => Some((*id, value)),
+                _ => None,
+            })
+        };
+        self.shared = of_volumes(SHARED).filter(|(_, value)| *value != 0).map(|(id, _)| id).collect();
+        self.quotas = of_volumes(QUOTA).collect();
+        let pools = self.pools.keys().copied();
+        let seconds = |id| Some((id, u32::try_from(self.rebuild_after(id)?.as_secs()).ok()?));
+        self.rebuild_after = pools.clone().filter_map(seconds).collect();
+        self.waiting_pools = pools.clone().filter(|id| self.flag(Target::Pool(*id), ON_FULL)).collect();
+        self.safeguards.protected_pools = pools.filter(|id| self.flag(Target::Pool(*id), UNPROTECTED_WRITES)).collect();
+    }
+}
+
+/// The old command that sets an option of a volume or pool.
+fn legacy_command(target: &Target, tag: Tag, value: Option<u64>) -> Option<Command> {
+    let number = value.or(tag.definition().default).unwrap_or(0);
+    Some(match (target, tag) {
+        (&Target::Volume(volume), SHARED) => Command::ShareVolume { volume, shared: number != 0 },
+        (&Target::Volume(volume), QUOTA) => Command::SetQuota { volume, bytes: value },
+        (&Target::Pool(pool), ON_FULL) => {
+            Command::SetOnFull { pool, on_full: if number == 0 { OnFull::Error } else { OnFull::Wait } }
+        }
+        (&Target::Pool(pool), REBUILD_AFTER) => Command::SetRebuildAfter { pool, seconds: number.try_into().ok()? },
+        (&Target::Pool(pool), UNPROTECTED_WRITES) => {
+            let to = if number == 0 { UnprotectedWrites::Allow } else { UnprotectedWrites::Wait };
+            Command::Safeguard(SafeguardCommand::SetUnprotectedWrites { pool, to })
+        }
+        _ => return None,
+    })
+}

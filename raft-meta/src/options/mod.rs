@@ -1,0 +1,189 @@
+//! Options: the tagged settings of volumes, pools and policies (RFC 0044). `table.rs` declares them.
+
+mod table;
+mod value;
+
+pub use table::*;
+pub use value::Kind;
+
+use crate::command::Outcome;
+use crate::error::MetaError;
+use crate::name::Name;
+use crate::policies::{PolicyCommand, Term, Terms};
+use crate::state::MetaState;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use xsan_types::{PoolId, RegisterError, VolumeId};
+
+/// Identifies an option in commands and snapshots. Only the tags of [`TABLE`] can be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "u16")]
+pub struct Tag(u16);
+
+impl TryFrom<u16> for Tag {
+    type Error = &'static str;
+
+    fn try_from(tag: u16) -> Result<Self, Self::Error> {
+        TABLE.iter().map(|option| option.tag).find(|known| known.0 == tag).ok_or("unknown option")
+    }
+}
+
+impl Tag {
+    /// Its row in the table.
+    #[must_use]
+    pub fn definition(self) -> &'static Definition {
+        TABLE.iter().find(|option| option.tag == self).expect("every tag comes from the table")
+    }
+
+    /// The term that stores it, for the policy options that are older than version 19.
+    fn term(self) -> Option<Term> {
+        Some(match self {
+            MAX_IOPS => Term::MaxIops,
+            MAX_BANDWIDTH => Term::MaxBandwidth,
+            BURST => Term::Burst,
+            POOL => Term::Pool,
+            ACK => Term::Ack,
+            MIN_IOPS => Term::MinIops,
+            COMPRESS => Term::Compress,
+            _ => return None,
+        })
+    }
+}
+
+/// A row of [`TABLE`].
+#[derive(Debug)]
+pub struct Definition {
+    /// Identifies it in stored data.
+    pub tag: Tag,
+    /// Identifies it for users; unique within its scope.
+    pub name: &'static str,
+    /// The kind of object that has it.
+    pub scope: Scope,
+    /// Its type.
+    pub kind: Kind,
+    /// Its value unless it is set; `None`: it has no value then.
+    pub default: Option<u64>,
+    /// The feature version that introduced it.
+    pub since: u16,
+    /// What it does, for users.
+    pub description: &'static str,
+}
+
+/// The kind of object that an option belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Scope {
+    /// Volumes.
+    Volume,
+    /// Pools.
+    Pool,
+    /// Policies.
+    Policy,
+}
+
+impl Scope {
+    /// The options of this scope.
+    pub fn options(self) -> impl Iterator<Item = &'static Definition> {
+        TABLE.iter().filter(move |option| option.scope == self)
+    }
+}
+
+/// An object that has options. Stored in the log and in snapshots: new variants go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Target {
+    /// A volume.
+    Volume(VolumeId),
+    /// A pool.
+    Pool(PoolId),
+    /// A policy.
+    Policy(Name),
+}
+
+impl Target {
+    /// The scope of its options.
+    #[must_use]
+    pub fn scope(&self) -> Scope {
+        match self {
+            Self::Volume(_) => Scope::Volume,
+            Self::Pool(_) => Scope::Pool,
+            Self::Policy(_) => Scope::Policy,
+        }
+    }
+}
+
+/// New values of options; `None` resets an option to its default.
+pub type Changes = BTreeMap<Tag, Option<u64>>;
+
+/// The terms of a policy after `changes`.
+#[must_use]
+pub fn changed_terms(mut terms: Terms, changes: &Changes) -> Terms {
+    for (tag, value) in changes {
+        if let Some(term) = tag.term() {
+            // Some terms take effect by their presence, so a default is never stored.
+            put(&mut terms, term, value.filter(|_| *value != tag.definition().default));
+        }
+    }
+    terms
+}
+
+/// Inserts `value`, or removes the key if there is none.
+pub(crate) fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+impl MetaState {
+    /// The value of an option: the one that was set, or its default.
+    #[must_use]
+    pub fn option(&self, target: Target, tag: Tag) -> Option<u64> {
+        let stored = match (&target, tag.term()) {
+            (Target::Policy(name), Some(term)) => self.policies.named.get(name).and_then(|terms| terms.get(&term)),
+            _ => self.options.get(&(target, tag)),
+        };
+        stored.copied().or(tag.definition().default)
+    }
+
+    /// Whether an option has a value other than 0: a flag is `true`, or a choice is not the first word.
+    #[must_use]
+    pub fn flag(&self, target: Target, tag: Tag) -> bool {
+        self.option(target, tag).is_some_and(|value| value != 0)
+    }
+
+    /// Refuses an object that does not exist, and an option of another scope.
+    pub(crate) fn check_option(&self, target: &Target, tag: Tag) -> Result<(), MetaError> {
+        match target {
+            Target::Volume(id) if self.volume(*id).is_none() => Err(MetaError::NoVolume(*id)),
+            Target::Pool(id) if !self.pools.contains_key(id) => Err(MetaError::NoPool(*id)),
+            Target::Policy(name) if !self.policies.named.contains_key(name) => Err(MetaError::NoPolicy),
+            _ if tag.definition().scope != target.scope() => Err(RegisterError::Invalid.into()),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn set_options(&mut self, target: &Target, changes: &Changes) -> Result<Outcome, MetaError> {
+        changes.keys().try_for_each(|tag| self.check_option(target, *tag))?;
+        if let Some(command) = self.change_of_terms(target, changes) {
+            self.change_policies(&command)?;
+        }
+        for (tag, value) in changes.iter().filter(|(tag, _)| tag.term().is_none()) {
+            put(&mut self.options, (target.clone(), *tag), *value);
+        }
+        self.export_options();
+        Ok(Outcome::Done)
+    }
+
+    /// The command that applies `changes` to the terms of a policy; `None` if the target is no policy.
+    pub(crate) fn change_of_terms(&self, target: &Target, changes: &Changes) -> Option<PolicyCommand> {
+        let Target::Policy(name) = target else { return None };
+        let terms = changed_terms(self.policies.named.get(name).cloned().unwrap_or_default(), changes);
+        Some(PolicyCommand::Change { name: name.clone(), terms })
+    }
+
+    /// Deletes the options of an object that is deleted.
+    pub(crate) fn remove_options(&mut self, target: &Target) {
+        self.options.retain(|(owner, _), _| owner != target);
+        self.export_options();
+    }
+}
