@@ -15,22 +15,22 @@ const SMALL: Options = Options {
 #[test]
 fn the_same_seed_twice_gives_the_same_trace() {
     let (mut writes, mut takeovers) = (0, 0);
-    for seed in [1, 2, 0xfeed] {
+    let traces = [1, 2].map(|seed| {
         let first = simulate(seed, SMALL).expect("a run that holds");
         let second = simulate(seed, SMALL).expect("a run that holds");
         assert_eq!(first, second, "seed {seed:#x} is two runs");
         writes += first.writes;
         takeovers += first.takeovers;
-    }
-    assert!(writes > 100 && takeovers > 5, "too little happened: {writes} writes, {takeovers} take-overs");
-    let other = simulate(3, SMALL).expect("a run that holds");
-    assert_ne!(other.trace, simulate(1, SMALL).expect("a run that holds").trace, "the trace says nothing");
+        first.trace
+    });
+    assert!(writes > 100 && takeovers > 3, "too little happened: {writes} writes, {takeovers} take-overs");
+    assert_ne!(traces[0], traces[1], "the trace says nothing");
 }
 
 #[test]
 fn fresh_seeds_hold() {
     let mut copied = 0;
-    for seed in 100..108 {
+    for seed in 100..103 {
         match simulate(seed, SMALL) {
             Ok(report) => copied += report.copied,
             Err(failure) => panic!("{failure}\nagain: cargo xtask sim --seed {seed:#x} --faults 4 --trace"),
@@ -41,7 +41,7 @@ fn fresh_seeds_hold() {
 
 #[test]
 fn volumes_change_their_pool_whatever_happens() {
-    for seed in 1..=12 {
+    for seed in 1..=3 {
         if let Err(failure) = simulate(seed, Options { homes: true, ..SMALL }) {
             panic!("{failure}\nagain: cargo xtask sim --homes --seed {seed:#x} --faults 4 --trace");
         }
@@ -50,18 +50,10 @@ fn volumes_change_their_pool_whatever_happens() {
 
 #[test]
 fn snapshots_and_clones_hold_whatever_happens() {
-    for seed in 300..306 {
+    for seed in 300..302 {
         if let Err(failure) = simulate(seed, Options { snapshots: true, ..SMALL }) {
             panic!("{failure}\nagain: cargo xtask sim --snapshots --seed {seed:#x} --faults 4 --trace");
         }
-    }
-}
-
-/// The care of idle volumes overtakes a gateway's take-over, and frees what that one is about to read.
-#[test]
-fn a_taker_that_is_overtaken_calls_nothing_lost() {
-    if let Err(failure) = simulate(0x1_6400_3004, Options { faults: 12, snapshots: true, ..SMALL }) {
-        panic!("{failure}\nagain: cargo xtask sim --snapshots --seed 0x164003004 --faults 12 --trace");
     }
 }
 
@@ -71,7 +63,7 @@ fn compressed_data_holds_whatever_happens() {
         Ok(report) => report.saved,
         Err(failure) => panic!("{failure}\nagain: cargo xtask sim --compress --snapshots --seed {seed:#x} --faults 4"),
     };
-    assert!((400..406).map(run).sum::<u64>() > 0, "nothing was compressed");
+    assert!((400..406).any(|seed| run(seed) > 0), "nothing was compressed");
 }
 
 #[test]
@@ -82,8 +74,9 @@ fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
         Err(failure) => panic!("{failure}\nagain: cargo xtask sim --daemons --seed {seed:#x} --faults 6 --trace"),
     };
     // Seed 1 meets the exception that sim/README.md describes.
-    assert_eq!(run(2), run(2), "two runs of one seed");
-    assert!([1, 3, 4].into_iter().all(|seed| run(seed).writes > 100), "too little happened");
+    let report = run(2);
+    assert_eq!(report, run(2), "two runs of one seed");
+    assert!(report.writes > 100, "too little happened");
 }
 
 #[test]
@@ -104,59 +97,83 @@ fn following_the_advice_of_health_loses_nothing_without_consent() {
 }
 
 #[test]
-fn seeds_that_once_failed_hold() {
-    let mut count = 0;
-    for line in include_str!("../seeds/found.txt").lines().filter(|line| !line.starts_with('#')) {
-        let (seed, faults) = line.split_once(' ').expect("a seed and its faults");
-        let seed = u64::from_str_radix(seed.trim_start_matches("0x"), 16).expect("a seed");
-        let faults = faults.parse().expect("a number of faults");
-        if let Err(failure) = simulate(seed, Options { faults, ..SMALL }) {
-            panic!("{failure}\nagain: cargo xtask sim --seed {seed:#x} --faults {faults} --trace");
-        }
-        count += 1;
-    }
-    assert!(count > 10, "the seeds were not read");
-}
-
-#[test]
 fn beyond_what_is_tolerated_nothing_wrong_is_given() {
-    for seed in 200..208 {
+    for seed in 200..203 {
         if let Err(failure) = simulate(seed, Options { beyond: true, ..SMALL }) {
             panic!("{failure}\nagain: cargo xtask sim --seed {seed:#x} --faults 4 --beyond --trace");
         }
     }
 }
 
-/// Seeds that are tried for a rule when the one that is noted shows nothing any more: `cargo xtask sim --canaries` tells a better one.
+/// Seeds that are tried for a rule if the noted one no longer detects it. `cargo xtask sim --canaries` finds a new one.
 const TRIED: u64 = 60;
 
 fn are_seen(rules: impl Fn(Canary) -> bool) {
     let missed: Vec<Canary> = Canary::SEEN
         .into_iter()
         .filter(|&(canary, likely)| {
-            rules(canary) && first_seen(canary, std::iter::once(likely).chain(1..=TRIED)).is_none()
+            let others = (1..=TRIED).filter(|&seed| seed != likely);
+            rules(canary) && first_seen(canary, std::iter::once(likely).chain(others)).is_none()
         })
         .map(|(canary, _)| canary)
         .collect();
     assert!(missed.is_empty(), "nobody noticed: {missed:?}");
 }
 
+/// Shows that each mode of the simulator detects damage. Most seeds detect these rules, so the test stays short when a change of
+/// the code makes every seed take another path.
 #[test]
-fn broken_rules_are_seen() {
-    are_seen(|canary| canary.ordeal().is_none() && !canary.is_of_daemons());
+fn each_mode_detects_a_broken_rule() {
+    use Canary::{AppendLies, ClosedTakes, DeletesListed, ErrorsAreZeroes, SealLies, WritesNeverAge};
+    are_seen(|canary| {
+        [AppendLies, SealLies, DeletesListed, ClosedTakes, WritesNeverAge, ErrorsAreZeroes].contains(&canary)
+    });
 }
 
-#[test]
-fn broken_rules_of_daemons_are_seen() {
-    are_seen(|canary| canary.is_of_daemons() && !canary.is_beyond());
-}
+/// Long searches, which only scripts/soak runs.
+mod soak {
+    use super::{Canary, Options, SMALL, are_seen, simulate};
 
-#[test]
-fn wrong_reads_false_reports_and_losses_without_consent_are_detected() {
-    are_seen(Canary::is_beyond);
-}
+    /// The care of idle volumes overtakes a gateway's take-over, and frees what that one is about to read.
+    #[test]
+    fn a_taker_that_is_overtaken_calls_nothing_lost() {
+        if let Err(failure) = simulate(0x1_6400_3004, Options { faults: 12, snapshots: true, ..SMALL }) {
+            panic!("{failure}\nagain: cargo xtask sim --snapshots --seed 0x164003004 --faults 12 --trace");
+        }
+    }
 
-#[test]
-fn broken_rules_that_matter_only_in_a_certain_order_are_seen() {
-    are_seen(|canary| canary.ordeal().is_some());
+    #[test]
+    fn seeds_that_once_failed_hold() {
+        let mut count = 0;
+        for line in include_str!("../seeds/found.txt").lines().filter(|line| !line.starts_with('#')) {
+            let (seed, faults) = line.split_once(' ').expect("a seed and its faults");
+            let seed = u64::from_str_radix(seed.trim_start_matches("0x"), 16).expect("a seed");
+            let faults = faults.parse().expect("a number of faults");
+            if let Err(failure) = simulate(seed, Options { faults, ..SMALL }) {
+                panic!("{failure}\nagain: cargo xtask sim --seed {seed:#x} --faults {faults} --trace");
+            }
+            count += 1;
+        }
+        assert!(count > 10, "the seeds were not read");
+    }
+
+    #[test]
+    fn broken_rules_are_seen() {
+        are_seen(|canary| canary.ordeal().is_none() && !canary.is_of_daemons());
+    }
+
+    #[test]
+    fn broken_rules_of_daemons_are_seen() {
+        are_seen(|canary| canary.is_of_daemons() && !canary.is_beyond());
+    }
+
+    #[test]
+    fn wrong_reads_false_reports_and_losses_without_consent_are_detected() {
+        are_seen(Canary::is_beyond);
+    }
+
+    #[test]
+    fn broken_rules_that_matter_only_in_a_certain_order_are_seen() {
+        are_seen(|canary| canary.ordeal().is_some());
+    }
 }

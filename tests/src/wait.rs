@@ -3,8 +3,10 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-/// Between two looks at a condition.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Bounds of the pause between two checks of a condition. Most checks run `xsan`, at 20 ms of CPU time each, so the pause grows
+/// with the time already waited.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(300);
 
 /// Waits until `holds` says so.
 ///
@@ -22,7 +24,7 @@ pub fn eventually(seconds: u64, what: &str, mut holds: impl FnMut() -> Result<()
             Err(seen) => assert!(began.elapsed() < limit, "{what}: not within {seconds} s; last seen: {seen}"),
         }
         // tidy-allow(sleep): the pause between two looks at a condition of another process
-        std::thread::sleep(PAUSE);
+        std::thread::sleep((began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 

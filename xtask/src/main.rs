@@ -1,4 +1,4 @@
-//! The project's own chores: `cargo xtask verify | tidy | fix | sim | fuzz`.
+//! The project's own chores: `cargo xtask verify | build | test | lint | doc | tidy | fix | sim | fuzz`.
 //!
 //! One entry point, the same on a desk and in CI. `verify` and `tidy` never write to the tree; `fix` does.
 #![forbid(unsafe_code)]
@@ -20,6 +20,7 @@ mod tree;
 mod verify;
 
 use std::process::ExitCode;
+use verify::Checks::{Build, Docs, Release, Style, Tests};
 
 const HELP: &str = "\
 usage: cargo xtask COMMAND
@@ -27,6 +28,10 @@ usage: cargo xtask COMMAND
   verify [--fast]   everything that must hold before a change is taken: formatting, tidy, lints, documentation,
                     licences and advisories, tests. Never writes to the tree. --fast leaves out documentation and
                     licences.
+  build             only the build of all targets, with clippy as the compiler.
+  test              only that build's lints, and the tests. For one crate, use scripts/check.
+  lint              only formatting, tidy, the lints of the shipped program, licences and advisories.
+  doc               only the documentation of the code.
   tidy              only the rules of the tree: crate graph, format documents, sizes, banned words and calls.
   sim [OPTIONS]     hunts for seeds that break a promise, or tells the story of one (`sim --help`; also --hours H).
   fuzz [OPTIONS]    hunts for bytes that break a decoder, or runs those of a file (`fuzz --help`; fuzz/README.md).
@@ -37,8 +42,12 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let done = match words.as_slice() {
-        ["verify"] => verify::verify(false),
-        ["verify", "--fast"] => verify::verify(true),
+        ["verify"] => verify::verify(&[Style, Release, Docs, Build, Tests]),
+        ["verify", "--fast"] => verify::verify(&[Style, Build, Tests]),
+        ["build"] => verify::verify(&[Build]),
+        ["test"] => verify::verify(&[Tests]),
+        ["lint"] => verify::verify(&[Style, Release]),
+        ["doc"] => verify::verify(&[Docs]),
         ["tidy"] => tidy::tidy(),
         ["fix"] => verify::fix(),
         ["sim", rest @ ..] => tree::root().and_then(|root| sim::sim(&root, rest)),

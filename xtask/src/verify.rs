@@ -1,9 +1,10 @@
 //! `cargo xtask verify`: everything that must hold before a change is taken. Never writes to the tree.
 //!
-//! All steps run even if one fails, so that one run tells all; the cheap ones come first and the tests last, so that
-//! the closing lines of the test runner are the closing lines of the log.
+//! All steps run even if one fails. The tests come last, so that the log ends with the summary of the test runner.
 
 use crate::{formats, tidy, tree};
+use serde_json::Value;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -36,13 +37,44 @@ impl Run<'_> {
     }
 }
 
-/// Runs all steps. `fast` leaves out what rarely breaks.
+/// A group of steps that can be run by itself.
+#[derive(Clone, Copy)]
+pub enum Checks {
+    /// Formatting and tidy.
+    Style,
+    /// Clippy with the features of the shipped program, licences and advisories.
+    Release,
+    /// The documentation of the code builds without warnings.
+    Docs,
+    /// All targets compile.
+    Build,
+    /// Clippy on all targets, and all tests.
+    Tests,
+}
+
+/// Runs the steps of `groups` in order.
 ///
 /// # Errors
 /// Names the steps that failed.
-pub fn verify(fast: bool) -> Result<(), String> {
+pub fn verify(groups: &[Checks]) -> Result<(), String> {
     let root = tree::root()?;
     let mut run = Run { root: &root, steps: Vec::new() };
+    for group in groups {
+        match group {
+            Checks::Style => style(&mut run),
+            Checks::Release => release(&mut run),
+            Checks::Docs => run.step("documentation", documentation),
+            Checks::Build => run.step("build", |root| outcome_of(&mut with_clippy(root, &["build", "--keep-going"]))),
+            Checks::Tests => {
+                run.step("lints", lints);
+                run.step("tests", tests);
+            }
+        }
+    }
+    summary(&run.steps)
+}
+
+fn style(run: &mut Run) {
     run.step("format", |root| cargo(root, &["fmt", "--all", "--check"]));
     run.step("tidy", |_| match tidy::tidy() {
         Ok(()) => Outcome::Passed,
@@ -51,24 +83,45 @@ pub fn verify(fast: bool) -> Result<(), String> {
             Outcome::Failed
         }
     });
-    run.step("lints", |root| cargo(root, &["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]));
-    if !fast {
-        // The program as people get it, without what the tests switch on.
-        run.step("lints of the release", |root| cargo(root, &["clippy", "--bin", "xsan", "--", "-D", "warnings"]));
-        run.step("licences and sources", |root| {
-            deny(root, &["check", "--hide-inclusion-graph", "bans", "licenses", "sources"])
-        });
-        run.step("advisories", advisories);
-        run.step("documentation", |root| {
-            // Built with private items, so links to them resolve.
-            let mut doc = cargo_command(root, &["doc", "--workspace", "--no-deps", "--document-private-items"]);
-            outcome_of(doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links"))
-        });
-    }
-    // One build for all tests and every program that they drive.
-    run.step("build", |root| cargo(root, &["build", "--workspace", "--all-targets"]));
-    run.step("tests", tests);
-    summary(&run.steps)
+}
+
+fn release(run: &mut Run) {
+    run.step("lints of the release", |root| cargo(root, &["clippy", "--bin", "xsan", "--", "-D", "warnings"]));
+    run.step("licences and sources", |root| {
+        deny(root, &["check", "--hide-inclusion-graph", "bans", "licenses", "sources"])
+    });
+    run.step("advisories", advisories);
+}
+
+fn documentation(root: &Path) -> Outcome {
+    // Built with private items, so links to them resolve.
+    let mut doc = cargo_command(root, &["doc", "--workspace", "--no-deps", "--document-private-items"]);
+    outcome_of(doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links"))
+}
+
+/// A cargo command for all targets, with clippy as the compiler of the workspace. One pass then builds and lints, where
+/// `cargo clippy` would analyse every crate and every dependency a second time.
+fn with_clippy(root: &Path, arguments: &[&str]) -> Command {
+    let arguments = [arguments, &["--workspace", "--all-targets"]].concat();
+    println!("RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo {}", arguments.join(" "));
+    let mut command = cargo_command(root, &arguments);
+    command.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+    command
+}
+
+/// Fails on any warning. For targets that are already built, cargo repeats the warnings that it has stored.
+fn lints(root: &Path) -> Outcome {
+    let mut build = with_clippy(root, &["build", "--keep-going", "--message-format=json"]);
+    let Ok(output) = build.stderr(Stdio::inherit()).output() else { return Outcome::Failed };
+    let diagnostics = diagnostics(&String::from_utf8_lossy(&output.stdout));
+    diagnostics.iter().for_each(|diagnostic| println!("{diagnostic}"));
+    if output.status.success() && diagnostics.is_empty() { Outcome::Passed } else { Outcome::Failed }
+}
+
+/// The compiler's warnings and errors among cargo's JSON messages, each once.
+fn diagnostics(messages: &str) -> BTreeSet<String> {
+    let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    messages.filter_map(|message| message["message"]["rendered"].as_str().map(str::to_owned)).collect()
 }
 
 /// Formats the tree and renews the hashes in format documents.
@@ -92,14 +145,11 @@ const TESTS_PER_CORE: usize = 3;
 
 fn tests(root: &Path) -> Outcome {
     if installed(root, "nextest") {
-        let threads = TESTS_PER_CORE * std::thread::available_parallelism().map_or(1, usize::from);
-        return cargo(
-            root,
-            &["nextest", "run", "--workspace", "--no-fail-fast", "--test-threads", &threads.to_string()],
-        );
+        let threads = (TESTS_PER_CORE * std::thread::available_parallelism().map_or(1, usize::from)).to_string();
+        return outcome_of(&mut with_clippy(root, &["nextest", "run", "--no-fail-fast", "--test-threads", &threads]));
     }
     println!("cargo-nextest is not installed: using cargo test");
-    cargo(root, &["test", "--workspace", "--no-fail-fast", "--lib", "--bins", "--tests"])
+    outcome_of(with_clippy(root, &["test", "--no-fail-fast"]).args(["--", "--skip", "soak::"]))
 }
 
 /// Known holes in dependencies, from a database that is fetched; without network from the cached one.

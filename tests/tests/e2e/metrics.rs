@@ -8,17 +8,12 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use xsan_api::health_codes::HEALTH_CODES;
 use xsan_tests::cluster::{outcome, program};
 use xsan_tests::{Cluster, Hosts, eventually};
 
 const RULES: &str = include_str!("../../../monitoring/xsan.rules.yml");
 const DASHBOARD: &str = include_str!("../../../monitoring/xsan.dashboard.json");
-/// Where the codes of problems are made.
-const PROBLEMS: &str = concat!(
-    include_str!("../../../control/src/health/mod.rs"),
-    include_str!("../../../control/src/health/outage.rs"),
-    include_str!("../../../control/src/health/suspects.rs")
-);
 
 /// The answer to a request without a body, headers included.
 fn ask(mut stream: impl Read + Write, request: &str) -> String {
@@ -74,7 +69,7 @@ async fn alerts_and_dashboard_ask_only_for_what_is_told() {
     let codes: Vec<&str> = codes.filter(|word| word.len() > 3).collect();
     assert!(codes.len() > 3, "{codes:?}");
     for code in codes {
-        assert!(PROBLEMS.contains(&format!("\"{code}\"")), "no problem has the code {code}");
+        assert!(HEALTH_CODES.iter().any(|entry| entry.code == code), "no problem has the code {code}");
     }
 }
 

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use xsan_host::admin::codes::HEALTH_CODES;
+use xsan_api::health_codes::HEALTH_CODES;
 use xsan_tests::{Cluster, eventually};
 
 const HEALTH_INTRODUCTION: &str = "\
 # Health codes
 
-<!-- Generated from host/src/admin/codes.rs. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
+<!-- Generated from api/src/health_codes.rs. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
 
 `xsan health` reports each problem with a code, a severity, a message and advice for the specific case. Scripts and alerts should
 match the code, because messages can change.
@@ -94,12 +94,18 @@ fn source_lines(path: &Path) -> Vec<String> {
         let entries = std::fs::read_dir(path).expect("a directory");
         return entries.flat_map(|entry| source_lines(&entry.expect("an entry").path())).collect();
     }
-    if path.extension().is_none_or(|extension| extension != "rs") || path.ends_with("admin/codes.rs") {
+    if path.extension().is_none_or(|extension| extension != "rs") || path.ends_with("health_codes.rs") {
         return Vec::new();
     }
     let text = read(path);
     let code = text.lines().take_while(|line| *line != "mod tests {");
     code.filter(|line| !line.trim_start().starts_with("//")).map(str::to_owned).collect()
+}
+
+/// The code of the crates that report health and metrics.
+fn daemon_lines() -> Vec<String> {
+    let crates = ["api", "cluster", "control", "serving", "storage", "host"];
+    crates.into_iter().flat_map(|name| source_lines(&repository(name).join("src"))).collect()
 }
 
 /// The string literals of these lines that consist of one identifier.
@@ -110,14 +116,14 @@ fn quoted_words(lines: &[String]) -> impl Iterator<Item = &str> {
 
 #[test]
 fn every_health_code_has_an_entry() {
-    let mut lines = source_lines(&repository("host/src"));
+    let mut lines = daemon_lines();
     // The names of environment variables look like codes.
     lines.retain(|line| !["env!(", "var(", "var_os(", "\"XSAN_"].iter().any(|marker| line.contains(marker)));
     let is_code = |word: &&str| word.len() > 6 && word.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_');
     let reported: BTreeSet<&str> = quoted_words(&lines).filter(is_code).collect();
     let listed: BTreeSet<&str> = HEALTH_CODES.iter().map(|entry| entry.code).collect();
     let different: Vec<_> = reported.symmetric_difference(&listed).collect();
-    assert!(different.is_empty(), "host/src/admin/codes.rs lacks these codes, or nothing reports them: {different:?}");
+    assert!(different.is_empty(), "api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}");
     assert!(HEALTH_CODES.is_sorted_by(|one, next| one.code < next.code), "the codes are not in alphabetical order");
 }
 
@@ -175,7 +181,7 @@ async fn the_page_of_metrics_is_current() {
     let mut guest = cluster.guest("vm1").await;
     guest.write(0, &[1; 4096], 0).await.expect("a write");
 
-    let lines = source_lines(&repository("host/src"));
+    let lines = daemon_lines();
     let in_source: Vec<&str> = quoted_words(&lines).filter(|word| word.starts_with("xsan_")).collect();
     let mut metrics = BTreeMap::new();
     eventually(30, "every metric is reported", || {
