@@ -1,45 +1,74 @@
 //! The client of the admin API.
 
-use crate::ApiError;
+use crate::{ApiError, ClusterStatus, Done, Outlook, PolicyInfo, Reservable, VolumeInfo, WhatIf};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_env::net::Stream;
+use xsan_types::ErrorKind;
 
-/// Most calls are answered long before.
-const SILENT_FOR: Duration = Duration::from_secs(5);
+/// A response that takes longer counts as slow.
+const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// Far more than the status of the largest cluster. It protects against a socket that belongs to another program.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
+/// The characters that cannot be part of a name.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
+
+/// Formats the path of a request and escapes every value in it: `route!("/v1/volumes/{}/lost", name)`.
+#[macro_export]
+macro_rules! route {
+    ($format:literal $(, $value:expr)+) => {
+        // `concat!` makes `{name}`, which would not be escaped, a compile error.
+        format!(concat!($format) $(, $crate::client::escape(&$value))+)
+    };
+}
+
+/// Percent-encodes a value for [`route!`].
+pub fn escape(value: &dyn Display) -> String {
+    utf8_percent_encode(&value.to_string(), ESCAPED).to_string()
+}
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// Nobody listens there.
+    /// No daemon listens on the socket.
     #[error("cannot reach the cluster at {path}: {source}")]
     Connect {
         /// The socket.
         path: PathBuf,
-        /// Why.
+        /// The error of the connection attempt.
         source: std::io::Error,
     },
-    /// It answered with an error.
+    /// The daemon responded with an error.
     #[error("{}", .0.message)]
     Refused(ApiError),
-    /// It has no such request.
+    /// The daemon does not know the route.
     #[error(
         "the daemon runs an older release that does not support this request; upgrade it, or restart it after an upgrade"
     )]
     Older,
-    /// It broke off or speaks something else.
+    /// The response is incomplete or malformed.
     #[error("cannot read the daemon's response: {0}")]
     Answer(String),
+}
+
+impl From<ApiError> for ClientError {
+    fn from(error: ApiError) -> Self {
+        Self::Refused(error)
+    }
+}
+
+fn unreadable(error: impl Display) -> ClientError {
+    ClientError::Answer(error.to_string())
 }
 
 fn closed(error: &hyper::Error) -> ClientError {
@@ -48,69 +77,126 @@ fn closed(error: &hyper::Error) -> ClientError {
     ))
 }
 
-/// One cluster's admin socket.
+/// A client of one daemon's admin socket. Each request uses a new connection.
 #[derive(Clone, Debug)]
 pub struct Client {
     env: Env,
     socket: PathBuf,
-    is_waiting: fn(),
+    on_slow_response: fn(),
 }
 
 impl Client {
-    /// Talks to `socket`.
+    /// Creates a client without connecting.
     #[must_use]
     pub fn new(env: Env, socket: PathBuf) -> Self {
-        Self { env, socket, is_waiting: || {} }
+        Self { env, socket, on_slow_response: || {} }
     }
 
-    /// Calls `is_waiting` when an answer takes long, for people who wonder.
+    /// Calls `notify` once for each request whose response is slow.
     #[must_use]
-    pub fn telling(self, is_waiting: fn()) -> Self {
-        Self { is_waiting, ..self }
+    pub fn on_slow_response(self, notify: fn()) -> Self {
+        Self { on_slow_response: notify, ..self }
     }
 
-    /// One call.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// The path of the socket.
+    #[must_use]
+    pub fn socket(&self) -> &std::path::Path {
+        &self.socket
+    }
+
+    /// Sends a GET request.
+    pub async fn get<A: DeserializeOwned>(&self, path: &str) -> Result<A, ClientError> {
+        self.call(Method::GET, path, &Done {}).await
+    }
+
+    /// Sends a POST request.
+    pub async fn post<A: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<A, ClientError> {
+        self.call(Method::POST, path, body).await
+    }
+
+    /// Sends a PATCH request.
+    pub async fn patch<A: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<A, ClientError> {
+        self.call(Method::PATCH, path, body).await
+    }
+
+    /// Sends a DELETE request.
+    pub async fn delete<A: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<A, ClientError> {
+        self.call(Method::DELETE, path, body).await
+    }
+
+    /// The status of the cluster.
+    pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
+        self.get("/v1/status").await
+    }
+
+    /// The status of one volume.
+    pub async fn volume(&self, name: &str) -> Result<VolumeInfo, ClientError> {
+        Ok(self.status().await?.volume(name)?.clone())
+    }
+
+    /// All policies.
+    pub async fn policies(&self) -> Result<Vec<PolicyInfo>, ClientError> {
+        self.get("/v1/policies").await
+    }
+
+    /// One policy.
+    pub async fn policy(&self, name: &str) -> Result<PolicyInfo, ClientError> {
+        let found = self.policies().await?.into_iter().find(|policy| policy.name == name);
+        Ok(found.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "no such policy", "see `xsan policy list`"))?)
+    }
+
+    /// The reservable and the reserved IOPS.
+    pub async fn reservable(&self) -> Result<Reservable, ClientError> {
+        self.get("/v1/reservable").await
+    }
+
+    /// Predicts the effect of losing these nodes.
+    pub async fn what_if(&self, lose: Vec<String>) -> Result<Outlook, ClientError> {
+        self.post("/v1/what-if", &WhatIf { lose }).await
+    }
+
+    /// Sends a request with any method.
     pub async fn call<A: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         body: &impl Serialize,
     ) -> Result<A, ClientError> {
-        let unreadable = |error: &dyn std::fmt::Display| ClientError::Answer(error.to_string());
+        let response = self.send(method, path, serde_json::to_vec(body).map_err(unreadable)?).await?;
+        serde_json::from_slice(&response).map_err(unreadable)
+    }
+
+    /// Not generic, so that the HTTP client is compiled only once.
+    async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, ClientError> {
         let stream = Stream::connect_unix(&self.socket)
             .await
             .map_err(|source| ClientError::Connect { path: self.socket.clone(), source })?;
         let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreadable(&error))?;
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(unreadable)?;
         drop(self.env.spawn("admin client", async move {
             let _ = connection.await;
         }));
-        let body = serde_json::to_vec(body).map_err(|error| unreadable(&error))?;
         let request = Request::builder()
             .method(method)
             .uri(path)
             .header("host", "xsan")
             .header("content-type", "application/json")
             .body(Full::new(Bytes::from(body)))
-            .map_err(|error| unreadable(&error))?;
-        let mut answer = std::pin::pin!(sender.send_request(request));
-        let early = self.env.timeout(SILENT_FOR, &mut answer).await;
-        if early.is_none() {
-            (self.is_waiting)();
-        }
-        let answer = match early {
-            Some(answer) => answer,
-            None => answer.await,
+            .map_err(unreadable)?;
+        let mut response = std::pin::pin!(sender.send_request(request));
+        let response = match self.env.timeout(SLOW_AFTER, &mut response).await {
+            Some(response) => response,
+            None => {
+                (self.on_slow_response)();
+                response.await
+            }
         };
-        let answer = answer.map_err(|error| if error.is_parse() { unreadable(&error) } else { closed(&error) })?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), RESPONSE_BYTES_MAX);
-        let bytes = body.collect().await.map_err(|error| unreadable(&error))?.to_bytes();
+        let response = response.map_err(|error| if error.is_parse() { unreadable(error) } else { closed(&error) })?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
+        let bytes = body.collect().await.map_err(unreadable)?.to_bytes();
         if status.is_success() {
-            return serde_json::from_slice(&bytes).map_err(|error| unreadable(&error));
+            return Ok(bytes);
         }
         match serde_json::from_slice::<ApiError>(&bytes) {
             Ok(error) => Err(ClientError::Refused(error)),
@@ -118,10 +204,13 @@ impl Client {
             Err(_) => Err(ClientError::Answer(format!("{status}: {}", String::from_utf8_lossy(&bytes)))),
         }
     }
+}
 
-    /// The socket.
-    #[must_use]
-    pub fn socket(&self) -> &std::path::Path {
-        &self.socket
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_value_stays_inside_its_segment_of_a_route() {
+        assert_eq!(route!("/v1/volumes/{}/lost?from={}", "vm-1.a_b", 7), "/v1/volumes/vm-1.a_b/lost?from=7");
+        assert_eq!(route!("/v1/volumes/{}", "a/b?c %"), "/v1/volumes/a%2Fb%3Fc%20%25");
     }
 }

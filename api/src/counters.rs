@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use xsan_env::metrics::Distribution;
 
-/// How long guests waited for what was answered. The time for which a policy held requests back is not in it.
+/// The latency of completed guest requests, in microseconds. It excludes throttling.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GuestLatency {
@@ -11,40 +11,40 @@ pub struct GuestLatency {
     pub reads: Distribution,
     /// Writes.
     pub writes: Distribution,
-    /// For how long its policy held requests back, each counted by itself: no part of the times above.
+    /// The total time for which policy limits throttled requests.
     #[serde(default)]
     pub held: u64,
-    /// The same for how long they gave way to reservations.
+    /// The total time for which requests were throttled to meet reservations.
     pub gave_way: u64,
 }
 
-/// A served volume's engine.
+/// The state and counters of an attached volume's engine.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct EngineStatus {
     /// Journal members.
     pub members: usize,
-    /// Journal members when all is well.
+    /// Journal members of a healthy volume.
     pub members_wanted: usize,
     /// Sealed segments.
     pub segments: usize,
-    /// Of them with missing positions, being filled as nodes return.
+    /// Sealed segments with missing shards.
     pub segments_with_holes: usize,
-    /// Of them those that cannot be read any more.
+    /// Sealed segments that can no longer be read.
     #[serde(default)]
     pub segments_lost: usize,
-    /// Bytes of segments a second whose missing positions are filled; 0: not known.
+    /// Bytes of segments repaired per second; 0: unknown.
     #[serde(default)]
     pub repair_rate: u64,
-    /// Repair rests between its turns, because guests were slowed.
+    /// Repair is throttled, because it slowed guest I/O.
     #[serde(default)]
     pub repair_gives_way: bool,
-    /// It was taken over, or nodes have changed, and what they hold is being compared with what they should hold.
+    /// The volume is being checked for missing shards, after a failover or a change of nodes.
     #[serde(default)]
     pub unchecked: bool,
-    /// Version of the newest map under which every shard was looked for.
+    /// The newest map version under which all shards were checked.
     #[serde(default)]
     pub checked_epoch: u64,
-    /// Why nothing is copied at the moment out of other volumes or pools.
+    /// Why copying from other volumes or pools is blocked.
     #[serde(default)]
     pub copy_waits_for: Option<String>,
     /// Segments open or being sealed.
@@ -55,10 +55,10 @@ pub struct EngineStatus {
     pub reads: u64,
     /// Guest bytes read.
     pub read_bytes: u64,
-    /// Blocks that were looked for in the block cache, and found.
+    /// Blocks found in the read cache.
     #[serde(default)]
     pub cache_hits: u64,
-    /// Those that were not found.
+    /// Blocks not found in the read cache.
     #[serde(default)]
     pub cache_misses: u64,
     /// Guest writes.
@@ -86,18 +86,18 @@ pub struct EngineStatus {
     /// Bytes copied by the cleaner, before parity.
     #[serde(default)]
     pub copied_bytes: u64,
-    /// Microseconds for which changes waited before they were sent to the journal, each counted by itself.
+    /// The total time that writes were queued for the journal.
     #[serde(default)]
     pub queue_micros: u64,
-    /// The same from then until all members of the journal had them.
+    /// The total time from then until all journal members had them.
     #[serde(default)]
     pub journal_micros: u64,
-    /// The same from then until they were on stable media, of those that asked for it.
+    /// The total time from then until they were durable, for the writes that required it.
     #[serde(default)]
     pub flush_micros: u64,
 }
 
-/// What was asked of a device since its node was started.
+/// The I/O counters of a device since its node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceIo {
@@ -111,15 +111,15 @@ pub struct DeviceIo {
     pub write_bytes: u64,
     /// Flushes.
     pub flushes: u64,
-    /// Microseconds that reads took, each counted by itself…
+    /// The total latency of reads.
     pub read_micros: u64,
-    /// …and writes…
+    /// The total latency of writes.
     pub write_micros: u64,
-    /// …and flushes.
+    /// The total latency of flushes.
     pub flush_micros: u64,
 }
 
-/// Sums over the process.
+/// The I/O counters of a process.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct ProcessCounters {
     /// Guest bytes read since the start.
@@ -136,6 +136,6 @@ pub struct ProcessCounters {
     pub device_writes: u64,
     /// Device flushes.
     pub device_flushes: u64,
-    /// Wrong bytes found by checksums (and repaired or read elsewhere).
+    /// Checksum errors. The data was repaired or read from other devices.
     pub corrupt_found: u64,
 }

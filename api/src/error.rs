@@ -3,15 +3,31 @@
 use serde::{Deserialize, Serialize};
 use xsan_types::ErrorKind;
 
-/// An error as the API tells it. `kind` is the name of an `ErrorKind` in lower case (docs/errors.md).
+/// The body of an error response (docs/errors.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiError {
-    /// What a program can decide on.
+    /// The [`kind_name`] of the error, for programs.
     pub kind: String,
-    /// What is wrong, for people.
+    /// What went wrong.
     pub message: String,
-    /// What to do about it, for people.
+    /// What the user can do about it.
     pub next_step: Option<String>,
+}
+
+impl ApiError {
+    /// `next_step` is empty if there is no advice.
+    pub fn new(kind: ErrorKind, message: impl Into<String>, next_step: &str) -> Self {
+        let next_step = Some(next_step.to_owned()).filter(|next| !next.is_empty());
+        Self { kind: kind_name(kind).to_owned(), message: message.into(), next_step }
+    }
+
+    /// The `volume`, `pool`, `node` or `device` with this name does not exist.
+    #[must_use]
+    pub fn not_found(noun: &str, name: &str) -> Self {
+        let trash = if noun == "volume" { ", or `xsan volume trash` for deleted volumes" } else { "" };
+        let next_step = format!("see `xsan {noun} list`{trash}");
+        Self::new(ErrorKind::NotFound, format!("{noun} {name:?} does not exist"), &next_step)
+    }
 }
 
 /// The name of a kind in the API and in docs/errors.md.

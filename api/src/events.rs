@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Something that happened.
+/// An entry of the event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Counts up in one process, from 1.
+    /// A sequence number, starting at 1 in each process.
     pub number: u64,
-    /// When this process learned of it, milliseconds since 1970.
+    /// When this process saw the event, in milliseconds since 1970.
     pub at_millis: u64,
-    /// What kind, for programs: `node_state`, `node_joined`, `node_removed`, `node_renamed`, `pool_made`, `pool_removed`, `volume_made`,
+    /// The kind of event: `node_state`, `node_joined`, `node_removed`, `node_renamed`, `pool_made`, `pool_removed`, `volume_made`,
     /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`,
     /// `volume_restored`, `volume_moved`, `volume_flattened`, `redundancy_lost`, `redundancy_back`,
     /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `data_lost`, `pool_set`, `volume_set`,
@@ -17,6 +17,6 @@ pub struct Event {
     pub kind: String,
     /// The node, pool or volume.
     pub subject: String,
-    /// For people.
+    /// A description for users.
     pub message: String,
 }

@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod client;
+mod compat;
 mod counters;
 mod error;
 mod events;
@@ -34,3 +35,7 @@ pub use tiers::*;
 pub use trash::*;
 pub use volumes::*;
 pub use what_if::*;
+
+// Types of other crates that occur in requests and responses.
+pub use raft_meta::{Job, Name, OnFull, UnprotectedWrites};
+pub use xsan_placement::FailureDomain;

@@ -3,28 +3,28 @@
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// What of a volume is lost for good: too few devices still have their part of it.
+/// The data of a volume that is permanently lost, because too few shards remain.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LostData {
-    /// In order.
+    /// The affected ranges, in ascending order.
     pub ranges: Vec<LostRange>,
-    /// Segments that miss parts and are being looked at, or wait for devices that are away: more may be lost.
+    /// Segments with missing shards that are being checked or wait for offline devices. They may be lost too.
     #[serde(default)]
     pub unsure_segments: usize,
-    /// Other reasons why more may be lost, one sentence each. Only reading the volume tells.
+    /// Other reasons why more may be lost, one sentence each. Only reading the volume resolves them.
     #[serde(default)]
     pub doubts: Vec<String>,
-    /// Pages of its index are gone, or it cannot be opened: salvage may find data that reads do not.
+    /// Index pages are lost, or the volume cannot be opened. Salvage may find data that reads do not.
     #[serde(default)]
     pub is_index_lost: bool,
 }
 
-/// Bytes that a loss has hit.
+/// A byte range that is affected by data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostRange {
-    /// Of the first one.
+    /// Its first byte.
     pub offset: u64,
-    /// How many.
+    /// Its length.
     pub bytes: u64,
 }
 
@@ -34,19 +34,19 @@ impl From<Range<u64>> for LostRange {
     }
 }
 
-/// What was found by reading a part of a volume. Travels between nodes as JSON: fields are added, never changed.
+/// The result of reading a range of a volume. Nodes exchange it as JSON, so fields may be added but never changed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Unreadable {
-    /// What cannot be read, whoever comes back; in order.
+    /// The ranges that stay unreadable even if offline devices return, in ascending order.
     pub ranges: Vec<LostRange>,
     /// The first byte that was not read yet.
     pub end: u64,
-    /// Bytes of the volume.
+    /// The size of the volume in bytes.
     pub size: u64,
 }
 
 impl Unreadable {
-    /// Adds what was found in the next part.
+    /// Appends the result for the next range.
     pub fn append(&mut self, next: Self) {
         for range in next.ranges {
             match self.ranges.last_mut() {
@@ -67,23 +67,23 @@ pub struct SalvageVolume {
     pub source: String,
 }
 
-/// How far a salvage is.
+/// The progress of a salvage.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SalvageStatus {
     /// `scanning`, then `copying`.
     pub phase: String,
-    /// Of `total_bytes`.
+    /// Bytes examined in this phase.
     pub done_bytes: u64,
     /// Stored bytes to examine in this phase; 0: not known yet.
     pub total_bytes: u64,
 }
 
-/// Bytes of the new volume that may differ from the source for one reason.
+/// The ranges of the new volume that may differ from the source for one reason.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Doubtful {
-    /// How many.
+    /// Their total length.
     pub bytes: u64,
-    /// In order. Of more than 100,000 the last one covers all the rest.
+    /// In ascending order. If there are more than 100,000, the last one covers all the rest.
     pub ranges: Vec<LostRange>,
 }
 

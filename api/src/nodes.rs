@@ -4,20 +4,20 @@ use crate::DeviceIo;
 use serde::{Deserialize, Serialize};
 use xsan_types::{DeviceId, NodeId, ShardId, VolumeId};
 
-/// What a node's replica of the metadata is.
+/// The role of a node's metadata replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MetadataRole {
-    /// Decides what comes next.
+    /// Orders all changes.
     Leader,
-    /// A majority of these decides.
+    /// Counts towards the quorum.
     Voter,
-    /// Follows, and takes the place of a voter that is lost.
+    /// Follows the log without voting, and can replace a lost voter.
     Learner,
 }
 
 impl MetadataRole {
-    /// Of `node`'s replica, as one replica sees the group.
+    /// The role of `node`, according to one replica's view of the group.
     #[must_use]
     pub fn of(node: NodeId, group: &raft_meta::raft::Status) -> Option<Self> {
         // A replaced replica is a member until its successor has caught up, but it will never vote again.
@@ -43,33 +43,33 @@ impl std::fmt::Display for MetadataRole {
     }
 }
 
-/// A disk of a node's settings that is not served.
+/// A disk in a node's settings that the node does not serve.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnopenedDisk {
-    /// Where it should be.
+    /// Its configured path.
     pub path: std::path::PathBuf,
     /// Why it is not served.
     pub why: String,
 }
 
-/// A node.
+/// The status of a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// Its name.
     pub name: String,
-    /// Its number.
+    /// Its ID.
     pub id: u32,
     /// `joining`, `up`, `suspect`, `down` or `draining`.
     pub state: String,
-    /// Since when it is so, milliseconds since 1970.
+    /// When it entered this state, in milliseconds since 1970.
     pub since_millis: u64,
-    /// Why it is so.
+    /// Why it is in this state.
     pub reason: String,
-    /// It answered just now.
+    /// It responded to this status request.
     pub answers: bool,
     /// The machine it runs on.
     pub host: String,
-    /// Where other nodes reach it; empty for nodes that share a process.
+    /// Where other nodes connect to it; empty for nodes that share a process.
     pub address: String,
     /// `leader`, `voter` or `learner` of the metadata; null: it holds no replica, or all nodes share a process.
     pub metadata: Option<MetadataRole>,
@@ -79,24 +79,24 @@ pub struct NodeStatus {
     pub device: String,
     /// Bytes for shards and replicas (0 while it is down).
     pub capacity: u64,
-    /// Of them allocated.
+    /// Bytes allocated.
     pub used: u64,
     /// Shards on it.
     pub shards: u64,
     /// Journal members on it.
     pub members: u64,
-    /// Its device takes no more writes.
+    /// Its device accepts no more writes.
     pub failed: bool,
-    /// Disks of its settings that it cannot open.
+    /// Configured disks that it cannot open.
     #[serde(default)]
     pub unopened: Vec<UnopenedDisk>,
-    /// What becomes of its data while it, or a disk of it, is away; null: all of it is there.
+    /// The state of the rebuild while the node or one of its disks is offline; null: all are online.
     #[serde(default)]
     pub rebuild: Option<Rebuild>,
-    /// How far it is with reading its shards again, and what it found; null: it does not say.
+    /// The progress and findings of its scrub; null: not reported.
     #[serde(default)]
     pub scrub: Option<ScrubReport>,
-    /// For how long it may be away at most, if it is in maintenance.
+    /// How long it may be offline before a rebuild, if it is in maintenance mode.
     #[serde(default)]
     pub maintenance_seconds: Option<u64>,
     /// The version and commit that its daemon runs; null if it does not respond or is too old to report them.
@@ -104,77 +104,77 @@ pub struct NodeStatus {
     pub version: Option<String>,
 }
 
-/// What becomes of data that is away (RFC 0014).
+/// The state of the rebuild of an offline node or disk (RFC 0014).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Rebuild {
-    /// It is waited for.
+    /// The rebuild has not started, because the node or disk may return.
     Waits {
-        /// So long; then it is rebuilt on other nodes.
+        /// The time until it starts.
         seconds: u64,
     },
-    /// It is being rebuilt on other nodes.
+    /// The data is being rebuilt on other nodes.
     Runs,
-    /// Other nodes have all of it.
+    /// The rebuild is complete.
     Done,
-    /// It is not rebuilt before somebody does something.
+    /// The rebuild needs an administrator's action.
     ByHand {
-        /// Why.
+        /// Why it does not start automatically.
         reason: String,
     },
 }
 
-/// A device.
+/// The status of a device.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeviceInfo {
-    /// Its identity.
+    /// Its ID.
     pub id: String,
     /// Its path on its host; null if the node does not serve it, does not respond, or is too old to report it.
     #[serde(default)]
     pub path: Option<String>,
-    /// Bytes for shards and replicas (of a node that does not answer: as it was known last).
+    /// Bytes for shards and replicas. The last known value if its node does not respond.
     pub capacity: u64,
-    /// Bytes by which its share of the data is counted: the capacity of the first disk that was this device.
+    /// Its placement weight in bytes: the capacity of the first disk that held this device.
     #[serde(default)]
     pub weight: u64,
-    /// Bytes allocated (0 if its node does not answer).
+    /// Bytes allocated; 0 if its node does not respond.
     pub used: u64,
-    /// It takes no more writes, or cannot be read.
+    /// It accepts no more writes, or cannot be read.
     pub failed: bool,
-    /// It is a file, and there is no room for it any more: writes that need some are refused.
+    /// It is a file on a full file system, so writes that need more space fail.
     #[serde(default)]
     pub lacks_room: bool,
-    /// Its node answers and does not serve it: its disk cannot be opened.
+    /// Its node responds, but cannot open its disk.
     #[serde(default)]
     pub missing: bool,
-    /// Somebody has said that it is lost: it is never served again.
+    /// It is marked lost, and is never served again.
     #[serde(default)]
     pub given_up: bool,
-    /// `in`, `leaving` (out, and data is still to be moved away) or `empty` (out, and nothing of it is needed).
+    /// `in`, `leaving` (marked out, and still holds data) or `empty` (marked out, and no longer needed).
     #[serde(default)]
     pub state: String,
-    /// What was asked of it.
+    /// Its I/O counters.
     #[serde(default)]
     pub io: DeviceIo,
 }
 
-/// What was found, and how far it is. Travels between nodes as JSON, and is kept as such: fields are added, never changed.
+/// The progress and findings of a node's scrub. It is exchanged and stored as JSON, so fields may be added but never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScrubReport {
-    /// When the pass that runs, or ran last, began, milliseconds since 1970. At first: when the node began to count.
+    /// When the current or last pass began, in milliseconds since 1970. Before the first pass, when the schedule began.
     pub began_millis: u64,
-    /// When the last whole pass ended; null: none has yet.
+    /// When the last complete pass ended; null: none has yet.
     pub ended_millis: Option<u64>,
-    /// A pass runs.
+    /// A pass is in progress.
     pub is_running: bool,
-    /// Bytes that it has read.
+    /// Bytes read in this pass.
     pub done_bytes: u64,
-    /// Bytes to be read, about.
+    /// An estimate of the bytes to read.
     pub total_bytes: u64,
     /// Shards that could not be read in this pass, or the last one.
     pub unread: u64,
-    /// Bytes a second, if it is hurried.
+    /// Bytes per second, if the pass runs at full speed.
     pub rate: Option<u64>,
     /// Damaged shards, the newest last.
     pub damage: Vec<Damage>,
@@ -182,20 +182,20 @@ pub struct ScrubReport {
     pub at: Option<(DeviceId, ShardId)>,
 }
 
-/// A shard whose bytes were wrong.
+/// A corrupt shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Damage {
     /// When it was found, milliseconds since 1970.
     pub at_millis: u64,
-    /// On which device.
+    /// Its device.
     pub device: DeviceId,
-    /// Of which volume.
+    /// Its volume.
     pub volume: VolumeId,
-    /// Which.
+    /// Its name.
     pub shard: String,
-    /// The same for programs; null if an earlier release has found it.
+    /// Its ID; null if an earlier release found it.
     #[serde(default)]
     pub id: Option<ShardId>,
-    /// Why it could not be mended; null: it was.
+    /// Why it could not be repaired; null: it was repaired.
     pub left: Option<String>,
 }

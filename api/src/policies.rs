@@ -3,70 +3,70 @@
 use raft_meta::MetaState;
 use serde::{Deserialize, Serialize};
 
-/// What a policy says. In a request: `None` changes nothing, 0, `false` or `none` takes a term away.
+/// The settings of a policy. In a request, `None` keeps a setting, and 0, `false` or `none` removes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicyTerms {
-    /// Reads and writes a second that are reserved for each volume.
+    /// The IOPS reserved for each volume.
     pub min_iops: Option<u64>,
-    /// Most reads and writes a second.
+    /// The IOPS limit of each volume.
     pub max_iops: Option<u64>,
-    /// Most bytes a second that are read and written.
+    /// The throughput limit of each volume, in bytes per second.
     pub max_bandwidth: Option<u64>,
-    /// So many seconds' worth of the limits a volume may save up.
+    /// How many seconds of unused allowance a volume can accumulate.
     pub burst_seconds: Option<u64>,
-    /// The pool of the volumes that have the policy themselves.
+    /// The pool of the volumes to which the policy is assigned directly.
     pub pool: Option<String>,
     /// When writes are acknowledged: `replicated` or `persisted`.
     pub ack: Option<String>,
-    /// Whether what is written from now on is compressed.
+    /// Whether new data is compressed.
     pub compress: Option<bool>,
 }
 
-/// Makes a policy.
+/// Creates a policy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreatePolicy {
     /// Its name.
     pub name: String,
-    /// What it says.
+    /// Its settings.
     #[serde(flatten)]
     pub terms: PolicyTerms,
 }
 
-/// Gives a pool or a volume a policy.
+/// Assigns a policy to a pool or a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SetPolicy {
-    /// Its name; `None`: no policy any more, a volume has that of its pool then.
+    /// Its name. `None` removes the policy; a volume then uses its pool's.
     pub policy: Option<String>,
 }
 
-/// A policy, and who has it.
+/// A policy and its users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyInfo {
     /// Its name.
     pub name: String,
-    /// What it says.
+    /// Its settings.
     #[serde(flatten)]
     pub terms: PolicyTerms,
-    /// Pools whose volumes have it if they have none of their own.
+    /// The pools that have it as their default policy.
     pub pools: Vec<String>,
-    /// Volumes that are held to it.
+    /// The volumes that it applies to.
     pub volumes: Vec<String>,
 }
 
-/// Reads and writes a second, for all volumes together (RFC 0022).
+/// The IOPS totals of the cluster (RFC 0022).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservable {
-    /// So many may be reserved.
+    /// The IOPS that policies can reserve.
     pub iops: u64,
-    /// So many are.
+    /// The IOPS that they have reserved.
     pub reserved_iops: u64,
 }
 
-/// Says how many reads and writes a second may be reserved.
+/// Sets the IOPS that policies can reserve.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct SetReservable {
-    /// For all volumes together.
+    /// The total for all volumes.
     pub iops: u64,
 }
 
@@ -78,5 +78,5 @@ impl Reservable {
     }
 }
 
-/// What takes a term away that is no number.
+/// The value that removes a policy setting that is not a number.
 pub const NO_TERM: &str = "none";

@@ -5,70 +5,79 @@ use serde::{Deserialize, Serialize};
 use xsan_placement::FailureDomain;
 use xsan_types::Scheme;
 
-/// Pauses work, or lets it go on.
+/// Pauses or resumes a background job.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct PauseJob {
-    /// Whether it rests.
+    /// `false` resumes it.
     pub paused: bool,
 }
 
-/// Nodes that did not hear that they are to read their shards.
+/// The response to starting a scrub.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ScrubStarted {
-    /// Their names.
+    /// The names of the nodes that did not start one.
     pub silent: Vec<String>,
 }
 
-/// Makes a pool.
+/// Creates a pool.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreatePool {
     /// Its name; `None`: one is derived from the scheme.
     pub name: Option<String>,
     /// Redundancy.
     pub scheme: Scheme,
-    /// What fails together: no two shards are put there; `None`: the host, or the node if all are on one host.
+    /// The shards of a segment are placed in different ones. `None`: the host, or the node if all are on one host.
     #[serde(default)]
     pub failure_domain: Option<FailureDomain>,
-    /// What becomes of writes while it is full.
+    /// What happens to writes while the pool is full.
     #[serde(default)]
     pub on_full: OnFull,
-    /// What becomes of writes during an outage that find no space for their redundancy; `None`: they are allowed.
+    /// What happens to writes during an outage if there is no space for their redundancy; `None`: they are allowed.
     #[serde(default)]
     pub unprotected_writes: Option<UnprotectedWrites>,
-    /// How long nodes and disks may be away before their data is rebuilt on others. 0: until somebody says so; `None`: 600, if all
-    /// hosts know it.
+    /// How long a node or disk may be offline before its data is rebuilt. 0: no automatic rebuild; `None`: 600, if all hosts support
+    /// it.
     #[serde(default)]
     pub rebuild_after_seconds: Option<u32>,
 }
 
-/// Changes a pool. What is `None` stays.
+impl CreatePool {
+    /// A request with the default settings.
+    #[must_use]
+    pub fn new(name: Option<String>, scheme: Scheme, failure_domain: Option<FailureDomain>) -> Self {
+        let on_full = OnFull::default();
+        Self { name, scheme, failure_domain, on_full, unprotected_writes: None, rebuild_after_seconds: None }
+    }
+}
+
+/// Changes a pool. `None` keeps a setting.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChangePool {
-    /// What becomes of writes while it is full.
+    /// What happens to writes while the pool is full.
     pub on_full: Option<OnFull>,
-    /// What becomes of writes during an outage that find no space for their redundancy.
+    /// What happens to writes during an outage if there is no space for their redundancy.
     pub unprotected_writes: Option<UnprotectedWrites>,
-    /// As for a new one.
+    /// See [`CreatePool::rebuild_after_seconds`].
     pub rebuild_after_seconds: Option<u32>,
 }
 
-/// Says that a node will be away.
+/// Begins or ends a node's maintenance mode.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Maintenance {
-    /// For so long at most; 0: it is over.
+    /// How long the node may be offline; 0 ends maintenance mode.
     pub seconds: u32,
 }
 
-/// A pool that was made.
+/// The response to [`CreatePool`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreatedPool {
     /// Its name.
     pub name: String,
 }
 
-/// Makes a volume.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// Creates a volume.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct CreateVolume {
     /// Its name.
     pub name: String,
@@ -81,99 +90,99 @@ pub struct CreateVolume {
     /// Its service address.
     #[serde(default)]
     pub address: Option<SetAddress>,
-    /// Several clients may write to it at a time.
+    /// Multiple clients may write to it at the same time.
     #[serde(default)]
     pub shared: bool,
-    /// Most bytes of live data; `None`: no limit.
+    /// The limit on its live data; `None`: no limit.
     #[serde(default)]
     pub quota_bytes: Option<u64>,
-    /// What it is held to; `None`: what its pool says.
+    /// Its policy; `None`: that of its pool.
     #[serde(default)]
     pub policy: Option<String>,
 }
 
-/// Limits how much live data a volume may have.
+/// Limits the live data of a volume.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct SetQuota {
-    /// Bytes, rounded up to 4096; `None`: no limit any more.
+    /// Bytes, rounded up to 4096; `None` removes the quota.
     pub quota_bytes: Option<u64>,
 }
 
-/// Marks a volume as shared, or takes the mark away.
+/// Sets whether a volume is shared.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ShareVolume {
-    /// Whether several clients may write to it at a time.
+    /// Whether multiple clients may write to it at the same time.
     pub shared: bool,
 }
 
-/// Gives a volume a service address, or none.
+/// Sets or removes the service address of a volume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SetAddress {
-    /// `ADDRESS/PREFIX`; `None`: none any more.
+    /// `ADDRESS/PREFIX`; `None` removes the address.
     pub address: Option<String>,
-    /// The interface it is put on, of that name on every host; `None`: the one in its subnet.
+    /// The network interface, which has this name on every host; `None`: the one in the address's subnet.
     #[serde(default)]
     pub interface: Option<String>,
 }
 
-/// Changes a volume.
+/// Resizes or renames a volume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ChangeVolume {
     /// A new size in bytes.
     pub size: Option<u64>,
-    /// Lets a size shrink (data beyond it is discarded).
+    /// Allows a smaller size. Data beyond it is discarded.
     #[serde(default)]
     pub shrink: bool,
     /// A new name.
     pub name: Option<String>,
 }
 
-/// Makes a token that lets hosts in.
+/// Creates a join token.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct CreateToken {
-    /// How long it is good.
+    /// How long it is valid.
     pub seconds: u64,
-    /// How many hosts it lets in.
+    /// How many hosts can join with it.
     pub uses: u32,
 }
 
-/// A token that was made, without its secret.
+/// A join token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenInfo {
-    /// What it is called where it is not shown; as text, because many JSON readers round numbers of 64 bits.
+    /// Its public identifier. It is a string because many JSON parsers round 64-bit numbers.
     pub number: String,
-    /// How many hosts it still lets in.
+    /// How many more hosts can join with it.
     pub uses_left: u32,
-    /// How long it is still good; 0: it lets nobody in any more.
+    /// How long it remains valid; 0: it has expired.
     pub seconds_left: u64,
 }
 
-/// A token that lets hosts in; a secret.
+/// The response to [`CreateToken`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JoinToken {
-    /// Its text.
+    /// The token, which is a secret.
     pub token: String,
 }
 
-/// Gives a node another name.
+/// Renames a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RenameNode {
-    /// The new one.
+    /// The new name.
     pub name: String,
 }
 
-/// Empties a node.
+/// Moves all data off a node.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct DrainNode {
-    /// Takes it back in.
+    /// Cancels the drain instead.
     #[serde(default)]
     pub cancel: bool,
 }
 
-/// Makes a disk of the host that is asked a device.
+/// Adds a disk of the host that receives the request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AddDevice {
-    /// Its path there.
+    /// Its path on that host.
     pub path: std::path::PathBuf,
     /// A device whose data it takes over.
     #[serde(default)]
@@ -183,51 +192,50 @@ pub struct AddDevice {
     pub accept_data_loss: bool,
 }
 
-/// A device that was added.
+/// The response to [`AddDevice`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AddedDevice {
-    /// Its identity.
+    /// The ID of the device.
     pub device: String,
 }
 
-/// How a device is removed.
+/// Removes a device.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct RemoveDevice {
-    /// It is missing and will not return: what it held is to be rebuilt from others, and nobody waits for it any more. Cannot be
-    /// taken back.
+    /// Marks a missing device as lost, so that its data is rebuilt from other devices. This cannot be undone.
     #[serde(default)]
     pub lost: bool,
-    /// Give it up even if that loses data.
+    /// Marks it as lost even if that loses data.
     #[serde(default)]
     pub accept_data_loss: bool,
 }
 
-/// What became of a device that is to be removed.
+/// The response to [`RemoveDevice`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RemovedDevice {
-    /// Its data moves away first: ask again when it has.
+    /// It is being evacuated. Repeat the request afterwards.
     Leaving,
-    /// It is forgotten.
+    /// It is no longer part of the cluster.
     Removed,
 }
 
-/// How a node is stopped.
+/// Stops a node of a test cluster.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct StopNode {
-    /// As a crash of its process.
+    /// Simulates a crash of its process.
     #[serde(default)]
     pub crash: bool,
 }
 
-/// An empty answer.
+/// An empty request or response.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Done {}
 
-/// Gives a volume another pool.
+/// Moves a volume to another pool.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SetPool {
-    /// Its name.
+    /// The name of that pool.
     pub pool: String,
 }
 

@@ -9,37 +9,37 @@ pub struct SnapshotInfo {
     pub volume: String,
     /// Its name.
     pub name: String,
-    /// Its identity in the cluster. Names come again, this never does. Empty: the host runs an older release.
+    /// Its ID in the cluster. Unlike a name, it is never reused. Empty: the host runs an older release.
     #[serde(default)]
     pub id: String,
-    /// When it was made, milliseconds since 1970.
+    /// When it was created, in milliseconds since 1970.
     pub created_millis: u64,
-    /// Bytes of the volume then.
+    /// The size of the volume at that time, in bytes.
     pub size: u64,
-    /// What would be freed if it were deleted, without parity and copies; `None`: it was not asked for.
+    /// The space that deleting it would free, without redundancy; `None`: not requested.
     pub frees_bytes: Option<u64>,
-    /// Nobody can delete it before, milliseconds since 1970; `None`: everybody can.
+    /// It cannot be deleted before this time, in milliseconds since 1970; `None`: it is not locked.
     pub locked_until_millis: Option<u64>,
-    /// The volume's schedule made it.
+    /// The volume's schedule created it.
     pub is_scheduled: bool,
-    /// Volumes that read its data.
+    /// The volumes that share its data.
     pub clones: Vec<String>,
 }
 
-/// Makes a snapshot.
+/// Creates a snapshot.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct CreateSnapshot {
-    /// Of which volumes.
+    /// The volumes to snapshot at the same instant.
     pub volumes: Vec<String>,
-    /// Its name; `None`: the time.
+    /// Its name; `None`: the current time.
     #[serde(default)]
     pub name: Option<String>,
-    /// Nobody can delete it for so many seconds; 0: everybody can.
+    /// How long it cannot be deleted; 0: it is not locked.
     #[serde(default)]
     pub lock_seconds: u64,
 }
 
-/// What was made.
+/// The response to [`CreateSnapshot`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreatedSnapshot {
     /// Its name.
@@ -49,36 +49,36 @@ pub struct CreatedSnapshot {
 /// Locks a snapshot.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct LockSnapshot {
-    /// Nobody can delete it for so long, from now on.
+    /// How long it cannot be deleted, starting now.
     pub seconds: u64,
 }
 
-/// Makes a volume of a snapshot.
+/// Creates a volume from a snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CloneSnapshot {
     /// The new volume's name.
     pub name: String,
 }
 
-/// Has a volume snapshotted regularly. All zero: not any more.
+/// The snapshot schedule of a volume. In a request, all zeroes remove the schedule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetSchedule {
     /// Seconds from one snapshot to the next.
     pub every_seconds: u32,
-    /// So many of the newest are kept.
+    /// How many of the newest snapshots are kept.
     pub keep: u32,
-    /// The last one of each of so many days.
+    /// For how many days the last snapshot of each day is kept.
     #[serde(default)]
     pub daily: u32,
-    /// The last one of each of so many weeks.
+    /// For how many weeks the last snapshot of each week is kept.
     #[serde(default)]
     pub weekly: u32,
 }
 
-/// A volume went back.
+/// The response to a rollback.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RolledBack {
-    /// The snapshot of what it had before; empty if there is a `kept_volume`.
+    /// The snapshot with the volume's previous content; empty if there is a `kept_volume`.
     pub before: String,
     /// Its index was lost, so a clone has replaced it. The damaged volume and all its snapshots have this name now.
     #[serde(default)]

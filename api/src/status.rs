@@ -1,12 +1,12 @@
 //! The status of the cluster, its pools and its jobs, and the problems that `xsan health` reports.
 
-use crate::{NodeStatus, ProcessCounters, VolumeInfo};
+use crate::{ApiError, DeviceInfo, NodeStatus, ProcessCounters, VolumeInfo};
 use raft_meta::{OnFull, UnprotectedWrites};
 use serde::{Deserialize, Serialize};
 use xsan_placement::FailureDomain;
 use xsan_types::Scheme;
 
-/// The cluster's state, computed when asked.
+/// The status of the cluster, computed for each request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClusterStatus {
     /// `ok`, `settling` (nothing is wrong; something is being checked or moved), `degraded` (served, with less redundancy than wanted) or
@@ -34,81 +34,103 @@ pub struct ClusterStatus {
     pub pools: Vec<PoolStatus>,
     /// Volumes.
     pub volumes: Vec<VolumeInfo>,
-    /// Pools whose data moves.
+    /// The data that is being moved off devices.
     #[serde(default)]
     pub moves: Vec<MoveStatus>,
-    /// The same, and what else the cluster does beside serving guests.
+    /// All background jobs, including those moves.
     #[serde(default)]
     pub jobs: Vec<JobStatus>,
-    /// Sums over the process.
+    /// The I/O counters of the process.
     pub counters: ProcessCounters,
 }
 
-/// Data on its way from one device.
+impl ClusterStatus {
+    /// The node with this name.
+    pub fn node(&self, name: &str) -> Result<&NodeStatus, ApiError> {
+        self.nodes.iter().find(|node| node.name == name).ok_or_else(|| ApiError::not_found("node", name))
+    }
+
+    /// The pool with this name.
+    pub fn pool(&self, name: &str) -> Result<&PoolStatus, ApiError> {
+        self.pools.iter().find(|pool| pool.name == name).ok_or_else(|| ApiError::not_found("pool", name))
+    }
+
+    /// The volume with this name.
+    pub fn volume(&self, name: &str) -> Result<&VolumeInfo, ApiError> {
+        self.volumes.iter().find(|volume| volume.name == name).ok_or_else(|| ApiError::not_found("volume", name))
+    }
+
+    /// All devices, each with its node.
+    pub fn devices(&self) -> impl Iterator<Item = (&NodeStatus, &DeviceInfo)> {
+        self.nodes.iter().flat_map(|node| node.devices.iter().map(move |device| (node, device)))
+    }
+}
+
+/// The progress of moving a pool's data off one device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveStatus {
     /// The pool.
     pub pool: String,
-    /// The device that is left.
+    /// The source device.
     pub device: String,
     /// Its node.
     pub node: String,
-    /// Bytes that are at their new places.
+    /// Bytes moved.
     pub done_bytes: u64,
-    /// All of them; 0 while it is not known.
+    /// Bytes to move in total; 0: not known yet.
     pub total_bytes: u64,
-    /// Bytes a second since it began.
+    /// The average in bytes per second.
     pub rate: u64,
-    /// Seconds until it is done at that rate.
+    /// The time left at that rate.
     pub eta_seconds: Option<u64>,
-    /// Why it does not go on.
+    /// Why the move is blocked.
     pub waits_for: Option<String>,
-    /// A device to which some of it is to go is full.
+    /// A target device is full.
     #[serde(default)]
     pub lacks_room: bool,
-    /// The device is away and out: what it held is rebuilt from others, and bytes are about.
+    /// The device is offline and marked out. Its data is rebuilt from other devices, and the byte counts are estimates.
     #[serde(default)]
     pub is_rebuilt: bool,
-    /// It is slower than it could be, for guests' sake.
+    /// The move is throttled in favour of guest I/O.
     #[serde(default)]
     pub gives_way: bool,
 }
 
-/// Work of the cluster beside serving guests. `None`: not known, or there is no such thing.
+/// A background job. `None` means unknown or not applicable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobStatus {
-    /// `move`, `rebuild` (of what is away), `check` (whether a volume misses something), `repair` (of that) or `scrub`.
+    /// `move`, `rebuild` (of offline devices), `check` (for missing shards), `repair` or `scrub`.
     pub job: String,
-    /// What it is about.
+    /// What it works on.
     pub subject: String,
     /// `runs`, `waits` or `paused`.
     pub state: String,
-    /// Bytes that are done.
+    /// Bytes processed.
     pub done_bytes: Option<u64>,
-    /// All of them.
+    /// Bytes to process in total.
     pub total_bytes: Option<u64>,
-    /// Bytes a second.
+    /// Bytes per second.
     pub rate: Option<u64>,
-    /// Seconds until it is done at that rate.
+    /// The time left at that rate.
     pub eta_seconds: Option<u64>,
     /// Why it waits, or what is left.
     pub reason: Option<String>,
 }
 
-/// Something that is not as it should be.
+/// A problem that `xsan health` reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// What kind, for programs, as `NODE_DOWN`. All are listed in [`crate::health_codes`].
+    /// A code such as `NODE_DOWN`. All are listed in [`crate::health_codes`].
     pub code: String,
-    /// `info` (a lasting limit of the configuration; the cluster is still `ok`), `notice` (nothing is wrong: it passes by itself), `warning`
-    /// (served, with less redundancy or soon not) or `error` (some I/O waits or fails, or data is at risk).
+    /// `info` (a permanent limit of the configuration; the cluster is still `ok`), `notice` (a temporary state that needs no action),
+    /// `warning` (redundancy is reduced, or I/O may soon fail) or `error` (some I/O waits or fails, or data is at risk).
     pub severity: String,
-    /// What it is about.
+    /// What it concerns, for example a node, pool or volume.
     pub subject: String,
-    /// For people.
+    /// A description for users.
     pub message: String,
-    /// What to do, for people.
+    /// What the user can do about it.
     pub advice: String,
 }
 
@@ -126,7 +148,7 @@ impl Problem {
     }
 }
 
-/// A pool.
+/// The status of a pool.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PoolStatus {
     /// Its name.
@@ -135,18 +157,18 @@ pub struct PoolStatus {
     pub scheme: Scheme,
     /// Placement groups.
     pub placement_groups: usize,
-    /// What fails together: `node`, `host`, `rack` or `zone`.
+    /// `node`, `host`, `rack` or `zone`.
     pub failure_domain: FailureDomain,
-    /// Failure domains that may be lost when all is well.
+    /// How many failure domains a healthy pool can lose.
     pub tolerates: usize,
-    /// Most positions of one placement group whose node is down, or whose disk is missing.
+    /// The largest number of offline positions in one placement group.
     pub worst_down: usize,
-    /// All such positions.
+    /// The number of offline positions in all placement groups.
     pub positions_down: usize,
-    /// Those nodes and disks, for people.
+    /// The names of the offline nodes and disks.
     #[serde(default)]
     pub away: Vec<String>,
-    /// So many of them must return before every request is answered.
+    /// How many of them must return before all requests can complete.
     #[serde(default)]
     pub needed_back: usize,
     /// All positions.
@@ -159,55 +181,55 @@ pub struct PoolStatus {
     /// Failure domains that may be lost now before the metadata loses its quorum; null: all nodes share a process.
     #[serde(default)]
     pub quorum_survives: Option<usize>,
-    /// How it is, for people: `whole`, or what is not.
+    /// A description for users: `whole` if the pool is healthy, otherwise what is wrong.
     #[serde(default)]
     pub state: String,
     /// `error` (writes are refused while it is full) or `wait` (they wait).
     #[serde(default)]
     pub on_full: OnFull,
-    /// `allow` or `wait`: what becomes of writes during an outage that find no space for their redundancy.
+    /// `allow` or `wait`: what happens to writes during an outage if there is no space for their redundancy.
     #[serde(default)]
     pub unprotected_writes: UnprotectedWrites,
-    /// What its volumes are held to that have no policy of their own; null: nothing.
+    /// The default policy of its volumes; null: none.
     #[serde(default)]
     pub policy: Option<String>,
-    /// How long nodes and disks may be away before their data is rebuilt on others; null: until somebody says so.
+    /// How long a node or disk may be offline before its data is rebuilt; null: no automatic rebuild.
     #[serde(default)]
     pub rebuild_after_seconds: Option<u64>,
-    /// What it holds, and what still fits.
+    /// Its space usage.
     #[serde(flatten)]
     pub room: PoolRoom,
 }
 
-/// Room of a pool, as if no other one lay on its devices. Bytes are guests' bytes, without parity and copies, where nothing else is said.
-/// `None`: not known.
+/// The space usage of a pool, as if no other pool shared its devices. Except for raw space, the figures exclude redundancy. `None`
+/// means unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolRoom {
-    /// Of all its devices.
+    /// The raw space of all its devices.
     pub raw_bytes: Option<u64>,
-    /// Of them what guests' data never fills.
+    /// The raw space that guest data never fills.
     pub reserved_bytes: Option<u64>,
-    /// Of them what stays empty when the pool is full, because its failure domains differ in size.
+    /// The raw space that stays empty when the pool is full, because its failure domains differ in size.
     pub unusable_bytes: Option<u64>,
-    /// What finds room in it while it is empty.
+    /// The data that fits into the empty pool.
     pub usable_bytes: Option<u64>,
-    /// What guests have written and not discarded, at most; not known if that of a volume is not.
+    /// An upper bound of the data that guests have written and not discarded. Unknown if that of any volume is.
     pub live_bytes: Option<u64>,
-    /// By so much that takes less, because it is compressed.
+    /// The space saved by compression.
     pub saved_bytes: Option<u64>,
-    /// What is stored, not live, and needed by no snapshot.
+    /// Stored data that is not live and that no snapshot needs.
     pub garbage_bytes: Option<u64>,
-    /// What only snapshots need.
+    /// Data that only snapshots need.
     pub snapshot_bytes: Option<u64>,
-    /// Live data that lies in its bucket, and takes no room here.
+    /// Live data in the cold tier, which takes no space in the pool.
     pub cold_bytes: Option<u64>,
-    /// What is stored of deleted volumes that can still be had back.
+    /// The stored data of volumes in the trash.
     pub trash_bytes: Option<u64>,
-    /// What finds room now; not known while one of its devices does not answer.
+    /// The free space. Unknown while one of its devices does not respond.
     pub free_bytes: Option<u64>,
-    /// Sizes of its volumes, together.
+    /// The total size of its volumes.
     pub volume_bytes: Option<u64>,
-    /// These in percent of the usable bytes: above 100 the volumes do not fit if guests fill them.
+    /// That size as a percentage of the usable space. Above 100, the pool is overcommitted.
     pub committed_percent: Option<u64>,
 }

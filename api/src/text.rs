@@ -1,6 +1,7 @@
 //! Formatting of lists, counts and durations in messages.
 
 use crate::PoolStatus;
+use std::fmt::Display;
 use time::OffsetDateTime;
 use xsan_types::format_bytes;
 
@@ -17,8 +18,8 @@ pub fn names(all: &[&str]) -> String {
 }
 
 /// `1 volume`, `2 volumes`.
-pub fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+pub fn counted<N: Display + PartialEq + From<u8>>(count: N, noun: impl Display) -> String {
+    format!("{count} {noun}{}", if count == N::from(1) { "" } else { "s" })
 }
 
 /// A configured duration, exactly, in the largest unit that divides it: `90 s`, `90 min`, `30 d`.
@@ -39,19 +40,26 @@ pub fn in_words(seconds: u64) -> String {
     }
 }
 
-/// A day and time in UTC that can be part of a name.
+/// The date and time in UTC: `2026-01-31 23:59:00Z`.
 #[must_use]
-pub fn name_of_time(millis: u64) -> String {
+pub fn time_of(millis: u64) -> String {
+    // Only a broken clock is out of the range of dates.
     let at = i64::try_from(millis / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
     let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
     let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
-    format!("{year}-{:02}-{day:02}T{hour:02}.{minute:02}.{second:02}Z", u8::from(month))
+    format!("{year}-{:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+}
+
+/// The same in a form that can be part of a name: `2026-01-31T23.59.00Z`.
+#[must_use]
+pub fn name_of_time(millis: u64) -> String {
+    time_of(millis).replace(' ', "T").replace(':', ".")
 }
 
 /// A pool is reported if it cannot use this much of its devices, in percent.
 const UNUSABLE_PERCENT: u64 = 20;
 
-/// Says so if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
+/// A warning if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
 #[must_use]
 pub fn unusable_capacity(pool: &PoolStatus) -> Option<String> {
     let (raw, unusable) = (pool.room.raw_bytes?, pool.room.unusable_bytes?);

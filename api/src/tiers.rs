@@ -3,48 +3,48 @@
 use serde::{Deserialize, Serialize};
 use xsan_tier::Requests;
 
-/// Gives a pool a bucket, or has what is there come back.
+/// Sets the cold tier of a pool, or recalls its data.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SetTier {
-    /// `s3://BUCKET/PREFIX`, or a directory that all hosts share; `None`: the one that it has.
+    /// `s3://BUCKET/PREFIX`, or a directory that all hosts share; `None`: unchanged.
     pub place: Option<String>,
-    /// After how many seconds a segment goes there that nobody touches; 0: all comes back.
+    /// The time without access after which a segment moves to the tier; 0 recalls all data.
     pub cold_after_seconds: u32,
 }
 
-/// A pool's bucket.
+/// The status of a pool's cold tier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TierInfo {
     /// The pool.
     pub pool: String,
-    /// Where it is.
+    /// The bucket or directory.
     pub place: String,
-    /// After how many seconds a segment goes there that nobody touches; 0: all comes back.
+    /// The time without access after which a segment moves to the tier; 0: all data is being recalled.
     pub cold_after_seconds: u32,
-    /// What is there.
+    /// Bytes stored in the tier.
     pub bytes: u64,
-    /// Live data in it: what is copied if all of it comes back.
+    /// Live data in the tier, which a full recall copies.
     pub live_bytes: u64,
-    /// Volumes of which nobody knows what they have there.
+    /// The volumes whose usage of the tier is not known yet.
     pub unknown: Vec<String>,
-    /// Reads that it takes to bring all of it back.
+    /// The read requests that a full recall needs.
     pub recall_reads: u64,
-    /// What hosts have asked for since they were started, or since it was set.
+    /// The requests of all hosts since they started, or since the tier was set.
     pub requests: Requests,
-    /// Hosts that do not get on with it.
+    /// The hosts that cannot use the tier.
     pub troubles: Vec<TierTrouble>,
 }
 
-/// A host that does not get on with a bucket.
+/// A host that cannot use a cold tier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TierTrouble {
     /// Its node.
     pub node: String,
-    /// Guests wait for data that is there; else nothing more goes there.
+    /// Reads fail, so guests wait. Otherwise only uploads fail.
     pub reads: bool,
-    /// For how long.
+    /// How long this has lasted.
     pub seconds: u64,
-    /// What it was told last.
+    /// The last error.
     pub reason: String,
 }

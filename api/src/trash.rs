@@ -2,70 +2,70 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How a volume is deleted.
+/// Deletes a volume.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct DeleteVolume {
-    /// Cut clients off.
+    /// Disconnects its clients.
     #[serde(default)]
     pub force: bool,
-    /// Its snapshots may go with it.
+    /// Also deletes its snapshots.
     #[serde(default)]
     pub with_snapshots: bool,
-    /// For good; else it waits in the trash for a while.
+    /// Deletes it permanently instead of moving it to the trash.
     #[serde(default)]
     pub now: bool,
 }
 
-/// What became of a volume that was to be deleted.
+/// The response to [`DeleteVolume`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeletedVolume {
-    /// For how many seconds it can be had back at least; null: it is gone.
+    /// How long it can be restored; null: it was deleted permanently.
     pub kept_seconds: Option<u64>,
-    /// Its pool is short of room: the trash is being emptied now, this volume may go within seconds.
+    /// Its pool is low on free space, so the volume may be purged within seconds.
     pub is_short_of_room: bool,
-    /// It is gone though that was not asked for: these hosts are of an older release, which has no trash.
+    /// It was deleted permanently because these hosts run an older release, which has no trash.
     pub older_hosts: Option<String>,
 }
 
 /// A volume in the trash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashedVolume {
-    /// Its name there: an older one of the same name gets a number behind it.
+    /// Its name in the trash. An older volume of the same name gets a numeric suffix.
     pub name: String,
-    /// Its identity.
+    /// Its ID.
     pub id: u64,
     /// Its pool.
     pub pool: String,
-    /// Bytes.
+    /// Its size in bytes.
     pub size: u64,
-    /// What is stored of it, without parity and copies; `None`: not known.
+    /// Its stored data, without redundancy; `None`: unknown.
     pub stored_bytes: Option<u64>,
-    /// Its snapshots.
+    /// The number of its snapshots.
     pub snapshots: usize,
     /// When it was deleted, milliseconds since 1970.
     pub deleted_millis: u64,
-    /// For how long it stays, unless its pool gets short of room; 0: until nobody needs it.
+    /// The time until it is purged, unless its pool runs low on free space; 0: only clones or locks retain it.
     pub seconds_left: u64,
-    /// Clones that read its data: it stays until they have copied it or are gone.
+    /// Clones that share its data. It is retained until they are flattened or deleted.
     pub clones: Vec<String>,
-    /// A snapshot of it is locked until then, milliseconds since 1970; `None`: none is.
+    /// When the last lock on its snapshots expires, in milliseconds since 1970; `None`: there is none.
     pub locked_until_millis: Option<u64>,
 }
 
-/// Brings a volume back.
+/// Restores a volume from the trash.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RestoreVolume {
-    /// Its name from now on; `None`: the one that it has in the trash.
+    /// Its new name; `None`: its name in the trash.
     #[serde(default)]
     pub name: Option<String>,
 }
 
-/// A volume that is back.
+/// The response to [`RestoreVolume`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RestoredVolume {
     /// Its name.
     pub name: String,
-    /// Its service address, if another volume has that by now.
+    /// Its former service address, if another volume now uses it.
     pub lost_address: Option<String>,
 }

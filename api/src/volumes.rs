@@ -3,57 +3,57 @@
 use crate::{EngineStatus, GuestLatency, SetSchedule};
 use serde::{Deserialize, Serialize};
 
-/// A volume.
+/// The status of a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct VolumeInfo {
     /// Its name.
     pub name: String,
-    /// Its identity.
+    /// Its ID.
     pub id: u64,
     /// Its pool.
     pub pool: String,
-    /// How far it is if it changes its pool; `None`: all of it is there.
+    /// The progress of its move to that pool; `None`: it is not moving.
     #[serde(default)]
     pub pool_move: Option<PoolMove>,
-    /// Bytes.
+    /// Its size in bytes.
     pub size: u64,
-    /// What guests have written and not discarded, at most; `None`: not known.
+    /// An upper bound of the data that guests have written and not discarded; `None`: unknown.
     #[serde(default)]
     pub live_bytes: Option<u64>,
-    /// What is stored of it, without parity and copies; `None`: not known.
+    /// Its stored data, without redundancy; `None`: unknown.
     #[serde(default)]
     pub stored_bytes: Option<u64>,
-    /// By so much live data takes less of it, because it is compressed; `None`: not known.
+    /// The space saved by compression; `None`: unknown.
     #[serde(default)]
     pub saved_bytes: Option<u64>,
-    /// Of what is stored, what only snapshots need; `None`: not known.
+    /// Stored data that only snapshots need; `None`: unknown.
     #[serde(default)]
     pub snapshot_bytes: Option<u64>,
-    /// Live data that lies in the pool's bucket; `None`: not known.
+    /// Live data in the pool's cold tier; `None`: unknown.
     #[serde(default)]
     pub cold_bytes: Option<u64>,
-    /// Live data that is stored with other volumes, because this one is a clone; `None`: it is none, or not known.
+    /// Live data that a clone shares with its parents; `None`: unknown, or it is not a clone.
     #[serde(default)]
     pub borrowed_bytes: Option<u64>,
-    /// Other pools in which that is: as safe as they are.
+    /// Other pools that hold the shared data, and so determine its redundancy.
     #[serde(default)]
     pub borrowed_from: Vec<String>,
-    /// It copies that, because somebody asked for it.
+    /// The clone is being flattened.
     #[serde(default)]
     pub flattens: bool,
-    /// Its snapshots.
+    /// The number of its snapshots.
     #[serde(default)]
     pub snapshots: usize,
-    /// When it is snapshotted by itself; `None`: it is not.
+    /// Its snapshot schedule, if any.
     #[serde(default)]
     pub schedule: Option<SetSchedule>,
-    /// For how many seconds the schedule's next snapshot is late; `None`: it is not.
+    /// How long the next scheduled snapshot is overdue, if it is.
     #[serde(default)]
     pub snapshot_late_seconds: Option<u64>,
-    /// Most that may be live; `None`: no limit.
+    /// The limit on its live data; `None`: no limit.
     #[serde(default)]
     pub quota_bytes: Option<u64>,
-    /// What it is held to; `None`: nothing.
+    /// The policy that applies to it, if any.
     #[serde(default)]
     pub policy: Option<String>,
     /// `replicated` or `persisted`.
@@ -62,9 +62,9 @@ pub struct VolumeInfo {
     pub state: String,
     /// Why it waits, or cannot be served.
     pub reason: Option<String>,
-    /// Whether every host has its part of it: `empty` (there is nothing of it), `whole`, `unchecked` (it is being checked), `mending` (shards are
-    /// missing on online devices; see `repair_waits`), `lacking` (until hosts return), `waiting` (requests that need them wait),
-    /// `damaged` (a scrub could not mend a part) or `lost`.
+    /// `empty` (no data), `whole` (healthy), `unchecked` (being checked), `mending` (shards are missing on online devices; see
+    /// `repair_waits`), `lacking` (degraded until hosts return), `waiting` (some requests wait for offline hosts), `damaged` (a scrub
+    /// could not repair a shard) or `lost`.
     #[serde(default)]
     pub redundancy: String,
     /// Why a `mending` or `lacking` volume is not being repaired; `None`: repair is making progress, or the volume is neither.
@@ -73,64 +73,65 @@ pub struct VolumeInfo {
     /// Why it may lack flushed writes although reads succeed; `None`: it is not suspect.
     #[serde(default)]
     pub suspect: Option<String>,
-    /// A recovery found newer data on the disks: it is closed, and nothing of it is freed, until the suspicion is cleared.
+    /// A recovery found newer data on the disks. The volume stays closed, and none of its space is freed, until the suspect mark is
+    /// cleared.
     #[serde(default)]
     pub held: bool,
-    /// Nodes that lack parts of it.
+    /// The nodes on which its shards are missing.
     #[serde(default)]
     pub lacks: Vec<String>,
     /// The node that serves it.
     pub node: Option<String>,
     /// Its NBD clients.
     pub clients: usize,
-    /// Several clients may write to it at a time.
+    /// Multiple clients may write to it at the same time.
     #[serde(default)]
     pub shared: bool,
-    /// Ownership.
+    /// The ownership generation, which increases with each new owner.
     pub generation: u64,
-    /// URI on the unix socket of the node that serves it; if none does, of the node that was asked.
+    /// Its URI on the Unix socket of the node that serves it, or else of the node that responds.
     pub uri: String,
-    /// Where it is reached on the network, whichever node serves it.
+    /// Its service address, which follows it on failover.
     #[serde(default)]
     pub address: Option<AddressInfo>,
-    /// The engine, if it serves.
+    /// The state of its engine, if it is attached.
     pub engine: Option<EngineStatus>,
-    /// How long its guests waited since it is served there; `None`: nobody serves it.
+    /// Guest latency since it was attached on this node; `None`: it is not attached.
     #[serde(default)]
     pub latency_us: Option<GuestLatency>,
-    /// Its policy has what is written compressed.
+    /// Its policy compresses new data.
     #[serde(default)]
     pub compress: bool,
-    /// Reads and writes a second that its policy reserves for it.
+    /// The IOPS that its policy reserves.
     #[serde(default)]
     pub reserved_iops: Option<u64>,
-    /// It has lately got less than its policy reserves, though all others gave way.
+    /// It has recently received less than its reservation, although all other volumes were throttled.
     #[serde(default)]
     pub reservation_missed: bool,
 }
 
 impl VolumeInfo {
-    /// Whether a pool is its own, or one that it moves out of.
+    /// Whether `pool` is its pool, or one that it is moving out of.
     #[must_use]
     pub fn has_data_in(&self, pool: &str) -> bool {
-        self.pool == pool || self.pool_move.iter().flat_map(|told| &told.from).any(|from| from == pool)
+        self.pool == pool || self.pool_move.iter().flat_map(|pool_move| &pool_move.from).any(|from| from == pool)
     }
 }
 
-/// A volume's service address.
+/// The service address of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressInfo {
     /// `ADDRESS/PREFIX`.
     pub address: String,
-    /// The interface that was asked for.
+    /// The configured network interface.
     pub interface: Option<String>,
-    /// The node that has it now.
+    /// The node on which it is active.
     pub node: Option<String>,
-    /// Its URI there.
+    /// The volume's URI at this address.
     pub uri: String,
-    /// Why no node has it, or what does not work.
+    /// Why it is not active, or what does not work.
     pub fault: Option<String>,
-    /// Clients there, as noted for whoever serves it next.
+    /// The clients at this address, recorded for the next owner.
     pub clients: Vec<String>,
 }
 
@@ -192,21 +193,21 @@ impl RepairWait {
     }
 }
 
-/// A volume that changes its pool.
+/// The progress of a volume's move to another pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolMove {
-    /// The pools that still have data of it.
+    /// The pools that still hold its data.
     pub from: Vec<String>,
-    /// Live data that was there when its host began; `None`: not known.
+    /// The live data in them when the current owner began the move; `None`: unknown.
     pub total_bytes: Option<u64>,
-    /// Of that, what is left.
+    /// The bytes that remain.
     pub left_bytes: Option<u64>,
-    /// Bytes a second.
+    /// Bytes per second.
     pub rate: Option<u64>,
-    /// Seconds until it is done, at this rate.
+    /// The time left at that rate.
     pub eta_seconds: Option<u64>,
-    /// Why it does not go on, or is not over.
+    /// Why the move is blocked or not finished.
     pub waits_for: Option<String>,
 }
 

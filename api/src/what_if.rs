@@ -1,24 +1,26 @@
-//! The predicted effect of losing nodes.
+//! The predicted effect of losing nodes or devices.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use xsan_types::VolumeId;
 
-/// Asks what the loss of nodes would mean.
+/// Requests a prediction for the loss of nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct WhatIf {
     /// Their names.
     pub lose: Vec<String>,
 }
 
-/// What the loss of nodes would mean.
+/// The predicted effect of losing nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outlook {
-    /// Whether everything is still served, and nothing is lost; null: not known before volumes have been checked.
+    /// Whether all volumes stay available and no data is lost; null: unknown until the volumes have been checked.
     pub survives: Option<bool>,
     /// Why not, one sentence each.
     pub reasons: Vec<String>,
-    /// Volumes that these nodes serve: other hosts take them over.
+    /// The volumes that would fail over.
     pub moves: Vec<String>,
-    /// Why the others could not hold all data again; null: they can.
+    /// Why the remaining nodes could not rebuild all data; null: they could.
     pub no_rebuild: Option<String>,
     /// Whether the metadata keeps its quorum; null: answered by an older release.
     #[serde(default)]
@@ -28,7 +30,7 @@ pub struct Outlook {
     pub volumes: Vec<VolumeOutlook>,
 }
 
-/// What the loss of nodes would mean for a volume.
+/// The predicted effect on one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeOutlook {
     /// Its name.
@@ -39,7 +41,7 @@ pub struct VolumeOutlook {
     pub waits_for: Vec<String>,
 }
 
-/// What becomes of a volume, from best to worst.
+/// What happens to a volume, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fate {
@@ -52,4 +54,34 @@ pub enum Fate {
     Waits,
     /// Some data cannot be read, whichever devices return.
     Lost,
+}
+
+/// A volume that may have data which only the discarded devices hold.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AtRisk {
+    /// Its identity.
+    pub id: VolumeId,
+    /// Its name.
+    pub name: String,
+    /// No device that is offline now could prevent the loss.
+    pub is_certain: bool,
+    /// It is listed only because it has not been checked yet: ask again later.
+    pub is_pending: bool,
+    /// The reason, for people.
+    pub why: String,
+}
+
+impl AtRisk {
+    /// One sentence that names every volume; `None`: there are none.
+    #[must_use]
+    pub fn describe(volumes: &[Self]) -> Option<String> {
+        let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        volumes.iter().for_each(|volume| by_reason.entry(&volume.why).or_default().push(&volume.name));
+        let describe = |(why, names): (&&str, &Vec<&str>)| {
+            format!("{} {} ({why})", if names.len() == 1 { "volume" } else { "volumes" }, names.join(", "))
+        };
+        let all: Vec<String> = by_reason.iter().map(describe).collect();
+        let verb = if volumes.iter().any(|volume| volume.is_certain) { "would" } else { "may" };
+        (!all.is_empty()).then(|| format!("this {verb} lose data of {}", all.join("; ")))
+    }
 }

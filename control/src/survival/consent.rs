@@ -2,43 +2,13 @@
 
 use super::offline::names_of_away;
 use super::{Scenario, assess_with};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+pub use xsan_api::AtRisk;
 use xsan_api::Fate;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::Facts;
-use xsan_types::{DeviceId, VolumeId};
-
-/// A volume that may have data which only the discarded devices hold.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AtRisk {
-    /// Its identity.
-    pub id: VolumeId,
-    /// Its name.
-    pub name: String,
-    /// No device that is offline now could prevent the loss.
-    pub is_certain: bool,
-    /// It is listed only because it has not been checked yet: ask again later.
-    pub is_pending: bool,
-    /// The reason, for people.
-    pub why: String,
-}
-
-impl AtRisk {
-    /// One sentence that names every volume; `None`: there are none.
-    #[must_use]
-    pub fn describe(volumes: &[Self]) -> Option<String> {
-        let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        volumes.iter().for_each(|volume| by_reason.entry(&volume.why).or_default().push(&volume.name));
-        let describe = |(why, names): (&&str, &Vec<&str>)| {
-            format!("{} {} ({why})", if names.len() == 1 { "volume" } else { "volumes" }, names.join(", "))
-        };
-        let all: Vec<String> = by_reason.iter().map(describe).collect();
-        let verb = if volumes.iter().any(|volume| volume.is_certain) { "would" } else { "may" };
-        (!all.is_empty()).then(|| format!("this {verb} lose data of {}", all.join("; ")))
-    }
-}
+use xsan_types::DeviceId;
 
 /// The volumes that are not known to be readable without the contents of `destroyed`.
 #[must_use]
