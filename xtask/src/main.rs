@@ -11,6 +11,8 @@
 mod formats;
 mod fuzz;
 mod graph;
+mod imports;
+mod modules;
 mod rules;
 mod scrub;
 mod sha256;

@@ -25,8 +25,8 @@ struct Banned {
     instead: String,
 }
 
-/// Crates that may contain `unsafe`: kernels, system calls, and the C libraries that benches compare with.
-const UNSAFE_IN: &[&str] = &["erasure/", "env/", "benches/"];
+/// Crates that may contain `unsafe`: kernels, system calls, libvirt's event callbacks, and the C libraries that benches compare with.
+const UNSAFE_IN: &[&str] = &["erasure/", "env/", "virt/src/lib.rs", "virt/src/libvirt/events.rs", "benches/"];
 /// Crates that may use the banned calls of clippy.toml, beside tests and examples: see the reasons there.
 const BANNED_CALLS_IN: &[&str] = &[
     "env/",

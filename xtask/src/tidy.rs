@@ -1,7 +1,7 @@
 //! `cargo xtask tidy`: all rules of the tree in one pass, in well under a second.
 
 use crate::rules::Settings;
-use crate::{formats, graph, rules, tree};
+use crate::{formats, graph, modules, rules, tree};
 use std::fs;
 
 /// Prints every finding.
@@ -17,6 +17,7 @@ pub fn tidy() -> Result<(), String> {
     let architecture = files.iter().find(|file| file.path == "docs/ARCHITECTURE.md").map_or("", |file| &file.text);
     let mut findings = graph::check(&metadata);
     findings.extend(graph::check_reasons(&metadata, architecture));
+    findings.extend(modules::check(&files));
     findings.extend(formats::check(&files));
     findings.extend(rules::check(&files, &settings));
     for finding in &findings {
