@@ -7,14 +7,17 @@ pub mod error;
 pub mod events;
 pub mod growth;
 pub mod maps;
+pub mod member;
 pub mod peers;
 pub mod redundancy;
 pub mod report;
+pub mod rpc;
 pub mod schedule;
 pub mod version;
 
 pub use error::ClusterError;
 pub use events::Events;
+pub use member::{Member, PoolAccess};
 pub use report::Facts;
 
 /// The result of an admin operation that is in progress.

@@ -10,38 +10,34 @@ use crate::keeper::{self, Keeper, Memory, Reports};
 use crate::peers::Peers;
 use crate::repair::scrub::{self, Scrubber};
 use crate::report::{Facts, NodeFacts, NodeReport};
-use crate::serving::export::{export_key, kept_out, reconnect_clients};
-use crate::serving::losses::{LostParts, Unreadable, find_unreadable};
-use crate::serving::pools::{self, Pools};
-use crate::serving::snapshots;
-use crate::serving::tiers;
-use crate::serving::together::{Here, Part, pin_together};
-use crate::serving::volumes::{Attached, CacheSizes, VolumeManager};
 use crate::storage::follow::Follower;
 use crate::storage::handle::NodeHandle;
 use crate::storage::{Storage, lock_directory, share_of_space};
 use crate::{Cluster, Done, Events, events};
 use lsm_block::Tuning;
-use raft_meta::{
-    Command, Consensus, FormatError, GroupOptions, MetaState, NodeState, Outcome, PinId, RaftGroup, ReplicaId,
-};
+use raft_meta::{Command, Consensus, FormatError, GroupOptions, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use xsan_cluster::Member;
 use xsan_env::os_disk::{Backend, IoDriver};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Directory, Env, Registry};
 use xsan_gateway::server::Server as Gateway;
 use xsan_node::format::DEVICE_BYTES_MIN;
 use xsan_node::{DeviceIdentity, Node, NodeOpenError};
-use xsan_types::{CheckpointRef, ClusterId, DeviceId, NodeId, Scheme, VolumeId};
+use xsan_serving::addresses::AddressSettings;
+use xsan_serving::cold_tier::system_opener;
+use xsan_serving::pools::Pools;
+use xsan_serving::volumes::CacheSizes;
+use xsan_serving::{Serving, VolumeManager};
+use xsan_types::{ClusterId, DeviceId, NodeId, Scheme};
 use xsan_wire::node::{DeviceStatus, NodeApi};
 
 /// How a development cluster is made or reopened.
 #[derive(Clone, Debug)]
 pub struct DevOptions {
-    /// Where everything lies.
+    /// The directory of the cluster.
     pub dir: PathBuf,
     /// Storage nodes; `None`: as many as there are, or six.
     pub nodes: Option<usize>,
@@ -150,13 +146,11 @@ pub struct DevCluster {
     events: Arc<Events>,
     buffers: BufPool,
     storage: Storage,
-    meta: RaftGroup,
+    member: Member,
     nodes: Vec<DevNode>,
     handles: Arc<Handles>,
-    volumes: VolumeManager,
-    pools: Arc<Pools>,
+    serving: Arc<Serving>,
     memory: Memory,
-    gateway: OnceLock<Gateway>,
     tasks: Mutex<Vec<TaskHandle>>,
     /// Serialises stops, starts and map changes.
     changing: tokio::sync::Mutex<()>,
@@ -172,26 +166,26 @@ impl DevCluster {
         let lock = lock_directory(env, &options.dir).await?;
         let buffers = BufPool::new(options.arena_bytes, 64 << 20);
         let driver = IoDriver::start(env, &buffers, options.backend).map_err(ClusterError::io("disk I/O"))?;
-        let meta = open_meta(env, &options.dir.join("meta")).await?;
-        let caches = CacheSizes { page_bytes: options.page_cache_bytes, block_bytes: options.block_cache_bytes };
-        let consensus: Arc<dyn Consensus> = Arc::new(meta.clone());
-        let volumes = VolumeManager::new(env.clone(), buffers.clone(), caches, consensus, options.tuning);
+        let group = open_meta(env, &options.dir.join("meta")).await?;
         let (registry, handles) = (Registry::new(), Arc::<Handles>::default());
-        let peers = Arc::<Handles>::clone(&handles) as Arc<dyn Peers>;
+        let peers = Arc::<Handles>::clone(&handles);
+        let member = Member { env: env.clone(), consensus: Arc::new(group.clone()), group, peers };
+        let caches = CacheSizes { page_bytes: options.page_cache_bytes, block_bytes: options.block_cache_bytes };
+        let volumes =
+            VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&member.consensus), options.tuning);
+        let pools = Pools::new(env, &registry, &buffers, &member.peers, &volumes, system_opener(env));
         let mut cluster = Self {
             env: env.clone(),
+            serving: Serving::new(&member, volumes, pools, AddressSettings::default(), &options.dir),
             options,
-            pools: Arc::new(Pools::new(env, &registry, &buffers, &peers, &volumes, tiers::of_machine(env))),
             registry,
             events: Arc::default(),
             storage: Storage::new(env, driver, &buffers),
             buffers,
-            meta,
+            member,
             nodes: Vec::new(),
             handles,
-            volumes,
             memory: Memory::default(),
-            gateway: OnceLock::new(),
             tasks: Mutex::default(),
             changing: tokio::sync::Mutex::new(()),
             _lock: lock,
@@ -200,25 +194,21 @@ impl DevCluster {
         if cluster.view().pools.is_empty() {
             crate::create_pool(&cluster, "default", default_scheme(cluster.nodes.len()), None, None).await?;
         }
-        cluster.pools.ask().await?;
-        cluster.volumes.findings().load(&cluster.options.dir);
-        let meta = || Arc::new(cluster.meta.clone()) as Arc<dyn Consensus>;
-        *cluster.tasks.lock().expect("task lock") = vec![
-            env.spawn("events", events::follow(env.clone(), meta(), Arc::clone(&cluster.events))),
-            env.spawn("pools", pools::follow(Arc::clone(&cluster.pools), meta())),
-            env.spawn("devices", pools::ask_devices(Arc::clone(&cluster.pools))),
-            env.spawn("snapshots", snapshots::follow(env.clone(), cluster.volumes.clone(), meta())),
-        ];
+        cluster.serving.pools().poll().await?;
+        let mut tasks = cluster.serving.start();
+        let events = events::follow(env.clone(), Arc::clone(&cluster.member.consensus), Arc::clone(&cluster.events));
+        tasks.push(env.spawn("events", events));
+        cluster.tasks = Mutex::new(tasks);
         Ok(cluster)
     }
 
-    /// The world.
+    /// Time, randomness and tasks.
     #[must_use]
     pub fn env(&self) -> &Env {
         &self.env
     }
 
-    /// Where everything lies.
+    /// The directory of the cluster.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.options.dir
@@ -245,13 +235,13 @@ impl DevCluster {
     /// The metadata now.
     #[must_use]
     pub fn view(&self) -> Arc<MetaState> {
-        self.meta.view()
+        self.member.group.view()
     }
 
     /// The volumes.
     #[must_use]
     pub fn volumes(&self) -> &VolumeManager {
-        &self.volumes
+        self.serving.volumes()
     }
 
     /// The nodes, in order.
@@ -265,7 +255,7 @@ impl DevCluster {
     /// # Errors
     /// Why it was refused.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ClusterError> {
-        Ok(self.meta.propose(command).await?)
+        self.member.propose(command).await
     }
 
     /// Stops a node: cleanly, or as a crash of its process would (nothing is flushed, calls under way fail).
@@ -281,7 +271,7 @@ impl DevCluster {
         };
         // First the map, so that nothing new is sent there; then the calls under way fail.
         self.mark(node, NodeState::Down).await?;
-        self.pools.follow(&self.view())?;
+        self.serving.pools().follow(&self.view())?;
         node.handle.stop();
         follower.end();
         scrubber.save().await;
@@ -306,46 +296,29 @@ impl DevCluster {
         let (running, _) = self.open_node(&node.dir, node.id).await?;
         self.run(node, running);
         self.mark(node, NodeState::Up).await?;
-        self.pools.ask().await
+        self.serving.pools().poll().await
     }
 
     /// A node that is open is reached, and follows the metadata.
     fn run(&self, node: &DevNode, running: Arc<Node>) {
-        let peers = Arc::<Handles>::clone(&self.handles) as Arc<dyn Peers>;
-        let meta = Arc::new(self.meta.clone()) as Arc<dyn Consensus>;
-        let follower = Arc::new(Follower::start(&self.env, node.id, &running, &meta, &peers));
+        let Member { consensus, peers, .. } = &self.member;
+        let follower = Arc::new(Follower::start(&self.env, node.id, &running, consensus, peers));
         node.handle.start(Arc::clone(&running) as Arc<dyn NodeApi>);
         let (events, env) = (Arc::clone(&self.events), self.env.clone());
         let tell = move |news| events.add(env.wall_millis(), news);
-        let scrubber = Arc::new(Scrubber::new(&self.env, &running, &self.volumes, Some(&node.dir), tell));
+        let scrubber = Arc::new(Scrubber::new(&self.env, &running, self.serving.volumes(), Some(&node.dir), tell));
         follower.with(self.env.spawn("scrub", scrub::run(Arc::clone(&scrubber))));
         *node.running.lock().expect("running lock") = Some(Running { node: running, follower, scrubber });
     }
 
-    /// The gateway whose clients are counted and cut off.
+    /// Sets the gateway whose clients are counted and disconnected.
     pub fn set_gateway(&self, gateway: Gateway) {
-        // Set once, by whoever made it.
-        let _ = self.gateway.set(gateway);
+        self.serving.set_gateway(gateway);
     }
 
-    /// Has data moved, and volumes looked after that nobody uses, until the cluster is closed.
+    /// Starts the leader's tasks, which run until the cluster is closed.
     pub fn keep(self: &Arc<Self>) {
         self.tasks.lock().expect("task lock").extend(keeper::start(self));
-    }
-
-    fn clients(&self, volume: VolumeId) -> usize {
-        self.gateway.get().map_or(0, |gateway| gateway.clients(&export_key(volume)).len())
-    }
-
-    async fn attached(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
-        let volume = self.view().volume_named(name).map(|volume| volume.id);
-        self.volumes.attach(volume.ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?).await
-    }
-
-    async fn disconnect(&self, volume: VolumeId) {
-        if let Some(gateway) = self.gateway.get() {
-            gateway.disconnect(&export_key(volume)).await;
-        }
     }
 
     async fn facts(&self) -> Facts {
@@ -372,7 +345,7 @@ impl DevCluster {
         }
     }
 
-    /// What the nodes say. The process has one gateway and serves the volumes, whichever of its nodes that is told under.
+    /// The reports of the running nodes. The volumes of the process are reported under the first one.
     async fn tell(&self) -> Reports {
         let mut reports = Reports::default();
         for node in &self.nodes {
@@ -385,10 +358,8 @@ impl DevCluster {
         let mut serving = NodeReport::default();
         let first = reports.nodes.values_mut().next();
         let told = first.unwrap_or(&mut serving);
-        told.add_volumes(&self.volumes, |id| self.clients(id));
-        told.tiers = self.pools.tiers_told();
+        self.serving.add_to(told);
         told.away = self.memory.away(self.env.now());
-        told.kept_out = self.gateway.get().map_or_else(Vec::new, |gateway| kept_out(gateway, &self.volumes));
         if reports.nodes.is_empty() {
             reports.others.push(serving);
         }
@@ -397,8 +368,7 @@ impl DevCluster {
 
     /// Hands volumes over, closes nodes and metadata.
     pub async fn close(&self) {
-        self.volumes.close().await;
-        self.volumes.findings().save(self.dir(), &self.view());
+        self.serving.close().await;
         for node in &self.nodes {
             let running = node.running.lock().expect("running lock").take();
             if let Some(Running { node, follower, scrubber }) = running {
@@ -410,7 +380,7 @@ impl DevCluster {
         for task in self.tasks.lock().expect("task lock").drain(..) {
             task.abort();
         }
-        self.meta.close().await;
+        self.member.group.close().await;
     }
 
     fn node(&self, name: &str) -> Result<&DevNode, ClusterError> {
@@ -540,22 +510,15 @@ impl DevCluster {
     }
 }
 
-fn only_hosts<T: Send + 'static>() -> Done<'static, T> {
-    Box::pin(std::future::ready(Err(ClusterError::Invalid(
-        "`xsan dev` runs all nodes in one process; this command requires a cluster of hosts or `xsan dev --processes`"
-            .into(),
-    ))))
-}
-
 impl Keeper for DevCluster {
     fn env(&self) -> &Env {
         &self.env
     }
     fn group(&self) -> &RaftGroup {
-        &self.meta
+        &self.member.group
     }
     fn volumes(&self) -> &VolumeManager {
-        &self.volumes
+        self.serving.volumes()
     }
     fn memory(&self) -> &Memory {
         &self.memory
@@ -575,6 +538,9 @@ impl Keeper for DevCluster {
 }
 
 impl Cluster for DevCluster {
+    fn serving(&self) -> Option<&Serving> {
+        Some(&self.serving)
+    }
     fn env(&self) -> &Env {
         &self.env
     }
@@ -582,26 +548,13 @@ impl Cluster for DevCluster {
         &self.registry
     }
     fn view(&self) -> Arc<MetaState> {
-        self.meta.view()
+        self.member.group.view()
     }
     fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
-        self.meta.subscribe()
-    }
-    fn catch_up(&self) -> BoxFuture<'_, bool> {
-        // The only replica: its view is the truth.
-        Box::pin(std::future::ready(true))
+        self.member.group.subscribe()
     }
     fn events(&self) -> &Events {
         &self.events
-    }
-    fn propose(&self, command: Command) -> Done<'_, Outcome> {
-        Box::pin(self.propose(command))
-    }
-    fn follow_pools(&self) -> Done<'_, ()> {
-        Box::pin(async { self.pools.follow(&self.view()) })
-    }
-    fn leads(&self) -> bool {
-        true
     }
     fn told_here(&self) -> BoxFuture<'_, Reports> {
         Box::pin(self.tell())
@@ -609,102 +562,11 @@ impl Cluster for DevCluster {
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Box::pin(self.facts())
     }
-    fn resize(&self, name: String, size: u64) -> Done<'_, ()> {
-        Box::pin(async move {
-            let attached = self.attached(&name).await?;
-            attached.volume.resize(size).await?;
-            if let Some(gateway) = self.gateway.get() {
-                gateway.resized(&export_key(attached.id));
-            }
-            Ok(())
-        })
-    }
-    fn unreadable(&self, name: String, from: u64) -> Done<'_, Unreadable> {
-        Box::pin(async move {
-            let found = find_unreadable(&self.env, &*self.attached(&name).await?, from).await;
-            found.map_err(|why| ClusterError::Unread { name, why })
-        })
-    }
-    fn volume_manager(&self) -> Option<&VolumeManager> {
-        Some(&self.volumes)
-    }
-    fn lost(&self, name: String) -> Done<'_, LostParts> {
-        Box::pin(async move { Ok(LostParts::of(&self.env, &*self.attached(&name).await?).await?) })
-    }
-    fn pin(&self, names: Vec<String>) -> Done<'_, Vec<PinId>> {
-        Box::pin(async move {
-            if let [name] = names.as_slice() {
-                let attached = self.attached(name).await?;
-                let pin = attached.pin(&self.env).await?;
-                return Ok(vec![PinId { volume: attached.id, root: pin.segment.number }]);
-            }
-            let volumes = futures::future::try_join_all(names.iter().map(|name| self.attached(name))).await?;
-            let part =
-                |attached: &Arc<Attached>| Box::new(Here::begin(&self.env, Arc::clone(attached))) as Box<dyn Part>;
-            pin_together(|| async { Ok(volumes.iter().map(part).collect()) }).await
-        })
-    }
-    fn held(&self, name: String) -> Done<'_, BTreeMap<u64, u64>> {
-        Box::pin(async move { Ok(self.attached(&name).await?.volume.index().held().alone) })
-    }
-    fn roll_back(&self, name: String, to: CheckpointRef, size: u64, kept: CheckpointRef) -> Done<'_, ()> {
-        Box::pin(async move {
-            let attached = self.attached(&name).await?;
-            self.volumes.roll_back(attached.id, to, size, kept).await
-        })
-    }
-    fn mark_bucket(&self, place: String, is_new: bool) -> Done<'_, ()> {
-        Box::pin(async move { self.pools.mark_bucket(&place, is_new).await })
-    }
-
-    fn reconnect_clients(&self, name: String) -> Done<'_, ()> {
-        Box::pin(async move {
-            let attached = self.attached(&name).await?;
-            if let Some(gateway) = self.gateway.get() {
-                reconnect_clients(gateway, attached.id).await;
-            }
-            Ok(())
-        })
-    }
-    fn vacate(&self, volume: VolumeId, force: bool) -> Done<'_, ()> {
-        let name = || self.view().volume(volume).map_or_else(String::new, |volume| volume.name.to_string());
-        let vacated = match self.clients(volume) {
-            clients @ 1.. if !force => Err(ClusterError::InUse { name: name(), clients }),
-            _ => Ok(()),
-        };
-        Box::pin(std::future::ready(vacated))
-    }
-    fn retire(&self, volume: VolumeId) -> Done<'_, ()> {
-        Box::pin(async move {
-            self.volumes.delete(volume).await?;
-            self.disconnect(volume).await;
-            Ok(())
-        })
-    }
-    fn close_trashed(&self, volume: VolumeId) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.disconnect(volume).await;
-            if let Err(error) = self.volumes.detach(volume).await {
-                tracing::warn!(%volume, %error, "cannot close the volume cleanly");
-            }
-        })
-    }
-    fn renamed(&self, volume: VolumeId, name: &str) {
-        self.volumes.renamed(volume, name);
-    }
     fn stop_node(&self, name: String, crash: bool) -> Done<'_, ()> {
         Box::pin(async move { self.stop_node(&name, crash).await })
     }
     fn start_node(&self, name: String) -> Done<'_, ()> {
         Box::pin(async move { self.start_node(&name).await })
-    }
-    fn attach(&self, name: String) -> Done<'_, ()> {
-        Box::pin(async move { self.attached(&name).await.map(drop) })
-    }
-    fn stand_by(&self, _name: String) -> Done<'_, ()> {
-        Box::pin(std::future::ready(Err(ClusterError::Invalid(
-            "all nodes run in one process, so a live migration does not need to move the volume".into(),
-        ))))
     }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
         self.nodes.iter().filter_map(DevNode::running).for_each(|running| running.scrubber.hurry());
@@ -712,15 +574,6 @@ impl Cluster for DevCluster {
         let stopped = self.nodes.iter().filter(|node| !node.handle.is_up()).filter_map(|node| view.node(node.id));
         let stopped = stopped.map(|node| node.name.to_string()).collect();
         Box::pin(std::future::ready(stopped))
-    }
-    fn check_address(&self, _name: String, _place: raft_meta::ServiceAddress) -> Done<'_, ()> {
-        only_hosts()
-    }
-    fn add_device(&self, _path: PathBuf) -> Done<'_, DeviceId> {
-        only_hosts()
-    }
-    fn join_token(&self, _good_for: Duration, _uses: u32) -> Done<'_, String> {
-        only_hosts()
     }
 }
 

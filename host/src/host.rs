@@ -1,6 +1,7 @@
-//! One host's daemon: a replica of the metadata, the storage node, the pools, the volumes it serves, and its place among the
-//! other hosts (RFC 0005). Layout of the directory: see [`crate::join`].
+//! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
+//! them, and starts and stops their tasks (RFC 0005). [`crate::join`] describes the directory.
 
+use crate::connectivity::links::{Links, MetaService, Neighbours};
 use crate::connectivity::probe;
 use crate::connectivity::probe::ProbeService;
 use crate::error::ClusterError;
@@ -8,67 +9,61 @@ use crate::events::News;
 use crate::join::identity::Identity;
 use crate::keeper::{Keeper, Memory, Reports};
 use crate::membership::detection::Beats;
-use crate::membership::links::{Links, MetaService, Neighbours};
-use crate::membership::{MembershipService, detection, gate, introduction};
+use crate::membership::{Membership, Scrub, detection, gate};
 use crate::metadata_copy::{CopiedConsensus, Copies};
 use crate::moves::maps::answers;
 use crate::parts::Parts;
 use crate::peers::Peers;
+use crate::repair::scrub;
 use crate::repair::scrub::Scrubber;
-use crate::repair::{findings, scrub};
-use crate::report::{Facts, NodeFacts, NodeReport};
-use crate::serving::addresses::Addresses;
-use crate::serving::export::{export_key, kept_out};
-use crate::serving::losses::{LostParts, Unreadable};
-use crate::serving::pools::Pools;
-use crate::serving::standby::Grant;
-use crate::serving::together::HeldForOthers;
-use crate::serving::volumes::{CacheSizes, VolumeManager};
-use crate::serving::{addresses, pools, snapshots};
+use crate::report::{Facts, NodeReport};
 use crate::settings::Settings;
 use crate::storage::Storage;
 use crate::storage::devices::{Disks, Probes};
 use crate::storage::follow::Follower;
 use crate::storage::handle::NodeHandle;
-use crate::{Cluster, Done, Events, events, keeper, membership};
+use crate::{Cluster, Done, Events, events, keeper};
 use lsm_block::Tuning;
 use raft_meta::detector::Options;
-use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, PinId, RaftGroup, ReplicaId};
-use std::collections::{BTreeMap, BTreeSet};
+use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
-use xsan_api::{MetadataRole, UnopenedDisk};
+use xsan_api::UnopenedDisk;
+use xsan_cluster::Member;
+use xsan_cluster::member::Report;
+use xsan_cluster::rpc::{Handlers, Operation};
 use xsan_env::os_disk::Backend;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
 use xsan_node::Node;
-use xsan_types::{CheckpointRef, DeviceId, NodeId, VolumeId};
-use xsan_wire::config::Endpoint;
+use xsan_serving::addresses::AddressSettings;
+use xsan_serving::pools::Pools;
+use xsan_serving::protocol::Reply;
+use xsan_serving::volumes::CacheSizes;
+use xsan_serving::{Serving, VolumeManager};
+use xsan_types::{DeviceId, NodeId};
 use xsan_wire::node::NodeApi;
 use xsan_wire::{Server, ServiceId, Services};
 
-/// How long a command or a look waits for the newest metadata.
-const CATCH_UP_FOR: Duration = Duration::from_secs(1);
 /// Hosts look after volumes that nobody serves since the release that brought this version of the metadata.
 const CARE_SINCE: u16 = 5;
 /// A busy disk may take seconds for a flush. Guests' requests fail after a minute.
 pub(crate) const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
-/// Most hosts that are called down do not answer, and every status waits this long for them.
-const DOWN_ANSWERS_WITHIN: Duration = Duration::from_millis(250);
 /// How long requests of other nodes may take to end at shutdown.
 const STOP_FOR: Duration = Duration::from_secs(5);
 
-/// How a daemon is run; everything else stands in its settings.
+/// The options of a daemon that are not in its settings.
 #[derive(Clone, Copy, Debug)]
 pub struct HostOptions {
-    /// How disks are reached.
+    /// The disk I/O backend.
     pub backend: Backend,
     /// I/O memory registered with the kernel, in bytes.
     pub arena_bytes: usize,
     /// Memory for index pages, in bytes.
     pub page_cache_bytes: usize,
-    /// Bounds of volumes.
+    /// The tuning of the volume engine.
     pub tuning: Tuning,
 }
 
@@ -80,17 +75,15 @@ impl Default for HostOptions {
 
 /// A running daemon.
 pub struct Host {
-    env: Env,
+    member: Member,
+    pub(crate) membership: Arc<Membership>,
+    serving: Arc<Serving>,
     dir: PathBuf,
     settings: Settings,
-    identity: Identity,
     registry: Registry,
     events: Arc<Events>,
     buffers: BufPool,
     storage: Storage,
-    endpoint: Endpoint,
-    links: Arc<Links>,
-    group: RaftGroup,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) copies: Arc<Copies>,
     settings_file: OnceLock<PathBuf>,
@@ -100,21 +93,8 @@ pub struct Host {
     /// Held while the settings' devices change.
     pub(crate) changing_devices: tokio::sync::Mutex<()>,
     follower: Follower,
-    volumes: VolumeManager,
-    pools: Arc<Pools>,
     memory: Memory,
     scrubber: Arc<Scrubber>,
-    pub(crate) beats: Beats,
-    pub(crate) gateway: OnceLock<xsan_gateway::server::Server>,
-    addresses: Addresses,
-    /// Volumes on their way to another node: not taken back meanwhile.
-    pub(crate) releasing: Mutex<BTreeMap<VolumeId, xsan_env::Moment>>,
-    /// Volumes that are being taken over: whose turn it is.
-    pub(crate) taking: Mutex<BTreeMap<VolumeId, Arc<tokio::sync::Mutex<()>>>>,
-    /// Volumes that may be opened here while another node serves them.
-    pub(crate) standby: Mutex<BTreeMap<VolumeId, Arc<Grant>>>,
-    /// Volumes that others snapshot together with theirs.
-    pub(crate) held_for_others: HeldForOthers,
     server: Server,
     tasks: Mutex<Vec<TaskHandle>>,
     _lock: Option<std::fs::File>,
@@ -124,7 +104,7 @@ impl Host {
     /// Starts the daemon of the node in `dir`. It serves other nodes when this returns.
     ///
     /// # Errors
-    /// `dir` is of no member, another process runs there, or a part cannot be opened.
+    /// `dir` belongs to no cluster, another process uses it, or a component cannot be opened.
     pub async fn open(
         env: &Env,
         dir: &Path,
@@ -136,7 +116,7 @@ impl Host {
         Self::run(env, parts, options.page_cache_bytes, options.tuning)
     }
 
-    /// Puts a daemon together and starts it.
+    /// Assembles a daemon and starts it.
     ///
     /// # Errors
     /// A pool of the metadata cannot be served.
@@ -145,31 +125,35 @@ impl Host {
         let copies = Copies::new(env, &group, &node);
         let consensus: Arc<dyn Consensus> = Arc::new(CopiedConsensus::new(env, identity.node, &group, &copies, &links));
         let caches = CacheSizes { page_bytes: page_cache_bytes, block_bytes: settings.block_cache_bytes()? };
-        let volumes = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&consensus), tuning);
-        let (beats, heard) = Beats::new();
         let own: Arc<dyn NodeApi> = Arc::<Node>::clone(&node);
         #[cfg(feature = "canary")]
         let own = crate::canary::wrap(own);
         let handle = Arc::new(NodeHandle::with_deadlines(env, Arc::clone(&own)));
         let peers: Arc<dyn Peers> =
             Arc::new(Neighbours { own: identity.node, storage: handle, links: Arc::clone(&links) });
+        let member = Member { env: env.clone(), group, consensus: Arc::clone(&consensus), peers: Arc::clone(&peers) };
         let registry = Registry::new();
+        let volumes = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&consensus), tuning);
+        let pools = Pools::new(env, &registry, &buffers, &peers, &volumes, parts.reach);
+        let addresses = AddressSettings { nbd: settings.nbd, interface: settings.service_interface.clone() };
+        let serving = Serving::new(&member, volumes, pools, addresses, &dir);
+        let (beats, heard) = Beats::new();
+        let (address, instance) = (settings.address.clone(), endpoint.instance());
+        let membership = Arc::new(Membership { member: member.clone(), links, identity, address, instance, beats });
+        let events = Arc::<Events>::default();
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
-            follower: Follower::start(env, identity.node, &node, &consensus, &peers),
-            pools: Arc::new(Pools::new(env, &registry, &buffers, &peers, &volumes, parts.reach)),
+            follower: Follower::start(env, membership.identity.node, &node, &consensus, &peers),
             memory: Memory::default(),
-            scrubber: Arc::new(Scrubber::new(env, &node, &volumes, Some(&dir), tell_all(me))),
-            server: Server::new(&endpoint, services(me, &links, own, &consensus)),
-            env: env.clone(),
+            scrubber: Arc::new(Scrubber::new(env, &node, serving.volumes(), Some(&dir), publisher(&member, &events))),
+            server: Server::new(&endpoint, services(me, &membership, &serving, own)),
+            member,
+            membership,
+            serving,
             dir,
             settings,
-            identity,
             registry,
-            events: Arc::default(),
+            events,
             storage,
-            endpoint,
-            links,
-            group,
             consensus,
             copies,
             settings_file: OnceLock::new(),
@@ -178,67 +162,56 @@ impl Host {
             changing_devices: tokio::sync::Mutex::default(),
             buffers,
             node,
-            volumes,
-            beats,
-            gateway: OnceLock::new(),
-            addresses: Addresses::default(),
-            releasing: Mutex::default(),
-            taking: Mutex::default(),
-            standby: Mutex::default(),
-            held_for_others: HeldForOthers::default(),
             tasks: Mutex::default(),
             _lock: parts.lock,
         });
-        host.volumes.findings().load(&host.dir);
-        let me = Arc::downgrade(&host);
-        host.volumes
-            .shares()
-            .tell_by(move |pressure| me.upgrade().iter().for_each(|host| host.send_pressure(pressure)));
         host.watch_all(&parts.opened);
         host.learn(&host.view());
-        host.pools.follow(&host.view())?;
+        host.pools().follow(&host.view())?;
         host.start(listener, heard);
         Ok(host)
     }
 
     fn start(self: &Arc<Self>, listener: Listener, heard: tokio::sync::mpsc::Receiver<detection::Heard>) {
-        let server = self.server.clone();
+        let (server, host) = (self.server.clone(), Arc::clone(self));
+        let (env, membership) = (self.env(), || Arc::clone(&self.membership));
         let mut tasks = vec![
-            self.env.spawn("nodes", async move { server.serve(listener).await }),
-            self.env.spawn("metadata", follow(Arc::clone(self))),
-            self.env.spawn("metadata copy", Arc::clone(&self.copies).run()),
-            self.env.spawn("rejoin", membership::rejoin::run(Arc::clone(self))),
-            self.env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(&self.consensus))),
-            self.env.spawn("devices", pools::ask_devices(Arc::clone(&self.pools))),
-            self.env.spawn(
-                "events",
-                events::follow(self.env.clone(), Arc::clone(&self.consensus), Arc::clone(&self.events)),
-            ),
-            self.env.spawn("disks", crate::storage::devices::look_for_disks(Arc::clone(self))),
-            self.env.spawn("stamps", crate::storage::witness::run(Arc::clone(self))),
-            self.env.spawn("introduction", introduction::introduce(Arc::clone(self))),
-            self.env.spawn("addresses", addresses::keep(Arc::clone(self))),
-            self.env.spawn("servers", addresses::assign(Arc::clone(self))),
-            self.env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
-            self.env.spawn(
-                "snapshots",
-                snapshots::follow(self.env.clone(), self.volumes.clone(), Arc::clone(&self.consensus)),
-            ),
-            self.env.spawn("findings", findings::keep(Arc::clone(self))),
-            self.env.spawn("heartbeat", membership::beat(Arc::clone(self))),
-            self.env.spawn("link probes", probe::run(Arc::clone(self))),
-            self.env.spawn("detector", detection::lead(Arc::clone(self) as _, Options::default(), heard)),
-            self.env.spawn("replicas", membership::bring_in(Arc::clone(self))),
-            self.env.spawn("gate", gate::open_early(Arc::clone(self))),
+            env.spawn("nodes", async move { server.serve(listener).await }),
+            env.spawn("metadata", follow(Arc::clone(self))),
+            env.spawn("metadata copy", Arc::clone(&self.copies).run()),
+            env.spawn("events", events::follow(env.clone(), Arc::clone(&self.consensus), Arc::clone(&self.events))),
+            env.spawn("disks", crate::storage::devices::look_for_disks(Arc::clone(self))),
+            env.spawn("stamps", crate::storage::witness::run(Arc::clone(self))),
+            env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
+            env.spawn("rejoin", membership().rejoin()),
+            env.spawn("introduction", membership().introduce(Arc::<Node>::clone(&self.node))),
+            env.spawn("heartbeat", membership().send_heartbeats(move || host.disk_silent_for())),
+            env.spawn("link probes", probe::run(Arc::clone(self))),
+            env.spawn("detector", detection::lead(Arc::clone(self) as _, Options::default(), heard)),
+            env.spawn("replicas", membership().add_replicas()),
+            env.spawn("gate", gate::raise_version_when_supported(self.member.clone())),
         ];
+        tasks.extend(self.serving.start());
         tasks.extend(keeper::start(self));
         *self.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
     }
 
-    /// The world.
+    /// Its handle on the cluster.
+    #[must_use]
+    pub fn member(&self) -> &Member {
+        &self.member
+    }
+
+    /// What serves its volumes. It is also the gateway's [`Exports`](xsan_gateway::Exports).
+    #[must_use]
+    pub fn serving(&self) -> &Arc<Serving> {
+        &self.serving
+    }
+
+    /// Time, randomness and tasks.
     #[must_use]
     pub fn env(&self) -> &Env {
-        &self.env
+        &self.member.env
     }
 
     /// Its directory.
@@ -256,7 +229,7 @@ impl Host {
     /// Its identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
-        &self.identity
+        &self.membership.identity
     }
 
     /// I/O memory.
@@ -265,7 +238,7 @@ impl Host {
         &self.buffers
     }
 
-    /// Counters of all parts.
+    /// The counters of all components.
     #[must_use]
     pub fn registry(&self) -> &Registry {
         &self.registry
@@ -277,28 +250,22 @@ impl Host {
         self.storage.backend()
     }
 
-    /// Which node it is.
+    /// Its node id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
-        self.identity.node
-    }
-
-    /// The process's number.
-    #[must_use]
-    pub fn instance(&self) -> u64 {
-        self.endpoint.instance()
+        self.membership.identity.node
     }
 
     /// The metadata as this replica knows it.
     #[must_use]
     pub fn view(&self) -> Arc<MetaState> {
-        self.group.view()
+        self.member.group.view()
     }
 
     /// The replica.
     #[must_use]
     pub fn group(&self) -> &RaftGroup {
-        &self.group
+        &self.member.group
     }
 
     /// How disks are reached.
@@ -316,78 +283,60 @@ impl Host {
     /// Its pools.
     #[must_use]
     pub fn pools(&self) -> &Pools {
-        &self.pools
+        self.serving.pools()
     }
 
-    /// The way to other nodes.
+    /// Its connections to other nodes.
     #[must_use]
     pub fn links(&self) -> &Arc<Links> {
-        &self.links
+        &self.membership.links
     }
 
-    /// What reads its shards again.
+    /// Its scrubber.
     #[must_use]
     pub fn scrubber(&self) -> &Scrubber {
         &self.scrubber
     }
 
-    /// Service addresses here.
-    #[must_use]
-    pub fn addresses(&self) -> &Addresses {
-        &self.addresses
-    }
-
     /// The volumes it serves.
     #[must_use]
     pub fn volumes(&self) -> &VolumeManager {
-        &self.volumes
+        self.serving.volumes()
     }
 
-    /// The gateway whose clients are counted and cut off.
+    /// Sets the gateway whose clients are counted and disconnected.
     pub fn set_gateway(&self, gateway: xsan_gateway::server::Server) {
-        // Set once, by whoever made it.
-        let _ = self.gateway.set(gateway);
-        self.addresses.look();
+        self.serving.set_gateway(gateway);
     }
 
     /// How long a disk has not answered: its probe, or a write that hangs.
     #[must_use]
     pub fn disk_silent_for(&self) -> Duration {
-        let write = self.node.oldest_unanswered().map(|began| self.env.now().since(began));
+        let write = self.node.oldest_unanswered().map(|began| self.member.env.now().since(began));
         let probe = self.probes.lock().unwrap_or_else(PoisonError::into_inner).silent_for();
         probe.max(write.filter(|age| *age > WRITE_HANGS_AFTER).unwrap_or_default())
     }
 
-    /// Proposes a metadata command. Those of newer releases go this way only: they wait until all hosts know them.
+    /// Proposes a metadata command, provided that all hosts support it.
     ///
     /// # Errors
     /// Why it was refused; `Unavailable`: no majority answers, or some hosts do not know the command.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ClusterError> {
-        self.check_all_know(command.version()).await?;
-        Ok(self.consensus.propose(command).await?)
+        self.member.propose(command).await
     }
 
-    /// Completes when the view holds everything that was answered to anybody before.
+    /// The metadata with every change that was acknowledged before this call.
     ///
     /// # Errors
     /// No majority answers.
     pub async fn newest_view(&self) -> Result<Arc<MetaState>, ClusterError> {
-        self.consensus.read_barrier().await?;
-        Ok(self.view())
+        self.member.newest_view().await
     }
 
     fn learn(&self, view: &MetaState) {
-        for (&node, record) in &view.hosts.nodes {
-            if node != self.node_id() {
-                self.links.learn_address(node, &record.address);
-            }
-            self.links.learn_replica(raft_meta::ReplicaId(record.replica), node);
-        }
-        for (&replica, member) in &self.group.status().borrow().members {
-            self.links.learn_replica(replica, member.node);
-        }
+        self.membership.learn(view);
         for node in view.nodes.values().filter(|node| node.state == NodeState::Removed) {
-            self.links.forget(node.id);
+            self.membership.links.forget(node.id);
             self.server.cut(node.id);
         }
     }
@@ -401,82 +350,44 @@ impl Host {
         self.settings_file.get().cloned().unwrap_or_else(|| self.dir.join(crate::settings::FILE))
     }
 
-    /// What this process says of itself.
+    /// The report of this host.
     pub async fn report(&self) -> NodeReport {
         let mut report = NodeReport::of_storage(&self.node).await;
-        report.add_volumes(&self.volumes, |id| self.clients(id));
-        report.taking = self.taking.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect();
+        self.serving.add_to(&mut report);
         report.nbd_socket = Some(crate::socket_alias::nbd_socket(&self.dir));
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
         report.system_disk = crate::system_disk::examine(self).await;
         report.paths = self.disks.lock().unwrap_or_else(PoisonError::into_inner).paths();
         report.stale_copies = self.copies.stale();
-        report.tiers = self.pools.tiers_told();
         report.links = self.link_report();
         report.slow_disks = self.probes.lock().unwrap_or_else(PoisonError::into_inner).slow(&self.node);
-        report.away = self.memory.away(self.env.now());
-        report.kept_out = self.gateway.get().map_or_else(Vec::new, |gateway| kept_out(gateway, &self.volumes));
-        report.addresses = self.addresses.reports();
+        report.away = self.memory.away(self.member.env.now());
         report.unopened = self.unopened().into_iter().map(|(path, why)| UnopenedDisk { path, why }).collect();
         report
     }
 
-    /// NBD clients of a volume here.
-    #[must_use]
-    pub fn clients(&self, volume: VolumeId) -> usize {
-        self.gateway.get().map_or(0, |gateway| gateway.clients(&export_key(volume)).len())
+    /// The report of a node, which may be this one; `None` if it does not respond in time.
+    pub async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
+        if self.member.is(node) { Some(self.report().await) } else { self.member.report_of(node).await }
     }
 
-    /// Everything about the cluster, asked of all nodes.
+    /// The metadata and the reports of all nodes.
     pub async fn facts(&self) -> Facts {
         let metadata_answers = Cluster::catch_up(self).await;
         let view = self.view();
-        let group = self.group().status().borrow().clone();
-        let present = view.nodes.values().filter(|node| node.state != NodeState::Removed);
-        let asked = present.map(|node| async {
-            let (report, while_down) = match node.state {
-                NodeState::Down => {
-                    (None, self.env.timeout(DOWN_ANSWERS_WITHIN, self.report_of(node.id)).await.flatten())
-                }
-                _ => (self.report_of(node.id).await, None),
-            };
-            let record = view.hosts.nodes.get(&node.id);
-            NodeFacts {
-                id: node.id,
-                state: node.state,
-                since_millis: record.map_or(0, |record| record.since_millis),
-                reason: record.map_or_else(String::new, |record| record.reason.clone()),
-                address: record.map_or_else(String::new, |record| record.address.clone()),
-                metadata: MetadataRole::of(node.id, &group),
-                report,
-                while_down: while_down.map(|report| report.while_down(&view)),
-            }
-        });
-        let mut nodes = futures::future::join_all(asked).await;
-        // It does not learn that from the metadata, which it hears nothing of any more.
-        if self.links().is_removed() {
-            nodes.iter_mut().filter(|node| node.id == self.node_id()).for_each(|node| node.state = NodeState::Removed);
-        }
-        Facts {
-            view: Arc::clone(&view),
-            metadata_answers,
-            nodes,
-            unplaced: None,
-            io_backend: self.backend(),
-            dir: self.dir.clone(),
-        }
+        let nodes = self.membership.node_facts(&view, |node| self.report_of(node)).await;
+        Facts { view, metadata_answers, nodes, unplaced: None, io_backend: self.backend(), dir: self.dir.clone() }
     }
 
-    /// Hands volumes over, tells the leader, and ends.
+    /// Hands the volumes over, notifies the leader, and stops.
     pub async fn close(&self) {
-        self.give_volumes_up().await;
+        self.serving.close().await;
         self.witness_at_stop().await;
-        self.volumes.findings().save(&self.dir, &self.view());
-        self.hand_lead_over().await;
-        self.copies.any_holds(self.group.position()).await;
-        // To whoever leads now.
-        self.send_beat(true);
+        self.membership.transfer_leadership().await;
+        self.copies.any_holds(self.member.group.position()).await;
+        // To the new leader.
+        self.membership.send_heartbeat(self.disk_silent_for(), true);
         for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             task.abort();
         }
@@ -485,38 +396,19 @@ impl Host {
         self.probes.lock().unwrap_or_else(PoisonError::into_inner).end();
         self.server.stop(STOP_FOR).await;
         self.node.close().await;
-        self.group.close().await;
-    }
-
-    /// A leader that just ended would leave the group without one for a second.
-    async fn hand_lead_over(&self) {
-        let mut status = self.group.status();
-        let own = self.group.replica();
-        let (leads, heirs) = {
-            let status = status.borrow();
-            let heirs: Vec<_> = status.configuration.voters.iter().copied().filter(|voter| *voter != own).collect();
-            (status.leader == Some(own), heirs)
-        };
-        for heir in heirs.into_iter().filter(|_| leads) {
-            if self.group.transfer_lead(heir).await.is_ok() {
-                let gone = status.wait_for(|status| status.leader != Some(own));
-                if self.env.timeout(Duration::from_secs(1), gone).await.is_some() {
-                    return;
-                }
-            }
-        }
+        self.member.group.close().await;
     }
 }
 
 impl Keeper for Host {
     fn env(&self) -> &Env {
-        &self.env
+        &self.member.env
     }
     fn group(&self) -> &RaftGroup {
-        &self.group
+        &self.member.group
     }
     fn volumes(&self) -> &VolumeManager {
-        &self.volumes
+        self.serving.volumes()
     }
     fn memory(&self) -> &Memory {
         &self.memory
@@ -534,8 +426,7 @@ impl Keeper for Host {
         })
     }
     fn tell(&self, news: News) {
-        self.send_news(&news);
-        self.events.add(self.env.wall_millis(), news);
+        publisher(&self.member, &self.events)(news);
     }
     fn stands_in(&self, leader: ReplicaId) -> BoxFuture<'_, bool> {
         Box::pin(async move {
@@ -552,38 +443,23 @@ impl Keeper for Host {
 }
 
 impl Cluster for Host {
-    fn own_node(&self) -> Option<NodeId> {
-        Some(self.node_id())
+    fn serving(&self) -> Option<&Serving> {
+        Some(&self.serving)
     }
     fn env(&self) -> &Env {
-        &self.env
+        &self.member.env
     }
     fn registry(&self) -> &Registry {
         &self.registry
     }
     fn view(&self) -> Arc<MetaState> {
-        self.group.view()
+        self.member.group.view()
     }
     fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
-        self.group.subscribe()
-    }
-    fn catch_up(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { matches!(self.env.timeout(CATCH_UP_FOR, self.consensus.read_barrier()).await, Some(Ok(_))) })
+        self.member.group.subscribe()
     }
     fn events(&self) -> &Events {
         &self.events
-    }
-    fn check_all_know(&self, version: u16) -> Done<'_, ()> {
-        Box::pin(self.check_all_know(version))
-    }
-    fn propose(&self, command: Command) -> Done<'_, Outcome> {
-        Box::pin(self.propose(command))
-    }
-    fn follow_pools(&self) -> Done<'_, ()> {
-        Box::pin(async { self.pools.follow(&self.view()) })
-    }
-    fn leads(&self) -> bool {
-        self.group.status().borrow().leader == Some(self.group.replica())
     }
     fn told_here(&self) -> BoxFuture<'_, Reports> {
         Box::pin(async { Reports { nodes: [(self.node_id(), self.report().await)].into(), others: Vec::new() } })
@@ -591,71 +467,12 @@ impl Cluster for Host {
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Box::pin(self.facts())
     }
-    fn resize(&self, name: String, size: u64) -> Done<'_, ()> {
-        Box::pin(async move { self.resize(&name, size).await })
-    }
-    fn unreadable(&self, name: String, from: u64) -> Done<'_, Unreadable> {
-        Box::pin(async move { self.unreadable_of(&name, from).await })
-    }
-    fn volume_manager(&self) -> Option<&VolumeManager> {
-        Some(self.volumes())
-    }
-    fn checkpoint_elsewhere(&self, volume: VolumeId) -> BoxFuture<'_, bool> {
-        Box::pin(self.checkpoint_at_owner(volume))
-    }
-    fn lost(&self, name: String) -> Done<'_, LostParts> {
-        Box::pin(async move { self.lost_of(&name).await })
-    }
-    fn pin(&self, names: Vec<String>) -> Done<'_, Vec<PinId>> {
-        Box::pin(async move {
-            match names.as_slice() {
-                [name] => Ok(vec![self.pin(name).await?]),
-                names => self.pin_together(names).await,
-            }
-        })
-    }
-    fn held(&self, name: String) -> Done<'_, BTreeMap<u64, u64>> {
-        Box::pin(async move { self.held_of(&name).await })
-    }
-    fn roll_back(&self, name: String, to: CheckpointRef, size: u64, kept: CheckpointRef) -> Done<'_, ()> {
-        Box::pin(async move { self.roll_back(&name, to, size, kept).await })
-    }
-    fn mark_bucket(&self, place: String, is_new: bool) -> Done<'_, ()> {
-        Box::pin(async move { self.pools.mark_bucket(&place, is_new).await })
-    }
-
-    fn reconnect_clients(&self, name: String) -> Done<'_, ()> {
-        Box::pin(async move { self.reconnect_clients(&name).await })
-    }
-    fn vacate(&self, volume: VolumeId, force: bool) -> Done<'_, ()> {
-        Box::pin(self.vacate(volume, force))
-    }
-    fn retire(&self, volume: VolumeId) -> Done<'_, ()> {
-        Box::pin(self.retire(volume))
-    }
-    fn close_trashed(&self, volume: VolumeId) -> BoxFuture<'_, ()> {
-        Box::pin(self.close_trashed(volume))
-    }
-    fn renamed(&self, volume: VolumeId, name: &str) {
-        self.volumes.renamed(volume, name);
-    }
-    fn stop_node(&self, _name: String, _crash: bool) -> Done<'_, ()> {
-        not_here()
-    }
-    fn start_node(&self, _name: String) -> Done<'_, ()> {
-        not_here()
-    }
-    fn attach(&self, name: String) -> Done<'_, ()> {
-        Box::pin(async move { self.attach(&name).await.map(drop) })
-    }
-    fn stand_by(&self, name: String) -> Done<'_, ()> {
-        Box::pin(async move { self.stand_by(&name).await })
-    }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
-        Box::pin(self.scrub_all())
+        self.scrubber.hurry();
+        Box::pin(self.membership.scrub_others())
     }
     fn check_address(&self, name: String, place: raft_meta::ServiceAddress) -> Done<'_, ()> {
-        Box::pin(async move { self.check_address(&name, place).await })
+        Box::pin(async move { self.serving.addresses().check(&name, place).await })
     }
     fn add_device(&self, path: PathBuf) -> Done<'_, DeviceId> {
         Box::pin(async move { self.add_device(&path).await })
@@ -665,38 +482,56 @@ impl Cluster for Host {
     }
     fn join_token(&self, good_for: Duration, uses: u32) -> Done<'_, String> {
         Box::pin(async move {
-            let cluster = self.identity.cluster;
-            let token = crate::join::new_token(&self.env, &*self.consensus, cluster, good_for, uses).await?;
+            let cluster = self.membership.identity.cluster;
+            let token = crate::join::new_token(&self.member.env, &*self.consensus, cluster, good_for, uses).await?;
             Ok(token.to_string())
         })
     }
 }
 
-fn not_here() -> Done<'static, ()> {
-    Box::pin(std::future::ready(Err(ClusterError::Invalid(
-        "this command works only with `xsan dev` in a single process. On a host, run `systemctl stop xsan` or \
-         `systemctl start xsan`; without systemd, see docs/operate/daemon.md"
-            .into(),
-    ))))
-}
-
-/// Has all nodes hear what one of them has found.
-fn tell_all(host: &Weak<Host>) -> impl Fn(News) + Send + Sync + 'static {
-    let host = Weak::clone(host);
+/// Adds events to the log of this host and sends them to the others. A host that misses the message lacks those events.
+fn publisher(member: &Member, events: &Arc<Events>) -> impl Fn(News) + Send + Sync + use<> {
+    let (member, events) = (member.clone(), Arc::clone(events));
     move |news| {
-        if let Some(host) = host.upgrade() {
-            Keeper::tell(&*host, news);
+        if !news.is_empty() {
+            member.broadcast(Operation::News, &news);
         }
+        events.add(member.env.wall_millis(), news);
     }
 }
 
+/// The handlers of [`ServiceId::MEMBERSHIP`].
+pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving: &Arc<Serving>) -> Handlers {
+    let (mut handlers, host) = (Handlers::default(), Arc::new(Weak::clone(host)));
+    membership.register(&mut handlers);
+    serving.register(&mut handlers);
+    handlers.on(&host, |host, _, Report| async move { Some(host.upgrade()?.report().await) });
+    handlers.on(&host, |host, _, CopyBarrier(position)| async move {
+        Some(host.upgrade()?.copies.any_holds(position).await)
+    });
+    handlers.on(&host, |host, _, Scrub| async move {
+        host.upgrade()?.scrubber.hurry();
+        Some(Reply::Done)
+    });
+    handlers.on_message(Operation::News, move |_, news: News| {
+        if let Some(host) = host.upgrade() {
+            host.events.add(host.env().wall_millis(), news);
+        }
+    });
+    handlers
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct CopyBarrier(crate::metadata_copy::Position);
+xsan_cluster::request!(CopyBarrier -> bool);
+
 fn services(
     host: &Weak<Host>,
-    links: &Arc<Links>,
+    membership: &Arc<Membership>,
+    serving: &Arc<Serving>,
     storage: Arc<dyn NodeApi>,
-    consensus: &Arc<dyn Consensus>,
 ) -> Services {
-    let consensus = Arc::clone(consensus);
+    let consensus = Arc::clone(&membership.member.consensus);
     let others = crate::join::JoinDesk(Weak::clone(host));
     let desk = crate::recover::fence::Desk { consensus: Arc::clone(&consensus), others };
     // A node that this replica has not heard of yet has a certificate all the same.
@@ -704,16 +539,16 @@ fn services(
         move |node: NodeId| consensus.view().nodes.get(&node).is_none_or(|node| node.state != NodeState::Removed);
     Services::new()
         .with_node(storage)
-        .with(ServiceId::META, Arc::new(MetaService(Arc::clone(links))))
+        .with(ServiceId::META, Arc::new(MetaService(Arc::clone(&membership.links))))
         .with(ServiceId::PROBE, Arc::new(ProbeService(Weak::clone(host))))
-        .with(ServiceId::MEMBERSHIP, Arc::new(MembershipService(Weak::clone(host))))
+        .with(ServiceId::MEMBERSHIP, Arc::new(handlers(host, membership, serving)))
         .with_join(Arc::new(desk))
         .with_admission(Arc::new(admission))
 }
 
-/// Does what a changed metadata asks of this node.
+/// Applies each change of the metadata to this host.
 async fn follow(host: Arc<Host>) {
-    let mut applied = host.group.subscribe();
+    let mut applied = host.member.group.subscribe();
     let opened = host.node.devices().await.unwrap_or_default();
     let opened: BTreeSet<DeviceId> = opened.into_iter().map(|status| status.device).collect();
     let mut devices = BTreeSet::new();
@@ -724,7 +559,13 @@ async fn follow(host: Arc<Host>) {
         // Some may have been given up while this process did not run.
         devices.extend(opened.iter().copied().filter(|device| view.is_given_up(*device)));
         host.forget_devices(&view, &mut devices);
-        host.fence(&view).await;
+        #[cfg(feature = "canary")]
+        let fences = !crate::canary::keeps_replaced_owners();
+        #[cfg(not(feature = "canary"))]
+        let fences = true;
+        if fences {
+            host.serving.fence(&view);
+        }
         if applied.changed().await.is_err() {
             return;
         }

@@ -10,7 +10,6 @@
 //! | [`recover`] | how hosts restore a lost quorum, and how old members learn of it |
 //! | [`storage`] | the devices of this host, and what room pools have |
 //! | [`metadata_copy`], [`system_disk`] | the metadata on the data disks; problems of the disk that holds the replica |
-//! | [`serving`] | volumes that this process serves, and where clients find them |
 //! | [`keeper`] | what the process does that leads the metadata |
 //! | [`parts`] | what a daemon is made of: from the machine, or from the simulator |
 //! | [`peers`] | how a process reaches the storage of nodes |
@@ -32,6 +31,9 @@ pub mod admin;
 #[cfg(feature = "canary")]
 pub mod canary;
 pub mod cluster;
+mod compat {
+    pub mod serving;
+}
 pub mod connectivity;
 pub mod dev;
 pub use xsan_cluster::error;
@@ -46,8 +48,9 @@ pub mod parts;
 pub use xsan_cluster::peers;
 pub mod recover;
 pub mod repair;
+#[doc(hidden)]
+pub use compat::serving;
 pub use xsan_cluster::report;
-pub mod serving;
 pub mod settings;
 pub mod snapshots;
 pub use xsan_api::socket_alias;
@@ -64,4 +67,4 @@ pub use error::ClusterError;
 pub use events::Events;
 pub use host::{Host, HostOptions};
 pub use report::Facts;
-pub use serving::volumes::VolumeManager;
+pub use xsan_serving::VolumeManager;

@@ -1,12 +1,11 @@
 //! What a daemon is made of. `xsan node run` has it from the machine, the simulator from its world.
 
+use crate::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
 use crate::error::ClusterError;
 use crate::host::HostOptions;
 use crate::join::identity::Identity;
-use crate::membership::links::{Links, MetaTransport, Tcp};
 use crate::membership::rejoin;
 use crate::metadata_copy;
-use crate::serving::tiers::{self, Reach};
 use crate::settings::{Settings, changes};
 use crate::storage::devices::{Disks, open_devices};
 use crate::storage::{Storage, lock_directory};
@@ -14,16 +13,12 @@ use raft_meta::{Consensus, FormatError, GroupOptions, MetaState, RaftGroup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use xsan_env::os_disk::IoDriver;
 use xsan_env::{BufPool, Disk, Env, Listener};
 use xsan_node::Node;
+use xsan_serving::cold_tier::{BucketOpener, system_opener};
 use xsan_types::DeviceId;
 use xsan_wire::config::Endpoint;
-
-/// How long another process of this node has to show itself.
-/// One that does not run is known at once; of a host that is gone nothing comes.
-pub(crate) const CLONE_ANSWERS_WITHIN: Duration = Duration::from_millis(700);
 
 /// Everything that is open before a daemon begins to work.
 pub struct Parts {
@@ -54,7 +49,7 @@ pub struct Parts {
     /// Where these are, and those that could not be opened.
     pub disks: Disks,
     /// The way to pools' buckets.
-    pub reach: Reach,
+    pub reach: BucketOpener,
 }
 
 impl Parts {
@@ -114,7 +109,7 @@ impl Parts {
             node,
             opened,
             disks,
-            reach: tiers::of_machine(env),
+            reach: system_opener(env),
         })
     }
 }

@@ -1,2 +1,44 @@
-//! Attached volumes, their QoS and their service addresses.
+//! Serves volumes to guests: attached volumes, their ownership, QoS, snapshots and service addresses.
+//!
+//! [`Serving`] is the entry point. It needs only a [`Member`](xsan_cluster::Member), so a host's daemon and `xsan dev` use the
+//! same code. Each module uses only those above it:
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`qos`] | rate limits, reservations and guest latency |
+//! | [`cold_tier`] | the buckets of pools |
+//! | [`volumes`] | attaches and detaches volumes in this process |
+//! | [`pools`] | opens pools, and keeps their maps current |
+//! | [`export`] | volumes and snapshots as the gateway sees them |
+//! | [`snapshots`] | snapshot schedules, releasing pins, flattening clones |
+//! | [`data_loss`], [`rebuild`] | finds lost ranges; rebuilds shards for other hosts |
+//! | [`protocol`] | the requests to the owner of a volume |
+//! | `ownership` | takeover and handover between hosts |
+//! | [`standby`], [`group_snapshot`], [`addresses`] | live migration, snapshots of several volumes, service addresses |
+//! | `service` | [`Serving`], with the administrative operations |
 #![forbid(unsafe_code)]
+
+pub mod addresses;
+pub mod cold_tier;
+mod compat;
+pub mod data_loss;
+pub mod export;
+pub mod group_snapshot;
+mod ownership;
+pub mod pools;
+pub mod protocol;
+pub mod qos;
+pub mod rebuild;
+mod service;
+pub mod snapshots;
+pub mod standby;
+pub mod volumes;
+
+pub use service::Serving;
+pub use volumes::VolumeManager;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,6 +1,7 @@
 //! Which hosts can exchange full-size messages (RFC 0041). Each host probes its own links, and treats a peer behind a
 //! broken one as offline.
 
+pub mod links;
 mod monitor;
 pub(crate) mod probe;
 

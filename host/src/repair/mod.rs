@@ -3,8 +3,8 @@
 pub mod absence;
 pub mod care;
 pub use xsan_cluster::redundancy as condition;
-pub mod findings;
-pub mod orders;
+#[doc(hidden)]
+pub use {crate::compat::serving::orders, xsan_serving::volumes::findings};
 pub mod scrub;
 mod unmended;
 pub use xsan_control::what_if;

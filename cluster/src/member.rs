@@ -1,0 +1,142 @@
+//! A process's handle on its cluster: the metadata, and requests to the other hosts.
+
+use crate::error::ClusterError;
+use crate::maps::answers;
+use crate::peers::Peers;
+use crate::report::NodeReport;
+use crate::rpc::{self, Operation, Request};
+use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::Env;
+use xsan_pool::Pool;
+use xsan_types::{NodeId, PoolId};
+
+/// How long a host may take to send its report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Requests the report of a host.
+#[derive(Serialize, Deserialize)]
+pub struct Report;
+crate::request!(Report -> NodeReport);
+
+/// The open pools of a process.
+pub trait PoolAccess: Send + Sync + 'static {
+    /// The metadata as this process knows it.
+    fn view(&self) -> Arc<MetaState>;
+    /// A pool, if it is open.
+    fn pool(&self, id: PoolId) -> Option<Arc<Pool>>;
+}
+
+/// What the components of a daemon need of the cluster; cheap to clone. In `xsan dev` it is no node and has no remote peers.
+#[derive(Clone)]
+pub struct Member {
+    /// Time, randomness and tasks.
+    pub env: Env,
+    /// This process's replica of the metadata. Proposals made here do not wait for the copies on the data disks.
+    pub group: RaftGroup,
+    /// The same replica. On a host, a proposal made here completes when the data disks hold it (RFC 0039).
+    pub consensus: Arc<dyn Consensus>,
+    /// The other nodes.
+    pub peers: Arc<dyn Peers>,
+}
+
+impl Member {
+    /// The node that this process is; `None` if it runs all nodes.
+    #[must_use]
+    pub fn own(&self) -> Option<NodeId> {
+        self.peers.own()
+    }
+
+    /// Whether this process is `node`.
+    #[must_use]
+    pub fn is(&self, node: NodeId) -> bool {
+        self.own() == Some(node)
+    }
+
+    /// Whether this process is the metadata leader.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.own().is_none() || self.group.status().borrow().leader == Some(self.group.replica())
+    }
+
+    /// The metadata as this replica knows it, which may be stale.
+    #[must_use]
+    pub fn view(&self) -> Arc<MetaState> {
+        self.group.view()
+    }
+
+    /// The metadata with every change that was acknowledged before this call.
+    ///
+    /// # Errors
+    /// There is no quorum.
+    pub async fn newest_view(&self) -> Result<Arc<MetaState>, ClusterError> {
+        // The only replica, that of `xsan dev`, is never stale.
+        if self.own().is_some() {
+            self.consensus.read_barrier().await?;
+        }
+        Ok(self.view())
+    }
+
+    /// Proposes a metadata command, provided that all hosts support it.
+    ///
+    /// # Errors
+    /// Why it was refused; `Unavailable` if there is no quorum, or a host does not support the command.
+    pub async fn propose(&self, command: Command) -> Result<Outcome, ClusterError> {
+        self.check_all_know(command.version()).await?;
+        Ok(self.consensus.propose(command).await?)
+    }
+
+    /// Checks that all hosts support a metadata version (RFC 0011): a replica stops at a command that it does not know.
+    ///
+    /// # Errors
+    /// Names the hosts that are older or do not respond; there is no quorum.
+    pub async fn check_all_know(&self, version: u16) -> Result<(), ClusterError> {
+        // A version in use was checked when it was enabled, and older hosts cannot join since.
+        if self.own().is_none() || version <= self.view().version() {
+            return Ok(());
+        }
+        let view = self.newest_view().await?;
+        let others = view.nodes.values().filter(|node| node.state != NodeState::Removed && !self.is(node.id));
+        let asked = others.map(|node| async { (node.name.to_string(), self.report_of(node.id).await) });
+        let (mut older, mut silent) = (Vec::new(), Vec::new());
+        for (name, report) in futures::future::join_all(asked).await {
+            match report {
+                Some(report) if report.metadata_version >= version => {}
+                Some(_) => older.push(name),
+                None => silent.push(name),
+            }
+        }
+        match (older.is_empty(), silent.is_empty()) {
+            (false, _) => Err(ClusterError::OlderHosts(older.join(", "))),
+            (true, false) => Err(ClusterError::SilentHosts(silent.join(", "))),
+            (true, true) => Ok(()),
+        }
+    }
+
+    /// Sends a request to another host, as [`rpc::call`].
+    pub async fn call<R: Request>(&self, node: NodeId, request: &R, timeout: Duration) -> Option<R::Response> {
+        let peer = self.peers.connection(node)?;
+        rpc::call(&peer, request, timeout).await
+    }
+
+    /// The report of another host; `None` if it does not respond in time.
+    pub async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
+        self.call(node, &Report, REPORT_TIMEOUT).await
+    }
+
+    /// Sends a message, which may be lost, to all other hosts that are online.
+    pub fn broadcast(&self, operation: Operation, message: &impl Serialize) {
+        let view = self.view();
+        let others = view.nodes.values().filter(|node| answers(node.state) && !self.is(node.id));
+        others.filter_map(|node| self.peers.connection(node.id)).for_each(|peer| rpc::send(&peer, operation, message));
+    }
+
+    /// The error for a node that did not respond.
+    #[must_use]
+    pub fn no_answer(&self, node: NodeId) -> ClusterError {
+        let name = self.view().nodes.get(&node).map(|node| format!("node {}", node.name));
+        ClusterError::NoAnswer(name.unwrap_or_else(|| node.to_string()))
+    }
+}

@@ -1,0 +1,291 @@
+//! How this node reaches the others: addresses, which replica of the metadata runs where, and one peer for each.
+
+use super::Monitor;
+use raft_meta::{RaftGroup, RaftTransport, ReplicaId};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::time::Duration;
+use xsan_cluster::peers::Peers;
+use xsan_env::runtime::BoxFuture;
+use xsan_env::{Env, Moment, Stream};
+use xsan_pool::Helper;
+use xsan_serving::rebuild::RemoteHelper;
+use xsan_types::NodeId;
+use xsan_wire::config::Endpoint;
+use xsan_wire::{
+    CallError, Class, Connect, ConnectError, LinkState, NodeApi, Peer, PeerInfo, Refusal, RemoteNode, Service,
+    ServiceError, ServiceId,
+};
+
+/// The only operation of [`ServiceId::META`]: a message between replicas, behind the sender's id.
+const RAFT_MESSAGE: u16 = 1;
+/// An operation that no service has.
+const NOTHING: u16 = 0;
+
+/// How long after the next attempt was due a failed connection still counts.
+const FAILED_FOR: Duration = Duration::from_millis(500);
+
+/// How long a second process with a node's identity has to respond. A closed port is detected at once, a host that is off is not.
+pub(crate) const CLONE_ANSWERS_WITHIN: Duration = Duration::from_millis(700);
+
+/// Connects to where a node says that it is reached.
+pub trait Network: Send + Sync + 'static {
+    /// A new connection to `host:port`.
+    fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Stream>>;
+}
+
+/// The machine's network.
+pub struct Tcp;
+
+impl Network for Tcp {
+    fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Stream>> {
+        Box::pin(async move { Stream::connect_host(&address).await })
+    }
+}
+
+/// Everything known of other nodes' whereabouts.
+pub struct Links {
+    endpoint: Endpoint,
+    network: Arc<dyn Network>,
+    book: RwLock<Book>,
+    /// Locked before `book`, never after it.
+    monitor: Mutex<Monitor>,
+    group: OnceLock<RaftGroup>,
+    me: Weak<Links>,
+}
+
+#[derive(Default)]
+struct Book {
+    addresses: BTreeMap<NodeId, String>,
+    replicas: BTreeMap<ReplicaId, NodeId>,
+    peers: BTreeMap<NodeId, Arc<Peer>>,
+    /// One handle per node: pools compare them.
+    nodes: BTreeMap<NodeId, Arc<dyn NodeApi>>,
+}
+
+impl Links {
+    /// Nobody is known yet.
+    #[must_use]
+    pub fn new(endpoint: Endpoint, network: Arc<dyn Network>) -> Arc<Self> {
+        let (book, group) = (RwLock::default(), OnceLock::new());
+        Arc::new_cyclic(|me| Self { endpoint, network, book, monitor: Mutex::default(), group, me: Weak::clone(me) })
+    }
+
+    fn book(&self) -> RwLockReadGuard<'_, Book> {
+        self.book.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn book_mut(&self) -> RwLockWriteGuard<'_, Book> {
+        self.book.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What the probes of the links have found.
+    pub(crate) fn monitor(&self) -> MutexGuard<'_, Monitor> {
+        self.monitor.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the link to a node loses large messages. Neither heartbeats nor metadata use it then: they would keep
+    /// that node up, or in the lead, although it moves no data.
+    #[must_use]
+    pub fn is_isolated(&self, node: NodeId) -> bool {
+        self.book().peers.get(&node).is_some_and(|peer| peer.is_isolated())
+    }
+
+    /// Messages of other replicas go to `group`.
+    pub fn set_group(&self, group: RaftGroup) {
+        // Set once, by whoever opened the group.
+        let _ = self.group.set(group);
+    }
+
+    /// Where a node listens.
+    pub fn learn_address(&self, node: NodeId, address: &str) {
+        if self.book().addresses.get(&node).is_none_or(|known| known != address) {
+            self.book_mut().addresses.insert(node, address.to_owned());
+        }
+    }
+
+    /// Where a replica runs.
+    pub fn learn_replica(&self, replica: ReplicaId, node: NodeId) {
+        if self.book().replicas.get(&replica) != Some(&node) {
+            self.book_mut().replicas.insert(replica, node);
+        }
+    }
+
+    /// A node is gone for good: its connections end.
+    pub fn forget(&self, node: NodeId) {
+        let mut book = self.book_mut();
+        book.addresses.remove(&node);
+        book.peers.remove(&node);
+        book.nodes.remove(&node);
+        book.replicas.retain(|_, at| *at != node);
+    }
+
+    /// A node, connected to when it is first asked something.
+    #[must_use]
+    pub fn peer(&self, node: NodeId) -> Arc<Peer> {
+        if let Some(peer) = self.book().peers.get(&node) {
+            return Arc::clone(peer);
+        }
+        let mut book = self.book_mut();
+        let make = || {
+            let links = Weak::clone(&self.me);
+            let connect: Arc<dyn Connect> = Arc::new(move || connect(&links, node));
+            Peer::new(&self.endpoint, node, &connect)
+        };
+        Arc::clone(book.peers.entry(node).or_insert_with(make))
+    }
+
+    /// The storage node of a peer; always the same handle, until [`Links::renew`].
+    #[must_use]
+    pub fn storage(&self, node: NodeId) -> Arc<dyn NodeApi> {
+        if let Some(storage) = self.book().nodes.get(&node) {
+            return Arc::clone(storage);
+        }
+        let storage: Arc<dyn NodeApi> = Arc::new(RemoteNode::new(self.peer(node)));
+        Arc::clone(self.book_mut().nodes.entry(node).or_insert(storage))
+    }
+
+    /// The node was started anew: a new handle makes owners look at their sets and holes.
+    pub fn renew(&self, node: NodeId) {
+        let storage: Arc<dyn NodeApi> = Arc::new(RemoteNode::new(self.peer(node)));
+        self.book_mut().nodes.insert(node, storage);
+    }
+
+    /// Whether a process answers as `node` where it is known to live.
+    pub async fn is_there(&self, env: &Env, node: NodeId, patience: Duration) -> bool {
+        let asked = self.peer(node).request(Class::Control, ServiceId::MEMBERSHIP, NOTHING, &[], patience);
+        match env.timeout(patience, asked).await {
+            Some(Err(CallError::Unavailable)) | None => false,
+            // A refusal is an answer as well.
+            Some(_) => true,
+        }
+    }
+
+    /// Whether another node says that this one is no member any more. One that has just joined is let in by all.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        let refuses = |peer: &Peer| {
+            Class::ALL.iter().any(|&class| match peer.state(class) {
+                LinkState::Down { error, .. } => matches!(*error, ConnectError::Refused(Refusal::NotAdmitted)),
+                _ => false,
+            })
+        };
+        self.book().peers.values().any(|peer| refuses(peer))
+    }
+
+    /// Nodes whose link is broken, or whose connections fail at `now`. An older failure says nothing: it may be back.
+    #[must_use]
+    pub fn unreachable(&self, now: Moment) -> Vec<NodeId> {
+        let fails = |peer: &Peer| {
+            Class::ALL.iter().any(|&class| match peer.state(class) {
+                LinkState::Down { until, .. } => now < until.after(FAILED_FOR),
+                _ => false,
+            })
+        };
+        let monitor = self.monitor();
+        let is_broken = |node: NodeId| monitor.fault(node).is_some();
+        self.book()
+            .peers
+            .iter()
+            .filter(|(node, peer)| is_broken(**node) || fails(peer))
+            .map(|(&node, _)| node)
+            .collect()
+    }
+}
+
+/// The storage of all nodes as one of them reaches it.
+pub struct Neighbours {
+    /// Which node it is.
+    pub own: NodeId,
+    /// Its own storage, called directly.
+    pub storage: Arc<dyn NodeApi>,
+    /// The way to the others.
+    pub links: Arc<Links>,
+}
+
+impl Peers for Neighbours {
+    fn storage_of(&self, node: NodeId) -> Arc<dyn NodeApi> {
+        if node == self.own { Arc::clone(&self.storage) } else { self.links.storage(node) }
+    }
+
+    fn renew(&self, node: NodeId) {
+        if node != self.own {
+            self.links.renew(node);
+        }
+    }
+
+    fn is_cut_off(&self, node: NodeId) -> bool {
+        self.links.monitor().fault(node).is_some()
+    }
+
+    fn connection(&self, node: NodeId) -> Option<Arc<Peer>> {
+        Some(self.links.peer(node))
+    }
+
+    fn helper_at(&self, node: NodeId) -> Option<Arc<dyn Helper>> {
+        (node != self.own).then(|| Arc::new(RemoteHelper(self.links.peer(node))) as _)
+    }
+
+    fn own(&self) -> Option<NodeId> {
+        Some(self.own)
+    }
+}
+
+fn connect(links: &Weak<Links>, node: NodeId) -> BoxFuture<'static, io::Result<Stream>> {
+    let links = links.upgrade();
+    let known = links.and_then(|links| Some((links.book().addresses.get(&node).cloned()?, Arc::clone(&links.network))));
+    match known {
+        Some((address, network)) => network.connect(address),
+        None => {
+            let unknown = io::Error::new(io::ErrorKind::NotFound, format!("the address of {node} is unknown"));
+            Box::pin(std::future::ready(Err(unknown)))
+        }
+    }
+}
+
+/// Messages between replicas over the peers' control connections.
+pub struct MetaTransport(pub Arc<Links>);
+
+impl RaftTransport for MetaTransport {
+    fn send(&self, to: ReplicaId, message: Vec<u8>) {
+        let links = &self.0;
+        let Some(node) = links.book().replicas.get(&to).copied() else { return };
+        let Some(group) = links.group.get().filter(|_| !links.is_isolated(node)) else { return };
+        let body = [&group.replica().0.to_le_bytes()[..], &message].concat();
+        // Lost, as messages may be: it is said again.
+        let _ = links.peer(node).send(Class::Control, ServiceId::META, RAFT_MESSAGE, &body);
+    }
+}
+
+/// The other end of [`MetaTransport`].
+pub struct MetaService(pub Arc<Links>);
+
+impl Service for MetaService {
+    fn request(
+        &self,
+        _from: &PeerInfo,
+        _operation: u16,
+        _body: &[u8],
+        _deadline: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, ServiceError>> {
+        Box::pin(async { Err(ServiceError::NotOffered) })
+    }
+
+    fn message(&self, from: &PeerInfo, operation: u16, body: &[u8]) {
+        let Some((replica, message)) = body.split_first_chunk::<8>() else { return };
+        let (replica, links) = (ReplicaId(u64::from_le_bytes(*replica)), &self.0);
+        if operation != RAFT_MESSAGE || links.is_isolated(from.node) {
+            return;
+        }
+        // A replica that is known to run elsewhere is not spoken for; an unknown one may be the first to write to us.
+        match links.book().replicas.get(&replica) {
+            Some(node) if *node != from.node => return,
+            _ => {}
+        }
+        links.learn_replica(replica, from.node);
+        if let Some(group) = links.group.get() {
+            group.deliver(replica, message.to_vec());
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! A volume as the gateway sees it.
+
+pub mod snapshot;
+
+use self::snapshot::{parts_of, snapshot_info};
+use crate::volumes::{Attached, VolumeManager, capacity};
+use lsm_block::index::StatusRun;
+use lsm_block::{Piece, VolumeError};
+use raft_meta::MetaState;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use xsan_cluster::report::KeptOut;
+use xsan_env::Buf;
+use xsan_env::runtime::BoxFuture;
+use xsan_gateway::server::Server;
+use xsan_gateway::{
+    ClientInfo, Export, ExportError, ExportInfo, Exports, OpenError, ReadPiece, StatusExtent, Transport,
+};
+use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
+
+/// Largest payload of one request: what every NBD client may send (32 MiB).
+const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
+
+/// How long the requests in flight may take before their clients are made to reconnect.
+pub(crate) const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The clients that may not write to a volume because another client does.
+#[must_use]
+pub fn blocked_writers(gateway: &Server, volumes: &VolumeManager) -> Vec<KeptOut> {
+    let served = volumes.statuses().into_keys();
+    let clients = served.flat_map(|volume| gateway.clients(&export_key(volume)).into_iter().map(move |c| (volume, c)));
+    let blocked = |(volume, client): (VolumeId, ClientInfo)| {
+        Some(KeptOut { volume, client: client.peer.address, writer: client.kept_out_by? })
+    };
+    clients.filter_map(blocked).collect()
+}
+
+/// Closes the connections of a volume's clients, so that they reconnect: only then do they learn its new size.
+pub async fn reconnect_clients(gateway: &Server, volume: VolumeId) {
+    gateway.reconnect(&export_key(volume), ANSWERED_WITHIN).await;
+}
+
+/// One client's session on a volume.
+pub struct VolumeExport {
+    attached: Arc<Attached>,
+    transport: Transport,
+    client_left: Arc<AtomicBool>,
+}
+
+impl VolumeExport {
+    /// A session on a served volume.
+    #[must_use]
+    pub fn new(attached: Arc<Attached>, transport: Transport) -> Self {
+        Self { attached, transport, client_left: Arc::default() }
+    }
+}
+
+/// The gateway's key for a volume, which a rename does not change.
+#[must_use]
+pub fn export_key(volume: VolumeId) -> String {
+    volume.to_string()
+}
+
+/// What a client may know of a volume before it opens it.
+#[must_use]
+pub fn volume_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
+    view.volume_named(name).map(|volume| info(name, volume.register().size, transport))
+}
+
+fn info(name: &str, size: u64, transport: Transport) -> ExportInfo {
+    ExportInfo {
+        name: name.to_owned(),
+        description: String::new(),
+        size,
+        // The protocol's default, so that clients need not ask for it: the engine merges parts of blocks.
+        block_min: 1,
+        block_preferred: BLOCK_BYTES as u32,
+        payload_max: PAYLOAD_BYTES_MAX,
+        read_only: false,
+        multi_conn: transport.multi_conn(),
+        others: Arc::default(),
+    }
+}
+
+/// Translates a volume's error for the client (docs/errors.md).
+fn export_error(attached: &Attached, error: &VolumeError) -> ExportError {
+    if attached.has_moved() { ExportError::Moved } else { error_of(error) }
+}
+
+fn error_of(error: &VolumeError) -> ExportError {
+    match (error, error.kind()) {
+        (_, ErrorKind::Invalid) => ExportError::Invalid,
+        (_, ErrorKind::NoSpace) => ExportError::NoSpace,
+        // A client that reconnects finds the new owner, or learns that the volume is gone.
+        (_, ErrorKind::Fenced | ErrorKind::Closed) | (VolumeError::Register(_), ErrorKind::NotFound) => {
+            ExportError::Moved
+        }
+        // This includes lost data, for which a client would reconnect forever.
+        _ => ExportError::Io,
+    }
+}
+
+pub(crate) type Outcome<T> = BoxFuture<'static, Result<T, ExportError>>;
+
+impl VolumeExport {
+    fn logged<T: Send + 'static>(
+        &self,
+        operation: &'static str,
+        outcome: BoxFuture<'static, Result<T, VolumeError>>,
+    ) -> Outcome<T> {
+        let attached = Arc::clone(&self.attached);
+        Box::pin(async move {
+            outcome.await.map_err(|error| {
+                match error.kind() {
+                    // A full pool is logged once elsewhere: a guest may retry thousands of times.
+                    ErrorKind::NoSpace => tracing::debug!(operation, %error, "request failed"),
+                    _ => tracing::warn!(operation, %error, "request failed"),
+                }
+                export_error(&attached, &error)
+            })
+        })
+    }
+}
+
+impl Export for VolumeExport {
+    fn key(&self) -> String {
+        export_key(self.attached.id)
+    }
+
+    fn is_shared(&self) -> bool {
+        self.attached.is_shared()
+    }
+
+    fn client_left(&self) {
+        self.client_left.store(true, Ordering::Relaxed);
+    }
+
+    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.attached.admit(bytes)
+    }
+
+    fn info(&self) -> ExportInfo {
+        info(&self.attached.name(), self.attached.volume.size(), self.transport)
+    }
+
+    fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>> {
+        let pieces = self.attached.volume.read(offset, u64::from(length));
+        let (attached, in_flight) = (Arc::clone(&self.attached), self.attached.qos.begin(length.into()));
+        Box::pin(async move {
+            let _in_flight = in_flight;
+            match attached.latency.of_read(pieces).await {
+                Ok(pieces) => Ok(read_pieces(pieces)),
+                Err(error) => {
+                    tracing::warn!(offset, length, %error, "read failed");
+                    Err(export_error(&attached, &error))
+                }
+            }
+        })
+    }
+
+    fn write(&self, offset: u64, data: Buf, fua: bool) -> Outcome<()> {
+        let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
+        let in_flight = attached.qos.begin(data.len() as u64);
+        let write = async move {
+            let _in_flight = in_flight;
+            attached.latency.of_write(capacity::write(Arc::clone(&attached), offset, data, fua, client_left)).await
+        };
+        self.logged("write", Box::pin(write))
+    }
+
+    fn flush(&self) -> Outcome<()> {
+        self.logged("flush", self.attached.volume.flush())
+    }
+
+    fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
+        self.logged("trim", self.attached.volume.trim(offset, length, fua))
+    }
+
+    fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {
+        self.logged("zero", self.attached.volume.zero(offset, length, fua))
+    }
+
+    fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
+        let runs = self.logged("block status", self.attached.volume.allocation(offset, length, extents_max));
+        Box::pin(async move { Ok(extents(runs.await?, offset % BLOCK_BYTES, length)) })
+    }
+}
+
+fn read_pieces(pieces: Vec<Piece>) -> Vec<ReadPiece> {
+    let piece = |piece| match piece {
+        Piece::Data(data) => ReadPiece::Data(data),
+        Piece::Hole(bytes) => ReadPiece::Hole(bytes),
+    };
+    pieces.into_iter().map(piece).collect()
+}
+
+/// Converts runs of blocks to the extents of `length` bytes that follow the first `skip`.
+fn extents(runs: Vec<StatusRun>, skip: u64, length: u64) -> Vec<StatusExtent> {
+    let runs = runs.into_iter().map(|run| (run.blocks, run.hole));
+    let extent = |(length, hole)| StatusExtent { length, hole, zero: hole };
+    cut(runs, skip, length).into_iter().map(extent).collect()
+}
+
+/// The same for runs with any state.
+fn cut<T>(runs: impl Iterator<Item = (u64, T)>, mut skip: u64, mut left: u64) -> Vec<(u64, T)> {
+    let mut extents = Vec::new();
+    for (blocks, state) in runs {
+        let bytes = (blocks * BLOCK_BYTES).saturating_sub(skip).min(left);
+        skip = 0;
+        left -= bytes;
+        if bytes > 0 {
+            extents.push((bytes, state));
+        }
+    }
+    extents
+}
+
+impl Exports for VolumeManager {
+    fn list(&self) -> BoxFuture<'static, Vec<(String, String)>> {
+        let names = self.view().volume_names.keys().map(|name| (name.as_str().to_owned(), String::new())).collect();
+        Box::pin(async move { names })
+    }
+
+    fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>> {
+        let view = self.view();
+        let found = volume_info(&view, name, transport).or_else(|| snapshot_info(&view, name, transport));
+        Box::pin(async move { found })
+    }
+
+    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+        let manager = self.clone();
+        let name = name.to_owned();
+        Box::pin(async move {
+            if parts_of(&name).is_some() {
+                return manager.open_snapshot(&name, transport).await;
+            }
+            let Some(id) = manager.view().volume_named(&name).map(|volume| volume.id) else {
+                return Err(OpenError::NotFound);
+            };
+            match manager.attach(id).await {
+                Ok(attached) => Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>),
+                Err(error) if error.kind() == ErrorKind::NotFound => Err(OpenError::NotFound),
+                Err(error) => {
+                    tracing::warn!(volume = name, %error, "cannot serve the volume");
+                    Err(OpenError::Unavailable(error.to_string()))
+                }
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lsm_block::StoreError;
+    use xsan_types::RegisterError;
+
+    #[test]
+    fn a_guest_that_reads_lost_data_gets_an_error_and_keeps_its_disk() {
+        assert_eq!(error_of(&VolumeError::Store(StoreError::NotFound)), ExportError::Io);
+        assert_eq!(error_of(&VolumeError::Register(RegisterError::NotFound)), ExportError::Moved, "it was deleted");
+    }
+}

@@ -1,0 +1,144 @@
+//! A snapshot as the gateway sees it: a read-only export named `VOLUME@SNAPSHOT`, which every host can serve (RFC 0016).
+
+use super::Outcome;
+use crate::qos::VolumeQos;
+use crate::volumes::VolumeManager;
+use lsm_block::VolumeError;
+use raft_meta::MetaState;
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+use xsan_env::Buf;
+use xsan_env::runtime::BoxFuture;
+use xsan_gateway::{ChangedExtent, Export, ExportError, ExportInfo, OpenError, ReadPiece, StatusExtent, Transport};
+use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
+
+/// Volume and snapshot of an export that is called `VOLUME@SNAPSHOT`.
+#[must_use]
+pub fn parts_of(name: &str) -> Option<(&str, &str)> {
+    name.split_once('@')
+}
+
+/// What a client may know of a snapshot before it opens it.
+#[must_use]
+pub fn snapshot_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
+    let (volume, snapshot) = parts_of(name)?;
+    let volume = view.volume_named(volume)?.id;
+    let (_, record) = view.snapshot_named(volume, snapshot)?;
+    let names = view.snapshots_of(volume).map(|(_, _, known)| known.name.to_string());
+    let others = names.filter(|name| name != snapshot).collect();
+    Some(ExportInfo { read_only: true, others, ..super::info(name, record.size, transport) })
+}
+
+impl VolumeManager {
+    /// Opens a session on a snapshot. It needs only the devices that hold the data, not the volume's owner.
+    ///
+    /// # Errors
+    /// The snapshot does not exist or cannot be read.
+    pub async fn open_snapshot(&self, name: &str, transport: Transport) -> Result<Arc<dyn Export>, OpenError> {
+        let view = self.view();
+        let info = snapshot_info(&view, name, transport).ok_or(OpenError::NotFound)?;
+        let (volume, snapshot) = parts_of(name).ok_or(OpenError::NotFound)?;
+        let volume = view.volume_named(volume).ok_or(OpenError::NotFound)?.id;
+        let (pin, _) = view.snapshot_named(volume, snapshot).ok_or(OpenError::NotFound)?;
+        let key = format!("{volume}@{}", pin.segment.number);
+        let snapshot = self.read_snapshot(volume, snapshot).await.map_err(|error| {
+            tracing::warn!(snapshot = name, %error, "cannot open a snapshot");
+            OpenError::Unavailable(error.to_string())
+        })?;
+        let (volumes, other, qos) = (self.clone(), Arc::default(), self.qos().add_volume());
+        Ok(Arc::new(SnapshotExport { key, info, snapshot, volumes, volume, other, qos }))
+    }
+}
+
+/// One client's session on a snapshot.
+struct SnapshotExport {
+    key: String,
+    info: ExportInfo,
+    snapshot: Arc<lsm_block::Snapshot>,
+    volumes: VolumeManager,
+    volume: VolumeId,
+    /// The base snapshot of a comparison, and its index in `info.others`.
+    other: Arc<OnceCell<(usize, Arc<lsm_block::Snapshot>)>>,
+    qos: Arc<VolumeQos>,
+}
+
+fn read_only<T: Send + 'static>() -> Outcome<T> {
+    Box::pin(std::future::ready(Err(ExportError::ReadOnly)))
+}
+
+fn error_of(error: &VolumeError) -> ExportError {
+    tracing::warn!(%error, "cannot read a snapshot");
+    if error.kind() == ErrorKind::Invalid { ExportError::Invalid } else { ExportError::Io }
+}
+
+impl Export for SnapshotExport {
+    fn key(&self) -> String {
+        self.key.clone()
+    }
+
+    fn info(&self) -> ExportInfo {
+        self.info.clone()
+    }
+
+    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.qos.admit(bytes)
+    }
+
+    fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>> {
+        let (pieces, in_flight) = (self.snapshot.read(offset, u64::from(length)), self.qos.begin(length.into()));
+        Box::pin(async move {
+            let _in_flight = in_flight;
+            let pieces = pieces.await.map_err(|error| error_of(&error))?;
+            Ok(super::read_pieces(pieces))
+        })
+    }
+
+    fn write(&self, _: u64, _: Buf, _: bool) -> Outcome<()> {
+        read_only()
+    }
+
+    fn flush(&self) -> Outcome<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn trim(&self, _: u64, _: u64, _: bool) -> Outcome<()> {
+        read_only()
+    }
+
+    fn zero(&self, _: u64, _: u64, _: bool, _: bool) -> Outcome<()> {
+        read_only()
+    }
+
+    fn changes(&self, other: usize, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<ChangedExtent>> {
+        let (snapshot, opened) = (Arc::clone(&self.snapshot), Arc::clone(&self.other));
+        let (volumes, volume, name) = (self.volumes.clone(), self.volume, self.info.others.get(other).cloned());
+        Box::pin(async move {
+            let open = || async {
+                let name = name.ok_or(ExportError::Invalid)?;
+                let found = volumes.read_snapshot(volume, &name).await.map_err(|error| {
+                    tracing::warn!(snapshot = name, %error, "cannot open the base snapshot for a comparison");
+                    ExportError::Io
+                })?;
+                Ok::<_, ExportError>((other, found))
+            };
+            // A connection uses only one base.
+            let (number, before) = opened.get_or_try_init(open).await?;
+            if *number != other {
+                return Err(ExportError::Invalid);
+            }
+            let skip = offset % BLOCK_BYTES;
+            let runs = snapshot.changes(before, offset, length, extents_max).await.map_err(|error| error_of(&error))?;
+            let runs = runs.into_iter().map(|run| (run.blocks, run.is_changed));
+            let extent = |(length, changed)| ChangedExtent { length, changed };
+            Ok(super::cut(runs, skip, length).into_iter().map(extent).collect())
+        })
+    }
+
+    fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
+        let runs = self.snapshot.allocation(offset, length, extents_max);
+        Box::pin(async move {
+            let runs = runs.await.map_err(|error| error_of(&error))?;
+            Ok(super::extents(runs, offset % BLOCK_BYTES, length))
+        })
+    }
+}

@@ -1,0 +1,483 @@
+//! Which host serves a volume: takeover, handover, and the answer to a client that connects to the wrong host (RFC 0005).
+//!
+//! The owner recorded in the metadata is only a hint, and nothing here fences anything: if two hosts both open a volume, its
+//! register decides (P2). `xsan dev` has no other hosts, so it records no owner and asks nobody.
+
+use crate::export::export_key;
+use crate::lock;
+use crate::protocol::{Prepare, Release, Reply};
+use crate::volumes::{Attached, VolumeManager};
+use raft_meta::{Command, Consensus, MetaError, MetaState, Served};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard};
+use xsan_cluster::maps::answers;
+use xsan_cluster::{ClusterError, Member};
+use xsan_env::{Env, Moment};
+use xsan_gateway::server::Server;
+use xsan_types::{ErrorKind, Generation, NodeId, VolumeId};
+
+/// How long the owner may prepare a handover. Its guests continue meanwhile.
+const PREPARE_FOR: Duration = Duration::from_secs(5);
+/// How long the owner has to hand a volume over before it is taken without a handover.
+const RELEASE_FOR: Duration = Duration::from_secs(2);
+/// How long a client waits for an owner that does not respond. By then the owner is marked down.
+const SILENCE_MAX: Duration = Duration::from_secs(6);
+/// How long to wait for the owner's last client to disconnect: it is often the same guest that connects here.
+const LEFT_FOR: Duration = Duration::from_secs(1);
+/// How long a released volume is not taken back automatically.
+const RELEASED_FOR: Duration = Duration::from_secs(5);
+/// How often a move is attempted while other nodes open the volume at the same time.
+const MOVES_MAX: u32 = 10;
+/// How long a moved volume stays here without clients. QEMU reconnects 7 s after it was disconnected, then 15 s after.
+const KEPT_FOR: Duration = Duration::from_secs(6);
+/// How long a client waits for the newest metadata in one attempt.
+pub(crate) const NEWEST_FOR: Duration = Duration::from_secs(5);
+/// How long to wait for the metadata to record the owner.
+const RECORD_FOR: Duration = Duration::from_secs(1);
+
+/// The volume with this name.
+pub(crate) fn find(view: &MetaState, name: &str) -> Result<VolumeId, ClusterError> {
+    view.volume_named(name).map(|volume| volume.id).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
+}
+
+/// Decides which volumes this process serves.
+pub(crate) struct Ownership {
+    pub member: Member,
+    pub volumes: VolumeManager,
+    /// The gateway whose clients are counted and disconnected.
+    pub gateway: OnceLock<Server>,
+    /// Notified when this process starts or stops serving a volume.
+    pub changed: Notify,
+    /// When volumes were released to another node.
+    released: Mutex<BTreeMap<VolumeId, Moment>>,
+    /// One lock for each volume that is being taken over.
+    takeovers: Mutex<BTreeMap<VolumeId, Arc<AsyncMutex<()>>>>,
+}
+
+impl Ownership {
+    pub fn new(member: Member, volumes: VolumeManager) -> Self {
+        let (released, takeovers) = Default::default();
+        Self { member, volumes, gateway: OnceLock::new(), changed: Notify::new(), released, takeovers }
+    }
+
+    fn env(&self) -> &Env {
+        &self.member.env
+    }
+
+    /// The number of clients that are connected to a volume here.
+    pub fn clients(&self, id: VolumeId) -> usize {
+        self.gateway.get().map_or(0, |gateway| gateway.clients(&export_key(id)).len())
+    }
+
+    /// Disconnects all clients of a volume.
+    pub async fn disconnect(&self, id: VolumeId) {
+        if let Some(gateway) = self.gateway.get() {
+            gateway.disconnect(&export_key(id)).await;
+        }
+    }
+
+    /// Whether the metadata records this node as the owner.
+    pub fn is_recorded(&self, view: &MetaState, id: VolumeId) -> bool {
+        view.hosts.served.get(&id).is_some_and(|served| self.member.is(served.node))
+    }
+
+    /// The recorded owner, if it is another node and online.
+    pub fn other_owner(&self, view: &MetaState, id: VolumeId) -> Option<NodeId> {
+        let Served { node, .. } = *view.hosts.served.get(&id)?;
+        let is_online = view.node(node).is_some_and(|node| answers(node.state));
+        (node != self.member.own()? && is_online).then_some(node)
+    }
+
+    /// The node that has to perform an operation on a volume; `None` if it is this one.
+    pub fn remote_owner(&self, view: &MetaState, id: VolumeId) -> Option<NodeId> {
+        self.other_owner(view, id).filter(|_| self.volumes.serving(id).is_none())
+    }
+
+    /// Looks a volume up in the newest metadata, and returns it with its [remote owner](Self::remote_owner).
+    pub async fn locate(&self, name: &str) -> Result<(VolumeId, Option<NodeId>), ClusterError> {
+        let view = self.member.newest_view().await?;
+        let id = find(&view, name)?;
+        Ok((id, self.remote_owner(&view, id)))
+    }
+
+    /// As [`VolumeManager::claim`]. If the volume was attached only for repair, this node is now recorded as its owner.
+    pub fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
+        let was_for_repair = self.volumes.serving(id)?.is_for_repair();
+        let attached = self.volumes.claim(id)?;
+        if was_for_repair {
+            self.announce(&attached);
+        }
+        Some(attached)
+    }
+
+    /// Moves a volume here and disconnects its clients elsewhere. It stays for a while without clients, so that the expected one
+    /// can connect.
+    pub async fn attach(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
+        let (id, owner) = self.locate(name).await?;
+        if let Some(owner) = owner {
+            let answer =
+                self.unless_gone(id, owner, self.member.call(owner, &Prepare { volume: id }, PREPARE_FOR)).await;
+            tracing::info!(volume = %id, %owner, answer = ?answer.flatten(), "asked the current owner to prepare the handover");
+        }
+        let attached = self.move_here(id, || true).await?;
+        attached.keep_until(self.env().now().after(KEPT_FOR));
+        Ok(attached)
+    }
+
+    /// Handles [`Prepare`].
+    pub async fn prepare(&self, id: VolumeId) -> Reply {
+        let Some(attached) = self.volumes.serving(id) else { return Reply::Done };
+        attached.volume.prepare_close().await.into()
+    }
+
+    /// Moves a volume here, unless `is_wanted` has become false by the time that it is this takeover's turn.
+    pub async fn move_here(&self, id: VolumeId, is_wanted: impl Fn() -> bool) -> Result<Arc<Attached>, ClusterError> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            match self.move_once(id, &is_wanted).await {
+                // Another node opened it for a client at the same moment. An explicit move has priority.
+                Err(error) if error.kind() == ErrorKind::Fenced && attempts < MOVES_MAX => {
+                    tracing::info!(volume = %id, %error, attempts, "another node opened the volume at the same time");
+                    self.member.newest_view().await?;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn move_once(&self, id: VolumeId, is_wanted: impl Fn() -> bool) -> Result<Arc<Attached>, ClusterError> {
+        // From now on, clients that open the volume here wait for the outcome.
+        let _takeover = Takeover::begin(self, id).await;
+        if let Some(attached) = self.claim(id) {
+            return Ok(attached);
+        }
+        if !is_wanted() {
+            return Err(ClusterError::Left);
+        }
+        let owner = self.other_owner(&self.member.view(), id);
+        // Before the release: the owner's clients reconnect at once, and no third node must take the volume for them.
+        let generation = self.record_takeover(id).await;
+        if let Some(owner) = owner {
+            let answer = self.request_release(owner, id, true).await;
+            if answer != Some(Reply::Done) {
+                // The volume is recovered, which fences the former owner.
+                tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover");
+            }
+        }
+        self.take(id, generation).await
+    }
+
+    async fn request_release(&self, owner: NodeId, volume: VolumeId, force: bool) -> Option<Reply> {
+        self.member.call(owner, &Release { volume, force }, RELEASE_FOR).await
+    }
+
+    /// Serves a volume for a client that connects here. Fails if another node serves it to other clients.
+    pub async fn open_for_client(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
+        if let Some(attached) = self.member.view().volume_named(name).and_then(|volume| self.claim(volume.id)) {
+            return Ok(attached);
+        }
+        // With a stale view, a node that was fenced or partitioned would take the volume from its owner.
+        let newest = self.env().timeout(NEWEST_FOR, self.member.newest_view()).await;
+        let view = newest.unwrap_or(Err(MetaError::NoAnswer.into()))?;
+        self.open(find(&view, name)?, name).await
+    }
+
+    /// As [`Self::open_for_client`], for a known volume. `name` appears in messages.
+    pub async fn open(&self, id: VolumeId, name: &str) -> Result<Arc<Attached>, ClusterError> {
+        if let Some(attached) = self.claim(id) {
+            return Ok(attached);
+        }
+        let since = self.env().now();
+        loop {
+            let known = self.wait_for_release(id, name, since).await?;
+            if let Some(attached) = self.take_unserved(id, known).await? {
+                return Ok(attached);
+            }
+        }
+    }
+
+    /// Waits until a volume may be taken for a client that connected at `since`: it has no owner, or its owner has released it.
+    /// Returns the owner record on which that conclusion is based.
+    async fn wait_for_release(&self, id: VolumeId, name: &str, since: Moment) -> Result<Option<Served>, ClusterError> {
+        let elsewhere = |node: String| ClusterError::ServedElsewhere { name: name.to_owned(), node };
+        loop {
+            let view = self.member.view();
+            let known = view.hosts.served.get(&id).copied();
+            let owner = self.other_owner(&view, id).and_then(|owner| view.node(owner));
+            if self.is_released_to_unknown(&view, id) {
+                return Err(elsewhere(owner.map_or_else(|| "another node".to_owned(), |node| node.name.to_string())));
+            }
+            let Some(owner) = owner else { return Ok(known) };
+            let Some(answer) = self.unless_gone(id, owner.id, self.request_release(owner.id, id, false)).await else {
+                return Ok(known);
+            };
+            let waited = self.env().now().since(since);
+            let pause = match answer {
+                Some(Reply::Done) => return Ok(known),
+                Some(Reply::Failed { message }) => {
+                    tracing::warn!(volume = name, owner = %owner.id, message, "took over the volume without a clean handover");
+                    return Ok(known);
+                }
+                // A client that has just disconnected may still be counted.
+                Some(Reply::InUse { clients: 1.. }) if waited < LEFT_FOR => Duration::from_millis(50),
+                // The owner will soon be marked down, or respond again.
+                None if waited <= SILENCE_MAX => Duration::from_millis(250),
+                Some(Reply::InUse { .. }) | None => return Err(elsewhere(owner.name.to_string())),
+            };
+            self.unless_gone(id, owner.id, self.env().sleep(pause)).await;
+        }
+    }
+
+    /// Takes over a volume that had no owner according to the record `known`. Returns `None` if another node has taken it since, or
+    /// is about to.
+    pub async fn take_unserved(
+        &self,
+        id: VolumeId,
+        known: Option<Served>,
+    ) -> Result<Option<Arc<Attached>>, ClusterError> {
+        let _takeover = Takeover::begin(self, id).await;
+        // The previous holder of the lock may have attached it.
+        if let Some(attached) = self.claim(id) {
+            return Ok(Some(attached));
+        }
+        let view = self.member.view();
+        let has_another = view.hosts.served.get(&id).copied() != known && self.other_owner(&view, id).is_some();
+        if has_another || self.is_released_to_unknown(&view, id) {
+            return Ok(None);
+        }
+        let generation = self.record_takeover(id).await;
+        self.take(id, generation).await.map(Some)
+    }
+
+    /// Whether the volume was released to a node that the metadata does not name yet. A named one can be asked.
+    fn is_released_to_unknown(&self, view: &MetaState, id: VolumeId) -> bool {
+        self.is_released(id) && view.hosts.served.get(&id).is_none_or(|served| self.member.is(served.node))
+    }
+
+    /// Waits for `future`; `None` if `owner` goes offline or ceases to be the owner first.
+    async fn unless_gone<T>(&self, id: VolumeId, owner: NodeId, future: impl Future<Output = T>) -> Option<T> {
+        let mut applied = self.member.group.subscribe();
+        let gone = async {
+            while self.other_owner(&self.member.view(), id) == Some(owner) && applied.changed().await.is_ok() {}
+        };
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = gone => None,
+        }
+    }
+
+    /// Records in the metadata that this node is, or is no longer, the owner.
+    fn record(&self, volume: VolumeId, generation: Generation, is_owner: bool) -> impl Future<Output = ()> + use<> {
+        let command = |own| Command::VolumeServed { volume, generation, node: is_owner.then_some(own) };
+        let proposal = self.member.own().map(|own| self.member.group.propose(command(own)));
+        async move {
+            if let Some(proposal) = proposal
+                && let Err(error) = proposal.await
+            {
+                tracing::debug!(%error, "cannot record which node serves the volume");
+            }
+        }
+    }
+
+    fn record_release(&self, attached: &Attached) -> impl Future<Output = ()> + use<> {
+        self.record(attached.id, attached.volume.status().generation, false)
+    }
+
+    /// Records this node as the owner before the takeover, so that others do not start one too: recovery may take a while.
+    /// Returns the expected generation.
+    async fn record_takeover(&self, id: VolumeId) -> Generation {
+        lock(&self.released).remove(&id);
+        let view = self.member.view();
+        let generation = view.volume(id).map(|volume| volume.register().generation.next()).unwrap_or_default();
+        self.env().timeout(RECORD_FOR, self.record(id, generation, true)).await;
+        generation
+    }
+
+    /// Records this node as the owner of an attached volume, without waiting.
+    fn announce(&self, attached: &Attached) {
+        drop(self.env().spawn("served", self.record(attached.id, attached.volume.status().generation, true)));
+        self.changed.notify_one();
+    }
+
+    /// Attaches a volume. The caller holds its [`Takeover`].
+    async fn take(&self, id: VolumeId, generation: Generation) -> Result<Arc<Attached>, ClusterError> {
+        let attached = self.volumes.attach(id).await;
+        match &attached {
+            Ok(attached) => self.announce(attached),
+            // Only this node's own record: a faster node may have taken the very generation that was expected here.
+            Err(_) if self.is_recorded(&self.member.view(), id) => {
+                drop(self.env().spawn("not served", self.record(id, generation, false)));
+            }
+            Err(_) => {}
+        }
+        attached
+    }
+
+    /// The volumes that are being taken over.
+    pub fn takeovers(&self) -> Vec<VolumeId> {
+        lock(&self.takeovers).keys().copied().collect()
+    }
+
+    pub fn is_taking_over(&self, id: VolumeId) -> bool {
+        lock(&self.takeovers).contains_key(&id)
+    }
+
+    /// Whether the volume was recently released to another node.
+    pub fn is_released(&self, id: VolumeId) -> bool {
+        let (mut released, now) = (lock(&self.released), self.env().now());
+        released.retain(|_, since| now.since(*since) < RELEASED_FOR);
+        released.contains_key(&id)
+    }
+
+    /// Handles [`Release`]. If the volume is handed over, `drain` runs first: it completes the requests of the clients and
+    /// disconnects them.
+    pub async fn release(&self, id: VolumeId, force: bool, drain: impl Future<Output = ()>) -> Reply {
+        let Some(attached) = self.volumes.serving(id) else {
+            // The requester does not wait for a takeover to end.
+            if self.is_taking_over(id) {
+                if !force {
+                    return Reply::InUse { clients: 0 };
+                }
+                // Other clients that wait here must not take it back.
+                lock(&self.released).insert(id, self.env().now());
+            }
+            return Reply::Done;
+        };
+        let clients = self.clients(id);
+        if (clients > 0 || attached.is_kept(self.env().now())) && !force {
+            return Reply::InUse { clients };
+        }
+        lock(&self.released).insert(id, self.env().now());
+        tracing::info!(volume = attached.name(), clients, "handed the volume over to another node");
+        drain.await;
+        let detached = self.volumes.detach(id).await;
+        // With a service address and no recorded owner, the leader would choose one before the requester records itself.
+        if detached.is_ok() && !self.member.view().addresses.contains_key(&id) {
+            drop(self.env().spawn("not served", self.record_release(&attached)));
+        }
+        detached.into()
+    }
+
+    /// The volume for a request from another node. If this node is still the recorded owner after a crash, it takes the volume over
+    /// again; otherwise the requester would be sent here forever.
+    pub async fn open_for_peer(&self, id: VolumeId) -> Option<Arc<Attached>> {
+        if let Some(attached) = self.volumes.serving(id) {
+            return Some(attached);
+        }
+        let view = self.member.view();
+        let volume = view.volume(id).filter(|_| self.is_recorded(&view, id) && !self.is_released(id))?;
+        self.open(id, volume.name.as_str()).await.ok()
+    }
+
+    /// Makes another node release a volume that is to be deleted. Fails if it has clients, unless `force` is set.
+    pub async fn vacate(&self, id: VolumeId, force: bool) -> Result<(), ClusterError> {
+        let view = self.member.newest_view().await?;
+        let name = &view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?.name;
+        let in_use = |clients| Err(ClusterError::InUse { name: name.to_string(), clients });
+        let clients = self.clients(id);
+        if clients > 0 && !force {
+            return in_use(clients);
+        }
+        let Some(owner) = self.other_owner(&view, id) else { return Ok(()) };
+        match self.request_release(owner, id, force).await {
+            Some(Reply::InUse { clients: clients @ 1.. }) => return in_use(clients),
+            // It was attached there, but has no clients.
+            Some(Reply::InUse { .. }) => drop(self.request_release(owner, id, true).await),
+            // Retiring the register would fence the clients that the owner may have.
+            None if !force => return Err(self.member.no_answer(owner)),
+            Some(_) | None => {}
+        }
+        Ok(())
+    }
+
+    /// Stops serving a volume that is in the trash.
+    pub async fn close_trashed(&self, id: VolumeId) {
+        self.disconnect(id).await;
+        self.hand_over(id).await;
+    }
+
+    /// Stops serving the volumes that have a newer owner or were deleted, and applies renames.
+    pub fn fence(self: &Arc<Self>, view: &MetaState) {
+        // A volume that is restored from the trash can be opened at once.
+        lock(&self.released).retain(|id, _| !view.is_trashed(*id));
+        for (id, status) in self.volumes.statuses() {
+            let this = Arc::clone(self);
+            if view.is_trashed(id) && self.volumes.serving(id).is_some_and(|attached| !attached.is_for_repair()) {
+                // A client reconnected before the volume was in the trash.
+                drop(self.env().spawn("trashed volume", async move { this.close_trashed(id).await }));
+                continue;
+            }
+            let register = view.volumes.get(&id).map(raft_meta::Volume::register);
+            let newer = register.is_some_and(|register| register.generation > status.generation);
+            let deleted = view.volume(id).is_none() && view.volumes.contains_key(&id);
+            if !(newer || deleted || status.health.is_final()) {
+                if let Some(volume) = view.volume(id) {
+                    self.volumes.renamed(id, volume.name.as_str());
+                }
+                continue;
+            }
+            let Some(attached) = self.volumes.evict(id) else { continue };
+            tracing::info!(volume = attached.name(), generation = %status.generation, "another node has taken over the volume");
+            attached.mark_moved();
+            attached.volume.abandon();
+            self.changed.notify_one();
+            drop(self.env().spawn("fenced volume", async move { this.disconnect(id).await }));
+        }
+    }
+
+    /// Closes a volume cleanly, so that any node can open it next.
+    pub async fn hand_over(&self, id: VolumeId) {
+        let attached = self.volumes.serving(id);
+        // A takeover that is still running is left to `fence`. `xsan dev` does not fence, so it waits for the takeover.
+        if attached.is_none() && self.member.own().is_some() {
+            return;
+        }
+        if let Err(error) = self.volumes.detach(id).await {
+            tracing::warn!(volume = %id, %error, "cannot hand over the volume");
+        }
+        if let Some(attached) = attached {
+            self.env().timeout(RECORD_FOR, self.record_release(&attached)).await;
+        }
+    }
+
+    /// Closes all volumes at shutdown.
+    pub async fn close(&self) {
+        let served = self.volumes.all_serving();
+        self.volumes.close().await;
+        // Without these records, the next owner waits until this node is marked down.
+        let records = served.iter().map(|attached| self.record_release(attached));
+        self.env().timeout(RECORD_FOR, futures::future::join_all(records)).await;
+    }
+}
+
+/// The exclusive right to take over one volume, until it is dropped.
+struct Takeover<'a> {
+    ownership: &'a Ownership,
+    volume: VolumeId,
+    guard: Option<OwnedMutexGuard<()>>,
+}
+
+impl<'a> Takeover<'a> {
+    async fn begin(ownership: &'a Ownership, volume: VolumeId) -> Self {
+        let mutex = Arc::clone(lock(&ownership.takeovers).entry(volume).or_default());
+        // Created before the wait, so that a waiter that is cancelled also cleans up.
+        let mut takeover = Self { ownership, volume, guard: None };
+        takeover.guard = Some(mutex.lock_owned().await);
+        takeover
+    }
+}
+
+impl Drop for Takeover<'_> {
+    fn drop(&mut self) {
+        let mut takeovers = lock(&self.ownership.takeovers);
+        self.guard = None;
+        // Only the map refers to the lock: nobody holds it or waits for it.
+        if takeovers.get(&self.volume).is_some_and(|mutex| Arc::strong_count(mutex) == 1) {
+            takeovers.remove(&self.volume);
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Opens the pools of a process, and keeps their maps current with the metadata and the state of the devices.
+
+use crate::cold_tier::{BucketOpener, ColdTiers};
+use crate::volumes::VolumeManager;
+use raft_meta::{Consensus, MetaState};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use xsan_cluster::ClusterError;
+use xsan_cluster::maps::{Maps, stand_ins};
+use xsan_cluster::peers::Peers;
+use xsan_cluster::report::TierReport;
+use xsan_env::{BufPool, Env, Registry};
+use xsan_pool::{Loads, News, Pool, PoolConfig};
+use xsan_types::PoolId;
+
+/// How often devices are polled for their free space while volumes are served.
+const POLL_EVERY: Duration = Duration::from_secs(10);
+
+/// The pools of this process.
+pub struct Pools {
+    env: Env,
+    registry: Registry,
+    buffers: BufPool,
+    maps: Maps,
+    volumes: VolumeManager,
+    news: News,
+    loads: Arc<Loads>,
+    tiers: ColdTiers,
+    /// Notified when the devices should be polled.
+    changed: Notify,
+}
+
+impl Pools {
+    /// Has opened no pool yet.
+    #[must_use]
+    pub fn new(
+        env: &Env,
+        registry: &Registry,
+        buffers: &BufPool,
+        peers: &Arc<dyn Peers>,
+        volumes: &VolumeManager,
+        opener: BucketOpener,
+    ) -> Self {
+        Self {
+            env: env.clone(),
+            registry: registry.clone(),
+            buffers: buffers.clone(),
+            maps: Maps::new(Arc::clone(peers)),
+            volumes: volumes.clone(),
+            news: News::default(),
+            loads: Arc::default(),
+            tiers: ColdTiers::new(env, registry, opener),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Opens, updates and closes pools according to the metadata.
+    ///
+    /// # Errors
+    /// A map is invalid for its pool.
+    pub fn follow(&self, view: &MetaState) -> Result<(), ClusterError> {
+        self.volumes.findings().follow(view);
+        let served = self.volumes.pools().all();
+        for pool in view.pools.values() {
+            let map = self.maps.pool_view(view, pool);
+            if let Some(served) = served.get(&pool.id) {
+                served.set_view(map)?;
+                self.tiers.follow(view, pool.id, served);
+                continue;
+            }
+            let mut config = PoolConfig::new(pool.id, pool.name.as_str(), pool.scheme);
+            (config.registry, config.news) = (self.registry.clone(), self.news.clone());
+            config.loads = Arc::clone(&self.loads);
+            let made = Pool::new(self.env.clone(), config, map, self.buffers.clone())?;
+            self.tiers.follow(view, pool.id, &made);
+            self.volumes.pools().add(Arc::new(made));
+        }
+        for id in served.keys().filter(|id| !view.pools.contains_key(id)) {
+            self.volumes.pools().remove(*id);
+        }
+        Ok(())
+    }
+
+    /// Checks that this process can use a location as the cluster's bucket, and marks it as such if `is_new`.
+    ///
+    /// # Errors
+    /// The bucket's error.
+    pub async fn mark_bucket(&self, place: &str, is_new: bool) -> Result<(), ClusterError> {
+        let tried = self.tiers.mark(place, self.volumes.view().cluster, is_new).await;
+        tried.map_err(|why| ClusterError::NoBucket { place: place.to_owned(), why })
+    }
+
+    /// The state of each pool's bucket.
+    #[must_use]
+    pub fn tier_reports(&self) -> BTreeMap<PoolId, TierReport> {
+        self.tiers.reports(&self.volumes.pools().all())
+    }
+
+    /// Has the devices polled soon, because one was added or is back online.
+    pub fn poll_soon(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Polls all nodes for the state of their devices, and updates the maps.
+    ///
+    /// # Errors
+    /// As [`Pools::follow`].
+    pub async fn poll(&self) -> Result<(), ClusterError> {
+        self.maps.ask(&self.volumes.view()).await;
+        self.follow(&self.volumes.view())
+    }
+}
+
+fn log_failure(outcome: Result<(), ClusterError>) {
+    if let Err(error) = outcome {
+        tracing::error!(%error, "cannot open a pool");
+    }
+}
+
+/// Follows the metadata until it ends.
+pub async fn follow(pools: Arc<Pools>, meta: Arc<dyn Consensus>) {
+    let mut applied = meta.subscribe();
+    let mut followed = None;
+    loop {
+        applied.borrow_and_update();
+        let view = meta.view();
+        let modes: Vec<_> = view.pools.keys().map(|&pool| stand_ins(&view, pool)).collect();
+        let map = (view.epoch, modes, view.tiers.clone());
+        if followed.as_ref() != Some(&map) {
+            followed = Some(map);
+            log_failure(pools.follow(&view));
+            pools.poll_soon();
+        }
+        pools.volumes.follow(&view);
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Polls the devices after each change of the map, and periodically while volumes are served or a device is missing. Runs until
+/// it is aborted.
+pub async fn poll_devices(pools: Arc<Pools>) {
+    loop {
+        log_failure(pools.poll().await);
+        let changed = pools.changed.notified();
+        if pools.volumes.statuses().is_empty() && !pools.maps.lacks_devices() {
+            changed.await;
+        } else {
+            let _ = pools.env.timeout(POLL_EVERY, changed).await;
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! The requests that hosts send to the owner of a volume (RFC 0005). Fields are added, never changed.
+
+use crate::data_loss::KnownLoss;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use xsan_api::Unreadable;
+use xsan_cluster::request;
+use xsan_cluster::rpc::{Operation, Request};
+use xsan_types::VolumeId;
+use xsan_wire::Class;
+
+/// The reason for failing a request that reached a former owner.
+pub(crate) const MOVED: &str = "the volume has just moved to another node; try again";
+
+/// Writes a checkpoint while guests continue, so that a following handover or snapshot is short.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Prepare {
+    /// The volume.
+    pub volume: VolumeId,
+}
+request!(Prepare -> Reply);
+
+/// Hands the volume over to the sender.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Release {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Whether to disconnect its clients instead of refusing.
+    pub force: bool,
+}
+request!(Release -> Reply);
+
+/// Asks the receiver to become the owner of a volume that has a service address.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Serve {
+    /// The volume.
+    pub volume: VolumeId,
+}
+request!(Serve -> Reply);
+
+/// Changes the size of the volume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Resize {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The new size in bytes.
+    pub size: u64,
+}
+request!(Resize -> Reply);
+
+/// Closes the connections of the volume's clients, so that they reconnect.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Reconnect {
+    /// The volume.
+    pub volume: VolumeId,
+}
+request!(Reconnect -> Reply);
+
+/// Pins a checkpoint: a snapshot that has no name yet.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Pin {
+    /// The volume.
+    pub volume: VolumeId,
+}
+request!(Pin -> Pinned);
+
+/// Returns the bytes that only one snapshot holds, by the number of that snapshot's root segment.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SnapshotSpace {
+    /// The volume.
+    pub volume: VolumeId,
+}
+request!(SnapshotSpace -> BTreeMap<u64, u64>);
+
+/// Performs one step of a group snapshot.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HoldVolume {
+    /// The volume.
+    pub volume: VolumeId,
+    /// A random number that identifies this volume and attempt.
+    pub ticket: u64,
+    /// [`HoldVolume::HOLD`], then [`HoldVolume::CUT`], then [`HoldVolume::GO_ON`].
+    pub step: u8,
+}
+request!(HoldVolume -> Pinned);
+
+impl HoldVolume {
+    /// Pauses writes.
+    pub const HOLD: u8 = 1;
+    /// Cuts the log.
+    pub const CUT: u8 = 2;
+    /// Resumes writes, and responds when the checkpoint is pinned.
+    pub const GO_ON: u8 = 3;
+}
+
+/// Returns the ranges that are known to be lost.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Lost {
+    /// The volume.
+    pub volume: VolumeId,
+}
+request!(Lost -> KnownLoss);
+
+/// Reads the volume for a short time, and returns the ranges that cannot be read.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct FindUnreadable {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The offset of the first byte.
+    pub from: u64,
+}
+request!(FindUnreadable -> Result<Unreadable, String>);
+
+/// Reads for a client of a standby host. The response is the data itself, not JSON.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Read {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The offset in bytes.
+    pub offset: u64,
+    /// The length in bytes, at most 1 MiB.
+    pub length: u32,
+}
+
+impl Request for Read {
+    const OPERATION: Operation = Operation::Read;
+    const CLASS: Class = Class::Guest;
+    type Response = Vec<u8>;
+
+    fn encode(data: Vec<u8>) -> Option<Vec<u8>> {
+        Some(data)
+    }
+
+    fn decode(data: Vec<u8>) -> Option<Vec<u8>> {
+        Some(data)
+    }
+}
+
+/// The response to a request that returns no value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reply {
+    /// It succeeded, or there was nothing to do.
+    Done,
+    /// The volume is in use.
+    InUse {
+        /// The number of its clients.
+        clients: usize,
+    },
+    /// It failed.
+    Failed {
+        /// The reason.
+        message: String,
+    },
+}
+
+impl<T, E: Display> From<Result<T, E>> for Reply {
+    fn from(result: Result<T, E>) -> Self {
+        result.map_or_else(|error| Self::Failed { message: error.to_string() }, |_| Self::Done)
+    }
+}
+
+/// The response to [`Pin`] and [`HoldVolume`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Pinned {
+    /// The number of the segment that holds the pinned root; 0 for a step that pins nothing.
+    Root(u64),
+    /// It failed.
+    Failed {
+        /// The reason.
+        message: String,
+    },
+}
+
+impl<E: Display> From<Result<u64, E>> for Pinned {
+    fn from(result: Result<u64, E>) -> Self {
+        result.map_or_else(|error| Self::Failed { message: error.to_string() }, Self::Root)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wire<R: Request>(request: &R) -> String {
+        format!("{} {:?} {}", R::OPERATION as u16, R::CLASS, serde_json::to_string(request).expect("JSON"))
+    }
+
+    #[test]
+    fn requests_keep_the_numbers_and_bytes_of_released_hosts() {
+        let volume = VolumeId(7);
+        for (now, released) in [
+            (wire(&xsan_cluster::member::Report), "2 Control null"),
+            (wire(&Release { volume, force: true }), r#"3 Control {"volume":7,"force":true}"#),
+            (wire(&Resize { volume, size: 9 }), r#"4 Control {"volume":7,"size":9}"#),
+            (wire(&Serve { volume }), r#"5 Control {"volume":7}"#),
+            (wire(&Read { volume, offset: 1, length: 2 }), r#"6 Guest {"volume":7,"offset":1,"length":2}"#),
+            (wire(&Prepare { volume }), r#"7 Control {"volume":7}"#),
+            (wire(&Reconnect { volume }), r#"10 Control {"volume":7}"#),
+            (wire(&Lost { volume }), r#"12 Control {"volume":7}"#),
+            (wire(&Pin { volume }), r#"13 Control {"volume":7}"#),
+            (wire(&SnapshotSpace { volume }), r#"14 Control {"volume":7}"#),
+            (wire(&HoldVolume { volume, ticket: 5, step: 1 }), r#"15 Control {"volume":7,"ticket":5,"step":1}"#),
+            (wire(&FindUnreadable { volume, from: 3 }), r#"17 Control {"volume":7,"from":3}"#),
+        ] {
+            assert_eq!(now, released);
+        }
+        assert_eq!(Read::encode(vec![0, 255]), Some(vec![0, 255]), "data is not JSON");
+        assert_eq!(Release::decode(br#"{"in_use":{"clients":2}}"#.to_vec()), Some(Reply::InUse { clients: 2 }));
+        assert_eq!(Pin::encode(Pinned::Root(4)), Some(br#"{"root":4}"#.to_vec()));
+    }
+}

@@ -1,0 +1,231 @@
+//! Quality of service: rate limits ([`throttle`]), guest [`latency`], and reservations. While a volume lags behind its
+//! reservation, it exerts [`Pressure`], which throttles all other volumes on every host (RFC 0022).
+//!
+//! Bound: one entry for each served volume, and one for each other node.
+
+mod account;
+mod admission;
+pub mod latency;
+mod pressure;
+pub mod throttle;
+
+pub use self::account::{MEASURED_DEPTH, Reservation};
+pub use self::pressure::Pressure;
+
+use self::admission::{Admission, WAIT_MAX};
+use self::pressure::Damper;
+use crate::lock;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+use tokio::sync::Notify;
+use xsan_env::runtime::BoxFuture;
+use xsan_env::{Env, Moment};
+use xsan_types::NodeId;
+
+/// How often the pressure is updated while it has a source.
+const UPDATE_EVERY: Duration = Duration::from_millis(10);
+/// Lasting pressure is published again, because messages may be lost.
+const PUBLISH_EVERY: Duration = Duration::from_millis(100);
+/// The pressure of another host expires, because that host may be gone.
+const REMOTE_VALID_FOR: Duration = Duration::from_millis(300);
+
+/// The sources of pressure.
+#[derive(Default)]
+struct Sources {
+    volumes: Vec<Weak<VolumeQos>>,
+    damper: Damper,
+    /// The pressure of other nodes, and when it expires.
+    remote: BTreeMap<NodeId, (Pressure, Moment)>,
+    /// Whether the task that updates the pressure runs.
+    are_watched: bool,
+}
+
+/// The reservations and the pressure of one process.
+pub struct Qos {
+    env: Env,
+    pressure: AtomicU8,
+    sources: Mutex<Sources>,
+    publish: OnceLock<Box<dyn Fn(Pressure) + Send + Sync>>,
+}
+
+impl Qos {
+    /// Has no pressure yet.
+    #[must_use]
+    pub fn new(env: &Env) -> Arc<Self> {
+        let (pressure, sources) = (AtomicU8::default(), Mutex::default());
+        Arc::new(Self { env: env.clone(), pressure, sources, publish: OnceLock::new() })
+    }
+
+    /// Sets the function that sends this process's pressure to the other nodes. Only the first call has an effect.
+    pub fn publish_with(&self, publish: impl Fn(Pressure) + Send + Sync + 'static) {
+        let _ = self.publish.set(Box::new(publish));
+    }
+
+    /// Receives the pressure of another node.
+    pub fn receive(self: &Arc<Self>, node: NodeId, pressure: Pressure) {
+        let until = self.env.now().after(REMOTE_VALID_FOR);
+        self.add_source(|sources| {
+            sources.remote.insert(node, (pressure, until));
+            self.pressure.fetch_max(pressure.into(), Ordering::Relaxed);
+        });
+    }
+
+    /// Adds a volume or snapshot, without a reservation.
+    #[must_use]
+    pub fn add_volume(self: &Arc<Self>) -> Arc<VolumeQos> {
+        Arc::new(VolumeQos {
+            qos: Arc::clone(self),
+            admission: Mutex::default(),
+            is_source: AtomicBool::new(false),
+            answered: Notify::new(),
+            throttled_micros: AtomicU64::new(0),
+        })
+    }
+
+    fn pressure(&self) -> Pressure {
+        self.pressure.load(Ordering::Relaxed).into()
+    }
+
+    fn add_source(self: &Arc<Self>, add: impl FnOnce(&mut Sources)) {
+        let was_watched = {
+            let mut sources = lock(&self.sources);
+            add(&mut sources);
+            std::mem::replace(&mut sources.are_watched, true)
+        };
+        if !was_watched {
+            drop(self.env.spawn("pressure", Arc::clone(self).watch()));
+        }
+    }
+
+    /// Ends when there is neither pressure nor a source.
+    async fn watch(self: Arc<Self>) {
+        let (mut published, mut published_at) = (Pressure::NONE, self.env.now());
+        loop {
+            self.env.sleep(UPDATE_EVERY).await;
+            let now = self.env.now();
+            let (own, continues) = self.update(now);
+            let is_due = own != published || own != Pressure::NONE && now.since(published_at) >= PUBLISH_EVERY;
+            if let Some(publish) = self.publish.get().filter(|_| is_due) {
+                publish(own);
+                (published, published_at) = (own, now);
+            }
+            if !continues {
+                return;
+            }
+        }
+    }
+
+    /// Updates the pressure. Returns that of this process's volumes, and whether any source is left.
+    fn update(&self, now: Moment) -> (Pressure, bool) {
+        let (mut sources, mut own) = (lock(&self.sources), Pressure::NONE);
+        sources.volumes.retain(|volume| {
+            let pressure = volume.upgrade().and_then(|volume| volume.demand(now));
+            pressure.inspect(|pressure| own = own.max(*pressure)).is_some()
+        });
+        let own = sources.damper.follow(now, own);
+        sources.remote.retain(|_, (pressure, until)| *pressure != Pressure::NONE && now < *until);
+        let greatest = sources.remote.values().map(|(pressure, _)| *pressure).fold(own, Pressure::max);
+        self.pressure.store(greatest.into(), Ordering::Relaxed);
+        sources.are_watched = own != Pressure::NONE || !sources.volumes.is_empty() || !sources.remote.is_empty();
+        (own, sources.are_watched)
+    }
+}
+
+/// Admits the requests of one volume, for all of its clients together.
+pub struct VolumeQos {
+    qos: Arc<Qos>,
+    admission: Mutex<Admission>,
+    /// Whether it is among the sources. Changes under the lock of `admission`.
+    is_source: AtomicBool,
+    answered: Notify,
+    /// Microseconds.
+    throttled_micros: AtomicU64,
+}
+
+impl VolumeQos {
+    /// Sets its reservation.
+    pub fn reserve(&self, reservation: Option<Reservation>) {
+        lock(&self.admission).reserve(self.qos.env.now(), reservation);
+    }
+
+    /// Whether it recently got less than its reservation, although all other volumes were throttled.
+    #[must_use]
+    pub fn is_missed(&self) -> bool {
+        let now = self.qos.env.now();
+        lock(&self.admission).account(now).is_some_and(|account| account.is_missed(now))
+    }
+
+    /// The sum of the times for which its requests were throttled.
+    #[must_use]
+    pub fn throttled_micros(&self) -> u64 {
+        self.throttled_micros.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a request may begin; `None` if it may begin now.
+    #[must_use]
+    pub fn admit(self: &Arc<Self>, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.wait(bytes)?;
+        let volume = Arc::clone(self);
+        Some(Box::pin(async move {
+            let env = &volume.qos.env;
+            let since = env.now();
+            while env.now().since(since) < WAIT_MAX {
+                let answered = volume.answered.notified();
+                let Some(wait) = volume.wait(bytes) else { break };
+                // The pressure may fall meanwhile.
+                let _ = env.timeout(wait.min(UPDATE_EVERY), answered).await;
+            }
+            let waited = u64::try_from(env.now().since(since).as_micros()).unwrap_or(u64::MAX);
+            volume.throttled_micros.fetch_add(waited, Ordering::Relaxed);
+        }))
+    }
+
+    fn wait(&self, bytes: u64) -> Option<Duration> {
+        let pressure = Some(self.qos.pressure()).filter(|pressure| *pressure != Pressure::NONE)?;
+        lock(&self.admission).wait(self.qos.env.now(), pressure, bytes)
+    }
+
+    /// Counts a read or write as in flight, until the result is dropped.
+    #[must_use]
+    pub fn begin(self: &Arc<Self>, bytes: u64) -> InFlight {
+        let began = self.qos.env.now();
+        let is_new_source = {
+            let mut admission = lock(&self.admission);
+            admission.begin(began, bytes) && !self.is_source.swap(true, Ordering::Relaxed)
+        };
+        if is_new_source {
+            self.qos.add_source(|sources| sources.volumes.push(Arc::downgrade(self)));
+        }
+        InFlight { volume: Arc::clone(self), bytes, began }
+    }
+
+    /// The pressure that it exerts; `None` if it ceases to be a source until its next request.
+    fn demand(&self, now: Moment) -> Option<Pressure> {
+        let mut admission = lock(&self.admission);
+        let is_busy = admission.is_busy();
+        let pressure = admission.account(now).map(|account| account.pressure());
+        let pressure = pressure.filter(|pressure| is_busy || *pressure != Pressure::NONE);
+        self.is_source.store(pressure.is_some(), Ordering::Relaxed);
+        pressure
+    }
+}
+
+/// A request in flight.
+pub struct InFlight {
+    volume: Arc<VolumeQos>,
+    bytes: u64,
+    began: Moment,
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        let VolumeQos { qos, admission, answered, .. } = &*self.volume;
+        let pressure = qos.pressure();
+        lock(admission).end(qos.env.now(), pressure, self.bytes, self.began);
+        if pressure != Pressure::NONE {
+            answered.notify_waiters();
+        }
+    }
+}

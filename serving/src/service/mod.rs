@@ -1,0 +1,189 @@
+//! [`Serving`], which connects the components of this crate, and the exports that it offers to the gateway.
+
+mod operations;
+
+use crate::addresses::{self, AddressSettings, ServiceAddresses};
+use crate::export::snapshot::{parts_of, snapshot_info};
+use crate::export::{VolumeExport, blocked_writers, volume_info};
+use crate::group_snapshot::PausedVolumes;
+use crate::ownership::{NEWEST_FOR, Ownership};
+use crate::pools::{self, Pools};
+use crate::snapshots;
+use crate::standby::Standby;
+use crate::volumes::VolumeManager;
+use raft_meta::MetaState;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_cluster::report::NodeReport;
+use xsan_cluster::rpc::Operation;
+use xsan_cluster::{ClusterError, Member};
+use xsan_env::runtime::{BoxFuture, TaskHandle};
+
+use xsan_gateway::server::Server;
+use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
+use xsan_types::{ErrorKind, VolumeId};
+
+/// Serves the volumes of one process: a host's daemon, or `xsan dev`, which has no remote peers.
+pub struct Serving {
+    ownership: Arc<Ownership>,
+    pools: Arc<Pools>,
+    addresses: Arc<ServiceAddresses>,
+    standby: Arc<Standby>,
+    paused: PausedVolumes,
+    /// Where the findings are saved.
+    dir: PathBuf,
+}
+
+impl Serving {
+    /// Serves nothing yet. Loads the findings that the previous process saved in `dir`.
+    #[must_use]
+    pub fn new(
+        member: &Member,
+        volumes: VolumeManager,
+        pools: Pools,
+        addresses: AddressSettings,
+        dir: &Path,
+    ) -> Arc<Self> {
+        volumes.findings().load(dir);
+        let others = member.clone();
+        volumes.qos().publish_with(move |pressure| others.broadcast(Operation::Pressure, &pressure));
+        let ownership = Arc::new(Ownership::new(member.clone(), volumes));
+        Arc::new(Self {
+            pools: Arc::new(pools),
+            addresses: ServiceAddresses::new(&ownership, addresses),
+            standby: Standby::new(&ownership),
+            paused: PausedVolumes::default(),
+            dir: dir.to_owned(),
+            ownership,
+        })
+    }
+
+    /// Starts the background tasks, which run until they are aborted.
+    #[must_use]
+    pub fn start(&self) -> Vec<TaskHandle> {
+        let Member { env, consensus, .. } = self.member();
+        let mut tasks = vec![
+            env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
+            env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
+            env.spawn("snapshots", snapshots::follow(env.clone(), self.volumes().clone(), Arc::clone(consensus))),
+        ];
+        if self.member().own().is_some() {
+            tasks.extend([
+                env.spawn("addresses", addresses::maintain(Arc::clone(&self.addresses))),
+                env.spawn("address owners", addresses::assign_owners(Arc::clone(&self.addresses))),
+                env.spawn("findings", self.volumes().clone().save_findings(self.dir.clone())),
+            ]);
+        }
+        tasks
+    }
+
+    /// The handle on the cluster.
+    #[must_use]
+    pub fn member(&self) -> &Member {
+        &self.ownership.member
+    }
+
+    /// The attached volumes.
+    #[must_use]
+    pub fn volumes(&self) -> &VolumeManager {
+        &self.ownership.volumes
+    }
+
+    /// The pools.
+    #[must_use]
+    pub fn pools(&self) -> &Arc<Pools> {
+        &self.pools
+    }
+
+    /// The service addresses.
+    #[must_use]
+    pub fn addresses(&self) -> &Arc<ServiceAddresses> {
+        &self.addresses
+    }
+
+    /// Sets the gateway whose clients are counted and disconnected. Only the first call has an effect.
+    pub fn set_gateway(&self, gateway: Server) {
+        let _ = self.ownership.gateway.set(gateway);
+        self.addresses.reconcile_soon();
+    }
+
+    /// The number of clients that are connected to a volume here.
+    #[must_use]
+    pub fn clients(&self, volume: VolumeId) -> usize {
+        self.ownership.clients(volume)
+    }
+
+    /// Stops serving the volumes that have a newer owner in `view`, or were deleted.
+    pub fn fence(&self, view: &MetaState) {
+        self.ownership.fence(view);
+    }
+
+    /// Adds the volumes, buckets and service addresses of this process to its report.
+    pub fn add_to(&self, report: &mut NodeReport) {
+        report.add_volumes(self.volumes(), |volume| self.clients(volume));
+        report.taking.extend(self.ownership.takeovers());
+        report.tiers = self.pools.tier_reports();
+        report.kept_out =
+            self.ownership.gateway.get().map_or_else(Vec::new, |gateway| blocked_writers(gateway, self.volumes()));
+        report.addresses = self.addresses.reports();
+    }
+
+    /// Hands all volumes over, and saves the findings.
+    pub async fn close(&self) {
+        self.ownership.close().await;
+        self.volumes().findings().save(&self.dir, &self.member().view());
+    }
+}
+
+/// All volumes and snapshots of the cluster, as the clients of this host see them.
+impl Exports for Serving {
+    fn list(&self) -> BoxFuture<'static, Vec<(String, String)>> {
+        self.volumes().list()
+    }
+
+    fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>> {
+        let (member, name) = (self.member().clone(), name.to_owned());
+        Box::pin(async move {
+            let info = |view: &MetaState| {
+                volume_info(view, &name, transport).or_else(|| snapshot_info(view, &name, transport))
+            };
+            if info(&member.view()).is_none() {
+                // It may have just been created through another host.
+                member.env.timeout(Duration::from_secs(1), member.newest_view()).await;
+            }
+            info(&member.view())
+        })
+    }
+
+    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+        let (ownership, standby, name) = (Arc::clone(&self.ownership), Arc::clone(&self.standby), name.to_owned());
+        Box::pin(async move {
+            if parts_of(&name).is_some() {
+                // A stale view lacks a snapshot that was just created.
+                let member = &ownership.member;
+                let has_quorum = matches!(member.env.timeout(NEWEST_FOR, member.newest_view()).await, Some(Ok(_)));
+                return match ownership.volumes.open_snapshot(&name, transport).await {
+                    Err(error) if !has_quorum => Err(OpenError::NotYet(error.to_string())),
+                    opened => opened,
+                };
+            }
+            match ownership.open_for_client(&name).await {
+                Ok(attached) => Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>),
+                Err(error) if error.kind() == ErrorKind::NotFound => Err(OpenError::NotFound),
+                Err(error) => {
+                    let elsewhere = matches!(error, ClusterError::ServedElsewhere { .. });
+                    if let Some(export) = elsewhere.then(|| standby.open(&name, transport)).flatten() {
+                        return Ok(export);
+                    }
+                    tracing::warn!(volume = name, %error, "cannot serve the volume");
+                    // Clients treat a refusal as "no such export", and do not retry.
+                    match error.kind() == ErrorKind::Unavailable && !elsewhere {
+                        true => Err(OpenError::NotYet(error.to_string())),
+                        false => Err(OpenError::Unavailable(error.to_string())),
+                    }
+                }
+            }
+        })
+    }
+}

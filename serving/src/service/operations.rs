@@ -1,0 +1,243 @@
+//! Administrative operations on volumes. Each one runs on the volume's owner: directly if that is this process, and otherwise
+//! through a request of [`crate::protocol`], whose handler is also here.
+
+use super::Serving;
+use crate::data_loss::{KnownLoss, find_unreadable};
+use crate::export::{ANSWERED_WITHIN, export_key, reconnect_clients};
+use crate::protocol::{
+    FindUnreadable, Lost, MOVED, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Resize, Serve, SnapshotSpace,
+};
+use crate::volumes::Attached;
+use crate::{group_snapshot, rebuild, standby};
+use lsm_block::VolumeError;
+use raft_meta::PinId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_api::Unreadable;
+use xsan_cluster::ClusterError;
+use xsan_cluster::rpc::{Handlers, Operation, Request};
+use xsan_types::{CheckpointRef, NodeId, VolumeId};
+
+/// A resize waits for the writes in flight.
+const RESIZE_FOR: Duration = Duration::from_secs(30);
+/// How long the owner may take to write the checkpoint that is pinned.
+const PIN_FOR: Duration = Duration::from_secs(120);
+/// How long the owner may take to report the space of snapshots.
+const SPACE_FOR: Duration = Duration::from_secs(10);
+/// How long the owner may take for a request about lost data.
+const INSPECT_FOR: Duration = Duration::from_secs(30);
+
+#[allow(
+    clippy::missing_errors_doc,
+    reason = "each fails if the volume does not exist, or its owner fails or does not respond"
+)]
+impl Serving {
+    /// Registers the handlers for the requests of other hosts.
+    pub fn register(self: &Arc<Self>, handlers: &mut Handlers) {
+        handlers.on(self, |this, _, Prepare { volume }| async move { Some(this.prepare_here(volume).await) });
+        handlers.on(self, |this, _, Release { volume, force }| async move { Some(this.release(volume, force).await) });
+        handlers.on(self, |this, _, Resize { volume, size }| async move { Some(this.resize_here(volume, size).await) });
+        handlers.on(self, |this, _, Reconnect { volume }| async move { Some(this.reconnect_here(volume).await) });
+        handlers.on(self, |this, _, Serve { volume }| async move { Some(this.addresses.serve(volume).await) });
+        handlers.on(self, |this, _, Pin { volume }| async move { Some(this.pin_here(volume).await) });
+        handlers.on(self, |this, _, step| async move { Some(this.hold_here(step).await) });
+        handlers.on(self, |this, _, read: Read| async move { standby::read(this.volumes(), read).await });
+        handlers.on(self, |this, _, SnapshotSpace { volume }| async move {
+            Some(this.ownership.open_for_peer(volume).await?.volume.index().held().alone)
+        });
+        handlers.on(self, |this, _, Lost { volume }| async move {
+            KnownLoss::of(&this.member().env, &*this.ownership.open_for_peer(volume).await?).await.ok()
+        });
+        handlers.on(self, |this, _, FindUnreadable { volume, from }| async move {
+            Some(find_unreadable(&this.member().env, &*this.ownership.open_for_peer(volume).await?, from).await)
+        });
+        handlers.on(self, |this, _, rebuild::Rebuild(order)| async move {
+            rebuild::execute(this.volumes(), order).await.map(rebuild::Rebuilt)
+        });
+        let qos = Arc::clone(self.volumes().qos());
+        handlers.on_message(Operation::Pressure, move |from, pressure| qos.receive(from.node, pressure));
+    }
+
+    async fn call<R: Request>(
+        &self,
+        owner: NodeId,
+        request: R,
+        timeout: Duration,
+    ) -> Result<R::Response, ClusterError> {
+        self.member().call(owner, &request, timeout).await.ok_or_else(|| self.member().no_answer(owner))
+    }
+
+    fn name_of(&self, node: NodeId) -> String {
+        self.member().view().nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
+    }
+
+    /// Moves a volume to this process, and disconnects its clients elsewhere.
+    pub async fn attach(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
+        self.ownership.attach(name).await
+    }
+
+    /// Serves a volume for a client that connects here, unless another node serves it to other clients.
+    pub async fn open_for_client(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
+        self.ownership.open_for_client(name).await
+    }
+
+    /// Lets clients open a volume here while another node serves it.
+    pub async fn stand_by(&self, name: &str) -> Result<(), ClusterError> {
+        self.standby.grant(name).await
+    }
+
+    /// Handles [`Prepare`].
+    pub async fn prepare_here(&self, volume: VolumeId) -> Reply {
+        self.ownership.prepare(volume).await
+    }
+
+    /// Makes another node that serves a volume write a checkpoint. Returns whether one did.
+    pub async fn checkpoint_elsewhere(&self, volume: VolumeId) -> bool {
+        let Some(owner) = self.ownership.other_owner(&self.member().view(), volume) else { return false };
+        matches!(self.call(owner, Prepare { volume }, INSPECT_FOR).await, Ok(Reply::Done))
+    }
+
+    /// Handles [`Release`].
+    pub async fn release(&self, volume: VolumeId, force: bool) -> Reply {
+        self.ownership.release(volume, force, self.addresses.drain(volume)).await
+    }
+
+    /// Changes the size of a volume.
+    pub async fn resize(&self, name: &str, size: u64) -> Result<(), ClusterError> {
+        let (volume, Some(owner)) = self.ownership.locate(name).await? else {
+            return Ok(self.resize_attached(&*self.open_for_client(name).await?, size).await?);
+        };
+        match self.call(owner, Resize { volume, size }, RESIZE_FOR).await? {
+            Reply::Done => Ok(()),
+            Reply::Failed { message } => Err(ClusterError::Invalid(message)),
+            Reply::InUse { .. } => Err(self.member().no_answer(owner)),
+        }
+    }
+
+    /// Handles [`Resize`].
+    pub async fn resize_here(&self, volume: VolumeId, size: u64) -> Reply {
+        match self.ownership.open_for_peer(volume).await {
+            Some(attached) => self.resize_attached(&attached, size).await.into(),
+            None => Reply::Failed { message: MOVED.into() },
+        }
+    }
+
+    async fn resize_attached(&self, attached: &Attached, size: u64) -> Result<(), VolumeError> {
+        attached.volume.resize(size).await?;
+        if let Some(gateway) = self.ownership.gateway.get() {
+            gateway.resized(&export_key(attached.id));
+        }
+        Ok(())
+    }
+
+    /// Makes the clients of a volume reconnect.
+    pub async fn reconnect_clients(&self, name: &str) -> Result<(), ClusterError> {
+        match self.ownership.locate(name).await? {
+            (volume, None) => drop(self.reconnect_here(volume).await),
+            (volume, Some(owner)) => {
+                if self.call(owner, Reconnect { volume }, 2 * ANSWERED_WITHIN).await? != Reply::Done {
+                    return Err(self.member().no_answer(owner));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles [`Reconnect`]. The clients then see every change that preceded the request.
+    pub async fn reconnect_here(&self, volume: VolumeId) -> Reply {
+        let newest = self.member().newest_view().await;
+        if let (Ok(_), Some(gateway)) = (&newest, self.ownership.gateway.get()) {
+            reconnect_clients(gateway, volume).await;
+        }
+        newest.into()
+    }
+
+    /// Creates a snapshot that has no name yet.
+    pub async fn pin(&self, name: &str) -> Result<PinId, ClusterError> {
+        let (volume, owner) = self.ownership.locate(name).await?;
+        let root = match owner {
+            None => self.open_for_client(name).await?.pin(&self.member().env).await?.segment.number,
+            Some(owner) => match self.call(owner, Pin { volume }, PIN_FOR).await? {
+                Pinned::Root(root) => root,
+                Pinned::Failed { message } => return Err(ClusterError::Invalid(message)),
+            },
+        };
+        Ok(PinId { volume, root })
+    }
+
+    /// Handles [`Pin`].
+    pub async fn pin_here(&self, volume: VolumeId) -> Pinned {
+        let Some(attached) = self.ownership.open_for_peer(volume).await else { return Err(MOVED).into() };
+        attached.pin(&self.member().env).await.map(|pin| pin.segment.number).into()
+    }
+
+    /// As [`Serving::pin`], for several volumes at one instant.
+    pub async fn pin_group(&self, names: &[String]) -> Result<Vec<PinId>, ClusterError> {
+        group_snapshot::coordinate(&self.ownership, names).await
+    }
+
+    /// Handles [`HoldVolume`](crate::protocol::HoldVolume).
+    pub async fn hold_here(&self, step: crate::protocol::HoldVolume) -> Pinned {
+        self.paused.step(&self.ownership, step).await
+    }
+
+    /// The bytes that only one snapshot of a volume holds, by the number of that snapshot's root segment.
+    pub async fn snapshot_space(&self, name: &str) -> Result<BTreeMap<u64, u64>, ClusterError> {
+        match self.ownership.locate(name).await? {
+            (volume, Some(owner)) => self.call(owner, SnapshotSpace { volume }, SPACE_FOR).await,
+            (volume, None) => Ok(self.volumes().attach(volume).await?.volume.index().held().alone),
+        }
+    }
+
+    /// Moves a volume without clients here, and then acts as [`VolumeManager::roll_back`](crate::VolumeManager::roll_back).
+    pub async fn roll_back(
+        &self,
+        name: &str,
+        to: CheckpointRef,
+        size: u64,
+        kept: CheckpointRef,
+    ) -> Result<(), ClusterError> {
+        let volume = self.attach(name).await?.id;
+        self.volumes().roll_back(volume, to, size, kept).await?;
+        self.ownership.hand_over(volume).await;
+        Ok(())
+    }
+
+    /// The ranges of a volume that are known to be lost.
+    pub async fn lost(&self, name: &str) -> Result<KnownLoss, ClusterError> {
+        match self.ownership.locate(name).await? {
+            (volume, None) => Ok(KnownLoss::of(&self.member().env, &*self.volumes().attach(volume).await?).await?),
+            // Without a response, the owner has released the volume meanwhile or runs an older release.
+            (volume, Some(owner)) => (self.call(owner, Lost { volume }, INSPECT_FOR).await)
+                .map_err(|_| ClusterError::ServedElsewhere { name: name.to_owned(), node: self.name_of(owner) }),
+        }
+    }
+
+    /// Reads a volume for a short time, starting at byte `from`, and returns the ranges that cannot be read.
+    pub async fn unreadable(&self, name: &str, from: u64) -> Result<Unreadable, ClusterError> {
+        let found = match self.ownership.locate(name).await? {
+            (volume, None) => find_unreadable(&self.member().env, &*self.volumes().attach(volume).await?, from).await,
+            (volume, Some(owner)) => (self.call(owner, FindUnreadable { volume, from }, INSPECT_FOR).await)
+                .unwrap_or_else(|_| Err(format!("{} is not responding or runs an older release", self.name_of(owner)))),
+        };
+        found.map_err(|why| ClusterError::Unread { name: name.to_owned(), why })
+    }
+
+    /// Makes other nodes release a volume that is to be deleted. Fails if it has clients, unless `force` is set.
+    pub async fn vacate(&self, volume: VolumeId, force: bool) -> Result<(), ClusterError> {
+        self.ownership.vacate(volume, force).await
+    }
+
+    /// Permanently deletes a vacated volume.
+    pub async fn retire(&self, volume: VolumeId) -> Result<(), ClusterError> {
+        self.volumes().delete(volume).await?;
+        self.ownership.disconnect(volume).await;
+        Ok(())
+    }
+
+    /// Stops serving a volume that is in the trash.
+    pub async fn close_trashed(&self, volume: VolumeId) {
+        self.ownership.close_trashed(volume).await;
+    }
+}

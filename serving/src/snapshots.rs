@@ -1,0 +1,163 @@
+//! The owner's background work for snapshots (RFC 0016): schedules, releasing the pins of deleted snapshots, and flattening clones.
+
+use crate::volumes::{Attached, VolumeManager};
+use raft_meta::{Command, Consensus, MetaState, Name, PinId, Schedule, Snapshot, SnapshotCommand};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use xsan_api::text::name_of_time;
+use xsan_cluster::ClusterError;
+use xsan_cluster::schedule::{due_in, outdated};
+use xsan_env::{Env, Moment};
+use xsan_types::{BLOCK_BYTES, VolumeId};
+
+/// The pause after a scheduled snapshot has failed.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// Performs that work for the attached volumes, until it is aborted.
+pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
+    let (mut applied, mut arrivals) = (meta.subscribe(), volumes.arrivals());
+    loop {
+        applied.borrow_and_update();
+        arrivals.borrow_and_update();
+        let (view, now) = (meta.view(), env.now());
+        let mut next: Option<Moment> = None;
+        for attached in volumes.all_serving() {
+            attached.volume.keep_warm(!view.readers_of(attached.id).is_empty());
+            let (roots, again) = attached.pins.take_unneeded(&view, attached.id, now);
+            next = next.into_iter().chain(again).min();
+            if !roots.is_empty() {
+                release_pins(&env, &attached, roots);
+            }
+            if let Some(schedule) = view.schedules.get(&attached.id).filter(|_| !attached.is_for_repair()) {
+                let due = run_schedule(&env, &volumes, &attached, *schedule, &meta);
+                next = next.into_iter().chain([now.after(due)]).min();
+            }
+            if view.is_clone(attached.id) {
+                follow_clone(&env, &attached, &view, &meta);
+            }
+        }
+        let changes = async {
+            tokio::select! {
+                biased;
+                changed = applied.changed() => changed,
+                changed = arrivals.changed() => changed,
+            }
+        };
+        let changed = match next {
+            Some(next) => env.timeout(next.since(now).max(Duration::from_secs(1)), changes).await,
+            None => Some(changes.await),
+        };
+        if changed.is_some_and(|changed| changed.is_err()) {
+            return;
+        }
+    }
+}
+
+fn release_pins(env: &Env, attached: &Arc<Attached>, roots: Vec<u64>) {
+    let attached = Arc::clone(attached);
+    drop(env.spawn("unpin", async move {
+        match attached.volume.unpin(roots).await {
+            Ok(()) => tracing::debug!(volume = attached.name(), "released the data of deleted snapshots"),
+            // This process or the next owner retries.
+            Err(error) => tracing::info!(volume = attached.name(), %error, "cannot release the data of deleted snapshots yet; will retry"),
+        }
+    }));
+}
+
+/// Starts the next scheduled snapshot if it is due. Returns when to check again.
+fn run_schedule(
+    env: &Env,
+    volumes: &VolumeManager,
+    attached: &Arc<Attached>,
+    schedule: Schedule,
+    meta: &Arc<dyn Consensus>,
+) -> Duration {
+    let now_millis = env.wall_millis();
+    let known: Vec<_> = volumes.view().snapshots_of(attached.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
+    let due = due_in(&schedule, &known, now_millis);
+    if due > 0 {
+        return Duration::from_millis(due);
+    }
+    if !attached.snapshot_tasks.is_creating.swap(true, Ordering::Relaxed) {
+        let (env, volumes, attached, meta) = (env.clone(), volumes.clone(), Arc::clone(attached), Arc::clone(meta));
+        drop(env.clone().spawn("created a scheduled snapshot", async move {
+            if let Err(error) = snapshot_on_schedule(&env, &volumes, &attached, schedule, &*meta).await {
+                tracing::warn!(volume = attached.name(), %error, "cannot create a scheduled snapshot; will retry");
+                env.sleep(RETRY_AFTER).await;
+            }
+            attached.snapshot_tasks.is_creating.store(false, Ordering::Relaxed);
+        }));
+    }
+    RETRY_AFTER
+}
+
+async fn snapshot_on_schedule(
+    env: &Env,
+    volumes: &VolumeManager,
+    attached: &Arc<Attached>,
+    schedule: Schedule,
+    meta: &dyn Consensus,
+) -> Result<(), ClusterError> {
+    let (volume, pin) = (attached.id, attached.pin(env).await?);
+    // Taken after the pin, so that the content is no newer than the name says.
+    let now_millis = env.wall_millis();
+    let name = name_of_time(now_millis).parse()?;
+    let snapshot = Snapshot { name, created_millis: now_millis, locked_until_millis: 0, is_scheduled: true };
+    let pins = vec![PinId { volume, root: pin.segment.number }];
+    meta.propose(Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).await?;
+    let known: Vec<_> = meta.view().snapshots_of(volume).map(|(_, _, snapshot)| snapshot.clone()).collect();
+    let unneeded = match repeated(volumes, volume, &known).await? {
+        Some(name) => vec![name],
+        None => outdated(&schedule, &known, now_millis),
+    };
+    for name in unneeded {
+        meta.propose(Command::Snapshot(SnapshotCommand::Delete { volume, name, now_millis })).await?;
+    }
+    Ok(())
+}
+
+/// The second newest scheduled snapshot, if it equals both of its neighbours. Identical snapshots would displace older ones that
+/// differ, and a guest that is shut down would lose its history.
+async fn repeated(volumes: &VolumeManager, id: VolumeId, known: &[Snapshot]) -> Result<Option<Name>, ClusterError> {
+    let mut scheduled: Vec<&Snapshot> = known.iter().filter(|one| one.is_scheduled).collect();
+    scheduled.sort_by_key(|one| std::cmp::Reverse(one.created_millis));
+    let [newest, middle, before, ..] = scheduled[..] else { return Ok(None) };
+    let is_free = middle.locked_until_millis == 0;
+    let is_repeated = is_free
+        && are_equal(volumes, id, &newest.name, &middle.name).await?
+        && are_equal(volumes, id, &middle.name, &before.name).await?;
+    Ok(is_repeated.then(|| middle.name.clone()))
+}
+
+/// Flattens a clone if that was requested, and records when it no longer depends on its parent.
+fn follow_clone(env: &Env, attached: &Arc<Attached>, view: &MetaState, meta: &Arc<dyn Consensus>) {
+    if view.flattening.contains(&attached.id) && !attached.snapshot_tasks.is_flattening.swap(true, Ordering::Relaxed) {
+        // The call starts it.
+        drop(attached.volume.flatten());
+    }
+    if !attached.snapshot_tasks.is_watched.swap(true, Ordering::Relaxed) {
+        let (volume, flat, meta) = (attached.id, attached.volume.flattened(), Arc::clone(meta));
+        drop(env.spawn("clone", async move {
+            if flat.await {
+                // If this fails, the next owner records it.
+                let _ = meta.propose(Command::Snapshot(SnapshotCommand::Flattened { volume })).await;
+            }
+        }));
+    }
+}
+
+/// Whether two snapshots of a volume hold the same.
+async fn are_equal(volumes: &VolumeManager, volume: VolumeId, one: &Name, other: &Name) -> Result<bool, ClusterError> {
+    let one = volumes.read_snapshot(volume, one.as_str()).await?;
+    let other = volumes.read_snapshot(volume, other.as_str()).await?;
+    let (size, mut at) = (one.size(), 0);
+    while at < size {
+        let runs = one.changes(&other, at, size - at, 2).await?;
+        if runs.iter().any(|run| run.is_changed) {
+            return Ok(false);
+        }
+        at += runs.iter().map(|run| run.blocks).sum::<u64>() * BLOCK_BYTES;
+    }
+    Ok(size == other.size())
+}

@@ -1,0 +1,300 @@
+//! Standby for live migration (RFC 0008): QEMU opens a volume on the destination host while the source host still serves it.
+//! Reads are forwarded to the owner, and the first write moves the volume here.
+
+use crate::export::{Outcome, VolumeExport, export_key, volume_info};
+use crate::lock;
+use crate::ownership::Ownership;
+use crate::protocol::Read;
+use crate::volumes::{Attached, VolumeManager};
+use lsm_block::Piece;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::OnceCell;
+use xsan_cluster::{ClusterError, Member};
+use xsan_env::runtime::BoxFuture;
+use xsan_env::{Buf, Moment};
+use xsan_gateway::{Export, ExportError, ExportInfo, ReadPiece, StatusExtent, Transport};
+use xsan_types::{ErrorKind, NodeId, VolumeId};
+
+/// How long a grant allows clients to connect.
+pub const OPEN_WITHIN: Duration = Duration::from_secs(600);
+/// The largest read that is forwarded in one request.
+const READ_BYTES_MAX: u32 = 1 << 20;
+/// How long the owner may take for one request.
+const READ_WITHIN: Duration = Duration::from_secs(2);
+/// How long a read is retried.
+const READ_FOR: Duration = Duration::from_secs(60);
+/// How long reads fail before an online owner is asked to release the volume. Until then its own client may reconnect.
+const ASK_AFTER: Duration = Duration::from_secs(10);
+/// How long a write may wait for the volume to move. After that, its client may have resent it elsewhere.
+const CHANGE_WITHIN: Duration = Duration::from_secs(10);
+/// The pause before a read is retried.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Permission to open a volume here while another node serves it, and to move it here once.
+#[derive(Debug)]
+pub struct Grant {
+    since: Moment,
+    is_used: AtomicBool,
+}
+
+/// The volumes for which this host is on standby.
+pub(crate) struct Standby {
+    ownership: Arc<Ownership>,
+    grants: Mutex<BTreeMap<VolumeId, Arc<Grant>>>,
+}
+
+impl Standby {
+    pub fn new(ownership: &Arc<Ownership>) -> Arc<Self> {
+        Arc::new(Self { ownership: Arc::clone(ownership), grants: Mutex::default() })
+    }
+
+    /// Lets clients open a volume here while another node serves it.
+    pub async fn grant(&self, name: &str) -> Result<(), ClusterError> {
+        let member = &self.ownership.member;
+        if member.own().is_none() {
+            let reason = "all nodes run in one process, so a live migration does not need to move the volume";
+            return Err(ClusterError::Invalid(reason.into()));
+        }
+        let (volume, _) = self.ownership.locate(name).await?;
+        tracing::info!(volume = name, "on standby for a live migration to this node");
+        lock(&self.grants).insert(volume, Arc::new(Grant { since: member.env.now(), is_used: AtomicBool::new(false) }));
+        Ok(())
+    }
+
+    /// Opens a session on a volume that another node serves, if that was granted.
+    pub fn open(self: &Arc<Self>, name: &str, transport: Transport) -> Option<Arc<dyn Export>> {
+        let (view, now) = (self.ownership.member.view(), self.ownership.member.env.now());
+        let volume = view.volume_named(name)?.id;
+        let mut grants = lock(&self.grants);
+        grants.retain(|_, grant| now.since(grant.since) < OPEN_WITHIN);
+        let grant = Arc::clone(grants.get(&volume)?);
+        // Until the volume is here, a flush does not cover the writes of other connections.
+        let info = ExportInfo { multi_conn: false, ..volume_info(&view, name, transport)? };
+        let (standby, here, ended) = (Arc::clone(self), OnceCell::new(), AtomicBool::new(false));
+        Some(Arc::new(StandbyExport(Arc::new(Session { standby, volume, info, transport, grant, here, ended }))))
+    }
+}
+
+/// Handles [`Read`]. Returns `None` if the volume is not served here, or the read fails.
+pub async fn read(volumes: &VolumeManager, read: Read) -> Option<Vec<u8>> {
+    let attached = volumes.serving(read.volume).filter(|_| read.length <= READ_BYTES_MAX)?;
+    let pieces = attached.volume.read(read.offset, u64::from(read.length)).await.ok()?;
+    let mut bytes = Vec::with_capacity(read.length as usize);
+    for piece in pieces {
+        match piece {
+            Piece::Data(data) => bytes.extend_from_slice(&data),
+            Piece::Hole(length) => bytes.resize(bytes.len() + usize::try_from(length).ok()?, 0),
+        }
+    }
+    Some(bytes)
+}
+
+/// A client's session on a volume that another node served when it was opened. It is dropped when the connection ends, although
+/// its requests may still be running.
+pub struct StandbyExport(Arc<Session>);
+
+impl Drop for StandbyExport {
+    fn drop(&mut self) {
+        self.client_left();
+    }
+}
+
+struct Session {
+    standby: Arc<Standby>,
+    volume: VolumeId,
+    /// As of the start of the session.
+    info: ExportInfo,
+    transport: Transport,
+    grant: Arc<Grant>,
+    /// Set when the volume is served here.
+    here: OnceCell<VolumeExport>,
+    /// Set when the connection has ended: the client may have made newer writes elsewhere.
+    ended: AtomicBool,
+}
+
+impl Session {
+    fn member(&self) -> &Member {
+        &self.standby.ownership.member
+    }
+
+    fn owner(&self) -> Option<NodeId> {
+        self.standby.ownership.other_owner(&self.member().view(), self.volume)
+    }
+
+    fn name(&self) -> Result<String, ClusterError> {
+        let view = self.member().view();
+        let volume = view.volume(self.volume).ok_or_else(|| ClusterError::NoVolume(self.volume.to_string()))?;
+        Ok(volume.name.to_string())
+    }
+
+    fn has_ended(&self) -> bool {
+        self.ended.load(Ordering::Relaxed)
+    }
+
+    /// Opens the volume as for a new client, which never takes it from other clients.
+    async fn opened(&self) -> Result<&VolumeExport, ClusterError> {
+        let open = || async {
+            let name = self.name()?;
+            self.standby.ownership.open(self.volume, &name).await.map(|attached| self.serve(attached))
+        };
+        self.here.get_or_try_init(open).await
+    }
+
+    /// Moves the volume here, and disconnects its other clients.
+    async fn moved(&self) -> Result<&VolumeExport, ClusterError> {
+        if self.grant.is_used.load(Ordering::Relaxed) {
+            return self.opened().await;
+        }
+        let is_wanted = || !self.has_ended();
+        let move_here = || async {
+            self.standby.ownership.move_here(self.volume, is_wanted).await.map(|attached| self.serve(attached))
+        };
+        self.here.get_or_try_init(move_here).await
+    }
+
+    /// Uses up the grant, now that the volume is served here.
+    fn serve(&self, attached: Arc<Attached>) -> VolumeExport {
+        self.grant.is_used.store(true, Ordering::Relaxed);
+        let mut grants = lock(&self.standby.grants);
+        if grants.get(&self.volume).is_some_and(|grant| Arc::ptr_eq(grant, &self.grant)) {
+            grants.remove(&self.volume);
+        }
+        VolumeExport::new(attached, self.transport)
+    }
+
+    /// The export for a write that arrived at `since`. On an error the client reconnects and resends the write.
+    async fn changed(&self, since: Moment) -> Result<&VolumeExport, ExportError> {
+        let moved = match self.has_ended() {
+            true => Err(ClusterError::Left),
+            false => self.moved().await,
+        };
+        let here = moved.map_err(|error| {
+            tracing::warn!(volume = %self.volume, %error, "cannot move the volume to this node");
+            ExportError::Moved
+        })?;
+        let waited = self.member().env.now().since(since);
+        if self.has_ended() || waited > CHANGE_WITHIN {
+            tracing::warn!(volume = %self.volume, ?waited, "rejected a write that was waiting for the volume to move to this node");
+            return Err(ExportError::Moved);
+        }
+        Ok(here)
+    }
+
+    async fn read_at_owner(&self, offset: u64, length: u32) -> Option<Vec<ReadPiece>> {
+        let mut pieces = Vec::new();
+        let mut done = 0;
+        while done < length {
+            let owner = self.owner()?;
+            let part = (length - done).min(READ_BYTES_MAX);
+            let read = Read { volume: self.volume, offset: offset + u64::from(done), length: part };
+            let bytes =
+                self.member().call(owner, &read, READ_WITHIN).await.filter(|bytes| bytes.len() == part as usize)?;
+            pieces.push(ReadPiece::Data(Buf::copied(&bytes)));
+            done += part;
+        }
+        Some(pieces)
+    }
+
+    async fn read(&self, offset: u64, length: u32) -> Result<Vec<ReadPiece>, ExportError> {
+        let env = &self.member().env;
+        let since = env.now();
+        while !self.has_ended() {
+            if let Some(pieces) = self.read_at_owner(offset, length).await {
+                return Ok(pieces);
+            }
+            let failing_for = env.now().since(since);
+            let is_served = self.owner().is_some();
+            if is_served && failing_for < ASK_AFTER {
+                env.sleep(RETRY_AFTER).await;
+                continue;
+            }
+            match self.opened().await {
+                Ok(here) => return here.read(offset, length).await,
+                Err(error) if error.kind() == ErrorKind::NotFound => return Err(ExportError::Moved),
+                Err(error) if failing_for > READ_FOR => {
+                    tracing::warn!(volume = %self.volume, %error, "a standby read failed");
+                    return Err(ExportError::Io);
+                }
+                Err(_) => env.sleep(RETRY_AFTER).await,
+            }
+        }
+        Err(ExportError::Moved)
+    }
+}
+
+impl StandbyExport {
+    /// Performs a write here, after moving the volume if necessary.
+    fn change<F>(&self, change: F) -> Outcome<()>
+    where
+        F: FnOnce(&VolumeExport) -> Outcome<()> + Send + 'static,
+    {
+        if let Some(here) = self.0.here.get() {
+            return change(here);
+        }
+        let (session, since) = (Arc::clone(&self.0), self.0.member().env.now());
+        Box::pin(async move { change(session.changed(since).await?).await })
+    }
+}
+
+impl Export for StandbyExport {
+    fn key(&self) -> String {
+        export_key(self.0.volume)
+    }
+
+    fn is_shared(&self) -> bool {
+        self.0.member().view().is_shared(self.0.volume)
+    }
+
+    fn client_left(&self) {
+        self.0.ended.store(true, Ordering::Relaxed);
+        if let Some(here) = self.0.here.get() {
+            here.client_left();
+        }
+    }
+
+    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.0.here.get()?.turn(bytes)
+    }
+
+    fn info(&self) -> ExportInfo {
+        self.0.here.get().map_or_else(|| self.0.info.clone(), VolumeExport::info)
+    }
+
+    fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>> {
+        if let Some(here) = self.0.here.get() {
+            return here.read(offset, length);
+        }
+        let session = Arc::clone(&self.0);
+        Box::pin(async move { session.read(offset, length).await })
+    }
+
+    fn write(&self, offset: u64, data: Buf, fua: bool) -> Outcome<()> {
+        self.change(move |here| here.write(offset, data, fua))
+    }
+
+    fn flush(&self) -> Outcome<()> {
+        match self.0.here.get() {
+            Some(here) => here.flush(),
+            // This session has written nothing yet.
+            None => Box::pin(std::future::ready(Ok(()))),
+        }
+    }
+
+    fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
+        self.change(move |here| here.trim(offset, length, fua))
+    }
+
+    fn zero(&self, offset: u64, length: u64, fua: bool, no_hole: bool) -> Outcome<()> {
+        self.change(move |here| here.zero(offset, length, fua, no_hole))
+    }
+
+    fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
+        match self.0.here.get() {
+            Some(here) => here.status(offset, length, extents_max),
+            None => Box::pin(std::future::ready(Ok(vec![StatusExtent { length, hole: false, zero: false }]))),
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! One attached volume: its engine, and the state that this process keeps for it.
+
+use super::Inner;
+use super::capacity::Limits;
+use super::migration::Migration;
+use super::pins::Pins;
+use crate::qos::VolumeQos;
+use crate::qos::latency::Latency;
+use crate::qos::throttle::{Rates, Throttle};
+use lsm_block::{SegmentStore, Volume};
+use raft_meta::{Consensus, OnFull};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, RwLock};
+use std::time::Duration;
+use xsan_cluster::ClusterError;
+use xsan_env::runtime::BoxFuture;
+use xsan_env::{Env, Moment};
+use xsan_pool::HomeStore;
+use xsan_types::{CheckpointRef, PoolId, VolumeId};
+
+/// How often a throttled request checks whether the rate limits have changed.
+const RECHECK_EVERY: Duration = Duration::from_millis(250);
+
+/// Which background tasks of [`crate::snapshots`] have been started for a volume.
+#[derive(Default)]
+pub(crate) struct SnapshotTasks {
+    pub is_creating: AtomicBool,
+    pub is_flattening: AtomicBool,
+    pub is_watched: AtomicBool,
+}
+
+/// A volume that this process serves.
+pub struct Attached {
+    /// Its id.
+    pub id: VolumeId,
+    /// Its engine.
+    pub volume: Arc<Volume>,
+    pub(crate) latency: Latency,
+    pub(crate) qos: Arc<VolumeQos>,
+    pub(crate) pins: Arc<Pins>,
+    pub(crate) snapshot_tasks: SnapshotTasks,
+    pub(super) env: Env,
+    pub(super) meta: Arc<dyn Consensus>,
+    pub(super) store: Arc<HomeStore>,
+    pub(super) migration: Migration,
+    pub(super) limits: Limits,
+    pub(super) name: RwLock<String>,
+    /// Cleared under the lock of the map of attached volumes.
+    pub(super) for_repair: AtomicBool,
+    throttle: Throttle,
+    /// A [`Moment`].
+    kept_until: AtomicU64,
+    moved: AtomicBool,
+}
+
+impl Attached {
+    pub(super) fn new(
+        manager: &Inner,
+        record: &raft_meta::Volume,
+        store: Arc<HomeStore>,
+        volume: Arc<Volume>,
+        for_repair: bool,
+    ) -> Self {
+        Self {
+            id: record.id,
+            volume,
+            latency: Latency::new(&manager.env),
+            qos: manager.qos.add_volume(),
+            pins: Arc::default(),
+            snapshot_tasks: SnapshotTasks::default(),
+            env: manager.env.clone(),
+            meta: Arc::clone(&manager.meta),
+            store,
+            migration: Migration::default(),
+            limits: Limits::new(&manager.env, &manager.waiting),
+            name: RwLock::new(record.name.to_string()),
+            for_repair: AtomicBool::new(for_repair),
+            throttle: Throttle::default(),
+            kept_until: AtomicU64::new(0),
+            moved: AtomicBool::new(false),
+        }
+    }
+
+    /// Pins a checkpoint: a snapshot that has no name yet.
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub async fn pin(self: &Arc<Self>, env: &Env) -> Result<CheckpointRef, ClusterError> {
+        let pinning = self.pins.begin();
+        let pin = self.volume.pin().await?;
+        pinning.end(pin.segment.number, env.now());
+        Ok(pin)
+    }
+
+    /// Waits until its rate limits, and then the reservations of other volumes, allow a request; `None` if it may begin now.
+    pub(crate) fn admit(self: &Arc<Self>, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        let due = self.rates().map(|rates| (rates, self.throttle.schedule(self.env.now(), rates, bytes)));
+        let Some((rates, begins)) = due.filter(|(_, begins)| *begins > self.env.now()) else {
+            return self.qos.admit(bytes);
+        };
+        let this = Arc::clone(self);
+        Some(Box::pin(async move {
+            while this.env.now() < begins && this.rates() == Some(rates) {
+                let since = this.env.now();
+                this.env.sleep(begins.since(since).min(RECHECK_EVERY)).await;
+                this.latency.hold(this.env.now().since(since));
+            }
+            if let Some(admitted) = this.qos.admit(bytes) {
+                admitted.await;
+            }
+        }))
+    }
+
+    /// The rate limits of its policy.
+    fn rates(&self) -> Option<Rates> {
+        Rates::of(self.meta.view().policy_of(self.id)?.1)
+    }
+
+    /// The pool that receives its new data.
+    #[must_use]
+    pub fn pool(&self) -> PoolId {
+        self.store.home().pool
+    }
+
+    /// The pools in which it may have data.
+    #[must_use]
+    pub fn pools(&self) -> Vec<PoolId> {
+        let view = self.meta.view();
+        view.volume(self.id).map_or_else(|| vec![self.pool()], |volume| view.pools_of(volume).collect())
+    }
+
+    /// Whether several clients may write to it at a time.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.meta.view().is_shared(self.id)
+    }
+
+    /// What happens to its writes while its pool is full.
+    #[must_use]
+    pub fn on_full(&self) -> OnFull {
+        self.meta.view().on_full(self.pool())
+    }
+
+    /// The limit on its live data, in bytes.
+    #[must_use]
+    pub fn quota(&self) -> Option<u64> {
+        self.meta.view().quota(self.id)
+    }
+
+    /// Its current name.
+    #[must_use]
+    pub fn name(&self) -> String {
+        self.name.read().expect("name lock").clone()
+    }
+
+    /// Keeps it here until then, even without clients: a client elsewhere does not move it.
+    pub fn keep_until(&self, until: Moment) {
+        self.kept_until.store(until.0, Ordering::Relaxed);
+    }
+
+    /// Records that it has another owner: clients are told to reconnect, whatever their requests fail with.
+    pub fn mark_moved(&self) {
+        self.moved.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether it has another owner.
+    #[must_use]
+    pub fn has_moved(&self) -> bool {
+        self.moved.load(Ordering::Relaxed)
+    }
+
+    /// Whether it is attached only for the leader to check and repair it.
+    #[must_use]
+    pub fn is_for_repair(&self) -> bool {
+        self.for_repair.load(Ordering::Relaxed)
+    }
+
+    /// Whether [`Attached::keep_until`] is in effect.
+    #[must_use]
+    pub fn is_kept(&self, now: Moment) -> bool {
+        now.0 < self.kept_until.load(Ordering::Relaxed)
+    }
+}

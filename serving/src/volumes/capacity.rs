@@ -1,0 +1,133 @@
+//! Capacity limits on writes: waiting while the pool is full, and quotas.
+//!
+//! A quota limits live data. Between two checkpoints every write counts as new data, so a volume that appears to have reached its
+//! quota is recounted before a write is refused. Overwrites, trims and reads are never delayed for long.
+
+use super::Attached;
+use lsm_block::VolumeError;
+use raft_meta::OnFull;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{Mutex, Semaphore};
+use xsan_env::{Buf, Env, Moment};
+use xsan_types::{BLOCK_BYTES, ErrorKind};
+
+/// How many blocks may wait for free space in one process: half of what its gateway admits, so that other requests continue.
+const WAITING_BLOCKS_MAX: usize = (128 << 20) / BLOCK_BYTES as usize;
+/// The minimum interval between recounts, each of which costs a checkpoint.
+const COUNT_EVERY: Duration = Duration::from_secs(2);
+/// A recount needs the metadata, which may have no quorum.
+const COUNTED_WITHIN: Duration = Duration::from_secs(20);
+
+/// Bounds the writes of all volumes that wait for free space. Further writes fail with `NoSpace`.
+pub struct WaitingWrites(Semaphore);
+
+impl WaitingWrites {
+    /// Fails the waiting writes, and all that would wait from now on.
+    pub fn end(&self) {
+        self.0.close();
+    }
+}
+
+impl Default for WaitingWrites {
+    fn default() -> Self {
+        Self(Semaphore::new(WAITING_BLOCKS_MAX))
+    }
+}
+
+/// The quota accounting of one volume.
+pub struct Limits {
+    env: Env,
+    waiting: Arc<WaitingWrites>,
+    /// The bytes that writes in flight may add to the live data.
+    adding: AtomicU64,
+    /// When the live data was last counted.
+    counted: Mutex<Moment>,
+}
+
+impl Limits {
+    /// No write is in flight.
+    #[must_use]
+    pub fn new(env: &Env, waiting: &Arc<WaitingWrites>) -> Self {
+        let (env, waiting) = (env.clone(), Arc::clone(waiting));
+        Self { env, waiting, adding: AtomicU64::new(0), counted: Mutex::new(Moment(0)) }
+    }
+}
+
+/// The bytes that one write may add, until it completes.
+struct Adding<'a>(&'a AtomicU64, u64);
+
+impl Drop for Adding<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+/// Writes to a volume, subject to its limits. Once `client_left` is set, the write no longer waits for free space, because that
+/// would block the next client.
+///
+/// # Errors
+/// Those of the volume; `QuotaReached`.
+pub async fn write(
+    attached: Arc<Attached>,
+    offset: u64,
+    data: Buf,
+    fua: bool,
+    client_left: Arc<AtomicBool>,
+) -> Result<(), VolumeError> {
+    let _adding = match attached.quota() {
+        Some(quota) => Some(admit(&attached, quota, offset, data.len() as u64).await?),
+        None => None,
+    };
+    let mut waits = None;
+    loop {
+        let outcome = attached.volume.write(offset, data.clone(), fua).await;
+        let is_refused = matches!(outcome, Err(VolumeError::NoSpace));
+        let may_wait = attached.on_full() == OnFull::Wait && !attached.limits.waiting.0.is_closed();
+        if !is_refused || !may_wait || client_left.load(Ordering::Relaxed) {
+            return outcome;
+        }
+        // Retry until there is free space, or the setting changes.
+        if waits.is_none() {
+            let blocks = u32::try_from(data.len() as u64 / BLOCK_BYTES + 1).unwrap_or(u32::MAX);
+            let Ok(permit) = attached.limits.waiting.0.try_acquire_many(blocks) else { return outcome };
+            waits = Some(permit);
+        }
+    }
+}
+
+/// Admits a write if it fits into the quota.
+async fn admit(attached: &Attached, quota: u64, offset: u64, length: u64) -> Result<Adding<'_>, VolumeError> {
+    let Limits { env, adding, counted, .. } = &attached.limits;
+    let add = |bytes: u64| {
+        let before = adding.fetch_add(bytes, Ordering::Relaxed);
+        let added = Adding(adding, bytes);
+        (bytes == 0 || attached.volume.live_bytes() + before + bytes <= quota).then_some(added)
+    };
+    let asked = env.now();
+    let blocks = (offset + length).div_ceil(BLOCK_BYTES) - offset / BLOCK_BYTES;
+    if let Some(added) = add(blocks * BLOCK_BYTES) {
+        return Ok(added);
+    }
+    let runs = attached.volume.allocation(offset, length, usize::MAX).await?;
+    let new = runs.iter().filter(|run| run.hole).map(|run| run.blocks * BLOCK_BYTES).sum();
+    if let Some(added) = add(new) {
+        return Ok(added);
+    }
+    let mut counted = counted.lock().await;
+    // Otherwise another waiting write has just recounted.
+    if *counted < asked {
+        env.sleep(COUNT_EVERY.saturating_sub(env.now().since(*counted))).await;
+        *counted = env.now();
+        // The first answer may come from a checkpoint that was already running.
+        for _ in 0..2 {
+            match env.timeout(COUNTED_WITHIN, attached.volume.count_live()).await {
+                Some(Err(error)) if matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Closed) => return Err(error),
+                // The last known count decides.
+                _ => {}
+            }
+        }
+    }
+    add(new).ok_or(VolumeError::QuotaReached)
+}

@@ -1,0 +1,252 @@
+//! What this process knows about the redundancy of the volumes that it has served. A finding is valid until another process takes
+//! the volume over ([`xsan_cluster::redundancy`]). Findings are saved in a file, so that a restart does not check all volumes again.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the file is a cache: if it is lost or torn, idle volumes are checked again"
+)]
+
+use super::{Attached, VolumeManager};
+use crate::lock;
+use lsm_block::VolumeStatus;
+use raft_meta::MetaState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Notify;
+use xsan_cluster::report::{Asked, Fault, Finding, Protection, Silent, layout, space};
+use xsan_env::Env;
+use xsan_placement::PgTable;
+use xsan_types::{DeviceId, Epoch, ErrorKind, Generation, PgId, PoolId, VolumeId};
+
+/// Name of the file in a node's directory.
+const FILE: &str = "findings.json";
+/// A larger file is ignored.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+/// The delay before new findings are saved: a host that starts has new ones for many volumes.
+const WRITTEN_AFTER: Duration = Duration::from_secs(10);
+/// Most combinations of devices in a finding's gaps. More are not reported, which keeps reports small.
+const GAPS_MAX: usize = 32;
+
+/// The findings of this process.
+pub struct Findings {
+    env: Env,
+    /// How long a check of the devices remains valid.
+    valid_for: Duration,
+    /// The findings of volumes that were closed, or could not be opened.
+    last: Mutex<BTreeMap<VolumeId, Finding>>,
+    /// The layout of each pool, and the epoch since which it applies.
+    layouts: Mutex<BTreeMap<PoolId, Asked>>,
+    /// The tables from which those layouts were computed.
+    tables: Mutex<BTreeMap<PoolId, Arc<PgTable>>>,
+    /// Notified when there is something to save.
+    changed: Notify,
+}
+
+impl VolumeManager {
+    /// Saves new findings in `dir`, so that they survive a power failure. Runs until it is aborted.
+    pub(crate) async fn save_findings(self, dir: PathBuf) {
+        let env = &self.0.env;
+        loop {
+            self.findings().changed.notified().await;
+            env.sleep(WRITTEN_AFTER).await;
+            let (volumes, dir) = (self.clone(), dir.clone());
+            env.blocking(move || volumes.findings().save(&dir, &volumes.view())).await;
+        }
+    }
+}
+
+/// Describes a partial loss for the user.
+fn describe_loss(attached: &Attached, status: &VolumeStatus) -> String {
+    let (name, lost, all) = (attached.name(), status.segments_lost, status.segments);
+    format!(
+        "volume {name} has lost data in {lost} of its {all} segments: reads of that data fail, and the rest is \
+         readable"
+    )
+}
+
+impl Findings {
+    /// Has no findings yet. After `valid_for`, a volume must be checked again.
+    #[must_use]
+    pub fn new(env: &Env, valid_for: Duration) -> Self {
+        Self {
+            env: env.clone(),
+            valid_for,
+            last: Mutex::default(),
+            layouts: Mutex::default(),
+            tables: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Must be called with every new map, before the pools use it.
+    pub fn follow(&self, view: &MetaState) {
+        let mut layouts = lock(&self.layouts);
+        layouts.retain(|id, _| view.pools.contains_key(id));
+        *lock(&self.tables) = view.pools.values().map(|pool| (pool.id, Arc::clone(&pool.table))).collect();
+        for pool in view.pools.values() {
+            let now = Asked { epoch: view.epoch, layout: layout(view, pool) };
+            let known = layouts.entry(pool.id).or_insert(now);
+            if known.layout != now.layout {
+                *known = now;
+            }
+        }
+    }
+
+    /// The finding of a volume that is attached, or was until now (`is_last`).
+    #[must_use]
+    pub fn of(&self, attached: &Attached, is_last: bool) -> Finding {
+        let layouts = lock(&self.layouts);
+        let since = Asked::of_all(attached.pools().iter().map(|pool| layouts.get(pool).copied()));
+        drop(layouts);
+        let since = since.unwrap_or(Asked { epoch: Epoch(u64::MAX), layout: 0 });
+        let asked = attached.volume.lacks(since.epoch);
+        let status = attached.volume.status();
+        let (epoch, devices) = attached.volume.asked_last();
+        let lost = (status.segments_lost > 0).then(|| Fault { is_lost: true, why: describe_loss(attached, &status) });
+        Finding {
+            volume: attached.id,
+            generation: status.generation,
+            protection: Protection::of(attached.store.protection(), &status, asked.is_some()),
+            asked: asked.as_ref().map(|&(epoch, _)| Asked { epoch, ..since }),
+            lacks: asked.map(|(_, lacks)| lacks).unwrap_or_default(),
+            silent: (!devices.is_empty()).then_some(Silent { epoch, devices }),
+            noted_millis: None,
+            is_last,
+            space: Some(space(&status)),
+            fault: lost,
+            has_filled_all: !status.unchecked && status.segments_with_holes <= status.segments_lost,
+            gaps: self.gaps(attached),
+        }
+    }
+
+    fn gaps(&self, attached: &Attached) -> Option<BTreeSet<BTreeSet<DeviceId>>> {
+        let (missing, tables) = (attached.volume.index().missing(), lock(&self.tables));
+        let mut groups: BTreeMap<PgId, BTreeSet<DeviceId>> = BTreeMap::new();
+        for (pg, index) in missing {
+            let group = tables.get(&pg.pool)?.positions.get(pg.index as usize)?;
+            groups.entry(pg).or_default().extend(*group.get(usize::from(index.0))?);
+        }
+        Some(groups.into_values().collect::<BTreeSet<_>>()).filter(|gaps| gaps.len() <= GAPS_MAX)
+    }
+
+    /// Retains the finding of a closed volume, made by this process or another.
+    pub fn note(&self, mut finding: Finding) {
+        let mut last = lock(&self.last);
+        let known = last.get(&finding.volume);
+        if known.is_none_or(|known| finding.replaces(known)) {
+            // Older releases send no time.
+            let known =
+                known.filter(|known| known.generation == finding.generation).and_then(|known| known.noted_millis);
+            finding.noted_millis = finding.noted_millis.or(known).or_else(|| Some(self.env.wall_millis()));
+            let before = last.insert(finding.volume, finding.clone());
+            if before.as_ref() != Some(&finding) {
+                self.changed.notify_one();
+            }
+        }
+    }
+
+    /// Records that a volume could not be opened.
+    pub fn note_fault(&self, volume: VolumeId, generation: Generation, kind: ErrorKind, why: String) {
+        let is_lost = kind == ErrorKind::Corrupt;
+        let fault = Some(Fault { is_lost, why });
+        self.note(Finding {
+            volume,
+            generation,
+            asked: None,
+            lacks: Default::default(),
+            silent: None,
+            noted_millis: None,
+            is_last: false,
+            space: None,
+            fault,
+            has_filled_all: false,
+            gaps: None,
+            protection: Protection::default(),
+        });
+    }
+
+    /// The retained findings that are still valid.
+    #[must_use]
+    pub fn retained(&self, view: &MetaState) -> Vec<Finding> {
+        let mut last = lock(&self.last);
+        last.retain(|_, finding| !finding.is_outdated(view));
+        let valid_since = self.env.wall_millis().saturating_sub(self.valid_for.as_millis() as u64);
+        for finding in last.values_mut().filter(|finding| finding.noted_millis < Some(valid_since)) {
+            // Its space usage remains valid.
+            (finding.asked, finding.silent) = (None, None);
+        }
+        last.values().cloned().collect()
+    }
+
+    /// Loads the findings that the previous process saved. Without them, idle volumes are checked again.
+    pub fn load(&self, dir: &Path) {
+        let text = xsan_env::input::read(dir.join(FILE), FILE_BYTES_MAX).unwrap_or_default();
+        serde_json::from_slice::<Vec<Finding>>(&text).into_iter().flatten().for_each(|finding| self.note(finding));
+    }
+
+    /// Saves the retained findings.
+    pub fn save(&self, dir: &Path, view: &MetaState) {
+        let retained = self.retained(view);
+        let written = serde_json::to_vec(&retained).map(|text| std::fs::write(dir.join(FILE), text));
+        if !matches!(written, Ok(Ok(()))) {
+            tracing::warn!(
+                ?written,
+                "cannot save the state of idle volumes; they will be checked again after the next start"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::{Command, NodeState, Outcome};
+    use xsan_env::os::OsRuntime;
+    use xsan_types::{ClusterId, DeviceId, NodeId, Scheme};
+
+    fn with_a_volume() -> (MetaState, VolumeId) {
+        let mut state = MetaState::new(ClusterId(1), true);
+        let [name, host] = ["n1", "h1"].map(|text| text.parse().expect("a name"));
+        let (node, device) = (NodeId(1), DeviceId(1));
+        state.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        state.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
+        state.apply(&Command::SetNodeState { node, state: NodeState::Up }).expect("up");
+        let (name, ack) = ("p".parse().expect("a name"), raft_meta::AckPolicy::Replicated);
+        let scheme = Scheme::replica(1).expect("a scheme");
+        let pool = Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(4), ack };
+        let Ok(Outcome::Pool(pool)) = state.apply(&pool) else { panic!("a pool") };
+        let volume = Command::CreateVolume { name: "v".parse().expect("a name"), pool, size: 4096, ack: None };
+        let Ok(Outcome::Volume(volume)) = state.apply(&volume) else { panic!("a volume") };
+        (state, volume)
+    }
+
+    #[tokio::test]
+    async fn what_was_known_of_an_idle_volume_grows_old_and_what_it_takes_does_not() {
+        let ((state, volume), env) = (with_a_volume(), OsRuntime::current());
+        let (minute, now) = (60_000, env.wall_millis());
+        let findings = Findings::new(&env, Duration::from_millis(10 * minute));
+        let finding = |noted_millis| Finding {
+            protection: Protection::default(),
+            has_filled_all: false,
+            gaps: None,
+            volume,
+            generation: Generation(0),
+            asked: Some(Asked { epoch: Epoch(3), layout: 1 }),
+            lacks: Default::default(),
+            silent: None,
+            noted_millis,
+            is_last: true,
+            space: Some(Default::default()),
+            fault: None,
+        };
+        let told = |noted_millis| {
+            findings.note(finding(noted_millis));
+            findings.retained(&state).pop().expect("a last word")
+        };
+        assert!(told(None).asked.is_some(), "of an older release: noted now");
+        assert!(told(Some(now - 9 * minute)).asked.is_some());
+        let old = told(Some(now - 11 * minute));
+        assert_eq!((old.asked, old.space), (None, Some(Default::default())));
+    }
+}

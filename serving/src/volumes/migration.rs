@@ -1,0 +1,123 @@
+//! Migration of an attached volume to another pool (RFC 0020). The engine moves the data; this module reports the progress, and
+//! records the completion in the metadata.
+
+use super::Attached;
+use crate::lock;
+use lsm_block::{SegmentStore, VolumeStatus};
+use raft_meta::{Consensus, HomeCommand};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use xsan_cluster::report::HomeMove;
+use xsan_env::{Moment, TaskHandle};
+use xsan_types::{Epoch, VolumeId};
+
+/// The pause after a failed checkpoint or proposal.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// How often a migration without live data left is nudged with a checkpoint.
+const RECHECK_AFTER: Duration = Duration::from_secs(60);
+
+/// The minimum period over which the rate is measured.
+const RATE_OF: Duration = Duration::from_secs(20);
+
+/// The migration of one volume, if one was started.
+#[derive(Default)]
+pub(super) struct Migration(Mutex<Option<Progress>>);
+
+struct Progress {
+    since: Epoch,
+    task: TaskHandle,
+    /// The live data in other pools when it began.
+    total_bytes: Option<u64>,
+    /// The remaining bytes at two moments, for the rate.
+    seen: [(Moment, u64); 2],
+}
+
+/// Starts the task that records the completion, once for each change of pool.
+pub(super) fn watch(attached: &Arc<Attached>, since: Epoch) {
+    let mut progress = lock(&attached.migration.0);
+    match &*progress {
+        Some(progress) if progress.since == since => return,
+        Some(progress) => (progress.task.abort)(),
+        None => {}
+    }
+    let task = attached.env.spawn("pool migration", settle(Arc::clone(attached), since));
+    *progress = Some(Progress { since, task, total_bytes: None, seen: [(attached.env.now(), 0); 2] });
+}
+
+async fn settle(attached: Arc<Attached>, since: Epoch) {
+    let (env, meta, home) = (&attached.env, &*attached.meta, attached.store.home());
+    // Only a checkpoint shows what is in other pools.
+    while attached.volume.checkpoint().await.is_err() {
+        if attached.volume.status().health.is_final() {
+            return;
+        }
+        env.sleep(RETRY_AFTER).await;
+    }
+    attached.migration.begin(env.now(), attached.volume.status().elsewhere.live_bytes);
+    loop {
+        match env.timeout(RECHECK_AFTER, attached.volume.settled(home.change)).await {
+            Some(true) => break,
+            // The next owner records it.
+            Some(false) => return,
+            // Another checkpoint frees the remaining segments, unless snapshots need them.
+            None if attached.volume.status().elsewhere.live_bytes == 0 && !has_pins(meta, attached.id) => {
+                drop(attached.volume.checkpoint().await);
+            }
+            None => {}
+        }
+    }
+    let settled = HomeCommand::Settled { volume: attached.id, since };
+    while meta.view().leaving.get(&attached.id).is_some_and(|leaving| leaving.since == since) {
+        match meta.propose(settled.clone().into()).await {
+            Ok(_) => {
+                tracing::info!(volume = attached.name(), pool = %home.pool, "the volume finished migrating to its new pool")
+            }
+            Err(error) => {
+                tracing::debug!(volume = attached.name(), %error, "cannot record the end of the pool migration; will retry");
+                env.sleep(RETRY_AFTER).await;
+            }
+        }
+    }
+}
+
+fn has_pins(meta: &dyn Consensus, volume: VolumeId) -> bool {
+    meta.view().volume(volume).is_some_and(|volume| !volume.register().pins.is_empty())
+}
+
+impl Migration {
+    fn begin(&self, now: Moment, bytes: u64) {
+        if let Some(progress) = &mut *lock(&self.0) {
+            (progress.total_bytes, progress.seen) = (Some(bytes), [(now, bytes); 2]);
+        }
+    }
+}
+
+impl Progress {
+    fn rate(&mut self, now: Moment, left: u64) -> u64 {
+        let [before, last] = self.seen;
+        if now.since(last.0) >= RATE_OF {
+            self.seen = [last, (now, left)];
+        }
+        let moved = before.1.saturating_sub(left).saturating_mul(1000);
+        moved.checked_div(now.since(before.0).as_millis() as u64).unwrap_or(0)
+    }
+}
+
+impl Attached {
+    /// The progress of its migration, if there is one and it is known.
+    pub(super) fn migration_report(&self, now: Moment) -> Option<HomeMove> {
+        let VolumeStatus { elsewhere, fetch_waits, .. } = self.volume.status();
+        let mut progress = lock(&self.migration.0);
+        let progress = progress.as_mut().filter(|_| elsewhere.segments > 0)?;
+        let left_bytes = elsewhere.live_bytes;
+        Some(HomeMove {
+            // Before the first checkpoint, the amount of live data is unknown.
+            total_bytes: progress.total_bytes?.max(left_bytes),
+            left_bytes,
+            rate: progress.rate(now, left_bytes),
+            is_held: left_bytes == 0,
+            waits_for: fetch_waits.map(str::to_owned),
+        })
+    }
+}

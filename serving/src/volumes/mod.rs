@@ -1,0 +1,540 @@
+//! The volumes that this process has attached. A volume is attached for its first client, shared by all of them, and closed
+//! cleanly when the process stops.
+
+mod attached;
+pub mod capacity;
+pub mod findings;
+mod migration;
+pub(crate) mod pins;
+mod registers;
+mod report;
+
+pub use self::attached::Attached;
+
+use self::capacity::WaitingWrites;
+use self::findings::Findings;
+use self::registers::{MetaRegisters, follow_pool};
+use crate::lock;
+use crate::qos::{Qos, Reservation};
+use lsm_block::index::PageCache;
+use lsm_block::{
+    AckPolicy, BlockCache, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
+    WaitReason,
+};
+use raft_meta::format::BANDS_SINCE;
+use raft_meta::{Consensus, MetaError, MetaState, RegisterClient};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Mutex as AsyncMutex, RwLock as AsyncRwLock, watch};
+use xsan_cluster::growth::Growths;
+use xsan_cluster::report::{Finding, Growth};
+use xsan_cluster::{ClusterError, PoolAccess};
+use xsan_env::{BufPool, Env, Moment};
+use xsan_pool::{HomeStore, Pool, Pools};
+use xsan_types::{ChangeToken, CheckpointRef, ErrorKind, Generation, PoolId, RegisterChange, RegisterView, VolumeId};
+
+/// How long a volume may take to be handed over.
+const HAND_OVER_FOR: Duration = Duration::from_secs(10);
+
+/// How long after its takeover a volume that is attached for repair checks its shards.
+const CHECK_AFTER: Duration = Duration::from_millis(10);
+
+/// A takeover that waits for longer than this is reported.
+const TAKEOVER_REPORTED_AFTER: Duration = Duration::from_secs(2);
+
+/// Describes a loss of data for the user.
+fn describe_loss(error: &VolumeError) -> String {
+    match error {
+        VolumeError::JournalLost { .. } => "the hosts that held its newest writes have lost them".into(),
+        error if error.kind() == ErrorKind::NotFound => "too few shards of its data remain".into(),
+        error => error.to_string(),
+    }
+}
+
+fn ack_of(volume: &raft_meta::Volume) -> AckPolicy {
+    match volume.ack {
+        raft_meta::AckPolicy::Replicated => AckPolicy::Replicated,
+        raft_meta::AckPolicy::Persisted => AckPolicy::Persisted,
+    }
+}
+
+/// The sizes of the caches that all volumes of a process share.
+#[derive(Clone, Copy, Debug)]
+pub struct CacheSizes {
+    /// Bytes for index pages.
+    pub page_bytes: usize,
+    /// Bytes for data blocks.
+    pub block_bytes: u64,
+}
+
+struct Takeover {
+    began: Moment,
+    waits_for: watch::Receiver<Option<String>>,
+}
+
+impl Takeover {
+    fn runs(&self) -> bool {
+        self.waits_for.has_changed().is_ok()
+    }
+}
+
+struct Inner {
+    env: Env,
+    buffers: BufPool,
+    cache: Arc<PageCache>,
+    blocks: Arc<BlockCache>,
+    memory: Arc<SegmentMemory>,
+    meta: Arc<dyn Consensus>,
+    tuning: Tuning,
+    pools: Pools,
+    attached: Mutex<BTreeMap<VolumeId, Arc<Attached>>>,
+    /// Serializes the takeover, handover and deletion of each volume. A volume that waits for nodes blocks no other one.
+    locks: Mutex<BTreeMap<VolumeId, Arc<AsyncMutex<()>>>>,
+    /// Finished entries are removed when the next takeover begins.
+    takeovers: Mutex<BTreeMap<VolumeId, Takeover>>,
+    /// Held shared along with a volume's lock, so that `close` can wait for all operations.
+    busy: AsyncRwLock<()>,
+    /// Set once: no volume is attached any more, and running takeovers are cancelled.
+    closing: watch::Sender<bool>,
+    /// Counts volumes that were attached.
+    arrivals: watch::Sender<u64>,
+    findings: Findings,
+    growths: Growths,
+    waiting: Arc<WaitingWrites>,
+    qos: Arc<Qos>,
+}
+
+/// The attached volumes of this process; cheap to clone.
+#[derive(Clone)]
+pub struct VolumeManager(Arc<Inner>);
+
+impl VolumeManager {
+    /// No volume is attached yet.
+    #[must_use]
+    pub fn new(env: Env, buffers: BufPool, caches: CacheSizes, meta: Arc<dyn Consensus>, tuning: Tuning) -> Self {
+        Self(Arc::new(Inner {
+            findings: Findings::new(&env, tuning.reconcile_every),
+            qos: Qos::new(&env),
+            env,
+            buffers,
+            cache: Arc::new(PageCache::new(caches.page_bytes)),
+            blocks: Arc::new(BlockCache::new(caches.block_bytes)),
+            memory: Arc::default(),
+            meta,
+            tuning,
+            pools: Pools::default(),
+            attached: Mutex::new(BTreeMap::new()),
+            locks: Mutex::new(BTreeMap::new()),
+            takeovers: Mutex::default(),
+            busy: AsyncRwLock::new(()),
+            closing: watch::Sender::new(false),
+            arrivals: watch::Sender::new(0),
+            growths: Growths::default(),
+            waiting: Arc::default(),
+        }))
+    }
+
+    /// The metadata as this process knows it.
+    #[must_use]
+    pub fn view(&self) -> Arc<MetaState> {
+        self.0.meta.view()
+    }
+
+    /// The current time.
+    #[must_use]
+    pub fn now(&self) -> Moment {
+        self.0.env.now()
+    }
+
+    /// What this process knows about the redundancy of volumes.
+    #[must_use]
+    pub fn findings(&self) -> &Findings {
+        &self.0.findings
+    }
+
+    /// The reservations of its volumes.
+    #[must_use]
+    pub fn qos(&self) -> &Arc<Qos> {
+        &self.0.qos
+    }
+
+    /// The history of pool usage, as far as this process has recorded it.
+    #[must_use]
+    pub fn growths(&self) -> &Growths {
+        &self.0.growths
+    }
+
+    /// The pools whose usage grows.
+    #[must_use]
+    pub fn growth_reports(&self) -> BTreeMap<PoolId, Growth> {
+        self.0.growths.told(self.0.env.now())
+    }
+
+    /// The findings to report, including those of the attached volumes.
+    #[must_use]
+    pub fn all_findings(&self) -> Vec<Finding> {
+        let served: Vec<_> = lock(&self.0.attached).values().cloned().collect();
+        let mut all = self.0.findings.retained(&self.view());
+        all.extend(served.iter().map(|attached| self.0.findings.of(attached, false)));
+        all
+    }
+
+    /// The open pools.
+    #[must_use]
+    pub fn pools(&self) -> &Pools {
+        &self.0.pools
+    }
+
+    /// Attaches a volume, unless it is attached already.
+    ///
+    /// # Errors
+    /// `NotFound`, or why the takeover failed.
+    pub async fn attach(&self, id: VolumeId) -> Result<Arc<Attached>, ClusterError> {
+        self.attach_as(id, false).await
+    }
+
+    /// Attaches an idle volume in order to check and repair it. If a client claims it, it stays; otherwise
+    /// [`VolumeManager::end_repair`] detaches it.
+    ///
+    /// # Errors
+    /// As [`VolumeManager::attach`].
+    pub async fn attach_for_repair(&self, id: VolumeId) -> Result<Arc<Attached>, ClusterError> {
+        self.attach_as(id, true).await
+    }
+
+    async fn attach_as(&self, id: VolumeId, for_repair: bool) -> Result<Arc<Attached>, ClusterError> {
+        let _busy = self.0.busy.read().await;
+        let mut closing = self.0.closing.subscribe();
+        if *closing.borrow() {
+            return Err(ClusterError::Closing);
+        }
+        let _guard = self.lock_of(id).lock_owned().await;
+        // Another task may have attached, renamed or deleted it meanwhile.
+        let view = self.view();
+        let record = view.volume(id).filter(|_| for_repair || !view.is_trashed(id));
+        let record = record.ok_or_else(|| ClusterError::NoVolume(id.to_string()))?;
+        let name = record.name.as_str();
+        let served = if for_repair { self.serving(id) } else { self.claim(id) };
+        if let Some(attached) = served {
+            return Ok(attached);
+        }
+        if let Some(reason) = view.suspicion(id).filter(|_| view.is_held(id)) {
+            return Err(ClusterError::Invalid(format!("volume {name} cannot be opened: {reason}; see `xsan health`")));
+        }
+        let store = self.store(record)?;
+        let mut config = self.config(record, Arc::clone(&store));
+        if for_repair {
+            // No guest is starting, so the check need not wait.
+            config.tuning.reconcile_after = CHECK_AFTER;
+        }
+        let began = self.0.env.now();
+        let opening = Volume::open_telling(config, self.watch_takeover(id));
+        let volume = tokio::select! {
+            biased;
+            // A takeover can be cancelled at any point: the next owner starts again.
+            _ = closing.wait_for(|&closing| closing) => return Err(ClusterError::Closing),
+            opened = opening => opened.map_err(|error| self.not_opened(record, error))?,
+        };
+        tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
+        let attached = Arc::new(Attached::new(&self.0, record, store, volume, for_repair));
+        lock(&self.0.attached).insert(record.id, Arc::clone(&attached));
+        // Its settings may have changed during the takeover.
+        self.follow_one(&attached, &self.view());
+        self.0.arrivals.send_modify(|count| *count += 1);
+        Ok(attached)
+    }
+
+    fn watch_takeover(&self, id: VolumeId) -> WaitReason {
+        let (reason, waits_for) = watch::channel(None);
+        let mut takeovers = lock(&self.0.takeovers);
+        takeovers.retain(|_, takeover| takeover.runs());
+        takeovers.insert(id, Takeover { began: self.now(), waits_for });
+        reason
+    }
+
+    /// The takeovers that are slow, and what each one last waited for.
+    #[must_use]
+    pub fn take_overs_waiting(&self) -> BTreeMap<VolumeId, String> {
+        let takeovers = lock(&self.0.takeovers);
+        let late =
+            takeovers.iter().filter(|(_, one)| one.runs() && self.now().since(one.began) > TAKEOVER_REPORTED_AFTER);
+        late.filter_map(|(&id, one)| Some((id, one.waits_for.borrow().clone()?))).collect()
+    }
+
+    /// The segment store of a volume.
+    fn store(&self, record: &raft_meta::Volume) -> Result<Arc<HomeStore>, ClusterError> {
+        let pool = self.0.pools.get(record.pool).ok_or(ClusterError::NoPool(record.pool.to_string()))?;
+        Ok(Arc::new(HomeStore::new(self.0.pools.clone(), pool, self.view().epoch)))
+    }
+
+    fn config(&self, record: &raft_meta::Volume, store: Arc<HomeStore>) -> VolumeConfig {
+        VolumeConfig {
+            id: record.id,
+            env: self.0.env.clone(),
+            buffers: self.0.buffers.clone(),
+            registers: Arc::new(MetaRegisters {
+                env: self.0.env.clone(),
+                meta: Arc::clone(&self.0.meta),
+                pools: self.0.pools.clone(),
+                store: Arc::clone(&store),
+            }),
+            store,
+            cache: Arc::clone(&self.0.cache),
+            blocks: Arc::clone(&self.0.blocks),
+            memory: Arc::clone(&self.0.memory),
+            ack: ack_of(record),
+            tuning: self.0.tuning,
+        }
+    }
+
+    /// The configuration with which a volume or one of its snapshots is opened.
+    ///
+    /// # Errors
+    /// Its pool is not open.
+    pub fn config_of(&self, volume: &raft_meta::Volume) -> Result<VolumeConfig, ClusterError> {
+        Ok(self.config(volume, self.store(volume)?))
+    }
+
+    /// Opens a snapshot for reading.
+    ///
+    /// # Errors
+    /// It does not exist or cannot be read.
+    pub async fn read_snapshot(&self, volume: VolumeId, name: &str) -> Result<Arc<lsm_block::Snapshot>, ClusterError> {
+        let view = self.view();
+        let record = view.volume(volume).ok_or_else(|| ClusterError::NoVolume(volume.to_string()))?;
+        let (pin, pinned) = view.snapshot_named(volume, name).ok_or(MetaError::NoSnapshot)?;
+        Ok(lsm_block::Snapshot::open(self.config_of(record)?, pin, pinned.size).await?)
+    }
+
+    /// Restores a volume without clients to the content and size of a pinned checkpoint, and detaches it.
+    ///
+    /// # Errors
+    /// It cannot be closed or opened, a pin is gone, or it has changed since the pinned checkpoint `kept`.
+    pub async fn roll_back(
+        &self,
+        id: VolumeId,
+        to: CheckpointRef,
+        size: u64,
+        kept: CheckpointRef,
+    ) -> Result<(), ClusterError> {
+        let _busy = self.0.busy.read().await;
+        let _guard = self.lock_of(id).lock_owned().await;
+        let attached = lock(&self.0.attached).remove(&id);
+        if let Some(attached) = attached {
+            self.hand_over(&attached).await?;
+        }
+        let view = self.view();
+        let record = view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?;
+        Ok(Volume::roll_back(self.config_of(record)?, to, size, kept).await?)
+    }
+
+    /// Records why a volume could not be opened, for the status.
+    fn not_opened(&self, volume: &raft_meta::Volume, error: VolumeError) -> ClusterError {
+        let (kind, name) = (error.kind(), volume.name.to_string());
+        let error = match (error, kind) {
+            (VolumeError::Register(error), _) => return error.into(),
+            // The volume exists, so it is its data that was not found.
+            (error, ErrorKind::NotFound | ErrorKind::Corrupt) => {
+                ClusterError::Lost { name, why: describe_loss(&error) }
+            }
+            (error, _) => error.into(),
+        };
+        if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unavailable | ErrorKind::NoSpace) {
+            let generation =
+                self.view().volume(volume.id).map_or_else(Generation::default, |v| v.register().generation);
+            self.0.findings.note_fault(volume.id, generation, error.kind(), error.to_string());
+        }
+        error
+    }
+
+    /// Applies each volume's pool, acknowledgement policy, compression and reservation from the metadata.
+    pub fn follow(&self, view: &MetaState) {
+        let served: Vec<_> = lock(&self.0.attached).values().cloned().collect();
+        served.iter().for_each(|attached| self.follow_one(attached, view));
+    }
+
+    fn follow_one(&self, attached: &Arc<Attached>, view: &MetaState) {
+        // Two tasks call this, so `view` may be older than one that was already applied.
+        let is_old = view.epoch.0 < attached.store.home().change;
+        let Some(record) = view.volume(attached.id).filter(|_| !is_old) else { return };
+        attached.volume.set_ack(ack_of(record));
+        attached.volume.set_compression(view.compresses(attached.id));
+        if view.version() >= BANDS_SINCE {
+            attached.volume.allow_bands();
+        }
+        attached.qos.reserve(Reservation::of(view, attached.id));
+        if !follow_pool(&attached.store, &self.0.pools, view, attached.id) {
+            return;
+        }
+        if let Some(leaving) = view.leaving.get(&attached.id) {
+            migration::watch(attached, leaving.since);
+        }
+    }
+
+    fn lock_of(&self, id: VolumeId) -> Arc<AsyncMutex<()>> {
+        Arc::clone(lock(&self.0.locks).entry(id).or_default())
+    }
+
+    /// The volume, if it is attached and neither fenced nor closed.
+    #[must_use]
+    pub fn serving(&self, id: VolumeId) -> Option<Arc<Attached>> {
+        let mut attached = lock(&self.0.attached);
+        if attached.get(&id).is_some_and(|attached| attached.volume.status().health.is_final()) {
+            attached.remove(&id);
+        }
+        attached.get(&id).cloned()
+    }
+
+    /// All volumes that are served.
+    pub(crate) fn all_serving(&self) -> Vec<Arc<Attached>> {
+        let ids: Vec<VolumeId> = lock(&self.0.attached).keys().copied().collect();
+        ids.into_iter().filter_map(|id| self.serving(id)).collect()
+    }
+
+    /// As [`VolumeManager::serving`], for a client or a command: the volume is no longer attached only for repair.
+    #[must_use]
+    pub fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
+        self.serving(id).filter(|_| !self.view().is_trashed(id))?;
+        let attached = lock(&self.0.attached);
+        attached.get(&id).inspect(|attached| attached.for_repair.store(false, Ordering::Relaxed)).cloned()
+    }
+
+    /// Detaches a volume that was attached for repair. Returns false if it has been claimed, or has another owner.
+    ///
+    /// # Errors
+    /// As [`VolumeManager::detach`].
+    pub async fn end_repair(&self, id: VolumeId) -> Result<bool, ClusterError> {
+        let _busy = self.0.busy.read().await;
+        let _guard = self.lock_of(id).lock_owned().await;
+        let for_repair = {
+            let mut attached = lock(&self.0.attached);
+            attached.get(&id).is_some_and(|attached| attached.is_for_repair()).then(|| attached.remove(&id)).flatten()
+        };
+        match for_repair {
+            Some(attached) => self.hand_over(&attached).await.map(|()| true),
+            None => Ok(false),
+        }
+    }
+
+    /// Removes a volume that has another owner, without closing it.
+    #[must_use]
+    pub fn evict(&self, id: VolumeId) -> Option<Arc<Attached>> {
+        lock(&self.0.attached).remove(&id)
+    }
+
+    /// Changes whenever a volume was attached.
+    #[must_use]
+    pub fn arrivals(&self) -> watch::Receiver<u64> {
+        self.0.arrivals.subscribe()
+    }
+
+    /// The status of every attached volume.
+    #[must_use]
+    pub fn statuses(&self) -> BTreeMap<VolumeId, VolumeStatus> {
+        let attached = lock(&self.0.attached);
+        attached.iter().map(|(&id, attached)| (id, attached.volume.status())).collect()
+    }
+
+    /// Applies the new name of a volume.
+    pub fn renamed(&self, id: VolumeId, name: &str) {
+        if let Some(attached) = self.serving(id) {
+            name.clone_into(&mut attached.name.write().expect("name lock"));
+        }
+    }
+
+    /// Closes a volume cleanly, so that the next owner needs no recovery. Does nothing if it is not attached.
+    ///
+    /// # Errors
+    /// Those of the engine. The volume is detached nevertheless.
+    pub async fn detach(&self, id: VolumeId) -> Result<(), ClusterError> {
+        let _busy = self.0.busy.read().await;
+        let _guard = self.lock_of(id).lock_owned().await;
+        let attached = lock(&self.0.attached).remove(&id);
+        match attached {
+            Some(attached) => self.hand_over(&attached).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Closes a volume, cleanly if that is possible in time: offline nodes or a lost quorum must not block the caller.
+    /// Acknowledged writes are in the journal either way.
+    async fn hand_over(&self, attached: &Attached) -> Result<(), ClusterError> {
+        match self.0.env.timeout(HAND_OVER_FOR, attached.volume.close()).await {
+            Some(closed) => {
+                closed?;
+                self.0.findings.note(self.0.findings.of(attached, true));
+                Ok(())
+            }
+            None => {
+                attached.volume.abandon();
+                Err(ClusterError::HandOver(attached.name()))
+            }
+        }
+    }
+
+    /// Retires a volume's register and frees its data on the online nodes; the others free it when they return. The volume
+    /// must have no clients.
+    ///
+    /// # Errors
+    /// Those of the register, for example if the volume has snapshots.
+    pub async fn delete(&self, id: VolumeId) -> Result<(), ClusterError> {
+        let _busy = self.0.busy.read().await;
+        let _guard = self.lock_of(id).lock_owned().await;
+        let view = self.view();
+        let pools: Vec<PoolId> = view.volume(id).into_iter().flat_map(|volume| view.pools_of(volume)).collect();
+        let registers = RegisterClient::new(Arc::clone(&self.0.meta));
+        let register = registers.read(id).await?;
+        let token = ChangeToken(self.0.env.random_u128());
+        let retired =
+            registers.change(id, register.generation, register.version, token, RegisterChange::Retire).await?;
+        if let Some(attached) = lock(&self.0.attached).remove(&id) {
+            attached.volume.abandon();
+        }
+        for pool in pools.into_iter().filter_map(|pool| self.0.pools.get(pool)) {
+            let view = RegisterView { volume: id, generation: retired.generation, set: None, deleted: true };
+            pool.registered(view).await?;
+        }
+        lock(&self.0.locks).remove(&id);
+        Ok(())
+    }
+
+    /// Fails the writes that wait for free space, before a shutdown. Their clients retry at the next owner.
+    pub fn stop_waiting_for_space(&self) {
+        self.0.waiting.end();
+    }
+
+    /// Completes when [`VolumeManager::close`] has begun.
+    pub async fn closing(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.0.closing.subscribe().wait_for(|&closing| closing).await;
+    }
+
+    /// Closes all volumes and refuses new clients.
+    pub async fn close(&self) {
+        self.0.closing.send_replace(true);
+        let _all = self.0.busy.write().await;
+        let attached = std::mem::take(&mut *lock(&self.0.attached));
+        let closes = attached.into_values().map(|attached| async move {
+            let name = attached.name();
+            match self.hand_over(&attached).await {
+                Ok(()) => tracing::info!(volume = name, "closed the volume cleanly"),
+                Err(error) => {
+                    tracing::warn!(volume = name, %error, "cannot close the volume cleanly; it will be recovered when it is next opened")
+                }
+            }
+        });
+        futures::future::join_all(closes).await;
+    }
+}
+
+impl PoolAccess for VolumeManager {
+    fn view(&self) -> Arc<MetaState> {
+        self.view()
+    }
+
+    fn pool(&self, id: PoolId) -> Option<Arc<Pool>> {
+        self.0.pools.get(id)
+    }
+}

@@ -1,0 +1,181 @@
+//! The volume registers (P2) for the engine, stored in the metadata.
+
+use lsm_block::Registers;
+use raft_meta::format::SAFEGUARDS_SINCE;
+use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand};
+use std::sync::{Arc, Weak};
+use xsan_env::Env;
+use xsan_env::runtime::BoxFuture;
+use xsan_pool::{HomeStore, Pools};
+use xsan_types::{ChangeToken, Generation, Register, RegisterChange, RegisterError, VolumeId};
+
+/// The registers of one attached volume.
+pub(super) struct MetaRegisters {
+    pub env: Env,
+    pub meta: Arc<dyn Consensus>,
+    pub pools: Pools,
+    /// The store of that volume.
+    pub store: Arc<HomeStore>,
+}
+
+/// Directs a volume's new data to the pool that the metadata names. Returns false if that pool is not open here yet.
+pub(super) fn follow_pool(store: &HomeStore, pools: &Pools, view: &MetaState, volume: VolumeId) -> bool {
+    let Some(record) = view.volume(volume) else { return true };
+    let Some(pool) = pools.get(record.pool) else { return false };
+    store.move_to(pool, view.epoch);
+    true
+}
+
+impl Registers for MetaRegisters {
+    fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
+        RegisterClient::new(Arc::clone(&self.meta)).read(volume)
+    }
+
+    fn change(
+        &self,
+        volume: VolumeId,
+        generation: Generation,
+        version: u64,
+        token: ChangeToken,
+        change: RegisterChange,
+    ) -> BoxFuture<'static, Result<Register, RegisterError>> {
+        let takes = matches!(change, RegisterChange::Take);
+        let client = RegisterClient::new(Arc::clone(&self.meta));
+        let answer = client.change(volume, generation, version, token, change);
+        let (meta, pools, store) = (Arc::clone(&self.meta), self.pools.clone(), Arc::clone(&self.store));
+        Box::pin(async move {
+            let register = answer.await?;
+            // The volume may have migrated while the proposal was pending, and its former pool may be gone.
+            if takes && !follow_pool(&store, &pools, &meta.view(), volume) {
+                // The engine repeats the request.
+                return Err(RegisterError::NoAnswer);
+            }
+            Ok(register)
+        })
+    }
+
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
+        let command = Command::Safeguard(SafeguardCommand::MarkSuspect { volume, reason: reason.to_owned() });
+        // An older host would stop at the command (RFC 0011). The view is current: the taker has just read the register.
+        if self.meta.view().version() < SAFEGUARDS_SINCE {
+            drop(self.env.spawn("mark-suspect", propose_after_upgrade(Arc::downgrade(&self.meta), command)));
+            return Box::pin(async { Err(RegisterError::Invalid) });
+        }
+        let answer = self.meta.propose(command);
+        Box::pin(async move {
+            match answer.await {
+                Ok(_) => Ok(()),
+                Err(MetaError::NoVolume(_)) => Err(RegisterError::NotFound),
+                Err(_) => Err(RegisterError::NoAnswer),
+            }
+        })
+    }
+}
+
+/// Proposes a command of version 18 once every host knows it. It does not keep the metadata open meanwhile.
+async fn propose_after_upgrade(meta: Weak<dyn Consensus>, command: Command) {
+    let Some(mut changes) = meta.upgrade().map(|meta| meta.subscribe()) else { return };
+    loop {
+        let upgraded = meta.upgrade().filter(|meta| meta.view().version() >= SAFEGUARDS_SINCE);
+        if let Some(answer) = upgraded.map(|meta| meta.propose(command.clone()))
+            && !matches!(answer.await, Err(MetaError::NoAnswer))
+        {
+            return;
+        }
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
+
+    use super::*;
+    use lsm_block::SegmentStore;
+    use raft_meta::{AckPolicy, HomeCommand, Name, NodeState, Outcome};
+    use std::sync::Mutex;
+    use tokio::sync::watch;
+    use xsan_env::BufPool;
+    use xsan_env::os::OsRuntime;
+    use xsan_pool::{Pool, PoolConfig, PoolView};
+    use xsan_types::{ClusterId, DeviceId, NodeId, PoolId, Scheme};
+
+    /// A replica without a disk.
+    struct Meta(Mutex<MetaState>);
+
+    impl Consensus for Meta {
+        fn propose(&self, command: Command) -> BoxFuture<'static, Result<Outcome, MetaError>> {
+            let outcome = self.0.lock().expect("state lock").apply(&command);
+            Box::pin(async move { outcome })
+        }
+        fn read_barrier(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
+            Box::pin(async { Ok(0) })
+        }
+        fn view(&self) -> Arc<MetaState> {
+            Arc::new(self.0.lock().expect("state lock").clone())
+        }
+        fn subscribe(&self) -> watch::Receiver<u64> {
+            watch::Sender::new(0).subscribe()
+        }
+        fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
+            self.read_barrier()
+        }
+    }
+
+    fn name(text: &str) -> Name {
+        text.parse().expect("a name")
+    }
+
+    fn pool(number: u32, view: &MetaState) -> Arc<Pool> {
+        let config = PoolConfig::new(PoolId(number), "p", Scheme::replica(1).expect("a scheme"));
+        let table = vec![vec![None]];
+        let map = PoolView { epoch: view.epoch, table, ..PoolView::default() };
+        Arc::new(Pool::new(OsRuntime::current(), config, Arc::new(map), BufPool::new(0, 0)).expect("a pool"))
+    }
+
+    #[tokio::test]
+    async fn who_takes_a_volume_over_places_nothing_in_a_pool_that_it_has_left() {
+        let mut state = MetaState::new(ClusterId(1), true);
+        let (node, device) = (NodeId(1), DeviceId(1));
+        let mut commands = vec![
+            Command::AddNode { name: name("n1"), host: name("h1"), rack: None, zone: None },
+            Command::AddDevice { device, node, capacity: 1 << 30 },
+            Command::SetNodeState { node, state: NodeState::Up },
+        ];
+        let (scheme, ack) = (Scheme::replica(1).expect("a scheme"), AckPolicy::Replicated);
+        commands.extend(["a", "b", "c"].map(|pool| Command::CreatePool {
+            name: name(pool),
+            scheme,
+            failure_domain: None,
+            pg_count: Some(1),
+            ack,
+        }));
+        commands.push(Command::CreateVolume { name: name("vm1"), pool: PoolId(1), size: 4096, ack: None });
+        commands.iter().for_each(|command| drop(state.apply(command).expect("applied")));
+        let (volume, before) = (VolumeId(1), state.clone());
+
+        let meta: Arc<dyn Consensus> = Arc::new(Meta(Mutex::new(state)));
+        let pools = Pools::default();
+        [1, 2].into_iter().for_each(|number| pools.add(pool(number, &before)));
+        let store = Arc::new(HomeStore::new(pools.clone(), pool(1, &before), before.epoch));
+        let registers = MetaRegisters {
+            env: OsRuntime::current(),
+            meta: Arc::clone(&meta),
+            pools: pools.clone(),
+            store: Arc::clone(&store),
+        };
+        let take = |token| registers.change(volume, Generation(0), 0, ChangeToken(token), RegisterChange::Take);
+        meta.propose(HomeCommand::Change { volume, pool: PoolId(2) }.into()).await.expect("it moves");
+        assert_eq!(store.home().pool, PoolId(1), "nobody has told this host");
+        take(1).await.expect("taken");
+        assert_eq!(store.home().pool, PoolId(2));
+
+        meta.propose(HomeCommand::Change { volume, pool: PoolId(3) }.into()).await.expect("it moves");
+        assert_eq!(take(2).await, Err(RegisterError::NoAnswer), "that pool is not known here yet");
+        pools.add(pool(3, &before));
+        take(2).await.expect("the same request again");
+        assert_eq!(store.home().pool, PoolId(3));
+    }
+}

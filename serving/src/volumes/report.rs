@@ -1,0 +1,24 @@
+//! What this process reports about the volumes that it serves.
+
+use super::VolumeManager;
+use xsan_cluster::report::{NodeReport, ServedVolumes, VolumeReport, volume_report};
+use xsan_types::VolumeId;
+
+impl ServedVolumes for VolumeManager {
+    fn report(&self, report: &mut NodeReport, clients: &dyn Fn(VolumeId) -> usize) {
+        for (id, status) in self.statuses() {
+            report.counters.guest_read_bytes += status.counters.read_bytes;
+            report.counters.guest_write_bytes += status.counters.write_bytes;
+            let attached = self.serving(id);
+            let in_care = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
+            let latency_us = attached.as_ref().map(|one| one.latency.report(&one.qos)).unwrap_or_default();
+            let reservation_missed = attached.as_ref().is_some_and(|attached| attached.qos.is_missed());
+            let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
+            let base = volume_report(&status, clients(id));
+            report.volumes.insert(id, VolumeReport { in_care, latency_us, reservation_missed, home_move, ..base });
+        }
+        report.take_overs_waiting = self.take_overs_waiting();
+        report.findings = self.all_findings();
+        report.growths = self.growth_reports();
+    }
+}
