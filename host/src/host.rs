@@ -1,36 +1,29 @@
 //! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
 //! them, and starts and stops their tasks (RFC 0005). [`crate::join`] describes the directory.
 
+use crate::connectivity::LinkProber;
 use crate::connectivity::links::{Links, MetaService, Neighbours};
-use crate::connectivity::probe;
-use crate::connectivity::probe::ProbeService;
 use crate::error::ClusterError;
 use crate::events::News;
+use crate::join::Admitter;
 use crate::join::identity::Identity;
 use crate::keeper::{Keeper, Memory, Reports};
 use crate::membership::detection::Beats;
 use crate::membership::{Membership, Scrub, detection, gate};
-use crate::metadata_copy::{CopiedConsensus, Copies};
 use crate::moves::maps::answers;
 use crate::parts::Parts;
 use crate::peers::Peers;
-use crate::repair::scrub;
-use crate::repair::scrub::Scrubber;
+use crate::recover::fence::FenceService;
 use crate::report::{Facts, NodeReport};
 use crate::settings::Settings;
-use crate::storage::Storage;
-use crate::storage::devices::{Disks, Probes};
-use crate::storage::follow::Follower;
-use crate::storage::handle::NodeHandle;
+use crate::settings::devices::SettingsFile;
 use crate::{Cluster, Done, Events, events, keeper};
 use lsm_block::Tuning;
 use raft_meta::detector::Options;
 use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
-use xsan_api::UnopenedDisk;
 use xsan_cluster::Member;
 use xsan_cluster::member::Report;
 use xsan_cluster::rpc::{Handlers, Operation};
@@ -43,14 +36,17 @@ use xsan_serving::pools::Pools;
 use xsan_serving::protocol::Reply;
 use xsan_serving::volumes::CacheSizes;
 use xsan_serving::{Serving, VolumeManager};
+use xsan_storage::Devices;
+use xsan_storage::follow::Follower;
+use xsan_storage::handle::NodeHandle;
+use xsan_storage::metadata_copy::{CopiedConsensus, Copies, CopyBarrier};
+use xsan_storage::scrub::{self, Scrubber};
 use xsan_types::{DeviceId, NodeId};
 use xsan_wire::node::NodeApi;
 use xsan_wire::{Server, ServiceId, Services};
 
 /// Hosts look after volumes that nobody serves since the release that brought this version of the metadata.
 const CARE_SINCE: u16 = 5;
-/// A busy disk may take seconds for a flush. Guests' requests fail after a minute.
-pub(crate) const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
 /// How long requests of other nodes may take to end at shutdown.
 const STOP_FOR: Duration = Duration::from_secs(5);
 
@@ -83,15 +79,11 @@ pub struct Host {
     registry: Registry,
     events: Arc<Events>,
     buffers: BufPool,
-    storage: Storage,
-    pub(crate) consensus: Arc<dyn Consensus>,
-    pub(crate) copies: Arc<Copies>,
-    settings_file: OnceLock<PathBuf>,
+    copies: Arc<Copies>,
+    settings_file: Arc<SettingsFile>,
     node: Arc<Node>,
-    pub(crate) probes: Mutex<Probes>,
-    pub(crate) disks: Mutex<Disks>,
-    /// Held while the settings' devices change.
-    pub(crate) changing_devices: tokio::sync::Mutex<()>,
+    devices: Arc<Devices>,
+    admitter: Admitter,
     follower: Follower,
     memory: Memory,
     scrubber: Arc<Scrubber>,
@@ -123,7 +115,6 @@ impl Host {
     pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
         let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
         let copies = Copies::new(env, &group, &node);
-        let consensus: Arc<dyn Consensus> = Arc::new(CopiedConsensus::new(env, identity.node, &group, &copies, &links));
         let caches = CacheSizes { page_bytes: page_cache_bytes, block_bytes: settings.block_cache_bytes()? };
         let own: Arc<dyn NodeApi> = Arc::<Node>::clone(&node);
         #[cfg(feature = "canary")]
@@ -131,21 +122,31 @@ impl Host {
         let handle = Arc::new(NodeHandle::with_deadlines(env, Arc::clone(&own)));
         let peers: Arc<dyn Peers> =
             Arc::new(Neighbours { own: identity.node, storage: handle, links: Arc::clone(&links) });
+        let consensus: Arc<dyn Consensus> = Arc::new(CopiedConsensus::new(env, identity.node, &group, &copies, &peers));
         let member = Member { env: env.clone(), group, consensus: Arc::clone(&consensus), peers: Arc::clone(&peers) };
         let registry = Registry::new();
         let volumes = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&consensus), tuning);
         let pools = Pools::new(env, &registry, &buffers, &peers, &volumes, parts.reach);
         let addresses = AddressSettings { nbd: settings.nbd, interface: settings.service_interface.clone() };
         let serving = Serving::new(&member, volumes, pools, addresses, &dir);
+        let settings_file =
+            Arc::new(SettingsFile { name: settings.name.clone(), dir: dir.clone(), path: OnceLock::new() });
+        let (disks, user) = ((parts.disks, parts.opened), Arc::clone(&serving));
+        let devices =
+            Devices::new(&member, storage, &node, disks, Arc::<SettingsFile>::clone(&settings_file), move || {
+                user.pools().look()
+            });
+        let prober = link_prober(&serving, &links);
         let (beats, heard) = Beats::new();
         let (address, instance) = (settings.address.clone(), endpoint.instance());
         let membership = Arc::new(Membership { member: member.clone(), links, identity, address, instance, beats });
         let events = Arc::<Events>::default();
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
+            admitter: admitter(me, &member, &devices),
             follower: Follower::start(env, membership.identity.node, &node, &consensus, &peers),
             memory: Memory::default(),
             scrubber: Arc::new(Scrubber::new(env, &node, serving.volumes(), Some(&dir), publisher(&member, &events))),
-            server: Server::new(&endpoint, services(me, &membership, &serving, own)),
+            server: Server::new(&endpoint, services(me, &membership, &serving, &devices, &prober, own)),
             member,
             membership,
             serving,
@@ -153,40 +154,42 @@ impl Host {
             settings,
             registry,
             events,
-            storage,
-            consensus,
             copies,
-            settings_file: OnceLock::new(),
-            probes: Mutex::default(),
-            disks: Mutex::new(parts.disks),
-            changing_devices: tokio::sync::Mutex::default(),
+            settings_file,
+            devices,
             buffers,
             node,
             tasks: Mutex::default(),
             _lock: parts.lock,
         });
-        host.watch_all(&parts.opened);
         host.learn(&host.view());
         host.pools().follow(&host.view())?;
-        host.start(listener, heard);
+        host.start(listener, heard, prober);
         Ok(host)
     }
 
-    fn start(self: &Arc<Self>, listener: Listener, heard: tokio::sync::mpsc::Receiver<detection::Heard>) {
+    fn start(
+        self: &Arc<Self>,
+        listener: Listener,
+        heard: tokio::sync::mpsc::Receiver<detection::Heard>,
+        prober: Arc<LinkProber>,
+    ) {
         let (server, host) = (self.server.clone(), Arc::clone(self));
         let (env, membership) = (self.env(), || Arc::clone(&self.membership));
         let mut tasks = vec![
             env.spawn("nodes", async move { server.serve(listener).await }),
             env.spawn("metadata", follow(Arc::clone(self))),
             env.spawn("metadata copy", Arc::clone(&self.copies).run()),
-            env.spawn("events", events::follow(env.clone(), Arc::clone(&self.consensus), Arc::clone(&self.events))),
-            env.spawn("disks", crate::storage::devices::look_for_disks(Arc::clone(self))),
-            env.spawn("stamps", crate::storage::witness::run(Arc::clone(self))),
+            env.spawn(
+                "events",
+                events::follow(env.clone(), Arc::clone(&self.member.consensus), Arc::clone(&self.events)),
+            ),
+            env.spawn("disks", Arc::clone(&self.devices).run()),
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
             env.spawn("rejoin", membership().rejoin()),
             env.spawn("introduction", membership().introduce(Arc::<Node>::clone(&self.node))),
             env.spawn("heartbeat", membership().send_heartbeats(move || host.disk_silent_for())),
-            env.spawn("link probes", probe::run(Arc::clone(self))),
+            env.spawn("link probes", prober.run()),
             env.spawn("detector", detection::lead(Arc::clone(self) as _, Options::default(), heard)),
             env.spawn("replicas", membership().add_replicas()),
             env.spawn("gate", gate::raise_version_when_supported(self.member.clone())),
@@ -247,7 +250,7 @@ impl Host {
     /// `uring` or `threads`.
     #[must_use]
     pub fn backend(&self) -> &'static str {
-        self.storage.backend()
+        self.devices.storage().backend()
     }
 
     /// Its node id.
@@ -268,10 +271,16 @@ impl Host {
         &self.member.group
     }
 
-    /// How disks are reached.
+    /// Its devices.
     #[must_use]
-    pub fn storage(&self) -> &Storage {
-        &self.storage
+    pub fn devices(&self) -> &Devices {
+        &self.devices
+    }
+
+    /// What admits new hosts.
+    #[must_use]
+    pub fn admitter(&self) -> &Admitter {
+        &self.admitter
     }
 
     /// Its storage.
@@ -312,9 +321,7 @@ impl Host {
     /// How long a disk has not answered: its probe, or a write that hangs.
     #[must_use]
     pub fn disk_silent_for(&self) -> Duration {
-        let write = self.node.oldest_unanswered().map(|began| self.member.env.now().since(began));
-        let probe = self.probes.lock().unwrap_or_else(PoisonError::into_inner).silent_for();
-        probe.max(write.filter(|age| *age > WRITE_HANGS_AFTER).unwrap_or_default())
+        self.devices.silent_for()
     }
 
     /// Proposes a metadata command, provided that all hosts support it.
@@ -343,11 +350,7 @@ impl Host {
 
     /// Names the file that the settings were read from. Changes of the devices are written there.
     pub fn set_settings_file(&self, path: PathBuf) {
-        self.settings_file.get_or_init(|| path);
-    }
-
-    pub(crate) fn settings_file(&self) -> PathBuf {
-        self.settings_file.get().cloned().unwrap_or_else(|| self.dir.join(crate::settings::FILE))
+        self.settings_file.path.get_or_init(|| path);
     }
 
     /// The report of this host.
@@ -357,13 +360,11 @@ impl Host {
         report.nbd_socket = Some(crate::socket_alias::nbd_socket(&self.dir));
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
-        report.system_disk = crate::system_disk::examine(self).await;
-        report.paths = self.disks.lock().unwrap_or_else(PoisonError::into_inner).paths();
+        report.system_disk = crate::system_disk::examine(&self.member, &self.dir).await;
         report.stale_copies = self.copies.stale();
-        report.links = self.link_report();
-        report.slow_disks = self.probes.lock().unwrap_or_else(PoisonError::into_inner).slow(&self.node);
+        report.links = self.links().monitor().report(self.member.env.now());
         report.away = self.memory.away(self.member.env.now());
-        report.unopened = self.unopened().into_iter().map(|(path, why)| UnopenedDisk { path, why }).collect();
+        self.devices.fill_report(&mut report);
         report
     }
 
@@ -383,7 +384,7 @@ impl Host {
     /// Hands the volumes over, notifies the leader, and stops.
     pub async fn close(&self) {
         self.serving.close().await;
-        self.witness_at_stop().await;
+        self.devices.stamp_at_stop().await;
         self.membership.transfer_leadership().await;
         self.copies.any_holds(self.member.group.position()).await;
         // To the new leader.
@@ -393,7 +394,7 @@ impl Host {
         }
         self.follower.end();
         self.scrubber.save().await;
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner).end();
+        self.devices.stop_probes();
         self.server.stop(STOP_FOR).await;
         self.node.close().await;
         self.member.group.close().await;
@@ -475,15 +476,16 @@ impl Cluster for Host {
         Box::pin(async move { self.serving.addresses().check(&name, place).await })
     }
     fn add_device(&self, path: PathBuf) -> Done<'_, DeviceId> {
-        Box::pin(async move { self.add_device(&path).await })
+        Box::pin(async move { self.devices.add(&path, false).await })
     }
     fn add_device_or_copy(&self, path: PathBuf) -> Done<'_, DeviceId> {
-        Box::pin(async move { self.add_disk(&path, true).await })
+        Box::pin(async move { self.devices.add(&path, true).await })
     }
     fn join_token(&self, good_for: Duration, uses: u32) -> Done<'_, String> {
         Box::pin(async move {
             let cluster = self.membership.identity.cluster;
-            let token = crate::join::new_token(&self.member.env, &*self.consensus, cluster, good_for, uses).await?;
+            let token =
+                crate::join::new_token(&self.member.env, &*self.member.consensus, cluster, good_for, uses).await?;
             Ok(token.to_string())
         })
     }
@@ -521,44 +523,56 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers
 }
 
-#[derive(serde::Serialize, serde::Deserialize)]
-struct CopyBarrier(crate::metadata_copy::Position);
-xsan_cluster::request!(CopyBarrier -> bool);
+/// Reroutes the pools when a link fails or recovers.
+fn link_prober(serving: &Arc<Serving>, links: &Arc<Links>) -> Arc<LinkProber> {
+    let (member, serving) = (serving.member().clone(), Arc::clone(serving));
+    let on_change = Box::new(move || {
+        if let Err(error) = serving.pools().follow(&serving.member().view()) {
+            tracing::error!(%error, "cannot open a pool");
+        }
+        serving.pools().look();
+    });
+    Arc::new(LinkProber { member, links: Arc::clone(links), on_change })
+}
+
+fn admitter(host: &Weak<Host>, member: &Member, devices: &Arc<Devices>) -> Admitter {
+    let host = Weak::clone(host);
+    let facts = move || -> BoxFuture<'static, Option<Facts>> {
+        let host = host.upgrade();
+        Box::pin(async move { Some(host?.facts().await) })
+    };
+    Admitter { member: member.clone(), devices: Arc::clone(devices), facts: Arc::new(facts) }
+}
 
 fn services(
     host: &Weak<Host>,
     membership: &Arc<Membership>,
     serving: &Arc<Serving>,
+    devices: &Arc<Devices>,
+    prober: &Arc<LinkProber>,
     storage: Arc<dyn NodeApi>,
 ) -> Services {
     let consensus = Arc::clone(&membership.member.consensus);
-    let others = crate::join::JoinDesk(Weak::clone(host));
-    let desk = crate::recover::fence::Desk { consensus: Arc::clone(&consensus), others };
+    let join = FenceService { consensus: Arc::clone(&consensus), others: admitter(host, &membership.member, devices) };
     // A node that this replica has not heard of yet has a certificate all the same.
     let admission =
         move |node: NodeId| consensus.view().nodes.get(&node).is_none_or(|node| node.state != NodeState::Removed);
     Services::new()
         .with_node(storage)
         .with(ServiceId::META, Arc::new(MetaService(Arc::clone(&membership.links))))
-        .with(ServiceId::PROBE, Arc::new(ProbeService(Weak::clone(host))))
+        .with(ServiceId::PROBE, Arc::<LinkProber>::clone(prober))
         .with(ServiceId::MEMBERSHIP, Arc::new(handlers(host, membership, serving)))
-        .with_join(Arc::new(desk))
+        .with_join(Arc::new(join))
         .with_admission(Arc::new(admission))
 }
 
 /// Applies each change of the metadata to this host.
 async fn follow(host: Arc<Host>) {
     let mut applied = host.member.group.subscribe();
-    let opened = host.node.devices().await.unwrap_or_default();
-    let opened: BTreeSet<DeviceId> = opened.into_iter().map(|status| status.device).collect();
-    let mut devices = BTreeSet::new();
     loop {
         applied.borrow_and_update();
         let view = host.view();
         host.learn(&view);
-        // Some may have been given up while this process did not run.
-        devices.extend(opened.iter().copied().filter(|device| view.is_given_up(*device)));
-        host.forget_devices(&view, &mut devices);
         #[cfg(feature = "canary")]
         let fences = !crate::canary::keeps_replaced_owners();
         #[cfg(not(feature = "canary"))]

@@ -8,8 +8,7 @@
 //! | [`membership`] | who is up, how others are reached, what they are asked |
 //! | [`connectivity`] | which hosts can exchange full-size messages |
 //! | [`recover`] | how hosts restore a lost quorum, and how old members learn of it |
-//! | [`storage`] | the devices of this host, and what room pools have |
-//! | [`metadata_copy`], [`system_disk`] | the metadata on the data disks; problems of the disk that holds the replica |
+//! | [`system_disk`] | problems of the disk that holds the replica |
 //! | [`keeper`] | what the process does that leads the metadata |
 //! | [`parts`] | what a daemon is made of: from the machine, or from the simulator |
 //! | [`peers`] | how a process reaches the storage of nodes |
@@ -33,6 +32,7 @@ pub mod canary;
 pub mod cluster;
 mod compat {
     pub mod serving;
+    pub mod storage;
 }
 pub mod connectivity;
 pub mod dev;
@@ -42,19 +42,17 @@ pub mod host;
 pub mod join;
 pub mod keeper;
 pub mod membership;
-pub mod metadata_copy;
 pub mod moves;
 pub mod parts;
 pub use xsan_cluster::peers;
 pub mod recover;
 pub mod repair;
 #[doc(hidden)]
-pub use compat::serving;
+pub use compat::{serving, storage};
 pub use xsan_cluster::report;
 pub mod settings;
 pub mod snapshots;
 pub use xsan_api::socket_alias;
-pub mod storage;
 pub use xsan_control::survival;
 pub mod system_disk;
 pub mod tiers;

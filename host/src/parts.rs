@@ -5,18 +5,17 @@ use crate::error::ClusterError;
 use crate::host::HostOptions;
 use crate::join::identity::Identity;
 use crate::membership::rejoin;
-use crate::metadata_copy;
 use crate::settings::{Settings, changes};
-use crate::storage::devices::{Disks, open_devices};
-use crate::storage::{Storage, lock_directory};
 use raft_meta::{Consensus, FormatError, GroupOptions, MetaState, RaftGroup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use xsan_env::os_disk::IoDriver;
 use xsan_env::{BufPool, Disk, Env, Listener};
 use xsan_node::Node;
 use xsan_serving::cold_tier::{BucketOpener, system_opener};
+use xsan_storage::devices::Disks;
+use xsan_storage::files::lock_directory;
+use xsan_storage::{Storage, metadata_copy};
 use xsan_types::DeviceId;
 use xsan_wire::config::Endpoint;
 
@@ -66,9 +65,7 @@ impl Parts {
         let lock = Some(lock_directory(env, dir).await?);
         let identity = Identity::read(dir)?.ok_or_else(|| ClusterError::NoMember(dir.to_owned()))?;
         let buffers = BufPool::new(options.arena_bytes, 64 << 20);
-        let driver =
-            IoDriver::start(env, &buffers, options.backend).map_err(ClusterError::io("cannot start disk I/O"))?;
-        let storage = Storage::new(env, driver, &buffers);
+        let storage = Storage::start(env, options.backend, &buffers)?;
         let endpoint =
             Endpoint::new(env, buffers.clone(), identity.cluster, identity.node).with_tls(identity.tls(env)?);
         let links = Links::new(endpoint.clone(), Arc::new(Tcp));
@@ -88,7 +85,8 @@ impl Parts {
         let listener = listener.map_err(ClusterError::io(format!("cannot listen on {}", settings.listen)))?;
         links.set_group(group.clone());
         let node = storage.open_node(identity.cluster, identity.node).await?;
-        let (opened, disks) = open_devices(&storage, dir, &settings, &identity, &node).await?;
+        let (mut disks, opened) = Disks::open(&storage, &node, &settings.name, dir, settings.device_paths(dir)).await;
+        disks.use_stable_names(|renamed| crate::settings::devices::rename(dir, renamed));
         if let Err(error) = prepare_repair(dir, &identity, &group, &opened).await {
             node.close().await;
             group.close().await;
@@ -116,8 +114,7 @@ impl Parts {
 
 async fn open_group(env: &Env, dir: &Path, identity: &Identity, links: &Arc<Links>) -> Result<RaftGroup, ClusterError> {
     let path = dir.join("meta");
-    let files = xsan_env::file::OsDirectory::open(env, &path).await;
-    let files = files.map_err(ClusterError::io(format!("cannot open {}", path.display())))?;
+    let files = crate::join::meta_directory(env, dir).await?;
     let transport = Arc::new(MetaTransport(Arc::clone(links)));
     match RaftGroup::open_or_replace(env, Arc::new(files), transport, GroupOptions::default(), identity.cluster).await {
         Err(FormatError::Io(error)) => {

@@ -1,13 +1,13 @@
 //! `xsan.toml`: what a host's daemon is told. Nothing in it is a secret.
 
 pub mod changes;
+pub(crate) mod devices;
 mod reference;
 
 use crate::error::ClusterError;
 use raft_meta::Name;
 use raft_meta::hosts::TEXT_BYTES_MAX;
 use serde::{Deserialize, Serialize};
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use xsan_env::input;
@@ -19,6 +19,8 @@ pub const NODE_PORT: u16 = 7400;
 pub const FILE: &str = "xsan.toml";
 /// Largest size of that file.
 pub const FILE_BYTES_MAX: u64 = input::SMALL_FILE_BYTES_MAX;
+/// The settings hold no secrets, so only the umask restricts their files.
+const FILE_MODE: u32 = 0o666;
 /// Most I/O threads.
 pub const WORKERS_MAX: usize = 256;
 /// Most devices of one node.
@@ -178,7 +180,7 @@ impl Settings {
     pub fn write(&self, path: &Path) -> Result<(), ClusterError> {
         // The daemon must be able to read what it writes.
         self.check()?;
-        replace(path, self.text()?.as_bytes()).map_err(ClusterError::io(format!("cannot write {}", path.display())))
+        xsan_storage::files::replace(path, self.text()?.as_bytes(), FILE_MODE)
     }
 
     /// Mode of the NBD socket.
@@ -265,19 +267,6 @@ pub fn check_block_cache(bytes: u64) -> Result<(), ClusterError> {
 fn memory_bytes() -> Option<u64> {
     let told = std::fs::read_to_string("/proc/meminfo").ok()?;
     parse_bytes(told.lines().find_map(|line| line.strip_prefix("MemTotal:"))?).ok()
-}
-
-/// A loss of power leaves the old content or the new one: without its devices a node would be another one.
-pub(crate) fn replace(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    let new = path.with_extension("toml.new");
-    let mut file = std::fs::File::create(&new)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    std::fs::rename(&new, path)?;
-    match path.parent() {
-        Some(dir) => std::fs::File::open(dir)?.sync_all(),
-        None => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -1,2 +1,39 @@
-//! The devices of a host.
+//! The storage devices of one host, and the background work on them.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`disks`] | opens, checks and formats disks, and lists the block devices of the host |
+//! | [`devices`] | the set of devices that a daemon serves: adding, adopting, verifying and removing them |
+//! | [`probe`] | detects disks that hang, are slow or have disappeared |
+//! | [`follow`], [`map`] | apply the metadata to a storage node |
+//! | [`backfill`] | copies shards to their new devices during a rebalance, and frees the old copies |
+//! | [`scrub`] | verifies all shards periodically, and repairs damaged ones |
+//! | [`metadata_copy`] | the copy of the metadata on every data disk |
+//! | [`handle`] | calls a storage node in this process, with the timeouts of a remote one |
+//! | [`files`] | locks and files in a node's directory |
 #![forbid(unsafe_code)]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "it manages the node's directory and reads sysfs"
+)]
+
+pub mod backfill;
+pub mod devices;
+pub mod disks;
+pub mod files;
+pub mod follow;
+pub mod handle;
+pub mod map;
+pub mod metadata_copy;
+pub mod probe;
+pub mod scrub;
+
+pub use devices::Devices;
+pub use disks::Storage;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

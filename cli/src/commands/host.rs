@@ -325,7 +325,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
         }
     };
     let refused_setting = async {
-        let applied = settings::changes::apply(&host).await;
+        let applied = settings::changes::apply(host.member(), host.node_id(), host.settings(), host.dir()).await;
         unfinished::clear(&dir);
         match applied {
             Ok(()) => std::future::pending().await,
@@ -335,7 +335,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let mut fatal = None;
     let is_faulty = tokio::select! {
         biased;
-        advice = xsan_host::recover::fence::fenced(&host) => {
+        advice = xsan_host::recover::fence::fenced(host.member(), host.node_id(), host.settings(), host.dir()) => {
             fatal = Some(advice);
             false
         }

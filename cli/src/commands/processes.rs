@@ -25,7 +25,7 @@ use xsan_host::dev::{NODES_DEFAULT, NODES_MAX, default_scheme};
 use xsan_host::join::identity::Identity;
 use xsan_host::join::{self, Place};
 use xsan_host::settings::{self, Settings};
-use xsan_host::storage::lock_directory;
+use xsan_storage::files::lock_directory;
 
 /// How long a process has to end in order.
 const END_FOR: Duration = Duration::from_secs(30);

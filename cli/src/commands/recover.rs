@@ -14,7 +14,7 @@ use xsan_host::ClusterError;
 use xsan_host::admin::client::Client;
 use xsan_host::join::{Place, TokenText};
 use xsan_host::recover::{Coordinator, Options, REPEAT, Survivor, explain_wait, is_interrupted, participate};
-use xsan_host::storage::lasting_name;
+use xsan_storage::disks::stable_name;
 
 #[derive(Debug, Args)]
 #[command(
@@ -120,7 +120,7 @@ impl RecoverArgs {
         let of_socket = of_socket.map(|dir| Path::new(".").join(dir));
         let dir = self.dir.clone().or(of_socket).unwrap_or_else(|| DIR.into());
         let devices: std::io::Result<Vec<PathBuf>> =
-            self.device.iter().map(|path| std::path::absolute(path).map(lasting_name)).collect();
+            self.device.iter().map(|path| std::path::absolute(path).map(stable_name)).collect();
         Ok(Options {
             dir: std::path::absolute(dir).map_err(ClusterError::io("directory"))?,
             devices: devices.map_err(ClusterError::io("device"))?,

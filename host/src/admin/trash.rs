@@ -2,13 +2,13 @@
 
 use super::server::{Admin, Answer, to_its_end};
 use crate::repair::condition::Known;
-use crate::storage::room::Room;
 use crate::trash::{self, Deleted, Deletion};
 use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use raft_meta::{MetaState, Trashed, Volume};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
+use xsan_cluster::capacity::Room;
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/v1/trash", get(list)).route("/v1/trash/{name}/restore", post(restore))

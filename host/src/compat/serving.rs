@@ -79,8 +79,6 @@ pub(crate) mod membership {
     };
     use xsan_wire::{PeerInfo, Service, ServiceError};
 
-    pub(crate) const COPY_BARRIER: u16 = xsan_cluster::rpc::Operation::CopyBarrier as u16;
-
     pub async fn beat(host: Arc<Host>) {
         Arc::clone(&host.membership).send_heartbeats(|| host.disk_silent_for()).await;
     }

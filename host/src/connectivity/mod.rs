@@ -3,8 +3,7 @@
 
 pub mod links;
 mod monitor;
-pub(crate) mod probe;
+mod probe;
 
 pub(crate) use monitor::Monitor;
-
-pub use xsan_cluster::report::{FaultReport, LinkFault, LinkReport};
+pub(crate) use probe::LinkProber;

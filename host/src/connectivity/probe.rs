@@ -1,13 +1,14 @@
 //! Sends and answers the probes of links.
 
+use super::links::Links;
 use super::monitor::{Monitor, Probed};
-use super::{LinkFault, LinkReport};
-use crate::host::Host;
 use futures::stream::{FuturesUnordered, StreamExt};
 use raft_meta::{Consensus, NodeState};
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
+use xsan_cluster::Member;
+use xsan_cluster::report::LinkFault;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::NodeId;
 use xsan_wire::{CallError, Class, PeerInfo, Service, ServiceError, ServiceId};
@@ -23,10 +24,15 @@ const PROBE_FOR: Duration = Duration::from_secs(10);
 const PING_EVERY: Duration = Duration::from_millis(250);
 const PING_FOR: Duration = Duration::from_secs(1);
 
-/// Answers the probes of other hosts.
-pub(crate) struct ProbeService(pub Weak<Host>);
+/// Probes the links of this host, and answers the probes of other hosts.
+pub(crate) struct LinkProber {
+    pub member: Member,
+    pub links: Arc<Links>,
+    /// Called when a link has failed or recovered.
+    pub on_change: Box<dyn Fn() + Send + Sync>,
+}
 
-impl Service for ProbeService {
+impl Service for LinkProber {
     fn request(
         &self,
         from: &PeerInfo,
@@ -34,10 +40,8 @@ impl Service for ProbeService {
         body: &[u8],
         _deadline: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, ServiceError>> {
-        if let Some(host) = self.0.upgrade()
-            && host.update_link(from.node, |monitor| monitor.heard(from.node, from.instance, host.env().now()))
-        {
-            host.links().peer(from.node).end_backoff();
+        if self.update_link(from.node, |monitor| monitor.heard(from.node, from.instance, self.member.env.now())) {
+            self.links.peer(from.node).end_backoff();
         }
         let answer = if operation == ECHO { Ok(body.to_vec()) } else { Err(ServiceError::NotOffered) };
         Box::pin(std::future::ready(answer))
@@ -46,69 +50,63 @@ impl Service for ProbeService {
     fn message(&self, _from: &PeerInfo, _operation: u16, _body: &[u8]) {}
 }
 
-/// Probes this host's links until it is aborted.
-pub(crate) async fn run(host: Arc<Host>) {
-    // At most one for each peer.
-    let mut probes = FuturesUnordered::new();
-    loop {
-        let (view, now) = (host.view(), host.env().now());
-        let peers = view.nodes.values().filter(|node| node.state != NodeState::Removed && node.id != host.node_id());
-        let peers: Vec<NodeId> = peers.map(|node| node.id).collect();
-        if peers.is_empty() {
-            // A single host has nothing to probe until another one joins.
-            let mut applied = host.group().subscribe();
-            if host.view().nodes.len() == view.nodes.len() && applied.changed().await.is_err() {
-                return;
+impl LinkProber {
+    /// Probes this host's links until it is aborted.
+    pub async fn run(self: Arc<Self>) {
+        // At most one for each peer.
+        let mut probes = FuturesUnordered::new();
+        loop {
+            let (view, now) = (self.member.view(), self.member.env.now());
+            let peers = view.nodes.values().filter(|node| node.state != NodeState::Removed && !self.member.is(node.id));
+            let peers: Vec<NodeId> = peers.map(|node| node.id).collect();
+            if peers.is_empty() {
+                // A single host has nothing to probe until another one joins.
+                let mut applied = self.member.group.subscribe();
+                if self.member.view().nodes.len() == view.nodes.len() && applied.changed().await.is_err() {
+                    return;
+                }
             }
-        }
-        drop(view);
-        let failing = host.links().unreachable(now);
-        let due = host.links().monitor().due(&peers, &failing, now);
-        probes.extend(due.into_iter().map(|peer| probe(&host, peer)));
-        let record = async {
-            while let Some((peer, probed)) = probes.next().await {
-                host.update_link(peer, |monitor| monitor.record(peer, probed, host.env().now()));
-            }
-            std::future::pending::<()>().await;
-        };
-        host.env().timeout(TICK, record).await;
-    }
-}
-
-/// Sends a large message on the connection that carries shards. While it is unanswered, pings on the connection that
-/// carries heartbeats show whether the peer is responsive.
-async fn probe(host: &Host, node: NodeId) -> (NodeId, Probed) {
-    let (env, peer) = (host.env(), host.links().peer(node));
-    let echo =
-        |class: Class, body: &[u8], patience: Duration| peer.request(class, ServiceId::PROBE, ECHO, body, patience);
-    // An older release refuses the probe, but only after it has received all of it.
-    let is_answer = |answer: &Result<Vec<u8>, CallError>| matches!(answer, Ok(_) | Err(CallError::NotOffered));
-    let (began, mut pings) = (env.now(), 0);
-    let mut large = pin!(echo(Class::Bulk, &LARGE, PROBE_FOR));
-    loop {
-        let answer = env.timeout(PING_EVERY, large.as_mut()).await;
-        match &answer {
-            Some(answer) if is_answer(answer) => return (node, Probed::Passed),
-            Some(Err(CallError::Full)) => return (node, Probed::Busy),
-            Some(_) if env.now().since(began) >= PROBE_FOR => return (node, Probed::Busy),
-            _ => pings += u32::from(is_answer(&echo(Class::Control, &[], PING_FOR).await)),
-        }
-        if answer.is_some() {
-            return (node, Probed::Failed { pings });
+            drop(view);
+            let failing = self.links.unreachable(now);
+            let due = self.links.monitor().due(&peers, &failing, now);
+            probes.extend(due.into_iter().map(|peer| self.probe(peer)));
+            let record = async {
+                while let Some((peer, probed)) = probes.next().await {
+                    self.update_link(peer, |monitor| monitor.record(peer, probed, self.member.env.now()));
+                }
+                std::future::pending::<()>().await;
+            };
+            self.member.env.timeout(TICK, record).await;
         }
     }
-}
 
-impl Host {
-    /// The state of this host's links.
-    #[must_use]
-    pub fn link_report(&self) -> LinkReport {
-        self.links().monitor().report(self.env().now())
+    /// Sends a large message on the connection that carries shards. While it is unanswered, pings on the connection that
+    /// carries heartbeats show whether the peer is responsive.
+    async fn probe(&self, node: NodeId) -> (NodeId, Probed) {
+        let (env, peer) = (&self.member.env, self.links.peer(node));
+        let echo =
+            |class: Class, body: &[u8], patience: Duration| peer.request(class, ServiceId::PROBE, ECHO, body, patience);
+        // An older release refuses the probe, but only after it has received all of it.
+        let is_answer = |answer: &Result<Vec<u8>, CallError>| matches!(answer, Ok(_) | Err(CallError::NotOffered));
+        let (began, mut pings) = (env.now(), 0);
+        let mut large = pin!(echo(Class::Bulk, &LARGE, PROBE_FOR));
+        loop {
+            let answer = env.timeout(PING_EVERY, large.as_mut()).await;
+            match &answer {
+                Some(answer) if is_answer(answer) => return (node, Probed::Passed),
+                Some(Err(CallError::Full)) => return (node, Probed::Busy),
+                Some(_) if env.now().since(began) >= PROBE_FOR => return (node, Probed::Busy),
+                _ => pings += u32::from(is_answer(&echo(Class::Control, &[], PING_FOR).await)),
+            }
+            if answer.is_some() {
+                return (node, Probed::Failed { pings });
+            }
+        }
     }
 
     /// Updates what is known of the link to `peer`, and acts on a changed verdict.
     fn update_link<T>(&self, peer: NodeId, update: impl FnOnce(&mut Monitor) -> T) -> T {
-        let mut monitor = self.links().monitor();
+        let mut monitor = self.links.monitor();
         let before = monitor.fault(peer);
         let updated = update(&mut monitor);
         let fault = monitor.fault(peer);
@@ -116,7 +114,7 @@ impl Host {
             return updated;
         }
         // Under the lock, so that the flag follows the newest verdict.
-        self.links().peer(peer).set_isolated(fault == Some(LinkFault::LargeMessagesLost));
+        self.links.peer(peer).set_isolated(fault == Some(LinkFault::LargeMessagesLost));
         drop(monitor);
         match fault {
             Some(LinkFault::LargeMessagesLost) => {
@@ -125,10 +123,7 @@ impl Host {
             Some(LinkFault::Unreachable) => tracing::info!(node = %peer, "a node is unreachable"),
             None => tracing::info!(node = %peer, "a node is reachable again"),
         }
-        if let Err(error) = self.pools().follow(&self.view()) {
-            tracing::error!(%error, "cannot open a pool");
-        }
-        self.pools().look();
+        (self.on_change)();
         updated
     }
 }

@@ -5,8 +5,8 @@ use super::identity::{Identity, write_secret};
 use super::messages::{Admitted, JoinAnswer, JoinRequest};
 use super::new_disks::NewDisks;
 use super::{Mute, Named, Place, begin, discard, meta_directory, named, refused, write_settings};
+use crate::connectivity::links::{Links, Tcp};
 use crate::error::ClusterError;
-use crate::membership::links::{Links, Tcp};
 use raft_meta::format::SNAPSHOT_VERSION;
 use raft_meta::{FormatError, GroupOptions, RaftGroup, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -245,24 +245,24 @@ mod tests {
     use xsan_wire::{Ca, Server, Services, Tls};
 
     /// Answers every host the same.
-    struct Desk(JoinAnswer);
+    struct FixedAnswer(JoinAnswer);
 
-    impl JoinService for Desk {
+    impl JoinService for FixedAnswer {
         fn join(&self, _request: Vec<u8>, _from: String) -> BoxFuture<'static, Vec<u8>> {
             let answer = serde_json::to_vec(&self.0).expect("JSON");
             Box::pin(async move { answer })
         }
     }
 
-    async fn desk(env: &Env, ca: &Ca, answer: JoinAnswer) -> String {
+    async fn member(env: &Env, ca: &Ca, answer: JoinAnswer) -> String {
         let (node, key) = (NodeId(1), NodeKey::new().expect("a key"));
         let certificate = ca.issue(node, key.public()).expect("a certificate");
         let tls = Tls::new(env, CLUSTER, ca.certificate_pem(), &certificate, &key.pem()).expect("usable");
         let endpoint = Endpoint::new(env, BufPool::new(0, 4 << 20), CLUSTER, node).with_tls(tls);
-        let server = Server::new(&endpoint, Services::new().with_join(Arc::new(Desk(answer))));
+        let server = Server::new(&endpoint, Services::new().with_join(Arc::new(FixedAnswer(answer))));
         let listener = Listener::tcp("127.0.0.1:0".parse().expect("an address")).await.expect("listening");
         let address = listener.tcp_address().expect("an address").to_string();
-        drop(env.spawn("desk", async move { server.serve(listener).await }));
+        drop(env.spawn("member", async move { server.serve(listener).await }));
         address
     }
 
@@ -281,9 +281,9 @@ mod tests {
             blank_stamp: 0,
             warnings: Vec::new(),
         };
-        let cut_off = desk(&env, &ca, refusal(true)).await;
-        let refusing = desk(&env, &ca, refusal(false)).await;
-        let open = desk(&env, &ca, JoinAnswer::Admitted(admitted)).await;
+        let cut_off = member(&env, &ca, refusal(true)).await;
+        let refusing = member(&env, &ca, refusal(false)).await;
+        let open = member(&env, &ca, JoinAnswer::Admitted(admitted)).await;
         let request = JoinRequest {
             version: 1,
             number: token.number(),

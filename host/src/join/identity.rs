@@ -3,8 +3,6 @@
 use crate::error::ClusterError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use xsan_env::{Env, input};
@@ -90,14 +88,5 @@ impl Identity {
 /// # Errors
 /// The operating system's.
 pub fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), ClusterError> {
-    let new = path.with_extension("new");
-    let write = || {
-        let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        std::fs::rename(&new, path)?;
-        let dir = path.parent().unwrap_or(Path::new("."));
-        std::fs::File::open(dir)?.sync_all()
-    };
-    write().map_err(ClusterError::io(format!("cannot write {}", path.display())))
+    xsan_storage::files::replace(path, bytes, 0o600)
 }

@@ -5,9 +5,9 @@
 //! `nbd.sock`. `joining.json` holds the key of a host on its way in, so that a join that was cut short can be asked for again.
 //! `unfinished`: see [`unfinished`]. `applied-name`: see [`settings::changes`].
 
+mod admission;
 mod callback;
 mod candidate;
-mod desk;
 pub mod identity;
 mod messages;
 mod naming;
@@ -16,13 +16,15 @@ mod plan;
 pub mod preflight;
 pub mod unfinished;
 
+#[doc(hidden)]
+pub use crate::compat::storage::JoinDesk;
+pub(crate) use admission::refusal;
+pub use admission::{Admission, Admitter, read_request};
 pub use candidate::{JoinOptions, Joined, join, join_with};
-pub use desk::{Admission, JoinDesk, admit_node, read_request};
 pub use messages::BroughtDisk;
 
 use crate::error::ClusterError;
 use crate::settings::{self, Settings};
-use crate::storage::lock_directory;
 use identity::Identity;
 use new_disks::NewDisks;
 use raft_meta::{
@@ -35,6 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_env::os_disk::Backend;
+use xsan_storage::files::lock_directory;
 use xsan_types::{ClusterId, NodeId};
 use xsan_wire::join::JoinToken;
 use xsan_wire::{Ca, NodeKey};
@@ -196,7 +199,7 @@ fn named(settings: &Settings) -> Result<Named, ClusterError> {
     })
 }
 
-async fn meta_directory(env: &Env, dir: &Path) -> Result<xsan_env::file::OsDirectory, ClusterError> {
+pub(crate) async fn meta_directory(env: &Env, dir: &Path) -> Result<xsan_env::file::OsDirectory, ClusterError> {
     let path = dir.join("meta");
     let files = xsan_env::file::OsDirectory::open(env, &path).await;
     files.map_err(ClusterError::io(format!("cannot open {}", path.display())))

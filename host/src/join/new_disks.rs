@@ -3,16 +3,15 @@
 use super::messages::BroughtDisk;
 use super::{Place, discard};
 use crate::error::ClusterError;
-use crate::storage::adoption::{check_cluster, read_label};
-use crate::storage::blank::{refuse_repeated, refuse_used};
-use crate::storage::devices::index_of;
-use crate::storage::{Storage, share_of_space};
 use std::path::Path;
 use std::sync::Arc;
-use xsan_env::os_disk::IoDriver;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_node::format::DEVICE_BYTES_MIN;
 use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeOpenError};
+use xsan_storage::Storage;
+use xsan_storage::disks::blank::{refuse_repeated, refuse_used};
+use xsan_storage::disks::label::{check_cluster, read_label};
+use xsan_storage::files::{index_of, share_of_space};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 
 /// Bytes from a device's start in which both copies of its superblock lie (docs/format/device.md).
@@ -41,9 +40,7 @@ impl<'a> NewDisks<'a> {
         before: Option<NodeId>,
     ) -> Result<Self, ClusterError> {
         let buffers = BufPool::new(0, 4 << 20);
-        let driver =
-            IoDriver::start(env, &buffers, place.backend).map_err(ClusterError::io("cannot start disk I/O"))?;
-        let storage = Storage::new(env, driver, &buffers);
+        let storage = Storage::start(env, place.backend, &buffers)?;
         let mut disks = Self { env, place, storage, named: Vec::new(), brought: Vec::new(), file_bytes: None };
         let is_named = place.settings.devices.is_some();
         let paths = place.settings.device_paths(&place.dir);

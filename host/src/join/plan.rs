@@ -38,7 +38,7 @@ pub(super) fn plan(
             plan.moved.insert(*device, record.node);
         }
         if *stamp < view.witnessed_stamp(*device) {
-            let refusal = crate::storage::adoption::older_copy(view, *device, path);
+            let refusal = xsan_storage::disks::label::older_copy(view, *device, path);
             if Some(record.node) != own {
                 return Err(ClusterError::Invalid(format!("{refusal}. Join without it")));
             }

@@ -6,9 +6,9 @@ use super::identity::Identity;
 use super::preflight::check_alone;
 use crate::error::ClusterError;
 use crate::settings::{self, Settings};
-use crate::storage::lock_directory;
 use std::path::Path;
 use xsan_env::Env;
+use xsan_storage::files::lock_directory;
 use xsan_types::{ClusterId, ErrorKind, NodeId};
 
 /// An empty file in the node's directory.

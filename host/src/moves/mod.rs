@@ -1,6 +1,7 @@
 //! Where data should be: while this node leads, it plans moves, and ends those of lost devices (RFC 0006).
 
-pub mod carry;
+#[doc(hidden)]
+pub use crate::compat::storage::carry;
 pub use xsan_cluster::maps;
 pub use xsan_control::headroom as room;
 pub use xsan_control::survival::failed_device as failed;

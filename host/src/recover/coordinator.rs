@@ -124,9 +124,10 @@ impl Coordinator {
         let certificate = self.ca.issue(survey.node, key.public()).map_err(invalid)?;
         let tls = Tls::new(env, survey.cluster, authority, &certificate, &key.pem()).map_err(invalid)?;
         let token = JoinToken::new(survey.cluster, authority, env.random()).map_err(invalid)?;
-        let desk = Desk { session: self.session.clone(), cluster: survey.cluster, secret_hash: token.secret_hash() };
+        let service =
+            SessionService { session: self.session.clone(), cluster: survey.cluster, secret_hash: token.secret_hash() };
         let endpoint = Endpoint::new(env, BufPool::new(0, 4 << 20), survey.cluster, survey.node).with_tls(tls);
-        let server = Server::new(&endpoint, Services::new().with_join(Arc::new(desk)));
+        let server = Server::new(&endpoint, Services::new().with_join(Arc::new(service)));
         let listen = self.survivor.listen(address);
         let listener = Listener::tcp(listen).await.map_err(ClusterError::io(format!("cannot listen on {listen}")))?;
         self.server = Some(server.clone());
@@ -243,13 +244,13 @@ impl Coordinator {
 }
 
 /// Answers participants.
-struct Desk {
+struct SessionService {
     session: watch::Sender<Session>,
     cluster: ClusterId,
     secret_hash: [u8; 32],
 }
 
-impl JoinService for Desk {
+impl JoinService for SessionService {
     fn join(&self, request: Vec<u8>, _from: String) -> BoxFuture<'static, Vec<u8>> {
         let request = postcard::from_bytes::<Request>(&request).ok();
         // Whoever lacks the token gets an empty answer.
@@ -259,7 +260,7 @@ impl JoinService for Desk {
     }
 }
 
-impl Desk {
+impl SessionService {
     fn answer(&self, Request { version, replica, step, .. }: Request) -> Answer {
         if version != SNAPSHOT_VERSION {
             return Answer::Refused(

@@ -4,16 +4,18 @@
 //! host's replica id, which only the metadata knows, and which members give out only after a recovery has fenced that replica.
 
 use crate::error::ClusterError;
-use crate::host::Host;
 use crate::join::identity;
+use crate::settings::Settings;
 use raft_meta::{Consensus, NodeState};
 use serde::{Deserialize, Serialize};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_cluster::Member;
 use xsan_env::quote::shell;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Stream};
-use xsan_types::ClusterId;
+use xsan_types::{ClusterId, NodeId};
 use xsan_wire::join::JoinService;
 
 /// The whole request. It is no valid request to join.
@@ -35,12 +37,12 @@ fn digest(replica: u64) -> String {
 }
 
 /// Answers which replicas are fenced, and passes all other requests on.
-pub(crate) struct Desk<S> {
+pub(crate) struct FenceService<S> {
     pub consensus: Arc<dyn Consensus>,
     pub others: S,
 }
 
-impl<S: JoinService> JoinService for Desk<S> {
+impl<S: JoinService> JoinService for FenceService<S> {
     fn join(&self, request: Vec<u8>, from: String) -> BoxFuture<'static, Vec<u8>> {
         if request != QUESTION {
             return self.others.join(request, from);
@@ -59,33 +61,31 @@ pub(super) async fn inquire(env: &Env, cluster: ClusterId, address: &str) -> Opt
 
 /// Completes when another host proves that this one is fenced, with what the operator must do. The daemon has to stop then:
 /// with other old members it could form a second quorum. It asks at its start, and while it has no leader or peers that are down.
-pub async fn fenced(host: &Host) -> ClusterError {
-    let mut status = host.group().status();
+pub async fn fenced(member: &Member, node: NodeId, settings: &Settings, dir: &Path) -> ClusterError {
+    let mut status = member.group.status();
     let mut is_first = true;
     loop {
         // A single voter leads from its start.
         let asks_all = status.borrow_and_update().leader.is_none() || is_first;
         is_first = false;
-        let (view, own) = (host.view(), digest(host.group().replica().0));
+        let (view, own) = (member.view(), digest(member.group.replica().0));
         let is_down = |node| view.node(node).is_some_and(|node| node.state == NodeState::Down);
-        let doubtful =
-            view.hosts.nodes.iter().filter(|(node, _)| **node != host.node_id() && (asks_all || is_down(**node)));
+        let doubtful = view.hosts.nodes.iter().filter(|(id, _)| **id != node && (asks_all || is_down(**id)));
         let doubtful: Vec<&str> = doubtful.map(|(_, record)| record.address.as_str()).collect();
-        let asked = doubtful.iter().map(|address| inquire(host.env(), view.cluster, address));
+        let asked = doubtful.iter().map(|address| inquire(&member.env, view.cluster, address));
         for (address, notice) in doubtful.iter().zip(futures::future::join_all(asked).await) {
             if notice.is_some_and(|notice| notice.fenced.contains(&own)) {
-                return advice(host, address);
+                let name = member.view().node(node).map_or_else(|| settings.name.clone(), |node| node.name.to_string());
+                return advice(&name, settings, dir, address);
             }
         }
         if !doubtful.is_empty() || status.changed().await.is_err() {
-            host.env().sleep(ASK_EVERY).await;
+            member.env.sleep(ASK_EVERY).await;
         }
     }
 }
 
-fn advice(host: &Host, peer: &str) -> ClusterError {
-    let (settings, dir) = (host.settings(), host.dir());
-    let name = host.view().node(host.node_id()).map_or_else(|| settings.name.clone(), |node| node.name.to_string());
+fn advice(name: &str, settings: &Settings, dir: &Path, peer: &str) -> ClusterError {
     let mut join =
         format!("xsan node join TOKEN --peer {} --replace --name {name} --host {}", shell(peer), shell(&settings.host));
     let optional = [("rack", &settings.rack), ("zone", &settings.zone)];

@@ -7,7 +7,6 @@ use crate::error::ClusterError;
 use crate::join::Place;
 use crate::join::identity::{self, Identity};
 use crate::settings::{self, NODE_PORT, Settings};
-use crate::storage::lock_directory;
 use raft_meta::raft::Machine;
 use raft_meta::recover::new_replica_files;
 use raft_meta::{MetaState, ReplicaId};
@@ -17,6 +16,7 @@ use std::path::Path;
 use xsan_env::Directory;
 use xsan_env::file::OsDirectory;
 use xsan_env::os_disk::Backend;
+use xsan_storage::files::lock_directory;
 
 impl Survivor {
     /// Where this host listens if others reach it at `address`.

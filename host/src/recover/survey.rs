@@ -3,10 +3,7 @@
 use super::{Progress, invalid};
 use crate::error::ClusterError;
 use crate::join::identity::Identity;
-use crate::metadata_copy;
 use crate::settings::{self, Settings};
-use crate::storage::devices::index_of;
-use crate::storage::{Storage, lock_directory};
 use lsm_block::index::{PAGE_MAGIC, ROOT_MAGIC};
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
 use raft_meta::recover::{DiskSurvey, Metadata, SegmentTrace, Survey};
@@ -14,10 +11,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use xsan_env::os_disk::{Backend, IoDriver};
+use xsan_env::os_disk::Backend;
 use xsan_env::{BufPool, Disk, Env, input};
 use xsan_node::survey::{Contents, first_bytes};
 use xsan_node::{DeviceIdentity, FjallIndex, Node, ShardIndex};
+use xsan_storage::files::{index_of, lock_directory};
+use xsan_storage::{Storage, metadata_copy};
 use xsan_types::{ClusterId, DeviceId, NodeId, SegmentName, VolumeId, format_bytes};
 use xsan_wire::NodeKey;
 
@@ -135,9 +134,7 @@ async fn read_disks(
     settings: Option<&Settings>,
     progress: Progress<'_>,
 ) -> Result<Vec<(PathBuf, SurveyedDisk)>, ClusterError> {
-    let buffers = BufPool::new(0, 4 << 20);
-    let driver = IoDriver::start(env, &buffers, Backend::Auto).map_err(ClusterError::io("disk I/O"))?;
-    let storage = Storage::new(env, driver, &buffers);
+    let storage = Storage::start(env, Backend::Auto, &BufPool::new(0, 4 << 20))?;
     let are_named = !options.devices.is_empty();
     let paths = match settings {
         Some(settings) if !are_named => settings.device_paths(&options.dir),

@@ -3,11 +3,11 @@
 
 use super::{FILE, Settings};
 use crate::error::ClusterError;
-use crate::host::Host;
-use crate::storage::follow::hear_newest;
 use raft_meta::{Command, MetaError, MetaState, Name};
 use std::path::Path;
+use xsan_cluster::Member;
 use xsan_env::input;
+use xsan_storage::map::wait_for_newest;
 use xsan_types::{ErrorKind, NodeId};
 
 /// Holds `name` as it was at the last start. It tells an edited `xsan.toml` from one that `xsan node rename` has outdated.
@@ -66,21 +66,20 @@ pub(crate) fn warn(settings: &Settings) {
 }
 
 pub(crate) fn record_name(dir: &Path, name: &str) -> Result<(), ClusterError> {
-    let path = dir.join(NAME_FILE);
-    super::replace(&path, name.as_bytes()).map_err(ClusterError::io(format!("cannot write {}", path.display())))
+    xsan_storage::files::replace(&dir.join(NAME_FILE), name.as_bytes(), super::FILE_MODE)
 }
 
 /// Waits for current metadata, checks the settings against it, and renames the node if `name` was edited.
 ///
 /// # Errors
 /// A changed setting is refused. The daemon must stop.
-pub async fn apply(host: &Host) -> Result<(), ClusterError> {
-    let (dir, node, wanted) = (host.dir(), host.node_id(), &host.settings().name);
+pub async fn apply(member: &Member, node: NodeId, settings: &Settings, dir: &Path) -> Result<(), ClusterError> {
+    let wanted = &settings.name;
     let recorded = input::read_to_string(dir.join(NAME_FILE), input::SMALL_FILE_BYTES_MAX).ok();
     loop {
-        hear_newest(host.env(), host.group()).await;
-        let view = host.view();
-        check(&view, node, host.settings(), dir)?;
+        wait_for_newest(&member.env, &member.group).await;
+        let view = member.view();
+        check(&view, node, settings, dir)?;
         let Some(current) = view.node(node).map(|node| &node.name).filter(|name| name.as_str() != wanted) else {
             break;
         };
@@ -88,7 +87,7 @@ pub async fn apply(host: &Host) -> Result<(), ClusterError> {
             tracing::warn!(%current, setting = wanted, "the cluster has another name for this node: update `name` in {FILE}");
             break;
         }
-        match host.propose(Command::RenameNode { node, name: wanted.parse()? }).await {
+        match member.propose(Command::RenameNode { node, name: wanted.parse()? }).await {
             Ok(_) => {
                 tracing::info!(from = %current, to = wanted, "renamed this node, because `name` in {FILE} changed")
             }

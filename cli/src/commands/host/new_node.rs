@@ -14,7 +14,7 @@ use xsan_host::ClusterError;
 use xsan_host::join::preflight::Intent;
 use xsan_host::join::{Place, unfinished};
 use xsan_host::settings::{NODE_PORT, Settings};
-use xsan_host::storage::lasting_name;
+use xsan_storage::disks::stable_name;
 use xsan_types::ClusterId;
 
 #[derive(Debug, Args)]
@@ -74,7 +74,7 @@ impl NewNode {
         };
         let listen = self.listen.unwrap_or_else(|| SocketAddr::new(any_address(&address), NODE_PORT));
         let devices: std::io::Result<Vec<PathBuf>> =
-            self.device.iter().map(|path| std::path::absolute(path).map(lasting_name)).collect();
+            self.device.iter().map(|path| std::path::absolute(path).map(stable_name)).collect();
         let devices = devices.map_err(ClusterError::io("cannot resolve the path of a device"))?;
         if self.device_size.is_some() && !devices.is_empty() {
             output::remark("warning: --device-size has no effect with --device");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use xsan_env::os;
 use xsan_host::admin::client::Client;
 use xsan_host::join::identity::Identity;
-use xsan_host::storage::scan::{ScannedDisk, scan};
+use xsan_storage::disks::scan::{ScannedDisk, scan};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]

@@ -15,7 +15,6 @@ use std::time::Duration;
 use xsan_env::Moment;
 use xsan_host::admin::api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, RemovedDevice};
 use xsan_host::admin::status::cluster_status;
-use xsan_host::join::admit_node;
 use xsan_host::survival::data_loss;
 use xsan_host::{Cluster, ClusterError, Host};
 use xsan_types::DeviceId;
@@ -269,7 +268,7 @@ impl<'a> Operator<'a> {
             },
         };
         let brought = if join.is_blank { Vec::new() } else { vec![machine.brought_disk().await] };
-        let admit = |consent| admit_node(host, join.candidacy.clone(), Some(1), &brought, consent);
+        let admit = |consent| host.admitter().admit_node(join.candidacy.clone(), Some(1), &brought, consent);
         let mut admitted = admit(self.fleet.canary == Canary::ConsentIsAssumed).await;
         if let Err(ClusterError::WouldLoseData(loss)) = &admitted
             && !machine.has_disk()

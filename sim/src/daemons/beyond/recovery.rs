@@ -7,8 +7,8 @@ use raft_meta::recover::{Metadata, Refusal, Survey, new_replica_files, plan};
 use raft_meta::{Authority, ReplicaId};
 use std::collections::BTreeMap;
 use xsan_env::{Directory, Env};
-use xsan_host::metadata_copy;
 use xsan_host::recover::traces;
+use xsan_storage::metadata_copy;
 
 /// Stops all daemons, recovers the cluster on the hosts that have any disk left, and starts those.
 pub(super) async fn recover(fleet: &Fleet) {

@@ -1,53 +1,58 @@
-//! Reads every shard of this node's devices again and again: damage is found and mended before the shard is needed. A shard
-//! whose bytes are wrong is computed from others. It is written only if it has the hash that was noted when it was stored.
+//! Scrubbing: reads every shard of this node's devices periodically, so that damage is repaired before the shard is needed. A
+//! corrupt shard is reconstructed from the others, and written only if the result has the hash recorded when it was stored.
 //!
-//! A pass is spread over days. It rests while guests become slower, and goes on where it was after a restart. Damage that a
-//! rebuild has met does not wait for it, nor does damage that could not be mended while others were away.
+//! A pass is spread over days. It is throttled when guest latency rises, and resumes after a restart. Damage that a rebuild
+//! has found is repaired at once, and a failed repair is retried (`retries`).
 
-use super::unmended::Unmended;
-use crate::events::News;
-use crate::serving::volumes::VolumeManager;
+mod retries;
+
+use crate::lock;
 use lsm_block::store::{SegmentStore, StoreError, Work};
 use raft_meta::Job;
+use retries::Retries;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
-pub use xsan_api::{Damage, ScrubReport};
+use xsan_api::{Damage, ScrubReport};
+use xsan_cluster::PoolAccess;
+use xsan_cluster::events::News;
 use xsan_env::{Env, Moment};
 use xsan_node::{Node, Symptom};
 use xsan_types::{DeviceId, ShardId, VolumeId};
 use xsan_wire::node::{NodeApi, NodeError, ShardInfo};
 
-/// A pass begins so long after the one before began, and takes as long at most: every shard is read within twice this time.
+/// The interval between passes, and the longest duration of one: every shard is read within twice this time.
 const EVERY: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Slower than this nothing is read.
+/// The minimum read rate.
 const BYTES_A_SECOND_MIN: u64 = 1 << 20;
 /// Names listed at a time.
 const PAGE: u32 = 256;
-/// How often it is looked whether a pause is over, while there is one.
+/// How often a pause or a pending retry is checked.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
-/// Damage that is reported; what was mended is forgotten first, then what was found first.
+/// The most entries in the report. Repaired damage is dropped first, then the oldest.
 const DAMAGE_MAX: usize = 100;
-/// How often it is written down how far a pass is.
+/// How often the progress is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// Name of the file in a node's directory.
 const FILE: &str = "scrub.json";
+/// A larger file is ignored, and its work is repeated.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Reads and mends for the devices of one node.
+/// Scrubs the devices of one node.
 pub struct Scrubber {
     env: Env,
     node: Arc<Node>,
-    volumes: VolumeManager,
-    tell: Box<dyn Fn(News) + Send + Sync>,
+    pools: Box<dyn PoolAccess>,
+    emit: Box<dyn Fn(News) + Send + Sync>,
     file: Option<PathBuf>,
     every: Duration,
     report: Mutex<ScrubReport>,
     is_hurried: AtomicBool,
     asked: Notify,
-    /// All of them: the report has only the newest.
-    unmended: Mutex<Unmended>,
+    /// All unrepaired shards; the report has only the newest.
+    retries: Mutex<Retries>,
     /// Held while the file is written.
     saving: tokio::sync::Mutex<()>,
     /// Damage was noted.
@@ -55,76 +60,76 @@ pub struct Scrubber {
 }
 
 impl Scrubber {
-    /// For `node`. Shards are computed by the pools of `volumes`. Goes on where the one before was, by its file in `dir`.
+    /// For `node`. `pools` reconstruct damaged shards, and `emit` receives events. It resumes from the progress saved in `dir`.
     #[must_use]
     pub fn new(
         env: &Env,
         node: &Arc<Node>,
-        volumes: &VolumeManager,
+        pools: &(impl PoolAccess + Clone),
         dir: Option<&Path>,
-        tell: impl Fn(News) + Send + Sync + 'static,
+        emit: impl Fn(News) + Send + Sync + 'static,
     ) -> Self {
         let file = dir.map(|dir| dir.join(FILE));
-        let known = file.as_ref().and_then(|file| xsan_env::input::read(file, super::STATE_FILE_BYTES_MAX).ok());
+        let known = file.as_ref().and_then(|file| xsan_env::input::read(file, FILE_BYTES_MAX).ok());
         let known: Option<ScrubReport> = known.and_then(|text| serde_json::from_slice(&text).ok());
         let now = env.wall_millis();
         let mut report = known.unwrap_or_else(|| ScrubReport { began_millis: now, ..ScrubReport::default() });
-        // By a clock that was wrong then, the next pass might never be due.
+        // If the clock was ahead then, the next pass might never be due.
         report.began_millis = report.began_millis.min(now);
-        let mut unmended = Unmended::default();
+        let mut retries = Retries::default();
         let left = report.damage.iter().filter(|damage| damage.left.is_some());
         for shard in left.filter_map(|damage| Some((damage.device, damage.id?))) {
-            unmended.insert(env.now(), shard);
+            retries.insert(env.now(), shard);
         }
         Self {
             env: env.clone(),
             node: Arc::clone(node),
-            volumes: volumes.clone(),
-            tell: Box::new(tell),
+            pools: Box::new(pools.clone()),
+            emit: Box::new(emit),
             file,
             every: EVERY,
             report: Mutex::new(report),
             is_hurried: AtomicBool::new(false),
             asked: Notify::new(),
-            unmended: Mutex::new(unmended),
+            retries: Mutex::new(retries),
             saving: tokio::sync::Mutex::new(()),
             noted: Notify::new(),
         }
     }
 
-    /// Passes follow each other more quickly.
+    /// Sets the interval between passes.
     #[must_use]
     pub fn every(self, every: Duration) -> Self {
         Self { every, ..self }
     }
 
     fn report_mut(&self) -> MutexGuard<'_, ScrubReport> {
-        self.report.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.report)
     }
 
-    fn unmended(&self) -> MutexGuard<'_, Unmended> {
-        self.unmended.lock().unwrap_or_else(PoisonError::into_inner)
+    fn retries(&self) -> MutexGuard<'_, Retries> {
+        lock(&self.retries)
     }
 
-    /// How far it is, and what was found.
+    /// The progress, and the damage found.
     #[must_use]
     pub fn report(&self) -> ScrubReport {
         self.report_mut().clone()
     }
 
-    /// Begins a pass now, or goes on with the one that runs, as fast as guests let it.
+    /// Starts a pass, or continues the current one, as fast as guest latency allows.
     pub fn hurry(&self) {
         self.is_hurried.store(true, Ordering::Relaxed);
         self.asked.notify_one();
     }
 
-    /// Writes down how far it is.
+    /// Saves the progress.
     pub async fn save(&self) {
         let Some(file) = self.file.clone() else { return };
         let _saving = self.saving.lock().await;
         let text = serde_json::to_vec(&self.report()).unwrap_or_default();
         // Guests must not wait for this flush.
-        if let Err(error) = self.env.blocking(move || crate::settings::replace(&file, &text)).await {
+        if let Err(error) = self.env.blocking(move || crate::files::replace(&file, &text, 0o666)).await {
             tracing::warn!(%error, "cannot save the scrub progress; some shards will be scrubbed again after a restart");
         }
     }
@@ -165,27 +170,27 @@ impl Scrubber {
         let mut report = self.report_mut();
         (report.is_running, report.at, report.rate, report.ended_millis) = (false, None, None, Some(now));
         if report.unread == 0 {
-            // What an earlier release has found, and this pass has not, was mended by a read or is not needed any more.
+            // What an earlier release has found, and this pass has not, was repaired by a read or is not needed any more.
             report.damage.retain(|damage| damage.left.is_none() || damage.id.is_some());
         }
         tracing::info!(bytes = report.done_bytes, unread = report.unread, "scrub of this node finished");
     }
 
-    /// Nobody else reads it before the next start. With a damaged one the whole device would be lost then.
+    /// Checks the device log, which is otherwise read only at the next start, when damage would lose the device.
     async fn read_log(&self, device: DeviceId) {
         match self.node.mend_log(device).await {
             Ok(false) => {}
             Ok(true) => {
-                let told = format!("a superblock or the log of device {device} was damaged and has been rewritten");
-                tracing::warn!("{told}");
-                (self.tell)(vec![("damage_found".into(), device.to_string(), told)]);
+                let message = format!("a superblock or the log of device {device} was damaged and has been rewritten");
+                tracing::warn!("{message}");
+                (self.emit)(vec![("damage_found".into(), device.to_string(), message)]);
             }
             Err(_) => self.report_mut().unread += 1,
         }
     }
 
     async fn read_device(&self, device: DeviceId, after: Option<ShardId>, pace: &mut Pace) {
-        let view = self.volumes.view();
+        let view = self.pools.view();
         let behind = |volume: &VolumeId| after.is_none_or(|after| *volume >= after.segment.volume);
         let volumes = view.volumes.values().filter(|volume| !volume.is_deleted()).map(|volume| volume.id);
         for volume in volumes.filter(behind) {
@@ -208,33 +213,33 @@ impl Scrubber {
         }
     }
 
-    /// Checks a shard, and mends it if need be. An error: nothing was learned of it.
+    /// Checks a shard, and repairs it if necessary. An error means that it could not be checked.
     async fn read_shard(&self, device: DeviceId, info: &ShardInfo) -> Result<(), NodeError> {
-        while self.volumes.view().is_paused(Job::Scrub) {
+        while self.pools.view().is_paused(Job::Scrub) {
             self.env.sleep(LOOK_AGAIN).await;
         }
-        let Some(pool) = self.volumes.pools().get(info.shard.segment.pg.pool) else { return Ok(()) };
-        let turn = pool.turn(Work::Scrub).await;
+        let Some(pool) = self.pools.pool(info.shard.segment.pg.pool) else { return Ok(()) };
+        let permit = pool.turn(Work::Scrub).await;
         let read = self.node.check_shard(device, info.shard).await;
-        drop(turn);
+        drop(permit);
         match read {
             // Or it was deleted meanwhile.
             Ok(()) | Err(NodeError::NotFound) => self.forget(device, info.shard),
             Err(NodeError::Corrupt) => {
-                let left = self.mend(&pool, device, info).await.err();
+                let left = self.repair(&pool, device, info).await.err();
                 self.note(device, info.shard, left);
             }
             Err(error) => return Err(error),
         }
-        // Only before right bytes: they show that the index names the right place.
-        let is_whole = !self.unmended().contains((device, info.shard));
-        if is_whole && self.node.mend_header(device, info.shard).await? {
+        // Rewrite a header only if the data is intact, which proves that the index has the right location.
+        let is_intact = !self.retries().contains((device, info.shard));
+        if is_intact && self.node.mend_header(device, info.shard).await? {
             self.note(device, info.shard, None);
         }
         Ok(())
     }
 
-    /// The same out of turn. A shard that cannot be checked now stays as it is known.
+    /// Checks one shard outside a pass. If it cannot be checked now, its state is unchanged.
     async fn read_now(&self, device: DeviceId, shard: ShardId) {
         match self.node.shard_info(device, shard).await {
             Ok(info) => drop(self.read_shard(device, &info).await),
@@ -243,20 +248,20 @@ impl Scrubber {
         }
     }
 
-    fn tells_of(&self, device: DeviceId, shard: ShardId) -> bool {
+    fn is_reported(&self, device: DeviceId, shard: ShardId) -> bool {
         self.report_mut().damage.iter().any(|known| (known.device, known.id) == (device, Some(shard)))
     }
 
-    /// A shard is whole or gone, whatever was known of it.
+    /// Clears the damage of a shard that is intact or deleted.
     fn forget(&self, device: DeviceId, shard: ShardId) {
-        self.unmended().remove((device, shard));
+        self.retries().remove((device, shard));
         self.report_mut()
             .damage
             .retain(|known| known.left.is_none() || (known.device, known.id) != (device, Some(shard)));
     }
 
     /// Computes a damaged shard from others, and writes those pieces that are wrong.
-    async fn mend(&self, pool: &xsan_pool::Pool, device: DeviceId, info: &ShardInfo) -> Result<(), String> {
+    async fn repair(&self, pool: &xsan_pool::Pool, device: DeviceId, info: &ShardInfo) -> Result<(), String> {
         let (pieces, hash) = pool.compute_shard(info.shard, info.bytes).await.map_err(|error| match error {
             StoreError::Corrupt { .. } => "too many other shards of the segment are also lost or damaged".to_owned(),
             error => error.to_string(),
@@ -283,19 +288,19 @@ impl Scrubber {
     fn note(&self, device: DeviceId, shard: ShardId, left: Option<String>) {
         let volume = shard.segment.volume;
         let name =
-            self.volumes.view().volume(volume).map_or_else(|| volume.to_string(), |volume| volume.name.to_string());
-        let told = match &left {
+            self.pools.view().volume(volume).map_or_else(|| volume.to_string(), |volume| volume.name.to_string());
+        let message = match &left {
             None => format!("repaired a damaged shard of volume {name} on device {device}"),
             Some(left) => {
                 format!("a shard of volume {name} on device {device} is damaged and cannot be repaired: {left}")
             }
         };
         if left.is_none() {
-            self.unmended().remove((device, shard));
+            self.retries().remove((device, shard));
         }
-        if left.is_none() || self.unmended().insert(self.env.now(), (device, shard)) {
-            tracing::warn!(%shard, "{told}");
-            (self.tell)(vec![("damage_found".into(), name, told)]);
+        if left.is_none() || self.retries().insert(self.env.now(), (device, shard)) {
+            tracing::warn!(%shard, "{message}");
+            (self.emit)(vec![("damage_found".into(), name, message)]);
         }
         let mut report = self.report_mut();
         let is_left = |known: &&Damage| known.left.is_some() && (known.device, known.id) == (device, Some(shard));
@@ -304,14 +309,14 @@ impl Scrubber {
         report.damage.retain(|known| (known.device, &known.shard) != (device, &damage.shard));
         report.damage.push(damage);
         if report.damage.len() > DAMAGE_MAX {
-            let oldest_mended = report.damage.iter().position(|known| known.left.is_none());
-            report.damage.remove(oldest_mended.unwrap_or(0));
+            let oldest_repaired = report.damage.iter().position(|known| known.left.is_none());
+            report.damage.remove(oldest_repaired.unwrap_or(0));
         }
         self.noted.notify_one();
     }
 }
 
-/// Keeps a pass from being faster than it need be.
+/// Limits a pass to the rate that completes it in time.
 struct Pace {
     began: Moment,
     saved: Moment,
@@ -341,24 +346,23 @@ impl Pace {
         if !of.is_hurried.load(Ordering::Relaxed) {
             let rate = (total / of.every.as_secs().max(1)).max(BYTES_A_SECOND_MIN);
             let pause = Duration::from_secs_f64(bytes as f64 / rate as f64);
-            // Else somebody is in a hurry.
+            // `hurry` ends the pause.
             let _ = of.env.timeout(pause, of.asked.notified()).await;
-            // The rate is that of a pass in a hurry.
+            // The reported rate covers only the time since `hurry`.
             (self.began, self.bytes) = (of.env.now(), 0);
         }
     }
 }
 
-/// Reads and mends shards until it is aborted.
+/// Reads and repairs shards until it is aborted.
 pub async fn run(scrubber: Arc<Scrubber>) {
-    futures::future::join3(read_when_due(&scrubber), mend_what_others_find(&scrubber), mend_what_is_left(&scrubber))
-        .await;
+    futures::future::join3(scrub_when_due(&scrubber), repair_reported(&scrubber), retry_repairs(&scrubber)).await;
 }
 
-async fn read_when_due(scrubber: &Scrubber) {
+async fn scrub_when_due(scrubber: &Scrubber) {
     loop {
         let due = scrubber.until_due();
-        // Either way it is looked whether a pass is due: who asked for one may have had it meanwhile.
+        // Check again after waking: the requested pass may have run already.
         let _ = scrubber.env.timeout(due, scrubber.asked.notified()).await;
         if scrubber.is_hurried.load(Ordering::Relaxed) || scrubber.until_due().is_zero() {
             scrubber.pass().await;
@@ -367,14 +371,14 @@ async fn read_when_due(scrubber: &Scrubber) {
     }
 }
 
-async fn mend_what_others_find(scrubber: &Scrubber) {
+async fn repair_reported(scrubber: &Scrubber) {
     loop {
         let ((device, shard), symptom) = scrubber.node.next_damaged().await;
         // A rebuild that fails meets the same damage again and again.
-        if !scrubber.unmended().contains((device, shard)) {
+        if !scrubber.retries().contains((device, shard)) {
             scrubber.read_now(device, shard).await;
-            // The reader may have mended all of it. A disk that rots is told of all the same.
-            if symptom == Symptom::Rewritten && !scrubber.tells_of(device, shard) {
+            // The reader may have repaired all of it. The damage is reported anyway.
+            if symptom == Symptom::Rewritten && !scrubber.is_reported(device, shard) {
                 scrubber.note(device, shard, None);
             }
             scrubber.save().await;
@@ -382,18 +386,18 @@ async fn mend_what_others_find(scrubber: &Scrubber) {
     }
 }
 
-async fn mend_what_is_left(scrubber: &Scrubber) {
-    let mut epoch = scrubber.volumes.view().epoch;
+async fn retry_repairs(scrubber: &Scrubber) {
+    let mut epoch = scrubber.pools.view().epoch;
     loop {
-        while scrubber.unmended().is_empty() {
+        while scrubber.retries().is_empty() {
             scrubber.noted.notified().await;
         }
         scrubber.env.sleep(LOOK_AGAIN).await;
-        let (now, before) = (scrubber.env.now(), std::mem::replace(&mut epoch, scrubber.volumes.view().epoch));
+        let (now, before) = (scrubber.env.now(), std::mem::replace(&mut epoch, scrubber.pools.view().epoch));
         if epoch != before {
-            scrubber.unmended().hurry(now);
+            scrubber.retries().hurry(now);
         }
-        let due = scrubber.unmended().take_due(now);
+        let due = scrubber.retries().take_due(now);
         for (device, shard) in &due {
             scrubber.read_now(*device, *shard).await;
         }

@@ -1,10 +1,10 @@
-//! Asks a disk for its superblock now and then. Else one that hangs or is gone would be noticed only when it is needed.
+//! Reads a disk's superblock periodically, so that a disk that hangs, is slow or has disappeared is noticed before it is needed.
 
-use crate::host::WRITE_HANGS_AFTER;
+use crate::lock;
 use raft_meta::detector::Options;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-pub use xsan_cluster::report::{SlowDisk, Slowness};
+use xsan_cluster::report::{SlowDisk, Slowness};
 use xsan_env::{BufPool, Disk, Env, Moment};
 use xsan_node::format::{SUPERBLOCK_OFFSETS, Superblock};
 use xsan_node::{Node, NodeCounters};
@@ -14,7 +14,10 @@ use xsan_types::DeviceId;
 const PROBE_EVERY: Duration = Duration::from_millis(500);
 const PROBE_BYTES: usize = 4096;
 /// Within this time a running host notices that another one has labelled its disk.
-pub(super) const NOTICED_WITHIN: Duration = PROBE_EVERY.saturating_mul(4);
+pub(crate) const NOTICED_WITHIN: Duration = PROBE_EVERY.saturating_mul(4);
+
+/// A busy disk may take seconds for a flush. Guests' requests fail after a minute.
+pub(crate) const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
 
 /// Throughput is judged over intervals of this length.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -62,7 +65,7 @@ impl Throughput {
     }
 }
 
-/// A disk under watch.
+/// The probe of one disk.
 pub struct DiskProbe {
     env: Env,
     buffers: BufPool,
@@ -75,7 +78,7 @@ pub struct DiskProbe {
 }
 
 impl DiskProbe {
-    /// Not asked yet.
+    /// Creates a probe; [`run`] drives it.
     #[must_use]
     pub fn new(env: &Env, buffers: &BufPool, disk: &Arc<dyn Disk>) -> Self {
         Self {
@@ -91,7 +94,7 @@ impl DiskProbe {
     /// Age of the request that is out; zero if none is.
     #[must_use]
     pub fn silent_for(&self) -> Duration {
-        let asked = *self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+        let asked = *lock(&self.asked);
         asked.map_or(Duration::ZERO, |asked| self.env.now().since(asked))
     }
 
@@ -107,10 +110,10 @@ impl DiskProbe {
     pub fn slowness(&self, node: &Node, device: DeviceId) -> Option<SlowDisk> {
         let options = Options::default();
         let is_recent = |at: Moment| self.env.now().since(at) < options.back_off_max + options.down_after;
-        let past = *self.delayed.lock().unwrap_or_else(PoisonError::into_inner);
+        let past = *lock(&self.delayed);
         let delays = [
             (Slowness::Waiting, self.excessive_delay(node, device)),
-            (Slowness::LowThroughput, self.throughput.lock().unwrap_or_else(PoisonError::into_inner).slow_latency()),
+            (Slowness::LowThroughput, lock(&self.throughput).slow_latency()),
             (Slowness::Waited, past.filter(|(_, at)| is_recent(*at)).map(|(delay, _)| delay)),
         ];
         let (slowness, delay) = delays.into_iter().find_map(|(slowness, delay)| Some((slowness, delay?)))?;
@@ -119,7 +122,7 @@ impl DiskProbe {
     }
 
     fn note(&self, asked: Option<Moment>) {
-        *self.asked.lock().unwrap_or_else(PoisonError::into_inner) = asked;
+        *lock(&self.asked) = asked;
     }
 
     /// One damaged copy is left to the scrub.
@@ -134,18 +137,18 @@ impl DiskProbe {
     }
 }
 
-/// Asks until it is aborted. One request at a time: a disk that hangs is not buried in them.
+/// Probes until it is aborted. It issues one request at a time, so that none pile up on a disk that hangs.
 pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
     loop {
         probe.note(Some(probe.env.now()));
         node.set_unreadable(device, !probe.finds_superblock().await);
         node.check_stamp(device).await;
         if let Some(delay) = probe.excessive_delay(&node, device) {
-            *probe.delayed.lock().unwrap_or_else(PoisonError::into_inner) = Some((delay, probe.env.now()));
+            *lock(&probe.delayed) = Some((delay, probe.env.now()));
         }
         probe.note(None);
         let counters = node.counters_of(device);
-        probe.throughput.lock().unwrap_or_else(PoisonError::into_inner).observe(probe.env.now(), counters);
+        lock(&probe.throughput).observe(probe.env.now(), counters);
         probe.env.sleep(PROBE_EVERY).await;
     }
 }

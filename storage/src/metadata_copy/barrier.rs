@@ -2,18 +2,23 @@
 
 use super::writer::{ANSWER_TIMEOUT, FREE_TIMEOUT};
 use super::{Copies, Position};
-use crate::membership::COPY_BARRIER;
-use crate::membership::links::Links;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
 use raft_meta::format::SAFEGUARDS_SINCE;
 use raft_meta::{Command, Consensus, MetaError, MetaState, NodeState, Outcome, RaftGroup};
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tokio::sync::watch;
+use xsan_cluster::peers::Peers;
+use xsan_cluster::rpc;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{NodeId, RegisterChange};
-use xsan_wire::{Class, ServiceId};
+
+/// Asks a host whether one of its data disks holds a position; see [`Copies::any_holds`].
+#[derive(Serialize, Deserialize)]
+pub struct CopyBarrier(pub Position);
+xsan_cluster::request!(CopyBarrier -> bool);
 
 /// A replica whose proposals are answered only when the data disks of enough hosts hold them.
 #[derive(Clone)]
@@ -22,14 +27,14 @@ pub struct CopiedConsensus {
     own: NodeId,
     group: RaftGroup,
     copies: Arc<Copies>,
-    links: Arc<Links>,
+    peers: Arc<dyn Peers>,
 }
 
 impl CopiedConsensus {
     /// Wraps the replica of node `own`.
     #[must_use]
-    pub fn new(env: &Env, own: NodeId, group: &RaftGroup, copies: &Arc<Copies>, links: &Arc<Links>) -> Self {
-        Self { env: env.clone(), own, group: group.clone(), copies: Arc::clone(copies), links: Arc::clone(links) }
+    pub fn new(env: &Env, own: NodeId, group: &RaftGroup, copies: &Arc<Copies>, peers: &Arc<dyn Peers>) -> Self {
+        Self { env: env.clone(), own, group: group.clone(), copies: Arc::clone(copies), peers: Arc::clone(peers) }
     }
 
     /// Waits until one host more than any pool may lose holds `position`, or until all hosts that are up have answered. Returns
@@ -60,10 +65,8 @@ impl CopiedConsensus {
         if node == self.own {
             return self.copies.any_holds(position).await;
         }
-        let Ok(body) = serde_json::to_vec(&position) else { return false };
-        let peer = self.links.peer(node);
-        let answer = peer.request(Class::Control, ServiceId::MEMBERSHIP, COPY_BARRIER, &body, ANSWER_TIMEOUT).await;
-        answer.is_ok_and(|answer| serde_json::from_slice(&answer).unwrap_or(false))
+        let Some(peer) = self.peers.connection(node) else { return false };
+        rpc::call(&peer, &CopyBarrier(position), ANSWER_TIMEOUT).await.unwrap_or(false)
     }
 }
 

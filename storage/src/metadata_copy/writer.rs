@@ -1,12 +1,13 @@
 //! Keeps the copies on this host's devices current. Each device is written independently, so one that hangs delays no other.
 
 use super::{Position, from_stored, to_stored};
+use crate::lock;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use raft_meta::copy::{Update, encode_base};
 use raft_meta::{Consensus, RaftGroup};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::{Env, Moment};
@@ -73,7 +74,7 @@ impl Copies {
                 biased;
                 Some(ended) = writers.next() => {
                     served.remove(&ended);
-                    self.progress().remove(&ended);
+                    lock(&self.progress).remove(&ended);
                     self.progressed.notify_waiters();
                 }
                 _ = changed.changed() => {}
@@ -128,17 +129,13 @@ impl Copies {
     }
 
     fn record(&self, device: DeviceId, change: impl FnOnce(&mut Progress)) {
-        change(self.progress().entry(device).or_default());
+        change(lock(&self.progress).entry(device).or_default());
         self.progressed.notify_waiters();
-    }
-
-    fn progress(&self) -> MutexGuard<'_, BTreeMap<DeviceId, Progress>> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The devices whose last write of the copy failed.
     pub fn stale(&self) -> Vec<DeviceId> {
-        self.progress().iter().filter(|(_, progress)| progress.has_failed).map(|(device, _)| *device).collect()
+        lock(&self.progress).iter().filter(|(_, progress)| progress.has_failed).map(|(device, _)| *device).collect()
     }
 
     /// Waits briefly until one device holds `position`, and returns whether one does.
@@ -174,7 +171,7 @@ impl Copies {
 
     /// A device whose writer has not started yet holds nothing.
     fn progress_of_devices(&self) -> Vec<Progress> {
-        let (devices, all) = (self.node.device_ids(), self.progress());
+        let (devices, all) = (self.node.device_ids(), lock(&self.progress));
         devices.iter().map(|device| all.get(device).copied().unwrap_or_default()).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! A node in this process, as pools call it: like a remote one it may stop, or answer too late.
+//! Calls a storage node in this process. Like a remote node, it can stop or time out.
 
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub struct NodeHandle {
 }
 
 impl NodeHandle {
-    /// Calls to `node` have the deadlines of the wire: a disk that hangs is given up, as one of another host is.
+    /// Calls to `node` have the deadlines of the wire: a request to a disk that hangs times out, as on another host.
     #[must_use]
     pub fn with_deadlines(env: &Env, node: Arc<dyn NodeApi>) -> Self {
         Self { node: RwLock::new(Some(node)), clock: Some(env.clone()), ..Self::default() }

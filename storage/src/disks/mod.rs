@@ -1,36 +1,25 @@
-//! A storage node's devices: made, opened, with their shard indexes. The same for a node of `xsan dev` and a host's daemon.
+//! Opens and formats disks, and adds them to a storage node with their shard indexes. `xsan dev` and the daemon share this code.
 
-pub(crate) mod adoption;
-pub(crate) mod blank;
-pub mod devices;
-pub mod follow;
-pub use xsan_cluster::growth;
-pub mod handle;
-pub mod probe;
-pub use xsan_cluster::capacity as room;
+pub mod blank;
+pub mod label;
 pub mod scan;
 mod signatures;
-pub(crate) mod witness;
 
-use crate::error::ClusterError;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
-use xsan_env::os_disk::{DiskOptions, IoDriver};
+use xsan_cluster::ClusterError;
+use xsan_env::os_disk::{Backend, DiskOptions, IoDriver};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Disk, Env};
 use xsan_node::{DeviceHandle, DeviceIdentity, FjallIndex, Node, NodeConfig, NodeOpenError};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 
-/// Smallest device that is made without being asked for.
-const DEVICE_BYTES_MIN: u64 = 1 << 30;
-
 /// A device's disk, and the directory of its index.
-pub(crate) type OpenDisk = (Arc<dyn Disk>, PathBuf);
+pub type OpenDisk = (Arc<dyn Disk>, PathBuf);
 
-/// What a process reaches disks through.
+/// The I/O backend of a process.
 pub trait DiskDriver: Send + Sync + 'static {
-    /// What it is, for people.
+    /// Its name, for status output.
     fn name(&self) -> &'static str;
     /// Opens a disk for this process alone.
     fn open(&self, options: DiskOptions) -> BoxFuture<'_, std::io::Result<Arc<dyn Disk>>>;
@@ -45,7 +34,7 @@ impl DiskDriver for IoDriver {
     }
 }
 
-/// What opens devices.
+/// Opens and formats the disks of one process.
 pub struct Storage {
     env: Env,
     driver: Box<dyn DiskDriver>,
@@ -57,6 +46,21 @@ impl Storage {
     #[must_use]
     pub fn new(env: &Env, driver: impl DiskDriver, buffers: &BufPool) -> Self {
         Self { env: env.clone(), driver: Box::new(driver), buffers: buffers.clone() }
+    }
+
+    /// Uses the disks of this machine, through `backend`.
+    ///
+    /// # Errors
+    /// The backend is not available.
+    pub fn start(env: &Env, backend: Backend, buffers: &BufPool) -> Result<Self, ClusterError> {
+        let driver = IoDriver::start(env, buffers, backend).map_err(ClusterError::io("cannot start disk I/O"))?;
+        Ok(Self::new(env, driver, buffers))
+    }
+
+    /// The memory for disk I/O.
+    #[must_use]
+    pub fn buffers(&self) -> &BufPool {
+        &self.buffers
     }
 
     /// `uring` or `threads`.
@@ -92,11 +96,11 @@ impl Storage {
         node.map_err(|error| ClusterError::Node { node: id.to_string(), reason: error.to_string() })
     }
 
-    /// Opens a device of a node. A shard index is a view of its device: a damaged one is set aside and filled again.
+    /// Opens a device of a node. A shard index is a view of its device: a damaged one is moved aside and rebuilt.
     ///
     /// # Errors
     /// The device is of another cluster, damaged, an older copy, or cannot be read.
-    pub(crate) async fn add_device(&self, node: &Node, name: &str, disk: &OpenDisk) -> Result<DeviceId, ClusterError> {
+    pub async fn add_device(&self, node: &Node, name: &str, disk: &OpenDisk) -> Result<DeviceId, ClusterError> {
         let outdated = |device| {
             let reason = format!(
                 "{}. Reconnect the newer disk. Only if no other copy of its data exists, delete {} and restart the node, which \
@@ -144,62 +148,18 @@ impl Storage {
     }
 }
 
-/// Bytes of a device file that is made without a size: one of `of` shares of most of the space that is free below `dir`.
-///
-/// # Errors
-/// Those of the operating system.
-pub fn share_of_space(dir: &Path, of: usize) -> Result<u64, ClusterError> {
-    let free = xsan_env::file::free_bytes(dir).map_err(ClusterError::io("cannot determine the free space"))?;
-    Ok((free / 10 * 8 / of as u64).max(DEVICE_BYTES_MIN) / (1 << 20) * (1 << 20))
-}
-
-/// The name of a disk that stays its own, if udev has given it one: `/dev/sdb` is another disk when one was taken out. A name that
-/// leads to such a one was chosen by somebody, and stays.
+/// The name of a disk in `/dev/disk/by-id`, if it has one: `/dev/sdb` can be another disk after a reboot. A symbolic link is
+/// the user's choice, and is returned unchanged.
 #[must_use]
-pub fn lasting_name(path: PathBuf) -> PathBuf {
-    lasting_name_in(Path::new("/dev/disk/by-id"), path)
+pub fn stable_name(path: PathBuf) -> PathBuf {
+    stable_name_in(Path::new("/dev/disk/by-id"), path)
 }
 
-fn lasting_name_in(names: &Path, path: PathBuf) -> PathBuf {
+fn stable_name_in(names: &Path, path: PathBuf) -> PathBuf {
     let names = std::fs::read_dir(names).into_iter().flatten().flatten().map(|entry| entry.path());
     let of_it = names.filter(|name| name.canonicalize().is_ok_and(|disk| disk == path));
     // Always the same of several.
     of_it.min().unwrap_or(path)
-}
-
-/// How long a lock is waited for: a process that was just killed holds it until the kernel has ended its disk requests.
-const LOCK_FOR: Duration = Duration::from_secs(3);
-const LOCK_AGAIN: Duration = Duration::from_millis(50);
-
-/// Makes a directory and locks it for this process.
-///
-/// # Errors
-/// `Busy`: another process has it.
-pub async fn lock_directory(env: &Env, dir: &Path) -> Result<std::fs::File, ClusterError> {
-    let until = env.now().after(LOCK_FOR);
-    loop {
-        let path = dir.to_owned();
-        match env.blocking(move || try_lock(&path)).await {
-            Ok(lock) => return Ok(lock),
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                if env.now() >= until {
-                    return Err(ClusterError::Busy(dir.to_owned()));
-                }
-                env.sleep(LOCK_AGAIN).await;
-            }
-            Err(source) => return Err(ClusterError::Io { what: format!("cannot use {}", dir.display()), source }),
-        }
-    }
-}
-
-fn try_lock(dir: &Path) -> std::io::Result<std::fs::File> {
-    std::fs::create_dir_all(dir)?;
-    let lock = std::fs::OpenOptions::new().create(true).truncate(false).write(true).open(dir.join("lock"))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
-        Err(std::fs::TryLockError::WouldBlock) => Err(std::io::ErrorKind::WouldBlock.into()),
-        Err(std::fs::TryLockError::Error(error)) => Err(error),
-    }
 }
 
 #[cfg(test)]
@@ -218,10 +178,10 @@ mod tests {
         for name in ["wwn-1", "ata-1"] {
             symlink("../sdb", names.join(name)).expect("made");
         }
-        assert_eq!(lasting_name_in(&names, disk.clone()), names.join("ata-1"));
-        assert_eq!(lasting_name_in(&names, names.join("wwn-1")), names.join("wwn-1"), "somebody chose it");
-        assert_eq!(lasting_name_in(&names, other.clone()), other, "it has no other name");
-        assert_eq!(lasting_name_in(&dir.join("none"), disk.clone()), disk, "no udev");
+        assert_eq!(stable_name_in(&names, disk.clone()), names.join("ata-1"));
+        assert_eq!(stable_name_in(&names, names.join("wwn-1")), names.join("wwn-1"), "somebody chose it");
+        assert_eq!(stable_name_in(&names, other.clone()), other, "it has no other name");
+        assert_eq!(stable_name_in(&dir.join("none"), disk.clone()), disk, "no udev");
         std::fs::remove_dir_all(dir).expect("removed");
     }
 }

@@ -1,14 +1,14 @@
 //! Lists the block devices of this host and finds out which can become XSAN devices. It opens them for reading only.
 
-use crate::error::ClusterError;
-use crate::storage::lasting_name;
-use crate::storage::signatures::{Content, END_BYTES, Ends};
+use super::signatures::{Content, END_BYTES, Ends};
+use super::stable_name;
 use serde::Serialize;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use xsan_cluster::ClusterError;
 use xsan_env::Env;
 use xsan_node::format::DEVICE_BYTES_MIN;
 use xsan_types::{ClusterId, format_bytes};
@@ -96,7 +96,7 @@ async fn examine(env: &Env, block: &Block, mounts: &str, own: Option<ClusterId>)
     let (cluster, device) = identity.unzip();
     let (state, reason) = obstacle.unzip();
     ScannedDisk {
-        stable_path: lasting_name(path.clone()),
+        stable_path: stable_name(path.clone()),
         path,
         size: block.size(),
         kind: if block.read("partition").is_some() { "partition" } else { "disk" },

@@ -1,4 +1,4 @@
-//! Damaged shards of a node that could not be mended, and when each is tried again. Pure: time is told.
+//! The retry schedule for damaged shards that could not be repaired. No I/O: the caller passes the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,11 +12,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// A shard on a device.
 pub(super) type Held = (DeviceId, ShardId);
 
-/// For each its last pause, and when that is over.
+/// The current pause of each shard, and its end.
 #[derive(Debug, Default)]
-pub(super) struct Unmended(BTreeMap<Held, (Duration, Moment)>);
+pub(super) struct Retries(BTreeMap<Held, (Duration, Moment)>);
 
-impl Unmended {
+impl Retries {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -36,7 +36,7 @@ impl Unmended {
         self.0.remove(&shard);
     }
 
-    /// What was missing may have come back: all are due, and their pauses begin anew.
+    /// Makes all shards due and resets their pauses, because missing devices may have returned.
     pub(super) fn hurry(&mut self, now: Moment) {
         self.0.values_mut().for_each(|retry| *retry = (PAUSE_MIN / 2, now));
     }
@@ -63,15 +63,15 @@ mod tests {
         let segment = SegmentName { volume: VolumeId(1), generation: Generation(1), number: 1, pg: PgId::default() };
         let shard = (DeviceId(1), ShardId { segment, index: ShardIndex(0) });
         let at = |seconds| Moment(0).after(Duration::from_secs(seconds));
-        let tries = |unmended: &mut Unmended, seconds: std::ops::Range<u64>| -> Vec<u64> {
-            seconds.filter(|second| unmended.take_due(at(*second)) == [shard]).collect()
+        let tries = |retries: &mut Retries, seconds: std::ops::Range<u64>| -> Vec<u64> {
+            seconds.filter(|second| retries.take_due(at(*second)) == [shard]).collect()
         };
-        let mut unmended = Unmended::default();
-        assert_eq!([unmended.insert(at(0), shard), unmended.insert(at(5), shard)], [true, false]);
-        assert_eq!(tries(&mut unmended, 0..200), [10, 30, 70, 150]);
-        unmended.hurry(at(200));
-        assert_eq!(tries(&mut unmended, 200..240), [200, 210, 230]);
-        unmended.remove(shard);
-        assert!(unmended.is_empty());
+        let mut retries = Retries::default();
+        assert_eq!([retries.insert(at(0), shard), retries.insert(at(5), shard)], [true, false]);
+        assert_eq!(tries(&mut retries, 0..200), [10, 30, 70, 150]);
+        retries.hurry(at(200));
+        assert_eq!(tries(&mut retries, 200..240), [200, 210, 230]);
+        retries.remove(shard);
+        assert!(retries.is_empty());
     }
 }

@@ -6,13 +6,13 @@
 mod barrier;
 mod writer;
 
-pub use barrier::CopiedConsensus;
+pub use barrier::{CopiedConsensus, CopyBarrier};
 pub use raft_meta::copy::Position;
 pub use writer::Copies;
 
-use crate::error::ClusterError;
 use raft_meta::MetaState;
 use std::sync::Arc;
+use xsan_cluster::ClusterError;
 use xsan_env::Disk;
 use xsan_node::metadata_copy::format::Position as StoredPosition;
 use xsan_node::{DeviceIdentity, Node};

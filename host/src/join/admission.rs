@@ -1,64 +1,63 @@
-//! Lets hosts in.
+//! Admission: how a member of the cluster checks and answers a host that wants to join.
 
 use super::callback;
 use super::messages::{
-    Admitted, BroughtDisk, CallBack, Check, CheckAnswer, CheckRequest, JoinAnswer, JoinRequest, Member,
+    self, Admitted, BroughtDisk, CallBack, Check, CheckAnswer, CheckRequest, JoinAnswer, JoinRequest,
 };
 use super::plan::{Plan, plan};
 use super::refused;
-use crate::error::ClusterError;
-use crate::host::Host;
-use crate::storage::adoption::node_name;
-use crate::survival;
 use raft_meta::format::{SAFEGUARDS_SINCE, SNAPSHOT_VERSION_UNTOLD};
 use raft_meta::{
     Candidacy, Command, Consensus, DiskCommand, MetaError, Name, NodeState, Outcome, SafeguardCommand, ShownToken,
 };
-use std::sync::Weak;
+use std::sync::Arc;
+use xsan_cluster::maps::node_name;
+use xsan_cluster::{ClusterError, Facts, Member};
+use xsan_control::survival;
 use xsan_env::runtime::BoxFuture;
+use xsan_storage::Devices;
 use xsan_types::{ErrorKind, NodeId};
 use xsan_wire::Ca;
 use xsan_wire::join::{JoinService, JoinToken};
 
-/// Lets hosts in that show a token.
-pub struct JoinDesk(pub Weak<Host>);
+/// Admits hosts that present a valid token.
+#[derive(Clone)]
+pub struct Admitter {
+    pub(crate) member: Member,
+    pub(crate) devices: Arc<Devices>,
+    /// Collects the reports of all hosts; `None` while the daemon stops.
+    pub(crate) facts: Arc<dyn Fn() -> BoxFuture<'static, Option<Facts>> + Send + Sync>,
+}
 
-impl JoinService for JoinDesk {
+impl JoinService for Admitter {
     fn join(&self, request: Vec<u8>, from: String) -> BoxFuture<'static, Vec<u8>> {
-        let host = Weak::clone(&self.0);
+        let this = self.clone();
         Box::pin(async move {
+            let log = |error: &ClusterError| tracing::warn!(from, %error, "refused a host that wants to join");
             if let Ok(CheckRequest { check }) = serde_json::from_slice(&request) {
-                let answer = match host.upgrade() {
-                    Some(host) => answer_check(&host, check).await,
-                    None => Err(ClusterError::Closing),
+                let denial = |error: ClusterError| CheckAnswer::Denied {
+                    message: error.to_string(),
+                    retry: is_temporary(&error),
                 };
-                let answer = answer.unwrap_or_else(|error| {
-                    tracing::warn!(from, %error, "refused a host that wants to join");
-                    CheckAnswer::Denied { message: error.to_string(), retry: is_temporary(&error) }
-                });
+                let answer = answer_check(&this.member, check).await.inspect_err(log).unwrap_or_else(denial);
                 return serde_json::to_vec(&answer).unwrap_or_default();
             }
-            let admitted = match host.upgrade() {
-                Some(host) => admit(&host, &request, &from).await,
-                None => Err(ClusterError::Closing),
-            };
-            let answer = match admitted {
-                Ok(admitted) => JoinAnswer::Admitted(admitted),
-                Err(error) => {
-                    tracing::warn!(from, %error, "refused a host that wants to join");
-                    let retry = is_temporary(&error);
-                    let message = match (&error, error.next_step()) {
-                        (ClusterError::GivenUp { .. } | ClusterError::Needed { .. }, Some(next)) => {
-                            format!("{error}; {next}")
-                        }
-                        _ => error.to_string(),
-                    };
-                    JoinAnswer::Refused { message, retry, loses_data: matches!(error, ClusterError::WouldLoseData(_)) }
-                }
-            };
-            serde_json::to_vec(&answer).unwrap_or_default()
+            match admit(&this, &request, &from).await.inspect_err(log) {
+                Ok(admitted) => serde_json::to_vec(&JoinAnswer::Admitted(admitted)).unwrap_or_default(),
+                Err(error) => refusal(&error),
+            }
         })
     }
+}
+
+/// The encoded answer that refuses a join.
+pub(crate) fn refusal(error: &ClusterError) -> Vec<u8> {
+    let message = match (error, error.next_step()) {
+        (ClusterError::GivenUp { .. } | ClusterError::Needed { .. }, Some(next)) => format!("{error}; {next}"),
+        _ => error.to_string(),
+    };
+    let loses_data = matches!(error, ClusterError::WouldLoseData(_));
+    serde_json::to_vec(&JoinAnswer::Refused { message, retry: is_temporary(error), loses_data }).unwrap_or_default()
 }
 
 /// This member is cut off from the majority, or closing: that says nothing about the joining host.
@@ -67,13 +66,13 @@ fn is_temporary(error: &ClusterError) -> bool {
 }
 
 /// Answers a host whose token would admit it.
-async fn answer_check(host: &Host, check: Check) -> Result<CheckAnswer, ClusterError> {
+async fn answer_check(member: &Member, check: Check) -> Result<CheckAnswer, ClusterError> {
     let Check { number, secret, public_key, call_back } = check;
     if call_back.is_none() {
-        host.newest_view().await?;
+        member.newest_view().await?;
     }
     // A host that an earlier attempt has admitted may have used the token up.
-    let view = host.view();
+    let view = member.view();
     let earlier = view.hosts.nodes.iter().find(|(_, record)| record.public_key == public_key);
     let name = match earlier.and_then(|(&id, _)| view.node(id)) {
         Some(node) => node.name.clone(),
@@ -81,7 +80,7 @@ async fn answer_check(host: &Host, check: Check) -> Result<CheckAnswer, ClusterE
     };
     let candidacy = Candidacy {
         token: Some(ShownToken { number, secret_hash: JoinToken::hash_of(&secret) }),
-        now_millis: host.env().wall_millis(),
+        now_millis: member.env.wall_millis(),
         host: name.clone(),
         name,
         rack: None,
@@ -91,13 +90,13 @@ async fn answer_check(host: &Host, check: Check) -> Result<CheckAnswer, ClusterE
         replica: earlier.map_or(0, |(_, record)| record.replica),
         replaces: false,
     };
-    authorize(host.group(), &candidacy, false).await?;
+    authorize(&member.group, &candidacy, false).await?;
     if let Some(CallBack { address, nonce }) = call_back {
-        return Ok(CheckAnswer::CalledBack(callback::call(host.env(), &address, nonce).await.err()));
+        return Ok(CheckAnswer::CalledBack(callback::call(&member.env, &address, nonce).await.err()));
     }
     let members = view.hosts.nodes.iter().filter_map(|(&id, record)| {
         let node = view.node(id)?;
-        Some(Member {
+        Some(messages::Member {
             name: node.name.to_string(),
             host: node.host.to_string(),
             rack: node.rack.as_ref().map(ToString::to_string),
@@ -110,7 +109,7 @@ async fn answer_check(host: &Host, check: Check) -> Result<CheckAnswer, ClusterE
     Ok(CheckAnswer::Members(members.collect()))
 }
 
-/// What a host's request says, as the metadata wants it, how many devices it brings, and which version of the metadata it knows.
+/// Parses a join request into the candidacy, the number of devices, and the newest metadata version that the host supports.
 ///
 /// # Errors
 /// It cannot be read.
@@ -138,17 +137,18 @@ fn candidacy_of(request: &JoinRequest, now_millis: u64) -> Candidacy {
     }
 }
 
-async fn admit(host: &Host, request: &[u8], from: &str) -> Result<Admitted, ClusterError> {
+async fn admit(admitter: &Admitter, request: &[u8], from: &str) -> Result<Admitted, ClusterError> {
+    let member = &admitter.member;
     let request = parse(request)?;
-    let candidacy = candidacy_of(&request, host.env().wall_millis());
-    if host.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNTOLD) {
+    let candidacy = candidacy_of(&request, member.env.wall_millis());
+    if member.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNTOLD) {
         let text =
             "the XSAN release on this host is too old for the cluster: install the release that the other hosts run";
         return Err(ClusterError::Invalid(text.into()));
     }
     let Admission { node, blank_stamp, warnings } =
-        admit_node(host, candidacy, request.devices, &request.brought, request.accept_data_loss).await?;
-    let view = host.view();
+        admitter.admit_node(candidacy, request.devices, &request.brought, request.accept_data_loss).await?;
+    let view = member.view();
     let Some(authority) = &view.hosts.authority else {
         return Err(ClusterError::Invalid("the cluster has no certificate authority".into()));
     };
@@ -169,7 +169,7 @@ async fn admit(host: &Host, request: &[u8], from: &str) -> Result<Admitted, Clus
     })
 }
 
-/// What the metadata has made of a host.
+/// The result of admitting a host.
 #[derive(Clone, Debug)]
 pub struct Admission {
     /// Its node.
@@ -180,39 +180,64 @@ pub struct Admission {
     pub warnings: Vec<String>,
 }
 
-/// Admits a host that has `disks` disks, if it said so. `brought`: those that hold devices of the cluster.
-///
-/// # Errors
-/// Why it is refused; nothing was changed then, unless the metadata did not answer.
-pub async fn admit_node(
-    host: &Host,
-    candidacy: Candidacy,
-    disks: Option<usize>,
-    brought: &[BroughtDisk],
-    accept_data_loss: bool,
-) -> Result<Admission, ClusterError> {
-    authorize(host.group(), &candidacy, candidacy.replaces || !brought.is_empty()).await?;
-    let plan = plan(&host.view(), &candidacy, disks, brought)?;
-    check_plan(host, &plan, brought, accept_data_loss).await?;
-    if !brought.is_empty() && !accept_data_loss {
-        refuse_left_out(&host.view(), &candidacy.name)?;
+impl Admitter {
+    /// Admits a host that has `disks` disks, if it said so. `brought`: those that hold devices of the cluster.
+    ///
+    /// # Errors
+    /// Why it is refused; nothing was changed then, unless the metadata did not answer.
+    pub async fn admit_node(
+        &self,
+        candidacy: Candidacy,
+        disks: Option<usize>,
+        brought: &[BroughtDisk],
+        accept_data_loss: bool,
+    ) -> Result<Admission, ClusterError> {
+        let member = &self.member;
+        authorize(&member.group, &candidacy, candidacy.replaces || !brought.is_empty()).await?;
+        let plan = plan(&member.view(), &candidacy, disks, brought)?;
+        self.check_plan(&plan, brought, accept_data_loss).await?;
+        if !brought.is_empty() && !accept_data_loss {
+            refuse_left_out(&member.view(), &candidacy.name)?;
+        }
+        let Plan { blank, moved, warnings } = plan;
+        // While older releases may run, a replacement is not recorded.
+        let is_recorded = !moved.is_empty() || !blank.is_empty() && member.view().version() >= SAFEGUARDS_SINCE;
+        let blank_stamp = blank.values().copied().max().filter(|_| is_recorded).unwrap_or(0);
+        let name = candidacy.name.clone();
+        let command = match is_recorded {
+            true => Command::Safeguard(SafeguardCommand::Disk(DiskCommand::Admit {
+                candidacy: Box::new(candidacy),
+                blank,
+                moved,
+            })),
+            false => Command::AdmitNode(candidacy),
+        };
+        member.check_all_know(command.version()).await?;
+        let node = propose_node(&member.group, &name, command).await?;
+        Ok(Admission { node, blank_stamp, warnings })
     }
-    let Plan { blank, moved, warnings } = plan;
-    // While older releases may run, a replacement is not recorded.
-    let is_recorded = !moved.is_empty() || !blank.is_empty() && host.view().version() >= SAFEGUARDS_SINCE;
-    let blank_stamp = blank.values().copied().max().filter(|_| is_recorded).unwrap_or(0);
-    let name = candidacy.name.clone();
-    let command = match is_recorded {
-        true => Command::Safeguard(SafeguardCommand::Disk(DiskCommand::Admit {
-            candidacy: Box::new(candidacy),
-            blank,
-            moved,
-        })),
-        false => Command::AdmitNode(candidacy),
-    };
-    host.check_all_know(command.version()).await?;
-    let node = propose_node(host.group(), &name, command).await?;
-    Ok(Admission { node, blank_stamp, warnings })
+
+    /// Refuses to take a disk from a node that serves it, and to discard data without consent.
+    async fn check_plan(
+        &self,
+        plan: &Plan,
+        brought: &[BroughtDisk],
+        accept_data_loss: bool,
+    ) -> Result<(), ClusterError> {
+        for disk in brought {
+            if let Some(&node) = plan.moved.get(&disk.device)
+                && !self.devices.has_released(node, disk.device).await
+            {
+                let node = node_name(&self.member.view(), node);
+                return Err(ClusterError::Needed { path: disk.path.clone(), device: disk.device, node });
+            }
+        }
+        if plan.blank.is_empty() {
+            return Ok(());
+        }
+        let facts = (self.facts)().await.ok_or(ClusterError::Closing)?;
+        survival::check_consent(&facts, &plan.blank.keys().copied().collect(), accept_data_loss)
+    }
 }
 
 /// Checks the token. What anybody could send does not reach the log. With `needs_newest` the view is current afterwards.
@@ -223,27 +248,6 @@ async fn authorize(consensus: &dyn Consensus, candidacy: &Candidacy, needs_newes
         consensus.view().check_candidacy(candidacy)?;
     }
     Ok(())
-}
-
-/// Refuses to take a disk from a node that serves it, and to give up data without consent.
-async fn check_plan(
-    host: &Host,
-    plan: &Plan,
-    brought: &[BroughtDisk],
-    accept_data_loss: bool,
-) -> Result<(), ClusterError> {
-    for disk in brought {
-        if let Some(&node) = plan.moved.get(&disk.device)
-            && !host.has_released(node, disk.device).await
-        {
-            let node = node_name(&host.view(), node);
-            return Err(ClusterError::Needed { path: disk.path.clone(), device: disk.device, node });
-        }
-    }
-    if plan.blank.is_empty() {
-        return Ok(());
-    }
-    survival::check_consent(&host.facts().await, &plan.blank.keys().copied().collect(), accept_data_loss)
 }
 
 /// A node that a recovery left out may have newer data of the volumes that it marked as suspect. Its disks free that data when it joins.
@@ -282,8 +286,8 @@ mod tests {
     use super::super::tests::CLUSTER;
     use super::*;
     use raft_meta::{MetaState, TokenRecord};
+    use std::sync::Mutex;
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::sync::{Arc, Mutex};
     use tokio::sync::watch;
 
     const SECRET: [u8; 32] = [7; 32];
@@ -364,10 +368,9 @@ mod tests {
         assert_eq!(group.proposed.load(Ordering::Relaxed), 1);
     }
 
-    #[tokio::test]
-    async fn a_desk_that_closes_says_that_others_may_answer() {
-        let answer = JoinDesk(Weak::new()).join(Vec::new(), "somewhere".into()).await;
-        let answer = serde_json::from_slice(&answer).expect("readable");
+    #[test]
+    fn a_member_that_is_stopping_lets_the_host_try_other_members() {
+        let answer = serde_json::from_slice(&refusal(&ClusterError::Closing)).expect("readable");
         assert!(matches!(answer, JoinAnswer::Refused { retry: true, .. }));
     }
 }

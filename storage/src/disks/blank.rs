@@ -1,16 +1,19 @@
 //! Checks of a disk before it is formatted.
 
-use crate::error::ClusterError;
-use crate::storage::signatures::{Content, END_BYTES, Ends};
+use super::signatures::{Content, END_BYTES, Ends};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xsan_cluster::ClusterError;
 use xsan_env::quote::shell;
 use xsan_env::{BufPool, Disk};
 use xsan_types::ErrorKind;
 
 /// Refuses a disk that holds anything.
-pub(crate) async fn refuse_used(buffers: &BufPool, disk: &Arc<dyn Disk>, path: &Path) -> Result<(), ClusterError> {
+///
+/// # Errors
+/// What it holds, or why it cannot be read.
+pub async fn refuse_used(buffers: &BufPool, disk: &Arc<dyn Disk>, path: &Path) -> Result<(), ClusterError> {
     let bytes = disk.geometry().bytes;
     let length = bytes.min(END_BYTES);
     let failed = || ClusterError::io(format!("cannot read {}", path.display()));
@@ -65,10 +68,10 @@ fn media(path: &Path) -> Vec<Medium> {
 }
 
 /// Refuses `path` if it is one of `others` under any name, or a part of one.
-pub(crate) fn refuse_repeated<'a>(
-    path: &Path,
-    others: impl IntoIterator<Item = &'a PathBuf>,
-) -> Result<(), ClusterError> {
+///
+/// # Errors
+/// Names the two paths.
+pub fn refuse_repeated<'a>(path: &Path, others: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), ClusterError> {
     let own = media(path);
     for other in others {
         let theirs = media(other);

@@ -1,0 +1,45 @@
+//! Keeps the `devices` setting in step with the disks that a daemon serves.
+
+use super::{FILE, FILE_BYTES_MAX, FILE_MODE, Settings};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use xsan_cluster::ClusterError;
+use xsan_storage::devices::DeviceSettings;
+
+/// The settings file of a running daemon.
+pub(crate) struct SettingsFile {
+    pub name: String,
+    pub dir: PathBuf,
+    /// Its path, if it is not [`FILE`] in `dir`.
+    pub path: OnceLock<PathBuf>,
+}
+
+impl DeviceSettings for SettingsFile {
+    fn name(&self) -> &str {
+        &self.name
+    }
+    fn dir(&self) -> &Path {
+        &self.dir
+    }
+    fn file(&self) -> PathBuf {
+        self.path.get().cloned().unwrap_or_else(|| self.dir.join(FILE))
+    }
+    fn paths(&self) -> Result<Vec<PathBuf>, ClusterError> {
+        Ok(Settings::read(&self.file())?.device_paths(&self.dir))
+    }
+    fn set_paths(&self, paths: Option<Vec<PathBuf>>) -> Result<Option<Vec<PathBuf>>, ClusterError> {
+        let mut settings = Settings::read(&self.file())?;
+        let before = std::mem::replace(&mut settings.devices, paths);
+        settings.write(&self.file()).map(|()| before)
+    }
+}
+
+/// Replaces the paths of disks in the settings of `dir`. It edits the text, so that comments are kept.
+pub(crate) fn rename(dir: &Path, renamed: &BTreeMap<PathBuf, PathBuf>) -> Result<(), ClusterError> {
+    let file = dir.join(FILE);
+    let text = xsan_env::input::read_to_string(&file, FILE_BYTES_MAX);
+    let text = text.map_err(ClusterError::io(format!("cannot read {}", file.display())))?;
+    let text = renamed.iter().fold(text, |text, (old, new)| text.replace(&format!("{old:?}"), &format!("{new:?}")));
+    xsan_storage::files::replace(&file, text.as_bytes(), FILE_MODE)
+}

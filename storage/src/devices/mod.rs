@@ -1,0 +1,382 @@
+//! The devices that a daemon serves. They are opened at its start (`inventory`), and added, adopted from other hosts (`adoption`) and
+//! removed while it runs. `stamps` keeps older copies of disks out.
+
+mod adoption;
+mod inventory;
+mod stamps;
+
+pub use inventory::{Disks, OpenDisks};
+
+use crate::disks::blank::{refuse_repeated, refuse_used};
+use crate::disks::label::{check_cluster, check_servable, device_label, older_copy, read_label};
+use crate::disks::{Storage, stable_name};
+use crate::files::{discard_index, index_of};
+use crate::follow::free_outdated;
+use crate::lock;
+use crate::map::wait_for_newest;
+use crate::probe::{self, DiskProbe, WRITE_HANGS_AFTER};
+use inventory::Unopened;
+use raft_meta::Command;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use xsan_api::UnopenedDisk;
+use xsan_cluster::report::NodeReport;
+use xsan_cluster::{ClusterError, Member};
+use xsan_env::Disk;
+use xsan_env::runtime::TaskHandle;
+use xsan_node::{DeviceIdentity, DiskLabel, Node};
+use xsan_types::DeviceId;
+use xsan_wire::node::{NodeApi, NodeError};
+
+/// How often a missing disk is looked for.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// The settings of a node, as far as they concern its devices.
+pub trait DeviceSettings: Send + Sync + 'static {
+    /// The node's name.
+    fn name(&self) -> &str;
+    /// The node's directory, which holds the shard indexes.
+    fn dir(&self) -> &Path;
+    /// The settings file, for messages.
+    fn file(&self) -> PathBuf;
+    /// Reads the paths of the disks.
+    ///
+    /// # Errors
+    /// The file is unreadable or invalid.
+    fn paths(&self) -> Result<Vec<PathBuf>, ClusterError>;
+    /// Durably replaces the `devices` setting, and returns its previous value. `None` is the default.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    fn set_paths(&self, paths: Option<Vec<PathBuf>>) -> Result<Option<Vec<PathBuf>>, ClusterError>;
+}
+
+/// The devices of this host.
+pub struct Devices {
+    member: Member,
+    storage: Storage,
+    node: Arc<Node>,
+    settings: Arc<dyn DeviceSettings>,
+    on_change: Box<dyn Fn() + Send + Sync>,
+    disks: Mutex<Disks>,
+    probes: Mutex<BTreeMap<DeviceId, (Arc<DiskProbe>, TaskHandle)>>,
+    /// Serializes changes, which read and rewrite the settings.
+    changing: tokio::sync::Mutex<()>,
+}
+
+impl Devices {
+    /// Takes over the result of [`Disks::open`], and starts to probe the disks. `on_change` is called when a device was opened or closed.
+    #[must_use]
+    pub fn new(
+        member: &Member,
+        storage: Storage,
+        node: &Arc<Node>,
+        (disks, opened): (Disks, OpenDisks),
+        settings: Arc<dyn DeviceSettings>,
+        on_change: impl Fn() + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let (member, node, on_change) = (member.clone(), Arc::clone(node), Box::new(on_change));
+        let (probes, changing) = Default::default();
+        let devices = Self { member, storage, node, settings, on_change, disks: Mutex::new(disks), probes, changing };
+        opened.iter().for_each(|(device, disk)| devices.start_probe(*device, disk));
+        Arc::new(devices)
+    }
+
+    /// Verifies and stamps the disks, opens those that appear, and closes removed ones, until it is aborted.
+    pub async fn run(self: Arc<Self>) {
+        futures::future::join3(self.await_missing(), self.keep_stamps(), self.follow_removals()).await;
+    }
+
+    /// Stops probing the disks.
+    pub fn stop_probes(&self) {
+        std::mem::take(&mut *lock(&self.probes)).into_values().for_each(|(_, task)| task.abort());
+    }
+
+    /// What opens the disks.
+    #[must_use]
+    pub fn storage(&self) -> &Storage {
+        &self.storage
+    }
+
+    /// The disks in the settings that are not served, with the reasons.
+    #[must_use]
+    pub fn unopened(&self) -> BTreeMap<PathBuf, String> {
+        lock(&self.disks).unopened.iter().map(|(path, disk)| (path.clone(), disk.why.clone())).collect()
+    }
+
+    /// The age of the oldest unanswered probe, or of a write that hangs.
+    #[must_use]
+    pub fn silent_for(&self) -> Duration {
+        let write = self.node.oldest_unanswered().map(|began| self.member.env.now().since(began));
+        let probe = lock(&self.probes).values().map(|(probe, _)| probe.silent_for()).max();
+        probe.max(write.filter(|age| *age > WRITE_HANGS_AFTER)).unwrap_or_default()
+    }
+
+    /// Adds the paths of the disks to a report, and the disks that are slow or not served.
+    pub fn fill_report(&self, report: &mut NodeReport) {
+        report.paths = lock(&self.disks).served.iter().map(|(path, id)| (*id, path.display().to_string())).collect();
+        report.slow_disks =
+            lock(&self.probes).iter().filter_map(|(id, (probe, _))| probe.slowness(&self.node, *id)).collect();
+        report.unopened = self.unopened().into_iter().map(|(path, why)| UnopenedDisk { path, why }).collect();
+    }
+
+    /// Formats a blank disk as a new device, reopens a missing device, or adopts one that another node no longer serves. With
+    /// `accept_older`, an older copy of a missing device becomes that device. Repeating an interrupted call completes it.
+    ///
+    /// # Errors
+    /// The disk holds other data, is an older copy, is still served by its node, or cannot be read.
+    pub async fn add(&self, path: &Path, accept_older: bool) -> Result<DeviceId, ClusterError> {
+        let mut path = std::path::absolute(path).map_err(ClusterError::io("cannot resolve the path of the device"))?;
+        let _changing = self.changing.lock().await;
+        let mut paths = self.settings.paths()?;
+        if !paths.contains(&path) {
+            path = stable_name(path);
+        }
+        let served = lock(&self.disks).served.clone();
+        if let Some(&device) = served.get(&path) {
+            return match self.member.view().devices.contains_key(&device) {
+                true => Err(ClusterError::AddedAlready { path, device }),
+                false => self.register(device).await,
+            };
+        }
+        if let Some((_, &device)) = served.iter().find(|(other, _)| refuse_repeated(&path, [*other]).is_err()) {
+            return Err(ClusterError::AddedAlready { path, device });
+        }
+        let disk = self.storage.open_disk(&path, None).await?;
+        let own: BTreeSet<DeviceId> = self.member.view().devices_of(self.node.id()).map(|device| device.id).collect();
+        let label = self.claim(&disk, &path, accept_older).await?;
+        let device = label.identity.device;
+        let serve = async {
+            match self.serve(&path, &disk, &label).await {
+                Err(ClusterError::OlderCopy { .. }) if accept_older => {
+                    self.serve(&path, &disk, &self.accept_copy(&disk, &label).await?).await
+                }
+                served => served,
+            }
+        };
+        if paths.contains(&path) {
+            serve.await?;
+            return self.register(device).await;
+        }
+        let old_name = self.path_of(device).filter(|_| own.contains(&device));
+        paths.retain(|kept| Some(kept) != old_name.as_ref());
+        paths.push(path.clone());
+        let before = self.settings.set_paths(Some(paths))?;
+        if let Err(error) = serve.await {
+            self.settings.set_paths(before)?;
+            return Err(error);
+        }
+        if let Some(old_name) = old_name {
+            lock(&self.disks).unopened.remove(&old_name);
+        }
+        self.register(device).await
+    }
+
+    /// Formats a blank disk, or has the metadata assign a disk of this cluster to this node.
+    async fn claim(&self, disk: &Arc<dyn Disk>, path: &Path, accept_older: bool) -> Result<DiskLabel, ClusterError> {
+        let (cluster, node) = (self.node.cluster(), self.node.id());
+        if let Some(label) = read_label(disk, path).await? {
+            check_cluster(&label, path, cluster)?;
+            let is_known = self.member.view().devices.contains_key(&label.identity.device);
+            if label.is_new && label.identity.node != node && !is_known {
+                // Formatted by a join that never completed, so it holds no data.
+                return Err(ClusterError::Used(path.to_owned()));
+            }
+            self.adopt(&label, path, accept_older).await?;
+            return Ok(label);
+        }
+        refuse_used(self.storage.buffers(), disk, path).await?;
+        let identity = DeviceIdentity { cluster, node, device: DeviceId(self.member.env.random_u128()) };
+        self.storage.format(disk, identity).await?;
+        Ok(DiskLabel { identity, is_new: true, stamp: 0 })
+    }
+
+    /// Serves a disk if the metadata assigns it to this node and knows no newer copy. The caller has made the metadata current.
+    async fn serve(&self, path: &Path, disk: &Arc<dyn Disk>, label: &DiskLabel) -> Result<(), ClusterError> {
+        let (device, name) = (label.identity.device, self.settings.name());
+        if self.node.has_device(device) {
+            return Err(ClusterError::Needed { path: path.to_owned(), device, node: name.to_owned() });
+        }
+        check_servable(&self.member.view(), self.node.id(), label, path)?;
+        if label.identity.node != self.node.id() {
+            self.relabel(disk, label).await?;
+        }
+        let opened = (Arc::clone(disk), index_of(self.settings.dir(), device));
+        let outdated = |device| older_copy(&self.member.view(), device, path);
+        self.storage.add_unless_outdated(&self.node, name, &opened, outdated).await?;
+        {
+            let mut disks = lock(&self.disks);
+            disks.unopened.remove(path);
+            disks.served.insert(path.to_owned(), device);
+        }
+        self.start_probe(device, disk);
+        tracing::info!(%device, path = %path.display(), "serving a device");
+        if !label.is_new {
+            self.record_stamps(&[device]).await;
+            // While it was closed, the device missed deleted volumes and new journal sets.
+            free_outdated(&self.node, &*self.member.consensus, &mut BTreeMap::new()).await;
+        }
+        (self.on_change)();
+        Ok(())
+    }
+
+    /// Adds an open device to the metadata, unless it is there.
+    async fn register(&self, device: DeviceId) -> Result<DeviceId, ClusterError> {
+        if self.member.view().devices.contains_key(&device) {
+            (self.on_change)();
+            return Ok(device);
+        }
+        let mut own = self.node.devices().await.unwrap_or_default().into_iter();
+        let status = own.find(|status| status.device == device).ok_or(NodeError::NotFound);
+        let capacity = status.map_err(|error| ClusterError::Invalid(format!("device {device}: {error}")))?.capacity;
+        self.member.propose(Command::AddDevice { device, node: self.node.id(), capacity }).await?;
+        Ok(device)
+    }
+
+    /// Retries the disks that could not be served at the start, until all have appeared or were refused.
+    async fn await_missing(&self) {
+        while !lock(&self.disks).awaited().is_empty() {
+            wait_for_newest(&self.member.env, &self.member.group).await;
+            self.serve_appeared().await;
+            self.member.env.sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Serves the awaited disks that are present, scanning them in parallel. It never takes a blank disk or another node's.
+    async fn serve_appeared(&self) {
+        let _changing = self.changing.lock().await;
+        let refuse = |path: PathBuf, error: ClusterError| {
+            tracing::warn!(path = %path.display(), %error, "cannot serve a disk that has appeared");
+            // Only `xsan device add` retries it.
+            lock(&self.disks).unopened.insert(path, Unopened { may_appear: false, ..Unopened::because(&error) });
+        };
+        let mut found: Vec<(PathBuf, Arc<dyn Disk>, DiskLabel)> = Vec::new();
+        let awaited = lock(&self.disks).awaited();
+        for path in awaited {
+            let Ok(disk) = self.storage.open_disk(&path, None).await else { continue };
+            match device_label(&disk, &path, self.node.cluster()).await {
+                // A second disk of one device is refused in the next round.
+                Ok(label) if found.iter().any(|(.., other)| other.identity.device == label.identity.device) => {}
+                Ok(label) => found.push((path, disk, label)),
+                Err(error) => refuse(path, error),
+            }
+        }
+        let served = found.iter().map(|(path, disk, label)| self.serve(path, disk, label));
+        for (outcome, (path, ..)) in futures::future::join_all(served).await.into_iter().zip(&found) {
+            if let Err(error) = outcome {
+                refuse(path.clone(), error);
+            }
+        }
+    }
+
+    /// Checks the disks that were opened at the start against the current metadata. Closes older copies, and disks that now
+    /// belong to another node.
+    fn verify(self: &Arc<Self>) {
+        let unverified = std::mem::take(&mut lock(&self.disks).unverified);
+        for (path, label) in unverified {
+            let device = label.identity.device;
+            match check_servable(&self.member.view(), self.node.id(), &label, &path) {
+                Ok(()) => self.node.set_verified(device, true),
+                // See `follow_removals`.
+                Err(ClusterError::GivenUp { .. }) => {}
+                Err(error) => {
+                    tracing::error!(path = %path.display(), %error, "refused a disk: the node runs without it");
+                    let (this, why) = (Arc::clone(self), Unopened::because(&error));
+                    // In a task, because the disk may hang.
+                    drop(self.member.env.spawn("refused disk", async move { this.close_refused(device, why).await }));
+                }
+            }
+        }
+    }
+
+    async fn close_refused(&self, device: DeviceId, why: Unopened) {
+        let _changing = self.changing.lock().await;
+        self.close(device).await;
+        // The index now describes the refused disk, and would be wrong for the current one when that returns.
+        if let Err(error) = discard_index(&self.member.env, self.settings.dir(), device).await {
+            tracing::error!(%device, %error, "cannot delete the index of a refused disk");
+        }
+        let mut disks = lock(&self.disks);
+        if let Some(path) = disks.path_of_served(device) {
+            disks.served.remove(&path);
+            disks.unopened.insert(path, why);
+        }
+        drop(disks);
+        (self.on_change)();
+    }
+
+    /// Removes the devices that the metadata no longer assigns to this node, or has marked lost.
+    async fn follow_removals(self: &Arc<Self>) {
+        let mut applied = self.member.consensus.subscribe();
+        let (opened, mut known) = (self.node.device_ids(), BTreeSet::new());
+        loop {
+            applied.borrow_and_update();
+            let view = self.member.view();
+            // Some may have been marked lost while this process was not running.
+            known.extend(opened.iter().copied().filter(|device| view.is_given_up(*device)));
+            let own = view.devices_of(self.node.id()).map(|device| device.id);
+            let own: BTreeSet<DeviceId> = own.filter(|device| !view.is_given_up(*device)).collect();
+            for &device in known.difference(&own) {
+                let this = Arc::clone(self);
+                // In a task, because the disk may hang.
+                drop(self.member.env.spawn("removed device", async move {
+                    if let Err(error) = this.remove(device).await {
+                        tracing::error!(%device, %error, "cannot delete a removed device from the settings of this node");
+                    }
+                }));
+            }
+            known = own;
+            if applied.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Closes a device, and deletes its disk from the settings.
+    async fn remove(&self, device: DeviceId) -> Result<(), ClusterError> {
+        let _changing = self.changing.lock().await;
+        self.close(device).await;
+        let mut paths = self.settings.paths()?;
+        let path = match self.path_of(device) {
+            Some(path) => path,
+            // Another disk has replaced it already.
+            None if self.unopened().is_empty() => return Ok(()),
+            None => {
+                return Err(ClusterError::Invalid(format!(
+                    "cannot tell which path in {} is device {device}: remove it from `devices` manually",
+                    self.settings.file().display()
+                )));
+            }
+        };
+        paths.retain(|kept| *kept != path);
+        self.settings.set_paths(Some(paths))?;
+        let mut disks = lock(&self.disks);
+        disks.served.remove(&path);
+        disks.unopened.remove(&path);
+        tracing::info!(%device, "this node no longer serves a device; its disk can be removed");
+        Ok(())
+    }
+
+    async fn close(&self, device: DeviceId) {
+        self.node.remove_device(device).await;
+        if let Some((_, task)) = lock(&self.probes).remove(&device) {
+            task.abort();
+        }
+    }
+
+    /// The path of a device's disk. For a device that is not open, it is known only if no other device is missing.
+    fn path_of(&self, device: DeviceId) -> Option<PathBuf> {
+        let (disks, view) = (lock(&self.disks), self.member.view());
+        let mut missing = view.devices_of(self.node.id()).filter(|other| !self.node.has_device(other.id));
+        let is_unambiguous = disks.unopened.len() == 1 && missing.all(|other| other.id == device);
+        disks.path_of_served(device).or_else(|| disks.unopened.keys().next().filter(|_| is_unambiguous).cloned())
+    }
+
+    fn start_probe(&self, device: DeviceId, disk: &Arc<dyn Disk>) {
+        let probe = Arc::new(DiskProbe::new(&self.member.env, self.storage.buffers(), disk));
+        let task = self.member.env.spawn("disk probe", probe::run(Arc::clone(&probe), Arc::clone(&self.node), device));
+        lock(&self.probes).insert(device, (probe, task));
+    }
+}
