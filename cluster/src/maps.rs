@@ -11,16 +11,16 @@ use xsan_pool::{DeviceView, PoolView, StandIns};
 use xsan_types::{DeviceId, NodeId, PoolId, ShardId};
 use xsan_wire::node::DeviceStatus;
 
-/// Devices as they were heard of last, and how their nodes are reached.
+/// The last known status of every device, and the connections to their nodes.
 pub struct Maps {
     peers: Arc<dyn Peers>,
     statuses: Mutex<BTreeMap<DeviceId, DeviceStatus>>,
-    /// Devices that their nodes, which answer, do not serve.
+    /// Devices that are missing on a node that responds.
     absent: Mutex<BTreeSet<DeviceId>>,
 }
 
 impl Maps {
-    /// Nothing was heard yet.
+    /// Starts without any device status.
     #[must_use]
     pub fn new(peers: Arc<dyn Peers>) -> Self {
         Self { peers, statuses: Mutex::default(), absent: Mutex::default() }
@@ -164,7 +164,7 @@ pub fn domain(node: &Node, device: DeviceId, level: FailureDomain) -> String {
     }
 }
 
-/// While a pool's data moves: the tables before, the newest first, but for devices that nothing will be had of again.
+/// The holders of a moving pool besides its targets, without devices that are marked lost.
 #[must_use]
 pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
     let still_there = |device: &Option<DeviceId>| device.filter(|device| !view.is_given_up(*device));
@@ -172,8 +172,8 @@ pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<Device
     view.tables_before(pool).into_iter().map(|table| table.positions.iter().map(group).collect()).collect()
 }
 
-/// Whether a device that was set aside keeps its shards of a pool for now: the next move gives it those positions back.
-/// If the move under way sends it others, it needs the room.
+/// Whether a device that was marked out keeps its shards of a pool, because the next move returns those positions to it.
+/// If the running move sends it other shards, it needs the space.
 pub fn awaits_its_positions(view: &MetaState, pool: &Pool, device: DeviceId) -> bool {
     view.has_former_positions(pool.id, device) && !pool.places().holds(device)
 }

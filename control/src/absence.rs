@@ -1,4 +1,4 @@
-//! Devices that are away: since when, and when the cluster stops waiting for them (RFC 0014).
+//! Offline devices: how long they have been offline, and when they are marked out and in again (RFC 0014).
 
 use crate::headroom::{check_room, misfit};
 use raft_meta::{Command, Job, MetaState, NodeState, Pool};
@@ -11,13 +11,13 @@ use xsan_env::Moment;
 use xsan_placement::DeviceState;
 use xsan_types::DeviceId;
 
-/// How old what was seen last may be. Whoever leads looks more often while somebody is away.
+/// The age at which an observation is no longer reported. The leader observes more often while a device is offline.
 const FRESH_FOR: Duration = Duration::from_secs(15);
 
-/// A longer pause between two looks means that others may have led meanwhile.
+/// After a longer gap between two observations, another process may have led.
 const GOES_ON_FOR: Duration = Duration::from_secs(30);
 
-/// Since when devices are away, by the clock of the process that leads. Pure: time is told.
+/// Since when devices are offline, by the leader's clock.
 #[derive(Debug, Default)]
 pub struct Absences {
     since: BTreeMap<DeviceId, Moment>,
@@ -25,11 +25,11 @@ pub struct Absences {
 }
 
 impl Absences {
-    /// Takes in what nodes say now. Whoever led before may have counted for longer.
+    /// Updates the times from the reports. An earlier leader's report may show a longer absence.
     pub fn learn(&mut self, now: Moment, view: &MetaState, reports: &Reports) {
         let told = |device: &DeviceId| reports.all().filter_map(|report| report.away.get(device)).max().copied();
         let known = std::mem::take(&mut self.since);
-        // What was seen when this process led before says nothing of now.
+        // Observations from an earlier term of this leader are outdated.
         let known = if now.since(self.looked) < GOES_ON_FOR { known } else { BTreeMap::new() };
         for device in view.devices.keys().filter(|device| is_away(view, reports, **device, known.contains_key(device)))
         {
@@ -40,13 +40,13 @@ impl Absences {
         self.looked = now;
     }
 
-    /// How long a device is away, at least; zero for one that is there.
+    /// A lower bound of how long a device has been offline; zero if it is online.
     #[must_use]
     pub fn of(&self, now: Moment, device: DeviceId) -> Duration {
         self.since.get(&device).map_or(Duration::ZERO, |since| now.since(*since))
     }
 
-    /// Seconds, to be told to others; nothing if this process does not look any more.
+    /// The absences in seconds, for this process's report. Empty if it no longer leads.
     #[must_use]
     pub fn told(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
         let is_fresh = now.since(self.looked) < FRESH_FOR;
@@ -71,7 +71,7 @@ impl Absences {
         commands
     }
 
-    /// Whether any device is away.
+    /// Whether any device is offline.
     #[must_use]
     pub fn any(&self) -> bool {
         !self.since.is_empty()
@@ -82,10 +82,10 @@ fn is_away(view: &MetaState, reports: &Reports, device: DeviceId, was_away: bool
     let Some(node) = view.devices.get(&device).and_then(|record| view.node(record.node)) else { return false };
     match reports.nodes.get(&node.id) {
         _ if node.state == NodeState::Down => true,
-        // Another host has its place.
+        // A new host has replaced it.
         _ if node.state == NodeState::Joining => false,
         Some(report) if answers(node.state) => !serves(report, device),
-        // Silence says nothing new.
+        // Without a report, nothing changes.
         _ => was_away,
     }
 }
@@ -94,19 +94,19 @@ fn serves(report: &NodeReport, device: DeviceId) -> bool {
     report.devices.iter().any(|served| served.id == device && !served.failed)
 }
 
-/// What becomes of the data of devices that are away.
+/// When the offline devices will be marked out.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Prospect {
-    /// How long each is still waited for. Others are waited for until somebody says otherwise.
+    /// The remaining delay of each device that will be marked out automatically.
     pub left: BTreeMap<DeviceId, Duration>,
-    /// Why none is set aside when that time is over.
+    /// Why no device can be marked out when its delay ends.
     pub obstacle: Option<String>,
-    /// Those that hold nothing yet. A rebuild does not count on their room.
+    /// Offline devices without data. A rebuild does not count on their space.
     pub unused: BTreeSet<DeviceId>,
 }
 
 impl Prospect {
-    /// Those that are to be set aside now. The unused ones of their nodes go with them: the rebuild would be planned onto these.
+    /// The devices to mark out now. Unused devices of their nodes are included, or the rebuild would be planned onto them.
     fn due(&self, view: &MetaState) -> BTreeSet<DeviceId> {
         let due: BTreeSet<DeviceId> =
             self.left.iter().filter(|(_, left)| left.is_zero()).map(|(device, _)| *device).collect();
@@ -116,7 +116,7 @@ impl Prospect {
     }
 }
 
-/// Looks ahead. `away`: for how long.
+/// The prospect of the devices in `away`, which says how long each has been offline.
 #[must_use]
 pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<DeviceId, Duration>) -> Prospect {
     let is_in = |device: &DeviceId| view.devices.get(device).is_some_and(|record| record.state == DeviceState::In);
@@ -127,7 +127,7 @@ pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<Devic
     Prospect { left, obstacle, unused: missing.into_iter().filter(|device| !view.is_placed(*device)).collect() }
 }
 
-/// What becomes of the data of these devices; `None`: nothing of it is away.
+/// The state of the rebuild of these devices; `None` if none of their data is offline.
 #[must_use]
 pub fn rebuild(
     view: &MetaState,
@@ -138,7 +138,7 @@ pub fn rebuild(
     let has_no_share_yet = |device: DeviceId| {
         !view.is_placed(device) && view.pools.keys().any(|pool| view.has_former_positions(*pool, device))
     };
-    // One that was taken in and has gone again is as good as set aside.
+    // A device that was marked in and failed again before it got positions counts as marked out.
     let is_aside =
         |device: &&DeviceId| view.set_aside.contains(device) || away.contains_key(device) && has_no_share_yet(**device);
     let (aside, others): (Vec<DeviceId>, Vec<DeviceId>) = devices.iter().partition(is_aside);
@@ -166,7 +166,7 @@ fn pools_on(view: &MetaState, device: DeviceId) -> impl Iterator<Item = &Pool> {
     view.pools.values().filter(move |pool| view.is_on(pool, device))
 }
 
-/// How long a device is waited for; `None`: until somebody says otherwise, or it holds nothing.
+/// The delay before a device is marked out; `None` if a pool disables that, or the device holds no data.
 fn patience(view: &MetaState, device: DeviceId) -> Option<Duration> {
     let pools: Option<Vec<Duration>> = pools_on(view, device).map(|pool| view.rebuild_after(pool.id)).collect();
     let maintenance = view.devices.get(&device).and_then(|record| view.maintenance(record.node));

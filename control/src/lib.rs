@@ -6,6 +6,7 @@ pub mod absence;
 pub mod events;
 pub mod headroom;
 pub mod health;
+pub mod rebalance;
 pub mod repair;
 pub mod status;
 pub mod survival;

@@ -1,7 +1,9 @@
-//! Other places while data is still on its way: for positions whose device takes no data any more (RFC 0009), and for those
-//! whose device has returned or is full (RFC 0028).
+//! The planners of metadata versions 8 to 18 (RFCs 0009 and 0028), which [`mod@crate::plan`] replaces.
+//!
+//! Frozen: replicas of older releases run the same code, and all must compute the same tables.
 
-use crate::hash::{self, combine, exponential};
+use crate::hash;
+use crate::plan::best;
 use crate::table::{FormerPositions, PgTable};
 use crate::topology::{Device, DomainKey, Topology, domain_of};
 use std::collections::{BTreeMap, BTreeSet};
@@ -124,20 +126,4 @@ impl Past<'_> {
         let taken = others.filter_map(|other| group[other]).chain(left).filter_map(|id| topology.device(id));
         taken.map(|device| domain_of(device, table.failure_domain)).collect()
     }
-}
-
-/// The device for a group by weighted score, first among the domains that are free, then in the domain.
-fn best<'a>(
-    domains: &BTreeMap<DomainKey<'a>, Vec<&'a Device>>,
-    taken: &BTreeSet<DomainKey<'_>>,
-    pg: u64,
-) -> Option<&'a Device> {
-    let score = |identity: u64, weight: u64| exponential(combine(pg, identity)) / weight as f64;
-    let of_domain = |(key, devices): &(&DomainKey<'a>, &Vec<&'a Device>)| {
-        score(hash::of_domain(key), devices.iter().map(|device| device.weight).sum())
-    };
-    let free = domains.iter().filter(|(key, _)| !taken.contains(*key));
-    let (_, devices) = free.min_by(|a, b| of_domain(a).total_cmp(&of_domain(b)))?;
-    let of_device = |device: &Device| score(hash::of_identity(device.id.0), device.weight);
-    devices.iter().copied().min_by(|a, b| of_device(a).total_cmp(&of_device(b)))
 }

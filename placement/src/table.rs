@@ -71,6 +71,32 @@ impl PgTable {
         self.positions.get(usize::try_from(pg.index).ok()?).map(Vec::as_slice)
     }
 
+    /// The device of a position; `None` for a hole.
+    #[must_use]
+    pub fn get(&self, at: Position) -> Option<DeviceId> {
+        *self.positions.get(at.group as usize)?.get(usize::from(at.index))?
+    }
+
+    /// Changes the device of a position, if the table has that position.
+    pub fn set(&mut self, at: Position, device: Option<DeviceId>) {
+        if let Some(cell) = self.positions.get_mut(at.group as usize).and_then(|all| all.get_mut(usize::from(at.index)))
+        {
+            *cell = device;
+        }
+    }
+
+    /// Every position, group by group.
+    pub fn all_positions(&self) -> impl Iterator<Item = Position> {
+        let groups = (0..).take(self.positions.len());
+        groups.flat_map(|group| (0..).take(self.width).map(move |index| Position { group, index }))
+    }
+
+    /// The devices that hold a position.
+    #[must_use]
+    pub fn devices(&self) -> BTreeSet<DeviceId> {
+        self.positions.iter().flatten().flatten().copied().collect()
+    }
+
     /// Whether any position is held by `device`.
     #[must_use]
     pub fn holds(&self, device: DeviceId) -> bool {

@@ -58,6 +58,7 @@ impl MetaState {
             Command::SetTier { pool, tier } => self.set_tier(*pool, tier.as_ref()),
             Command::Policy(command) => self.change_policies(command),
             Command::Home(command) => self.change_home(command),
+            Command::Rebalance(command) => self.rebalance(command),
             Command::TurnBack { pool } => self.turn_back(*pool),
             Command::Divert { pool, from, to } => self.divert(*pool, from, to),
             Command::SetAside { devices, epoch } => self.set_aside(devices, *epoch),

@@ -341,6 +341,8 @@ pub enum Command {
         /// The new values.
         changes: Changes,
     },
+    /// Starts a move, or changes the targets of the running one (RFC 0045). It replaces `PlanMove`, `RedirectMove`, `TurnBack` and `Divert`.
+    Rebalance(crate::moves::Rebalance),
 }
 
 impl Command {
@@ -367,6 +369,7 @@ impl Command {
             Self::RememberPositions => RETURNS_SINCE,
             Self::TurnBack { .. } | Self::Divert { .. } => TURN_BACK_SINCE,
             Self::Safeguard(_) => SAFEGUARDS_SINCE,
+            Self::Rebalance(_) => OPTIONS_SINCE,
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),
             Self::SetOptions { changes, .. } => {
                 changes.keys().map(|tag| tag.definition().since).fold(OPTIONS_SINCE, u16::max)

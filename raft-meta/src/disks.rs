@@ -9,7 +9,7 @@ use crate::hosts::Candidacy;
 use crate::state::{MetaState, Pool};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_placement::FailureDomain;
+use xsan_placement::{FailureDomain, Position};
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
 /// The upper half of a stamp is its *era*. It changes when the device gets another disk or another node.
@@ -101,7 +101,23 @@ impl MetaState {
             let placed = || group.iter().flatten().filter_map(|device| domains.get(device));
             placed().count() - placed().collect::<BTreeSet<_>>().len()
         };
-        self.tables_of(pool).flat_map(|table| &table.positions).map(shared).max().unwrap_or(0)
+        // Only the origins and the targets are placements. The rule lets another holder share a domain once it is emptied,
+        // so it counts only if its disk was ever moved or replaced (RFC 0045).
+        let holders = |at| self.tables_of(pool).filter_map(move |table| table.get(at));
+        let is_shared = |at: Position| {
+            let others = || {
+                (0..).take(pool.table.width).filter(|index| *index != at.index).map(|index| Position { index, ..at })
+            };
+            let mut moved = holders(at).filter(|device| self.device_era(*device) > 0);
+            moved.any(|device| others().flat_map(holders).any(|other| domains.get(&other) == domains.get(&device)))
+        };
+        let of_holders = self.redirected.contains_key(&pool.id) && pool.table.all_positions().any(is_shared);
+        pool.table
+            .positions
+            .iter()
+            .chain(&pool.places().positions)
+            .map(shared)
+            .fold(usize::from(of_holders), usize::max)
     }
 
     pub(crate) fn apply_disk(&mut self, command: &DiskCommand) -> Result<Outcome, MetaError> {

@@ -51,6 +51,7 @@ pub use error::{FormatError, MetaError};
 pub use homes::{HomeCommand, Leaving};
 pub use hosts::{Authority, Candidacy, HostRecord, Hosts, Served, ShownToken, TokenRecord};
 pub use limits::OnFull;
+pub use moves::Rebalance;
 pub use name::{Name, NameError};
 pub use policies::{PolicyCommand, Term, Terms};
 pub use raft::{GroupOptions, RaftGroup, RaftTransport, ReplicaId};

@@ -1,28 +1,38 @@
-//! Where a pool's data is while it moves (RFC 0006, RFC 0009, RFC 0028).
+//! Data movement (RFC 0045): the targets and holders of a pool's positions, and the commands that change them.
+//!
+//! The targets are `Pool::next`, and the origins `Pool::table`. The other holders are packed into the tables of `redirected`,
+//! whose unused cells repeat the origin. Such a table is not a placement: its cells were targets at different times.
 
-use crate::command::Outcome;
+use crate::command::{Command, Outcome};
 use crate::error::MetaError;
+use crate::format::OPTIONS_SINCE;
 use crate::state::{MetaState, NodeState, Pool, shared};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_placement::{DeviceState, PgTable, assign_with_returns, divert, redirect, turn_back};
+use xsan_placement::{Holders, PgTable, Position, Topology, plan};
 use xsan_types::{DeviceId, Epoch, PoolId};
 
-/// Tables that a pool remembers while it moves: whoever looks for a shard may have to ask that many devices.
-const REDIRECTS_MAX: usize = 16;
-/// With more tables a move does not turn back. The rest is kept for hosts that die.
-const TURNS_BACK_MAX: usize = 10;
-/// With more it is not diverted. The rest is kept for hosts that return.
-const DIVERSIONS_MAX: usize = 8;
+/// Gives the positions of a pool the targets that the planner chooses. It starts a move, or changes the running one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rebalance {
+    /// The pool.
+    pub pool: PoolId,
+    /// The pool's map epoch that the leader saw. The command is refused under any other.
+    pub map_epoch: Epoch,
+    /// Devices that are online and full.
+    pub full: BTreeSet<DeviceId>,
+    /// Devices that are online and have free space.
+    pub available: BTreeSet<DeviceId>,
+}
 
 /// A table that several versions of the state share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct SharedTable(#[serde(with = "shared")] Arc<PgTable>);
+pub struct SharedTable(#[serde(with = "shared")] pub(crate) Arc<PgTable>);
 
 impl MetaState {
-    /// While a pool moves: the tables before the one that is written by, the newest first.
+    /// The holders of a moving pool besides its targets, the origins last. A position may have the same device in several tables.
     #[must_use]
     pub fn tables_before<'a>(&'a self, pool: &'a Pool) -> Vec<&'a PgTable> {
         if pool.next.is_none() {
@@ -32,7 +42,7 @@ impl MetaState {
         redirected.map(|table| &*table.0).chain([&*pool.table]).collect()
     }
 
-    /// Every table by which a pool may have data somewhere.
+    /// All holders of a pool, the targets first.
     pub(crate) fn tables_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a PgTable> {
         std::iter::once(pool.places()).chain(self.tables_before(pool))
     }
@@ -49,13 +59,13 @@ impl MetaState {
         self.pools.values().any(|pool| self.is_on(pool, device))
     }
 
-    /// Whether a device may hold what nobody else has: it is not forgotten then.
+    /// Whether a device may hold the only copy of something, and so cannot be removed.
     #[must_use]
     pub fn is_in_use(&self, device: DeviceId) -> bool {
         self.is_placed(device) || self.journals_on(device).next().is_some()
     }
 
-    /// Devices that hold shards of a pool which now belong elsewhere, and have not said that all of them are there.
+    /// The holders of positions with another target that are not emptied yet.
     #[must_use]
     pub fn devices_to_empty(&self, pool: &Pool) -> BTreeSet<DeviceId> {
         let Some(next) = &pool.next else { return BTreeSet::new() };
@@ -70,7 +80,7 @@ impl MetaState {
         }
     }
 
-    /// Where the positions are now that a device had before, while a pool moves.
+    /// The targets of the positions that are leaving a device.
     #[must_use]
     pub fn new_places_of(&self, pool: &Pool, device: DeviceId) -> BTreeSet<DeviceId> {
         let places = || pool.next.iter().flat_map(|next| next.positions.iter().flatten());
@@ -84,120 +94,87 @@ impl MetaState {
         self.tables_before(pool).into_iter().flat_map(left).collect()
     }
 
-    pub(crate) fn plan_move(&mut self, id: PoolId, holes_allowed: bool) -> Result<Outcome, MetaError> {
-        let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
-        if pool.next.is_some() {
-            return Err(MetaError::Moving);
+    /// The command that carries out `wanted` at the cluster's feature version; `None` if it would not change a running move.
+    #[must_use]
+    pub fn rebalance_command(&self, wanted: Rebalance) -> Option<Command> {
+        let pool = self.pools.get(&wanted.pool)?;
+        if self.version < OPTIONS_SINCE {
+            return self.legacy_plan(pool, wanted);
         }
-        let least = if holes_allowed { pool.scheme.k() } else { pool.scheme.width() };
+        let has_effect =
+            pool.next.is_none() || self.plan(&self.topology().ok()?, pool, &wanted).ok()? != *pool.places();
+        has_effect.then_some(Command::Rebalance(wanted))
+    }
+
+    fn plan(&self, topology: &Topology, pool: &Pool, command: &Rebalance) -> Result<PgTable, MetaError> {
+        let is_up = |device: &DeviceId| {
+            let node = self.devices.get(device).and_then(|record| self.node(record.node));
+            node.is_some_and(|node| node.state == NodeState::Up)
+        };
+        let mut returned = self.former_positions.get(&pool.id).cloned().unwrap_or_default();
+        returned.retain(|device, _| pool.next.is_none() || is_up(device));
+        let emptied = &self.emptied.get(&pool.id).cloned().unwrap_or_default();
+        let holders = Holders { topology, targets: pool.places(), earlier: &self.tables_before(pool), emptied };
+        Ok(plan(&holders, &returned, &command.full, &command.available)?)
+    }
+
+    pub(crate) fn rebalance(&mut self, command: &Rebalance) -> Result<Outcome, MetaError> {
+        let pool = self.pools.get(&command.pool).ok_or(MetaError::NoPool(command.pool))?.clone();
+        if pool.map_epoch != command.map_epoch {
+            return Err(MetaError::Outdated);
+        }
         let topology = self.topology()?;
-        let former = self.former_positions.get(&id).cloned().unwrap_or_default();
-        let next = assign_with_returns(&topology, pool.table.shape(), least, Some(&pool.table), &former)?;
-        if next != *pool.table {
-            self.move_to(id, next);
-        }
-        for (device, held) in self.former_positions.get_mut(&id).into_iter().flatten() {
-            if topology.device(*device).is_some_and(|device| device.takes_data()) {
-                held.clear();
+        let (before, targets) = (pool.places(), self.plan(&topology, &pool, command)?);
+        let placed = before.devices();
+        for at in before.all_positions().filter(|at| before.get(*at) != targets.get(*at)) {
+            self.keep_holder(&pool, at);
+            let Some(target) = targets.get(at) else { continue };
+            // The next move is planned for devices with former positions: for a returned one that lacks some, and
+            // for one that gets its first positions in a running move, which may be less than its share.
+            let former = self.former_positions.entry(pool.id).or_default();
+            let has_returned =
+                pool.table.get(at) == Some(target) && former.get_mut(&target).is_some_and(|held| held.remove(&at));
+            if pool.next.is_some() && !has_returned && !placed.contains(&target) {
+                former.entry(target).or_default().insert(at);
             }
+        }
+        if pool.next.is_none() {
+            self.forget_former_positions(pool.id, &topology);
+        }
+        if targets != *before {
+            self.move_to(pool.id, targets);
         }
         self.prune_former_positions();
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn redirect_move(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
-        let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
-        // Used all the same: from now on all hosts know it (RFC 0011).
-        let Some(next) = pool.next.clone() else { return Ok(Outcome::Done) };
-        let before = self.tables_before(pool);
-        if before.len() > REDIRECTS_MAX {
-            return Err(MetaError::Moving);
+    /// Records the target of a position as one of its holders, before a plan replaces it.
+    fn keep_holder(&mut self, pool: &Pool, at: Position) {
+        let (origin, target) = (pool.table.get(at), pool.places().get(at));
+        if target == origin {
+            return;
         }
-        let emptied = self.emptied.get(&id).cloned().unwrap_or_default();
-        let redirected = redirect(&self.topology()?, &next, &before, &emptied);
-        if redirected != *next {
-            self.move_on(id, next, redirected);
+        let tables = self.redirected.entry(pool.id).or_default();
+        let find = |device| tables.iter().position(|table| table.0.get(at) == device);
+        let index = find(target).or_else(|| find(origin)).unwrap_or(tables.len());
+        if index == tables.len() {
+            tables.push(SharedTable(Arc::clone(&pool.table)));
         }
-        Ok(Outcome::Done)
+        Arc::make_mut(&mut tables[index].0).set(at, target);
     }
 
-    /// The places of a pool that moves, with what returned devices can have back; `None`: that is nothing.
-    #[must_use]
-    pub fn turned_back(&self, pool: &Pool) -> Option<PgTable> {
-        let (next, before) = (pool.next.as_ref()?, self.tables_before(pool));
-        let is_back = |device: &DeviceId| {
-            let record = self.devices.get(device).filter(|record| record.state == DeviceState::In);
-            record.and_then(|record| self.node(record.node)).is_some_and(|node| node.state == NodeState::Up)
-        };
-        let mut returned = self.former_positions.get(&pool.id)?.clone();
-        returned.retain(|device, former| is_back(device) && !former.is_empty());
-        if returned.is_empty() || before.len() > TURNS_BACK_MAX {
-            return None;
-        }
-        let emptied = self.emptied.get(&pool.id).cloned().unwrap_or_default();
-        Some(turn_back(&self.topology().ok()?, next, &before, &emptied, &returned)).filter(|turned| turned != &**next)
-    }
-
-    pub(crate) fn turn_back(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
-        let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
-        let Some((next, turned)) = pool.next.clone().zip(self.turned_back(pool)) else { return Ok(Outcome::Done) };
-        for (device, former) in self.former_positions.get_mut(&id).into_iter().flatten() {
-            if turned.positions_of(*device).ne(next.positions_of(*device)) {
-                *former = &*former - &turned.positions_of(*device).collect();
+    /// After a plan at rest, every device that accepts data has its share.
+    pub(crate) fn forget_former_positions(&mut self, id: PoolId, topology: &Topology) {
+        for (device, held) in self.former_positions.get_mut(&id).into_iter().flatten() {
+            if topology.device(*device).is_some_and(|device| device.takes_data()) {
+                held.clear();
             }
         }
-        self.move_on(id, next, turned);
-        Ok(Outcome::Done)
     }
 
-    /// The places of a pool that moves, as [`crate::Command::Divert`] would leave them; `None`: as they are.
-    #[must_use]
-    pub fn diverted(&self, pool: &Pool, from: &BTreeSet<DeviceId>, to: &BTreeSet<DeviceId>) -> Option<PgTable> {
-        let (next, before) = (pool.next.as_ref()?, self.tables_before(pool));
-        if from.is_empty() || before.len() > DIVERSIONS_MAX {
-            return None;
-        }
-        let to = to - &next.positions.iter().flatten().flatten().copied().collect();
-        if to.is_empty() {
-            return None;
-        }
-        let emptied = self.emptied.get(&pool.id).cloned().unwrap_or_default();
-        Some(divert(&self.topology().ok()?, next, &before, &emptied, (from, &to)))
-            .filter(|diverted| diverted != &**next)
-    }
-
-    pub(crate) fn divert(
-        &mut self,
-        id: PoolId,
-        from: &BTreeSet<DeviceId>,
-        to: &BTreeSet<DeviceId>,
-    ) -> Result<Outcome, MetaError> {
-        let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
-        let Some((next, diverted)) = pool.next.clone().zip(self.diverted(pool, from, to)) else {
-            return Ok(Outcome::Done);
-        };
-        // They may have less than their share. The next move is planned for devices with former positions.
-        for device in to.iter().filter(|device| diverted.holds(**device) && !next.holds(**device)) {
-            self.former_positions
-                .entry(id)
-                .or_default()
-                .entry(*device)
-                .or_default()
-                .extend(diverted.positions_of(*device));
-        }
-        self.move_on(id, next, diverted);
-        Ok(Outcome::Done)
-    }
-
-    /// Puts other places in the stead of those that data is on its way to.
-    fn move_on(&mut self, id: PoolId, before: Arc<PgTable>, next: PgTable) {
-        self.redirected.entry(id).or_default().push(SharedTable(before));
-        // What was seen before says nothing of the new places.
+    /// Sets the targets. A holder that was emptied for the previous ones has to be emptied again.
+    pub(crate) fn move_to(&mut self, id: PoolId, next: PgTable) {
         self.emptied.remove(&id);
-        self.move_to(id, next);
-    }
-
-    fn move_to(&mut self, id: PoolId, next: PgTable) {
         self.bump_epoch();
         if let Some(pool) = self.pools.get_mut(&id) {
             pool.next = Some(Arc::new(next));

@@ -1,10 +1,11 @@
 //! A host that does not come back. What it held is rebuilt on the others without anybody's word. Then as many may be lost as
 //! before. And a host that comes back meanwhile or after that: it gets its former positions, and is not sent what it still has.
 
+use crate::canary::Canary;
 use crate::planner::Planner;
 use crate::world::{Host, World};
 use crate::{invariant, operations};
-use raft_meta::Consensus;
+use raft_meta::{Command, Consensus, Pool, Rebalance};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_cluster::report::DeviceReport;
@@ -175,6 +176,7 @@ impl Planner {
             return None;
         }
         world.is_planned(|| world.positions_of(gone).is_empty()).await;
+        self.maybe_upgrade().await;
         let shards = gone.storage.shards().into_keys();
         let places: Vec<_> = shards.filter_map(|shard| place(&view(), shard.segment.pg, shard.index)).collect();
         let gets = |host: &usize| places.iter().filter(|place| **place == world.hosts[*host].device()).count();
@@ -188,10 +190,14 @@ impl Planner {
         let world = self.world.clone();
         let Some(full) = self.hold_up_rebuild(gone).await.map(|full| &world.hosts[full]) else { return false };
         world.set_device(new, DeviceState::In).await;
-        let (from, to) = ([full.device()].into(), [new.device()].into());
         let can_be_diverted = || {
             let view = world.meta.link().view();
-            view.pools.values().any(|pool| view.diverted(pool, &from, &to).is_some())
+            let has_plan = |pool: &Pool| {
+                let (full, available) = ([full.device()].into(), [new.device()].into());
+                let wanted = Rebalance { pool: pool.id, map_epoch: pool.map_epoch, full, available };
+                matches!(view.rebalance_command(wanted), Some(Command::Rebalance(_) | Command::Divert { .. }))
+            };
+            view.pools.values().filter(|pool| pool.next.is_some()).any(has_plan)
         };
         for _ in 0..PLANNED_MAX.as_secs() {
             // A disk is known to be full when a write has failed there.
@@ -275,6 +281,15 @@ impl Planner {
             }
         };
         world.env.timeout(PLANNED_MAX, is_on_its_way).await;
+        self.maybe_upgrade().await;
         Some(emptied)
+    }
+
+    /// Half of the moves that the older commands began continue under the newest feature version.
+    async fn maybe_upgrade(&self) {
+        // Canaries depend on the version that they began with.
+        if self.world.canary == Canary::Off && (self.dice.clone().word() >> 32).is_multiple_of(2) {
+            self.world.upgrade().await;
+        }
     }
 }

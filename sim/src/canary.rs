@@ -66,9 +66,9 @@ pub enum Canary {
     BandLies,
     /// RFC 0026: the positions of a device that was given up are not remembered.
     PositionsForgotten,
-    /// RFC 0028: a rebuild goes on though its device has returned.
+    /// RFC 0045: a rebuild goes on though its device has returned.
     NeverTurnsBack,
-    /// RFC 0028: data stays on its way to a full device though a new one has room.
+    /// RFC 0045: data stays on its way to a full device though a new one has room.
     NeverDiverts,
     /// P11: a shard with a wrong block is taken for one that is not there, so nothing is salvaged.
     DamagedIsAbsent,
@@ -342,10 +342,11 @@ impl Liar {
         }
         // An older version of the metadata, which knows no such rule.
         match (self.canary, command) {
-            (Canary::PositionsForgotten, Command::TurnBack { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
-                Command::AllowBands
-            }
-            (Canary::NeverTurnsBack, Command::TurnBack { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
+            (
+                Canary::PositionsForgotten,
+                Command::RaiseVersion { .. } | Command::Safeguard(SafeguardCommand::Enable),
+            ) => Command::AllowBands,
+            (Canary::NeverTurnsBack, Command::RaiseVersion { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
                 Command::RememberPositions
             }
             (_, command) => command,

@@ -35,9 +35,9 @@ impl Keeper for Replica {
     fn memory(&self) -> &Memory {
         &self.memory
     }
-    fn propose(&self, command: Command) -> Done<'_, Outcome> {
-        if self.world.canary == Canary::NeverDiverts && matches!(command, Command::Divert { .. }) {
-            return Box::pin(std::future::ready(Ok(Outcome::Done)));
+    fn propose(&self, mut command: Command) -> Done<'_, Outcome> {
+        if let (Canary::NeverDiverts, Command::Rebalance(rebalance)) = (self.world.canary, &mut command) {
+            rebalance.full.clear();
         }
         Box::pin(self.group.propose(command).map(|answer| Ok(answer?)))
     }

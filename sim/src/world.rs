@@ -17,6 +17,7 @@ use crate::snapshots::Album;
 use crate::volume::TestVolume;
 use futures::FutureExt;
 use lsm_block::{AckPolicy, Piece, Volume, VolumeError};
+use raft_meta::format::FEATURE_VERSION;
 use raft_meta::{Candidacy, Command, Consensus, MetaState, Name, NodeState, Outcome};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,6 +38,8 @@ use xsan_placement::DeviceState;
 use xsan_pool::Helper;
 use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId, PoolId, SegmentName, UNIT_BYTES, VolumeId};
 use xsan_wire::node::NodeApi;
+
+const UPGRADE: Command = Command::RaiseVersion { version: FEATURE_VERSION };
 
 /// Until what the metadata was not told, or refused, is tried again.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
@@ -230,7 +233,9 @@ impl World {
             let link = Arc::new(NodeLink::new(way(dice, &format!("to n{number}")), &liar));
             hosts.push(make_host(&env, &**meta.link(), link, number, &shape).await);
         }
-        let pools = make_pools(&**meta.link(), &shape).await;
+        // One run in four begins with the older commands for moves, and may be upgraded during a move.
+        let is_older = canary == Canary::Off && (dice.clone().word() >> 32).is_multiple_of(4);
+        let pools = make_pools(&**meta.link(), &shape, is_older).await;
         let volumes = make_volumes(&**meta.link(), "vm", &shape.volumes, &pools, beyond).await;
         let idle = make_volumes(&**meta.link(), "idle", &shape.idle, &pools, beyond).await;
         let crowd = match shape.room {
@@ -287,6 +292,14 @@ impl World {
     pub async fn set_device(&self, host: &Host, state: DeviceState) {
         let asked = self.meta.link().propose(Command::SetDeviceState { device: host.device, state }).await;
         self.executor.note(|| format!("the device of n{} is {state:?}: {asked:?}", host.number));
+    }
+
+    /// Raises the feature version to the newest, if it is older.
+    pub async fn upgrade(&self) {
+        if self.meta.link().view().version() < FEATURE_VERSION {
+            let asked = self.meta.link().propose(UPGRADE).await;
+            self.executor.note(|| format!("the feature version is raised: {asked:?}"));
+        }
     }
 
     /// Something cannot be had. That breaks a promise, unless more failed than the scheme tolerates.
@@ -777,7 +790,7 @@ fn successor(host: &Host, public_key: Vec<u8>) -> Candidacy {
     }
 }
 
-async fn make_pools(meta: &dyn Consensus, shape: &Shape) -> Vec<PoolId> {
+async fn make_pools(meta: &dyn Consensus, shape: &Shape, is_older: bool) -> Vec<PoolId> {
     let mut pools = Vec::new();
     for (number, &scheme) in shape.pools.iter().enumerate() {
         let name = format!("pool{number}").parse().expect("a valid name");
@@ -789,9 +802,9 @@ async fn make_pools(meta: &dyn Consensus, shape: &Shape) -> Vec<PoolId> {
         }
         pools.push(pool);
     }
-    // The newest version: it allows bands and former positions, too.
-    meta.propose(Command::Safeguard(raft_meta::SafeguardCommand::Enable)).await.expect("all know the command");
-    meta.propose(Command::Safeguard(raft_meta::SafeguardCommand::Enable)).await.expect("all know the command");
+    let enable = Command::Safeguard(raft_meta::SafeguardCommand::Enable);
+    meta.propose(enable.clone()).await.expect("all know the command");
+    meta.propose(if is_older { enable } else { UPGRADE }).await.expect("all know the command");
     // The device's figures are asked for once, so that a node that does not answer them is seen at once.
     assert!(meta.read_barrier().now_or_never().is_none_or(|done| done.is_ok()), "the metadata answers");
     pools

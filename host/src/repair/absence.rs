@@ -5,7 +5,7 @@ use raft_meta::{Command, Consensus, MetaState};
 use std::sync::PoisonError;
 pub use xsan_control::absence::*;
 
-/// Notes who is away, and stops waiting for those that are away for too long. Who has come back is taken in again.
+/// Marks devices out that have been offline too long, and marks returned devices in.
 pub async fn look(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
     let now = keeper.env().now();
     let commands = keeper.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).decide(now, view, reports);
@@ -13,11 +13,10 @@ pub async fn look(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) {
         if let Command::SetDeviceState { device, .. } = &command
             && !keeper.group().view().set_aside.contains(device)
         {
-            // Somebody has said otherwise meanwhile.
+            // An administrator has drained it meanwhile.
             continue;
         }
         if let Err(error) = keeper.propose(command).await {
-            // It is looked at again.
             tracing::info!(%error, "cannot mark devices out or in; will retry");
         }
     }

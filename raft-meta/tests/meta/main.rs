@@ -6,6 +6,7 @@ mod durability;
 mod golden;
 mod homes;
 mod hosts;
+mod moves;
 mod options;
 mod policies;
 mod recover;

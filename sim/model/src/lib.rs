@@ -4,9 +4,9 @@
 pub mod bits;
 pub mod check;
 mod fingerprint;
+pub mod holders;
 pub mod moves;
 pub mod pins;
-pub mod plans;
 pub mod reconnect;
 pub mod recovery;
 pub mod rows;

@@ -5,9 +5,9 @@
 use std::process::ExitCode;
 use std::time::Instant;
 use xsan_model::check::{Outcome, Report, Walks, search, walk};
+use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
 use xsan_model::pins::Pins;
-use xsan_model::plans::Plans;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
 use xsan_model::rows::Rows;
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
         Moves::NAME => run::<Moves>(&request),
         Rows::NAME => run::<Rows>(&request),
         Pins::NAME => run::<Pins>(&request),
-        Plans::NAME => run::<Plans>(&request),
+        Holders::NAME => run::<Holders>(&request),
         Reconnect::NAME => run::<Reconnect>(&request),
         StandIns::NAME => run::<StandIns>(&request),
         Recovery::NAME => run::<Recovery>(&request),
@@ -101,7 +101,7 @@ fn help() {
     help_for::<Moves>();
     help_for::<Rows>();
     help_for::<Pins>();
-    help_for::<Plans>();
+    help_for::<Holders>();
     help_for::<Reconnect>();
     help_for::<StandIns>();
     help_for::<Recovery>();

@@ -1,9 +1,9 @@
 //! Every rule of every model is needed: without it a promise breaks, with all of them none does, in every state within
 //! the bounds. Larger bounds: `cargo run --release -p xsan-model -- --help`.
 
+use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
 use xsan_model::pins::Pins;
-use xsan_model::plans::Plans;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
 use xsan_model::rows::Rows;
@@ -38,8 +38,8 @@ fn every_rule_of_moves_is_needed() {
 }
 
 #[test]
-fn every_rule_of_plans_on_top_of_each_other_is_needed() {
-    every_rule_is_needed::<Plans>();
+fn every_rule_of_holders_is_needed() {
+    every_rule_is_needed::<Holders>();
 }
 
 #[test]

@@ -1,27 +1,31 @@
-//! Plans on top of each other (RFC 0009): a pool remembers all the places that its positions had, until everything is
-//! where it belongs.
+//! The rule for data movement (RFC 0045): a position has a target, and a set of holders that may have its shards.
 //!
-//! One group of two copies on up to four nodes, and one segment, which may begin as acknowledged rows. Positions move at
-//! any time, to any node that does not have the other copy. Nodes and owners learn of it late; a node that starts again
-//! may know an older map than before. One disk is lost for good, and a node that no map names may be unplugged.
+//! One group of two copies on up to four nodes, and one segment, which may begin as acknowledged rows. The planner is
+//! arbitrary: at any time it gives one position or both any target that the rule allows. Nodes and owners learn of it
+//! late, and a restarted node may know an older map than before. One disk is lost, and a node that holds no position
+//! may be unplugged.
 
 use crate::bits::Bits;
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
 
 rules! {
-    /// Rules of plans on top of each other.
-    PlanRule {
-        OldWritesRefused = "old-writes-refused", "rule 1: a node refuses a shard that is another one's, unless the writer's map is newer";
-        BroughtBeforeMark = "brought-before-mark", "rule 2: a past place is done when it has brought what it holds";
-        RowsBeforeMark = "rows-before-mark", "rule 2: a past place is not done while it has open rows that are not sealed at their place";
-        MarkLapses = "mark-lapses", "rule 2: what was seen before the last plan says nothing";
-        ReadersAskPast = "readers-ask-past", "rule 3: readers ask the past places as well";
-        NewerMapTold = "newer-map-told", "rule 3: nobody who knows a newer map says that there is nothing";
-        StartsWithNewest = "starts-with-newest", "rule 3: a node that starts takes nothing, and says of nothing that it is not there, before it has the newest map";
-        FreesWhatIsSeen = "frees-what-is-seen", "rule 4: a node frees what the place has, under the newest map";
-        OnePositionEach = "one-position-each", "rule 6: a node gets no position of a group while it is a past place of another one";
-        RebuiltBeforeMark = "rebuilt-before-mark", "rule 5: what a lost past place held is rebuilt before it is done";
+    /// The conditions of the rule, numbered as in RFC 0045.
+    HolderRule {
+        OldTargetStays = "old-target-stays", "rule 1: the target that a plan replaces stays a holder";
+        OnePositionEach = "one-position-each", "rule 2: a node gets no position while it holds another one of the group and is not emptied";
+        ReplacedTargetCounts = "replaced-target-counts", "rule 2: a target that the same plan replaces counts as a holder";
+        OldWritesRefused = "old-writes-refused", "rule 3: only the target accepts a shard, unless the writer's map is newer";
+        ReadersAskHolders = "readers-ask-holders", "rule 3: readers ask all holders";
+        NewerMapReported = "newer-map-reported", "rule 3: a node with a newer map than the reader's reports no shard as absent";
+        StartsWithNewest = "starts-with-newest", "rule 3: a restarted node accepts nothing, and reports nothing as absent, before it has the newest map";
+        BackfilledBeforeMark = "backfilled-before-mark", "rule 4: a holder is emptied when it has backfilled its shards";
+        RebuiltBeforeMark = "rebuilt-before-mark", "rule 4: a lost holder is emptied when its shards are rebuilt";
+        RowsBeforeMark = "rows-before-mark", "rule 4: a holder is not emptied while it has open rows that are not sealed at the target";
+        DecidedRowsIgnored = "decided-rows-ignored", "rule 4: open rows do not block a move once the register has decided their name";
+        PlanClearsMarks = "plan-clears-marks", "rule 4: what a holder observed before the latest plan does not count";
+        FreesWhatIsSeen = "frees-what-is-seen", "rule 5: a node frees only what the target has, under the newest map";
+        WaitsAtLimit = "waits-at-limit", "rule 6: a position with the most holders moves only to one of them, unless its target is lost";
     }
 }
 
@@ -31,11 +35,11 @@ const POSITIONS: [usize; 2] = [0, 1];
 /// Most maps of a run: the first, `moving`, three plans, and their ends.
 const MAPS: usize = 10;
 
-/// Where the positions are, and where they were.
+/// The target of each position, and its other holders.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Map {
-    place: [u8; 2],
-    past: [Bits; 2],
+    target: [u8; 2],
+    former: [Bits; 2],
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -44,6 +48,8 @@ enum Segment {
     Open,
     Sealing,
     Sealed,
+    /// A registered checkpoint decides the name and does not list it: the data is in another segment.
+    Dropped,
 }
 
 /// A shard on its way to a node, under a map.
@@ -53,9 +59,9 @@ struct Sent {
     map: u8,
 }
 
-/// A past place that has looked at what it holds.
+/// A former holder that has looked at what it holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct Carry {
+struct Backfill {
     map: u8,
     /// Positions whose shard it still has to bring.
     holds: Bits,
@@ -66,7 +72,7 @@ struct Carry {
 struct Reader {
     map: u8,
     position: u8,
-    /// Places, past ones included, that were not asked yet.
+    /// Places, former ones included, that were not asked yet.
     left: Bits,
 }
 
@@ -77,6 +83,7 @@ struct Budget {
     unplugged: u8,
     restarts: u8,
     reads: u8,
+    drops: u8,
 }
 
 /// Everything.
@@ -85,10 +92,10 @@ pub struct State {
     maps: [Map; MAPS],
     /// The newest map.
     newest: u8,
-    /// The map in which a position got another place last.
+    /// The map in which a position got another target last.
     planned: u8,
-    /// Past places that are done.
-    done: Bits,
+    /// Former holders that are emptied.
+    emptied: Bits,
     /// What each node knows, and the owner.
     known: [u8; NODES as usize],
     known_to_owner: u8,
@@ -96,10 +103,10 @@ pub struct State {
     sent: [Option<Sent>; 2],
     answered: Bits,
     /// Nodes with a shard, by position.
-    holders: [Bits; 2],
+    shards: [Bits; 2],
     /// Nodes with open rows, by position.
     open: [Bits; 2],
-    carries: [Option<Carry>; NODES as usize],
+    backfills: [Option<Backfill>; NODES as usize],
     reader: Option<Reader>,
     /// Nodes whose disk is lost, or that were unplugged.
     gone: Bits,
@@ -110,54 +117,69 @@ pub struct State {
 }
 
 /// The model with its bounds.
-pub struct Plans {
-    rules: Rules<PlanRule>,
+pub struct Holders {
+    rules: Rules<HolderRule>,
     nodes: u8,
+    /// Most holders of a position.
+    limit: u8,
     /// It begins with the segment sealed, or as rows that were acknowledged; and with both positions on their way.
     sealed: bool,
     rows: bool,
     moving: bool,
-    /// Another segment of the volume is lost, so a lost disk is done without a rebuild (RFC 0031).
+    /// Another segment of the volume is lost, so a lost disk is emptied without a rebuild (RFC 0031).
     hopeless: bool,
+    /// Only position 0 moves.
+    single: bool,
     budget: Budget,
 }
 
-impl Ruled for Plans {
-    type Rule = PlanRule;
-    const NAME: &'static str = "plans";
+impl Ruled for Holders {
+    type Rule = HolderRule;
+    const NAME: &'static str = "holders";
     const WORDS: &'static str = "\
-nodes (3 or 4), plan (times a position gets another place, up to 3), lost (a disk for good), restart (a node, which forgets maps), \
+nodes (3 or 4), plan (times a position gets another target, up to 3), limit (holders of a position), \
+drop (the segment, whose rows are left over), lost (a disk for good), restart (a node, which forgets maps), \
 unplug (a node that no map names), read; flags: sealed (the segment is there from the beginning), rows (it is there as rows), \
-moving (both positions have just got other places; after nodes=4), hopeless (another segment of the volume is lost)";
-    const NEEDED: &'static [(PlanRule, &'static str)] = &[
-        (PlanRule::OldWritesRefused, "plan=2 lost=1 unplug=1"),
-        (PlanRule::BroughtBeforeMark, "sealed plan=1"),
-        (PlanRule::RowsBeforeMark, "rows plan=2 lost=1 unplug=1"),
-        (PlanRule::MarkLapses, "sealed plan=3"),
-        (PlanRule::ReadersAskPast, "nodes=4 sealed moving read=1"),
-        (PlanRule::NewerMapTold, "nodes=4 sealed moving read=1"),
-        (PlanRule::StartsWithNewest, "sealed plan=1 lost=1 restart=1 read=1"),
-        (PlanRule::FreesWhatIsSeen, "sealed plan=1"),
-        (PlanRule::OnePositionEach, "plan=2 lost=1 unplug=1"),
-        (PlanRule::RebuiltBeforeMark, "sealed plan=1 lost=1"),
+moving (both positions have just got other places; after nodes=4), hopeless (another segment of the volume is lost), \
+single (only one position moves)";
+    const NEEDED: &'static [(HolderRule, &'static str)] = &[
+        (HolderRule::OldTargetStays, "single plan=2"),
+        (HolderRule::OnePositionEach, "rows plan=2 lost=1 unplug=1"),
+        (HolderRule::ReplacedTargetCounts, "rows plan=2 lost=1"),
+        (HolderRule::OldWritesRefused, "plan=1"),
+        (HolderRule::ReadersAskHolders, "nodes=4 sealed moving read=1"),
+        (HolderRule::NewerMapReported, "nodes=4 sealed moving read=1"),
+        (HolderRule::StartsWithNewest, "sealed plan=1 lost=1 restart=1 read=1"),
+        (HolderRule::BackfilledBeforeMark, "sealed plan=1"),
+        (HolderRule::RebuiltBeforeMark, "sealed plan=1 lost=1"),
+        (HolderRule::RowsBeforeMark, "rows single plan=2 lost=1 unplug=1"),
+        (HolderRule::DecidedRowsIgnored, "rows plan=1 lost=1 drop=1"),
+        (HolderRule::PlanClearsMarks, "sealed single plan=3"),
+        (HolderRule::FreesWhatIsSeen, "sealed plan=1"),
+        (HolderRule::WaitsAtLimit, "nodes=4 sealed single plan=2 limit=2"),
         // RFC 0031: without that rebuild, the other rules still keep the last copy.
-        (PlanRule::BroughtBeforeMark, "hopeless sealed plan=2 lost=1 unplug=1 read=1"),
-        (PlanRule::RowsBeforeMark, "hopeless rows plan=2 lost=1 unplug=1"),
+        (HolderRule::BackfilledBeforeMark, "hopeless sealed single plan=2 lost=1 unplug=1 read=1"),
+        (HolderRule::RowsBeforeMark, "hopeless rows single plan=2 lost=1 unplug=1"),
     ];
 
-    fn build(words: &[&str], rules: Rules<PlanRule>) -> Result<Self, String> {
+    fn build(words: &[&str], rules: Rules<HolderRule>) -> Result<Self, String> {
         let mut model = Self {
             rules,
             nodes: 3,
+            limit: NODES,
             sealed: false,
             rows: false,
             moving: false,
             hopeless: false,
+            single: false,
             budget: Budget::default(),
         };
         read_words(words, |name, number| {
             match name {
                 "nodes" if (2..=NODES).contains(&number) => model.nodes = number,
+                "limit" if number >= 2 => model.limit = number,
+                "drop" => model.budget.drops = number,
+                "single" => model.single = number != 0,
                 "sealed" => model.sealed = number != 0,
                 "hopeless" => model.hopeless = number != 0,
                 "rows" => model.rows = number != 0,
@@ -196,8 +218,8 @@ impl State {
 
     /// Positions that a node had once, by a map.
     fn left_by(&self, node: u8, map: u8) -> impl Iterator<Item = usize> {
-        let Map { past, .. } = *self.map(map);
-        POSITIONS.into_iter().filter(move |position| past[*position].has(node))
+        let Map { former, .. } = *self.map(map);
+        POSITIONS.into_iter().filter(move |position| former[*position].has(node))
     }
 
     /// The maps that somebody knows or names.
@@ -205,14 +227,14 @@ impl State {
         let mut used = vec![&mut self.newest, &mut self.known_to_owner, &mut self.planned];
         used.extend(&mut self.known);
         used.extend(self.sent.iter_mut().flatten().map(|sent| &mut sent.map));
-        used.extend(self.carries.iter_mut().flatten().map(|carry| &mut carry.map));
+        used.extend(self.backfills.iter_mut().flatten().map(|backfill| &mut backfill.map));
         used.extend(self.reader.as_mut().map(|reader| &mut reader.map));
         used
     }
 }
 
-impl Plans {
-    fn hold(&self, rule: PlanRule) -> bool {
+impl Holders {
+    fn hold(&self, rule: HolderRule) -> bool {
         self.rules.hold(rule)
     }
 
@@ -221,7 +243,7 @@ impl Plans {
         let known = state.known[usize::from(node)];
         state.is_there(node)
             && !state.unsure.has(node)
-            && (map > known || state.map(known).place[position] == node || !self.hold(PlanRule::OldWritesRefused))
+            && (map > known || state.map(known).target[position] == node || !self.hold(HolderRule::OldWritesRefused))
     }
 
     fn owner_steps(&self, state: &State, steps: &mut Steps<State>) {
@@ -232,6 +254,13 @@ impl Plans {
         if state.known_to_owner < state.newest {
             steps
                 .add(State { known_to_owner: state.newest, ..*state }, || "the owner learns the newest map".to_owned());
+        }
+        if state.left.drops > 0 && state.reader.is_none() {
+            let mut next = State { segment: Segment::Dropped, sent: [None; 2], shards: [Bits::NONE; 2], ..*state };
+            next.backfills = [None; NODES as usize];
+            next.left = Budget { drops: 0, reads: 0, ..next.left };
+            steps
+                .add(next, || "a checkpoint without the segment is registered; its open rows are left over".to_owned());
         }
         if state.segment == Segment::Open {
             steps.add(State { segment: Segment::Sealing, ..*state }, || "the owner begins to seal".to_owned());
@@ -244,9 +273,9 @@ impl Plans {
             steps.add(next, || "both have answered: sealed, the open rows go".to_owned());
         }
         for position in POSITIONS.into_iter().filter(|at| !state.answered.has(*at as u8) && state.sent[*at].is_none()) {
-            // Rows are sealed where they are, or at their place.
-            let place = state.map(state.known_to_owner).place[position];
-            for node in (state.open[position] | Bits::one(place)).iter() {
+            // Rows are sealed where they are, or at their target.
+            let target = state.map(state.known_to_owner).target[position];
+            for node in (state.open[position] | Bits::one(target)).iter() {
                 let mut next = *state;
                 next.sent[position] = Some(Sent { node, map: state.known_to_owner });
                 steps.add(next, || format!("the owner sends shard {position} to n{node}"));
@@ -261,7 +290,7 @@ impl Plans {
             next.sent[position] = None;
             if state.open[position].has(node) || self.takes(state, node, position, map) {
                 next.open[position].remove(node);
-                next.holders[position].add(node);
+                next.shards[position].add(node);
                 next.answered.add(position as u8);
                 steps.add(next, || format!("n{node} stores shard {position}, answers"));
             } else {
@@ -277,88 +306,94 @@ impl Plans {
             let mut next = *state;
             next.unsure.remove(node);
             next.known[usize::from(node)] = state.newest;
-            next.carries[usize::from(node)] = None;
+            next.backfills[usize::from(node)] = None;
             steps.add(next, || format!("n{node} learns the newest map"));
         }
     }
 
-    /// Past places look at what they hold, bring it, and say that they are done.
-    fn carry_steps(&self, state: &State, steps: &mut Steps<State>) {
+    /// Former holders look at what they hold, bring it, and say that they are emptied.
+    fn backfill_steps(&self, state: &State, steps: &mut Steps<State>) {
         for node in (0..NODES).filter(|node| state.is_there(*node)) {
             let at = usize::from(node);
-            match state.carries[at] {
+            match state.backfills[at] {
                 None => self.look(state, node, steps),
-                Some(carry) if carry.holds.is_empty() || !self.hold(PlanRule::BroughtBeforeMark) => {
+                Some(backfill) if backfill.holds.is_empty() || !self.hold(HolderRule::BackfilledBeforeMark) => {
                     let mut next = *state;
-                    next.carries[at] = None;
-                    let is_late = carry.map < state.planned && self.hold(PlanRule::MarkLapses);
+                    next.backfills[at] = None;
+                    let is_late = backfill.map < state.planned && self.hold(HolderRule::PlanClearsMarks);
                     if !is_late && state.left_by(node, state.newest).next().is_some() {
-                        next.done.add(node);
+                        next.emptied.add(node);
                     }
-                    steps.add(next, || format!("n{node} says that it is done; too late: {is_late}"));
+                    steps.add(next, || format!("n{node} says that it is emptied; too late: {is_late}"));
                 }
-                Some(carry) => self.bring(state, node, carry, steps),
+                Some(backfill) => self.bring(state, node, backfill, steps),
             }
         }
+    }
+
+    /// Whether a former holder waits for an owner to seal its open rows.
+    fn waits_for_rows(&self, state: &State, node: u8) -> bool {
+        let map = state.known[usize::from(node)];
+        let is_open = |position: usize| {
+            state.open[position].has(node) && !state.shards[position].has(state.map(map).target[position])
+        };
+        let is_ignored = state.segment == Segment::Dropped && self.hold(HolderRule::DecidedRowsIgnored);
+        state.left_by(node, map).any(is_open) && !is_ignored && self.hold(HolderRule::RowsBeforeMark)
     }
 
     fn look(&self, state: &State, node: u8, steps: &mut Steps<State>) {
-        let map = state.known[usize::from(node)];
-        let is_open = |position: usize| {
-            let place = state.map(map).place[position];
-            state.open[position].has(node) && !state.holders[position].has(place)
-        };
-        let waits = state.left_by(node, map).any(is_open) && self.hold(PlanRule::RowsBeforeMark);
-        if state.done.has(node) || waits || state.left_by(node, map).next().is_none() {
+        let (map, waits) = (state.known[usize::from(node)], self.waits_for_rows(state, node));
+        if state.emptied.has(node) || waits || state.left_by(node, map).next().is_none() {
             return;
         }
-        let holds = state.left_by(node, map).filter(|at| state.holders[*at].has(node)).map(|at| at as u8).collect();
+        let holds = state.left_by(node, map).filter(|at| state.shards[*at].has(node)).map(|at| at as u8).collect();
         let mut next = *state;
-        next.carries[usize::from(node)] = Some(Carry { map, holds });
+        next.backfills[usize::from(node)] = Some(Backfill { map, holds });
         steps.add(next, || format!("n{node} looks for shards that belong elsewhere: {holds}"));
     }
 
-    fn bring(&self, state: &State, node: u8, carry: Carry, steps: &mut Steps<State>) {
-        for position in carry.holds.iter().map(usize::from) {
-            let place = state.map(carry.map).place[position];
-            if self.takes(state, place, position, carry.map) {
+    fn bring(&self, state: &State, node: u8, backfill: Backfill, steps: &mut Steps<State>) {
+        for position in backfill.holds.iter().map(usize::from) {
+            let target = state.map(backfill.map).target[position];
+            if self.takes(state, target, position, backfill.map) {
                 let mut next = *state;
-                next.holders[position].add(place);
-                next.carries[usize::from(node)] =
-                    Some(Carry { holds: carry.holds - Bits::one(position as u8), ..carry });
-                steps.add(next, || format!("n{node} brings shard {position} to n{place}"));
+                next.shards[position].add(target);
+                next.backfills[usize::from(node)] =
+                    Some(Backfill { holds: backfill.holds - Bits::one(position as u8), ..backfill });
+                steps.add(next, || format!("n{node} brings shard {position} to n{target}"));
             }
         }
     }
 
-    /// The owner makes good what is missing, and lost past places are done.
+    /// The owner makes good what is missing, and lost former holders are emptied.
     fn rebuild_steps(&self, state: &State, steps: &mut Steps<State>) {
         let now = state.now();
         for position in POSITIONS {
-            let place = now.place[position];
-            let is_missing = !state.holders[position].has(place) && state.is_there(place);
+            let target = now.target[position];
+            let is_missing = !state.shards[position].has(target) && state.is_there(target);
             let is_known = state.known_to_owner == state.newest && state.segment == Segment::Sealed;
             let readable = POSITIONS.into_iter().any(|other| {
-                let asked = now.past[other] | Bits::one(now.place[other]);
-                !(state.holders[other] & asked).is_empty()
+                let asked = now.former[other] | Bits::one(now.target[other]);
+                !(state.shards[other] & asked).is_empty()
             });
             if is_missing && is_known && readable {
                 let mut next = *state;
-                next.holders[position].add(place);
-                steps.add(next, || format!("the owner rebuilds shard {position} on n{place}"));
+                next.shards[position].add(target);
+                steps.add(next, || format!("the owner rebuilds shard {position} on n{target}"));
             }
         }
-        let is_blank = !self.rows && state.segment == Segment::Open;
-        let is_whole = |position: usize| state.holders[position].has(now.place[position]) || is_blank;
-        for node in (state.gone - state.done).iter().filter(|node| state.left_by(*node, state.newest).next().is_some())
+        let is_blank = !self.rows && state.segment == Segment::Open || state.segment == Segment::Dropped;
+        let is_whole = |position: usize| state.shards[position].has(now.target[position]) || is_blank;
+        for node in
+            (state.gone - state.emptied).iter().filter(|node| state.left_by(*node, state.newest).next().is_some())
         {
             if state.left_by(node, state.newest).all(is_whole)
                 || self.hopeless
-                || !self.hold(PlanRule::RebuiltBeforeMark)
+                || !self.hold(HolderRule::RebuiltBeforeMark)
             {
                 let mut next = *state;
-                next.done.add(node);
-                steps.add(next, || format!("n{node} is lost, and done without it"));
+                next.emptied.add(node);
+                steps.add(next, || format!("n{node} is lost, and counts as emptied"));
             }
         }
     }
@@ -366,46 +401,70 @@ impl Plans {
     fn map_steps(&self, state: &State, steps: &mut Steps<State>) {
         let now = state.now();
         // A pool forgets them all at once, which is one of the orders here.
-        for position in POSITIONS.into_iter().filter(|at| !now.past[*at].is_empty()) {
-            if state.done.covers(now.past[position]) {
+        for position in POSITIONS.into_iter().filter(|at| !now.former[*at].is_empty()) {
+            if state.emptied.covers(now.former[position]) {
                 let mut next = *state;
                 let mut map = *now;
-                map.past[position] = Bits::NONE;
-                next.done = next.done & (map.past[0] | map.past[1]);
+                map.former[position] = Bits::NONE;
+                next.emptied = next.emptied & (map.former[0] | map.former[1]);
                 next.commit(map);
-                steps.add(next, || format!("position {position} forgets its past places"));
+                steps.add(next, || format!("position {position} forgets its former holders"));
             }
         }
-        for position in POSITIONS.into_iter().filter(|_| state.left.plans > 0) {
-            let other = now.past[1 - position];
-            let is_free = |node: &u8| !other.has(*node) || !self.hold(PlanRule::OnePositionEach);
-            let free = (0..NODES).filter(|node| state.is_there(*node) && !now.place.contains(node)).filter(is_free);
-            for node in free {
-                let mut next = *state;
-                next.left.plans -= 1;
-                let mut map = *now;
-                map.past[position].add(now.place[position]);
-                map.past[position].remove(node);
-                map.place[position] = node;
-                if self.hold(PlanRule::MarkLapses) {
-                    next.done = Bits::NONE;
+        if state.left.plans > 0 {
+            for targets in (0..NODES).flat_map(|first| (0..NODES).map(move |second| [first, second])) {
+                if let Some(next) = self.plan(state, targets) {
+                    steps.add(next, || format!("the targets become n{} and n{}", targets[0], targets[1]));
                 }
-                next.commit(map);
-                next.planned = next.newest;
-                steps.add(next, || format!("position {position} gets n{node} as its place"));
             }
         }
+    }
+
+    /// The state after a plan with these targets, if the rule allows it.
+    fn plan(&self, state: &State, targets: [u8; 2]) -> Option<State> {
+        let (now, mut next) = (state.now(), *state);
+        let stays = POSITIONS.map(|at| targets[at] == now.target[at]);
+        if targets == now.target || targets[0] == targets[1] || self.single && !stays[1] {
+            return None;
+        }
+        let mut map = Map { target: targets, ..*now };
+        for position in POSITIONS.into_iter().filter(|at| !stays[*at]) {
+            let (node, other) = (targets[position], 1 - position);
+            let holds_other = (now.former[other] - state.emptied).has(node) && self.hold(HolderRule::OnePositionEach);
+            let was_target = now.target[other] == node && self.hold(HolderRule::ReplacedTargetCounts);
+            if holds_other || was_target || !state.is_there(node) {
+                return None;
+            }
+            next.left.plans = next.left.plans.checked_sub(1)?;
+            let former = &mut map.former[position];
+            if former.is_empty() || self.hold(HolderRule::OldTargetStays) {
+                former.add(now.target[position]);
+            }
+            former.remove(node);
+            if former.count() >= u32::from(self.limit) && state.is_there(now.target[position]) {
+                if self.hold(HolderRule::WaitsAtLimit) {
+                    return None;
+                }
+                *former -= now.former[position].last();
+            }
+        }
+        if self.hold(HolderRule::PlanClearsMarks) {
+            next.emptied = Bits::NONE;
+        }
+        next.commit(map);
+        next.planned = next.newest;
+        Some(next)
     }
 
     fn free_steps(&self, state: &State, steps: &mut Steps<State>) {
         for (node, position) in (0..NODES).flat_map(|node| POSITIONS.map(|position| (node, position))) {
             let known = state.known[usize::from(node)];
             let map = state.map(known);
-            let is_others = map.place[position] != node && !map.past[position].has(node);
-            let is_seen = known == state.newest && state.holders[position].has(map.place[position]);
-            if state.holders[position].has(node) && is_others && (is_seen || !self.hold(PlanRule::FreesWhatIsSeen)) {
+            let is_others = map.target[position] != node && !map.former[position].has(node);
+            let is_seen = known == state.newest && state.shards[position].has(map.target[position]);
+            if state.shards[position].has(node) && is_others && (is_seen || !self.hold(HolderRule::FreesWhatIsSeen)) {
                 let mut next = *state;
-                next.holders[position].remove(node);
+                next.shards[position].remove(node);
                 steps.add(next, || format!("n{node} frees shard {position}"));
             }
         }
@@ -417,19 +476,19 @@ impl Plans {
             if state.left.restarts > 0 {
                 let mut next = *state;
                 next.left.restarts -= 1;
-                next.carries[usize::from(node)] = None;
+                next.backfills[usize::from(node)] = None;
                 // The oldest one that anybody knows.
                 next.known[usize::from(node)] = 0;
-                if self.hold(PlanRule::StartsWithNewest) {
+                if self.hold(HolderRule::StartsWithNewest) {
                     next.unsure.add(node);
                 }
                 steps.add_failure(next, || format!("n{node} starts again, and knows an old map"));
             }
             let mut next = *state;
             next.gone.add(node);
-            next.carries[usize::from(node)] = None;
-            next.holders.iter_mut().chain(&mut next.open).for_each(|holders| holders.remove(node));
-            let is_named = now.place.contains(&node) || now.past.iter().any(|past| past.has(node));
+            next.backfills[usize::from(node)] = None;
+            next.shards.iter_mut().chain(&mut next.open).for_each(|shards| shards.remove(node));
+            let is_named = now.target.contains(&node) || now.former.iter().any(|former| former.has(node));
             if state.left.lost > 0 {
                 next.left.lost -= 1;
                 steps.add_failure(next, || format!("the disk of n{node} is lost"));
@@ -443,10 +502,10 @@ impl Plans {
     /// Somebody looks for the segment after it was sealed, with any map that the owner may have known.
     fn read_steps(&self, state: &State, steps: &mut Steps<State>) {
         let start = |map: u8, position: u8| {
-            let Map { place, past } = state.map(map);
+            let Map { target, former } = state.map(map);
             let at = usize::from(position);
-            let past = if self.hold(PlanRule::ReadersAskPast) { past[at] } else { Bits::NONE };
-            Reader { map, position, left: past | Bits::one(place[at]) }
+            let former = if self.hold(HolderRule::ReadersAskHolders) { former[at] } else { Bits::NONE };
+            Reader { map, position, left: former | Bits::one(target[at]) }
         };
         let Some(reader) = state.reader else {
             if state.left.reads > 0 && (self.rows || state.segment == Segment::Sealed) {
@@ -466,14 +525,14 @@ impl Plans {
     fn ask(&self, state: &State, reader: Reader, node: u8, start: impl Fn(u8, u8) -> Reader) -> (State, String) {
         let position = usize::from(reader.position);
         let mut next = *state;
-        if (state.holders[position] | state.open[position]).has(node) {
+        if (state.shards[position] | state.open[position]).has(node) {
             next.reader = None;
             return (next, format!("n{node} has shard {position}"));
         }
         // A newer map also says that a node is gone for good. Until the reader knows it, that node is away, and waited
         // for.
         let is_newer = state.known[usize::from(node)] > reader.map || !state.is_there(node);
-        if state.newest > reader.map && is_newer && self.hold(PlanRule::NewerMapTold) {
+        if state.newest > reader.map && is_newer && self.hold(HolderRule::NewerMapReported) {
             next.reader = Some(start(state.newest, 0));
             return (next, format!("n{node} knows a newer map: the reader begins again with it"));
         }
@@ -490,22 +549,22 @@ impl Plans {
     }
 }
 
-impl Model for Plans {
+impl Model for Holders {
     type State = State;
 
     fn initial(&self) -> State {
         let mut state = State { left: self.budget, ..State::default() };
-        state.maps[0].place = [0, 1];
+        state.maps[0].target = [0, 1];
         state.gone = Bits::below(NODES) - Bits::below(self.nodes);
         if self.sealed {
             state.segment = Segment::Sealed;
-            state.holders = [Bits::one(0), Bits::one(1)];
+            state.shards = [Bits::one(0), Bits::one(1)];
         }
         if self.rows {
             state.open = [Bits::one(0), Bits::one(1)];
         }
         if self.moving {
-            state.commit(Map { place: [2, 3], past: [Bits::one(0), Bits::one(1)] });
+            state.commit(Map { target: [2, 3], former: [Bits::one(0), Bits::one(1)] });
             state.planned = 1;
         }
         state
@@ -516,7 +575,7 @@ impl Model for Plans {
         self.owner_steps(state, steps);
         self.write_steps(state, steps);
         self.learn_steps(state, steps);
-        self.carry_steps(state, steps);
+        self.backfill_steps(state, steps);
         self.rebuild_steps(state, steps);
         self.free_steps(state, steps);
         self.read_steps(state, steps);
@@ -543,16 +602,23 @@ impl Model for Plans {
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {
-        let is_held = state.holders.iter().chain(&state.open).any(|holders| !holders.is_empty());
+        if state.segment == Segment::Dropped {
+            // No step seals or deletes these rows any more.
+            let is_stuck =
+                |node: u8| state.known[usize::from(node)] == state.newest && self.waits_for_rows(state, node);
+            return (0..NODES).any(is_stuck).then_some("a move waits forever for rows that nobody needs");
+        }
+        let is_held = state.shards.iter().chain(&state.open).any(|shards| !shards.is_empty());
         if (self.rows || state.segment == Segment::Sealed) && !is_held {
             return Some("what was acknowledged is gone, though one disk was lost at most");
         }
         let now = state.now();
-        let rests = now.past.iter().all(|past| past.is_empty()) && now.place.iter().all(|place| state.is_there(*place));
-        let placed = POSITIONS.into_iter().filter(|at| state.holders[*at].has(now.place[*at])).count();
+        let rests = now.former.iter().all(|former| former.is_empty())
+            && now.target.iter().all(|target| state.is_there(*target));
+        let placed = POSITIONS.into_iter().filter(|at| state.shards[*at].has(now.target[*at])).count();
         // Of a lost volume the owner may rebuild the second copy later.
         let is_missing = placed < if self.hopeless { 1 } else { POSITIONS.len() };
-        // What a node took by an old map that it had started with is brought to its place later.
+        // What a node took by an old map that it had started with is brought to its target later.
         if state.segment == Segment::Sealed && rests && is_missing && self.budget.restarts == 0 {
             return Some("nothing moves any more, and a copy is missing");
         }
