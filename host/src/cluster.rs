@@ -4,8 +4,7 @@ use crate::error::ClusterError;
 use crate::events::Events;
 use crate::keeper::Reports;
 use crate::report::Facts;
-use raft_meta::format::ABSENCE_SINCE;
-use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome, PinId, ServiceAddress};
+use raft_meta::{Command, MetaState, Outcome, PinId, ServiceAddress};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,10 +14,9 @@ use xsan_api::Unreadable;
 pub use xsan_cluster::Done;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Registry};
-use xsan_placement::FailureDomain;
 use xsan_serving::data_loss::KnownLoss;
 use xsan_serving::{Serving, VolumeManager};
-use xsan_types::{CheckpointRef, DeviceId, NodeId, Scheme, VolumeId};
+use xsan_types::{CheckpointRef, DeviceId, NodeId, VolumeId};
 
 /// How long a command or a status waits for the newest metadata.
 const CATCH_UP_FOR: Duration = Duration::from_secs(1);
@@ -189,69 +187,4 @@ fn refuse<T: Send + 'static>(reason: &str) -> Done<'static, T> {
 
 fn serving(cluster: &(impl Cluster + ?Sized)) -> Result<&Serving, ClusterError> {
     cluster.serving().ok_or_else(|| ClusterError::Invalid("this process does not serve volumes".into()))
-}
-
-/// How long devices may be away before the data of a pool is rebuilt elsewhere, if nobody says otherwise. A host starts in less.
-const REBUILD_AFTER_SECONDS: u32 = 600;
-
-/// Makes a pool. `failure_domain`: what fails together; by default the host, or the node if all are on one host.
-/// `rebuild_after`: how many seconds devices may be away (RFC 0014).
-///
-/// # Errors
-/// The name is taken, or there are too few failure domains for the scheme.
-pub async fn create_pool(
-    cluster: &dyn Cluster,
-    name: &str,
-    scheme: Scheme,
-    failure_domain: Option<FailureDomain>,
-    rebuild_after: Option<u32>,
-) -> Result<(), ClusterError> {
-    let name: Name = name.parse()?;
-    if cluster.view().pool_named(name.as_str()).is_some() {
-        return Err(ClusterError::PoolExists(name.to_string()));
-    }
-    let command = Command::CreatePool { name, scheme, failure_domain, pg_count: None, ack: AckPolicy::Replicated };
-    let rebuild_after = match (cluster.check_all_know(ABSENCE_SINCE).await, rebuild_after) {
-        (Ok(()), asked) => Some(asked.unwrap_or(REBUILD_AFTER_SECONDS)),
-        // Before a pool is made for it.
-        (Err(error), Some(_)) => return Err(error),
-        (Err(_), None) => None,
-    };
-    if let (Outcome::Pool(pool), Some(seconds)) = (cluster.propose(command).await?, rebuild_after) {
-        cluster.propose(Command::SetRebuildAfter { pool, seconds }).await?;
-        // What is used unasked, while all hosts are there (RFC 0011). If one is older: later.
-        for command in [
-            Command::RedirectMove { pool },
-            Command::AllowBands,
-            Command::RememberPositions,
-            Command::TurnBack { pool },
-            Command::Safeguard(raft_meta::SafeguardCommand::Enable),
-        ] {
-            let _ = cluster.propose(command).await;
-        }
-    }
-    cluster.follow_pools().await
-}
-
-/// Removes an empty pool.
-///
-/// # Errors
-/// It does not exist or has volumes.
-pub async fn delete_pool(cluster: &dyn Cluster, name: &str) -> Result<(), ClusterError> {
-    let view = cluster.view();
-    let pool = view.pool_named(name).ok_or_else(|| ClusterError::NoPool(name.to_owned()))?.id;
-    let volumes = || view.volumes_in(pool).filter(|volume| !view.is_trashed(volume.id));
-    if let Some(volume) = volumes().find(|volume| volume.pool != pool) {
-        return Err(ClusterError::PoolIsLeft { pool: name.to_owned(), volume: volume.name.to_string() });
-    }
-    let volumes: Vec<_> = volumes().collect();
-    if let Some(volume) = volumes.first() {
-        let (pool, volume) = (name.to_owned(), volume.name.to_string());
-        return Err(ClusterError::PoolInUse { pool, count: volumes.len(), volume });
-    }
-    if let Some(volume) = view.volumes_in(pool).next() {
-        return Err(ClusterError::PoolHasTrash { pool: name.to_owned(), volume: volume.name.to_string() });
-    }
-    cluster.propose(Command::DeletePool { pool }).await?;
-    cluster.follow_pools().await
 }

@@ -32,7 +32,7 @@ use xsan_storage::files::{lock_directory, share_of_space};
 use xsan_storage::follow::Follower;
 use xsan_storage::handle::NodeHandle;
 use xsan_storage::scrub::{self, Scrubber};
-use xsan_types::{ClusterId, DeviceId, NodeId, Scheme};
+use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::node::{DeviceStatus, NodeApi};
 
 /// How a development cluster is made or reopened.
@@ -78,20 +78,7 @@ pub const NODES_DEFAULT: usize = 6;
 /// Most nodes of a development cluster.
 pub const NODES_MAX: usize = 64;
 
-/// The scheme of the default pool of so many nodes.
-///
-/// # Errors
-/// None for 1 and more nodes.
-pub fn default_scheme(nodes: usize) -> Scheme {
-    let scheme = match nodes {
-        0 | 1 => Scheme::replica(1),
-        2 => Scheme::replica(2),
-        3 => Scheme::rs(2, 1),
-        4 | 5 => Scheme::rs(2, 2),
-        _ => Scheme::rs(4, 2),
-    };
-    scheme.expect("valid by construction")
-}
+pub use crate::admin::pools::default_scheme;
 
 /// A node of the cluster.
 pub struct DevNode {

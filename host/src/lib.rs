@@ -16,8 +16,7 @@
 //! | [`repair`] | what is known of redundancy, and care for volumes that nobody serves |
 //! | [`survival`] | what can be read after a failure, and what a command would lose |
 //! | [`report`], [`events`] | what is, and what happened |
-//! | [`snapshots`], [`trash`] | what administrators do with snapshots, clones and deleted volumes |
-//! | [`admin`] | the same as an API |
+//! | [`admin`] | the admin API and its operations |
 #![forbid(unsafe_code)]
 #![allow(
     clippy::disallowed_methods,
@@ -51,15 +50,16 @@ pub mod repair;
 pub use compat::{serving, storage};
 pub use xsan_cluster::report;
 pub mod settings;
-pub mod snapshots;
 pub use xsan_api::socket_alias;
 pub use xsan_control::survival;
 pub mod system_disk;
-pub mod tiers;
+#[doc(hidden)]
+pub use admin::{snapshots, tiers};
 pub mod trash;
 pub use xsan_cluster::version;
 
-pub use cluster::{Cluster, Done, create_pool, delete_pool};
+pub use admin::pools::{create_pool, delete_pool};
+pub use cluster::{Cluster, Done};
 pub use dev::{DevCluster, DevOptions};
 pub use error::ClusterError;
 pub use events::Events;

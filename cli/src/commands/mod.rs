@@ -17,6 +17,7 @@ mod log;
 mod lost;
 mod moves;
 mod node;
+mod option;
 mod outlook;
 mod output;
 mod policy;
@@ -163,6 +164,9 @@ enum Command {
     /// Create, list, change and delete volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// List, set and reset the options of a volume, pool or policy.
+    #[command(subcommand)]
+    Option(option::OptionCommand),
     /// Create, list, delete and roll back snapshots.
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -369,6 +373,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Scrub(command) => jobs::scrub(&client()?, command, cli.output).await,
         Command::Pool(command) => pool::run(&client()?, command, cli.output).await,
         Command::Policy(command) => policy::run(&client()?, command, cli.output).await,
+        Command::Option(command) => option::run(&client()?, command, cli.output).await,
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
         Command::Volume(command) => volume::run(&client()?, command, cli.output).await,
         Command::Snapshot(command) => snapshot::run(&client()?, command, cli.output).await,

@@ -182,7 +182,7 @@ impl NodeReport {
         let devices = node.devices().await.unwrap_or_default();
         let counters = node.counters();
         Self {
-            metadata_version: raft_meta::format::SNAPSHOT_VERSION,
+            metadata_version: raft_meta::format::FEATURE_VERSION,
             version: crate::version::get(),
             devices: devices.iter().map(|status| device_report(node, status)).collect(),
             counters: ProcessCounters {

@@ -13,13 +13,14 @@ pub const TARGET: Target = Target { name: "meta_commands", sample, run, memory_m
 /// A table of that many groups is memory that was asked for.
 const GROUPS_MAX: u32 = 1 << 12;
 /// Every command is in one of these.
-const GOLDEN: [&[u8]; 6] = [
+const GOLDEN: [&[u8]; 7] = [
     include_bytes!("../../../raft-meta/tests/golden/log-v1.bin").split_at(format::LOG_HEADER_BYTES).1,
     include_bytes!("../../../raft-meta/tests/golden/host-commands-v1.bin"),
     include_bytes!("../../../raft-meta/tests/golden/move-commands-v1.bin"),
     include_bytes!("../../../raft-meta/tests/golden/address-commands-v1.bin"),
     include_bytes!("../../../raft-meta/tests/golden/share-commands-v1.bin"),
     include_bytes!("../../../raft-meta/tests/golden/safeguard-commands-v1.bin"),
+    include_bytes!("../../../raft-meta/tests/golden/option-commands-v1.bin"),
 ];
 
 /// Envelopes of the golden files, in order.

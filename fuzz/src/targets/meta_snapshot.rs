@@ -10,13 +10,14 @@ use raft_meta::inspect::inspect_snapshot;
 pub const TARGET: Target =
     Target { name: "meta_snapshot", sample: |dice| dice.pick(&GOLDEN).to_vec(), repair, run, ..Target::PLAIN };
 
-const GOLDEN: [&[u8]; 6] = [
+const GOLDEN: [&[u8]; 7] = [
     include_bytes!("../../../raft-meta/tests/golden/snapshot-v1.bin"),
     include_bytes!("../../../raft-meta/tests/golden/snapshot-v2.bin"),
     include_bytes!("../../../raft-meta/tests/golden/snapshot-v3.bin"),
     include_bytes!("../../../raft-meta/tests/golden/snapshot-v4.bin"),
     include_bytes!("../../../raft-meta/tests/golden/snapshot-v5.bin"),
     include_bytes!("../../../raft-meta/tests/golden/snapshot-v18.bin"),
+    include_bytes!("../../../raft-meta/tests/golden/snapshot-v19.bin"),
 ];
 
 fn repair(bytes: &mut Vec<u8>) {

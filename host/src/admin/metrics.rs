@@ -1,12 +1,10 @@
 //! What Prometheus is told. It scrapes every process, and none tells what another one does: each tells what it counts itself,
 //! and what is true of the whole cluster is told by the one that leads the metadata.
 
-use super::api::{ClusterStatus, JobStatus, Problem};
 use super::server::listener;
 use super::server::listener::METRICS;
 use super::status::cluster_status;
 use crate::Cluster;
-use crate::keeper::Reports;
 use axum::Router;
 use axum::extract::State;
 use axum::http::header::{CONNECTION, CONTENT_TYPE};
@@ -15,6 +13,8 @@ use axum::routing::get;
 use raft_meta::{MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use xsan_api::{ClusterStatus, JobStatus, Problem};
+use xsan_cluster::report::Reports;
 use xsan_cluster::report::{DeviceReport, VolumeReport};
 use xsan_env::Listener;
 use xsan_env::metrics::{Sample, Value, labelled, render};

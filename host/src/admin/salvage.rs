@@ -1,12 +1,10 @@
-//! Volumes with lost data in the admin API: what is lost, and salvage (RFC 0036).
+//! Damaged volumes: lost ranges, the suspect mark, and salvage (RFC 0036).
 
-use super::api::LostRange;
-use super::server::{Admin, Answer};
+use super::handler::{Answer, done, find_volume, invalid};
+use super::server::Admin;
 use crate::Cluster;
-use crate::error::ClusterError;
-use crate::serving::losses::{LostParts, Unreadable};
-use axum::extract::{Path, State};
-use axum::routing::get;
+use axum::extract::{Path, Query};
+use axum::routing::{delete, get};
 use axum::{Extension, Json, Router};
 use lsm_block::VolumeError;
 use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
@@ -15,7 +13,11 @@ use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
+use xsan_api::{Done, LostData, LostRange, Unreadable};
 pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
+use xsan_cluster::error::ClusterError;
+use xsan_control::health::suspects::{doubt, salvage_first};
+use xsan_serving::data_loss::KnownLoss;
 use xsan_types::{CheckpointRef, VolumeId};
 
 /// Block versions that a salvage keeps in memory: 16 GiB of data in about 160 MiB.
@@ -37,13 +39,13 @@ impl Running {
     fn begin(&self, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
         let mut running = self.lock();
         if running.contains_key(&target.id) {
-            return Err(ClusterError::Invalid(format!("another salvage is already writing to volume {}", target.name)));
+            return invalid(format!("another salvage is already writing to volume {}", target.name));
         }
         if running.len() >= RUNNING_MAX {
             let text = format!(
                 "{RUNNING_MAX} salvages are already running on this host; wait for one to finish, or use another host"
             );
-            return Err(ClusterError::Invalid(text));
+            return invalid(text);
         }
         let (sender, receiver) = watch::channel(SalvageProgress::default());
         running.insert(target.id, receiver);
@@ -52,43 +54,73 @@ impl Running {
 }
 
 pub(super) fn routes() -> Router<Admin> {
-    Router::new().route("/v1/volumes/{name}/salvage", get(status).post(salvage)).layer(Extension(Running::default()))
-}
-
-fn find<'a>(view: &'a MetaState, name: &str) -> Result<&'a Volume, ClusterError> {
-    view.volume_named(name).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
+    Router::new()
+        .route("/v1/volumes/{name}/lost", get(lost_data))
+        .route("/v1/volumes/{name}/unreadable", get(unreadable))
+        .route("/v1/volumes/{name}/suspect", delete(clear_suspect))
+        .route("/v1/volumes/{name}/salvage", get(status).post(salvage))
+        .layer(Extension(Running::default()))
 }
 
 /// What of a volume is lost. If it does not open, that is all of it, and the reason is returned too.
-pub(super) async fn lost(cluster: &dyn Cluster, name: &str) -> Result<(LostParts, Option<String>), ClusterError> {
+async fn lost(cluster: &dyn Cluster, name: &str) -> Result<(KnownLoss, Option<String>), ClusterError> {
     match cluster.lost(name.to_owned()).await {
         Err(ClusterError::Lost { why, .. }) => {
-            let ranges = std::iter::once(0..find(&cluster.view(), name)?.register().size).collect();
+            let ranges = std::iter::once(0..find_volume(&cluster.view(), name)?.register().size).collect();
             let why = format!("volume {name} cannot be opened: {why}");
-            Ok((LostParts { ranges, unsure: 0, is_index_lost: true }, Some(why)))
+            Ok((KnownLoss { ranges, unsure: 0, is_index_lost: true }, Some(why)))
         }
         known => Ok((known?, None)),
     }
 }
 
+async fn lost_data(admin: Admin, Path(name): Path<String>) -> Answer<LostData> {
+    let (KnownLoss { ranges, unsure, is_index_lost }, unopened) = lost(&*admin.cluster, &name).await?;
+    let facts = admin.cluster.facts().await;
+    let mut doubts = xsan_control::status::doubts(&facts, &name);
+    doubts.extend(doubt(&facts.view, &name));
+    doubts.extend(unopened);
+    let ranges = ranges.into_iter().map(LostRange::from);
+    Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts, is_index_lost }))
+}
+
+/// Where reading begins.
+#[derive(serde::Deserialize)]
+struct UnreadableQuery {
+    #[serde(default)]
+    from: u64,
+}
+
 /// Reads a volume for a moment. If it does not open, all the rest of it is unreadable.
-pub(super) async fn unreadable(cluster: &dyn Cluster, name: &str, from: u64) -> Result<Unreadable, ClusterError> {
-    match cluster.unreadable(name.to_owned(), from).await {
+async fn unreadable(admin: Admin, Path(name): Path<String>, query: Query<UnreadableQuery>) -> Answer<Unreadable> {
+    match admin.cluster.unreadable(name.clone(), query.from).await {
         Err(ClusterError::Lost { .. }) => {
-            let size = find(&cluster.view(), name)?.register().size;
-            let ranges = (from < size).then(|| LostRange::from(from..size));
-            Ok(Unreadable { ranges: ranges.into_iter().collect(), end: size, size })
+            let size = find_volume(&admin.cluster.view(), &name)?.register().size;
+            let ranges = (query.from < size).then(|| LostRange::from(query.from..size));
+            Ok(Json(Unreadable { ranges: ranges.into_iter().collect(), end: size, size }))
         }
-        found => found,
+        found => Ok(Json(found?)),
     }
 }
 
-async fn status(
-    State(admin): State<Admin>,
-    Extension(running): Extension<Running>,
-    Path(name): Path<String>,
-) -> Answer<SalvageStatus> {
-    let target = find(&admin.cluster.view(), &name)?.id;
+#[derive(serde::Deserialize)]
+struct ClearQuery {
+    #[serde(default)]
+    accept_data_loss: bool,
+}
+
+async fn clear_suspect(admin: Admin, Path(name): Path<String>, Query(query): Query<ClearQuery>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?.id;
+    if view.is_held(volume) && !query.accept_data_loss {
+        let text = format!("this would discard the newer data of volume {name}: {}", salvage_first(&name));
+        return invalid(text);
+    }
+    done(admin.cluster.propose(Command::Safeguard(SafeguardCommand::ClearSuspect { volume })).await)
+}
+
+async fn status(admin: Admin, running: Extension<Running>, Path(name): Path<String>) -> Answer<SalvageStatus> {
+    let target = find_volume(&admin.cluster.view(), &name)?.id;
     let progress = running.lock().get(&target).map(|progress| *progress.borrow());
     let SalvageProgress { is_copying, done_bytes, total_bytes } = progress
         .ok_or_else(|| ClusterError::Invalid(format!("no salvage is writing to volume {name} on this host")))?;
@@ -98,15 +130,15 @@ async fn status(
 
 /// Answers when the salvage is complete. It stops when the client hangs up.
 async fn salvage(
-    State(admin): State<Admin>,
+    admin: Admin,
     Extension(running): Extension<Running>,
     Path(name): Path<String>,
     Json(request): Json<SalvageVolume>,
 ) -> Answer<Salvaged> {
     let (cluster, view) = (&*admin.cluster, admin.cluster.view());
-    let (source, target) = (find(&view, &request.source)?, find(&view, &name)?);
+    let (source, target) = (find_volume(&view, &request.source)?, find_volume(&view, &name)?);
     if source.id == target.id {
-        return Err(ClusterError::Invalid("a volume cannot be salvaged into itself".into()).into());
+        return invalid("a volume cannot be salvaged into itself");
     }
     let progress = running.begin(target)?;
     let salvage = prepare(cluster, &view, source, target).await?;
@@ -114,7 +146,7 @@ async fn salvage(
     let attached = cluster.volume_manager().and_then(|volumes| volumes.serving(target.id));
     let attached = attached.ok_or(VolumeError::Closed)?;
     if attached.volume.live_bytes() > 0 {
-        return Err(ClusterError::Invalid(format!("volume {name} is not empty")).into());
+        return invalid(format!("volume {name} is not empty"));
     }
     let report = salvage.run(&attached.volume, &progress).await.map_err(|error| match error {
         VolumeError::TimedOut => ClusterError::Unread { name: request.source.clone(), why: error.to_string() },
@@ -151,7 +183,7 @@ async fn prepare(
                 volume.name,
                 xsan_api::text::counted(clients, "client")
             );
-            return Err(ClusterError::Invalid(text));
+            return invalid(text);
         }
     }
     let volumes =

@@ -1,27 +1,33 @@
-//! Deleted volumes in the admin API.
+//! Deleting volumes, and restoring them from the trash.
 
-use super::server::{Admin, Answer, to_its_end};
-use crate::repair::condition::Known;
-use crate::trash::{self, Deleted, Deletion};
-use axum::extract::{Path, State};
+use super::handler::{Answer, detached};
+use super::server::Admin;
+use super::snapshots::{delete_all, locked_snapshot, refuse_read};
+use crate::Cluster;
+use axum::extract::Path;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use raft_meta::{MetaState, Trashed, Volume};
+use raft_meta::format::TRASH_SINCE;
+use raft_meta::{MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::redundancy::Known;
+use xsan_control::trash::{PASS_SECONDS, SHORT_PERCENT};
+use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Router<Admin> {
-    Router::new().route("/v1/trash", get(list)).route("/v1/trash/{name}/restore", post(restore))
+    Router::new().route("/v1/trash", get(list)).route("/v1/trash/{name}/restore", post(restore_volume))
 }
 
 pub(super) async fn delete_volume(
-    State(admin): State<Admin>,
+    admin: Admin,
     Path(name): Path<String>,
     Json(request): Json<DeleteVolume>,
 ) -> Answer<DeletedVolume> {
     let DeleteVolume { force, with_snapshots, now } = request;
-    to_its_end(admin.clone(), async move {
-        let deleted = trash::delete(&*admin.cluster, &name, Deletion { force, with_snapshots, now }).await?;
+    detached(admin.clone(), async move {
+        let deleted = delete(&*admin.cluster, &name, Deletion { force, with_snapshots, now }).await?;
         let (kept_seconds, older_hosts) = match deleted {
             Deleted::ForNow(seconds) => (Some(seconds), None),
             Deleted::ForGood => (None, None),
@@ -40,7 +46,7 @@ async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
     let pool = facts.view.trashed_named(name).and_then(|volume| facts.view.pools.get(&volume.pool));
     let room = pool.map(|pool| Room::of(&facts.view, &known, pool));
     // One that is gone already went for that reason.
-    room.is_none_or(|room| room.taken_percent() >= xsan_control::trash::SHORT_PERCENT)
+    room.is_none_or(|room| room.taken_percent() >= SHORT_PERCENT)
 }
 
 fn info(view: &MetaState, known: &Known<'_>, volume: &Volume, trashed: &Trashed, now_millis: u64) -> TrashedVolume {
@@ -59,7 +65,7 @@ fn info(view: &MetaState, known: &Known<'_>, volume: &Volume, trashed: &Trashed,
     }
 }
 
-async fn list(State(admin): State<Admin>) -> Answer<Vec<TrashedVolume>> {
+async fn list(admin: Admin) -> Answer<Vec<TrashedVolume>> {
     let facts = admin.cluster.facts().await;
     let (view, now_millis) = (&facts.view, admin.cluster.env().wall_millis());
     let known = Known::new(view, facts.reports());
@@ -69,11 +75,127 @@ async fn list(State(admin): State<Admin>) -> Answer<Vec<TrashedVolume>> {
     Ok(Json(infos))
 }
 
-async fn restore(
-    State(admin): State<Admin>,
+async fn restore_volume(
+    admin: Admin,
     Path(name): Path<String>,
     Json(request): Json<RestoreVolume>,
 ) -> Answer<RestoredVolume> {
-    let (name, lost_address) = trash::restore(&*admin.cluster, &name, request.name).await?;
+    let (name, lost_address) = restore(&*admin.cluster, &name, request.name).await?;
     Ok(Json(RestoredVolume { name, lost_address }))
+}
+
+/// How long a volume can be had back at least.
+const KEPT_SECONDS: u64 = 24 * 3600;
+
+/// How a volume is to be deleted.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Deletion {
+    /// Its clients are cut off.
+    pub force: bool,
+    /// Its snapshots may go with it.
+    pub with_snapshots: bool,
+    /// For good: it cannot be had back.
+    pub now: bool,
+}
+
+/// What became of a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Deleted {
+    /// It can be had back for so many seconds.
+    ForNow(u64),
+    /// It is gone.
+    ForGood,
+    /// The same, though nobody asked for it: these hosts are of an older release, which has no trash.
+    OlderHosts(String),
+}
+
+/// Deletes a volume: into the trash, or for good.
+///
+/// # Errors
+/// It is not there; it has clients or snapshots, and nobody said that they do not matter; for good: others need it.
+pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<Deleted, ClusterError> {
+    let view = cluster.view();
+    let Some(volume) = view.volume_named(name) else {
+        let trashed = view.trashed_named(name).filter(|_| how.now);
+        let trashed = trashed.ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?;
+        return delete_trashed(cluster, &view, trashed).await;
+    };
+    if how.now {
+        return delete_for_good(cluster, volume, how).await.map(|()| Deleted::ForGood);
+    }
+    match cluster.check_all_know(TRASH_SINCE).await {
+        Ok(()) => put(cluster, &view, volume, how).await.map(Deleted::ForNow),
+        Err(ClusterError::OlderHosts(hosts)) => {
+            delete_for_good(cluster, volume, how).await.map(|()| Deleted::OlderHosts(hosts))
+        }
+        // Nobody is to lose a volume because a host is away.
+        Err(ClusterError::SilentHosts(hosts)) => Err(ClusterError::NoTrashYet { name: name.to_owned(), hosts }),
+        Err(error) => Err(error),
+    }
+}
+
+async fn delete_for_good(cluster: &dyn Cluster, volume: &Volume, how: Deletion) -> Result<(), ClusterError> {
+    delete_all(cluster, volume.name.as_str(), how.with_snapshots, how.force).await?;
+    cluster.vacate(volume.id, how.force).await?;
+    cluster.retire(volume.id).await
+}
+
+async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume) -> Result<Deleted, ClusterError> {
+    refuse_read(view, volume)?;
+    let now_millis = cluster.env().wall_millis();
+    match cluster.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await {
+        Ok(_) => {}
+        Err(ClusterError::Meta(MetaError::SnapshotLocked(_))) => return Err(locked_snapshot(view, volume)),
+        Err(error) => return Err(error),
+    }
+    cluster.retire(volume.id).await.map(|()| Deleted::ForGood)
+}
+
+async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: Deletion) -> Result<u64, ClusterError> {
+    let (id, count) = (volume.id, view.snapshots_of(volume.id).count());
+    if count > 0 && !how.with_snapshots {
+        return Err(ClusterError::HasSnapshots { name: volume.name.to_string(), count });
+    }
+    cluster.vacate(id, how.force).await?;
+    let now_millis = cluster.env().wall_millis();
+    let kept_seconds = kept_seconds(view, id, now_millis);
+    // Time that passed before it came may be counted for it as well, once.
+    let seconds = u32::try_from(kept_seconds + u64::from(PASS_SECONDS)).unwrap_or(u32::MAX);
+    cluster.propose(TrashCommand::Put { volume: id, now_millis, seconds }.into()).await?;
+    cluster.close_trashed(id).await;
+    Ok(kept_seconds)
+}
+
+/// A locked snapshot keeps its volume until its date. That is counted like the rest, so that no clock that jumps ends it.
+fn kept_seconds(view: &MetaState, volume: VolumeId, now_millis: u64) -> u64 {
+    view.locked_until(volume).saturating_sub(now_millis).div_ceil(1000).max(KEPT_SECONDS)
+}
+
+/// Brings a volume back, under another name if one is given. Answers its name, and its service address if another volume
+/// has that by now.
+///
+/// # Errors
+/// It is not in the trash; the name is taken.
+pub async fn restore(
+    cluster: &dyn Cluster,
+    name: &str,
+    new_name: Option<String>,
+) -> Result<(String, Option<String>), ClusterError> {
+    let view = cluster.view();
+    let volume = view.trashed_named(name).ok_or_else(|| ClusterError::NotInTrash(name.to_owned()))?.id;
+    let new_name: Name = new_name.unwrap_or_else(|| name.to_owned()).parse()?;
+    let taken = || ClusterError::RestoreExists { name: name.to_owned(), taken: new_name.to_string() };
+    if view.volume_named(new_name.as_str()).is_some() {
+        return Err(taken());
+    }
+    match cluster.propose(TrashCommand::Restore { volume, name: new_name.clone() }.into()).await {
+        Ok(_) => {}
+        Err(ClusterError::Meta(MetaError::NameTaken)) => return Err(taken()),
+        Err(ClusterError::Meta(MetaError::NoVolume(_))) => return Err(ClusterError::NotInTrash(name.to_owned())),
+        Err(error) => return Err(error),
+    }
+    cluster.catch_up().await;
+    let address = view.trash.get(&volume).and_then(|trashed| trashed.address.as_ref());
+    let lost = address.filter(|_| !cluster.view().addresses.contains_key(&volume));
+    Ok((new_name.to_string(), lost.map(ToString::to_string)))
 }

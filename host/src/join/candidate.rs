@@ -7,7 +7,7 @@ use super::new_disks::NewDisks;
 use super::{Mute, Named, Place, begin, discard, meta_directory, named, refused, write_settings};
 use crate::connectivity::links::{Links, Tcp};
 use crate::error::ClusterError;
-use raft_meta::format::SNAPSHOT_VERSION;
+use raft_meta::format::FEATURE_VERSION;
 use raft_meta::{FormatError, GroupOptions, RaftGroup, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -109,7 +109,7 @@ pub async fn join_with(
         replica: replica.0,
         replaces,
         devices: Some(disks.count()),
-        metadata_version: SNAPSHOT_VERSION,
+        metadata_version: FEATURE_VERSION,
         brought: disks.brought().to_vec(),
         accept_data_loss,
     };
@@ -297,7 +297,7 @@ mod tests {
             replica: 5,
             replaces: false,
             devices: Some(1),
-            metadata_version: SNAPSHOT_VERSION,
+            metadata_version: FEATURE_VERSION,
             brought: Vec::new(),
             accept_data_loss: false,
         };

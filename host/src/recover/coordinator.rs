@@ -5,7 +5,7 @@ use super::{Progress, REPEAT, Survivor, explain_wait, fence, invalid};
 use crate::error::ClusterError;
 use crate::join::Place;
 use raft_meta::Authority;
-use raft_meta::format::SNAPSHOT_VERSION;
+use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::format::{MEMBERS_MAX, encode_raft_snapshot};
 use raft_meta::recover::{Plan, Refusal, Survey, plan};
 use std::collections::{BTreeMap, BTreeSet};
@@ -262,7 +262,7 @@ impl JoinService for SessionService {
 
 impl SessionService {
     fn answer(&self, Request { version, replica, step, .. }: Request) -> Answer {
-        if version != SNAPSHOT_VERSION {
+        if version != FEATURE_VERSION {
             return Answer::Refused(
                 "the hosts run different releases of xsan; install the same release on all of them".to_owned(),
             );

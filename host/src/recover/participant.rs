@@ -4,7 +4,7 @@ use super::messages::{Answer, CHUNK_BYTES, Chunk, Decision, Request, Step, encod
 use super::{Progress, REPEAT, Survivor, explain_wait, invalid};
 use crate::error::ClusterError;
 use crate::join::Place;
-use raft_meta::format::SNAPSHOT_VERSION;
+use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::format::decode_raft_snapshot;
 use std::time::Duration;
 use xsan_env::{Env, Stream};
@@ -68,7 +68,7 @@ impl Link<'_> {
     }
 
     fn request(&self, step: Step) -> Vec<u8> {
-        encode(&Request { secret: self.token.secret(), version: SNAPSHOT_VERSION, replica: self.replica, step })
+        encode(&Request { secret: self.token.secret(), version: FEATURE_VERSION, replica: self.replica, step })
     }
 
     async fn ask(&self, step: Step) -> Result<Option<Chunk>, ClusterError> {

@@ -1,20 +1,27 @@
-//! What administrators do with snapshots and clones (RFC 0016), whatever runs the cluster.
+//! Operations on snapshots and clones (RFC 0016).
 
 mod replace;
+pub(super) mod routes;
 
+use super::handler::{find_volume, invalid};
 use crate::Cluster;
-use crate::error::ClusterError;
 use raft_meta::format::SNAPSHOTS_SINCE;
 use raft_meta::register::PINS_MAX;
 use raft_meta::{Command, MetaError, MetaState, Name, Outcome, Schedule, Snapshot, SnapshotCommand, Volume};
 use std::collections::BTreeSet;
 pub use xsan_api::text::name_of_time;
+#[doc(hidden)]
+pub use xsan_api::{
+    CloneSnapshot, CreateSnapshot, CreatedSnapshot, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
+};
+use xsan_cluster::error::ClusterError;
 use xsan_types::{ErrorKind, VolumeId};
 
-/// A snapshot that somebody named: `VOLUME@SNAPSHOT`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A snapshot, by name: `VOLUME@SNAPSHOT`.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
 pub struct Which {
-    /// The volume's name.
+    /// The volume's name; `{name}` in a route.
+    #[serde(rename = "name")]
     pub volume: String,
     /// The snapshot's.
     pub snapshot: String,
@@ -22,7 +29,7 @@ pub struct Which {
 
 impl Which {
     fn find(&self, view: &MetaState) -> Result<(VolumeId, Name), ClusterError> {
-        let volume = volume_named(view, &self.volume)?;
+        let volume = find_volume(view, &self.volume)?.id;
         let name: Name = self.snapshot.parse()?;
         view.snapshot_named(volume, name.as_str()).ok_or_else(|| self.unknown())?;
         Ok((volume, name))
@@ -31,10 +38,6 @@ impl Which {
     fn unknown(&self) -> ClusterError {
         ClusterError::NoSnapshot { volume: self.volume.clone(), snapshot: self.snapshot.clone() }
     }
-}
-
-fn volume_named(view: &MetaState, name: &str) -> Result<VolumeId, ClusterError> {
-    view.volume_named(name).map(|volume| volume.id).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
 }
 
 /// What a new snapshot is to be.
@@ -66,14 +69,14 @@ pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -
     }
     .parse()?;
     for volume in &known {
-        let id = volume_named(&view, volume)?;
+        let id = find_volume(&view, volume)?.id;
         if view.snapshot_named(id, name.as_str()).is_some() {
             return Err(ClusterError::SnapshotExists { volume: (*volume).clone(), snapshot: name.to_string() });
         }
         if view.volume(id).is_some_and(|volume| volume.register().pins.len() >= PINS_MAX) {
-            return Err(ClusterError::Invalid(format!(
+            return invalid(format!(
                 "volume {volume:?} has reached the limit of {PINS_MAX} snapshots; delete some first"
-            )));
+            ));
         }
     }
     let pins = cluster.pin(known.into_iter().cloned().collect()).await?;
@@ -109,10 +112,17 @@ async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outc
 pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
     let (volume, name) = which.find(&cluster.view())?;
     let now_millis = cluster.env().wall_millis();
-    match propose(cluster, SnapshotCommand::Delete { volume, name, now_millis }).await {
-        Ok(_) => Ok(()),
+    propose_unless_locked(cluster, which, SnapshotCommand::Delete { volume, name, now_millis }).await
+}
+
+async fn propose_unless_locked(
+    cluster: &dyn Cluster,
+    which: &Which,
+    command: SnapshotCommand,
+) -> Result<(), ClusterError> {
+    match propose(cluster, command).await {
         Err(ClusterError::Meta(MetaError::SnapshotLocked(until))) => Err(locked(which, until)),
-        Err(error) => Err(error),
+        result => result.map(drop),
     }
 }
 
@@ -128,11 +138,7 @@ fn locked(which: &Which, until: u64) -> ClusterError {
 pub async fn lock(cluster: &dyn Cluster, which: &Which, for_millis: u64) -> Result<(), ClusterError> {
     let (volume, name) = which.find(&cluster.view())?;
     let until_millis = cluster.env().wall_millis().saturating_add(for_millis);
-    match propose(cluster, SnapshotCommand::Lock { volume, name, until_millis }).await {
-        Ok(_) => Ok(()),
-        Err(ClusterError::Meta(MetaError::SnapshotLocked(until))) => Err(locked(which, until)),
-        Err(error) => Err(error),
-    }
+    propose_unless_locked(cluster, which, SnapshotCommand::Lock { volume, name, until_millis }).await
 }
 
 async fn clients_of(cluster: &dyn Cluster, volume: VolumeId) -> usize {
@@ -200,7 +206,7 @@ pub async fn make_clone(cluster: &dyn Cluster, which: &Which, name: &str) -> Res
 /// # Errors
 /// It is not there, or no clone.
 pub async fn flatten(cluster: &dyn Cluster, name: &str) -> Result<(), ClusterError> {
-    let volume = volume_named(&cluster.view(), name)?;
+    let volume = find_volume(&cluster.view(), name)?.id;
     propose(cluster, SnapshotCommand::Flatten { volume }).await.map(drop)
 }
 
@@ -212,7 +218,7 @@ const EVERY_SECONDS_MIN: u32 = 60;
 /// # Errors
 /// It is not there; the schedule keeps nothing, or more than a volume can have.
 pub async fn set_schedule(cluster: &dyn Cluster, name: &str, schedule: Option<Schedule>) -> Result<(), ClusterError> {
-    let volume = volume_named(&cluster.view(), name)?;
+    let volume = find_volume(&cluster.view(), name)?.id;
     if let Some(Schedule { every_seconds, keep, daily, weekly }) = schedule {
         let kept = u64::from(keep) + u64::from(daily) + u64::from(weekly);
         if every_seconds < EVERY_SECONDS_MIN || keep == 0 || kept > PINS_MAX as u64 / 2 {
@@ -220,7 +226,7 @@ pub async fn set_schedule(cluster: &dyn Cluster, name: &str, schedule: Option<Sc
                 "a schedule must have an interval of at least one minute and keep 1 to {} snapshots",
                 PINS_MAX / 2
             );
-            return Err(ClusterError::Invalid(text));
+            return invalid(text);
         }
         cluster.check_all_know(SNAPSHOTS_SINCE).await?;
     }
@@ -262,7 +268,7 @@ pub(crate) async fn delete_all(
     force: bool,
 ) -> Result<(), ClusterError> {
     let view = cluster.view();
-    let record = view.volume_named(name).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?;
+    let record = find_volume(&view, name)?;
     refuse_read(&view, record)?;
     let volume = record.id;
     let snapshots: Vec<String> = view.snapshots_of(volume).map(|(_, _, snapshot)| snapshot.name.to_string()).collect();

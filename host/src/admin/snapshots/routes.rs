@@ -1,19 +1,18 @@
-//! Snapshots and clones in the admin API.
+//! The routes of snapshots and clones.
 
-use super::api::Done;
-use super::server::{Admin, Answer, to_its_end};
-use crate::error::ClusterError;
-use crate::snapshots::{self, Kept, Wanted, Which};
-use axum::extract::{Path, State};
+use crate::admin::handler::{Answer, detached, done, find_volume, invalid};
+use crate::admin::server::Admin;
+use crate::admin::snapshots::{self, Kept, Wanted, Which};
+use axum::extract::Path;
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use raft_meta::{MetaState, PinId, Schedule, Volume};
 use std::collections::BTreeMap;
-pub use xsan_api::{
-    CloneSnapshot, CreateSnapshot, CreatedSnapshot, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
+use xsan_api::{
+    CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
 };
 
-pub(super) fn routes() -> Router<Admin> {
+pub(in crate::admin) fn routes() -> Router<Admin> {
     Router::new()
         .route("/v1/snapshots", get(list_all).post(create))
         .route("/v1/volumes/{name}/snapshots", get(list))
@@ -25,7 +24,7 @@ pub(super) fn routes() -> Router<Admin> {
         .route("/v1/volumes/{name}/schedule", post(set_schedule))
 }
 
-/// `held`: what goes with each alone, if that was asked.
+/// `held`: the bytes that only each snapshot holds, if known.
 fn infos(view: &MetaState, volume: &Volume, held: Option<&BTreeMap<u64, u64>>) -> Vec<SnapshotInfo> {
     let info = |(root, record, snapshot): (u64, &raft_meta::PinRecord, &raft_meta::Snapshot)| {
         let clones = view.clones_of(PinId { volume: volume.id, root }).filter_map(|clone| view.volume(clone));
@@ -48,31 +47,31 @@ fn infos(view: &MetaState, volume: &Volume, held: Option<&BTreeMap<u64, u64>>) -
     view.snapshots_of(volume.id).map(info).collect()
 }
 
-async fn list_all(State(admin): State<Admin>) -> Answer<Vec<SnapshotInfo>> {
+async fn list_all(admin: Admin) -> Answer<Vec<SnapshotInfo>> {
     admin.cluster.catch_up().await;
     let view = admin.cluster.view();
     let volumes = view.volume_names.values().filter_map(|&id| view.volume(id));
     Ok(Json(volumes.flat_map(|volume| infos(&view, volume, None)).collect()))
 }
 
-async fn list(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<Vec<SnapshotInfo>> {
+async fn list(admin: Admin, Path(name): Path<String>) -> Answer<Vec<SnapshotInfo>> {
     admin.cluster.catch_up().await;
     let view = admin.cluster.view();
-    let volume = view.volume_named(&name).ok_or_else(|| ClusterError::NoVolume(name.clone()))?;
+    let volume = find_volume(&view, &name)?;
     if view.snapshots_of(volume.id).next().is_none() {
         return Ok(Json(Vec::new()));
     }
-    // Who serves it may be away: the list is right all the same.
+    // The list is correct without these sizes if the owner is offline.
     let held = admin.cluster.held(name).await.ok();
     Ok(Json(infos(&view, volume, held.as_ref())))
 }
 
-async fn create(State(admin): State<Admin>, Json(request): Json<CreateSnapshot>) -> Answer<CreatedSnapshot> {
+async fn create(admin: Admin, Json(request): Json<CreateSnapshot>) -> Answer<CreatedSnapshot> {
     let CreateSnapshot { volumes, name, lock_seconds } = request;
     if volumes.is_empty() {
-        return Err(ClusterError::Invalid("a snapshot requires at least one volume".into()).into());
+        return invalid("a snapshot requires at least one volume");
     }
-    to_its_end(admin.clone(), async move {
+    detached(admin.clone(), async move {
         let wanted = Wanted { name, locked_for_millis: lock_seconds.saturating_mul(1000), is_scheduled: false };
         let name = snapshots::create(&*admin.cluster, &volumes, wanted).await?;
         Ok(Json(CreatedSnapshot { name }))
@@ -80,24 +79,18 @@ async fn create(State(admin): State<Admin>, Json(request): Json<CreateSnapshot>)
     .await
 }
 
-async fn remove(State(admin): State<Admin>, Path((volume, snapshot)): Path<(String, String)>) -> Answer<Done> {
-    snapshots::delete(&*admin.cluster, &Which { volume, snapshot }).await?;
-    Ok(Json(Done {}))
+async fn remove(admin: Admin, Path(which): Path<Which>) -> Answer<Done> {
+    done(snapshots::delete(&*admin.cluster, &which).await)
 }
 
-async fn lock(
-    State(admin): State<Admin>,
-    Path((volume, snapshot)): Path<(String, String)>,
-    Json(request): Json<LockSnapshot>,
-) -> Answer<Done> {
+async fn lock(admin: Admin, Path(which): Path<Which>, Json(request): Json<LockSnapshot>) -> Answer<Done> {
     let millis = request.seconds.saturating_mul(1000);
-    snapshots::lock(&*admin.cluster, &Which { volume, snapshot }, millis).await?;
-    Ok(Json(Done {}))
+    done(snapshots::lock(&*admin.cluster, &which, millis).await)
 }
 
-async fn roll_back(State(admin): State<Admin>, Path((volume, snapshot)): Path<(String, String)>) -> Answer<RolledBack> {
-    to_its_end(admin.clone(), async move {
-        Ok(Json(match snapshots::roll_back_or_replace(&*admin.cluster, &Which { volume, snapshot }).await? {
+async fn roll_back(admin: Admin, Path(which): Path<Which>) -> Answer<RolledBack> {
+    detached(admin.clone(), async move {
+        Ok(Json(match snapshots::roll_back_or_replace(&*admin.cluster, &which).await? {
             Kept::Snapshot(before) => RolledBack { before, kept_volume: None },
             Kept::Volume(kept) => RolledBack { before: String::new(), kept_volume: Some(kept) },
         }))
@@ -105,27 +98,16 @@ async fn roll_back(State(admin): State<Admin>, Path((volume, snapshot)): Path<(S
     .await
 }
 
-async fn make_clone(
-    State(admin): State<Admin>,
-    Path((volume, snapshot)): Path<(String, String)>,
-    Json(request): Json<CloneSnapshot>,
-) -> Answer<Done> {
-    snapshots::make_clone(&*admin.cluster, &Which { volume, snapshot }, &request.name).await?;
-    Ok(Json(Done {}))
+async fn make_clone(admin: Admin, Path(which): Path<Which>, Json(request): Json<CloneSnapshot>) -> Answer<Done> {
+    done(snapshots::make_clone(&*admin.cluster, &which, &request.name).await)
 }
 
-async fn set_schedule(
-    State(admin): State<Admin>,
-    Path(name): Path<String>,
-    Json(request): Json<SetSchedule>,
-) -> Answer<Done> {
+async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Json<SetSchedule>) -> Answer<Done> {
     let SetSchedule { every_seconds, keep, daily, weekly } = request;
     let schedule = (request != SetSchedule::default()).then_some(Schedule { every_seconds, keep, daily, weekly });
-    snapshots::set_schedule(&*admin.cluster, &name, schedule).await?;
-    Ok(Json(Done {}))
+    done(snapshots::set_schedule(&*admin.cluster, &name, schedule).await)
 }
 
-async fn flatten(State(admin): State<Admin>, Path(name): Path<String>) -> Answer<Done> {
-    snapshots::flatten(&*admin.cluster, &name).await?;
-    Ok(Json(Done {}))
+async fn flatten(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    done(snapshots::flatten(&*admin.cluster, &name).await)
 }

@@ -2,10 +2,12 @@
 //!
 //! The clone gets the name last, so the rollback can be repeated wherever it was interrupted.
 
-use super::{Which, make_clone, volume_named};
+use super::{Which, make_clone};
 use crate::Cluster;
-use crate::error::ClusterError;
+use crate::admin::handler::find_volume;
+use raft_meta::options::{Scope, Target};
 use raft_meta::{AddressCommand, Command, MetaState, PinId, PolicyCommand, SnapshotCommand};
+use xsan_cluster::error::ClusterError;
 use xsan_types::VolumeId;
 
 /// Characters of a volume's name that leave space for a suffix.
@@ -36,7 +38,7 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
         make_clone(cluster, which, &name).await?;
         cluster.catch_up().await;
     }
-    let new = volume_named(&cluster.view(), &name)?;
+    let new = find_volume(&cluster.view(), &name)?.id;
     for command in move_settings(&view, old, new) {
         cluster.propose(command).await?;
     }
@@ -67,13 +69,9 @@ async fn rename(cluster: &dyn Cluster, volume: VolumeId, name: &str) -> Result<(
 }
 
 fn move_settings(view: &MetaState, old: VolumeId, new: VolumeId) -> Vec<Command> {
-    let mut commands = Vec::new();
-    if let Some(bytes) = view.quota(old) {
-        commands.push(Command::SetQuota { volume: new, bytes: Some(bytes) });
-    }
-    if view.is_shared(old) {
-        commands.push(Command::ShareVolume { volume: new, shared: true });
-    }
+    let values = Scope::Volume.options().map(|option| (option.tag, view.option(Target::Volume(old), option.tag)));
+    let changes = values.filter(|(tag, value)| *value != tag.definition().default).collect();
+    let mut commands = view.option_commands(Target::Volume(new), changes);
     if let Some(schedule) = view.schedules.get(&old) {
         commands.push(Command::Snapshot(SnapshotCommand::SetSchedule { volume: new, schedule: Some(*schedule) }));
     }

@@ -1,0 +1,24 @@
+//! Options of volumes, pools and policies (RFC 0044).
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// New values by option name: text as users write it, a boolean, a number as in [`OptionInfo::number`], or null to reset.
+pub type SetOptions = BTreeMap<String, serde_json::Value>;
+
+/// An option of one volume, pool or policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OptionInfo {
+    /// The name of the option.
+    pub name: String,
+    /// The value as text; sizes are rounded.
+    pub value: String,
+    /// The exact value, in bytes, seconds or as a count; `None` if the option has no value.
+    pub number: Option<u64>,
+    /// The default as text.
+    pub default: String,
+    /// The accepted values, in words.
+    pub values: String,
+    /// What the option does.
+    pub description: String,
+}

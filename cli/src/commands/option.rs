@@ -1,0 +1,70 @@
+//! `xsan option`: lists, sets and resets the options of any volume, pool or policy. The daemon knows the options.
+
+use super::arguments::name;
+use super::{Failure, Output, output};
+use clap::{Args, Subcommand};
+use serde_json::Value;
+use xsan_api::client::Client;
+use xsan_api::{OptionInfo, SetOptions, route};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum OptionCommand {
+    /// List the options of a volume, pool or policy, with their values and defaults.
+    List(Object),
+    /// Set options. If one value is invalid, nothing is changed.
+    #[command(after_help = "Examples:
+  xsan option set volume vm1 quota=50GiB shared=true
+  xsan option set policy gold max-iops=20k burst=60s")]
+    Set {
+        #[command(flatten)]
+        object: Object,
+        /// Options and their new values. See `xsan option list`.
+        #[arg(required = true, value_name = "OPTION=VALUE", value_parser = assignment)]
+        values: Vec<(String, Value)>,
+    },
+    /// Reset options to their defaults.
+    Reset {
+        #[command(flatten)]
+        object: Object,
+        /// Options to reset.
+        #[arg(required = true, value_name = "OPTION")]
+        options: Vec<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Object {
+    /// Kind of object.
+    #[arg(value_parser = ["volume", "pool", "policy"])]
+    scope: String,
+    /// Name of the volume, pool or policy.
+    #[arg(value_parser = name)]
+    name: String,
+}
+
+fn assignment(text: &str) -> Result<(String, Value), &'static str> {
+    let (option, value) = text.split_once('=').ok_or("expected OPTION=VALUE, for example quota=50GiB")?;
+    Ok((option.to_owned(), value.into()))
+}
+
+pub(super) async fn run(client: &Client, command: OptionCommand, output: Output) -> Result<(), Failure> {
+    let (Object { scope, name }, changes): (_, SetOptions) = match command {
+        OptionCommand::List(object) => (object, SetOptions::new()),
+        OptionCommand::Set { object, values } => (object, values.into_iter().collect()),
+        OptionCommand::Reset { object, options } => {
+            (object, options.into_iter().map(|name| (name, Value::Null)).collect())
+        }
+    };
+    let path = route!("/v1/options/{}/{}", scope, name);
+    let options: Vec<OptionInfo> =
+        if changes.is_empty() { client.get(&path).await? } else { client.patch(&path, &changes).await? };
+    if output == Output::Text && changes.is_empty() {
+        let rows = options.into_iter().map(|option| vec![option.name, option.value, option.default, option.values]);
+        output::table(&["option", "value", "default", "accepts"], &[], rows.collect());
+    } else {
+        let changed = options.iter().filter(|option| changes.contains_key(&option.name));
+        let changed: Vec<_> = changed.map(|option| format!("{} = {}", option.name, option.value)).collect();
+        output::done(output, &options, &format!("{scope} {name}: {}", changed.join(", ")));
+    }
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! Adding, replacing and removing devices.
+
+use super::handler::{Answer, detached, invalid};
+use super::server::Admin;
+use axum::extract::Path;
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use raft_meta::{Command, MetaError};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use xsan_api::{AddDevice, AddedDevice, RemoveDevice, RemovedDevice};
+use xsan_cluster::error::ClusterError;
+use xsan_control::headroom;
+use xsan_control::survival::{self, AtRisk, failed_device};
+use xsan_placement::DeviceState;
+use xsan_types::DeviceId;
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new()
+        .route("/v1/devices", post(add_device))
+        .route("/v1/devices/{id}", delete(remove_device))
+        .route("/v1/devices/{id}/data-loss", get(data_loss))
+}
+
+fn find_device(admin: &Admin, id: &str) -> Result<DeviceId, ClusterError> {
+    let view = admin.cluster.view();
+    // A unique prefix of the ID is enough.
+    let mut named = view.devices.keys().filter(|device| device.to_string().starts_with(id));
+    match (named.next(), named.next()) {
+        (Some(device), None) if !id.is_empty() => Ok(*device),
+        (Some(_), Some(_)) => {
+            Err(ClusterError::Invalid(format!("several device IDs begin with {id:?}; specify more characters")))
+        }
+        _ => Err(ClusterError::NoDevice(id.to_owned())),
+    }
+}
+
+async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<AddedDevice> {
+    let replaced = request.replaces.as_deref().map(|id| find_device(&admin, id)).transpose()?;
+    if let Some(replaced) = replaced {
+        if let Some(node) = admin.cluster.own_node() {
+            headroom::check_replacement(&admin.cluster.view(), replaced, node)?;
+        }
+        // Before the new device changes the map, which has all volumes checked again.
+        failed_device::check_removal(&admin.cluster.facts().await, replaced, request.accept_data_loss)?;
+    }
+    let cluster = Arc::clone(&admin.cluster);
+    let add = async move {
+        Ok(Json(match request.accept_data_loss {
+            true => cluster.add_device_or_copy(request.path).await?,
+            false => cluster.add_device(request.path).await?,
+        }))
+    };
+    let Json(device) = detached(admin.clone(), add).await?;
+    if replaced == Some(device) {
+        let text = format!("that disk is device {device} itself; it is back online and nothing was replaced");
+        return invalid(text);
+    }
+    if let Some(replaced) = replaced {
+        headroom::check_without(&admin.cluster.facts().await, &BTreeSet::from([replaced])).map_err(|error| {
+            ClusterError::Invalid(format!(
+                "the new disk was added as device {device}, but device {replaced} stays in use: {error}"
+            ))
+        })?;
+        admin.cluster.propose(Command::SetDeviceState { device: replaced, state: DeviceState::Out }).await?;
+    }
+    Ok(Json(AddedDevice { device: device.to_string() }))
+}
+
+async fn data_loss(admin: Admin, Path(id): Path<String>) -> Answer<Vec<AtRisk>> {
+    let facts = admin.cluster.facts().await;
+    Ok(Json(survival::data_loss(&facts, &BTreeSet::from([find_device(&admin, &id)?]))))
+}
+
+async fn remove_device(
+    admin: Admin,
+    Path(id): Path<String>,
+    Json(request): Json<RemoveDevice>,
+) -> Answer<RemovedDevice> {
+    let device = find_device(&admin, &id)?;
+    // A client repeats this request until the data has moved, so only changes are proposed.
+    if !admin.cluster.view().is_in_use(device) {
+        match admin.cluster.propose(Command::RemoveDevice { device }).await {
+            Ok(_) => return Ok(Json(RemovedDevice::Removed)),
+            Err(ClusterError::Meta(MetaError::DeviceInUse(_))) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let facts = admin.cluster.facts().await;
+    let is_out = facts.view.devices.get(&device).is_some_and(|record| record.state == DeviceState::Out);
+    if request.lost && !facts.view.lost_devices.contains(&device) {
+        if !facts.is_missing(device) {
+            let text = format!("device {device} is online and cannot be marked lost; remove it without --lost");
+            return invalid(text);
+        }
+        headroom::check_without(&facts, &BTreeSet::from([device]))?;
+        survival::check_consent(&facts, &BTreeSet::from([device]), request.accept_data_loss)?;
+        admin.cluster.propose(Command::LoseDevice { device }).await?;
+    } else if !is_out || facts.view.set_aside.contains(&device) {
+        failed_device::check_removal(&facts, device, request.accept_data_loss)?;
+        headroom::check_without(&facts, &BTreeSet::from([device]))?;
+        admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
+    }
+    Ok(Json(RemovedDevice::Leaving))
+}

@@ -1,0 +1,95 @@
+//! Nodes, and the tokens that let new ones join.
+
+use super::handler::{Answer, detached, done, invalid};
+use super::server::Admin;
+use axum::extract::Path;
+use axum::routing::{delete, get, patch, post};
+use axum::{Json, Router};
+use raft_meta::{Command, Name, NodeState};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use xsan_api::{CreateToken, Done, DrainNode, JoinToken, Maintenance, RenameNode, StopNode, TokenInfo};
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::maps::answers;
+use xsan_control::headroom;
+use xsan_control::survival::failed_device;
+use xsan_placement::DeviceState;
+use xsan_types::{DeviceId, NodeId};
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new()
+        .route("/v1/tokens", get(list_tokens).post(create_token))
+        .route("/v1/tokens/{number}", delete(revoke_token))
+        .route("/v1/nodes/{name}", patch(rename_node).delete(remove_node))
+        .route("/v1/nodes/{name}/drain", post(drain_node))
+        .route("/v1/nodes/{name}/maintenance", post(set_maintenance))
+        .route("/v1/nodes/{name}/stop", post(stop_node))
+        .route("/v1/nodes/{name}/start", post(start_node))
+}
+
+async fn create_token(admin: Admin, Json(request): Json<CreateToken>) -> Answer<JoinToken> {
+    let token = admin.cluster.join_token(Duration::from_secs(request.seconds), request.uses).await?;
+    Ok(Json(JoinToken { token }))
+}
+
+async fn list_tokens(admin: Admin) -> Answer<Vec<TokenInfo>> {
+    admin.cluster.catch_up().await;
+    let (view, now) = (admin.cluster.view(), admin.cluster.env().wall_millis());
+    let tokens = view.hosts.tokens.iter().map(|(number, token)| TokenInfo {
+        number: number.to_string(),
+        uses_left: token.uses_left,
+        seconds_left: token.expires_millis.saturating_sub(now) / 1000,
+    });
+    Ok(Json(tokens.collect()))
+}
+
+async fn revoke_token(admin: Admin, Path(number): Path<u64>) -> Answer<Done> {
+    done(admin.cluster.propose(Command::RevokeToken { number }).await)
+}
+
+pub(super) fn find_node(admin: &Admin, name: &str) -> Result<NodeId, ClusterError> {
+    admin.cluster.view().node_named(name).map(|node| node.id).ok_or_else(|| ClusterError::NoNode(name.to_owned()))
+}
+
+async fn rename_node(admin: Admin, Path(name): Path<String>, Json(request): Json<RenameNode>) -> Answer<Done> {
+    let node = find_node(&admin, &name)?;
+    let name: Name = request.name.parse()?;
+    done(admin.cluster.propose(Command::RenameNode { node, name }).await)
+}
+
+async fn remove_node(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    let node = find_node(&admin, &name)?;
+    let state = admin.cluster.view().node(node).map(|node| node.state);
+    if state.is_some_and(answers) {
+        return invalid(format!("node {name} is up; stop it before you remove it"));
+    }
+    done(admin.cluster.propose(Command::SetNodeState { node, state: NodeState::Removed }).await)
+}
+
+async fn drain_node(admin: Admin, Path(name): Path<String>, Json(request): Json<DrainNode>) -> Answer<Done> {
+    let node = find_node(&admin, &name)?;
+    let devices: BTreeSet<DeviceId> = admin.cluster.view().devices_of(node).map(|device| device.id).collect();
+    if !request.cancel {
+        let facts = admin.cluster.facts().await;
+        headroom::check_without(&facts, &devices)?;
+        failed_device::check_drain(&facts, &devices)?;
+    }
+    let state = if request.cancel { DeviceState::In } else { DeviceState::Out };
+    for device in devices {
+        admin.cluster.propose(Command::SetDeviceState { device, state }).await?;
+    }
+    Ok(Json(Done {}))
+}
+
+async fn set_maintenance(admin: Admin, Path(name): Path<String>, Json(request): Json<Maintenance>) -> Answer<Done> {
+    let (node, seconds) = (find_node(&admin, &name)?, request.seconds);
+    done(admin.cluster.propose(Command::SetMaintenance { node, seconds }).await)
+}
+
+async fn stop_node(admin: Admin, Path(name): Path<String>, Json(request): Json<StopNode>) -> Answer<Done> {
+    detached(admin.clone(), async move { done(admin.cluster.stop_node(name, request.crash).await) }).await
+}
+
+async fn start_node(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    detached(admin.clone(), async move { done(admin.cluster.start_node(name).await) }).await
+}

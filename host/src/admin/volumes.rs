@@ -1,0 +1,237 @@
+//! Creating, changing and attaching volumes. Deleting is in `trash`.
+
+use super::handler::{Answer, detached, done, find_policy, find_pool, find_volume, invalid};
+use super::server::Admin;
+use super::{options, pools, trash};
+use axum::extract::Path;
+use axum::routing::{patch, post};
+use axum::{Json, Router};
+use lsm_block::volume::SIZE_MAX;
+use raft_meta::format::RESERVATIONS_SINCE;
+use raft_meta::options::{Changes, QUOTA, SHARED, Tag, Target};
+use raft_meta::{
+    AckPolicy, AddressCommand, Command, HomeCommand, MetaError, MetaState, Name, Outcome, PolicyCommand,
+    ServiceAddress, Term,
+};
+use xsan_api::{ChangeVolume, CreateVolume, Done, SetAck, SetAddress, SetPool, SetQuota, ShareVolume};
+use xsan_cluster::error::ClusterError;
+use xsan_types::{BLOCK_BYTES, VolumeId, format_bytes};
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new()
+        .route("/v1/volumes", post(create_volume))
+        .route("/v1/volumes/{name}", patch(change_volume).delete(trash::delete_volume))
+        .route("/v1/volumes/{name}/attach", post(attach_volume))
+        .route("/v1/volumes/{name}/standby", post(stand_by))
+        .route("/v1/volumes/{name}/reconnect", post(reconnect_clients))
+        .route("/v1/volumes/{name}/address", post(set_address))
+        .route("/v1/volumes/{name}/shared", post(set_shared))
+        .route("/v1/volumes/{name}/quota", post(set_quota))
+        .route("/v1/volumes/{name}/pool", post(set_pool))
+        .route("/v1/volumes/{name}/ack", post(set_ack))
+}
+
+async fn create_volume(admin: Admin, Json(request): Json<CreateVolume>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let Some(first) = view.pools.values().next() else {
+        return Err(ClusterError::NoPoolYet(pools::first_pool_command(&view)).into());
+    };
+    let pool = match &request.pool {
+        Some(name) => find_pool(&view, name)?,
+        None => {
+            let redundant = || view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
+            view.pool_named("default").or_else(redundant).unwrap_or(first)
+        }
+    };
+    let ack = request.ack.as_deref().map(parse_ack).transpose()?;
+    let size = volume_bytes(request.size)?;
+    let name: Name = request.name.parse()?;
+    refuse_known(&view, &name)?;
+    let mut policy = request.policy.as_deref().map(|policy| find_policy(&view, policy)).transpose()?;
+    let mut changes = Changes::from([
+        options::checked(SHARED, Some(request.shared.into()))?,
+        options::checked(QUOTA, request.quota_bytes)?,
+    ]);
+    changes.retain(|_, value| value.is_some());
+    options::check_supported(&*admin.cluster, &changes).await?;
+    let place = request.address.as_ref().and_then(|asked| service_address(asked).transpose()).transpose()?;
+    if let Some(place) = &place {
+        admin.cluster.check_address(request.name.clone(), place.clone()).await?;
+        refuse_taken(&admin, place)?;
+    }
+    // Older hosts do not support the command that creates a volume with its policy.
+    let create = match policy.take_if(|_| view.version() >= RESERVATIONS_SINCE) {
+        Some(policy) => PolicyCommand::CreateVolume { name, pool: pool.id, size, ack, policy }.into(),
+        None => Command::CreateVolume { name, pool: pool.id, size, ack },
+    };
+    let Outcome::Volume(volume) = admin.cluster.propose(create).await? else {
+        return invalid("internal error: unexpected result from the metadata service");
+    };
+    if let Some(place) = place {
+        let command = AddressCommand::Set { volume, place: Some(place) };
+        admin.cluster.propose(Command::ServiceAddress(command)).await?;
+    }
+    options::set(&*admin.cluster, Target::Volume(volume), changes).await?;
+    if policy.is_some() {
+        admin.cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await?;
+    }
+    Ok(Json(Done {}))
+}
+
+/// Refuses a name that is in use. The metadata catches a concurrent request.
+fn refuse_known(view: &MetaState, name: &Name) -> Result<(), ClusterError> {
+    let known = view.volume_named(name.as_str());
+    known.map_or(Ok(()), |_| Err(ClusterError::VolumeExists(name.to_string())))
+}
+
+/// Rounds a size up to blocks. The metadata accepts larger sizes than a host can serve.
+fn volume_bytes(asked: u64) -> Result<u64, ClusterError> {
+    let sizes = BLOCK_BYTES..=SIZE_MAX;
+    let size = asked.checked_next_multiple_of(BLOCK_BYTES).filter(|size| sizes.contains(size));
+    let range =
+        || format!("the size of a volume must be between {} and {}", format_bytes(BLOCK_BYTES), format_bytes(SIZE_MAX));
+    size.ok_or_else(|| ClusterError::Invalid(range()))
+}
+
+/// Parses the address of a request.
+fn service_address(asked: &SetAddress) -> Result<Option<ServiceAddress>, ClusterError> {
+    let Some(text) = &asked.address else { return Ok(None) };
+    let mut place: ServiceAddress = text.parse().map_err(|error| ClusterError::Invalid(format!("{error}")))?;
+    place.interface.clone_from(&asked.interface);
+    if !place.is_usable() {
+        let text = format!("{:?} is not a valid interface name", place.interface.unwrap_or_default());
+        return invalid(text);
+    }
+    Ok(Some(place))
+}
+
+/// Refuses an address that is in use, before a volume is created for it. The metadata catches a concurrent request.
+fn refuse_taken(admin: &Admin, place: &ServiceAddress) -> Result<(), ClusterError> {
+    let view = admin.cluster.view();
+    let taken = view.addresses.iter().find(|(_, record)| record.place.address == place.address);
+    taken.map_or(Ok(()), |(volume, _)| Err(MetaError::AddressTaken(*volume).into()))
+}
+
+async fn set_address(admin: Admin, Path(name): Path<String>, Json(request): Json<SetAddress>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?.id;
+    let place = service_address(&request)?;
+    if let Some(place) = &place {
+        admin.cluster.check_address(name, place.clone()).await?;
+    }
+    done(admin.cluster.propose(Command::ServiceAddress(AddressCommand::Set { volume, place })).await)
+}
+
+async fn set_option(admin: &Admin, name: &str, tag: Tag, value: Option<u64>) -> Answer<Done> {
+    let volume = find_volume(&admin.cluster.view(), name)?.id;
+    done(options::set(&*admin.cluster, Target::Volume(volume), [options::checked(tag, value)?].into()).await)
+}
+
+async fn set_quota(admin: Admin, Path(name): Path<String>, Json(request): Json<SetQuota>) -> Answer<Done> {
+    set_option(&admin, &name, QUOTA, request.quota_bytes).await
+}
+
+async fn set_shared(admin: Admin, Path(name): Path<String>, Json(request): Json<ShareVolume>) -> Answer<Done> {
+    set_option(&admin, &name, SHARED, Some(request.shared.into())).await
+}
+
+fn parse_ack(text: &str) -> Result<AckPolicy, ClusterError> {
+    match text {
+        "replicated" => Ok(AckPolicy::Replicated),
+        "persisted" => Ok(AckPolicy::Persisted),
+        other => Err(ClusterError::Invalid(format!("ack must be replicated or persisted, not {other:?}"))),
+    }
+}
+
+async fn set_ack(admin: Admin, Path(name): Path<String>, Json(request): Json<SetAck>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?.id;
+    if let Some((policy, _)) = view.policy_of(volume).filter(|(_, terms)| terms.contains_key(&Term::Ack)) {
+        let text = format!(
+            "policy {policy} sets the ack mode of this volume; change it with `xsan policy set {policy} --ack {}`",
+            request.ack
+        );
+        return invalid(text);
+    }
+    done(admin.cluster.propose(Command::SetVolumePolicy { volume, ack: parse_ack(&request.ack)? }).await)
+}
+
+async fn set_pool(admin: Admin, Path(name): Path<String>, Json(request): Json<SetPool>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let pool = find_pool(&view, &request.pool)?.id;
+    let volume = find_volume(&view, &name)?;
+    if let Some(wanted) = view.pool_of_policy(volume.id).filter(|wanted| *wanted != pool) {
+        let (policy, _) = view.policy_of(volume.id).ok_or(MetaError::NoPolicy)?;
+        let wanted = view.pools.get(&wanted).map_or("", |pool| pool.name.as_str());
+        return invalid(format!(
+            "policy {policy} places this volume in pool {wanted}; run `xsan policy set {policy} --pool POOL`, or \
+             `xsan volume set {} --no-policy`",
+            volume.name
+        ));
+    }
+    if volume.pool != pool {
+        admin.cluster.propose(HomeCommand::Change { volume: volume.id, pool }.into()).await?;
+    }
+    Ok(Json(Done {}))
+}
+
+/// Refuses to rename a volume with clients: after a reconnect they would find no disk, or another one.
+async fn refuse_used(admin: &Admin, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
+    let clients = admin.cluster.facts().await.volume(volume).map_or(0, |told| told.clients);
+    let text = format!(
+        "volume {name} has {clients} connected clients that use this name; disconnect them before you rename it"
+    );
+    if clients > 0 { Err(ClusterError::Invalid(text)) } else { Ok(()) }
+}
+
+async fn change_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeVolume>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?;
+    let (id, old) = (volume.id, volume.register().size);
+    if request.name.as_ref().is_some_and(|new| *new != name) {
+        refuse_used(&admin, id, &name).await?;
+    }
+    if let Some(size) = request.size {
+        let size = volume_bytes(size)?;
+        if size < old && !request.shrink {
+            return Err(ClusterError::Shrinks { name, old, new: size }.into());
+        }
+        admin.cluster.resize(name.clone(), size).await?;
+    }
+    if let Some(new) = request.name {
+        let new_name: Name = new.parse()?;
+        if new != name {
+            refuse_known(&view, &new_name)?;
+        }
+        admin.cluster.propose(Command::RenameVolume { volume: id, name: new_name }).await?;
+        admin.cluster.renamed(id, &new);
+    }
+    Ok(Json(Done {}))
+}
+
+async fn attach_volume(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    detached(admin.clone(), async move { done(admin.cluster.attach(name).await) }).await
+}
+
+async fn stand_by(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    done(admin.cluster.stand_by(name).await)
+}
+
+async fn reconnect_clients(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    done(admin.cluster.reconnect_clients(name).await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SIZE_MAX, volume_bytes};
+
+    #[test]
+    fn a_volume_that_could_not_be_served_is_not_made() {
+        assert_eq!(volume_bytes(5000).expect("a size"), 8192);
+        assert_eq!(volume_bytes(SIZE_MAX).expect("a size"), SIZE_MAX);
+        for asked in [0, SIZE_MAX + 1, u64::MAX] {
+            let error = volume_bytes(asked).expect_err("refused").to_string();
+            assert_eq!(error, "the size of a volume must be between 4 KiB and 1048576 TiB");
+        }
+    }
+}
