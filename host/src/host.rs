@@ -118,7 +118,7 @@ impl Host {
         let caches = CacheSizes { page_bytes: page_cache_bytes, block_bytes: settings.block_cache_bytes()? };
         let own: Arc<dyn NodeApi> = Arc::<Node>::clone(&node);
         #[cfg(feature = "canary")]
-        let own = crate::canary::wrap(own);
+        let own = xsan_storage::canary::wrap(own);
         let handle = Arc::new(NodeHandle::with_deadlines(env, Arc::clone(&own)));
         let peers: Arc<dyn Peers> =
             Arc::new(Neighbours { own: identity.node, storage: handle, links: Arc::clone(&links) });
@@ -574,7 +574,7 @@ async fn follow(host: Arc<Host>) {
         let view = host.view();
         host.learn(&view);
         #[cfg(feature = "canary")]
-        let fences = !crate::canary::keeps_replaced_owners();
+        let fences = !xsan_storage::canary::keeps_replaced_owners();
         #[cfg(not(feature = "canary"))]
         let fences = true;
         if fences {

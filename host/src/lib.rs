@@ -27,7 +27,8 @@
 pub mod admin;
 
 #[cfg(feature = "canary")]
-pub mod canary;
+#[doc(hidden)]
+pub use xsan_storage::canary;
 pub mod cluster;
 mod compat {
     pub mod serving;

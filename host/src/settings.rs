@@ -231,8 +231,7 @@ fn excerpt(text: &str, chars_max: usize) -> String {
 }
 
 fn out_of_range(key: &str, value: &str) -> ClusterError {
-    let range = reference::all().into_iter().find(|setting| setting.key == key).map(|setting| setting.range);
-    let (value, range) = (excerpt(value, EXCERPT_CHARS), range.unwrap_or_default());
+    let (value, range) = (excerpt(value, EXCERPT_CHARS), reference::range(key).unwrap_or_default());
     ClusterError::Invalid(format!("{key} = {value} is not valid: it must be {range}"))
 }
 

@@ -19,6 +19,8 @@
 )]
 
 pub mod backfill;
+#[cfg(feature = "canary")]
+pub mod canary;
 pub mod devices;
 pub mod disks;
 pub mod files;
