@@ -22,7 +22,7 @@ mod tree;
 mod verify;
 
 use std::process::ExitCode;
-use verify::Checks::{Build, Docs, Release, Style, Tests};
+use verify::Checks::{Build, Docs, Libvirt, Release, Style, Tests};
 
 const HELP: &str = "\
 usage: cargo xtask COMMAND
@@ -32,7 +32,7 @@ usage: cargo xtask COMMAND
                     licences.
   build             only the build of all targets, with clippy as the compiler.
   test              only that build's lints, and the tests. For one crate, use scripts/check.
-  lint              only formatting, tidy, the lints of the shipped program, licences and advisories.
+  lint              only formatting, tidy, the lints of the shipped program, licences, advisories, and libvirt's bindings.
   doc               only the documentation of the code.
   tidy              only the rules of the tree: crate graph, format documents, sizes, banned words and calls.
   sim [OPTIONS]     hunts for seeds that break a promise, or tells the story of one (`sim --help`; also --hours H).
@@ -44,11 +44,11 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let done = match words.as_slice() {
-        ["verify"] => verify::verify(&[Style, Release, Docs, Build, Tests]),
+        ["verify"] => verify::verify(&[Style, Release, Docs, Libvirt, Build, Tests]),
         ["verify", "--fast"] => verify::verify(&[Style, Build, Tests]),
         ["build"] => verify::verify(&[Build]),
         ["test"] => verify::verify(&[Tests]),
-        ["lint"] => verify::verify(&[Style, Release]),
+        ["lint"] => verify::verify(&[Style, Release, Libvirt]),
         ["doc"] => verify::verify(&[Docs]),
         ["tidy"] => tidy::tidy(),
         ["fix"] => verify::fix(),

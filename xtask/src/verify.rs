@@ -48,6 +48,8 @@ pub enum Checks {
     Docs,
     /// All targets compile.
     Build,
+    /// Clippy and the test of the optional libvirt bindings.
+    Libvirt,
     /// Clippy on all targets, and all tests.
     Tests,
 }
@@ -64,9 +66,10 @@ pub fn verify(groups: &[Checks]) -> Result<(), String> {
             Checks::Style => style(&mut run),
             Checks::Release => release(&mut run),
             Checks::Docs => run.step("documentation", documentation),
-            Checks::Build => run.step("build", |root| outcome_of(&mut with_clippy(root, &["build", "--keep-going"]))),
+            Checks::Build => run.step("build", build),
+            Checks::Libvirt => run.step("libvirt's bindings", libvirt),
             Checks::Tests => {
-                run.step("lints", lints);
+                run.step("lints", |root| lints(root, ALL));
                 run.step("tests", tests);
             }
         }
@@ -99,19 +102,38 @@ fn documentation(root: &Path) -> Outcome {
     outcome_of(doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links"))
 }
 
-/// A cargo command for all targets, with clippy as the compiler of the workspace. One pass then builds and lints, where
-/// `cargo clippy` would analyse every crate and every dependency a second time.
-fn with_clippy(root: &Path, arguments: &[&str]) -> Command {
-    let arguments = [arguments, &["--workspace", "--all-targets"]].concat();
+/// Every target of the workspace.
+const ALL: &[&str] = &["--workspace", "--all-targets"];
+/// The test of libvirt's bindings. Selected through the workspace, so that its dependencies are those of [`ALL`].
+const LIBVIRT: &[&str] = &["--workspace", "--features", "xsan-virt/libvirt", "--test", "libvirt"];
+
+/// A cargo command with clippy as the compiler of the workspace. One pass then builds and lints, where `cargo clippy` would
+/// analyse every crate and every dependency a second time.
+fn with_clippy(root: &Path, arguments: &[&str], targets: &[&str]) -> Command {
+    let arguments = [arguments, targets].concat();
     println!("RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo {}", arguments.join(" "));
     let mut command = cargo_command(root, &arguments);
     command.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
     command
 }
 
+fn build(root: &Path) -> Outcome {
+    outcome_of(&mut with_clippy(root, &["build", "--keep-going"], ALL))
+}
+
+fn libvirt(root: &Path) -> Outcome {
+    if !quiet(Command::new("pkg-config").args(["--exists", "libvirt"])) {
+        return Outcome::Skipped("libvirt-dev or pkg-config is not installed".to_owned());
+    }
+    match lints(root, LIBVIRT) {
+        Outcome::Passed => outcome_of(&mut with_clippy(root, &["test"], LIBVIRT)),
+        failed => failed,
+    }
+}
+
 /// Fails on any warning. For targets that are already built, cargo repeats the warnings that it has stored.
-fn lints(root: &Path) -> Outcome {
-    let mut build = with_clippy(root, &["build", "--keep-going", "--message-format=json"]);
+fn lints(root: &Path, targets: &[&str]) -> Outcome {
+    let mut build = with_clippy(root, &["build", "--keep-going", "--message-format=json"], targets);
     let Ok(output) = build.stderr(Stdio::inherit()).output() else { return Outcome::Failed };
     let diagnostics = diagnostics(&String::from_utf8_lossy(&output.stdout));
     diagnostics.iter().for_each(|diagnostic| println!("{diagnostic}"));
@@ -141,15 +163,19 @@ pub fn fix() -> Result<(), String> {
 }
 
 /// Tests at the same time, for each core: most of those that take long wait for clusters.
-const TESTS_PER_CORE: usize = 3;
+const TESTS_PER_CORE: usize = 4;
 
 fn tests(root: &Path) -> Outcome {
     if installed(root, "nextest") {
         let threads = (TESTS_PER_CORE * std::thread::available_parallelism().map_or(1, usize::from)).to_string();
-        return outcome_of(&mut with_clippy(root, &["nextest", "run", "--no-fail-fast", "--test-threads", &threads]));
+        return outcome_of(&mut with_clippy(
+            root,
+            &["nextest", "run", "--no-fail-fast", "--test-threads", &threads],
+            ALL,
+        ));
     }
     println!("cargo-nextest is not installed: using cargo test");
-    outcome_of(with_clippy(root, &["test", "--no-fail-fast"]).args(["--", "--skip", "soak::"]))
+    outcome_of(with_clippy(root, &["test", "--no-fail-fast"], ALL).args(["--", "--skip", "soak::"]))
 }
 
 /// Known holes in dependencies, from a database that is fetched; without network from the cached one.
