@@ -422,7 +422,8 @@ fn a_damaged_shard_is_not_held() {
         let bench = Bench::new(env).await;
         bench.node.put_shard(put(1, 1)).await.unwrap();
         let bytes = bench.disk.peek(0, 64 << 20);
-        let at = bytes.windows(64).position(|found| found == &body(1)[..64]).expect("its bytes");
+        let body = body(1);
+        let at = (0..bytes.len()).step_by(64).find(|&at| bytes[at..at + 64] == body[..64]).expect("its bytes");
         bench.disk.flip_bit(at as u64, 3);
         assert_eq!(bench.node.hold_shard(hold(1, 1)).await, Err(NodeError::NotFound));
         assert_eq!(bench.node.counters().corrupt_found, 1);

@@ -45,6 +45,13 @@ impl Random {
         self.below(100) < percent
     }
 
+    /// `count` bytes that cannot be compressed.
+    pub fn bytes(&mut self, count: usize) -> Vec<u8> {
+        let mut bytes: Vec<u8> = (0..count.div_ceil(8)).flat_map(|_| self.next().to_le_bytes()).collect();
+        bytes.truncate(count);
+        bytes
+    }
+
     /// Another generator, independent of what follows here.
     pub fn fork(&mut self) -> Self {
         Self(self.next())

@@ -50,7 +50,7 @@ pub fn block(number: u64) -> Vec<u8> {
         0 => vec![0; BLOCK],
         _ if number.is_multiple_of(3) => {
             let mut random = Random(number);
-            (0..BLOCK / 8).flat_map(|_| random.next().to_le_bytes()).collect()
+            [(); BLOCK / 8].map(|()| random.next().to_le_bytes()).as_flattened().to_vec()
         }
         _ => number.to_le_bytes().repeat(BLOCK / 8),
     }

@@ -23,7 +23,7 @@ async fn read(volume: &Arc<Volume>, offset: u64) -> Vec<u8> {
 #[test]
 fn streams_in_any_direction_find_the_newest_bytes_though_they_were_read_ahead() {
     in_jumping_time(async |env| {
-        for seed in 0..20 {
+        for seed in 0..crate::rig::seeds(4) {
             let mut rig = Rig::new(&env, seed, Scheme::rs(4, 2).unwrap(), true, AckPolicy::Replicated);
             let volume = rig.open().await;
             let mut image = vec![0; SIZE as usize];

@@ -18,7 +18,7 @@ async fn read(volume: &Volume, offset: u64, length: u64) -> Vec<u8> {
         Piece::Data(data) => data.to_vec(),
         Piece::Hole(length) => vec![0; length as usize],
     };
-    volume.read(offset, length).await.expect("a read").into_iter().flat_map(bytes).collect()
+    volume.read(offset, length).await.expect("a read").into_iter().map(bytes).collect::<Vec<_>>().concat()
 }
 
 #[test]

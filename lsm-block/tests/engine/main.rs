@@ -679,7 +679,7 @@ fn guests_do_not_wait_for_the_metadata_because_a_device_is_to_be_left() {
 }
 
 fn seeds(from: u64, scheme: Scheme, delays: bool, ack: AckPolicy) {
-    let count = std::env::var("XSAN_TEST_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(6);
+    let count = rig::seeds(6);
     let steps = if delays { 60 } else { 120 };
     for seed in from..from + count {
         run_seed(seed, steps, scheme, delays, ack);

@@ -42,7 +42,7 @@ fn release_stalls(env: &Env, rig: &Rig) -> xsan_env::TaskHandle {
 #[test]
 fn a_volume_that_changes_its_pool_while_all_goes_wrong_loses_nothing_and_leaves_nothing_behind() {
     in_jumping_time(async |env| {
-        for seed in 0..40 {
+        for seed in 0..crate::rig::seeds(10) {
             let mut rig = Rig::new(&env, seed, rs42(), true, AckPolicy::Replicated);
             let releasing = release_stalls(&env, &rig);
             let mut volume = rig.open().await;

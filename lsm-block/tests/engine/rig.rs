@@ -33,9 +33,14 @@ impl Dice {
     }
 }
 
+/// How many seeds a randomized test runs: `usual`, unless `XSAN_TEST_SEEDS` asks for more.
+pub fn seeds(usual: u64) -> u64 {
+    std::env::var("XSAN_TEST_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(usual)
+}
+
 /// A sector's content is its stamp, repeated; 0 is zeroes.
 pub fn sector_of(stamp: u32) -> [u8; SECTOR as usize] {
-    std::array::from_fn(|at| stamp.to_le_bytes()[at % 4])
+    [stamp.to_le_bytes(); SECTOR as usize / 4].as_flattened().try_into().expect("a sector")
 }
 
 /// What a sector may hold.
@@ -283,7 +288,7 @@ impl Rig {
         let mut mapped = 0;
         for run in volume.allocation(0, SIZE, 100_000).await.expect("a map") {
             let bytes = &image[mapped as usize..(mapped + run.blocks * BLOCK_BYTES) as usize];
-            assert!(!run.hole || bytes.iter().all(|&byte| byte == 0), "a hole holds data ({context})");
+            assert!(!run.hole || bytes == vec![0; bytes.len()], "a hole holds data ({context})");
             mapped += run.blocks * BLOCK_BYTES;
         }
         assert_eq!(mapped, SIZE);

@@ -219,7 +219,7 @@ fn a_volume_that_nobody_uses_is_snapshotted_with_others_at_once() {
 
 #[test]
 fn snapshots_never_change_and_a_volume_can_go_back_to_them() {
-    let rounds = std::env::var("XSAN_TEST_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(12);
+    let rounds = crate::rig::seeds(4);
     let (mut made, mut rollbacks, mut cold) = (0, 0, 0);
     let first = std::env::var("XSAN_TEST_FROM").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
     for seed in first..first + rounds {

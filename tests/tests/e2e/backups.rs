@@ -22,8 +22,7 @@ fn place(cluster: &Cluster) -> String {
 
 /// Bytes that cannot be compressed.
 pub fn noise(bytes: usize) -> Vec<u8> {
-    let mut random = Random::of_test();
-    (0..bytes).map(|_| random.below(256) as u8).collect()
+    Random::of_test().bytes(bytes)
 }
 
 /// All packs that are there as a whole; others have a `#` in their names.

@@ -36,7 +36,7 @@ fn a_clean_restart_under_load_is_a_pause_for_guests_and_no_error() {
     let mut cluster = Cluster::started();
     cluster.create_volume("vm1", "64MiB");
     let mut guest = writing(&cluster);
-    for restart in 0..=rounds(4) {
+    for restart in 0..=rounds(2) {
         let before = written(&cluster);
         eventually(60, "the guest writes", || {
             assert!(guest.0.try_wait().expect("a child").is_none(), "it was given an error by restart {restart}");

@@ -23,7 +23,7 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     let mut hosts = Hosts::started(3);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "96MiB"]);
     let mut random = Random::of_test();
-    let content: Vec<u8> = (0..BYTES).map(|_| random.below(256) as u8).collect();
+    let content: Vec<u8> = random.bytes(BYTES as usize);
     let mut guest = hosts.connect(1, "vm1").await.expect("let in");
     for (number, part) in (0..).zip(content.chunks(PART)) {
         guest.write(number * PART as u64, part, 0).await.expect("a write");
@@ -93,7 +93,7 @@ async fn guests_read_cold_data_whatever_an_s3_server_does() {
     cluster.start();
     let faults = [Fault::Slow, Fault::Silent, Fault::Forbidden, Fault::Throttled, Fault::Cut, Fault::Lying];
     let mut random = Random::of_test();
-    let content: Vec<u8> = (0..12 * MIB).map(|_| random.below(256) as u8).collect();
+    let content: Vec<u8> = random.bytes((12 * MIB) as usize);
     for fault in faults {
         let volume = format!("{fault:?}");
         cluster.create_volume(&volume, "16MiB");

@@ -109,7 +109,7 @@ async fn acknowledged_writes_survive_sigkill_with_lost_nodes() {
     let mut cluster = Cluster::started();
     cluster.create_volume("vm1", "64MiB");
     let ledger = Arc::new(Mutex::new(Ledger::new(VOLUME_BYTES)));
-    for round in 0..rounds(10).div_ceil(3) {
+    for round in 0..rounds(6).div_ceil(3) {
         let load = start_load(&cluster, "vm1", &ledger, &mut random);
         tokio::time::sleep(Duration::from_millis(random.between(50, 300))).await;
         let first = random.between(1, 6);

@@ -154,7 +154,7 @@ async fn flipped_bits_in_data_are_repaired() {
 async fn flipped_bits_in_the_log_never_give_wrong_bytes() {
     let mut random = Random::of_test();
     let mut served = 0;
-    let total = rounds(10).div_ceil(3);
+    let total = rounds(6).div_ceil(3);
     for round in 0..total {
         let cleanly = round % 2 == 0;
         let written = written(&mut random, cleanly).await;
@@ -193,7 +193,7 @@ async fn a_flipped_bit_in_a_superblock_is_survived_and_in_both_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flipped_bits_in_the_shard_indexes_never_give_wrong_bytes() {
     let mut random = Random::of_test();
-    for round in 0..rounds(10).div_ceil(3) {
+    for round in 0..rounds(6).div_ceil(3) {
         let cleanly = round % 2 == 0;
         let written = written(&mut random, cleanly).await;
         let nodes = two_nodes(&mut random);

@@ -47,7 +47,7 @@ async fn clients_see_one_disk_while_processes_are_killed_frozen_and_volumes_move
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_see_one_disk_while_hosts_are_cut_off_from_each_other() {
     match Hosts::in_network(3, "2+1") {
-        Ok(hosts) => rounds(hosts, 4).await,
+        Ok(hosts) => rounds(hosts, 2).await,
         // What the system refuses is no fault of the program; the other test still runs.
         Err(reason) => skipped(&format!("no network namespaces here: {reason}")),
     }

@@ -13,7 +13,7 @@ async fn a_deleted_volume_comes_back_with_its_content_and_its_snapshots() {
     let mut hosts = Hosts::started(3);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB", "--quota", "32MiB"]);
     let mut random = Random::of_test();
-    let mut bytes = || -> Vec<u8> { (0..8 * MIB).map(|_| random.below(256) as u8).collect() };
+    let mut bytes = || -> Vec<u8> { random.bytes((8 * MIB) as usize) };
     let (before, after) = (bytes(), bytes());
     let mut guest = hosts.connect(1, "vm1").await.expect("let in");
     guest.write(0, &before, 0).await.expect("a write");
