@@ -3,13 +3,11 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it makes the runtime, and starts processes")]
 
 pub mod commands;
+mod version;
 
-/// The version and the commit, for example `0.1.0 (8acb475)`. `build.rs` sets it.
-const VERSION: &str = env!("XSAN_VERSION");
-
-/// Parses the command line and does it.
+/// Parses the command line and runs the command.
 #[must_use]
 pub fn run() -> std::process::ExitCode {
-    xsan_host::version::set(VERSION);
+    xsan_cluster::version::set(version::VERSION);
     commands::run()
 }

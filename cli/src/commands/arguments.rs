@@ -1,12 +1,12 @@
-//! Words of a command line that several commands take.
+//! Parsers for the arguments that several commands share.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use raft_meta::{Name, OnFull, UnprotectedWrites};
-use xsan_placement::FailureDomain;
+use xsan_api::text::counted;
+use xsan_api::{FailureDomain, Name, OnFull, UnprotectedWrites};
 use xsan_types::{Scheme, SchemeError, format_bytes, parse_bytes, parse_count, parse_duration, parse_rate};
 
-/// A number without a unit is bytes, as in other tools. So few of them nobody means.
-const BYTES_UNSAID_MIN: u64 = 1 << 20;
+/// A number without a unit is bytes, as in other tools. Below this size, the unit was probably forgotten.
+const UNITLESS_BYTES_MIN: u64 = 1 << 20;
 
 /// A size, for example `100GiB`.
 pub(super) fn size(text: &str) -> Result<u64, String> {
@@ -21,8 +21,8 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
 /// Refuses a small number of `bytes` if `text` has no unit: the unit was probably forgotten.
 fn with_unit(text: &str, bytes: u64, example: &str) -> Result<u64, String> {
     let number = text.trim().trim_end_matches("/s");
-    if (1..BYTES_UNSAID_MIN).contains(&bytes) && number.ends_with(|last: char| last.is_ascii_digit()) {
-        let (counted, number) = (super::output::counted(bytes, "byte"), if bytes < 10_000 { number } else { "100" });
+    if (1..UNITLESS_BYTES_MIN).contains(&bytes) && number.ends_with(|last: char| last.is_ascii_digit()) {
+        let (counted, number) = (counted(bytes, "byte"), if bytes < 10_000 { number } else { "100" });
         return Err(format!("that is only {counted}; add a unit, for example {number}{example}"));
     }
     Ok(bytes)
@@ -66,9 +66,28 @@ pub(super) fn count<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     T::try_from(count).map_err(|_| format!("{count} is too large; use a smaller number, for example 100"))
 }
 
-/// The name of a volume, pool or node. Nothing else may come into the path of a request.
+/// The name of a volume, pool or node.
 pub(super) fn name(text: &str) -> Result<String, String> {
     text.parse::<Name>().map(Into::into).map_err(|error| error.to_string())
+}
+
+/// `VOLUME@SNAPSHOT`.
+#[derive(Clone, Debug)]
+pub(super) struct SnapshotName {
+    pub volume: String,
+    pub snapshot: String,
+}
+
+impl std::fmt::Display for SnapshotName {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{}@{}", self.volume, self.snapshot)
+    }
+}
+
+pub(super) fn snapshot_name(text: &str) -> Result<SnapshotName, String> {
+    let (volume, snapshot) =
+        text.split_once('@').ok_or_else(|| format!("expected VOLUME@SNAPSHOT, for example {text}@first"))?;
+    Ok(SnapshotName { volume: name(volume)?, snapshot: name(snapshot)? })
 }
 
 /// `VOLUME` or `VOLUME@NAME`.
@@ -77,12 +96,12 @@ pub(super) fn name_or_snapshot(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// What becomes of writes while a pool is full.
+/// What happens to writes while a pool is full.
 pub(super) fn on_full() -> impl TypedValueParser<Value = OnFull> {
     PossibleValuesParser::new(["error", "wait"]).map(|text| if text == "wait" { OnFull::Wait } else { OnFull::Error })
 }
 
-/// What becomes of writes during an outage that find no space for their redundancy.
+/// What happens to writes during an outage that find no space for their redundancy.
 pub(super) fn unprotected_writes() -> impl TypedValueParser<Value = UnprotectedWrites> {
     let setting = |text: String| if text == "wait" { UnprotectedWrites::Wait } else { UnprotectedWrites::Allow };
     PossibleValuesParser::new(["allow", "wait"]).map(setting)

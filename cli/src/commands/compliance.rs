@@ -1,19 +1,18 @@
 //! `xsan compliance`: whether each volume is as its pool and its policy say.
 
-use super::{Failure, Output, fetch, output, policy};
+use super::{Failure, Output, output};
 use serde::Serialize;
+use xsan_api::client::Client;
 use xsan_api::text::in_words;
-use xsan_host::admin::api::{PoolStatus, VolumeInfo};
-use xsan_host::admin::client::Client;
-use xsan_host::admin::policies::PolicyTerms;
+use xsan_api::{PolicyTerms, PoolStatus, VolumeInfo};
 use xsan_types::format_bytes;
 
-/// How a volume keeps to what is wanted of it.
+/// Whether a volume meets the requirements of its pool and policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
     Compliant,
-    /// It is on its way, or nobody has looked yet.
+    /// It is being moved, repaired or checked.
     Changing,
     NotCompliant,
 }
@@ -34,7 +33,7 @@ struct Compliance<'a> {
     policy: Option<&'a str>,
     pool: &'a str,
     state: State,
-    /// Why it is not compliant, and what mends it.
+    /// Why it is not compliant, and how to correct that.
     reason: Option<String>,
     done_bytes: Option<u64>,
     total_bytes: Option<u64>,
@@ -67,9 +66,9 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     if volume.reservation_missed {
         return because(State::NotCompliant, format!("IOPS reservation not met; see `xsan explain {}`", volume.name));
     }
-    if let Some(told) = &volume.pool_move {
-        let from = told.from.join(", ");
-        return match &told.waits_for {
+    if let Some(progress) = &volume.pool_move {
+        let from = progress.from.join(", ");
+        return match &progress.waits_for {
             Some(why) => because(State::NotCompliant, format!("some data is still in pool {from}: {why}")),
             None => because(State::Changing, format!("moving from pool {from}")),
         };
@@ -95,8 +94,8 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
 }
 
 pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> {
-    let (status, policies) = (fetch(client).await?, policy::fetch(client).await?);
-    let told = status.volumes.iter().map(|volume| {
+    let (status, policies) = (client.status().await?, client.policies().await?);
+    let results = status.volumes.iter().map(|volume| {
         let named = |name: &String| policies.iter().find(|policy| policy.name == *name);
         // A pool's policy says nothing about where its volumes are.
         let own = volume.policy.as_ref().and_then(named).map(|policy| PolicyTerms {
@@ -112,35 +111,29 @@ pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> 
             pool: &volume.pool,
             state,
             reason,
-            done_bytes: moves.and_then(|told| Some(told.total_bytes? - told.left_bytes?)),
-            total_bytes: moves.and_then(|told| told.total_bytes),
-            rate: moves.and_then(|told| told.rate),
-            eta_seconds: moves.and_then(|told| told.eta_seconds),
+            done_bytes: moves.and_then(|progress| Some(progress.total_bytes? - progress.left_bytes?)),
+            total_bytes: moves.and_then(|progress| progress.total_bytes),
+            rate: moves.and_then(|progress| progress.rate),
+            eta_seconds: moves.and_then(|progress| progress.eta_seconds),
         }
     });
-    let told: Vec<Compliance<'_>> = told.collect();
-    match output {
-        Output::Json => output::json(&told),
-        Output::Text if told.is_empty() => output::put("no volumes"),
-        Output::Text => {
-            let header = ["volume", "policy", "pool", "state", "progress", "reason"];
-            output::table(&header, &[], told.iter().map(row).collect());
-        }
-    }
-    if told.iter().any(|one| one.state == State::NotCompliant) { Err(Failure::Unhealthy) } else { Ok(()) }
+    let results: Vec<Compliance<'_>> = results.collect();
+    let header = ["volume", "policy", "pool", "state", "progress", "reason"];
+    output::list(output, &results, "no volumes", &header, &[], row);
+    if results.iter().any(|one| one.state == State::NotCompliant) { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 
-fn row(told: &Compliance<'_>) -> Vec<String> {
-    let done = told.total_bytes.filter(|total| *total > 0).map(|total| {
-        let left = told.eta_seconds.map_or_else(String::new, |eta| format!(", {} left", in_words(eta)));
-        format!("{} of {}{left}", format_bytes(told.done_bytes.unwrap_or(0)), format_bytes(total))
+fn row(result: &Compliance<'_>) -> Vec<String> {
+    let done = result.total_bytes.filter(|total| *total > 0).map(|total| {
+        let left = result.eta_seconds.map_or_else(String::new, |eta| format!(", {} left", in_words(eta)));
+        format!("{} of {}{left}", format_bytes(result.done_bytes.unwrap_or(0)), format_bytes(total))
     });
     vec![
-        told.volume.to_owned(),
-        told.policy.unwrap_or("-").to_owned(),
-        told.pool.to_owned(),
-        told.state.in_text().to_owned(),
+        result.volume.to_owned(),
+        result.policy.unwrap_or("-").to_owned(),
+        result.pool.to_owned(),
+        result.state.in_text().to_owned(),
         done.unwrap_or_else(|| "-".to_owned()),
-        told.reason.clone().unwrap_or_default(),
+        result.reason.clone().unwrap_or_default(),
     ]
 }

@@ -1,20 +1,36 @@
-//! Consent to commands that would lose data. The daemon refuses them without it; this asks before anything is changed.
+//! Asks for confirmation of destructive commands before anything is changed.
 
 use super::{Failure, output};
-use hyper::Method;
 use std::io::IsTerminal;
 use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::text::counted;
+use xsan_api::{AtRisk, route};
 use xsan_env::os;
-use xsan_host::ClusterError;
-use xsan_host::admin::api::Done;
-use xsan_host::admin::client::Client;
-use xsan_host::survival::AtRisk;
 
 /// How often, and how many times, the daemon is asked while volumes are being checked.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 const ASKS_MAX: u32 = 120;
 
-/// Has a person at the terminal accept the loss that `message` describes.
+/// Asks for confirmation, unless `--yes` was given.
+pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
+    if yes { Ok(()) } else { ask(&format!("{question} Type yes: "), "yes", "confirmation is required", "changed") }
+}
+
+/// Requires `expected` as the answer to `prompt`. `requirement` and `action` are for the error messages.
+pub(super) fn ask(prompt: &str, expected: &str, requirement: &str, action: &str) -> Result<(), Failure> {
+    let refuse = |message| Err(Failure::Usage(message, Some("pass --yes to skip the confirmation".to_owned())));
+    if !std::io::stdin().is_terminal() {
+        return refuse(format!("{requirement}, but standard input is not a terminal"));
+    }
+    eprint!("{prompt}");
+    match xsan_env::input::answer() {
+        Some(answer) if answer == expected => Ok(()),
+        _ => refuse(format!("not confirmed; nothing was {action}")),
+    }
+}
+
+/// Asks the user at the terminal to accept the loss that `message` describes.
 pub(super) fn accept_data_loss(message: &str) -> Result<(), Failure> {
     if std::io::stdin().is_terminal() {
         output::remark(&format!("{message}\nThis cannot be undone. To continue, type: lose data"));
@@ -22,21 +38,21 @@ pub(super) fn accept_data_loss(message: &str) -> Result<(), Failure> {
             return Ok(());
         }
     }
-    Err(ClusterError::WouldLoseData(message.to_owned()).into())
+    Err(Failure::would_lose_data(message))
 }
 
-/// What giving up a device would lose; `None`: nothing. Waits for volumes that are being checked.
+/// Describes the data that is lost with a device, if any. Waits for volumes that are being checked.
 pub(super) async fn loss_without(client: &Client, device: &str) -> Result<Option<String>, Failure> {
-    let path = format!("/v1/devices/{device}/data-loss");
+    let path = route!("/v1/devices/{}/data-loss", device);
     let mut asked = 0;
     loop {
-        let at_risk: Vec<AtRisk> = client.call(Method::GET, &path, &Done {}).await?;
+        let at_risk: Vec<AtRisk> = client.get(&path).await?;
         asked += 1;
         if at_risk.is_empty() || asked == ASKS_MAX || !at_risk.iter().all(|volume| volume.is_pending) {
             return Ok(AtRisk::describe(&at_risk));
         }
         if asked == 1 {
-            output::remark(&format!("waiting for the check of {}", output::counted(at_risk.len(), "volume")));
+            output::remark(&format!("waiting for the check of {}", counted(at_risk.len(), "volume")));
         }
         os::OsRuntime::current().sleep(ASK_EVERY).await;
     }

@@ -1,9 +1,10 @@
 //! `xsan dev`: the server.
 
-use super::Failure;
+mod processes;
+
 use super::arguments::size;
 use super::serve::{Signals, Sockets};
-use super::{output, processes};
+use super::{Failure, output};
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
 use std::net::SocketAddr;
@@ -14,9 +15,8 @@ use xsan_env::{descriptors, input, os};
 use xsan_gateway::nbd::handshake::TlsMode;
 use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::{Tls, server_config};
-use xsan_host::ClusterError;
 use xsan_host::settings::WORKERS_MAX;
-use xsan_host::{DevCluster, DevOptions};
+use xsan_host::{ClusterError, DevCluster, DevOptions};
 
 #[derive(Debug, Args)]
 #[command(
@@ -121,7 +121,7 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     serving.introduce();
     signals.wait().await;
     tracing::info!("shutting down");
-    cluster.volumes().wait_no_longer();
+    cluster.volumes().stop_waiting_for_space();
     serving.end(&gateway).await;
     cluster.close().await;
     Ok(())

@@ -1,10 +1,13 @@
-//! `xsan device …`. Commands that move data are in [`super::moves`].
+//! `xsan device …`.
 
-use super::{Failure, Output, fetch, output};
+use super::consent::confirm;
+use super::{Failure, Output, consent, moves, output, warnings};
 use clap::Subcommand;
 use std::path::PathBuf;
-use xsan_host::admin::api::DeviceInfo;
-use xsan_host::admin::client::Client;
+use xsan_api::client::{Client, ClientError};
+use xsan_api::text::counted;
+use xsan_api::{AddDevice, AddedDevice, ApiError, ClusterStatus, DeviceInfo, RemoveDevice, RemovedDevice, route};
+use xsan_env::os;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DeviceCommand {
@@ -63,20 +66,139 @@ pub(super) enum DeviceCommand {
     },
 }
 
-pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure> {
-    let nodes = fetch(client).await?.nodes;
-    let devices: Vec<_> = nodes.iter().flat_map(|node| node.devices.iter().map(move |device| (node, device))).collect();
-    match output {
-        Output::Json => {
-            #[derive(serde::Serialize)]
-            struct Listed<'a> {
-                node: &'a str,
-                #[serde(flatten)]
-                device: &'a DeviceInfo,
-            }
-            output::json(&devices.iter().map(|(node, device)| Listed { node: &node.name, device }).collect::<Vec<_>>());
-        }
-        Output::Text => output::devices(&devices),
+pub(super) async fn run(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {
+    if !matches!(command, DeviceCommand::List) {
+        warnings::warn_of(client, "JOB_PAUSED", "moves").await;
     }
+    match command {
+        DeviceCommand::Scan(_) => unreachable!("done without a client"),
+        DeviceCommand::List => list(client, output).await?,
+        DeviceCommand::Add { path, accept_data_loss } => {
+            let added = add(client, AddDevice { path, replaces: None, accept_data_loss }).await?;
+            let text = format!("device {} added; the cluster is rebalancing data onto it", added.device);
+            output::done(output, &added, &text);
+        }
+        DeviceCommand::Remove { device, yes, accept_data_loss, no_wait } => {
+            let (_, found) = find(client, &device).await?;
+            let request = removal_request(client, &found, yes, accept_data_loss).await?;
+            let outcome = remove(client, &found.id, request, no_wait).await?;
+            let text = match outcome {
+                RemovedDevice::Removed => {
+                    let rest = redundancy_caveat(&client.status().await?);
+                    format!("device {device} removed; its disk can be taken out{rest}")
+                }
+                RemovedDevice::Leaving => {
+                    format!("device {device} is being evacuated; run this command again later to finish")
+                }
+            };
+            output::done(output, &outcome, &text);
+        }
+        DeviceCommand::Replace { device, path, yes, accept_data_loss, no_wait } => {
+            let (old_node, found) = find(client, &device).await?;
+            let (request, old) = (removal_request(client, &found, yes, accept_data_loss).await?, found.id);
+            // In this request the flag would also accept an older copy, so consent for a failed disk goes with its removal.
+            let replaces = (!(found.failed && request.accept_data_loss)).then(|| old.clone());
+            let added = add(client, AddDevice { path, replaces, accept_data_loss: false }).await?;
+            let outcome = remove(client, &old, request, no_wait).await?;
+            let text = match outcome {
+                RemovedDevice::Removed => {
+                    let (node, _) = find(client, &added.device).await?;
+                    let rest = redundancy_caveat(&client.status().await?);
+                    format!("device {} on {node} has replaced device {old} on {old_node}{rest}", added.device)
+                }
+                RemovedDevice::Leaving => {
+                    format!("device {old} is being evacuated; run `xsan device remove {old}` later to finish")
+                }
+            };
+            output::done(output, &added, &text);
+        }
+    }
+    Ok(())
+}
+
+/// The shards of a missing or failed disk are rebuilt after it has left the placement, and only if enough other disks are online.
+fn redundancy_caveat(status: &ClusterStatus) -> String {
+    match status.volumes.iter().filter(|volume| !matches!(volume.redundancy.as_str(), "whole" | "empty")).count() {
+        0 => String::new(),
+        count => format!(
+            "\nfull redundancy is not restored or not confirmed yet for {}: wait until `xsan health` reports no problem",
+            counted(count, "volume")
+        ),
+    }
+}
+
+async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
+    // The daemon has another working directory.
+    let path = std::path::absolute(&request.path).map_err(Failure::io("cannot resolve the device path"))?;
+    Ok(client.post("/v1/devices", &AddDevice { path, ..request }).await?)
+}
+
+/// The request that removes a device. A missing device is marked lost after confirmation.
+async fn removal_request(
+    client: &Client,
+    device: &DeviceInfo,
+    yes: bool,
+    accepted: bool,
+) -> Result<RemoveDevice, Failure> {
+    let (id, mut request) = (&device.id, RemoveDevice { lost: device.missing, accept_data_loss: accepted });
+    if (device.missing || device.failed) && !accepted {
+        match consent::loss_without(client, id).await? {
+            Some(loss) => {
+                consent::accept_data_loss(&loss)?;
+                request.accept_data_loss = true;
+            }
+            None if !device.missing => {}
+            None => confirm(
+                yes,
+                &format!("Device {id} is missing. Mark it as lost? The cluster will not accept it again."),
+            )?,
+        }
+    }
+    Ok(request)
+}
+
+async fn remove(client: &Client, device: &str, request: RemoveDevice, no_wait: bool) -> Result<RemovedDevice, Failure> {
+    let path = route!("/v1/devices/{}", device);
+    loop {
+        let outcome: RemovedDevice = match client.delete(&path, &request).await {
+            // The end of a move has volumes checked again, and the daemon refuses until that is done.
+            Err(ClientError::Refused(_)) if request.lost && !request.accept_data_loss => {
+                consent::loss_without(client, device).await?;
+                client.delete(&path, &request).await?
+            }
+            outcome => outcome?,
+        };
+        if outcome == RemovedDevice::Removed || no_wait {
+            return Ok(outcome);
+        }
+        os::OsRuntime::current().sleep(moves::POLL_EVERY).await;
+        moves::wait_for_evacuation(client, |_, info| info.id == device).await?;
+    }
+}
+
+/// Finds a device by a prefix of its ID. Also returns the name of its node.
+async fn find(client: &Client, prefix: &str) -> Result<(String, DeviceInfo), Failure> {
+    let status = client.status().await?;
+    let found: Vec<_> = status.devices().filter(|(_, device)| device.id.starts_with(prefix)).collect();
+    match found[..] {
+        [(node, device)] => Ok((node.name.clone(), device.clone())),
+        [] => Err(ApiError::not_found("device", prefix).into()),
+        _ => Err(Failure::Usage(
+            format!("more than one device ID starts with {prefix:?}"),
+            Some("use a longer prefix; `xsan device list` shows the IDs".into()),
+        )),
+    }
+}
+
+async fn list(client: &Client, output: Output) -> Result<(), Failure> {
+    #[derive(serde::Serialize)]
+    struct Listed<'a> {
+        node: &'a str,
+        #[serde(flatten)]
+        device: &'a DeviceInfo,
+    }
+    let status = client.status().await?;
+    let listed: Vec<_> = status.devices().map(|(node, device)| Listed { node: &node.name, device }).collect();
+    output::show(output, &listed, || output::devices(&status));
     Ok(())
 }

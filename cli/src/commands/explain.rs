@@ -2,14 +2,14 @@
 
 use super::arguments::{name, seconds};
 use super::top::in_words;
-use super::volume::named;
-use super::{Failure, Output, fetch, output};
+use super::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
 use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::text::counted;
+use xsan_api::{ClusterStatus, DeviceIo, EngineStatus, Problem, VolumeInfo};
 use xsan_env::os;
-use xsan_host::admin::api::{ClusterStatus, DeviceIo, EngineStatus, Problem, VolumeInfo};
-use xsan_host::admin::client::Client;
 
 /// A device is called slow if it takes so many times as long as the middle one of those with writes as large…
 const SLOW_TIMES: u64 = 3;
@@ -76,22 +76,19 @@ impl Device {
 }
 
 pub(super) async fn run(client: &Client, args: ExplainArgs, output: Output) -> Result<(), Failure> {
-    let before = fetch(client).await?;
-    named(before.volumes.clone(), &args.volume)?;
+    let before = client.status().await?;
+    before.volume(&args.volume)?;
     if output == Output::Text {
         output::remark(&format!("measuring for {}", output::duration(args.seconds.into())));
     }
     os::OsRuntime::current().sleep(Duration::from_secs(args.seconds.into())).await;
-    let after = fetch(client).await?;
-    let volume = named(after.volumes.clone(), &args.volume)?;
+    let after = client.status().await?;
+    let volume = after.volume(&args.volume)?;
     let earlier = before.volumes.iter().find(|one| one.id == volume.id && one.generation == volume.generation);
-    let mut found = of_volume(earlier, &volume);
+    let mut found = of_volume(earlier, volume);
     found.devices = devices(&before, &after);
-    found.findings = stops(&after.problems, &volume).chain(findings(&found, &volume)).collect();
-    match output {
-        Output::Json => output::json(&found),
-        Output::Text => print(&found),
-    }
+    found.findings = stops(&after.problems, volume).chain(findings(&found, volume)).collect();
+    output::show(output, &found, || print(&found));
     Ok(())
 }
 
@@ -130,12 +127,9 @@ fn of_volume(before: Option<&VolumeInfo>, now: &VolumeInfo) -> Explained {
 }
 
 fn devices(before: &ClusterStatus, after: &ClusterStatus) -> Vec<Device> {
-    let old = |id: &str| {
-        let mut all = before.nodes.iter().flat_map(|node| &node.devices);
-        all.find(|device| device.id == id).map(|device| device.io).unwrap_or_default()
-    };
-    let all = after.nodes.iter().flat_map(|node| node.devices.iter().map(move |device| (node, device)));
-    let mut found: Vec<Device> = all
+    let old = |id: &str| before.devices().find(|(_, old)| old.id == id).map(|(_, old)| old.io).unwrap_or_default();
+    let mut found: Vec<Device> = after
+        .devices()
         .map(|(node, device)| {
             let (old, now) = (old(&device.id), device.io);
             // A node that was started again counts from nothing.
@@ -172,17 +166,17 @@ fn stops<'a>(problems: &'a [Problem], volume: &'a VolumeInfo) -> impl Iterator<I
 }
 
 fn findings(found: &Explained, volume: &VolumeInfo) -> Vec<String> {
-    let mut told = Vec::new();
+    let mut lines = Vec::new();
     if found.reads + found.writes == 0 {
-        told.push("no read or write completed during the measurement".to_owned());
+        lines.push("no read or write completed during the measurement".to_owned());
     }
     if found.held_us > found.write_us.max(found.read_us) {
         let policy = volume.policy.as_deref().unwrap_or("its policy");
-        told.push(format!(
+        lines.push(format!(
             "requests spend most of their time throttled by policy {policy}; see `xsan policy show {policy}`"
         ));
     }
-    told.extend(match (volume.reserved_iops, volume.reservation_missed, found.gave_way_us > 0) {
+    lines.extend(match (volume.reserved_iops, volume.reservation_missed, found.gave_way_us > 0) {
         (Some(iops), true, _) => {
             Some(format!("the volume has recently received less than its reservation of {iops} IOPS"))
         }
@@ -204,19 +198,19 @@ fn findings(found: &Explained, volume: &VolumeInfo) -> Vec<String> {
         (found.gateway_us, "writes mostly wait in the gateway; check the CPU load of the host that serves the volume"),
     ];
     if let Some((_, why)) = parts.into_iter().filter(|(micros, _)| *micros * 2 > found.write_us).max() {
-        told.push(why.to_owned());
+        lines.push(why.to_owned());
     }
     for slow in found.devices.iter().filter(|device| device.write_us > SLOW_MICROS) {
         let usual = slow.usual(&found.devices).filter(|usual| slow.write_us > usual.saturating_mul(SLOW_TIMES));
         let Some(usual) = usual else { continue };
         let (took, others) = (in_words(slow.write_us), in_words(usual));
-        told.push(format!(
+        lines.push(format!(
             "device {} on {} is slow: a write takes {took}, against {others} on other devices",
             short(&slow.device),
             slow.node
         ));
     }
-    told
+    lines
 }
 
 fn short(device: &str) -> &str {
@@ -225,8 +219,8 @@ fn short(device: &str) -> &str {
 
 fn print(found: &Explained) {
     let line = |what: &str, micros: u64| output::put(&format!("  {what:<34}{:>10}", in_words(micros)));
-    output::put(&format!("{}, mean latency {}", output::counted(found.reads, "read"), in_words(found.read_us)));
-    output::put(&format!("{}, mean latency {}", output::counted(found.writes, "write"), in_words(found.write_us)));
+    output::put(&format!("{}, mean latency {}", counted(found.reads, "read"), in_words(found.read_us)));
+    output::put(&format!("{}, mean latency {}", counted(found.writes, "write"), in_words(found.write_us)));
     line("queued for the journal", found.queue_us);
     line("journal replication", found.journal_us);
     line("disk flush", found.flush_us);
@@ -267,12 +261,12 @@ mod tests {
         .expect("a volume");
         let with =
             |devices| Explained { writes: 10, write_us: 9000, journal_us: 8000, devices, ..Explained::default() };
-        let told = findings(&with(vec![device("n3", 9000), device("n1", 500), device("n2", 400)]), &volume);
-        assert!(told.len() == 2 && told[0].contains("journal") && told[1].contains("n3"), "{told:?}");
+        let lines = findings(&with(vec![device("n3", 9000), device("n1", 500), device("n2", 400)]), &volume);
+        assert!(lines.len() == 2 && lines[0].contains("journal") && lines[1].contains("n3"), "{lines:?}");
         // Larger writes take longer.
         let large = Device { write_bytes: 1 << 20, ..device("n3", 9000) };
         assert_eq!(findings(&with(vec![large, device("n1", 500), device("n2", 400)]), &volume).len(), 1);
-        let told = findings(&with(vec![device("n3", 900), device("n1", 800), device("n2", 700)]), &volume);
-        assert_eq!(told.len(), 1);
+        let lines = findings(&with(vec![device("n3", 900), device("n1", 800), device("n2", 700)]), &volume);
+        assert_eq!(lines.len(), 1);
     }
 }

@@ -1,9 +1,9 @@
 //! `xsan generate`: man pages and the command reference, from the definition of the command line.
 
-use super::{Cli, Failure, output};
-use clap::{Arg, Command, CommandFactory, Subcommand};
+use super::{Failure, output};
+use crate::version::VERSION;
+use clap::{Arg, Command, Subcommand};
 use std::path::{Path, PathBuf};
-use xsan_host::ClusterError;
 
 const INTRODUCTION: &str = "# Commands
 
@@ -23,12 +23,12 @@ pub(super) enum GenerateCommand {
     Reference,
 }
 
-pub(super) fn run(command: GenerateCommand) -> Result<(), Failure> {
-    let mut xsan = Cli::command().disable_help_subcommand(true);
+pub(super) fn run(xsan: Command, command: GenerateCommand) -> Result<(), Failure> {
+    let mut xsan = xsan.disable_help_subcommand(true);
     xsan.build();
     match command {
         GenerateCommand::Man { dir } => {
-            man_pages(&xsan, &dir).map_err(ClusterError::io(format!("cannot write to {}", dir.display())))?;
+            man_pages(&xsan, &dir).map_err(Failure::io(format!("cannot write to {}", dir.display())))?;
         }
         GenerateCommand::Reference => {
             let mut blocks = vec![INTRODUCTION.trim_end().to_owned()];
@@ -47,7 +47,7 @@ fn man_pages(command: &Command, dir: &Path) -> std::io::Result<()> {
     // Without the indentation, man would join the lines of the examples into one paragraph.
     let examples = command.get_after_help().map(|text| text.to_string().replace('\n', "\n "));
     let page = examples.into_iter().fold(command.clone(), Command::after_help);
-    clap_mangen::Man::new(page).source(format!("XSAN {}", crate::VERSION)).manual("XSAN Manual").generate_to(dir)?;
+    clap_mangen::Man::new(page).source(format!("XSAN {}", VERSION)).manual("XSAN Manual").generate_to(dir)?;
     subcommands(command).try_for_each(|subcommand| man_pages(subcommand, dir))
 }
 

@@ -1,37 +1,35 @@
-//! `xsan cluster …`, `xsan node join` and `xsan node run`: a host's way into a cluster, and its daemon.
+//! `xsan cluster …`, `xsan node join` and `xsan node run`: setting up this host as a node, and running its daemon.
 
+mod address;
 mod new_node;
+mod recover;
 pub(super) mod scan;
 pub(super) mod start;
 
+use self::address::with_port;
 use self::new_node::NewNode;
-pub(super) use self::start::start_daemon;
-use super::address::with_port;
+use self::start::start_daemon;
 use super::arguments::{count, seconds};
+use super::failure::no_admin;
 use super::serve::{Signals, Sockets};
 use super::service::Manager;
-use super::{Failure, Output, fetch, output, warn_of};
+use super::{Failure, Output, node_dir, output, warnings};
 use clap::{Args, Subcommand};
-use hyper::Method;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xsan_api::client::Client;
+use xsan_api::text::counted;
+use xsan_api::{CreateToken, Done, JoinToken, TokenInfo, route};
 use xsan_env::net::UnixOptions;
 use xsan_env::quote::shell;
 use xsan_env::{Env, descriptors, os};
 use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::Tls;
-use xsan_host::ClusterError;
-use xsan_host::admin::api::{CreateToken, Done, JoinToken, TokenInfo};
-use xsan_host::admin::client::Client;
-use xsan_host::join::{self, JoinOptions, Place, identity, preflight, unfinished};
-use xsan_host::serving::HostExports;
+use xsan_host::join::{self, JoinOptions, Place, preflight, unfinished};
 use xsan_host::settings::{self, Settings};
-use xsan_host::{Host, HostOptions};
+use xsan_host::{ClusterError, Host, HostOptions};
 use xsan_types::format_bytes;
-
-/// Where a host's node lies, if nobody says otherwise.
-pub(super) const DIR: &str = "/var/lib/xsan";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
@@ -45,7 +43,7 @@ pub(super) enum ClusterCommand {
   h1# xsan pool create --ec 2+1 && xsan volume create vm1 --size 100GiB")]
     Init(Box<NewNode>),
     /// Restore quorum when most or all node directories are lost for good, from a surviving replica or from the data disks.
-    Recover(Box<super::recover::RecoverArgs>),
+    Recover(Box<recover::RecoverArgs>),
     /// Create a join token for more hosts, or list and revoke tokens.
     #[command(args_conflicts_with_subcommands = true)]
     Token {
@@ -128,18 +126,15 @@ impl RunArgs {
 pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, output: Output) -> Result<(), Failure> {
     match command {
         ClusterCommand::Init(node) => init(*node, output).await,
-        ClusterCommand::Recover(args) => super::recover::run(*args, client, output).await,
+        ClusterCommand::Recover(args) => recover::run(*args, client, output).await,
         ClusterCommand::Token { command: Some(command), .. } => {
-            token(&client.ok_or_else(super::no_admin)?, command, output).await
+            token(&client.ok_or_else(no_admin)?, command, output).await
         }
         ClusterCommand::Token { command: None, seconds, uses } => {
-            let client = client.ok_or_else(super::no_admin)?;
+            let client = client.ok_or_else(no_admin)?;
             let request = CreateToken { seconds, uses };
-            let token: JoinToken = client.call(Method::POST, "/v1/tokens", &request).await?;
-            match output {
-                Output::Json => output::json(&token),
-                Output::Text => output::put(&token.token),
-            }
+            let token: JoinToken = client.post("/v1/tokens", &request).await?;
+            output::done(output, &token, &token.token);
             Ok(())
         }
     }
@@ -148,14 +143,11 @@ pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, out
 async fn token(client: &Client, command: TokenCommand, output: Output) -> Result<(), Failure> {
     match command {
         TokenCommand::List => {
-            let tokens: Vec<TokenInfo> = client.call(Method::GET, "/v1/tokens", &Done {}).await?;
-            match output {
-                Output::Json => output::json(&tokens),
-                Output::Text => output::tokens(&tokens),
-            }
+            let tokens: Vec<TokenInfo> = client.get("/v1/tokens").await?;
+            output::show(output, &tokens, || output::tokens(&tokens));
         }
         TokenCommand::Revoke { token } => {
-            let done: Done = client.call(Method::DELETE, &format!("/v1/tokens/{token}"), &Done {}).await?;
+            let done: Done = client.delete(&route!("/v1/tokens/{}", token), &Done {}).await?;
             output::done(output, &done, &format!("token {token} revoked"));
         }
     }
@@ -169,8 +161,7 @@ async fn init(node: NewNode, output: Output) -> Result<(), Failure> {
     let token = if !node.no_start && node.resume(&env, &mut place, None).await? {
         start_daemon(&env, &place).await?;
         let request = CreateToken { seconds: join::TOKEN_FOR.as_secs(), uses: join::TOKEN_USES };
-        let client = Client::new(env.clone(), place.dir.join("admin.sock"));
-        client.call::<JoinToken>(Method::POST, "/v1/tokens", &request).await?.token
+        node_dir::client(&place.dir).post::<JoinToken>("/v1/tokens", &request).await?.token
     } else {
         preflight::check_first(&env, &place, node.skip_network_checks).await?;
         let token = join::found(&env, &place, false, join::TOKEN_USES).await?;
@@ -204,13 +195,13 @@ pub(super) async fn join(args: JoinArgs, output: Output) -> Result<(), Failure> 
     let name = &place.settings.name;
     if !args.node.no_start {
         start_daemon(&env, &place).await?;
-        warn_of_inheritance(&Client::new(env.clone(), place.dir.join("admin.sock")), name).await;
+        warn_of_inheritance(&node_dir::client(&place.dir), name).await;
     }
     let disks = match kept {
         0 => own_file(&place),
         kept => format!(
             "\nfound data of this cluster on {}. The daemon checks each disk before serving it: see `xsan health`",
-            output::counted(kept, "disk")
+            counted(kept, "disk")
         ),
     };
     let text = format!("{name} has joined the cluster{disks}");
@@ -240,8 +231,8 @@ async fn enter(env: &Env, args: &JoinArgs, peers: &[String], place: &mut Place) 
 
 /// A host that replaces another one has its share of the data, and its drain.
 async fn warn_of_inheritance(client: &Client, name: &str) {
-    warn_of(client, "DEVICE_SMALL", name).await;
-    let nodes = fetch(client).await.map(|status| status.nodes).unwrap_or_default();
+    warnings::warn_of(client, "DEVICE_SMALL", name).await;
+    let nodes = client.status().await.map(|status| status.nodes).unwrap_or_default();
     if nodes.iter().any(|node| node.name == name && node.state == "draining") {
         output::remark(&format!(
             "warning: {name} is drained, like the host that it replaces\n  to store data on it again: `xsan node drain {name} --cancel`"
@@ -262,25 +253,6 @@ fn own_file(place: &Place) -> String {
     }
 }
 
-/// What to do when nobody answers at a daemon's admin socket.
-pub(super) fn how_to_reach(socket: &Path, error: &std::io::Error) -> String {
-    let dir = socket.parent().unwrap_or(Path::new("."));
-    if error.kind() == std::io::ErrorKind::PermissionDenied {
-        "only the daemon's user can use this socket: try sudo".into()
-    } else if xsan_host::recover::is_interrupted(dir) {
-        format!("a cluster recovery was interrupted on this host: {}", xsan_host::recover::REPEAT)
-    } else if !dir.join(identity::FILE).exists() {
-        let tried = socket.display();
-        format!(
-            "start a cluster with `xsan dev --dir DIR`, or specify its socket: --admin DIR/admin.sock, or DIR/n1/admin.sock with --processes (tried {tried})"
-        )
-    } else if dir == Path::new(DIR) {
-        "start this host's daemon: `systemctl start xsan`, or `xsan node run` without systemd".into()
-    } else {
-        format!("start this node's daemon: `xsan node run --config {}`", shell(dir.join(settings::FILE)))
-    }
-}
-
 pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     descriptors::raise_limit();
     let env = os::OsRuntime::current();
@@ -290,7 +262,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let config =
         std::path::absolute(&args.config).map_err(ClusterError::io("cannot resolve the path of the settings"))?;
     let dir = config.parent().unwrap_or(Path::new("/")).to_owned();
-    super::recover::refuse_interrupted(&dir)?;
+    recover::refuse_interrupted(&dir)?;
     let settings = Settings::read(&config)?;
     let unix = UnixOptions { mode: settings.mode()?, group: settings.socket_group.clone() };
     let is_for_qemu = settings.is_socket_for_qemu();
@@ -299,8 +271,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let limits = Limits { tcp_multi_conn: settings.nbd_multi_conn, ..Limits::default() };
     let host = Host::open(&env, &dir, settings, HostOptions::default()).await?;
     host.set_settings_file(config.clone());
-    let exports = Arc::new(HostExports(Arc::clone(&host)));
-    let gateway = Server::new(env.clone(), host.buffers().clone(), exports, limits);
+    let gateway = Server::new(env.clone(), host.buffers().clone(), host.serving().clone(), limits);
     host.set_gateway(gateway.clone());
     let sockets = Sockets { dir: dir.clone(), unix, for_qemu: is_for_qemu, tcp, metrics };
     let serving = sockets.serve(&env, Arc::<Host>::clone(&host), &gateway).await;
@@ -316,7 +287,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let name = &host.settings().name;
     output::announce!("xsan: node {name} ready in {seconds:.2} s ({})", host.backend());
     serving.introduce();
-    let readiness = env.spawn("readiness", manager.clone().tell_when_ready(Arc::clone(&host)));
+    let readiness = env.spawn("readiness", manager.clone().notify_when_ready(Arc::clone(&host)));
     let mut replica = host.group().status();
     let stdin = async {
         match args.until_stdin_ends {
@@ -350,10 +321,10 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     };
     tracing::info!(is_faulty, "shutting down");
     readiness.abort();
-    manager.tell("STOPPING=1\nSTATUS=handing over volumes");
+    manager.notify("STOPPING=1\nSTATUS=handing over volumes");
     // Clients at service addresses go on elsewhere: they are not told that this is the end.
-    host.leave_addresses().await;
-    host.volumes().wait_no_longer();
+    host.serving().addresses().release_all().await;
+    host.volumes().stop_waiting_for_space();
     serving.end(&gateway).await;
     host.close().await;
     // Gone already if somebody tidied up.

@@ -1,19 +1,18 @@
-//! `xsan job` and `xsan scrub`: what the cluster does beside serving guests.
+//! `xsan job` and `xsan scrub`: background work.
 
-use super::output::line;
-use super::{Failure, Output, fetch, output, warn_of};
+use super::output::{self, line};
+use super::{Failure, Output, warnings};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use hyper::Method;
-use raft_meta::Job;
+use std::collections::BTreeMap;
 use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::{Done, Job, JobStatus, NodeStatus, PauseJob, ScrubStarted, route};
 use xsan_env::os;
-use xsan_host::admin::api::{Done, JobStatus, NodeStatus, PauseJob, ScrubStarted};
-use xsan_host::admin::client::Client;
 use xsan_types::format_bytes;
 
-/// How often `watch` looks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The interval of `watch`.
+const POLL_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum JobCommand {
@@ -54,14 +53,14 @@ fn job_name() -> impl TypedValueParser<Value = Job> {
 
 pub(super) async fn job(client: &Client, command: JobCommand, output: Output) -> Result<(), Failure> {
     match command {
-        JobCommand::List => print(&fetch(client).await?.jobs, output),
+        JobCommand::List => print(&client.status().await?.jobs, output),
         JobCommand::Watch => loop {
-            let jobs = fetch(client).await?.jobs;
+            let jobs = client.status().await?.jobs;
             print(&jobs, output);
             if jobs.is_empty() {
                 return Ok(());
             }
-            os::OsRuntime::current().sleep(LOOK_EVERY).await;
+            os::OsRuntime::current().sleep(POLL_EVERY).await;
         },
         JobCommand::Pause { job } => pause(client, job, true, output).await?,
         JobCommand::Resume { job } => pause(client, job, false, output).await?,
@@ -70,7 +69,7 @@ pub(super) async fn job(client: &Client, command: JobCommand, output: Output) ->
 }
 
 async fn pause(client: &Client, job: Job, paused: bool, output: Output) -> Result<(), Failure> {
-    let done: Done = client.call(Method::PATCH, &format!("/v1/jobs/{job}"), &PauseJob { paused }).await?;
+    let done: Done = client.patch(&route!("/v1/jobs/{}", job), &PauseJob { paused }).await?;
     let text = match paused {
         true => format!("{job} paused; resume with `xsan job resume {job}`"),
         false => format!("{job} resumed"),
@@ -92,21 +91,15 @@ fn print(jobs: &[JobStatus], output: Output) {
         let state = job.reason.as_ref().map_or_else(|| state.to_owned(), |reason| format!("{state}: {reason}"));
         vec![job.job.clone(), job.subject.clone(), bytes(job.done_bytes), bytes(job.total_bytes), rate, left, state]
     };
-    match output {
-        Output::Json => output::json(&jobs),
-        Output::Text if jobs.is_empty() => line!("no background jobs"),
-        Output::Text => {
-            let header = ["job", "target", "done", "total", "rate", "time left", "state"];
-            output::table(&header, &[2, 3, 4, 5], jobs.iter().map(row).collect());
-        }
-    }
+    let header = ["job", "target", "done", "total", "rate", "time left", "state"];
+    output::list(output, jobs, "no background jobs", &header, &[2, 3, 4, 5], row);
 }
 
 pub(super) async fn scrub(client: &Client, command: ScrubCommand, output: Output) -> Result<(), Failure> {
     match command {
         ScrubCommand::Start => {
-            let started: ScrubStarted = client.call(Method::POST, "/v1/scrub", &Done {}).await?;
-            warn_of(client, "JOB_PAUSED", "scrub").await;
+            let started: ScrubStarted = client.post("/v1/scrub", &Done {}).await?;
+            warnings::warn_of(client, "JOB_PAUSED", "scrub").await;
             let silent = match started.silent.is_empty() {
                 true => String::new(),
                 false => format!(" except on {} (offline, or running an older release)", started.silent.join(", ")),
@@ -115,14 +108,9 @@ pub(super) async fn scrub(client: &Client, command: ScrubCommand, output: Output
             output::done(output, &started, &text);
         }
         ScrubCommand::Report => {
-            let nodes = fetch(client).await?.nodes;
-            match output {
-                Output::Json => {
-                    let told = nodes.iter().map(|node| (&node.name, &node.scrub));
-                    output::json(&told.collect::<std::collections::BTreeMap<_, _>>());
-                }
-                Output::Text => report(&nodes),
-            }
+            let nodes = client.status().await?.nodes;
+            let reports: BTreeMap<_, _> = nodes.iter().map(|node| (&node.name, &node.scrub)).collect();
+            output::show(output, &reports, || report(&nodes));
         }
     }
     Ok(())
@@ -137,14 +125,14 @@ fn report(nodes: &[NodeStatus]) {
         minutes => format!("{} days ago", minutes / 1440),
     };
     let row = |node: &NodeStatus| {
-        let Some(told) = &node.scrub else { return vec![node.name.clone(), "unknown".into(), "-".into(), "-".into()] };
-        let unread = if told.unread > 0 { format!(" (shards not read: {})", told.unread) } else { String::new() };
-        let last = told.ended_millis.map_or_else(|| "never".to_owned(), ago) + &unread;
-        let now = match told.is_running {
-            true => format!("{} of {}", format_bytes(told.done_bytes), format_bytes(told.total_bytes)),
+        let Some(scrub) = &node.scrub else { return vec![node.name.clone(), "unknown".into(), "-".into(), "-".into()] };
+        let unread = if scrub.unread > 0 { format!(" (shards not read: {})", scrub.unread) } else { String::new() };
+        let last = scrub.ended_millis.map_or_else(|| "never".to_owned(), ago) + &unread;
+        let now = match scrub.is_running {
+            true => format!("{} of {}", format_bytes(scrub.done_bytes), format_bytes(scrub.total_bytes)),
             false => "-".to_owned(),
         };
-        vec![node.name.clone(), last, now, told.damage.len().to_string()]
+        vec![node.name.clone(), last, now, scrub.damage.len().to_string()]
     };
     output::table(&["node", "last scrub", "progress", "damaged shards"], &[3], nodes.iter().map(row).collect());
     for (node, damage) in

@@ -3,15 +3,14 @@
 use super::image::Progress;
 use super::output::{self, line};
 use super::{Failure, Output};
-use hyper::Method;
 use serde::Serialize;
 use std::time::Duration;
+use xsan_api::client::{Client, ClientError};
+use xsan_api::{LostData, LostRange, Unreadable, route};
 use xsan_env::os::OsRuntime;
-use xsan_host::admin::api::{Done, LostData, LostRange, Unreadable};
-use xsan_host::admin::client::{Client, ClientError};
 use xsan_types::format_bytes;
 
-/// A host that is restarted is not to end hours of reading.
+/// Requests are retried, so that the restart of a host does not end hours of reading.
 const TRIES: u32 = 4;
 const AGAIN_AFTER: Duration = Duration::from_secs(2);
 
@@ -23,37 +22,31 @@ struct Read {
     unreadable: Vec<LostRange>,
 }
 
-/// Tells what is known without reading.
-pub(super) async fn tell(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
+/// Prints what is known without reading the volume.
+pub(super) async fn show(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
     let known = ask(client, name).await?;
-    match output {
-        Output::Json => output::json(&known),
-        Output::Text => print_known(name, &known),
-    }
+    output::show(output, &known, || print_known(name, &known));
     Ok(())
 }
 
-/// Has its server read all of a volume.
+/// Makes the owner of a volume read all of it.
 pub(super) async fn read(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
     let progress = Progress::new(0);
     let unreadable = progress.during(find_unreadable(client, name, &progress)).await?;
     let read = Read { known: ask(client, name).await?, unreadable };
-    match output {
-        Output::Json => output::json(&read),
-        Output::Text => print_read(name, &read),
-    }
+    output::show(output, &read, || print_read(name, &read));
     Ok(())
 }
 
 async fn ask(client: &Client, name: &str) -> Result<LostData, Failure> {
-    Ok(client.call(Method::GET, &format!("/v1/volumes/{name}/lost"), &Done {}).await?)
+    Ok(client.get(&route!("/v1/volumes/{}/lost", name)).await?)
 }
 
 async fn find_unreadable(client: &Client, name: &str, progress: &Progress) -> Result<Vec<LostRange>, Failure> {
     let mut found = Unreadable::default();
     loop {
-        let path = format!("/v1/volumes/{name}/unreadable?from={}", found.end);
-        found.append(ask_patiently(client, &path).await?);
+        let path = route!("/v1/volumes/{}/unreadable?from={}", name, found.end);
+        found.append(get_with_retries(client, &path).await?);
         progress.set(found.end, found.size);
         if found.end >= found.size {
             return Ok(found.ranges);
@@ -61,10 +54,10 @@ async fn find_unreadable(client: &Client, name: &str, progress: &Progress) -> Re
     }
 }
 
-async fn ask_patiently(client: &Client, path: &str) -> Result<Unreadable, ClientError> {
+async fn get_with_retries(client: &Client, path: &str) -> Result<Unreadable, ClientError> {
     let mut tries = 1;
     loop {
-        match client.call(Method::GET, path, &Done {}).await {
+        match client.get(path).await {
             Err(ClientError::Refused(error)) if error.kind == "unavailable" && tries < TRIES => tries += 1,
             answer => return answer,
         }

@@ -1,6 +1,5 @@
-//! The command line.
+//! The command line: its definition, and the dispatch to the module of each command.
 
-mod address;
 mod arguments;
 mod backup;
 mod compliance;
@@ -9,6 +8,7 @@ mod debug;
 mod dev;
 mod device;
 mod explain;
+mod failure;
 mod generate;
 mod host;
 mod image;
@@ -17,18 +17,18 @@ mod log;
 mod lost;
 mod moves;
 mod node;
+mod node_dir;
 mod option;
 mod outlook;
 mod output;
 mod policy;
 mod pool;
-mod processes;
-mod recover;
 mod reservable;
 mod salvage;
 mod serve;
 mod service;
 mod snapshot;
+mod status;
 mod support;
 mod tier;
 mod top;
@@ -36,20 +36,19 @@ mod trash;
 mod virt;
 mod virtio;
 mod volume;
+mod warnings;
 
 use self::arguments::name;
 use self::device::DeviceCommand;
+use self::failure::{Failure, no_admin, refused};
 use self::node::NodeCommand;
-use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
-use hyper::Method;
+use self::output::Output;
+use clap::{CommandFactory, Parser, Subcommand};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use xsan_api::client::Client;
 use xsan_env::os;
-use xsan_host::admin::api::{ApiError, ClusterStatus, Done, Outlook, WhatIf};
-use xsan_host::admin::client::{Client, ClientError};
-use xsan_host::events::Event;
-use xsan_host::join::identity;
 
 /// Heading that keeps the options of all commands apart from those of one command.
 const GLOBAL: &str = "Global options";
@@ -58,7 +57,7 @@ const GLOBAL: &str = "Global options";
 #[derive(Debug, Parser)]
 #[command(
     name = "xsan",
-    version = crate::VERSION,
+    version = crate::version::VERSION,
     after_help = "Examples:
   xsan dev --dir /var/tmp/xsan &                    # run a six-node test cluster in one process
   export XSAN_ADMIN=/var/tmp/xsan/admin.sock        # direct the other commands to it
@@ -84,14 +83,6 @@ struct Cli {
     log: Option<String>,
     #[command(subcommand)]
     command: Command,
-}
-
-/// How results are printed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Output {
-    // No doc comments: clap would list the values at length in the help of every command.
-    Text,
-    Json,
 }
 
 #[derive(Debug, Subcommand)]
@@ -204,87 +195,7 @@ enum Command {
     },
 }
 
-/// What a command ends with when it does not end well.
-enum Failure {
-    Client(ClientError),
-    Cluster(xsan_host::ClusterError),
-    /// Wrong use, with the next step.
-    Usage(String, Option<String>),
-    /// There are problems, which were told already.
-    Unhealthy,
-}
-
-/// How a command ends that was asked whether all is well, and found that it is not (docs/errors.md).
-const UNHEALTHY: u8 = 3;
-
-/// Something that is not so, as the admin API would say it.
-fn refused(kind: &str, message: String, next_step: &str) -> Failure {
-    let next_step = Some(next_step.to_owned()).filter(|next| !next.is_empty());
-    Failure::Client(ClientError::Refused(ApiError { kind: kind.to_owned(), message, next_step }))
-}
-
-impl From<ClientError> for Failure {
-    fn from(error: ClientError) -> Self {
-        Self::Client(error)
-    }
-}
-
-impl From<xsan_host::ClusterError> for Failure {
-    fn from(error: xsan_host::ClusterError) -> Self {
-        Self::Cluster(error)
-    }
-}
-
-/// Exit codes by kind (docs/errors.md).
-fn exit_code(kind: &str) -> u8 {
-    match kind {
-        "invalid" => 2,
-        "not_found" => 4,
-        "exists" => 5,
-        "no_space" => 6,
-        "unavailable" => 7,
-        "fenced" => 8,
-        "corrupt" => 9,
-        "closed" => 10,
-        _ => 1,
-    }
-}
-
-impl Failure {
-    /// In the form of the admin API; `None`: it was told already.
-    fn error(&self) -> Option<ApiError> {
-        let (kind, message, next_step) = match self {
-            Self::Unhealthy => return None,
-            Self::Client(error @ ClientError::Connect { path, source }) => {
-                ("unavailable".to_owned(), error.to_string(), Some(host::how_to_reach(path, source)))
-            }
-            Self::Client(ClientError::Refused(error)) => {
-                (error.kind.clone(), error.message.clone(), error.next_step.clone())
-            }
-            Self::Client(error) => ("internal".to_owned(), error.to_string(), None),
-            Self::Cluster(error) => {
-                (xsan_host::admin::server::kind_name(error.kind()).to_owned(), error.to_string(), error.next_step())
-            }
-            Self::Usage(message, next) => ("invalid".to_owned(), message.clone(), next.clone()),
-        };
-        Some(ApiError { kind, message, next_step })
-    }
-
-    /// The same, with what became of things.
-    fn and(self, more: &str) -> Self {
-        let with_more = |error: ApiError| ApiError { message: format!("{}; {more}", error.message), ..error };
-        self.error().map_or(self, |error| Self::Client(ClientError::Refused(with_more(error))))
-    }
-
-    /// Tells it on stderr, and with what the process ends.
-    fn report(&self, output: Output) -> ExitCode {
-        let Some(error) = self.error() else { return ExitCode::from(UNHEALTHY) };
-        output::error(output, &error);
-        ExitCode::from(exit_code(&error.kind))
-    }
-}
-
-/// Parses the command line and does it.
+/// Parses the command line and runs the command.
 pub fn run() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
@@ -300,9 +211,7 @@ pub fn run() -> ExitCode {
     };
     let runtime = match os::build_runtime(workers) {
         Ok(runtime) => runtime,
-        Err(error) => {
-            return Failure::Cluster(xsan_host::ClusterError::io("cannot start the I/O runtime")(error)).report(output);
-        }
+        Err(error) => return Failure::io("cannot start the I/O runtime")(error).report(output),
     };
     let outcome = runtime.block_on(dispatch(cli));
     // Work on blocking threads (an fsync under way) ends with the process.
@@ -313,7 +222,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Whether `--output json` was said, on a command line that is wrong elsewhere.
+/// Whether a command line that cannot be parsed contains `--output json`.
 fn wants_json() -> bool {
     let words: Vec<_> = std::env::args_os().collect();
     words.iter().any(|word| word == "--output=json") || words.windows(2).any(|two| two == ["--output", "json"])
@@ -343,10 +252,10 @@ fn init_logs(filter: Option<&str>, server: bool) {
 async fn dispatch(cli: Cli) -> Result<(), Failure> {
     let admin = cli.admin;
     let client = || -> Result<Client, Failure> {
-        let socket = admin.clone().or_else(installed_socket).ok_or_else(no_admin)?;
+        let socket = admin.clone().or_else(node_dir::installed_socket).ok_or_else(no_admin)?;
         let is_waiting =
             || output::remark("still waiting for the daemon; `xsan health` shows whether the cluster is blocked");
-        Ok(Client::new(os::OsRuntime::current(), socket).telling(is_waiting))
+        Ok(Client::new(os::OsRuntime::current(), socket).on_slow_response(is_waiting))
     };
     match cli.command {
         Command::Dev(args) => dev::run(args).await,
@@ -358,17 +267,16 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         }
         Command::Debug(command) => debug::run(command, cli.output).await,
         Command::SupportBundle(args) => support::run(args, admin.clone(), cli.output).await,
-        Command::Generate(command) => generate::run(command),
-        Command::Status => status(&client()?, cli.output).await,
-        Command::Health => health(&client()?, cli.output).await,
+        Command::Generate(command) => generate::run(Cli::command(), command),
+        Command::Status => status::status(&client()?, cli.output).await,
+        Command::Health => status::health(&client()?, cli.output).await,
         Command::Explain(args) => explain::run(&client()?, args, cli.output).await,
         Command::Compliance => compliance::run(&client()?, cli.output).await,
         Command::Top(args) => top::run(&client()?, args, cli.output).await,
-        Command::WhatIf { lose } => what_if(&client()?, lose, cli.output).await,
-        Command::Events { follow } => events(&client()?, follow, cli.output).await,
+        Command::WhatIf { lose } => status::what_if(&client()?, lose, cli.output).await,
+        Command::Events { follow } => status::events(&client()?, follow, cli.output).await,
         Command::Device(DeviceCommand::Scan(args)) => host::scan::run(args, client().ok(), cli.output).await,
-        Command::Device(DeviceCommand::List) => device::list(&client()?, cli.output).await,
-        Command::Device(command) => moves::device(&client()?, command, cli.output).await,
+        Command::Device(command) => device::run(&client()?, command, cli.output).await,
         Command::Job(command) => jobs::job(&client()?, command, cli.output).await,
         Command::Scrub(command) => jobs::scrub(&client()?, command, cli.output).await,
         Command::Pool(command) => pool::run(&client()?, command, cli.output).await,
@@ -386,87 +294,6 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
     }
 }
 
-/// The socket of the daemon that is installed on this host, if there is one; it need not run.
-fn installed_socket() -> Option<PathBuf> {
-    let dir = PathBuf::from(host::DIR);
-    let socket = dir.join("admin.sock");
-    (dir.join(identity::FILE).exists() || socket.exists() || xsan_host::recover::is_interrupted(&dir)).then_some(socket)
-}
-
-fn no_admin() -> Failure {
-    Failure::Usage(
-        "no cluster found: this host is not a cluster node, and no admin socket was specified".into(),
-        Some(
-            "run `xsan cluster init` or `xsan node join`; for another cluster, pass --admin DIR/admin.sock or set XSAN_ADMIN"
-                .into(),
-        ),
-    )
-}
-
-async fn fetch(client: &Client) -> Result<ClusterStatus, Failure> {
-    Ok(client.call(Method::GET, "/v1/status", &Done {}).await?)
-}
-
-/// Tells on stderr what `xsan health` has against the command that was just given. That is done either way.
-async fn warn_of(client: &Client, code: &str, subject: &str) {
-    let problems = fetch(client).await.map(|status| status.problems).unwrap_or_default();
-    for problem in problems.iter().filter(|problem| problem.code == code && problem.subject == subject) {
-        output::remark(&format!("warning: {}\n  {}", problem.message, problem.advice));
-    }
-}
-
-async fn status(client: &Client, output: Output) -> Result<(), Failure> {
-    let status = fetch(client).await?;
-    match output {
-        Output::Json => output::json(&status),
-        Output::Text => output::status(&status),
-    }
-    let serves = status.health != "stalled" && !status.pools.is_empty();
-    if serves { Ok(()) } else { Err(Failure::Unhealthy) }
-}
-
-async fn health(client: &Client, output: Output) -> Result<(), Failure> {
-    let status = fetch(client).await?;
-    match output {
-        Output::Json => output::json(&status.problems),
-        Output::Text => output::problems(&status.problems),
-    }
-    if status.problems.iter().any(|problem| problem.affects_health()) { Err(Failure::Unhealthy) } else { Ok(()) }
-}
-
-async fn what_if(client: &Client, mut lose: Vec<String>, output: Output) -> Result<(), Failure> {
-    lose.sort();
-    lose.dedup();
-    let names = lose.join(", ");
-    let outlook: Outlook = client.call(Method::POST, "/v1/what-if", &WhatIf { lose }).await?;
-    match output {
-        Output::Json => output::json(&outlook),
-        Output::Text => output::outlook(&names, &outlook),
-    }
-    if outlook.survives == Some(true) { Ok(()) } else { Err(Failure::Unhealthy) }
-}
-
-async fn events(client: &Client, follow: bool, output: Output) -> Result<(), Failure> {
-    // To wait is what it is asked for.
-    let client = &client.clone().telling(|| {});
-    let (mut after, wait) = (0, if follow { 30 } else { 0 });
-    loop {
-        let path = format!("/v1/events?after={after}&wait={wait}");
-        let events: Vec<Event> = client.call(Method::GET, &path, &Done {}).await?;
-        for event in &events {
-            match output {
-                // One document a line: a stream has no end to close a list at.
-                Output::Json => output::put(&serde_json::to_string(event).unwrap_or_default()),
-                Output::Text => output::event(event),
-            }
-        }
-        if !follow {
-            return Ok(());
-        }
-        after = events.last().map_or(after, |event| event.number);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -474,27 +301,5 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn every_kind_has_its_documented_exit_code() {
-        use xsan_types::ErrorKind as K;
-        let page = include_str!("../../../docs/errors.md");
-        let kinds = [
-            (K::Invalid, 2),
-            (K::NotFound, 4),
-            (K::Exists, 5),
-            (K::NoSpace, 6),
-            (K::Unavailable, 7),
-            (K::Fenced, 8),
-            (K::Corrupt, 9),
-            (K::Closed, 10),
-            (K::Internal, 1),
-        ];
-        for (kind, code) in kinds {
-            assert_eq!(exit_code(xsan_host::admin::server::kind_name(kind)), code);
-            let row = page.lines().find(|line| line.starts_with(&format!("| {kind:?} |"))).expect("a row for the kind");
-            assert_eq!(row.split('|').nth(4).map(str::trim), Some(&*code.to_string()), "{row}");
-        }
     }
 }

@@ -1,11 +1,12 @@
 //! `xsan node …`
 
 use super::arguments::{name, seconds};
-use super::{Failure, Output, fetch, host, moves, outlook, output, volume};
+use super::consent::confirm;
+use super::{Failure, Output, host, moves, output, warnings};
 use clap::Subcommand;
-use hyper::Method;
-use xsan_host::admin::api::{Done, Maintenance, RenameNode, StopNode};
-use xsan_host::admin::client::Client;
+use serde::Serialize;
+use xsan_api::client::Client;
+use xsan_api::{ClusterStatus, Done, DrainNode, Maintenance, Outlook, RenameNode, StopNode, VolumeInfo, route};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NodeCommand {
@@ -105,54 +106,101 @@ pub(super) enum NodeCommand {
 pub(super) async fn run(client: &Client, command: NodeCommand, output: Output) -> Result<(), Failure> {
     match command {
         NodeCommand::List => {
-            let nodes = fetch(client).await?.nodes;
-            match output {
-                Output::Json => output::json(&nodes),
-                Output::Text => output::nodes(&nodes),
-            }
+            let nodes = client.status().await?.nodes;
+            output::show(output, &nodes, || output::nodes(&nodes));
         }
         NodeCommand::Join(_) | NodeCommand::Run(_) => unreachable!("done without a client"),
         NodeCommand::Show { name } => {
-            let nodes = fetch(client).await?.nodes;
-            let node = nodes.iter().find(|node| node.name == name);
-            let node = node.ok_or_else(|| xsan_host::ClusterError::NoNode(name.clone()))?;
-            match output {
-                Output::Json => output::json(node),
-                Output::Text => output::node(node),
-            }
+            let status = client.status().await?;
+            let node = status.node(&name)?;
+            output::show(output, node, || output::node(node));
         }
         NodeCommand::Rename { name, new_name } => {
             let request = RenameNode { name: new_name.clone() };
-            let done: Done = client.call(Method::PATCH, &format!("/v1/nodes/{name}"), &request).await?;
+            let done: Done = client.patch(&route!("/v1/nodes/{}", name), &request).await?;
             output::done(output, &done, &format!("node {name} renamed to {new_name}"));
         }
         NodeCommand::Remove { name, yes } => {
-            volume::confirm(yes, &format!("Remove node {name} permanently? It cannot rejoin the cluster."))?;
-            let done: Done = client.call(Method::DELETE, &format!("/v1/nodes/{name}"), &Done {}).await?;
+            confirm(yes, &format!("Remove node {name} permanently? It cannot rejoin the cluster."))?;
+            let done: Done = client.delete(&route!("/v1/nodes/{}", name), &Done {}).await?;
             output::done(output, &done, &format!("node {name} removed"));
         }
-        NodeCommand::Maintenance { name, time, end: _ } => maintenance(client, name, time, output).await?,
-        NodeCommand::Drain { name, cancel, no_wait } => moves::drain(client, &name, cancel, no_wait, output).await?,
+        NodeCommand::Maintenance { name, time, end: _ } => {
+            let request = Maintenance { seconds: time.unwrap_or(0) };
+            let done: Done = client.post(&route!("/v1/nodes/{}/maintenance", name), &request).await?;
+            match time {
+                Some(_) => may_stop(client, &name, output).await?,
+                None => output::done(output, &done, &format!("node {name} is no longer in maintenance mode")),
+            }
+        }
+        NodeCommand::Drain { name, cancel, no_wait } => {
+            let done: Done = client.post(&route!("/v1/nodes/{}/drain", name), &DrainNode { cancel }).await?;
+            warnings::warn_of(client, "JOB_PAUSED", "moves").await;
+            let text = if cancel {
+                format!("drain of node {name} cancelled; the cluster rebalances data back while the node is up")
+            } else if no_wait {
+                format!("node {name} is draining; `xsan status` shows the progress")
+            } else {
+                moves::wait_for_evacuation(client, |node, _| node.name == name).await?;
+                let outlook = client.what_if(vec![name.clone()]).await?;
+                format!("node {name} {}", drained(&client.status().await?, &outlook, &name))
+            };
+            output::done(output, &done, &text);
+        }
         NodeCommand::Stop { name, crash } => {
-            let path = format!("/v1/nodes/{name}/stop");
-            let done: Done = client.call(Method::POST, &path, &StopNode { crash }).await?;
+            let done: Done = client.post(&route!("/v1/nodes/{}/stop", name), &StopNode { crash }).await?;
             output::done(output, &done, &format!("node {name} stopped; start it again with `xsan node start {name}`"));
         }
         NodeCommand::Start { name } => {
-            let done: Done = client.call(Method::POST, &format!("/v1/nodes/{name}/start"), &Done {}).await?;
+            let done: Done = client.post(&route!("/v1/nodes/{}/start", name), &Done {}).await?;
             output::done(output, &done, &format!("node {name} started"));
         }
     }
     Ok(())
 }
 
-/// Begins a node's maintenance, or ends it. Scripts stop the node after exit code 0. So it fails if guests would then wait.
-async fn maintenance(client: &Client, name: String, time: Option<u32>, output: Output) -> Result<(), Failure> {
-    let request = Maintenance { seconds: time.unwrap_or(0) };
-    let done: Done = client.call(Method::POST, &format!("/v1/nodes/{name}/maintenance"), &request).await?;
-    if time.is_none() {
-        output::done(output, &done, &format!("node {name} is no longer in maintenance mode"));
-        return Ok(());
+/// Says whether a node in maintenance may be stopped. Scripts stop it after exit code 0, so this fails if guests would then wait.
+async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
+    #[derive(Serialize)]
+    struct Answer {
+        may_stop: bool,
+        #[serde(flatten)]
+        outlook: Outlook,
     }
-    outlook::may_stop(client, &name, output).await
+    let mut outlook = client.what_if(vec![name.to_owned()]).await?;
+    let guests = guests_left(&client.status().await?, name);
+    outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
+    let may_stop = outlook.survives == Some(true) && guests.is_none();
+    let text = if may_stop {
+        let notes: String = outlook.reasons.iter().map(|reason| format!("\n  - {reason}")).collect();
+        format!(
+            "node {name} is in maintenance mode and can be stopped; its data is not rebuilt during the maintenance{notes}"
+        )
+    } else {
+        format!("node {name} is in maintenance mode, but do not stop it yet: {}", outlook.reasons.join("; "))
+    };
+    output::done(output, &Answer { may_stop, outlook }, &text);
+    if may_stop { Ok(()) } else { Err(Failure::Unhealthy) }
+}
+
+/// Says whether a node that holds no more data can be shut down.
+fn drained(status: &ClusterStatus, outlook: &Outlook, name: &str) -> String {
+    match guests_left(status, name) {
+        None if outlook.quorum == Some(false) => {
+            "is drained, but do not stop it yet: the metadata would lose quorum".to_owned()
+        }
+        None => "is drained and can be shut down".to_owned(),
+        Some(guests) => format!("is drained, but {guests}"),
+    }
+}
+
+/// Advice about the guests that would lose their disks with a node. Only volumes with a service address fail over.
+fn guests_left(status: &ClusterStatus, name: &str) -> Option<String> {
+    let is_used =
+        |volume: &&VolumeInfo| volume.clients > 0 && volume.address.is_none() && volume.node.as_deref() == Some(name);
+    let used: Vec<&str> = status.volumes.iter().filter(is_used).map(|volume| volume.name.as_str()).collect();
+    let (first, all) = (used.first()?, used.join(", "));
+    Some(format!(
+        "still serves {all} to guests; migrate them to another host first (on that host: `xsan volume attach {first}`)"
+    ))
 }

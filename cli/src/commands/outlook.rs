@@ -1,40 +1,10 @@
-//! What commands say about the failures that the cluster survives.
+//! Describes the fault tolerance of new pools and volumes.
 
-use super::{Failure, Output, fetch, moves, output};
-use hyper::Method;
+use super::{Failure, Output, output};
 use serde::Serialize;
-use xsan_api::text::unusable_capacity;
-use xsan_host::admin::api::{ClusterStatus, CreatedPool, Outlook, PoolStatus, VolumeInfo, WhatIf};
-use xsan_host::admin::client::Client;
-
-/// What stopping a node would mean.
-pub(super) async fn without(client: &Client, node: &str) -> Result<Outlook, Failure> {
-    Ok(client.call(Method::POST, "/v1/what-if", &WhatIf { lose: vec![node.to_owned()] }).await?)
-}
-
-/// Says whether a node in maintenance may be stopped. Scripts stop it after exit code 0, so this fails if guests would then wait.
-pub(super) async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Answer {
-        may_stop: bool,
-        #[serde(flatten)]
-        outlook: Outlook,
-    }
-    let mut outlook = without(client, name).await?;
-    let guests = moves::guests_left(&fetch(client).await?, name);
-    outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
-    let may_stop = outlook.survives == Some(true) && guests.is_none();
-    let text = if may_stop {
-        let notes: String = outlook.reasons.iter().map(|reason| format!("\n  - {reason}")).collect();
-        format!(
-            "node {name} is in maintenance mode and can be stopped; its data is not rebuilt during the maintenance{notes}"
-        )
-    } else {
-        format!("node {name} is in maintenance mode, but do not stop it yet: {}", outlook.reasons.join("; "))
-    };
-    output::done(output, &Answer { may_stop, outlook }, &text);
-    if may_stop { Ok(()) } else { Err(Failure::Unhealthy) }
-}
+use xsan_api::client::Client;
+use xsan_api::text::{counted, unusable_capacity};
+use xsan_api::{ClusterStatus, CreatedPool, PoolStatus, VolumeInfo};
 
 /// Prints what a new pool survives.
 pub(super) async fn pool_created(client: &Client, made: &CreatedPool, output: Output) -> Result<(), Failure> {
@@ -43,9 +13,8 @@ pub(super) async fn pool_created(client: &Client, made: &CreatedPool, output: Ou
         name: &'a str,
         warnings: &'a [String],
     }
-    let (status, name) = (fetch(client).await?, &made.name);
-    let pool = status.pools.iter().find(|pool| pool.name == *name);
-    let pool = pool.ok_or_else(|| xsan_host::ClusterError::NoPool(name.clone()))?;
+    let (status, name) = (client.status().await?, &made.name);
+    let pool = status.pool(name)?;
     let (domain, limit) = (pool.failure_domain, limit(&status, pool));
     let subject = if limit.is_some() { "its data " } else { "" };
     let warnings: Vec<String> = limit.into_iter().chain(unusable_capacity(pool)).collect();
@@ -69,7 +38,7 @@ fn limit(status: &ClusterStatus, pool: &PoolStatus) -> Option<String> {
         (None, Some(count)) if count < pool.tolerates => format!(
             "the metadata currently keeps quorum through the loss of only {}; if more fail, the cluster stops until they \
              return or you run `xsan cluster recover`",
-            output::counted(count, pool.failure_domain)
+            counted(count, pool.failure_domain)
         ),
         _ => return None,
     };
@@ -78,7 +47,7 @@ fn limit(status: &ClusterStatus, pool: &PoolStatus) -> Option<String> {
 
 /// Warns if a volume for which no pool was named has landed in one without redundancy.
 pub(super) async fn warn_of_one_copy(client: &Client, volume: &VolumeInfo) -> Result<(), Failure> {
-    let status = fetch(client).await?;
+    let status = client.status().await?;
     let has_one_copy = status.pools.iter().any(|pool| pool.name == volume.pool && pool.tolerates == 0);
     if has_one_copy && status.nodes.len() > 1 {
         let advice = match status.pools.iter().find(|pool| pool.tolerates > 0) {

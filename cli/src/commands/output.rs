@@ -1,31 +1,35 @@
-//! How results look.
+//! Prints results as text or JSON.
 
-use super::Output;
+use clap::ValueEnum;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table, TableComponent};
 use serde::Serialize;
-use std::fmt::Display;
 use std::io::{ErrorKind, Write};
-use time::OffsetDateTime;
-use xsan_api::RepairWait;
-use xsan_api::text::unusable_capacity;
-use xsan_host::admin::api::{
-    ApiError, ClusterStatus, DeviceInfo, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem, TokenInfo, VolumeInfo,
+use xsan_api::text::{counted, time_of, unusable_capacity};
+use xsan_api::{
+    ApiError, ClusterStatus, DeviceInfo, Event, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem, RepairWait,
+    SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,
 };
-use xsan_host::admin::snapshots::{SetSchedule, SnapshotInfo};
-use xsan_host::events::Event;
 use xsan_types::format_bytes;
+
+/// How results are printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Output {
+    // No doc comments: clap would list the values at length in the help of every command.
+    Text,
+    Json,
+}
 
 /// A line of a command's result.
 macro_rules! line {
-    () => { super::output::put("") };
-    ($($part:tt)*) => { super::output::put(&format!($($part)*)) };
+    () => { $crate::commands::output::put("") };
+    ($($part:tt)*) => { $crate::commands::output::put(&format!($($part)*)) };
 }
 pub(super) use line;
 
 /// A line of a server about itself.
 macro_rules! announce {
-    ($($part:tt)*) => { super::output::tell(&format!($($part)*)) };
+    ($($part:tt)*) => { $crate::commands::output::announce_line(&format!($($part)*)) };
 }
 pub(super) use announce;
 
@@ -47,8 +51,8 @@ pub(super) fn write(bytes: &[u8]) {
     }
 }
 
-/// Writes one line of a server, which goes on whether anybody reads it or not.
-pub(super) fn tell(text: &str) {
+/// Writes one line of a server, which keeps running if nobody reads it.
+pub(super) fn announce_line(text: &str) {
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 
@@ -57,7 +61,7 @@ pub(super) fn remark(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
-/// Why a command was not done, on stderr in the form of its results.
+/// Prints an error on stderr.
 pub(super) fn error(output: Output, error: &ApiError) {
     match output {
         Output::Json => remark(&serde_json::to_string(error).unwrap_or_default()),
@@ -70,25 +74,35 @@ pub(super) fn error(output: Output, error: &ApiError) {
     }
 }
 
-/// One JSON document on stdout.
-pub(super) fn json(value: &impl Serialize) {
-    match serde_json::to_string_pretty(value) {
-        Ok(text) => line!("{text}"),
-        Err(error) => remark(&format!("xsan: cannot format the result as JSON: {error}")),
-    }
-}
-
-/// A finished command.
-pub(super) fn done(output: Output, value: &impl Serialize, sentence: &str) {
+/// Prints a result: `value` as one JSON document, or whatever `text` prints.
+pub(super) fn show(output: Output, value: &impl Serialize, text: impl FnOnce()) {
     match output {
-        Output::Json => json(value),
-        Output::Text => line!("{sentence}"),
+        Output::Text => text(),
+        Output::Json => match serde_json::to_string_pretty(value) {
+            Ok(json) => put(&json),
+            Err(error) => remark(&format!("xsan: cannot format the result as JSON: {error}")),
+        },
     }
 }
 
-/// `1 volume`, `2 volumes`.
-pub(super) fn counted<N: Display + PartialEq + From<u8>>(count: N, noun: impl Display) -> String {
-    format!("{count} {noun}{}", if count == N::from(1) { "" } else { "s" })
+/// Prints a result whose text is one sentence.
+pub(super) fn done(output: Output, value: &impl Serialize, sentence: &str) {
+    show(output, value, || put(sentence));
+}
+
+/// Prints a result whose text is a [`table`], or `if_empty`.
+pub(super) fn list<T: Serialize>(
+    output: Output,
+    items: &[T],
+    if_empty: &str,
+    header: &[&str],
+    numbers: &[usize],
+    row: impl Fn(&T) -> Vec<String>,
+) {
+    show(output, &items, || match items {
+        [] => put(if_empty),
+        _ => table(header, numbers, items.iter().map(row).collect()),
+    });
 }
 
 /// A configured duration, without rounding and in a form that flags accept: `90s` is `1m30s`.
@@ -99,6 +113,7 @@ pub(super) fn duration(seconds: u64) -> String {
     if text.is_empty() { "0s".to_owned() } else { text }
 }
 
+/// `numbers` lists the columns that are aligned to the right.
 pub(super) fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) {
     let mut table = Table::new();
     table.load_preset(UTF8_HORIZONTAL_ONLY).set_header(header.to_vec());
@@ -148,25 +163,25 @@ pub(super) fn status(status: &ClusterStatus) {
     } else {
         volumes(&status.volumes);
     }
-    for told in &status.moves {
-        line!("{}", moving(told));
+    for progress in &status.moves {
+        line!("{}", moving(progress));
     }
     for address in &status.nbd {
         line!("NBD: {address}");
     }
 }
 
-/// One line about data on its way.
-pub(super) fn moving(told: &MoveStatus) -> String {
-    let (done, total) = (format_bytes(told.done_bytes), format_bytes(told.total_bytes));
-    let device = told.device.get(..8).unwrap_or(&told.device);
-    let rest = match (&told.waits_for, told.eta_seconds) {
+/// One line about the progress of a move.
+pub(super) fn moving(progress: &MoveStatus) -> String {
+    let (done, total) = (format_bytes(progress.done_bytes), format_bytes(progress.total_bytes));
+    let device = progress.device.get(..8).unwrap_or(&progress.device);
+    let rest = match (&progress.waits_for, progress.eta_seconds) {
         (Some(reason), _) => format!("waiting: {reason}"),
-        (None, Some(seconds)) => format!("{}/s, {} left", format_bytes(told.rate), duration(seconds)),
-        (None, None) if told.is_rebuilt => "rebuilding from other devices because it is offline".to_owned(),
+        (None, Some(seconds)) => format!("{}/s, {} left", format_bytes(progress.rate), duration(seconds)),
+        (None, None) if progress.is_rebuilt => "rebuilding from other devices because it is offline".to_owned(),
         (None, None) => "starting".to_owned(),
     };
-    format!("pool {}: {done} of {total} moved off device {device} of {}: {rest}", told.pool, told.node)
+    format!("pool {}: {done} of {total} moved off device {device} of {}: {rest}", progress.pool, progress.node)
 }
 
 pub(super) fn nodes(nodes: &[NodeStatus]) {
@@ -205,13 +220,13 @@ pub(super) fn problems(problems: &[Problem]) {
     }
 }
 
-/// With its time in UTC: what happened is read beside logs.
+/// With its time in UTC: events are compared with logs.
 pub(super) fn event(event: &Event) {
     line!("{}  {}", time_of(event.at_millis), event.message);
 }
 
-pub(super) fn devices(devices: &[(&NodeStatus, &DeviceInfo)]) {
-    let row = |(node, device): &(&NodeStatus, &DeviceInfo)| {
+pub(super) fn devices(status: &ClusterStatus) {
+    let row = |(node, device): (&NodeStatus, &DeviceInfo)| {
         let state = match (device.missing, device.failed) {
             (true, _) if device.state == "in" => "missing",
             (_, true) => "failed",
@@ -226,7 +241,7 @@ pub(super) fn devices(devices: &[(&NodeStatus, &DeviceInfo)]) {
             device.path.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     };
-    table(&["device", "node", "state", "used", "path"], &[3], devices.iter().map(row).collect());
+    table(&["device", "node", "state", "used", "path"], &[3], status.devices().map(row).collect());
 }
 
 pub(super) fn node(node: &NodeStatus) {
@@ -316,7 +331,7 @@ fn committed(pool: &PoolStatus) -> String {
     pool.room.committed_percent.map_or_else(|| "unknown".to_owned(), |percent| format!("{percent} %"))
 }
 
-/// In short, beside nodes and volumes.
+/// The short table of `xsan status`.
 pub(super) fn pools(pools: &[PoolStatus]) {
     let row = |pool: &PoolStatus| {
         let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(&pool.state));
@@ -325,7 +340,7 @@ pub(super) fn pools(pools: &[PoolStatus]) {
     table(&["pool", "scheme", "survives", "state", "volumes", "free"], &[4, 5], pools.iter().map(row).collect());
 }
 
-/// With all that is to be said of their room.
+/// The long table, with all figures of space usage.
 pub(super) fn pool_list(pools: &[PoolStatus]) {
     let row = |pool: &PoolStatus| {
         let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(&pool.state));
@@ -448,20 +463,11 @@ pub(super) fn volumes(volumes: &[VolumeInfo]) {
             volume_state(volume),
             volume.node.clone().unwrap_or_else(|| "-".to_owned()),
             volume.clients.to_string(),
-            volume.address.as_ref().map_or_else(|| "-".to_owned(), |told| told.address.clone()),
+            volume.address.as_ref().map_or_else(|| "-".to_owned(), |info| info.address.clone()),
         ]
     };
     let header = ["volume", "size", "live", "stored", "pool", "state", "served by", "clients", "address"];
     table(&header, &[1, 2, 3, 7], volumes.iter().map(row).collect());
-}
-
-/// In UTC.
-pub(super) fn time_of(millis: u64) -> String {
-    // Only a broken clock is further from 1970 than dates go.
-    let at = i64::try_from(millis / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
-    let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
-    format!("{year}-{:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z", u8::from(month))
 }
 
 pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
@@ -507,10 +513,10 @@ pub(super) fn volume(volume: &VolumeInfo) {
         line!("policy      {policy}{}", if volume.compress { " (new data is compressed)" } else { "" });
     }
     line!("pool        {}", volume.pool);
-    if let Some(told) = &volume.pool_move {
-        let left = told.left_bytes.filter(|left| *left > 0).map(|left| format!("{} ", format_bytes(left)));
-        let why = told.waits_for.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-        line!("            {}still in {}{why}", left.unwrap_or_default(), told.from.join(", "));
+    if let Some(progress) = &volume.pool_move {
+        let left = progress.left_bytes.filter(|left| *left > 0).map(|left| format!("{} ", format_bytes(left)));
+        let why = progress.waits_for.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        line!("            {}still in {}{why}", left.unwrap_or_default(), progress.from.join(", "));
     }
     line!("ack         {}", volume.ack);
     line!("state       {}", volume_state(volume));

@@ -1,15 +1,14 @@
 //! `xsan policy …`, and what `xsan pool set` and `xsan volume set` say about policies.
 
 use super::arguments::{count, erasure_scheme, failure_domain, is_word, name, rate, seconds};
-use super::reservable::{self, ReservableArgs};
-use super::{Failure, Output, output};
+use super::reservable::ReservableArgs;
+use super::{Failure, Output, output, reservable};
 use clap::{Args, Subcommand};
-use hyper::Method;
-use raft_meta::OnFull;
-use xsan_host::admin::api::{CreatePool, CreatedPool, Done, PoolStatus, VolumeInfo};
-use xsan_host::admin::client::Client;
-use xsan_host::admin::policies::{CreatePolicy, PolicyInfo, PolicyTerms, SetPolicy};
-use xsan_placement::FailureDomain;
+use xsan_api::client::Client;
+use xsan_api::text::counted;
+use xsan_api::{
+    CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, PolicyInfo, PolicyTerms, PoolStatus, SetPolicy, route,
+};
 use xsan_types::{Scheme, format_bytes};
 
 #[derive(Debug, Subcommand)]
@@ -134,7 +133,7 @@ impl TermArgs {
     async fn terms(self, client: &Client) -> Result<PolicyTerms, Failure> {
         if self.min_iops.is_some_and(|least| least != NONE) {
             // A host of an older release would leave it out without a word. It refuses this question.
-            reservable::fetch(client).await?;
+            client.reservable().await?;
         }
         let copies = self.replicas.map(Scheme::replica).transpose();
         let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
@@ -160,19 +159,10 @@ impl TermArgs {
 /// The pool with this redundancy; it is made if there is none.
 async fn pool_with(client: &Client, scheme: Scheme, domain: Option<FailureDomain>) -> Result<String, Failure> {
     let is_it = |pool: &PoolStatus| pool.scheme == scheme && domain.is_none_or(|domain| pool.failure_domain == domain);
-    if let Some(pool) = super::fetch(client).await?.pools.into_iter().find(is_it) {
+    if let Some(pool) = client.status().await?.pools.into_iter().find(is_it) {
         return Ok(pool.name);
     }
-    let on_full = OnFull::default();
-    let request = CreatePool {
-        name: None,
-        scheme,
-        failure_domain: domain,
-        on_full,
-        unprotected_writes: None,
-        rebuild_after_seconds: None,
-    };
-    let made: CreatedPool = client.call(Method::POST, "/v1/pools", &request).await?;
+    let made: CreatedPool = client.post("/v1/pools", &CreatePool::new(None, scheme, domain)).await?;
     Ok(made.name)
 }
 
@@ -180,57 +170,33 @@ pub(super) async fn run(client: &Client, command: PolicyCommand, output: Output)
     match command {
         PolicyCommand::Create { name, terms } => {
             let request = CreatePolicy { name: name.clone(), terms: terms.terms(client).await? };
-            let _: Done = client.call(Method::POST, "/v1/policies", &request).await?;
-            let made = find(client, &name).await?;
+            let _: Done = client.post("/v1/policies", &request).await?;
+            let made = client.policy(&name).await?;
             output::done(output, &made, &format!("policy {name}: {}", in_text(&made.terms)));
         }
         PolicyCommand::Set { name, terms } => {
             let request = terms.terms(client).await?;
-            let _: Done = client.call(Method::PATCH, &format!("/v1/policies/{name}"), &request).await?;
-            let now = find(client, &name).await?;
-            let told = format!(
-                "policy {name}: {}; used by {}",
-                in_text(&now.terms),
-                output::counted(now.volumes.len(), "volume")
-            );
+            let _: Done = client.patch(&route!("/v1/policies/{}", name), &request).await?;
+            let now = client.policy(&name).await?;
+            let told =
+                format!("policy {name}: {}; used by {}", in_text(&now.terms), counted(now.volumes.len(), "volume"));
             output::done(output, &now, &told);
         }
         PolicyCommand::List => {
-            let policies = fetch(client).await?;
-            match output {
-                Output::Json => output::json(&policies),
-                Output::Text => list(&policies),
-            }
+            let policies = client.policies().await?;
+            output::show(output, &policies, || list(&policies));
         }
         PolicyCommand::Show { name } => {
-            let policy = find(client, &name).await?;
-            match output {
-                Output::Json => output::json(&policy),
-                Output::Text => show(&policy),
-            }
+            let policy = client.policy(&name).await?;
+            output::show(output, &policy, || show(&policy));
         }
         PolicyCommand::Delete { name } => {
-            let done: Done = client.call(Method::DELETE, &format!("/v1/policies/{name}"), &Done {}).await?;
+            let done: Done = client.delete(&route!("/v1/policies/{}", name), &Done {}).await?;
             output::done(output, &done, &format!("policy {name} deleted"));
         }
         PolicyCommand::Reservable(args) => reservable::run(client, args, output).await?,
     }
     Ok(())
-}
-
-pub(super) async fn fetch(client: &Client) -> Result<Vec<PolicyInfo>, Failure> {
-    Ok(client.call(Method::GET, "/v1/policies", &Done {}).await?)
-}
-
-/// Whether a volume's policy is known to compress.
-pub(super) async fn compresses(client: &Client, volume: &VolumeInfo) -> bool {
-    let Some(name) = &volume.policy else { return false };
-    find(client, name).await.is_ok_and(|policy| policy.terms.compress == Some(true))
-}
-
-async fn find(client: &Client, name: &str) -> Result<PolicyInfo, Failure> {
-    let found = fetch(client).await?.into_iter().find(|policy| policy.name == name);
-    Ok(found.ok_or_else(|| xsan_host::ClusterError::from(raft_meta::MetaError::NoPolicy))?)
 }
 
 fn in_text(terms: &PolicyTerms) -> String {
@@ -295,7 +261,7 @@ pub(super) async fn give(client: &Client, of: &str, name: &str, policy: Option<S
         Some(policy) => format!("policy set to {policy}"),
         None => "policy removed".to_owned(),
     };
-    let _: Done = client.call(Method::POST, &format!("/v1/{of}/{name}/policy"), &SetPolicy { policy }).await?;
+    let _: Done = client.post(&route!("/v1/{}/{}/policy", of, name), &SetPolicy { policy }).await?;
     Ok(told)
 }
 

@@ -1,13 +1,10 @@
 //! `xsan pool …`
 
-use super::arguments::{self, erasure_scheme, failure_domain, name, on_full, seconds, seconds_or_never};
-use super::{Failure, Output, fetch, outlook, output, policy, tier};
+use super::arguments::{erasure_scheme, failure_domain, name, on_full, seconds, seconds_or_never};
+use super::{Failure, Output, arguments, outlook, output, policy, tier};
 use clap::{ArgGroup, Args, Subcommand};
-use hyper::Method;
-use raft_meta::{OnFull, UnprotectedWrites};
-use xsan_host::admin::api::{ChangePool, CreatePool, CreatedPool, Done};
-use xsan_host::admin::client::Client;
-use xsan_placement::FailureDomain;
+use xsan_api::client::Client;
+use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, FailureDomain, OnFull, UnprotectedWrites, route};
 use xsan_types::Scheme;
 
 #[derive(Debug, Subcommand)]
@@ -116,22 +113,13 @@ pub(super) struct CreatePoolArgs {
 pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -> Result<(), Failure> {
     match command {
         PoolCommand::List => {
-            let pools = fetch(client).await?.pools;
-            match output {
-                Output::Json => output::json(&pools),
-                Output::Text => output::pool_list(&pools),
-            }
-            Ok(())
+            let pools = client.status().await?.pools;
+            output::show(output, &pools, || output::pool_list(&pools));
         }
         PoolCommand::Stat { name } => {
-            let pools = fetch(client).await?.pools;
-            let pool = pools.iter().find(|pool| pool.name == name);
-            let pool = pool.ok_or_else(|| xsan_host::ClusterError::NoPool(name.clone()))?;
-            match output {
-                Output::Json => output::json(pool),
-                Output::Text => output::pool(pool),
-            }
-            Ok(())
+            let status = client.status().await?;
+            let pool = status.pool(&name)?;
+            output::show(output, pool, || output::pool(pool));
         }
         PoolCommand::Create(args) => {
             let scheme = match (args.ec, args.replicas) {
@@ -143,8 +131,8 @@ pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -
             let rebuild_after_seconds = args.rebuild_after;
             let request =
                 CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds };
-            let made: CreatedPool = client.call(Method::POST, "/v1/pools", &request).await?;
-            outlook::pool_created(client, &made, output).await
+            let made: CreatedPool = client.post("/v1/pools", &request).await?;
+            outlook::pool_created(client, &made, output).await?;
         }
         PoolCommand::Set {
             name,
@@ -158,7 +146,7 @@ pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -
             no_policy,
         } => {
             let request = ChangePool { on_full, unprotected_writes, rebuild_after_seconds: rebuild_after };
-            let done: Done = client.call(Method::PATCH, &format!("/v1/pools/{name}"), &request).await?;
+            let done: Done = client.patch(&route!("/v1/pools/{}", name), &request).await?;
             let cold = match no_tier || place.is_some() || cold_after.is_some() {
                 true => Some(tier::set(client, &name, place, cold_after.filter(|_| !no_tier), no_tier).await?),
                 false => None,
@@ -181,12 +169,11 @@ pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -
             let unprotected = unprotected_writes.map(|to| format!("unprotected writes: {to}"));
             let told: Vec<String> = full.into_iter().chain(unprotected).chain(away).chain(cold).chain(held).collect();
             output::done(output, &done, &format!("pool {name}: {}", told.join("; ")));
-            Ok(())
         }
         PoolCommand::Delete { name, yes: _ } => {
-            let done: Done = client.call(Method::DELETE, &format!("/v1/pools/{name}"), &Done {}).await?;
+            let done: Done = client.delete(&route!("/v1/pools/{}", name), &Done {}).await?;
             output::done(output, &done, &format!("pool {name} deleted"));
-            Ok(())
         }
     }
+    Ok(())
 }

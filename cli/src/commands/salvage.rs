@@ -3,16 +3,14 @@
 use super::arguments::{name, size};
 use super::image::{NewVolume, Progress, make, undo, unless_interrupted};
 use super::output::{self, line};
-use super::{Failure, Output, fetch, lost, refused, volume};
+use super::{Failure, Output, lost, refused};
 use clap::Args;
-use hyper::Method;
 use serde::Serialize;
 use std::convert::Infallible;
 use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::{ChangeVolume, Done, Doubtful, SalvageStatus, SalvageVolume, Salvaged, route};
 use xsan_env::os::OsRuntime;
-use xsan_host::admin::api::{ChangeVolume, Done};
-use xsan_host::admin::client::Client;
-use xsan_host::admin::salvage::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_types::format_bytes;
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
@@ -46,12 +44,12 @@ struct Report {
 
 pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> Result<(), Failure> {
     let SalvageArgs { source, new, size, settings } = args;
-    let source_size = volume::find(client, &source).await?.size;
+    let source_size = client.volume(&source).await?.size;
     if size.is_some_and(|size| size < source_size) {
         let text = format!("--size is smaller than volume {source} ({})", format_bytes(source_size));
         return Err(Failure::Usage(text, Some("omit --size, or specify a larger size".into())));
     }
-    if fetch(client).await?.volumes.iter().any(|volume| volume.name == new) {
+    if client.status().await?.volume(&new).is_ok() {
         return Err(refused("exists", format!("volume {new} already exists"), "choose another name"));
     }
     let incomplete: String = new.chars().take(STEM_CHARS_MAX).chain(INCOMPLETE.chars()).collect();
@@ -66,24 +64,21 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
         }
     };
     let rename = ChangeVolume { size: None, shrink: false, name: Some(new.clone()) };
-    let renamed: Result<Done, _> = client.call(Method::PATCH, &format!("/v1/volumes/{incomplete}"), &rename).await;
+    let renamed: Result<Done, _> = client.patch(&route!("/v1/volumes/{}", incomplete), &rename).await;
     // The report is worth hours of work, and exists nowhere else.
     let report = Report { source, volume: if renamed.is_ok() { new } else { incomplete }, salvaged };
-    match output {
-        Output::Json => output::json(&report),
-        Output::Text => print(&report),
-    }
+    output::show(output, &report, || print(&report));
     renamed.map_err(|error| Failure::from(error).and(&format!("the complete copy is volume {}", report.volume)))?;
     if report.salvaged.is_exact { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
 async fn copy(client: &Client, source: &str, target: &str) -> Result<Salvaged, Failure> {
     // It is expected to take long.
-    let client = client.clone().telling(|| {});
-    let (path, request) = (format!("/v1/volumes/{target}/salvage"), SalvageVolume { source: source.to_owned() });
+    let client = client.clone().on_slow_response(|| {});
+    let (path, request) = (route!("/v1/volumes/{}/salvage", target), SalvageVolume { source: source.to_owned() });
     tokio::select! {
         biased;
-        salvaged = client.call(Method::POST, &path, &request) => Ok(salvaged?),
+        salvaged = client.post(&path, &request) => Ok(salvaged?),
         never = show_progress(&client, &path) => match never {},
     }
 }
@@ -96,7 +91,7 @@ async fn show_progress(client: &Client, path: &str) -> Infallible {
         let next_phase = async {
             loop {
                 OsRuntime::current().sleep(POLL_EVERY).await;
-                match client.call::<SalvageStatus>(Method::GET, path, &Done {}).await {
+                match client.get::<SalvageStatus>(path).await {
                     Ok(status) if status.phase != phase => return status.phase,
                     Ok(status) => progress.set(status.done_bytes, status.total_bytes),
                     // The salvage's own request reports what is wrong.

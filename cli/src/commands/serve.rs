@@ -12,10 +12,9 @@ use xsan_env::runtime::TaskHandle;
 use xsan_gateway::server::Server;
 use xsan_gateway::tls::Tls;
 use xsan_gateway::uri;
-use xsan_host::Cluster;
-use xsan_host::ClusterError;
 use xsan_host::admin::metrics;
 use xsan_host::admin::server::{Admin, serve};
+use xsan_host::{Cluster, ClusterError};
 
 /// How long clients have to finish at shutdown.
 const GRACE: Duration = Duration::from_secs(10);
@@ -36,8 +35,8 @@ pub(super) struct Sockets {
 
 /// A server that listens.
 pub(super) struct Serving {
-    /// The admin API and what Prometheus asks.
-    told: Vec<TaskHandle>,
+    /// The admin API and the metrics endpoint.
+    http: Vec<TaskHandle>,
     _listening: Vec<TaskHandle>,
     admin_socket: PathBuf,
     nbd: Vec<String>,
@@ -60,26 +59,26 @@ impl Sockets {
         let mut listening = vec![gateway.listen(listener, Tls::off())];
         let virtio = virtio::keep(Arc::clone(&cluster), gateway.clone(), self.dir.clone(), self.unix, self.for_qemu);
         listening.push(env.spawn("virtio sockets", virtio));
-        let mut nbd = vec![uri::unix("VOLUME", &xsan_host::socket_alias::nbd_socket(&self.dir))];
+        let mut nbd = vec![uri::unix("VOLUME", &xsan_api::socket_alias::nbd_socket(&self.dir))];
         if let Some((address, tls)) = self.tcp {
             let what = format!("cannot listen on {address} for NBD (setting `nbd`)");
             let listener = Listener::tcp(address).await.map_err(ClusterError::io(what))?;
             listening.push(gateway.listen(listener, tls));
             nbd.push(uri::tcp("VOLUME", address));
         }
-        let mut told = Vec::new();
+        let mut http = Vec::new();
         if let Some(address) = self.metrics {
             let what = format!("cannot listen on {address} for metrics (setting `metrics_listen`)");
             let listener = Listener::tcp(address).await.map_err(ClusterError::io(what))?;
-            told.push(env.spawn("metrics", metrics::serve(Arc::clone(&cluster), listener)));
+            http.push(env.spawn("metrics", metrics::serve(Arc::clone(&cluster), listener)));
         }
         let admin_socket = self.dir.join("admin.sock");
         let owner_only = UnixOptions { mode: 0o600, group: None };
         let what = format!("cannot listen on {}", admin_socket.display());
         let listener = Listener::unix(&admin_socket, &owner_only).await.map_err(ClusterError::io(what))?;
         let admin = Admin { cluster, nbd: Arc::new(nbd.clone()) };
-        told.push(env.spawn("admin", serve(admin, listener)));
-        Ok(Serving { told, _listening: listening, admin_socket, nbd })
+        http.push(env.spawn("admin", serve(admin, listener)));
+        Ok(Serving { http, _listening: listening, admin_socket, nbd })
     }
 }
 
@@ -95,7 +94,7 @@ impl Serving {
     /// Lets clients finish what they began.
     pub(super) async fn end(self, gateway: &Server) {
         gateway.shutdown(GRACE).await;
-        self.told.iter().for_each(TaskHandle::abort);
+        self.http.iter().for_each(TaskHandle::abort);
     }
 }
 

@@ -1,4 +1,4 @@
-//! A daemon among the services of its host: what systemd is told of it (sd_notify(3)), and that libvirt's guests may use its socket.
+//! A daemon among the services of its host: its notifications to systemd (sd_notify(3)), and access to its sockets for libvirt's guests.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
@@ -36,7 +36,7 @@ impl Manager {
         }))
     }
 
-    pub(super) fn tell(&self, state: &str) {
+    pub(super) fn notify(&self, state: &str) {
         if let Some(socket) = &self.0
             && let Err(error) = socket.send(state.as_bytes())
         {
@@ -46,7 +46,7 @@ impl Manager {
 
     /// Ready is a host whose guests find their volumes: the metadata answers. One that stays alone is called ready as well after a
     /// while, for the sake of what else runs on it.
-    pub(super) async fn tell_when_ready(self, host: Arc<Host>) {
+    pub(super) async fn notify_when_ready(self, host: Arc<Host>) {
         let env = host.env();
         let mut answers = pin!(async {
             while host.newest_view().await.is_err() {
@@ -54,10 +54,10 @@ impl Manager {
             }
         });
         if env.timeout(READY_WITHIN, &mut answers).await.is_none() {
-            self.tell("READY=1\nSTATUS=waiting for quorum: see `xsan status`");
+            self.notify("READY=1\nSTATUS=waiting for quorum: see `xsan status`");
             answers.await;
         }
-        self.tell("READY=1\nSTATUS=serving");
+        self.notify("READY=1\nSTATUS=serving");
     }
 }
 

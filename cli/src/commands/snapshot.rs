@@ -1,42 +1,14 @@
 //! `xsan snapshot …`, and clones.
 
-use super::arguments::{count, name, seconds};
-use super::volume::confirm;
+use super::arguments::{SnapshotName, count, name, seconds, snapshot_name};
+use super::consent::confirm;
 use super::{Failure, Output, output};
 use clap::Subcommand;
-use hyper::Method;
-use xsan_host::admin::api::Done;
-use xsan_host::admin::client::Client;
-use xsan_host::admin::snapshots::{
-    CloneSnapshot, CreateSnapshot, CreatedSnapshot, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
+use xsan_api::client::Client;
+use xsan_api::{
+    CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo, route,
 };
 use xsan_types::format_bytes;
-
-/// `VOLUME@SNAPSHOT`.
-#[derive(Clone, Debug)]
-pub(super) struct Which {
-    pub volume: String,
-    pub snapshot: String,
-}
-
-impl Which {
-    fn path(&self, what: &str) -> String {
-        format!("/v1/volumes/{}/snapshots/{}{what}", self.volume, self.snapshot)
-    }
-}
-
-impl std::fmt::Display for Which {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "{}@{}", self.volume, self.snapshot)
-    }
-}
-
-/// Of a command line.
-pub(super) fn which(text: &str) -> Result<Which, String> {
-    let (volume, snapshot) =
-        text.split_once('@').ok_or_else(|| format!("expected VOLUME@SNAPSHOT, for example {text}@first"))?;
-    Ok(Which { volume: name(volume)?, snapshot: name(snapshot)? })
-}
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
@@ -73,8 +45,8 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
     /// Delete a snapshot permanently. The volume is not changed.
     Delete {
         /// Snapshot to delete.
-        #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
-        which: Which,
+        #[arg(value_parser = snapshot_name, value_name = "VOLUME@SNAPSHOT")]
+        which: SnapshotName,
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
@@ -84,8 +56,8 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
     /// The volume's current content is kept as a new snapshot. Shut down its guest first.
     Rollback {
         /// Snapshot to roll back to.
-        #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
-        which: Which,
+        #[arg(value_parser = snapshot_name, value_name = "VOLUME@SNAPSHOT")]
+        which: SnapshotName,
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
@@ -121,12 +93,17 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
     /// A lock cannot be removed or shortened.
     Lock {
         /// Snapshot to lock.
-        #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
-        which: Which,
+        #[arg(value_parser = snapshot_name, value_name = "VOLUME@SNAPSHOT")]
+        which: SnapshotName,
         /// Duration of the lock, starting now, for example 30d or 1w.
         #[arg(long = "for", value_parser = seconds, value_name = "TIME")]
         time: u32,
     },
+}
+
+/// The route of a snapshot, followed by `action`.
+fn path(name: &SnapshotName, action: &str) -> String {
+    route!("/v1/volumes/{}/snapshots/{}", name.volume, name.snapshot) + action
 }
 
 pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Output) -> Result<(), Failure> {
@@ -142,91 +119,77 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
             };
             let volumes: Vec<String> = std::iter::once(volume).chain(others).collect();
             let request = CreateSnapshot { volumes: volumes.clone(), name, lock_seconds: lock.unwrap_or(0).into() };
-            let made: CreatedSnapshot = client.call(Method::POST, "/v1/snapshots", &request).await?;
-            let of: Vec<String> = volumes.iter().map(|volume| format!("{volume}@{}", made.name)).collect();
-            output::done(output, &made, &format!("snapshot {} created", of.join(", ")));
+            let created: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
+            let of: Vec<String> = volumes.iter().map(|volume| format!("{volume}@{}", created.name)).collect();
+            output::done(output, &created, &format!("snapshot {} created", of.join(", ")));
         }
         SnapshotCommand::List { volume } => {
             let path =
-                volume.map_or_else(|| "/v1/snapshots".to_owned(), |name| format!("/v1/volumes/{name}/snapshots"));
-            let snapshots: Vec<SnapshotInfo> = client.call(Method::GET, &path, &Done {}).await?;
-            match output {
-                Output::Json => output::json(&snapshots),
-                Output::Text => output::snapshots(&snapshots),
-            }
+                volume.map_or_else(|| "/v1/snapshots".to_owned(), |name| route!("/v1/volumes/{}/snapshots", name));
+            let snapshots: Vec<SnapshotInfo> = client.get(&path).await?;
+            output::show(output, &snapshots, || output::snapshots(&snapshots));
         }
         SnapshotCommand::Delete { which, yes } => {
             confirm(yes, &format!("Delete snapshot {which} permanently?"))?;
-            let done: Done = client.call(Method::DELETE, &which.path(""), &Done {}).await?;
+            let done: Done = client.delete(&path(&which, ""), &Done {}).await?;
             output::done(output, &done, &format!("snapshot {which} deleted"));
         }
         SnapshotCommand::Rollback { which, yes } => {
-            confirm(
-                yes,
-                &format!(
-                    "Roll volume {} back to snapshot {}? Its current content is kept as a new snapshot.",
-                    which.volume, which.snapshot
-                ),
-            )?;
-            let done: RolledBack = client.call(Method::POST, &which.path("/rollback"), &Done {}).await?;
-            let Which { volume, snapshot } = &which;
-            let told = match &done.kept_volume {
+            let SnapshotName { volume, snapshot } = &which;
+            let kept = "Its current content is kept as a new snapshot.";
+            confirm(yes, &format!("Roll volume {volume} back to snapshot {snapshot}? {kept}"))?;
+            let done: RolledBack = client.post(&path(&which, "/rollback"), &Done {}).await?;
+            let before = &done.before;
+            let text = match &done.kept_volume {
                 None => {
-                    format!(
-                        "volume {volume} rolled back to {snapshot}; its previous content is in {volume}@{}",
-                        done.before
-                    )
+                    format!("volume {volume} rolled back to {snapshot}; its previous content is in {volume}@{before}")
                 }
                 Some(kept) => format!(
                     "volume {volume} rolled back to {snapshot}. Its index was lost, so a clone has replaced it. The damaged volume and \
                      all its snapshots are now {kept}; `xsan volume salvage {kept} {volume}-salvaged` copies its newer data"
                 ),
             };
-            output::done(output, &done, &told);
+            output::done(output, &done, &text);
         }
         SnapshotCommand::Schedule { volume, every, keep, daily, weekly, none: _ } => {
-            let request = every.map_or_else(SetSchedule::default, |every_seconds| SetSchedule {
-                every_seconds,
-                keep,
-                daily,
-                weekly,
-            });
-            let done: Done = client.call(Method::POST, &format!("/v1/volumes/{volume}/schedule"), &request).await?;
-            let told = match every {
+            let request =
+                every.map(|every_seconds| SetSchedule { every_seconds, keep, daily, weekly }).unwrap_or_default();
+            let done: Done = client.post(&route!("/v1/volumes/{}/schedule", volume), &request).await?;
+            let text = match every {
                 Some(every) => format!("volume {volume} now gets a snapshot every {}", output::duration(every.into())),
                 None => format!("volume {volume} no longer has a snapshot schedule"),
             };
-            output::done(output, &done, &told);
+            output::done(output, &done, &text);
         }
         SnapshotCommand::Lock { which, time } => {
             let request = LockSnapshot { seconds: time.into() };
-            let done: Done = client.call(Method::POST, &which.path("/lock"), &request).await?;
-            output::done(
-                output,
-                &done,
-                &format!("snapshot {which} is locked for at least {}", output::duration(time.into())),
-            );
+            let done: Done = client.post(&path(&which, "/lock"), &request).await?;
+            let text = format!("snapshot {which} is locked for at least {}", output::duration(time.into()));
+            output::done(output, &done, &text);
         }
     }
     Ok(())
 }
 
 /// `xsan volume clone`.
-pub(super) async fn make_clone(client: &Client, which: &Which, name: String, output: Output) -> Result<(), Failure> {
-    let told = format!("volume {name} created as a clone of {which}");
-    let done: Done = client.call(Method::POST, &which.path("/clone"), &CloneSnapshot { name }).await?;
-    output::done(output, &done, &told);
+pub(super) async fn make_clone(
+    client: &Client,
+    which: &SnapshotName,
+    name: String,
+    output: Output,
+) -> Result<(), Failure> {
+    let text = format!("volume {name} created as a clone of {which}");
+    let done: Done = client.post(&path(which, "/clone"), &CloneSnapshot { name }).await?;
+    output::done(output, &done, &text);
     Ok(())
 }
 
 /// `xsan volume flatten`.
 pub(super) async fn flatten(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/flatten"), &Done {}).await?;
-    let volume = super::fetch(client).await?.volumes.into_iter().find(|volume| volume.name == name);
-    let left = volume
-        .and_then(|volume| volume.borrowed_bytes)
-        .map_or_else(String::new, |left| format!(" ({} to copy)", format_bytes(left)));
-    let told = format!("flattening volume {name}{left}; `xsan job list` shows the progress");
-    output::done(output, &done, &told);
+    let done: Done = client.post(&route!("/v1/volumes/{}/flatten", name), &Done {}).await?;
+    let left = client.status().await?.volume(name).ok().and_then(|volume| volume.borrowed_bytes);
+    let left = left.map_or_else(String::new, |left| format!(" ({} to copy)", format_bytes(left)));
+    let text = format!("flattening volume {name}{left}; `xsan job list` shows the progress");
+    output::done(output, &done, &text);
     Ok(())
 }

@@ -2,11 +2,9 @@
 
 use super::{Failure, Output, output};
 use clap::Subcommand;
-use hyper::Method;
-use xsan_api::text::in_words;
-use xsan_host::admin::api::Done;
-use xsan_host::admin::client::Client;
-use xsan_host::admin::tiers::{SetTier, TierInfo};
+use xsan_api::client::Client;
+use xsan_api::text::{counted, in_words};
+use xsan_api::{Done, SetTier, TierInfo, route};
 use xsan_types::format_bytes;
 
 /// After so long data is cold, if nobody says otherwise.
@@ -19,21 +17,18 @@ pub(super) enum TierCommand {
 }
 
 async fn fetch(client: &Client) -> Result<Vec<TierInfo>, Failure> {
-    Ok(client.call(Method::GET, "/v1/tiers", &Done {}).await?)
+    Ok(client.get("/v1/tiers").await?)
 }
 
 pub(super) async fn run(client: &Client, command: TierCommand, output: Output) -> Result<(), Failure> {
     let TierCommand::Status = command;
     let tiers = fetch(client).await?;
-    match output {
-        Output::Json => output::json(&tiers),
-        Output::Text if tiers.is_empty() => {
-            output::put(
-                "no pool has a cold tier; add one with `xsan pool set POOL --tier s3://BUCKET/PREFIX --cold-after 30d`",
-            );
-        }
-        Output::Text => tiers.iter().for_each(|tier| output::put(&in_text(tier))),
-    }
+    output::show(output, &tiers, || match tiers[..] {
+        [] => output::put(
+            "no pool has a cold tier; add one with `xsan pool set POOL --tier s3://BUCKET/PREFIX --cold-after 30d`",
+        ),
+        _ => tiers.iter().for_each(|tier| output::put(&in_text(tier))),
+    });
     Ok(())
 }
 
@@ -46,7 +41,7 @@ fn in_text(tier: &TierInfo) -> String {
     let mut lines = vec![format!("pool {pool}: {place}; {when}")];
     let unknown = match tier.unknown.len() {
         0 => String::new(),
-        count => format!(", not counting {} not checked yet", output::counted(count, "volume")),
+        count => format!(", not counting {} not checked yet", counted(count, "volume")),
     };
     lines.push(format!("  stored:    {} ({} live){unknown}", format_bytes(tier.bytes), format_bytes(tier.live_bytes)));
     if tier.bytes > 0 && tier.live_bytes == 0 {
@@ -89,7 +84,7 @@ pub(super) async fn set(
     let known = before.filter(|seconds| *seconds > 0).unwrap_or(COLD_AFTER_SECONDS);
     let cold_after_seconds = if no_tier { 0 } else { cold_after.unwrap_or(known) };
     let request = SetTier { place, cold_after_seconds };
-    let _: Done = client.call(Method::POST, &format!("/v1/pools/{pool}/tier"), &request).await?;
+    let _: Done = client.post(&route!("/v1/pools/{}/tier", pool), &request).await?;
     let tiers = fetch(client).await?;
     let Some(tier) = tiers.iter().find(|tier| tier.pool == pool) else {
         return Ok("cold tier removed".to_owned());
@@ -110,8 +105,7 @@ pub(super) async fn set(
 
 /// What does not fit stays there.
 async fn warn_of_room(client: &Client, tier: &TierInfo) -> Result<(), Failure> {
-    let status = super::fetch(client).await?;
-    let free = status.pools.iter().find(|pool| pool.name == tier.pool).and_then(|pool| pool.room.free_bytes);
+    let free = client.status().await?.pool(&tier.pool).ok().and_then(|pool| pool.room.free_bytes);
     if let Some(free) = free.filter(|free| *free < tier.live_bytes) {
         let (needed, free) = (format_bytes(tier.live_bytes), format_bytes(free));
         output::remark(&format!(

@@ -1,15 +1,15 @@
 //! `xsan top`: what guests ask of their volumes, and how long they wait for it.
 
-use super::{Failure, Output, fetch, output};
+use super::{Failure, Output, output};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::io::IsTerminal;
 use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::{ClusterStatus, EngineStatus, VolumeInfo};
 use xsan_env::metrics::Distribution;
 use xsan_env::os;
-use xsan_host::admin::api::{ClusterStatus, EngineStatus, VolumeInfo};
-use xsan_host::admin::client::Client;
 use xsan_types::format_bytes;
 
 /// Between two looks, whose difference is shown.
@@ -68,21 +68,20 @@ struct Requests {
 pub(super) async fn run(client: &Client, args: TopArgs, output: Output) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
     let is_live = output == Output::Text && !args.once && std::io::stdout().is_terminal();
-    let (mut before, mut seen) = (fetch(client).await?.volumes, env.now());
+    let (mut before, mut seen) = (client.status().await?.volumes, env.now());
     loop {
         env.sleep(LOOK_EVERY).await;
-        let ClusterStatus { volumes: now, nodes, .. } = fetch(client).await?;
+        let ClusterStatus { volumes: now, nodes, .. } = client.status().await?;
         let looked = env.now();
         let found = used(&before, &now, looked.since(seen), args.sort);
-        match output {
-            Output::Json => output::json(&found),
-            Output::Text if is_live => {
+        output::show(output, &found, || match is_live {
+            true => {
                 output::write(CLEAR);
                 let lines = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_row.into());
                 print(&found, usize::saturating_sub(lines, OTHER_LINES).max(1));
             }
-            Output::Text => print(&found, usize::MAX),
-        }
+            false => print(&found, usize::MAX),
+        });
         let silent: Vec<&str> = nodes.iter().filter(|node| !node.answers).map(|node| node.name.as_str()).collect();
         if !silent.is_empty() {
             output::remark(&format!(

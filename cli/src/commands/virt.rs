@@ -1,13 +1,14 @@
 //! `xsan virt …`: volumes as disks of libvirt's guests. The work is done by `xsan_virt`.
 
 use super::arguments::{NewSize, name, new_size};
-use super::output::line;
+use super::output::{self, line};
 use super::serve::Signals;
-use super::{Failure, Output, output, refused};
+use super::{Failure, Output, refused};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use xsan_api::Done;
 use xsan_api::client::Client;
+use xsan_api::text::counted;
 use xsan_env::quote;
 use xsan_types::format_bytes;
 use xsan_virt::check::{self, Finding};
@@ -124,10 +125,7 @@ pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, o
         }
         VirtCommand::List => {
             let found = guests::list(&client?).await?;
-            match output {
-                Output::Json => output::json(&found),
-                Output::Text => list(&found),
-            }
+            output::show(output, &found, || list(&found));
         }
         VirtCommand::Resize { which: Which { domain, volume }, size } => {
             let client = &client?;
@@ -142,10 +140,7 @@ pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, o
         }
         VirtCommand::Check => {
             let found = check::all(&client?).await?;
-            match output {
-                Output::Json => output::json(&found),
-                Output::Text => found.iter().for_each(print_finding),
-            }
+            output::show(output, &found, || found.iter().for_each(print_finding));
             if !found.iter().all(|one| one.is_ready) {
                 return Err(Failure::Unhealthy);
             }
@@ -159,7 +154,7 @@ pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, o
         VirtCommand::PrepareMigration => {
             let unreadable = |error| refused("invalid", format!("cannot read the guest's definition: {error}"), "");
             let volumes = migration::prepare(&std::io::read_to_string(std::io::stdin()).map_err(unreadable)?).await?;
-            let text = format!("{} prepared for the migration", output::counted(volumes.len(), "volume"));
+            let text = format!("{} prepared for the migration", counted(volumes.len(), "volume"));
             output::done(output, &json!({ "volumes": volumes }), &text);
         }
     }
@@ -176,7 +171,7 @@ async fn resume(client: Client, follow: bool, output: Output) -> Result<(), Fail
         return Ok(resume::once(&client, print).await?);
     }
     // Long waits are expected here, so they are not reported.
-    let (client, mut signals) = (client.telling(|| {}), Signals::new()?);
+    let (client, mut signals) = (client.on_slow_response(|| {}), Signals::new()?);
     let report = |error| _ = Failure::from(error).report(output);
     tokio::select! {
         biased;

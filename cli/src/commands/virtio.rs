@@ -36,7 +36,7 @@ pub(super) async fn keep(
         tracing::warn!(folder = %folder.display(), %error, "cannot create the directory for vhost-user sockets");
         return;
     }
-    let mut is_told = false;
+    let mut has_warned = false;
     let mut changes = cluster.changes();
     let mut sockets: BTreeMap<VolumeId, Option<TaskHandle>> = BTreeMap::new();
     loop {
@@ -57,7 +57,7 @@ pub(super) async fn keep(
             let is_full = sockets.len() >= sockets_max;
             let listening = match if is_full { Ok(None) } else { listen(&path, &options).await } {
                 Ok(None) => {
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(
                             sockets = sockets.len(),
                             files_max = descriptors::limit(),

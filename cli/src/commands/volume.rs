@@ -1,15 +1,12 @@
 //! `xsan volume …`
 
-use super::arguments::{NewSize, name, new_size, size};
-use super::snapshot::{Which, which};
-use super::{Failure, Output, fetch, image, lost, output, policy, trash};
+use super::arguments::{NewSize, SnapshotName, name, new_size, size, snapshot_name};
+use super::{Failure, Output, image, lost, output, policy, trash, warnings};
 use clap::Subcommand;
-use hyper::Method;
-use std::io::{IsTerminal, Write};
-use xsan_host::admin::api::{ChangeVolume, CreateVolume, Done, SetAddress, SetQuota, ShareVolume, VolumeInfo};
-use xsan_host::admin::client::Client;
-use xsan_host::admin::homes::{SetAck, SetPool};
-use xsan_host::admin::trash::DeleteVolume;
+use xsan_api::client::Client;
+use xsan_api::{
+    ChangeVolume, CreateVolume, DeleteVolume, Done, SetAck, SetAddress, SetPool, SetQuota, ShareVolume, route,
+};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -261,8 +258,8 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
   xsan snapshot create golden --name v1 && xsan volume clone golden@v1 vm7")]
     Clone {
         /// Snapshot to clone.
-        #[arg(value_parser = which, value_name = "VOLUME@SNAPSHOT")]
-        which: Which,
+        #[arg(value_parser = snapshot_name, value_name = "VOLUME@SNAPSHOT")]
+        which: SnapshotName,
         /// Name of the new volume.
         #[arg(value_parser = name)]
         name: String,
@@ -277,10 +274,9 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
 
 /// Answers what was done, in words.
 async fn set_quota(client: &Client, name: &str, quota_bytes: Option<u64>) -> Result<String, Failure> {
-    let _: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/quota"), &SetQuota { quota_bytes }).await?;
+    let _: Done = client.post(&route!("/v1/volumes/{}/quota", name), &SetQuota { quota_bytes }).await?;
     let Some(quota) = quota_bytes else { return Ok("quota removed".to_owned()) };
-    let status = fetch(client).await?;
-    let live = status.volumes.iter().find(|volume| volume.name == name).and_then(|volume| volume.live_bytes);
+    let live = client.status().await?.volume(name).ok().and_then(|volume| volume.live_bytes);
     let more = live.filter(|live| quota < *live).map_or_else(String::new, |live| {
         format!(" (it already has {}, so writes that need more space will fail)", format_bytes(live))
     });
@@ -290,8 +286,8 @@ async fn set_quota(client: &Client, name: &str, quota_bytes: Option<u64>) -> Res
 /// The same of its pool.
 async fn set_pool(client: &Client, name: &str, pool: String) -> Result<String, Failure> {
     let request = SetPool { pool };
-    let _: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/pool"), &request).await?;
-    let volume = find(client, name).await?;
+    let _: Done = client.post(&route!("/v1/volumes/{}/pool", name), &request).await?;
+    let volume = client.volume(name).await?;
     Ok(match volume.pool_move {
         Some(told) => {
             format!("moving from pool {} to {}; `xsan job list` shows the progress", told.from.join(", "), volume.pool)
@@ -306,8 +302,8 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
             let address = address.map(|address| SetAddress { address: Some(address), interface });
             let is_default_pool = pool.is_none() && policy.is_none();
             let request = CreateVolume { name: name.clone(), size, pool, ack, address, shared, quota_bytes, policy };
-            let _: Done = client.call(Method::POST, "/v1/volumes", &request).await?;
-            let volume = find_and_warn(client, &name).await?;
+            let _: Done = client.post("/v1/volumes", &request).await?;
+            let volume = warnings::find_and_warn(client, &name).await?;
             if is_default_pool {
                 super::outlook::warn_of_one_copy(client, &volume).await?;
             }
@@ -318,35 +314,29 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         VolumeCommand::Import(args) => image::import(client, args, output).await?,
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
         VolumeCommand::List => {
-            let volumes = fetch(client).await?.volumes;
-            match output {
-                Output::Json => output::json(&volumes),
-                Output::Text => output::volumes(&volumes),
-            }
+            let volumes = client.status().await?.volumes;
+            output::show(output, &volumes, || output::volumes(&volumes));
         }
         VolumeCommand::Stat { name } => {
-            let volume = find(client, &name).await?;
-            match output {
-                Output::Json => output::json(&volume),
-                Output::Text => output::volume(&volume),
-            }
+            let volume = client.volume(&name).await?;
+            output::show(output, &volume, || output::volume(&volume));
         }
         VolumeCommand::ClearSuspect { name, accept_data_loss } => {
-            let path = format!("/v1/volumes/{name}/suspect?accept_data_loss={accept_data_loss}");
-            let done: Done = client.call(Method::DELETE, &path, &Done {}).await?;
+            let path = route!("/v1/volumes/{}/suspect?accept_data_loss={}", name, accept_data_loss);
+            let done: Done = client.delete(&path, &Done {}).await?;
             output::done(output, &done, &format!("volume {name} is no longer marked as suspect"));
         }
-        VolumeCommand::Lost { name, read: false } => lost::tell(client, &name, output).await?,
+        VolumeCommand::Lost { name, read: false } => lost::show(client, &name, output).await?,
         VolumeCommand::Lost { name, read: true } => lost::read(client, &name, output).await?,
         VolumeCommand::Salvage(args) => super::salvage::run(client, args, output).await?,
         VolumeCommand::Resize { name, size, shrink, reconnect } => {
             let size = resolve_size(client, &name, size).await?;
             let request = ChangeVolume { size: Some(size), shrink, name: None };
-            let done: Done = client.call(Method::PATCH, &format!("/v1/volumes/{name}"), &request).await?;
+            let done: Done = client.patch(&route!("/v1/volumes/{}", name), &request).await?;
             if reconnect {
-                let _: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/reconnect"), &Done {}).await?;
+                let _: Done = client.post(&route!("/v1/volumes/{}/reconnect", name), &Done {}).await?;
             }
-            let size = find_and_warn(client, &name).await?.size;
+            let size = warnings::find_and_warn(client, &name).await?.size;
             let seen = if reconnect {
                 "its clients are reconnecting to see the new size (idle clients on their next request)"
             } else {
@@ -372,7 +362,7 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
             }
             if let Some(ack) = ack {
                 told.push(format!("its writes are acknowledged when they are {ack}"));
-                let _: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/ack"), &SetAck { ack }).await?;
+                let _: Done = client.post(&route!("/v1/volumes/{}/ack", name), &SetAck { ack }).await?;
             }
             output::done(output, &Done {}, &format!("volume {name}: {}", told.join("; ")));
         }
@@ -382,7 +372,7 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
                 None => format!("volume {name} no longer has a service address"),
             };
             let request = SetAddress { address, interface };
-            let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/address"), &request).await?;
+            let done: Done = client.post(&route!("/v1/volumes/{}/address", name), &request).await?;
             output::done(output, &done, &told);
         }
         VolumeCommand::SetShared { name, none } => {
@@ -391,24 +381,21 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
                 true => format!("volume {name} is no longer shared: only one client can write to it at a time"),
             };
             let request = ShareVolume { shared: !none };
-            let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/shared"), &request).await?;
+            let done: Done = client.post(&route!("/v1/volumes/{}/shared", name), &request).await?;
             output::done(output, &done, &told);
         }
         VolumeCommand::Rename { name, new_name } => {
             let request = ChangeVolume { name: Some(new_name.clone()), ..ChangeVolume::default() };
-            let done: Done = client.call(Method::PATCH, &format!("/v1/volumes/{name}"), &request).await?;
+            let done: Done = client.patch(&route!("/v1/volumes/{}", name), &request).await?;
             output::done(output, &done, &format!("volume {name} renamed to {new_name}"));
         }
         VolumeCommand::Attach { name, standby: true } => {
-            let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/standby"), &Done {}).await?;
-            output::done(
-                output,
-                &done,
-                &format!("volume {name} can now be opened on this node; the first write moves it here"),
-            );
+            let done: Done = client.post(&route!("/v1/volumes/{}/standby", name), &Done {}).await?;
+            let text = format!("volume {name} can now be opened on this node; the first write moves it here");
+            output::done(output, &done, &text);
         }
         VolumeCommand::Attach { name, standby: false } => {
-            let done: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/attach"), &Done {}).await?;
+            let done: Done = client.post(&route!("/v1/volumes/{}/attach", name), &Done {}).await?;
             output::done(output, &done, &format!("volume {name} is now served by this node"));
         }
         VolumeCommand::Clone { which, name } => super::snapshot::make_clone(client, &which, name, output).await?,
@@ -424,53 +411,5 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
 
 /// The size in bytes that a resize of volume `name` asks for.
 pub(super) async fn resolve_size(client: &Client, name: &str, size: NewSize) -> Result<u64, Failure> {
-    size.applied_to(find(client, name).await?.size).map_err(|message| Failure::Usage(message, None))
-}
-
-pub(super) async fn find(client: &Client, name: &str) -> Result<VolumeInfo, Failure> {
-    named(fetch(client).await?.volumes, name)
-}
-
-pub(super) fn named(volumes: Vec<VolumeInfo>, name: &str) -> Result<VolumeInfo, Failure> {
-    let found = volumes.into_iter().find(|volume| volume.name == name);
-    found.ok_or_else(|| xsan_host::ClusterError::NoVolume(name.to_owned()).into())
-}
-
-/// Says so if a volume is larger than its pool could ever hold: that is allowed, and often a slip.
-pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeInfo, Failure> {
-    let status = fetch(client).await?;
-    let volume = named(status.volumes, name)?;
-    let pool = status.pools.iter().find(|pool| pool.name == volume.pool);
-    let room = pool.and_then(|pool| pool.room.usable_bytes);
-    if let Some(room) = room.filter(|room| volume.size > *room) {
-        let (size, room) = (format_bytes(volume.size), format_bytes(room));
-        let fit = if super::policy::compresses(client, &volume).await {
-            "it can be filled only with compressible data"
-        } else {
-            "it cannot be filled completely"
-        };
-        let text = format!(
-            "warning: volume {name} ({size}) is larger than the usable capacity of pool {} ({room}); {fit}",
-            volume.pool
-        );
-        output::remark(&text);
-    }
-    Ok(volume)
-}
-
-/// A yes to `question`, from the command line or from a person.
-pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
-    let next = Some("pass --yes to skip the confirmation".to_owned());
-    if yes {
-        return Ok(());
-    }
-    if !std::io::stdin().is_terminal() {
-        return Err(Failure::Usage("confirmation is required, but standard input is not a terminal".into(), next));
-    }
-    eprint!("{question} Type yes: ");
-    let _ = std::io::stderr().flush();
-    match xsan_env::input::answer() {
-        Some(answer) if answer == "yes" => Ok(()),
-        _ => Err(Failure::Usage("not confirmed; nothing was changed".into(), next)),
-    }
+    size.applied_to(client.volume(name).await?.size).map_err(|message| Failure::Usage(message, None))
 }

@@ -704,7 +704,7 @@ impl Found {
             let text = format!(
                 "pool {name} cannot reach {away} and tolerates only {}: guest I/O is blocked until \
                  at least {needed} can be reached again",
-                counted(pool.tolerates, &format!("failed {}", pool.failure_domain))
+                counted(pool.tolerates, format!("failed {}", pool.failure_domain))
             );
             self.add(
                 "POOL_STALLED",

@@ -1,20 +1,19 @@
 //! `xsan backup create`.
 
-use super::list::Told;
+use super::list::BackupInfo;
+use super::lock::BackupLock;
 use super::place::{KeyArgs, Store, failure, place};
 use super::source::Snapshot;
-use super::turn::Turn;
 use super::{progress, snapshots};
 use crate::commands::arguments::name;
 use crate::commands::image::unless_interrupted;
-use crate::commands::{Failure, Output, fetch, output, refused, volume};
+use crate::commands::{Failure, Output, output, refused};
 use clap::Args;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use xsan_api::client::Client;
+use xsan_api::{SnapshotInfo, VolumeInfo};
 use xsan_backup::{Backup, BackupId, Depth, Error, NewBackup, Place, Repository};
-use xsan_host::admin::api::VolumeInfo;
-use xsan_host::admin::client::Client;
-use xsan_host::admin::snapshots::SnapshotInfo;
 use xsan_types::{ClusterId, VolumeId, format_bytes};
 
 #[derive(Debug, Args)]
@@ -46,34 +45,34 @@ struct Run<'a> {
 type Base = (BackupId, String);
 
 pub(super) async fn create(client: &Client, args: CreateArgs, output: Output) -> Result<(), Failure> {
-    let status = fetch(client).await?;
+    let status = client.status().await?;
     let cluster = status
         .cluster
         .parse()
         .map_err(|_| refused("internal", "the daemon reported an invalid cluster ID".into(), ""))?;
-    let volume = volume::named(status.volumes, &args.volume)?;
-    let _turn = Turn::take(cluster, &volume, &args.place)?;
-    let mut there = snapshots::list(client, &args.place).await?;
-    let repository = open(&args, &there).await?;
-    there.retain(|snapshot| snapshot.volume == volume.name);
+    let volume = status.volume(&args.volume)?.clone();
+    let _lock = BackupLock::acquire(cluster, &volume, &args.place)?;
+    let mut existing = snapshots::list(client, &args.place).await?;
+    let repository = open(&args, &existing).await?;
+    existing.retain(|snapshot| snapshot.volume == volume.name);
     let run = Run { place: &args.place, repository, cluster, volume, whole: args.whole };
-    let made = unless_interrupted(run.create(client, there)).await;
-    let backup = made.map_err(|error| error.and("the next run resumes this backup"))?;
-    let (id, sent) = (Told::short(&backup), format_bytes(backup.sent_bytes));
-    let told = format!("backup {id} of volume {} created at {}: {sent} sent", backup.name, args.place);
-    output::done(output, &Told::of(&backup), &told);
+    let created = unless_interrupted(run.create(client, existing)).await;
+    let backup = created.map_err(|error| error.and("the next run resumes this backup"))?;
+    let (id, sent) = (BackupInfo::short(&backup), format_bytes(backup.sent_bytes));
+    let text = format!("backup {id} of volume {} created at {}: {sent} sent", backup.name, args.place);
+    output::done(output, &BackupInfo::of(&backup), &text);
     Ok(())
 }
 
-/// Opens the repository. `there`: snapshots for this place. They say whether there ever was one.
-async fn open(args: &CreateArgs, there: &[SnapshotInfo]) -> Result<Repository, Failure> {
+/// Opens the repository. `existing`: snapshots for this place. They say whether there ever was one.
+async fn open(args: &CreateArgs, existing: &[SnapshotInfo]) -> Result<Repository, Failure> {
     let store = Store::at(&args.place, &args.key)?;
     let place = &args.place;
-    match (store.open().await, there.last()) {
+    match (store.open().await, existing.last()) {
         (Err(Error::NoRepository), None) => {
-            let made = store.create().await.map_err(|error| failure(place, &error))?;
+            let created = store.create().await.map_err(|error| failure(place, &error))?;
             output::remark(&format!("this is the first backup at {place}"));
-            Ok(made)
+            Ok(created)
         }
         (Err(Error::NoRepository), Some(SnapshotInfo { volume, name, .. })) => {
             let text = format!(
@@ -89,23 +88,23 @@ async fn open(args: &CreateArgs, there: &[SnapshotInfo]) -> Result<Repository, F
 }
 
 impl Run<'_> {
-    /// `there`: snapshots of the volume for this place, oldest first.
-    async fn create(&self, client: &Client, there: Vec<SnapshotInfo>) -> Result<Backup, Failure> {
+    /// `existing`: snapshots of the volume for this place, oldest first.
+    async fn create(&self, client: &Client, existing: Vec<SnapshotInfo>) -> Result<Backup, Failure> {
         let list = self.repository.list().await.map_err(|error| failure(self.place, &error))?;
         let (mut backups, damaged) = (list.backups, list.marked);
         backups.retain(|backup| (backup.cluster, backup.volume) == (self.cluster, VolumeId(self.volume.id)));
         // Those behind the last backup are of runs that were killed.
         let is_done = |snapshot: &SnapshotInfo| backups.iter().any(|backup| backup.snapshot == snapshot.id);
-        let first_left = there.iter().rposition(is_done).map_or(0, |last| last + 1);
-        for snapshot in &there[first_left..] {
-            let backup = self.back_up(snapshot, base(&backups, &damaged, &there)).await?;
-            output::remark(&format!("completed the interrupted backup {}", Told::short(&backup)));
+        let first_left = existing.iter().rposition(is_done).map_or(0, |last| last + 1);
+        for snapshot in &existing[first_left..] {
+            let backup = self.back_up(snapshot, base(&backups, &damaged, &existing)).await?;
+            output::remark(&format!("completed the interrupted backup {}", BackupInfo::short(&backup)));
             backups.push(backup);
         }
-        let snapshot = snapshots::make(client, self.place, &self.volume.name, &there).await?;
-        let base = if self.whole { None } else { base(&backups, &damaged, &there) };
+        let snapshot = snapshots::create(client, self.place, &self.volume.name, &existing).await?;
+        let base = if self.whole { None } else { base(&backups, &damaged, &existing) };
         let backup = self.back_up(&snapshot, base).await?;
-        for older in &there {
+        for older in &existing {
             snapshots::delete(client, older).await;
         }
         Ok(backup)
@@ -132,7 +131,7 @@ impl Run<'_> {
                     ));
                     base = None;
                 }
-                made => return made.map_err(|error| failure(self.place, &error)),
+                created => return created.map_err(|error| failure(self.place, &error)),
             }
         }
     }
@@ -144,11 +143,11 @@ fn is_of_base(error: &Error) -> bool {
 }
 
 /// The newest sound backup whose snapshot is there. What a damaged one lacks all later ones would lack.
-fn base(backups: &[Backup], damaged: &BTreeMap<BackupId, Depth>, there: &[SnapshotInfo]) -> Option<Base> {
-    let of = |backup: &Backup| there.iter().find(|snapshot| snapshot.id == backup.snapshot);
+fn base(backups: &[Backup], damaged: &BTreeMap<BackupId, Depth>, existing: &[SnapshotInfo]) -> Option<Base> {
+    let of = |backup: &Backup| existing.iter().find(|snapshot| snapshot.id == backup.snapshot);
     let mut newest_first = backups.iter().rev().filter_map(|backup| Some((backup, of(backup)?))).peekable();
     while let Some((backup, _)) = newest_first.next_if(|(backup, _)| damaged.contains_key(&backup.id)) {
-        output::remark(&format!("backup {} is damaged and is not used as a base", Told::short(backup)));
+        output::remark(&format!("backup {} is damaged and is not used as a base", BackupInfo::short(backup)));
     }
     newest_first.next().map(|(backup, snapshot)| (backup.id, snapshot.name.clone()))
 }

@@ -5,6 +5,7 @@ use crate::commands::{Failure, Output, output, refused};
 use clap::Args;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
+use xsan_api::text::time_of;
 use xsan_backup::{Backup, List, Place};
 use xsan_types::format_bytes;
 
@@ -19,7 +20,7 @@ pub(in crate::commands) struct ListArgs {
 
 /// A backup, as programs read it.
 #[derive(Default, Serialize)]
-pub(super) struct Told {
+pub(super) struct BackupInfo {
     id: String,
     /// Its volume's name; `None`: it is damaged, and nothing is known of it.
     volume: Option<String>,
@@ -31,7 +32,7 @@ pub(super) struct Told {
     damage: Option<String>,
 }
 
-impl Told {
+impl BackupInfo {
     pub fn of(backup: &Backup) -> Self {
         Self {
             id: backup.id.to_string(),
@@ -52,40 +53,41 @@ impl Told {
 
 pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> {
     let list = read(&args.place, &args.key).await?.1;
-    match output {
-        Output::Json => output::json(&told(&list)),
-        Output::Text if list.backups.is_empty() && list.damaged.is_empty() => output::put("no backups"),
-        Output::Text => {
-            table(&list, &list.backups);
-            if !list.marked.is_empty() {
-                output::put(&format!(
-                    "`xsan backup verify {} --full` shows what is damaged and what to do",
-                    quoted(&args.place)
-                ));
-            }
-            for (id, fault) in &list.damaged {
-                output::put(&format!("backup {id} is damaged and its volume is unknown: {fault}"));
-            }
-        }
-    }
+    output::show(output, &infos(&list), || print(&list, &args.place));
     Ok(())
 }
 
-/// The repository at a place, and what is in it.
+fn print(list: &List, place: &Place) {
+    if list.backups.is_empty() && list.damaged.is_empty() {
+        return output::put("no backups");
+    }
+    table(list, &list.backups);
+    if !list.marked.is_empty() {
+        output::put(&format!("`xsan backup verify {} --full` shows what is damaged and what to do", quoted(place)));
+    }
+    for (id, fault) in &list.damaged {
+        output::put(&format!("backup {id} is damaged and its volume is unknown: {fault}"));
+    }
+}
+
+/// Opens a repository and lists its backups.
 pub(super) async fn read(place: &Place, key: &KeyArgs) -> Result<(xsan_backup::Repository, List), Failure> {
     let repository = open(place, key).await?;
     let list = repository.list().await.map_err(|error| super::place::failure(place, &error))?;
     Ok((repository, list))
 }
 
-fn told(list: &List) -> Vec<Told> {
+fn infos(list: &List) -> Vec<BackupInfo> {
     let damaged = list.damaged.iter();
-    let damaged =
-        damaged.map(|(id, fault)| Told { id: id.to_string(), damage: Some(fault.to_string()), ..Told::default() });
+    let damaged = damaged.map(|(id, fault)| BackupInfo {
+        id: id.to_string(),
+        damage: Some(fault.to_string()),
+        ..BackupInfo::default()
+    });
     let backup = |backup: &Backup| {
         let is_damaged = list.marked.contains_key(&backup.id);
         let damage = is_damaged.then(|| "`xsan backup verify` found missing data".to_owned());
-        Told { damage, ..Told::of(backup) }
+        BackupInfo { damage, ..BackupInfo::of(backup) }
     };
     list.backups.iter().map(backup).chain(damaged).collect()
 }
@@ -96,10 +98,10 @@ type Column = (&'static str, bool, fn(&List, &Backup) -> String);
 /// Some backups of a list.
 pub(super) fn table<'a>(list: &List, backups: impl IntoIterator<Item = &'a Backup>) {
     let columns: [Column; 7] = [
-        ("backup", true, |_, backup| Told::short(backup)),
+        ("backup", true, |_, backup| BackupInfo::short(backup)),
         ("volume", true, |_, backup| backup.name.clone()),
         ("cluster", has_namesakes(list), |_, backup| backup.cluster.to_string()[..8].to_owned()),
-        ("created", true, |_, backup| output::time_of(backup.made_at)),
+        ("created", true, |_, backup| time_of(backup.made_at)),
         ("size", true, |_, backup| format_bytes(backup.bytes)),
         ("sent", true, |_, backup| format_bytes(backup.sent_bytes)),
         ("state", !list.marked.is_empty(), |list, backup| {
@@ -172,7 +174,7 @@ mod tests {
     fn a_backup_is_named_by_its_volume_or_by_how_its_id_begins() {
         let backups = vec![backup(0xab10_0000, "vm1", 1), backup(0xab20_0000, "vm1", 1), backup(0xcd00_0000, "vm2", 2)];
         let mut list = List { backups, ..List::default() };
-        let found = |list: &List, named| find(list, named, &Place::Directory("/x".into())).ok().map(Told::short);
+        let found = |list: &List, named| find(list, named, &Place::Directory("/x".into())).ok().map(BackupInfo::short);
         assert_eq!(found(&list, "vm1").as_deref(), Some("ab200000"), "the newest");
         assert_eq!(found(&list, "AB1").as_deref(), Some("ab100000"));
         assert_eq!(found(&list, "ab"), None, "two begin so");

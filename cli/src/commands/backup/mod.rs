@@ -6,12 +6,12 @@
 mod create;
 mod leftovers;
 mod list;
+mod lock;
 mod place;
 mod prune;
 mod restore;
 mod snapshots;
 mod source;
-mod turn;
 mod verify;
 
 use super::image::Progress;
@@ -20,8 +20,8 @@ use clap::Subcommand;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::sync::Arc;
+use xsan_api::client::Client;
 use xsan_backup::OnProgress;
-use xsan_host::admin::client::Client;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum BackupCommand {
@@ -69,9 +69,9 @@ pub(super) async fn run(
     }
 }
 
-/// Progress for people, and how the library tells of it.
+/// A progress bar, and the callback that updates it.
 fn progress() -> (Arc<Progress>, OnProgress) {
     let progress = Arc::new(Progress::new(0));
-    let told = Arc::clone(&progress);
-    (progress, Arc::new(move |now| told.set(now.done, now.total)))
+    let shown = Arc::clone(&progress);
+    (progress, Arc::new(move |now| shown.set(now.done, now.total)))
 }

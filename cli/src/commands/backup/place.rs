@@ -4,9 +4,9 @@ use crate::commands::{Failure, refused};
 use clap::Args;
 use std::path::PathBuf;
 use std::sync::Arc;
+use xsan_api::kind_name;
 use xsan_backup::{Error, Objects, Place, PlaceError, Repository, S3Settings, UserKey};
 use xsan_env::{input, os, quote};
-use xsan_host::admin::server::kind_name;
 use xsan_types::ErrorKind;
 
 /// Any file can serve as a key, so this is larger than the limit for other small files.
@@ -65,11 +65,8 @@ pub(super) async fn open(place: &Place, key: &KeyArgs) -> Result<Repository, Fai
 fn read_key(path: &PathBuf) -> Result<UserKey, Failure> {
     let shown = path.display();
     let bytes = input::read(path, KEY_FILE_BYTES_MAX).map_err(|error| {
-        refused(
-            kind_name(xsan_env::error::kind(&error)),
-            format!("key file {shown}: {error}"),
-            "check the path of the key file",
-        )
+        let kind = kind_name(xsan_env::error::kind(&error));
+        refused(kind, format!("key file {shown}: {error}"), "check the path of the key file")
     })?;
     let next = format!("create a key: head -c 32 /dev/urandom | base64 > {}", quote::shell(path));
     UserKey::new(&bytes).ok_or_else(|| Failure::Usage(format!("key file {shown} is empty"), Some(next)))

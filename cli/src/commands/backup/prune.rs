@@ -4,15 +4,16 @@ use super::leftovers;
 use super::list::{by_id, read, table};
 use super::place::{KeyArgs, failure, place, quoted};
 use crate::commands::arguments::{count, name};
-use crate::commands::volume::confirm;
+use crate::commands::consent::confirm;
 use crate::commands::{Failure, Output, output, refused};
 use clap::Args;
 use raft_meta::Schedule;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
+use xsan_api::text::counted;
 use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, List, Place, Pruned};
+use xsan_cluster::schedule::kept;
 use xsan_env::quote;
-use xsan_host::serving::schedule::kept;
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
@@ -63,11 +64,8 @@ pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure
     let backups: Vec<&Backup> = list.backups.iter().filter(of_it).collect();
     if let Some(name) = args.volume.as_ref().filter(|_| backups.is_empty()) {
         let text = format!("there is no backup of volume {name} at {}", args.place);
-        return Err(refused(
-            "not_found",
-            text,
-            &format!("list the backups with `xsan backup list {}`", quoted(&args.place)),
-        ));
+        let next = format!("list the backups with `xsan backup list {}`", quoted(&args.place));
+        return Err(refused("not_found", text, &next));
     }
     let mut ids = rule(&args).map_or_else(BTreeSet::new, |rule| outdated(&backups, &list.marked, &rule));
     for named in &args.backups {
@@ -82,7 +80,7 @@ pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure
             table(&list, going);
         }
         let lost = if list.damaged.is_empty() { "" } else { ", including the unreadable ones" };
-        confirm(args.yes, &format!("Delete {}{lost}? This cannot be undone.", output::counted(ids.len(), "backup")))?;
+        confirm(args.yes, &format!("Delete {}{lost}? This cannot be undone.", counted(ids.len(), "backup")))?;
     }
     let mut pruned = repository.prune(&ids, GIVEN_UP_AFTER).await.map_err(|error| failure(&args.place, &error))?;
     if let Place::Directory(path) = &args.place {
@@ -90,7 +88,7 @@ pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure
     }
     let staying = backups.into_iter().filter(|backup| !ids.contains(&backup.id)).collect::<Vec<_>>();
     let damaged = warn_of_damage(&staying, &list, &args.place);
-    tell(&ids, pruned, damaged, output);
+    print(&ids, pruned, damaged, output);
     Ok(())
 }
 
@@ -140,7 +138,7 @@ fn warn_of_damage(staying: &[&Backup], list: &List, place: &Place) -> Vec<String
     damaged.iter().map(|backup| backup.id.to_string()).collect()
 }
 
-fn tell(deleted: &[BackupId], pruned: Pruned, damaged: Vec<String>, output: Output) {
+fn print(deleted: &[BackupId], pruned: Pruned, damaged: Vec<String>, output: Output) {
     let Pruned { bytes, given_up, unfinished, .. } = pruned;
     let deleted_ids = deleted.iter().map(BackupId::to_string).collect();
     let done = Done { deleted: deleted_ids, freed_bytes: bytes, given_up, unfinished, damaged };
@@ -148,9 +146,6 @@ fn tell(deleted: &[BackupId], pruned: Pruned, damaged: Vec<String>, output: Outp
         0 => String::new(),
         unfinished => format!("; {unfinished} in progress or resumable"),
     };
-    output::done(
-        output,
-        &done,
-        &format!("{} deleted, {} freed{more}", output::counted(deleted.len(), "backup"), format_bytes(bytes)),
-    );
+    let text = format!("{} deleted, {} freed{more}", counted(deleted.len(), "backup"), format_bytes(bytes));
+    output::done(output, &done, &text);
 }

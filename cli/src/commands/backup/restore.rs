@@ -1,21 +1,22 @@
 //! `xsan backup restore`.
 
-use super::list::{Told, find, read};
+use super::list::{BackupInfo, find, read};
 use super::place::{KeyArgs, failure, place};
 use super::progress;
 use crate::commands::arguments::name;
 use crate::commands::image::{
     NewVolume, Piece, Target, make, of_volume, open, too_little_room, undo, unless_interrupted, warn_of_full_pool,
 };
-use crate::commands::{Failure, Output, output, policy, refused, volume};
+use crate::commands::{Failure, Output, output, refused, warnings};
 use clap::Args;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use xsan_api::VolumeInfo;
+use xsan_api::client::Client;
+use xsan_api::text::time_of;
 use xsan_backup::{Backup, Place, Repository, Restored};
 use xsan_env::runtime::BoxFuture;
-use xsan_host::admin::api::VolumeInfo;
-use xsan_host::admin::client::Client;
 use xsan_types::{BLOCK_BYTES, Lba, format_bytes};
 
 /// Pieces that wait to be written.
@@ -59,7 +60,7 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) 
     let if_taken = "choose another name; if an interrupted restore left this volume, it is incomplete: delete it";
     let made = make(client, &args.volume, backup.bytes, args.new.clone(), if_taken).await?;
     let restoring = async {
-        look_for_room(client, &repository, backup, &made, &args).await?;
+        check_free_space(client, &repository, backup, &made, &args).await?;
         fill(&repository, backup, &made, &args).await
     };
     let restored = match unless_interrupted(restoring).await {
@@ -70,19 +71,16 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) 
     if lost > 0 {
         output::remark(&format!("warning: {} of damaged data was skipped and reads as zeroes", format_bytes(lost)));
     }
-    let volume = volume::find_and_warn(client, &args.volume).await?;
-    let (of, made) = (&backup.name, output::time_of(backup.made_at));
-    let (id, uri) = (Told::short(backup), &volume.uri);
-    output::done(
-        output,
-        &volume,
-        &format!("volume {} restored from backup {id} of {of}, created {made}: {uri}", volume.name),
-    );
+    let volume = warnings::find_and_warn(client, &args.volume).await?;
+    let (of, made) = (&backup.name, time_of(backup.made_at));
+    let (id, uri) = (BackupInfo::short(backup), &volume.uri);
+    let text = format!("volume {} restored from backup {id} of {of}, created {made}: {uri}", volume.name);
+    output::done(output, &volume, &text);
     Ok(())
 }
 
 /// Refuses what cannot fit before anything is written: guests of a full pool cannot write any more.
-async fn look_for_room(
+async fn check_free_space(
     client: &Client,
     repository: &Repository,
     backup: &Backup,
@@ -93,7 +91,7 @@ async fn look_for_room(
     let Some(free) = too_little_room(client, volume, data).await else { return Ok(()) };
     let (data, free, pool) = (format_bytes(data), format_bytes(free), &volume.pool);
     let text = format!("the backup has {data} of data, but pool {pool} has only {free} of free space");
-    if policy::compresses(client, volume).await {
+    if warnings::compresses(client, volume).await {
         // Nobody knows before how much it shrinks.
         warn_of_full_pool(client, volume, &text).await;
         return Ok(());

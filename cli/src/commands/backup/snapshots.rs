@@ -1,13 +1,11 @@
 //! Snapshots that backups leave in the cluster: the next backup sends what differs from them.
 
 use crate::commands::{Failure, output, refused};
-use hyper::Method;
+use xsan_api::client::Client;
+use xsan_api::text::name_of_time;
+use xsan_api::{CreateSnapshot, CreatedSnapshot, Done, SnapshotInfo, route};
 use xsan_backup::Place;
 use xsan_env::os;
-use xsan_host::admin::api::Done;
-use xsan_host::admin::client::Client;
-use xsan_host::admin::snapshots::{CreateSnapshot, CreatedSnapshot, SnapshotInfo};
-use xsan_host::snapshots::name_of_time;
 
 /// What the names of all snapshots for a place begin with.
 fn prefix(place: &Place) -> String {
@@ -16,7 +14,7 @@ fn prefix(place: &Place) -> String {
 
 /// Those of all volumes for a place, oldest first.
 pub(super) async fn list(client: &Client, place: &Place) -> Result<Vec<SnapshotInfo>, Failure> {
-    let mut snapshots: Vec<SnapshotInfo> = client.call(Method::GET, "/v1/snapshots", &Done {}).await?;
+    let mut snapshots: Vec<SnapshotInfo> = client.get("/v1/snapshots").await?;
     snapshots.retain(|snapshot| snapshot.name.starts_with(&prefix(place)));
     if snapshots.iter().any(|snapshot| snapshot.id.is_empty()) {
         let text = "this host runs an older release that does not support backups";
@@ -26,35 +24,29 @@ pub(super) async fn list(client: &Client, place: &Place) -> Result<Vec<SnapshotI
     Ok(snapshots)
 }
 
-/// Makes the next one. `there`: those that there are.
-pub(super) async fn make(
+/// Creates the snapshot for the next backup, with a name that is not in `existing`.
+pub(super) async fn create(
     client: &Client,
     place: &Place,
     volume: &str,
-    there: &[SnapshotInfo],
+    existing: &[SnapshotInfo],
 ) -> Result<SnapshotInfo, Failure> {
     let (now, prefix) = (os::OsRuntime::current().wall_millis(), prefix(place));
     let names = (0..).map(|later| format!("{prefix}{}", name_of_time(now + later * 1000)));
     // Two in one second have names that are a second apart.
-    let name = names.into_iter().find(|name| !there.iter().any(|snapshot| snapshot.name == *name));
+    let name = names.into_iter().find(|name| !existing.iter().any(|snapshot| snapshot.name == *name));
     let request = CreateSnapshot { volumes: vec![volume.to_owned()], name, lock_seconds: 0 };
-    let made: CreatedSnapshot = client.call(Method::POST, "/v1/snapshots", &request).await?;
-    let is_it = |snapshot: &SnapshotInfo| snapshot.volume == volume && snapshot.name == made.name;
+    let created: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
+    let is_it = |snapshot: &SnapshotInfo| snapshot.volume == volume && snapshot.name == created.name;
     let found = list(client, place).await?.into_iter().find(is_it);
-    found.ok_or_else(|| {
-        refused(
-            "not_found",
-            format!("snapshot {volume}@{} was deleted during the backup", made.name),
-            "run the command again",
-        )
-    })
+    let deleted = format!("snapshot {volume}@{} was deleted during the backup", created.name);
+    found.ok_or_else(|| refused("not_found", deleted, "run the command again"))
 }
 
-/// Deletes one that no backup needs any more. If that fails it takes room, and the next backup tries again.
+/// Deletes one that no backup needs any more. If that fails it keeps using space, and the next backup tries again.
 pub(super) async fn delete(client: &Client, snapshot: &SnapshotInfo) {
     let SnapshotInfo { volume, name, .. } = snapshot;
-    let deleted: Result<Done, _> =
-        client.call(Method::DELETE, &format!("/v1/volumes/{volume}/snapshots/{name}"), &Done {}).await;
+    let deleted: Result<Done, _> = client.delete(&route!("/v1/volumes/{}/snapshots/{}", volume, name), &Done {}).await;
     if let Err(error) = deleted {
         output::remark(&format!("warning: cannot delete snapshot {volume}@{name}: {error}"));
     }

@@ -5,10 +5,10 @@ use crate::commands::image::{Disk, connect};
 use std::io;
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use xsan_api::VolumeInfo;
 use xsan_backup::{Change, Source};
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::client::{ClientError, Connect, Reply};
-use xsan_host::admin::api::VolumeInfo;
 use xsan_types::{BLOCK_BYTES, BlockRange, Lba};
 
 /// Reads at a time.
@@ -26,7 +26,7 @@ pub(super) struct Snapshot {
     bytes: u64,
     /// Connections that nobody uses.
     idle: Mutex<Vec<Disk>>,
-    turns: Semaphore,
+    permits: Semaphore,
 }
 
 impl Snapshot {
@@ -35,18 +35,18 @@ impl Snapshot {
         let how = Connect { since, ..Connect::to(&format!("{}@{name}", volume.name)) };
         let disk = connect(volume, &how).await?;
         let (bytes, idle) = (disk.size(), Mutex::new(vec![disk]));
-        Ok(Self { volume: volume.clone(), how, bytes, idle, turns: Semaphore::new(CONNECTIONS) })
+        Ok(Self { volume: volume.clone(), how, bytes, idle, permits: Semaphore::new(CONNECTIONS) })
     }
 
     /// A connection, and the right to use one. One that fails is not given back, and another one opened in its place.
     async fn take(&self) -> io::Result<(Disk, SemaphorePermit<'_>)> {
-        let turn = self.turns.acquire().await.map_err(io::Error::other)?;
+        let permit = self.permits.acquire().await.map_err(io::Error::other)?;
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let disk = match idle {
             Some(disk) => disk,
             None => connect(&self.volume, &self.how).await.map_err(|error| io::Error::other(error.to_string()))?,
         };
-        Ok((disk, turn))
+        Ok((disk, permit))
     }
 
     fn give_back(&self, disk: Disk) {
@@ -61,13 +61,13 @@ impl Source for Snapshot {
 
     fn changes(&self, from: Lba) -> BoxFuture<'_, io::Result<Vec<Change>>> {
         Box::pin(async move {
-            let (mut disk, _turn) = self.take().await?;
+            let (mut disk, _permit) = self.take().await?;
             let (mut at, mut changes) = (from.0 * BLOCK_BYTES, Vec::new());
             while changes.is_empty() && at < self.bytes {
                 // Always the same pieces, wherever it begins: packs of an interrupted backup are known by their ranges.
                 let end = self.bytes.min((at / MAP_BYTES + 1) * MAP_BYTES);
                 let maps = disk.maps(at, end - at).await.map_err(failed)?;
-                let covered = told(&maps, at..end, self.how.since.is_some());
+                let covered = changes_in(&maps, at..end, self.how.since.is_some());
                 if covered.1 == at {
                     return Err(io::Error::other("the NBD server does not report allocated ranges"));
                 }
@@ -80,7 +80,7 @@ impl Source for Snapshot {
 
     fn read(&self, range: BlockRange) -> BoxFuture<'_, io::Result<Vec<u8>>> {
         Box::pin(async move {
-            let (mut disk, _turn) = self.take().await?;
+            let (mut disk, _permit) = self.take().await?;
             let read = disk.read(range.start.0 * BLOCK_BYTES, range.count * BLOCK_BYTES).await;
             let bytes = read.map_err(failed)?;
             self.give_back(disk);
@@ -89,8 +89,8 @@ impl Source for Snapshot {
     }
 }
 
-/// What maps tell of these bytes, and how far both of them go.
-fn told(maps: &Reply, bytes: std::ops::Range<u64>, has_base: bool) -> (Vec<Change>, u64) {
+/// The changes in a range according to the two maps, and the end of the part that both maps cover.
+fn changes_in(maps: &Reply, bytes: std::ops::Range<u64>, has_base: bool) -> (Vec<Change>, u64) {
     let all = [(u64::MAX, CHANGED)];
     let mut allocation = maps.extents.iter().copied();
     let mut changed = if has_base { &maps.changes[..] } else { &all }.iter().copied();
@@ -134,7 +134,7 @@ mod tests {
     const BLOCK: u64 = BLOCK_BYTES;
 
     fn shapes(maps: &Reply, end: u64, has_base: bool) -> (Vec<(u64, u64, bool)>, u64) {
-        let (changes, at) = told(maps, 0..end * BLOCK, has_base);
+        let (changes, at) = changes_in(maps, 0..end * BLOCK, has_base);
         let shape = |change: &Change| (change.range.start.0, change.range.count, change.has_data);
         (changes.iter().map(shape).collect(), at / BLOCK)
     }

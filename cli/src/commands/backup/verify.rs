@@ -3,9 +3,11 @@
 use super::list::{find, read};
 use super::place::{KeyArgs, failure, place, quoted};
 use super::progress;
-use crate::commands::{Failure, Output, output};
+use crate::commands::output::{self, line};
+use crate::commands::{Failure, Output};
 use clap::Args;
 use serde::Serialize;
+use xsan_api::text::counted;
 use xsan_backup::{BackupId, DamagedBackup, Depth, List, Place, Report};
 use xsan_env::quote;
 use xsan_types::{BLOCK_BYTES, format_bytes};
@@ -64,10 +66,7 @@ pub(super) async fn verify(args: VerifyArgs, output: Output) -> Result<(), Failu
         output::remark(&format!("warning: {text}: {error}"));
     }
     let found = found(&report, &list, depth);
-    match output {
-        Output::Json => output::json(&found),
-        Output::Text => tell(&found, &args),
-    }
+    output::show(output, &found, || print(&found, &args));
     if found.is_nothing() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
@@ -95,35 +94,30 @@ fn found(report: &Report, list: &List, depth: Depth) -> Found {
     }
 }
 
-fn tell(found: &Found, args: &VerifyArgs) {
+fn print(found: &Found, args: &VerifyArgs) {
     for object in &found.objects {
-        output::put(&format!("{}: {}", object.name, object.fault));
+        line!("{}: {}", object.name, object.fault);
     }
     let place = quoted(&args.place);
     for Damaged { id, volume, lost_bytes, .. } in &found.damaged {
         let id = &id[..8];
         let Some(volume) = volume else {
-            output::put(&format!("backup {id} is lost and its volume is unknown"));
-            output::put(&format!("  remove it: xsan backup prune {place}"));
+            line!("backup {id} is lost and its volume is unknown");
+            line!("  remove it: xsan backup prune {place}");
             continue;
         };
-        output::put(&format!(
-            "backup {id} of volume {volume} is damaged: {} cannot be read",
-            format_bytes(*lost_bytes)
-        ));
+        line!("backup {id} of volume {volume} is damaged: {} cannot be read", format_bytes(*lost_bytes));
         let volume = quote::shell(volume);
-        output::put(&format!("  create a new full backup: xsan backup create {volume} --to {place} --whole"));
-        output::put(&format!(
-            "  restore the intact data: xsan backup restore {id} NEW-VOLUME --from {place} --skip-damaged"
-        ));
+        line!("  create a new full backup: xsan backup create {volume} --to {place} --whole");
+        line!("  restore the intact data: xsan backup restore {id} NEW-VOLUME --from {place} --skip-damaged");
     }
     for id in &found.damaged_before {
         let id = &id[..8];
-        output::put(&format!("backup {id} was found damaged by an earlier full verification"));
-        output::put(&format!("  check it again: xsan backup verify {place} {id} --full"));
+        line!("backup {id} was found damaged by an earlier full verification");
+        line!("  check it again: xsan backup verify {place} {id} --full");
     }
     if found.is_nothing() {
         let how = if args.full { "every byte was read" } else { "all objects are present; --full reads every byte" };
-        output::put(&format!("{} intact: {how}", output::counted(found.backups, "backup")));
+        line!("{} intact: {how}", counted(found.backups, "backup"));
     }
 }

@@ -38,15 +38,10 @@ impl Image {
         if block.is_sound(self.bytes) { Ok(block) } else { Err(format!("implausible values: {block:?}")) }
     }
 
-    /// The copy that counts.
+    /// The newest readable copy; the first one if they are equally new.
     pub(super) fn superblock(&self) -> Option<Superblock> {
-        let mut best: Option<Superblock> = None;
-        for block in SUPERBLOCK_OFFSETS.into_iter().filter_map(|offset| self.copy(offset).ok()) {
-            if best.is_none_or(|known| known.log_epoch < block.log_epoch) {
-                best = Some(block);
-            }
-        }
-        best
+        let readable = SUPERBLOCK_OFFSETS.into_iter().filter_map(|offset| self.copy(offset).ok());
+        readable.rev().max_by_key(|block| block.log_epoch)
     }
 
     pub(super) fn superblock_or_refuse(&self) -> Result<Superblock, Failure> {

@@ -4,7 +4,7 @@ use super::output::line;
 use super::{Failure, unreadable};
 use serde::Serialize;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use xsan_env::Env;
 use xsan_node::format::Extent;
 use xsan_node::{FjallIndex, ShardIndex};
@@ -30,16 +30,6 @@ pub(super) struct IndexedShard {
     extents: Vec<Extent>,
 }
 
-/// Removes the copy when it goes.
-struct Copy(PathBuf);
-
-impl Drop for Copy {
-    fn drop(&mut self) {
-        // What stays behind lies in the directory for temporary files.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::create_dir(to)?;
     let mut entries = std::fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()?;
@@ -61,9 +51,10 @@ pub(super) async fn index_report(env: &Env, dir: &Path, volume: Option<VolumeId>
         let next = "with `xsan dev`, the index of node n1 is DIR/n1/index".to_owned();
         return Err(Failure::Usage(format!("{} is not a shard index", dir.display()), Some(next)));
     }
-    let copy = Copy(std::env::temp_dir().join(format!("xsan-debug-index-{:x}", env.random())));
-    copy_all(dir, &copy.0).map_err(|error| unreadable(dir, &error))?;
-    let index = FjallIndex::open(env, copy.0.clone()).await.map_err(|error| {
+    let temporary = tempfile::tempdir().map_err(Failure::io("cannot create a temporary directory"))?;
+    let copy = temporary.path().join("index");
+    copy_all(dir, &copy).map_err(|error| unreadable(dir, &error))?;
+    let index = FjallIndex::open(env, copy).await.map_err(|error| {
         let next = "the node rebuilds a damaged index from the device when it restarts".to_owned();
         Failure::Usage(format!("{}: {error}", dir.display()), Some(next))
     })?;

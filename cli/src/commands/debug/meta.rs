@@ -1,7 +1,7 @@
 //! Log and snapshot of the metadata.
 
 use super::output::line;
-use super::{Failure, Output, print, unreadable};
+use super::{Failure, Output, output, unreadable};
 use raft_meta::inspect::{LogReport, SnapshotReport, inspect_log, inspect_snapshot};
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
 use raft_meta::raft::inspect::{GroupLogReport, GroupSnapshotReport, inspect_group_log, inspect_group_snapshot};
@@ -51,7 +51,7 @@ fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, Failure> {
 }
 
 fn show<L: Display + Serialize, S: Display + Serialize>(output: Output, report: &MetaReport<L, S>) {
-    print(output, report, || {
+    output::show(output, report, || {
         if let Some(snapshot) = &report.snapshot {
             line!("{snapshot}");
         }

@@ -13,7 +13,6 @@ mod shard;
 use super::{Failure, Output, output};
 use clap::{Args, Subcommand};
 use image::Image;
-use serde::Serialize;
 use std::io;
 use std::path::{Path, PathBuf};
 use xsan_env::os::OsRuntime;
@@ -86,33 +85,26 @@ pub(super) async fn run(command: DebugCommand, output: Output) -> Result<(), Fai
     match command {
         DebugCommand::Device { path } => {
             let report = device::device_report(&Image::open(&path)?);
-            print(output, &report, || report.print());
+            output::show(output, &report, || report.print());
         }
         DebugCommand::Shard(args) => {
             let image = Image::open(&args.path)?;
             let superblock = image.superblock_or_refuse()?;
             let shards = shard::scan(&image, &superblock, args.volume.map(VolumeId), args.verify);
-            print(output, &shards, || shards.iter().for_each(shard::FoundShard::print));
+            output::show(output, &shards, || shards.iter().for_each(shard::FoundShard::print));
         }
         DebugCommand::Segment(args) => {
             let report = segment::segment_report(&args)?;
-            print(output, &report, || report.iter().for_each(segment::SegmentReport::print));
+            output::show(output, &report, || report.iter().for_each(segment::SegmentReport::print));
         }
         DebugCommand::Index(args) => {
             let env = OsRuntime::current();
             let report = index::index_report(&env, &args.dir, args.volume.map(VolumeId)).await?;
-            print(output, &report, || report.print());
+            output::show(output, &report, || report.print());
         }
         DebugCommand::Meta { dir } => meta::meta(&dir, output)?,
     }
     Ok(())
-}
-
-fn print(output: Output, value: &impl Serialize, text: impl FnOnce()) {
-    match output {
-        Output::Json => output::json(value),
-        Output::Text => text(),
-    }
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {

@@ -1,8 +1,8 @@
 //! The options of `cluster init` and `node join`, and the settings that follow from them.
 
-use super::DIR;
-use crate::commands::address::{own_address, with_port};
+use super::address::{own_address, with_port};
 use crate::commands::arguments::size;
+use crate::commands::node_dir::DIR;
 use crate::commands::{Failure, output};
 use clap::Args;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};

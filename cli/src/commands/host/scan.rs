@@ -1,11 +1,11 @@
 //! `xsan device scan`.
 
-use super::DIR;
+use crate::commands::node_dir::DIR;
 use crate::commands::{Failure, Output, output};
 use clap::Args;
 use std::path::{Path, PathBuf};
+use xsan_api::client::Client;
 use xsan_env::os;
-use xsan_host::admin::client::Client;
 use xsan_host::join::identity::Identity;
 use xsan_storage::disks::scan::{ScannedDisk, scan};
 use xsan_types::format_bytes;
@@ -27,13 +27,8 @@ pub(in crate::commands) async fn run(args: ScanArgs, client: Option<Client>, out
         None
     });
     let disks = scan(&os::OsRuntime::current(), identity.map(|identity| identity.cluster)).await?;
-    match output {
-        Output::Json => output::json(&disks),
-        Output::Text if disks.is_empty() => output::put("this host has no disks"),
-        Output::Text => {
-            output::table(&["path", "size", "type", "model", "usable", "reason"], &[1], disks.iter().map(row).collect())
-        }
-    }
+    let header = ["path", "size", "type", "model", "usable", "reason"];
+    output::list(output, &disks, "this host has no disks", &header, &[1], row);
     Ok(())
 }
 

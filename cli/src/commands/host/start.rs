@@ -1,18 +1,15 @@
 //! Starts the daemon of a new node, and waits until it is up or has failed.
 
-use super::DIR;
-use crate::commands::{Failure, log, output};
-use hyper::Method;
+use crate::commands::node_dir::DIR;
+use crate::commands::{Failure, log, node_dir, output};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
+use xsan_api::ClusterStatus;
 use xsan_env::Env;
 use xsan_env::quote::shell;
-use xsan_host::ClusterError;
-use xsan_host::admin::api::{ClusterStatus, Done};
-use xsan_host::admin::client::Client;
 use xsan_host::join::{Place, unfinished};
 use xsan_host::settings;
 
@@ -100,19 +97,9 @@ impl Daemon {
 
     fn spawn(dir: &Path) -> Result<Self, Failure> {
         let log = dir.join(log::FILE);
-        let open = || std::fs::OpenOptions::new().create(true).append(true).open(&log);
-        let failed = || ClusterError::io(format!("cannot write {}", log.display()));
         let log_offset = std::fs::metadata(&log).map_or(0, |file| file.len());
-        let program = std::env::current_exe().map_err(ClusterError::io("cannot find the xsan program"))?;
-        let child = Command::new(program)
-            .args(["node", "run", "--config"])
-            .arg(dir.join(settings::FILE))
-            .stdin(Stdio::null())
-            .stdout(open().map_err(failed())?)
-            .stderr(open().map_err(failed())?)
-            .process_group(0)
-            .spawn()
-            .map_err(ClusterError::io("cannot start the daemon"))?;
+        let child = daemon_command(dir)?.stdin(Stdio::null()).process_group(0).spawn();
+        let child = child.map_err(Failure::io("cannot start the daemon"))?;
         Ok(Self::Process { child: Box::new(child), log, log_offset })
     }
 
@@ -134,19 +121,10 @@ impl Daemon {
         match self {
             Self::Process { log, log_offset, .. } => log_tail(log, *log_offset),
             Self::Unit { since_seconds } => {
-                let mut journal = Command::new("journalctl");
-                journal.args([
-                    "--unit=xsan",
-                    "--output=cat",
-                    "--lines=40",
-                    "--quiet",
-                    &format!("--since=@{since_seconds}"),
-                ]);
-                journal
-                    .output()
-                    .await
-                    .map(|read| String::from_utf8_lossy(&read.stdout).into_owned())
-                    .unwrap_or_default()
+                let since = format!("--since=@{since_seconds}");
+                let arguments = ["--unit=xsan", "--output=cat", "--lines=40", "--quiet", &since];
+                let read = Command::new("journalctl").args(arguments).output().await;
+                read.map(|read| String::from_utf8_lossy(&read.stdout).into_owned()).unwrap_or_default()
             }
         }
     }
@@ -170,9 +148,21 @@ impl Daemon {
     }
 }
 
+/// The command that runs the daemon in `dir`, with its output appended to the log there.
+pub(in crate::commands) fn daemon_command(dir: &Path) -> Result<Command, Failure> {
+    let log = dir.join(log::FILE);
+    let open = || {
+        let file = std::fs::OpenOptions::new().create(true).append(true).open(&log);
+        file.map_err(Failure::io(format!("cannot write {}", log.display())))
+    };
+    let mut command = Command::new(std::env::current_exe().map_err(Failure::io("cannot find the xsan program"))?);
+    command.args(["node", "run", "--config"]).arg(dir.join(settings::FILE)).stdout(open()?).stderr(open()?);
+    Ok(command)
+}
+
 async fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
     let ran = Command::new("systemctl").args(arguments).output().await;
-    let ran = ran.map_err(ClusterError::io("cannot run systemctl"))?;
+    let ran = ran.map_err(Failure::io("cannot run systemctl"))?;
     if !ran.status.success() {
         let error = String::from_utf8_lossy(&ran.stderr);
         let message = format!("`systemctl {}` failed: {}", arguments.join(" "), error.trim());
@@ -221,10 +211,10 @@ pub(in crate::commands) async fn wait_until(
     dir: &Path,
     wanted: impl Fn(&ClusterStatus) -> bool,
 ) -> Result<(), Failure> {
-    let client = Client::new(env.clone(), dir.join("admin.sock"));
+    let client = node_dir::client(dir);
     let reported = async {
         loop {
-            match client.call::<ClusterStatus>(Method::GET, "/v1/status", &Done {}).await {
+            match client.status().await {
                 Ok(status) if wanted(&status) => return,
                 _ => env.sleep(Duration::from_millis(50)).await,
             }

@@ -7,10 +7,9 @@ mod progress;
 pub(super) use self::progress::Progress;
 pub(super) use xsan_virt::image::{Disk, Piece, Target, connect, of_volume, open, undo};
 
-use super::arguments::{name, size};
+use super::arguments::{name, size, snapshot_name};
 use super::serve::Signals;
-use super::snapshot::which;
-use super::{Failure, Output, fetch, output, policy, refused, volume};
+use super::{Failure, Output, output, refused, warnings};
 use clap::Args;
 use std::path::PathBuf;
 use xsan_api::VolumeInfo;
@@ -79,7 +78,7 @@ pub(super) struct ExportArgs {
 }
 
 fn volume_or_snapshot(text: &str) -> Result<String, String> {
-    if text.contains('@') { which(text).map(|which| which.to_string()) } else { name(text) }
+    if text.contains('@') { snapshot_name(text).map(|name| name.to_string()) } else { name(text) }
 }
 
 pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) -> Result<(), Failure> {
@@ -90,7 +89,7 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
     if let Err(error) = unless_interrupted(fill(client, import)).await {
         return Err(error.and(&undo(client, &volume, existing).await));
     }
-    let volume = volume::find_and_warn(client, &volume.name).await?;
+    let volume = warnings::find_and_warn(client, &volume.name).await?;
     let (size, pool) = (format_bytes(volume.size), &volume.pool);
     let text = format!("image imported into volume {} ({size}, pool {pool}): {}", volume.name, volume.uri);
     output::done(output, &volume, &text);
@@ -145,14 +144,12 @@ pub(super) async fn make(
 
 /// The free space of a volume's pool, if it is known to be less than `data` bytes.
 pub(super) async fn too_little_room(client: &Client, volume: &VolumeInfo, data: u64) -> Option<u64> {
-    let pools = fetch(client).await.map(|status| status.pools).unwrap_or_default();
-    let pool = pools.iter().find(|pool| pool.name == volume.pool)?;
-    pool.room.free_bytes.filter(|free| *free < data)
+    client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < data)
 }
 
 /// Warns that a copy may fill the pool. `lack` states the data size and the free space.
 pub(super) async fn warn_of_full_pool(client: &Client, volume: &VolumeInfo, lack: &str) {
-    let hope = if policy::compresses(client, volume).await { "; it fits only if it compresses well" } else { "" };
+    let hope = if warnings::compresses(client, volume).await { "; it fits only if it compresses well" } else { "" };
     output::remark(&format!("warning: {lack}{hope}; if the pool fills up, none of its guests can write"));
 }
 

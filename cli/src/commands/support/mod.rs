@@ -7,20 +7,20 @@ mod redact;
 
 use self::redact::Redactor;
 use super::{Failure, Output, log, output, refused};
+use crate::version::VERSION;
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::join_all;
-use hyper::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::text::time_of;
 use xsan_env::{Env, os};
-use xsan_host::admin::api::Done;
-use xsan_host::admin::client::Client;
 use xsan_host::join::identity::Identity;
 use xsan_host::{ClusterError, settings};
 
@@ -81,10 +81,10 @@ type Item = (&'static str, Result<Content, String>);
 /// `socket` is the admin socket, which is in the node's directory. The daemon need not run.
 pub(super) async fn run(args: SupportArgs, socket: Option<PathBuf>, output: Output) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
-    let socket = socket.unwrap_or_else(|| Path::new(super::host::DIR).join("admin.sock"));
+    let socket = socket.unwrap_or_else(|| Path::new(super::node_dir::DIR).join("admin.sock"));
     let dir = socket.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let now = env.wall_millis();
-    let created = output::time_of(now);
+    let created = time_of(now);
     let name = format!("xsan-support-{}", created.replace(['-', ':', 'Z'], "").replace(' ', "-"));
     let file = args.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
     let cannot_write = || ClusterError::io(format!("cannot write {}", file.display()));
@@ -100,7 +100,7 @@ pub(super) async fn run(args: SupportArgs, socket: Option<PathBuf>, output: Outp
     let redactor = redactor(dir);
     let mut summary = Summary {
         file: file.display().to_string(),
-        version: crate::VERSION,
+        version: VERSION,
         created,
         collected: Vec::new(),
         missing: Vec::new(),
@@ -156,7 +156,7 @@ fn redactor(dir: &Path) -> Redactor {
 async fn collect(env: &Env, socket: &Path, dir: &Path) -> Vec<Item> {
     let client = &Client::new(env.clone(), socket.to_owned());
     let requests = REQUESTS.map(|(name, path)| async move {
-        let answer = async { client.call(Method::GET, path, &Done {}).await.map_err(|error| error.to_string()) };
+        let answer = async { client.get(path).await.map_err(|error| error.to_string()) };
         (name, in_time(env, answer).await.map(Content::Json))
     });
     let tools = TOOLS.map(|(name, line)| async move { (name, in_time(env, run_tool(line)).await.map(Content::Text)) });

@@ -2,25 +2,23 @@
 //!
 //! The processes end with this one: each reads from a pipe that this one holds open.
 
-use super::dev::DevArgs;
-use super::host::start;
-use super::serve::Signals;
-use super::{Failure, log, output};
-use hyper::Method;
-use raft_meta::OnFull;
+use super::DevArgs;
+use crate::commands::host::start;
+use crate::commands::serve::Signals;
+use crate::commands::{Failure, log, output};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::net::TcpSocket;
-use tokio::process::{Child, ChildStdin, Command};
+use tokio::process::{Child, ChildStdin};
+use xsan_api::socket_alias::nbd_socket;
+use xsan_api::{ClusterStatus, CreatePool, CreateToken, Done, JoinToken};
 use xsan_env::os_disk::Backend;
 use xsan_env::quote::shell;
 use xsan_env::{Env, os};
 use xsan_gateway::uri;
 use xsan_host::ClusterError;
-use xsan_host::admin::api::{ClusterStatus, CreatePool, Done, JoinToken};
-use xsan_host::admin::client::Client;
 use xsan_host::dev::{NODES_DEFAULT, NODES_MAX, default_scheme};
 use xsan_host::join::identity::Identity;
 use xsan_host::join::{self, Place};
@@ -94,10 +92,7 @@ pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
             }
             let first = node_dir(&dir, 1);
             output::announce!("      any of them: xsan --admin {} status", shell(first.join("admin.sock")));
-            output::announce!(
-                "      NBD          {}",
-                uri::unix("VOLUME", &xsan_host::socket_alias::nbd_socket(&first))
-            );
+            output::announce!("      NBD          {}", uri::unix("VOLUME", &nbd_socket(&first)));
             watch(&dir, &mut signals, &mut children).await;
         }
         Some(Err(failure)) => {
@@ -160,14 +155,13 @@ async fn make(
     for number in 1..=members.max(1) {
         unless_one_ends(dir, children, start::wait_until(env, &node_dir(dir, number), |_| true)).await?;
     }
-    let client = Client::new(env.clone(), node_dir(dir, 1).join("admin.sock"));
+    let client = crate::commands::node_dir::client(&node_dir(dir, 1));
     if members < count {
         let token = match token {
             Some(token) => token,
             None => {
-                let request =
-                    xsan_host::admin::api::CreateToken { seconds: 3600, uses: u32::try_from(count).unwrap_or(64) };
-                let answer: JoinToken = client.call(Method::POST, "/v1/tokens", &request).await?;
+                let request = CreateToken { seconds: 3600, uses: u32::try_from(count).unwrap_or(64) };
+                let answer: JoinToken = client.post("/v1/tokens", &request).await?;
                 answer.token.parse().map_err(|error| Failure::Usage(format!("{error}"), None))?
             }
         };
@@ -179,18 +173,9 @@ async fn make(
     }
     let up = |status: &ClusterStatus| status.nodes.iter().filter(|node| node.state == "up" && node.answers).count();
     unless_one_ends(dir, children, start::wait_until(env, &node_dir(dir, 1), |status| up(status) >= count)).await?;
-    let status: ClusterStatus = client.call(Method::GET, "/v1/status", &Done {}).await?;
-    if status.pools.is_empty() && !dir.join("made").exists() {
-        let (name, scheme) = (Some("default".into()), default_scheme(count));
-        let request = CreatePool {
-            name,
-            scheme,
-            failure_domain: None,
-            on_full: OnFull::default(),
-            unprotected_writes: None,
-            rebuild_after_seconds: None,
-        };
-        let _: Done = client.call(Method::POST, "/v1/pools", &request).await?;
+    if client.status().await?.pools.is_empty() && !dir.join("made").exists() {
+        let request = CreatePool::new(Some("default".into()), default_scheme(count), None);
+        let _: Done = client.post("/v1/pools", &request).await?;
     }
     std::fs::write(dir.join("made"), "").map_err(ClusterError::io(format!("cannot write to {}", dir.display())))?;
     Ok(())
@@ -228,23 +213,8 @@ fn new_settings(number: usize, wanted: &DevArgs, ports: &mut Ports) -> Result<Se
 }
 
 fn spawn(dir: &Path, number: usize) -> Result<Process, Failure> {
-    let dir = node_dir(dir, number);
-    let program = std::env::current_exe().map_err(ClusterError::io("cannot find the xsan program"))?;
-    let log = dir.join(log::FILE);
-    let log = std::fs::OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(&log)
-        .map_err(ClusterError::io(format!("cannot write {}", log.display())))?;
-    let out = log.try_clone().map_err(ClusterError::io("cannot open the log"))?;
-    let mut child = Command::new(program)
-        .args(["node", "run", "--until-stdin-ends", "--config"])
-        .arg(dir.join(settings::FILE))
-        .stdin(Stdio::piped())
-        .stdout(out)
-        .stderr(log)
-        .spawn()
-        .map_err(ClusterError::io("cannot start a node"))?;
+    let child = start::daemon_command(&node_dir(dir, number))?.arg("--until-stdin-ends").stdin(Stdio::piped()).spawn();
+    let mut child = child.map_err(Failure::io("cannot start a node"))?;
     let pipe = child.stdin.take();
     Ok(Process { number, child, pipe })
 }

@@ -1,17 +1,18 @@
 //! `xsan cluster recover`: restores quorum from the metadata that has survived (docs/recover/quorum.md).
 
 use super::address::with_port;
-use super::host::{DIR, start_daemon};
-use super::{Failure, Output, fetch, output};
+use super::start::start_daemon;
+use crate::commands::node_dir::DIR;
+use crate::commands::{Failure, Output, node_dir, output};
 use clap::Args;
 use raft_meta::recover::{Plan, Summary, Verdict};
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use xsan_api::client::Client;
 use xsan_env::{Env, input, os};
 use xsan_host::ClusterError;
-use xsan_host::admin::client::Client;
 use xsan_host::join::{Place, TokenText};
 use xsan_host::recover::{Coordinator, Options, REPEAT, Survivor, explain_wait, is_interrupted, participate};
 use xsan_storage::disks::stable_name;
@@ -23,7 +24,7 @@ use xsan_storage::disks::stable_name;
   h2# xsan cluster recover TOKEN --peer h1 --device /dev/sdb
   h3# xsan cluster recover TOKEN --peer h1 --device /dev/sdb"
 )]
-pub(super) struct RecoverArgs {
+pub(in crate::commands) struct RecoverArgs {
     /// The token that the command printed on the first host. Omit it on the first host.
     #[arg(requires = "peer", conflicts_with_all = ["without", "dry_run", "yes", "accept_data_loss"])]
     token: Option<TokenText>,
@@ -71,7 +72,7 @@ struct Recovered {
 pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Output) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
     let options = args.options(client.as_ref().and_then(|client| client.socket().parent()))?;
-    refuse_running(&env, &options.dir).await?;
+    refuse_running(&options.dir).await?;
     let survivor = Survivor::survey(&env, options, &output::remark).await?;
     let (place, plan) = match args.token.as_ref().zip(args.peer.as_deref()) {
         Some((token, peer)) => (participate(survivor, &token.0, &with_port(peer), &output::remark).await?, None),
@@ -138,8 +139,8 @@ pub(super) fn refuse_interrupted(dir: &Path) -> Result<(), Failure> {
     }
 }
 
-async fn refuse_running(env: &Env, dir: &Path) -> Result<(), Failure> {
-    let Ok(status) = fetch(&Client::new(env.clone(), dir.join("admin.sock"))).await else { return Ok(()) };
+async fn refuse_running(dir: &Path) -> Result<(), Failure> {
+    let Ok(status) = node_dir::client(dir).status().await else { return Ok(()) };
     let (message, next) = match status.problems.iter().any(|problem| problem.code == "METADATA_SILENT") {
         true => (
             "the daemon is running on this host",

@@ -1,19 +1,19 @@
-//! One backup of a volume to a place at a time. Two would take each other's snapshots for those of a command that was
-//! killed.
+//! Allows one backup of a volume to a repository at a time. Otherwise each would mistake the other's snapshots for those of
+//! an interrupted run.
 
 use crate::commands::{Failure, refused};
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
+use xsan_api::VolumeInfo;
 use xsan_backup::Place;
-use xsan_host::admin::api::VolumeInfo;
 use xsan_types::ClusterId;
 
-/// Held while a backup is made. It is a name on this host that belongs to one process, and goes with it however it ends.
-pub(super) struct Turn(#[expect(dead_code, reason = "nobody connects")] UnixListener);
+/// Held during a backup. It is an abstract socket, so the kernel releases it however the process ends.
+pub(super) struct BackupLock(#[expect(dead_code, reason = "nobody connects")] UnixListener);
 
-impl Turn {
-    pub fn take(cluster: ClusterId, volume: &VolumeInfo, place: &Place) -> Result<Self, Failure> {
+impl BackupLock {
+    pub fn acquire(cluster: ClusterId, volume: &VolumeInfo, place: &Place) -> Result<Self, Failure> {
         // Names of sockets are short.
         let what = blake3::hash(format!("{cluster} {} {place}", volume.id).as_bytes()).to_hex();
         let address = SocketAddr::from_abstract_name(format!("xsan-backup-{what}"));

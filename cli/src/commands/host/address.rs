@@ -1,6 +1,6 @@
-//! Where other hosts reach this one, as far as it can tell, and how addresses are typed.
+//! Parses the addresses of peers, and determines the address of this host.
 
-use super::Failure;
+use crate::commands::Failure;
 use std::net::{IpAddr, UdpSocket};
 use xsan_env::addresses::assigned;
 use xsan_host::ClusterError;

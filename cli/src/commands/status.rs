@@ -1,0 +1,47 @@
+//! `xsan status`, `health`, `what-if` and `events`.
+
+use super::{Failure, Output, output};
+use xsan_api::client::Client;
+use xsan_api::{Event, route};
+
+pub(super) async fn status(client: &Client, output: Output) -> Result<(), Failure> {
+    let status = client.status().await?;
+    output::show(output, &status, || output::status(&status));
+    let serves = status.health != "stalled" && !status.pools.is_empty();
+    if serves { Ok(()) } else { Err(Failure::Unhealthy) }
+}
+
+pub(super) async fn health(client: &Client, output: Output) -> Result<(), Failure> {
+    let status = client.status().await?;
+    output::show(output, &status.problems, || output::problems(&status.problems));
+    if status.problems.iter().any(|problem| problem.affects_health()) { Err(Failure::Unhealthy) } else { Ok(()) }
+}
+
+pub(super) async fn what_if(client: &Client, mut lose: Vec<String>, output: Output) -> Result<(), Failure> {
+    lose.sort();
+    lose.dedup();
+    let names = lose.join(", ");
+    let outlook = client.what_if(lose).await?;
+    output::show(output, &outlook, || output::outlook(&names, &outlook));
+    if outlook.survives == Some(true) { Ok(()) } else { Err(Failure::Unhealthy) }
+}
+
+pub(super) async fn events(client: &Client, follow: bool, output: Output) -> Result<(), Failure> {
+    // A slow response is expected here.
+    let client = &client.clone().on_slow_response(|| {});
+    let (mut after, wait) = (0, if follow { 30 } else { 0 });
+    loop {
+        let events: Vec<Event> = client.get(&route!("/v1/events?after={}&wait={}", after, wait)).await?;
+        for event in &events {
+            match output {
+                // One document per line, because the stream has no end.
+                Output::Json => output::put(&serde_json::to_string(event).unwrap_or_default()),
+                Output::Text => output::event(event),
+            }
+        }
+        if !follow {
+            return Ok(());
+        }
+        after = events.last().map_or(after, |event| event.number);
+    }
+}

@@ -1,0 +1,48 @@
+//! Warnings that accompany commands which succeed.
+
+use super::{Failure, output};
+use xsan_api::client::Client;
+use xsan_api::{Reservable, VolumeInfo};
+use xsan_types::format_bytes;
+
+/// Prints the problems of `xsan health` that have this code and subject.
+pub(super) async fn warn_of(client: &Client, code: &str, subject: &str) {
+    let problems = client.status().await.map(|status| status.problems).unwrap_or_default();
+    for problem in problems.iter().filter(|problem| problem.code == code && problem.subject == subject) {
+        output::remark(&format!("warning: {}\n  {}", problem.message, problem.advice));
+    }
+}
+
+/// Warns if more IOPS are reserved than are reservable.
+pub(super) async fn warn_if_overbooked(client: &Client) {
+    if let Ok(Reservable { iops, reserved_iops }) = client.reservable().await
+        && reserved_iops > iops
+    {
+        let text = format!("{reserved_iops} IOPS are reserved, but only {iops} are reservable");
+        output::remark(&format!("warning: {text}; lower the reservations (see `xsan policy list`)"));
+    }
+}
+
+/// Finds a volume, and warns if it is larger than its pool. That is allowed, but often a mistake.
+pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeInfo, Failure> {
+    let status = client.status().await?;
+    let volume = status.volume(name)?;
+    let usable = status.pool(&volume.pool).ok().and_then(|pool| pool.room.usable_bytes);
+    if let Some(usable) = usable.filter(|usable| volume.size > *usable) {
+        let (size, usable, pool) = (format_bytes(volume.size), format_bytes(usable), &volume.pool);
+        let fit = match compresses(client, volume).await {
+            true => "it can be filled only with compressible data",
+            false => "it cannot be filled completely",
+        };
+        output::remark(&format!(
+            "warning: volume {name} ({size}) is larger than the usable capacity of pool {pool} ({usable}); {fit}"
+        ));
+    }
+    Ok(volume.clone())
+}
+
+/// Whether a volume's policy is known to compress.
+pub(super) async fn compresses(client: &Client, volume: &VolumeInfo) -> bool {
+    let Some(name) = &volume.policy else { return false };
+    client.policy(name).await.is_ok_and(|policy| policy.terms.compress == Some(true))
+}
