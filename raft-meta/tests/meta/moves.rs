@@ -1,8 +1,9 @@
 //! The rule for data movement and its planner (RFC 0045). `state.rs` tests the commands of older releases.
 
+use crate::golden::golden;
 use crate::support::{GIB, create_pool, device, nodes, state_after};
 use raft_meta::disks::STAMP_ERA;
-use raft_meta::format::OPTIONS_SINCE;
+use raft_meta::format::{OPTIONS_SINCE, decode_command, encode_command};
 use raft_meta::{Command, DiskCommand, MetaError, MetaState, Pool, Rebalance, SafeguardCommand};
 use std::collections::BTreeSet;
 use xsan_placement::{DeviceState, HOLDERS_MAX, Position, check};
@@ -263,4 +264,12 @@ fn random_failures_keep_the_rule_and_give_the_plans_of_version_19() {
         assert_eq!(check(&cluster.0.topology().unwrap(), &cluster.pool().table).violations, [], "{scheme}");
     }
     assert_eq!(digest, 4_322_791_209_943_186_161);
+}
+
+#[test]
+fn the_command_keeps_its_encoding() {
+    let command = Command::Rebalance(Cluster::rebuilding().wanted([1]));
+    let bytes = golden("rebalance-command-v1.bin", || encode_command(&command));
+    assert_eq!((encode_command(&command), command.version()), (bytes.clone(), 19));
+    assert_eq!(decode_command(&bytes, 0).unwrap(), command);
 }
