@@ -1,9 +1,5 @@
 //! The interface between the admin API and the process that it manages.
 
-use crate::error::ClusterError;
-use crate::events::Events;
-use crate::keeper::Reports;
-use crate::report::Facts;
 use raft_meta::{Command, MetaState, Outcome, PinId, ServiceAddress};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,6 +8,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::Unreadable;
 pub use xsan_cluster::Done;
+use xsan_cluster::report::Reports;
+use xsan_cluster::{ClusterError, Events, Facts};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Registry};
 use xsan_serving::data_loss::KnownLoss;

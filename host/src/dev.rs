@@ -3,20 +3,20 @@
 //!
 //! Layout of the directory: `lock`, `meta/` (metadata), `nN/device.img` and `nN/index/` per node, `admin.sock`, `nbd.sock`.
 
-use crate::error::ClusterError;
-use crate::events::News;
 use crate::join::Mute;
-use crate::keeper::{self, Keeper, Memory, Reports};
-use crate::peers::Peers;
-use crate::report::{Facts, NodeFacts, NodeReport};
+use crate::keeper::{self, Keeper, Memory};
 use crate::{Cluster, Done, Events, events};
 use lsm_block::Tuning;
 use raft_meta::{Command, Consensus, FormatError, GroupOptions, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use xsan_cluster::ClusterError;
 use xsan_cluster::Member;
-use xsan_env::os_disk::{Backend, IoDriver};
+use xsan_cluster::events::News;
+use xsan_cluster::peers::Peers;
+use xsan_cluster::report::{Facts, NodeFacts, NodeReport, Reports};
+use xsan_env::os_disk::Backend;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Directory, Env, Registry};
 use xsan_gateway::server::Server as Gateway;
@@ -128,7 +128,6 @@ impl Peers for Handles {
 
 /// A running development cluster.
 pub struct DevCluster {
-    env: Env,
     options: DevOptions,
     registry: Registry,
     events: Arc<Events>,
@@ -153,7 +152,7 @@ impl DevCluster {
     pub async fn open(env: &Env, options: DevOptions) -> Result<Self, ClusterError> {
         let lock = lock_directory(env, &options.dir).await?;
         let buffers = BufPool::new(options.arena_bytes, 64 << 20);
-        let driver = IoDriver::start(env, &buffers, options.backend).map_err(ClusterError::io("disk I/O"))?;
+        let storage = Storage::start(env, options.backend, &buffers)?;
         let group = open_meta(env, &options.dir.join("meta")).await?;
         let (registry, handles) = (Registry::new(), Arc::<Handles>::default());
         let peers = Arc::<Handles>::clone(&handles);
@@ -163,12 +162,11 @@ impl DevCluster {
             VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&member.consensus), options.tuning);
         let pools = Pools::new(env, &registry, &buffers, &member.peers, &volumes, system_opener(env));
         let mut cluster = Self {
-            env: env.clone(),
             serving: Serving::new(&member, volumes, pools, AddressSettings::default(), &options.dir),
             options,
             registry,
             events: Arc::default(),
-            storage: Storage::new(env, driver, &buffers),
+            storage,
             buffers,
             member,
             nodes: Vec::new(),
@@ -193,7 +191,7 @@ impl DevCluster {
     /// Time, randomness and tasks.
     #[must_use]
     pub fn env(&self) -> &Env {
-        &self.env
+        &self.member.env
     }
 
     /// The directory of the cluster.
@@ -290,12 +288,13 @@ impl DevCluster {
     /// A node that is open is reached, and follows the metadata.
     fn run(&self, node: &DevNode, running: Arc<Node>) {
         let Member { consensus, peers, .. } = &self.member;
-        let follower = Arc::new(Follower::start(&self.env, node.id, &running, consensus, peers));
+        let follower = Arc::new(Follower::start(&self.member.env, node.id, &running, consensus, peers));
         node.handle.start(Arc::clone(&running) as Arc<dyn NodeApi>);
-        let (events, env) = (Arc::clone(&self.events), self.env.clone());
+        let (events, env) = (Arc::clone(&self.events), self.member.env.clone());
         let tell = move |news| events.add(env.wall_millis(), news);
-        let scrubber = Arc::new(Scrubber::new(&self.env, &running, self.serving.volumes(), Some(&node.dir), tell));
-        follower.with(self.env.spawn("scrub", scrub::run(Arc::clone(&scrubber))));
+        let scrubber =
+            Arc::new(Scrubber::new(&self.member.env, &running, self.serving.volumes(), Some(&node.dir), tell));
+        follower.with(self.member.env.spawn("scrub", scrub::run(Arc::clone(&scrubber))));
         *node.running.lock().expect("running lock") = Some(Running { node: running, follower, scrubber });
     }
 
@@ -311,7 +310,7 @@ impl DevCluster {
 
     async fn facts(&self) -> Facts {
         let view = self.view();
-        let Reports { nodes: mut reports, others } = self.tell().await;
+        let Reports { nodes: mut reports, others } = self.gather_reports().await;
         let known = self.nodes.iter().filter_map(|node| Some((node, view.node(node.id)?)));
         let nodes = known.map(|(node, record)| NodeFacts {
             id: node.id,
@@ -334,7 +333,7 @@ impl DevCluster {
     }
 
     /// The reports of the running nodes. The volumes of the process are reported under the first one.
-    async fn tell(&self) -> Reports {
+    async fn gather_reports(&self) -> Reports {
         let mut reports = Reports::default();
         for node in &self.nodes {
             if let Some(Running { node: running, follower, scrubber }) = node.running() {
@@ -345,9 +344,9 @@ impl DevCluster {
         }
         let mut serving = NodeReport::default();
         let first = reports.nodes.values_mut().next();
-        let told = first.unwrap_or(&mut serving);
-        self.serving.add_to(told);
-        told.away = self.memory.away(self.env.now());
+        let report = first.unwrap_or(&mut serving);
+        self.serving.add_to(report);
+        report.away = self.memory.away(self.member.env.now());
         if reports.nodes.is_empty() {
             reports.others.push(serving);
         }
@@ -379,7 +378,7 @@ impl DevCluster {
     }
 
     async fn mark(&self, node: &DevNode, state: NodeState) -> Result<(), ClusterError> {
-        *node.since.lock().expect("since lock") = self.env.wall_millis();
+        *node.since.lock().expect("since lock") = self.member.env.wall_millis();
         self.propose(Command::SetNodeState { node: node.id, state }).await?;
         Ok(())
     }
@@ -432,7 +431,7 @@ impl DevCluster {
             // Whatever it is called by now.
             dir: self.options.dir.join(format!("n{}", id.0)),
             running: Mutex::default(),
-            since: Mutex::new(self.env.wall_millis()),
+            since: Mutex::new(self.member.env.wall_millis()),
         };
         let (file, is_down) = (node.dir.join("device.img"), state == Some(NodeState::Down));
         // A node that was stopped stays stopped, and so does one whose device is gone.
@@ -466,11 +465,11 @@ impl DevCluster {
     async fn make_device(&self, dir: &Path, id: NodeId, known: bool, of: usize) -> Result<(), ClusterError> {
         if known {
             let (path, bytes) = (dir.join("device.img"), self.options.device_bytes.unwrap_or(0));
-            let grown = self.env.blocking(move || grow(&path, bytes)).await;
+            let grown = self.member.env.blocking(move || grow(&path, bytes)).await;
             return grown.map_err(ClusterError::io(format!("cannot enlarge the device in {}", dir.display())));
         }
         let path = dir.to_owned();
-        let made = self.env.blocking(move || std::fs::create_dir_all(&path)).await;
+        let made = self.member.env.blocking(move || std::fs::create_dir_all(&path)).await;
         made.map_err(ClusterError::io(format!("cannot create {}", dir.display())))?;
         let bytes = match self.options.device_bytes {
             Some(bytes) => bytes,
@@ -478,11 +477,12 @@ impl DevCluster {
         };
         let disk = self.storage.open_disk(&dir.join("device.img"), Some(bytes)).await?;
         let identity =
-            DeviceIdentity { cluster: self.view().cluster, node: id, device: DeviceId(self.env.random_u128()) };
+            DeviceIdentity { cluster: self.view().cluster, node: id, device: DeviceId(self.member.env.random_u128()) };
         self.storage.format(&disk, identity).await?;
         // The device that the node had before may have left its index.
         let index = dir.join("index");
-        let removed = self.env.blocking(move || if index.exists() { std::fs::remove_dir_all(index) } else { Ok(()) });
+        let removed =
+            self.member.env.blocking(move || if index.exists() { std::fs::remove_dir_all(index) } else { Ok(()) });
         removed.await.map_err(ClusterError::io(format!("cannot remove the old index in {}", dir.display())))
     }
 
@@ -500,7 +500,7 @@ impl DevCluster {
 
 impl Keeper for DevCluster {
     fn env(&self) -> &Env {
-        &self.env
+        &self.member.env
     }
     fn group(&self) -> &RaftGroup {
         &self.member.group
@@ -515,10 +515,10 @@ impl Keeper for DevCluster {
         Box::pin(self.propose(command))
     }
     fn reports(&self, _view: Arc<MetaState>) -> BoxFuture<'_, Reports> {
-        Box::pin(self.tell())
+        Box::pin(self.gather_reports())
     }
     fn tell(&self, news: News) {
-        self.events.add(self.env.wall_millis(), news);
+        self.events.add(self.member.env.wall_millis(), news);
     }
     fn stands_in(&self, _: ReplicaId) -> BoxFuture<'_, bool> {
         Box::pin(std::future::ready(false))
@@ -530,7 +530,7 @@ impl Cluster for DevCluster {
         Some(&self.serving)
     }
     fn env(&self) -> &Env {
-        &self.env
+        &self.member.env
     }
     fn registry(&self) -> &Registry {
         &self.registry
@@ -545,7 +545,7 @@ impl Cluster for DevCluster {
         &self.events
     }
     fn told_here(&self) -> BoxFuture<'_, Reports> {
-        Box::pin(self.tell())
+        Box::pin(self.gather_reports())
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Box::pin(self.facts())

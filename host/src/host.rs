@@ -3,18 +3,14 @@
 
 use crate::connectivity::LinkProber;
 use crate::connectivity::links::{Links, MetaService, Neighbours};
-use crate::error::ClusterError;
-use crate::events::News;
 use crate::join::Admitter;
 use crate::join::identity::Identity;
-use crate::keeper::{Keeper, Memory, Reports};
-use crate::membership::detection::Beats;
+use crate::keeper::{Keeper, Memory};
+use crate::membership::detection::{Beats, Heard};
 use crate::membership::{Membership, Scrub, detection, gate};
-use crate::moves::maps::answers;
+pub use crate::parts::HostOptions;
 use crate::parts::Parts;
-use crate::peers::Peers;
 use crate::recover::fence::FenceService;
-use crate::report::{Facts, NodeReport};
 use crate::settings::Settings;
 use crate::settings::devices::SettingsFile;
 use crate::{Cluster, Done, Events, events, keeper};
@@ -24,10 +20,15 @@ use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup, Re
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
+use tokio::sync::mpsc::Receiver;
+use xsan_cluster::ClusterError;
 use xsan_cluster::Member;
+use xsan_cluster::events::News;
+use xsan_cluster::maps::answers;
 use xsan_cluster::member::Report;
+use xsan_cluster::peers::Peers;
+use xsan_cluster::report::{Facts, NodeReport, Reports};
 use xsan_cluster::rpc::{Handlers, Operation};
-use xsan_env::os_disk::Backend;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
 use xsan_node::Node;
@@ -49,25 +50,6 @@ use xsan_wire::{Server, ServiceId, Services};
 const CARE_SINCE: u16 = 5;
 /// How long requests of other nodes may take to end at shutdown.
 const STOP_FOR: Duration = Duration::from_secs(5);
-
-/// The options of a daemon that are not in its settings.
-#[derive(Clone, Copy, Debug)]
-pub struct HostOptions {
-    /// The disk I/O backend.
-    pub backend: Backend,
-    /// I/O memory registered with the kernel, in bytes.
-    pub arena_bytes: usize,
-    /// Memory for index pages, in bytes.
-    pub page_cache_bytes: usize,
-    /// The tuning of the volume engine.
-    pub tuning: Tuning,
-}
-
-impl Default for HostOptions {
-    fn default() -> Self {
-        Self { backend: Backend::Auto, arena_bytes: 96 << 20, page_cache_bytes: 64 << 20, tuning: Tuning::default() }
-    }
-}
 
 /// A running daemon.
 pub struct Host {
@@ -131,11 +113,9 @@ impl Host {
         let serving = Serving::new(&member, volumes, pools, addresses, &dir);
         let settings_file =
             Arc::new(SettingsFile { name: settings.name.clone(), dir: dir.clone(), path: OnceLock::new() });
-        let (disks, user) = ((parts.disks, parts.opened), Arc::clone(&serving));
+        let (pools, file) = (Arc::clone(serving.pools()), Arc::<SettingsFile>::clone(&settings_file));
         let devices =
-            Devices::new(&member, storage, &node, disks, Arc::<SettingsFile>::clone(&settings_file), move || {
-                user.pools().look()
-            });
+            Devices::new(&member, storage, &node, (parts.disks, parts.opened), file, move || pools.poll_soon());
         let prober = link_prober(&serving, &links);
         let (beats, heard) = Beats::new();
         let (address, instance) = (settings.address.clone(), endpoint.instance());
@@ -168,22 +148,15 @@ impl Host {
         Ok(host)
     }
 
-    fn start(
-        self: &Arc<Self>,
-        listener: Listener,
-        heard: tokio::sync::mpsc::Receiver<detection::Heard>,
-        prober: Arc<LinkProber>,
-    ) {
+    fn start(self: &Arc<Self>, listener: Listener, heard: Receiver<Heard>, prober: Arc<LinkProber>) {
         let (server, host) = (self.server.clone(), Arc::clone(self));
         let (env, membership) = (self.env(), || Arc::clone(&self.membership));
+        let events = events::follow(env.clone(), Arc::clone(&self.member.consensus), Arc::clone(&self.events));
         let mut tasks = vec![
             env.spawn("nodes", async move { server.serve(listener).await }),
             env.spawn("metadata", follow(Arc::clone(self))),
             env.spawn("metadata copy", Arc::clone(&self.copies).run()),
-            env.spawn(
-                "events",
-                events::follow(env.clone(), Arc::clone(&self.member.consensus), Arc::clone(&self.events)),
-            ),
+            env.spawn("events", events),
             env.spawn("disks", Arc::clone(&self.devices).run()),
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
             env.spawn("rejoin", membership().rejoin()),
@@ -357,7 +330,7 @@ impl Host {
     pub async fn report(&self) -> NodeReport {
         let mut report = NodeReport::of_storage(&self.node).await;
         self.serving.add_to(&mut report);
-        report.nbd_socket = Some(crate::socket_alias::nbd_socket(&self.dir));
+        report.nbd_socket = Some(xsan_api::socket_alias::nbd_socket(&self.dir));
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
         report.system_disk = crate::system_disk::examine(&self.member, &self.dir).await;
@@ -483,10 +456,8 @@ impl Cluster for Host {
     }
     fn join_token(&self, good_for: Duration, uses: u32) -> Done<'_, String> {
         Box::pin(async move {
-            let cluster = self.membership.identity.cluster;
-            let token =
-                crate::join::new_token(&self.member.env, &*self.member.consensus, cluster, good_for, uses).await?;
-            Ok(token.to_string())
+            let Member { env, consensus, .. } = &self.member;
+            Ok(crate::join::new_token(env, &**consensus, self.identity().cluster, good_for, uses).await?.to_string())
         })
     }
 }
@@ -530,7 +501,7 @@ fn link_prober(serving: &Arc<Serving>, links: &Arc<Links>) -> Arc<LinkProber> {
         if let Err(error) = serving.pools().follow(&serving.member().view()) {
             tracing::error!(%error, "cannot open a pool");
         }
-        serving.pools().look();
+        serving.pools().poll_soon();
     });
     Arc::new(LinkProber { member, links: Arc::clone(links), on_change })
 }

@@ -1,15 +1,16 @@
-//! What a daemon is made of. `xsan node run` has it from the machine, the simulator from its world.
+//! The resources that a daemon is built from. `xsan node run` opens those of the machine, and the simulator provides its own.
 
 use crate::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
-use crate::error::ClusterError;
-use crate::host::HostOptions;
 use crate::join::identity::Identity;
 use crate::membership::rejoin;
 use crate::settings::{Settings, changes};
+use lsm_block::Tuning;
 use raft_meta::{Consensus, FormatError, GroupOptions, MetaState, RaftGroup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xsan_cluster::ClusterError;
+use xsan_env::os_disk::Backend;
 use xsan_env::{BufPool, Disk, Env, Listener};
 use xsan_node::Node;
 use xsan_serving::cold_tier::{BucketOpener, system_opener};
@@ -19,23 +20,42 @@ use xsan_storage::{Storage, metadata_copy};
 use xsan_types::DeviceId;
 use xsan_wire::config::Endpoint;
 
-/// Everything that is open before a daemon begins to work.
+/// The options of a daemon that are not in its settings.
+#[derive(Clone, Copy, Debug)]
+pub struct HostOptions {
+    /// The disk I/O backend.
+    pub backend: Backend,
+    /// I/O memory registered with the kernel, in bytes.
+    pub arena_bytes: usize,
+    /// Memory for index pages, in bytes.
+    pub page_cache_bytes: usize,
+    /// The tuning of the volume engine.
+    pub tuning: Tuning,
+}
+
+impl Default for HostOptions {
+    fn default() -> Self {
+        Self { backend: Backend::Auto, arena_bytes: 96 << 20, page_cache_bytes: 64 << 20, tuning: Tuning::default() }
+    }
+}
+
+/// Everything that is open before a daemon starts its tasks.
 pub struct Parts {
-    /// Held while it runs.
+    /// The lock on its directory.
     pub lock: Option<std::fs::File>,
-    /// Its directory. What it keeps there beside its settings and its identity only spares it work after a start.
+    /// Its directory. Apart from the settings and the identity, the files there only save work after a restart.
     pub dir: PathBuf,
-    /// What it is told.
+    /// Its settings.
     pub settings: Settings,
-    /// Who it is.
+    /// Its identity.
     pub identity: Identity,
     /// I/O memory.
     pub buffers: BufPool,
-    /// How more disks are opened.
+    /// Opens further disks.
     pub storage: Storage,
-    /// This process, as others see it.
+    /// This process's end of its connections.
     pub endpoint: Endpoint,
-    /// The way to other nodes; it has the group.
+    /// Its connections to other nodes, which deliver to `group`.
     pub links: Arc<Links>,
     /// Its replica of the metadata.
     pub group: RaftGroup,
@@ -45,17 +65,17 @@ pub struct Parts {
     pub node: Arc<Node>,
     /// Their disks.
     pub opened: BTreeMap<DeviceId, Arc<dyn Disk>>,
-    /// Where these are, and those that could not be opened.
+    /// The paths of these disks, and the disks that could not be opened.
     pub disks: Disks,
-    /// The way to pools' buckets.
+    /// Opens the buckets of pools.
     pub reach: BucketOpener,
 }
 
 impl Parts {
-    /// Those of the node in `dir`.
+    /// Opens the resources of the node in `dir`.
     ///
     /// # Errors
-    /// `dir` is of no member, another process runs there, or a part cannot be opened.
+    /// `dir` belongs to no cluster, another process uses it, or a resource cannot be opened.
     pub async fn of_machine(
         env: &Env,
         dir: &Path,
@@ -72,7 +92,7 @@ impl Parts {
         for (&node, address) in &identity.peers {
             links.learn_address(node, address);
         }
-        // Its replica says nothing and hears nothing before `set_group`.
+        // The replica neither sends nor receives before `set_group`.
         let group = open_group(env, dir, &identity, &links).await?;
         changes::warn(&settings);
         let checked = refuse_clone(env, &links, &group.view(), &identity, &settings).await;
@@ -80,7 +100,7 @@ impl Parts {
             group.close().await;
             return Err(error);
         }
-        // Nobody is answered before this process can answer: the address is taken first.
+        // Bind the address before the replica starts to communicate.
         let listener = Listener::tcp(settings.listen).await;
         let listener = listener.map_err(ClusterError::io(format!("cannot listen on {}", settings.listen)))?;
         links.set_group(group.clone());
@@ -159,9 +179,8 @@ pub async fn prepare_repair(
     Ok(())
 }
 
-/// A copy of a node's directory is that node, with its vote and its devices:
-/// two of them at work would be the end of every promise.
-/// Whoever answers where this node is known to live, before this process listens there, is another process of it.
+/// Refuses to run from a copy of a node's directory while the node itself runs: two processes with the same vote and devices would
+/// break every guarantee. Whatever responds at the node's address before this process listens is such a second process.
 async fn refuse_clone(
     env: &Env,
     links: &Links,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use xsan_types::{DeviceId, Epoch, Generation, VolumeId};
 
 /// What a process found out about a volume. Travels between nodes as JSON: fields are added, never changed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     /// Which.
     pub volume: VolumeId,

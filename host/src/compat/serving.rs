@@ -2,13 +2,13 @@
 #![allow(missing_docs, reason = "hidden aliases")]
 
 use self::membership::*;
-use crate::events::News;
 use crate::host::Host;
 use raft_meta::{MetaState, PinId, ServiceAddress};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
+use xsan_cluster::events::News;
 use xsan_cluster::rpc::{Operation, Request};
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};

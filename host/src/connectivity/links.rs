@@ -1,4 +1,4 @@
-//! How this node reaches the others: addresses, which replica of the metadata runs where, and one peer for each.
+//! The connections to other nodes: their addresses, which node runs which metadata replica, and one [`Peer`] for each.
 
 use super::Monitor;
 use raft_meta::{RaftGroup, RaftTransport, ReplicaId};
@@ -29,7 +29,7 @@ const FAILED_FOR: Duration = Duration::from_millis(500);
 /// How long a second process with a node's identity has to respond. A closed port is detected at once, a host that is off is not.
 pub(crate) const CLONE_ANSWERS_WITHIN: Duration = Duration::from_millis(700);
 
-/// Connects to where a node says that it is reached.
+/// Opens connections to the addresses of nodes.
 pub trait Network: Send + Sync + 'static {
     /// A new connection to `host:port`.
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Stream>>;
@@ -44,7 +44,7 @@ impl Network for Tcp {
     }
 }
 
-/// Everything known of other nodes' whereabouts.
+/// The addresses of the other nodes, and the connections to them.
 pub struct Links {
     endpoint: Endpoint,
     network: Arc<dyn Network>,
@@ -65,7 +65,7 @@ struct Book {
 }
 
 impl Links {
-    /// Nobody is known yet.
+    /// Knows no node yet.
     #[must_use]
     pub fn new(endpoint: Endpoint, network: Arc<dyn Network>) -> Arc<Self> {
         let (book, group) = (RwLock::default(), OnceLock::new());
@@ -112,7 +112,7 @@ impl Links {
         }
     }
 
-    /// A node is gone for good: its connections end.
+    /// Closes the connections to a removed node, and forgets it.
     pub fn forget(&self, node: NodeId) {
         let mut book = self.book_mut();
         book.addresses.remove(&node);
@@ -121,7 +121,7 @@ impl Links {
         book.replicas.retain(|_, at| *at != node);
     }
 
-    /// A node, connected to when it is first asked something.
+    /// The peer for a node. It connects on first use.
     #[must_use]
     pub fn peer(&self, node: NodeId) -> Arc<Peer> {
         if let Some(peer) = self.book().peers.get(&node) {
@@ -146,13 +146,13 @@ impl Links {
         Arc::clone(self.book_mut().nodes.entry(node).or_insert(storage))
     }
 
-    /// The node was started anew: a new handle makes owners look at their sets and holes.
+    /// Replaces the handle after the node has restarted, which makes owners check their journal sets and missing shards.
     pub fn renew(&self, node: NodeId) {
         let storage: Arc<dyn NodeApi> = Arc::new(RemoteNode::new(self.peer(node)));
         self.book_mut().nodes.insert(node, storage);
     }
 
-    /// Whether a process answers as `node` where it is known to live.
+    /// Whether a process responds as `node` at that node's known address.
     pub async fn is_there(&self, env: &Env, node: NodeId, patience: Duration) -> bool {
         let asked = self.peer(node).request(Class::Control, ServiceId::MEMBERSHIP, NOTHING, &[], patience);
         match env.timeout(patience, asked).await {
@@ -162,7 +162,7 @@ impl Links {
         }
     }
 
-    /// Whether another node says that this one is no member any more. One that has just joined is let in by all.
+    /// Whether another node refuses this one as removed. No node refuses one that has just joined.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         let refuses = |peer: &Peer| {
@@ -253,7 +253,7 @@ impl RaftTransport for MetaTransport {
         let Some(node) = links.book().replicas.get(&to).copied() else { return };
         let Some(group) = links.group.get().filter(|_| !links.is_isolated(node)) else { return };
         let body = [&group.replica().0.to_le_bytes()[..], &message].concat();
-        // Lost, as messages may be: it is said again.
+        // Raft resends lost messages.
         let _ = links.peer(node).send(Class::Control, ServiceId::META, RAFT_MESSAGE, &body);
     }
 }
@@ -278,7 +278,7 @@ impl Service for MetaService {
         if operation != RAFT_MESSAGE || links.is_isolated(from.node) {
             return;
         }
-        // A replica that is known to run elsewhere is not spoken for; an unknown one may be the first to write to us.
+        // A node may not send for a replica that is known to run elsewhere. An unknown replica may be making first contact.
         match links.book().replicas.get(&replica) {
             Some(node) if *node != from.node => return,
             _ => {}

@@ -1,5 +1,5 @@
-//! Who is up: the process that leads the metadata judges nodes by their heartbeats (RFC 0005). Hosts and the simulator run this
-//! code alike.
+//! Failure detection: the metadata leader derives the states of nodes from their heartbeats (RFC 0005). Hosts and the simulator
+//! run the same code.
 
 use crate::keeper::Keeper;
 use raft_meta::detector::{Beat, Detector, Observed, Options};
@@ -12,23 +12,23 @@ use tokio::sync::mpsc;
 use xsan_env::Moment;
 use xsan_types::NodeId;
 
-/// Beats that wait for the leader's task; more are dropped, as messages may be.
+/// The bound on queued heartbeats. More are dropped, like any lost message.
 const BEATS_MAX: usize = 1024;
-/// How long a proposal of the leader may take before it looks again.
+/// How long the leader waits for a proposal before it evaluates the nodes again.
 const PROPOSAL_FOR: Duration = Duration::from_millis(500);
 
-/// What a node says of itself, one way. Bodies of this service are JSON: fields are added, never changed. (But what was read is bytes.)
+/// The message that each node sends to the leader periodically. Fields are added, never changed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// How long one of its disks has not answered, in milliseconds.
     pub disk_silent_millis: u64,
     /// Nodes it cannot reach.
     pub unreachable: Vec<NodeId>,
-    /// It is about to end.
+    /// It is shutting down.
     pub leaving: bool,
 }
 
-/// A heartbeat with who sent it and when it came.
+/// A heartbeat with its sender and time of arrival.
 pub struct Heard {
     from: NodeId,
     instance: u64,
@@ -36,7 +36,7 @@ pub struct Heard {
     beat: Heartbeat,
 }
 
-/// Where heartbeats wait for the leader's task.
+/// The queue of heartbeats for the leader's task.
 pub struct Beats(mpsc::Sender<Heard>);
 
 impl Beats {
@@ -47,14 +47,14 @@ impl Beats {
         (Self(sender), receiver)
     }
 
-    /// A heartbeat of the process `instance` of a node has come.
+    /// Queues a heartbeat from the process `instance` of a node.
     pub fn push(&self, from: NodeId, instance: u64, at: Moment, beat: Heartbeat) {
-        // Full: lost, as messages may be.
+        // A full queue drops it.
         self.0.try_send(Heard { from, instance, at, beat }).ok();
     }
 }
 
-/// Judges nodes whenever this process leads, until the metadata ends.
+/// Detects failures whenever this process leads, until the metadata replica stops.
 pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Receiver<Heard>) {
     let mut status = keeper.group().status();
     let mut former = None;
@@ -70,7 +70,7 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
             return;
         }
         tracing::info!("this node is now the metadata leader");
-        // What came for an earlier lead says nothing of now.
+        // Heartbeats from an earlier term are stale.
         while beats.try_recv().is_ok() {}
         let (mut looked, mut proposed) = (keeper.env().now(), 0);
         let mut detector = Detector::new(options, looked);
@@ -85,7 +85,7 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
                 _ => break,
             };
             let now = keeper.env().now();
-            // A leader that did not get to look for almost as long was not running, and did not hear.
+            // A leader that has not run for almost that long has missed heartbeats through its own fault.
             let frozen_for = options.suspect_after * 9 / 10;
             if now.since(looked) > frozen_for + PROPOSAL_FOR * proposed {
                 tracing::warn!("this process was stalled; restarting the heartbeat timeouts of all nodes");
@@ -111,12 +111,12 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
     }
 }
 
-/// Answers how many changes were proposed.
+/// Proposes the state changes that are due, and returns their number.
 async fn judge(keeper: &dyn Keeper, detector: &mut Detector, term: u64) -> u32 {
     let (view, now) = (keeper.group().view(), keeper.env().now());
     let observed = view.nodes.values().filter(|node| view.node(node.id).is_some()).map(|node| Observed {
         node: node.id,
-        // Being emptied says nothing of whether it answers.
+        // Draining says nothing about whether it responds.
         state: if node.state == NodeState::Draining { NodeState::Up } else { node.state },
         has_device: view.devices_of(node.id).next().is_some(),
     });
@@ -138,7 +138,7 @@ async fn judge(keeper: &dyn Keeper, detector: &mut Detector, term: u64) -> u32 {
             reason,
         };
         proposed += 1;
-        // Without an answer it is looked at again; a refusal means that somebody was faster.
+        // After a timeout the node is evaluated again. A refusal means that another change came first.
         let outcome = keeper.env().timeout(PROPOSAL_FOR, keeper.group().propose(command)).await;
         if let Some(Err(error)) = outcome {
             tracing::debug!(node = %node.name, %error, "the metadata group refused a node state change");

@@ -13,7 +13,6 @@ use crate::export::{VolumeExport, export_key, volume_info};
 use crate::lock;
 use crate::ownership::Ownership;
 use crate::protocol::{Reply, Serve};
-use crate::volumes::Attached;
 use lsm_block::Health;
 use raft_meta::addresses::CLIENTS_MAX;
 use raft_meta::{AddressCommand, AddressRecord, Command, Consensus, MetaState, NodeState, Served, ServiceAddress};
@@ -38,7 +37,7 @@ const TICK: Duration = Duration::from_millis(500);
 /// How long a new address is announced at every tick: a neighbour may miss an announcement, or hear a stale host.
 const ANNOUNCED_FOR: Duration = Duration::from_secs(6);
 /// The pause after a failure.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// How long to wait for the newest metadata before an expired address is given up.
 const NEWEST_FOR: Duration = Duration::from_secs(1);
 /// How long a volume may have no owner before one is chosen: it may have been released for another node.
@@ -173,20 +172,17 @@ impl ServiceAddresses {
         is_newest && !attached.has_moved() && !status.health.is_final() && !is_cut_off
     }
 
-    async fn add(self: &Arc<Self>, id: VolumeId, record: &AddressRecord, network: &Network) -> Result<Lease, String> {
+    async fn add(&self, id: VolumeId, record: &AddressRecord) -> Result<Lease, String> {
         let place = record.place.clone();
-        let (interface, is_routed) = network.place(&place)?;
+        let (interface, is_routed) = self.network()?.place(&place)?;
         let put = kernel::put(interface.index, place.address, place.prefix, LEASE, is_routed);
         put.map_err(|error| refused(&error))?;
         let now = self.member().env.now();
-        let listener = match self.listen_at(id, place.address).await {
-            Ok(listener) => listener,
-            Err(error) => {
-                // It expires in any case.
-                let _ = kernel::remove(interface.index, place.address, place.prefix);
-                return Err(format!("cannot listen on {}: {error}", place.address));
-            }
-        };
+        let listener = self.listen_at(id, place.address).await.map_err(|error| {
+            // It expires in any case.
+            let _ = kernel::remove(interface.index, place.address, place.prefix);
+            format!("cannot listen on {}: {error}", place.address)
+        })?;
         tracing::info!(volume = %id, address = %place, interface = interface.name, "service address added to this host");
         let generation = self.ownership.volumes.serving(id).map(|attached| attached.volume.status().generation);
         // Clients of this process need no reset.
@@ -196,7 +192,7 @@ impl ServiceAddresses {
     }
 
     /// Listens for NBD at a service address, where only its volume is served.
-    async fn listen_at(self: &Arc<Self>, id: VolumeId, address: IpAddr) -> std::io::Result<Option<TaskHandle>> {
+    async fn listen_at(&self, id: VolumeId, address: IpAddr) -> std::io::Result<Option<TaskHandle>> {
         let Some(gateway) = self.ownership.gateway.get() else { return Ok(None) };
         let port = self.nbd_port();
         if self.settings.nbd.is_some_and(|nbd| nbd.ip().is_unspecified() && nbd.is_ipv4() == address.is_ipv4()) {
@@ -254,7 +250,7 @@ impl ServiceAddresses {
     }
 
     /// Adds, renews and removes addresses according to the served volumes. `tried` has the recent failures.
-    async fn reconcile(self: &Arc<Self>, tried: &mut BTreeMap<VolumeId, Moment>) {
+    async fn reconcile(&self, tried: &mut BTreeMap<VolumeId, Moment>) {
         if self.ownership.gateway.get().is_none() {
             // The gateway is set shortly after the start.
             return;
@@ -266,24 +262,16 @@ impl ServiceAddresses {
             // The kernel has removed it, and another host may have it by now.
             tracing::warn!("the daemon stalled for longer than the lease of its service addresses");
             let newest = self.member().env.timeout(NEWEST_FOR, self.member().newest_view()).await;
-            let is_known = match newest {
-                Some(Ok(newest)) => {
-                    view = newest;
-                    true
+            let newest = newest.and_then(Result::ok);
+            let is_known = newest.is_some();
+            view = newest.unwrap_or(view);
+            held.retain(|&id, lease| {
+                let is_lost = is_late(lease) && !(is_known && self.ownership.is_recorded(&view, id));
+                if is_lost {
+                    self.remove(id, lease);
                 }
-                _ => false,
-            };
-            let is_owner = |id: &VolumeId| self.ownership.is_recorded(&view, *id);
-            let gone: Vec<VolumeId> = held
-                .iter()
-                .filter(|(id, lease)| is_late(lease) && !(is_known && is_owner(id)))
-                .map(|(&id, _)| id)
-                .collect();
-            for id in gone {
-                if let Some(lease) = held.remove(&id) {
-                    self.remove(id, &lease);
-                }
-            }
+                !is_lost
+            });
             if !is_known {
                 return;
             }
@@ -308,16 +296,12 @@ impl ServiceAddresses {
             }
             self.remove(id, &lease);
         }
-        tried.retain(|id, at| view.addresses.contains_key(id) && self.member().env.now().since(*at) < AGAIN);
+        tried.retain(|id, at| view.addresses.contains_key(id) && self.member().env.now().since(*at) < RETRY_AFTER);
         for (&id, record) in &view.addresses {
             if held.contains_key(&id) || tried.contains_key(&id) || !self.should_hold(&view, id) {
                 continue;
             }
-            let put = match self.network() {
-                Ok(network) => self.add(id, record, &network).await,
-                Err(fault) => Err(fault),
-            };
-            match put {
+            match self.add(id, record).await {
                 Ok(lease) => drop(held.insert(id, lease)),
                 Err(fault) => {
                     tried.insert(id, self.member().env.now());
@@ -472,7 +456,7 @@ pub async fn maintain(this: Arc<ServiceAddresses>) {
 /// Takes over the volumes with an address that this node owned before its restart.
 async fn serve_own(this: &Arc<ServiceAddresses>, served_at: &mut BTreeMap<VolumeId, Moment>) {
     let (view, now) = (this.member().view(), this.member().env.now());
-    served_at.retain(|_, at| now.since(*at) < AGAIN);
+    served_at.retain(|_, at| now.since(*at) < RETRY_AFTER);
     for &id in view.addresses.keys() {
         let is_own = this.ownership.is_recorded(&view, id);
         let is_idle = || {
@@ -518,12 +502,12 @@ pub async fn assign_owners(this: Arc<ServiceAddresses>) {
         let leads = this.member().leads();
         let needs = |id: &VolumeId| leads && (needs_server(&view, *id, None) || leaves_its_server(&view, *id));
         since.retain(|id, _| view.addresses.contains_key(id) && needs(id));
-        asked.retain(|_, at| now.since(*at) < 2 * AGAIN);
+        asked.retain(|_, at| now.since(*at) < 2 * RETRY_AFTER);
         for &id in view.addresses.keys().filter(|id| needs(id)) {
             let since = *since.entry(id).or_insert(now);
             // An owner that is down has not released the volume for another node.
             let is_free = view.hosts.served.contains_key(&id) || now.since(since) >= UNSERVED_FOR;
-            let is_asked = asked.iter().any(|((volume, _), at)| *volume == id && now.since(*at) < AGAIN / 2);
+            let is_asked = asked.iter().any(|((volume, _), at)| *volume == id && now.since(*at) < RETRY_AFTER / 2);
             if !is_free || is_asked {
                 continue;
             }
@@ -574,11 +558,6 @@ impl OneVolume {
     fn name(&self) -> Option<String> {
         self.ownership.member.view().volume(self.id).map(|volume| volume.name.as_str().to_owned())
     }
-
-    /// Claims the volume for a client.
-    fn served(&self) -> Option<Arc<Attached>> {
-        if self.ownership.is_released(self.id) { None } else { self.ownership.claim(self.id) }
-    }
 }
 
 impl Exports for OneVolume {
@@ -597,7 +576,9 @@ impl Exports for OneVolume {
         // Never on standby: the address is where the volume is.
         let opened = if self.name().as_deref() != Some(name) {
             Err(OpenError::NotFound)
-        } else if let Some(attached) = self.served() {
+        } else if !self.ownership.is_released(self.id)
+            && let Some(attached) = self.ownership.claim(self.id)
+        {
             Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>)
         } else {
             Err(OpenError::Unavailable(

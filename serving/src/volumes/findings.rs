@@ -148,22 +148,8 @@ impl Findings {
 
     /// Records that a volume could not be opened.
     pub fn note_fault(&self, volume: VolumeId, generation: Generation, kind: ErrorKind, why: String) {
-        let is_lost = kind == ErrorKind::Corrupt;
-        let fault = Some(Fault { is_lost, why });
-        self.note(Finding {
-            volume,
-            generation,
-            asked: None,
-            lacks: Default::default(),
-            silent: None,
-            noted_millis: None,
-            is_last: false,
-            space: None,
-            fault,
-            has_filled_all: false,
-            gaps: None,
-            protection: Protection::default(),
-        });
+        let fault = Some(Fault { is_lost: kind == ErrorKind::Corrupt, why });
+        self.note(Finding { volume, generation, fault, ..Finding::default() });
     }
 
     /// The retained findings that are still valid.

@@ -321,8 +321,7 @@ impl VolumeManager {
     ) -> Result<(), ClusterError> {
         let _busy = self.0.busy.read().await;
         let _guard = self.lock_of(id).lock_owned().await;
-        let attached = lock(&self.0.attached).remove(&id);
-        if let Some(attached) = attached {
+        if let Some(attached) = self.evict(id) {
             self.hand_over(&attached).await?;
         }
         let view = self.view();
@@ -365,10 +364,8 @@ impl VolumeManager {
             attached.volume.allow_bands();
         }
         attached.qos.reserve(Reservation::of(view, attached.id));
-        if !follow_pool(&attached.store, &self.0.pools, view, attached.id) {
-            return;
-        }
-        if let Some(leaving) = view.leaving.get(&attached.id) {
+        let is_open = follow_pool(&attached.store, &self.0.pools, view, attached.id);
+        if let Some(leaving) = view.leaving.get(&attached.id).filter(|_| is_open) {
             migration::watch(attached, leaving.since);
         }
     }
@@ -412,13 +409,11 @@ impl VolumeManager {
             let mut attached = lock(&self.0.attached);
             attached.get(&id).is_some_and(|attached| attached.is_for_repair()).then(|| attached.remove(&id)).flatten()
         };
-        match for_repair {
-            Some(attached) => self.hand_over(&attached).await.map(|()| true),
-            None => Ok(false),
-        }
+        let Some(attached) = for_repair else { return Ok(false) };
+        self.hand_over(&attached).await.map(|()| true)
     }
 
-    /// Removes a volume that has another owner, without closing it.
+    /// Removes a volume without closing it, for example because it has another owner.
     #[must_use]
     pub fn evict(&self, id: VolumeId) -> Option<Arc<Attached>> {
         lock(&self.0.attached).remove(&id)
@@ -451,27 +446,20 @@ impl VolumeManager {
     pub async fn detach(&self, id: VolumeId) -> Result<(), ClusterError> {
         let _busy = self.0.busy.read().await;
         let _guard = self.lock_of(id).lock_owned().await;
-        let attached = lock(&self.0.attached).remove(&id);
-        match attached {
-            Some(attached) => self.hand_over(&attached).await,
-            None => Ok(()),
-        }
+        let Some(attached) = self.evict(id) else { return Ok(()) };
+        self.hand_over(&attached).await
     }
 
     /// Closes a volume, cleanly if that is possible in time: offline nodes or a lost quorum must not block the caller.
     /// Acknowledged writes are in the journal either way.
     async fn hand_over(&self, attached: &Attached) -> Result<(), ClusterError> {
-        match self.0.env.timeout(HAND_OVER_FOR, attached.volume.close()).await {
-            Some(closed) => {
-                closed?;
-                self.0.findings.note(self.0.findings.of(attached, true));
-                Ok(())
-            }
-            None => {
-                attached.volume.abandon();
-                Err(ClusterError::HandOver(attached.name()))
-            }
-        }
+        let Some(closed) = self.0.env.timeout(HAND_OVER_FOR, attached.volume.close()).await else {
+            attached.volume.abandon();
+            return Err(ClusterError::HandOver(attached.name()));
+        };
+        closed?;
+        self.0.findings.note(self.0.findings.of(attached, true));
+        Ok(())
     }
 
     /// Retires a volume's register and frees its data on the online nodes; the others free it when they return. The volume
