@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod block_cache;
+mod compat;
 pub mod error;
 pub mod index;
 pub mod memory_store;

@@ -15,8 +15,8 @@ pub use registers::{MemoryRegisters, RegisterFault};
 
 use crate::segment::Band;
 use crate::store::{
-    Check, Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore,
-    StoreError, StoreResult, Turn, Work,
+    Check, Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
+    StoreError, StoreResult, Work,
 };
 use devices::{Device, Random, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
 use xsan_types::{
     BLOCK_BYTES, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView,
-    SEGMENT_BYTES_MAX, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId, crc32c,
+    SEGMENT_BYTES_MAX, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
 /// What a [`MemoryStore`] is made of.
@@ -387,7 +387,16 @@ impl MemoryStore {
     }
 
     /// Runs a call: counted, perhaps failed, perhaps delayed.
-    fn call<T: Send + 'static>(&self, device: Option<DeviceId>, effect: Effect<T>) -> StoreResult<T> {
+    fn call<T: Send + 'static>(
+        &self,
+        device: Option<DeviceId>,
+        effect: impl FnOnce(&mut State) -> Result<T, StoreError> + Send + 'static,
+    ) -> StoreResult<T> {
+        self.call_boxed(device, Box::new(effect))
+    }
+
+    /// Not generic over the effect, so that it is compiled once per result type.
+    fn call_boxed<T: Send + 'static>(&self, device: Option<DeviceId>, effect: Effect<T>) -> StoreResult<T> {
         let fault = {
             let mut faults = self.0.faults.lock().expect("faults lock");
             faults.calls += 1;
@@ -474,7 +483,7 @@ impl SegmentStore for MemoryStore {
     }
 
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
-        let answer = self.call(None, Box::new(move |state| Ok(state.lacks_band(segment, band))));
+        let answer = self.call(None, move |state| Ok(state.lacks_band(segment, band)));
         Box::pin(async move { answer.await.unwrap_or(false) })
     }
 
@@ -520,23 +529,23 @@ impl SegmentStore for MemoryStore {
         set: SetId,
         manifest: Vec<SealedSegment>,
     ) -> StoreResult<NewMember> {
-        self.call(Some(device), Box::new(move |state| state.create_member(device, volume, set, manifest)))
+        self.call(Some(device), move |state| state.create_member(device, volume, set, manifest))
     }
 
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
-        self.call(Some(member.device), Box::new(move |state| state.append(member, segment, offset, data)))
+        self.call(Some(member.device), move |state| state.append(member, segment, offset, data))
     }
 
     fn flush(&self, request: FlushRequest) -> StoreResult<()> {
-        self.call(Some(request.device), Box::new(move |state| state.flush(&request)))
+        self.call(Some(request.device), move |state| state.flush(&request))
     }
 
     fn confirm(&self, member: MemberRef) -> StoreResult<()> {
-        self.call(Some(member.device), Box::new(move |state| state.live(member).map(|_| ())))
+        self.call(Some(member.device), move |state| state.live(member).map(|_| ()))
     }
 
     fn close(&self, device: DeviceId, volume: VolumeId, generation: Generation) -> StoreResult<Vec<ClosedMember>> {
-        self.call(Some(device), Box::new(move |state| state.close(device, volume, generation)))
+        self.call(Some(device), move |state| state.close(device, volume, generation))
     }
 
     fn read_replica(
@@ -548,46 +557,37 @@ impl SegmentStore for MemoryStore {
         offset: u64,
         length: u32,
     ) -> StoreResult<Buf> {
-        self.call(
-            Some(device),
-            Box::new(move |state| {
-                let member = state.device(device).members.get(&(volume, set)).ok_or(StoreError::NotFound)?;
-                let replica = member.replicas.get(&segment).ok_or(StoreError::NotFound)?;
-                let end = offset + u64::from(length);
-                let unreadable = state.unreadable.get(&device).is_some_and(|bad| end > bad.start && offset < bad.end);
-                // As nodes do: whole sectors, and none that the disk cannot give.
-                if unreadable || !offset.is_multiple_of(state.sector) || !end.is_multiple_of(state.sector) {
-                    return Err(StoreError::Internal);
-                }
-                Ok(replica.read(offset, length))
-            }),
-        )
+        self.call(Some(device), move |state| {
+            let member = state.device(device).members.get(&(volume, set)).ok_or(StoreError::NotFound)?;
+            let replica = member.replicas.get(&segment).ok_or(StoreError::NotFound)?;
+            let end = offset + u64::from(length);
+            let unreadable = state.unreadable.get(&device).is_some_and(|bad| end > bad.start && offset < bad.end);
+            // As nodes do: whole sectors, and none that the disk cannot give.
+            if unreadable || !offset.is_multiple_of(state.sector) || !end.is_multiple_of(state.sector) {
+                return Err(StoreError::Internal);
+            }
+            Ok(replica.read(offset, length))
+        })
     }
 
     fn sealed(&self, member: MemberRef, segment: SealedSegment) -> StoreResult<()> {
-        self.call(Some(member.device), Box::new(move |state| state.sealed(member, segment)))
+        self.call(Some(member.device), move |state| state.sealed(member, segment))
     }
 
     fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()> {
-        self.call(
-            Some(member.device),
-            Box::new(move |state| {
-                state.check_decided(member.volume, border.saturating_sub(1));
-                let manifest = &mut state.live(member)?.manifest;
-                manifest.retain(|line| line.name.number >= border || undecided.contains(&line.name.number));
-                Ok(())
-            }),
-        )
+        self.call(Some(member.device), move |state| {
+            state.check_decided(member.volume, border.saturating_sub(1));
+            let manifest = &mut state.live(member)?.manifest;
+            manifest.retain(|line| line.name.number >= border || undecided.contains(&line.name.number));
+            Ok(())
+        })
     }
 
     fn registered(&self, view: RegisterView) -> StoreResult<()> {
-        self.call(
-            None,
-            Box::new(move |state| {
-                state.registered(view);
-                Ok(())
-            }),
-        )
+        self.call(None, move |state| {
+            state.registered(view);
+            Ok(())
+        })
     }
 
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
@@ -596,43 +596,32 @@ impl SegmentStore for MemoryStore {
         assert!(rest.iter().all(|piece| piece.len().is_multiple_of(BLOCK_BYTES as usize)), "whole blocks but the last");
         let body = concat(&body);
         assert!(body.len() as u64 <= SEGMENT_BYTES_MAX, "{segment} is too large");
-        self.call(None, Box::new(move |state| state.seal(segment, body)))
+        self.call(None, move |state| state.seal(segment, body))
     }
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
         assert!(read.offset.is_multiple_of(BLOCK_BYTES), "reads start at a block");
         assert!(read.length > 0, "reads have a length");
-        self.call(
-            None,
-            Box::new(move |state| {
-                let data = state.read(&read)?;
-                let good = match &read.check {
-                    Check::Unverified => true,
-                    Check::Whole(crc) => crc32c(&data) == *crc,
-                    Check::Blocks(crcs) => {
-                        assert_eq!(crcs.len() * BLOCK_BYTES as usize, data.len(), "one checksum per block");
-                        data.chunks(BLOCK_BYTES as usize).zip(crcs).all(|(block, crc)| crc32c(block) == *crc)
-                    }
-                };
-                let damaged = StoreError::Corrupt { segment: read.segment, offset: read.offset };
-                if good { Ok(data) } else { Err(damaged) }
-            }),
-        )
+        self.call(None, move |state| {
+            let data = state.read(&read)?;
+            if let Check::Blocks(crcs) = &read.check {
+                assert_eq!(crcs.len() * BLOCK_BYTES as usize, data.len(), "one checksum per block");
+            }
+            let damaged = StoreError::Corrupt { segment: read.segment, offset: read.offset };
+            if read.check.holds(&data) { Ok(data) } else { Err(damaged) }
+        })
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
         let store = self.clone();
-        self.call(
-            None,
-            Box::new(move |state| {
-                for name in segments {
-                    state.check_garbage(name);
-                    state.delete(name);
-                }
-                store.0.room.send_modify(|_| {});
-                Ok(())
-            }),
-        )
+        self.call(None, move |state| {
+            for name in segments {
+                state.check_garbage(name);
+                state.delete(name);
+            }
+            store.0.room.send_modify(|_| {});
+            Ok(())
+        })
     }
 
     fn coolings(&self) -> watch::Receiver<u64> {
@@ -644,22 +633,19 @@ impl SegmentStore for MemoryStore {
     }
 
     fn store_cold(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> {
-        self.call(None, Box::new(move |state| state.store_cold(segment, concat(&body))))
+        self.call(None, move |state| state.store_cold(segment, concat(&body)))
     }
 
     fn free_shards(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
-        self.call(
-            None,
-            Box::new(move |state| {
-                segments.into_iter().for_each(|segment| state.free_shards(segment));
-                Ok(())
-            }),
-        )
+        self.call(None, move |state| {
+            segments.into_iter().for_each(|segment| state.free_shards(segment));
+            Ok(())
+        })
     }
 
     fn list_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
         let own = move |names: Vec<SegmentName>| names.into_iter().filter(|name| name.volume == volume).collect();
-        self.call(None, Box::new(move |state| state.bucket.names().map(own)))
+        self.call(None, move |state| state.bucket.names().map(own))
     }
 
     fn is_full(&self) -> bool {
@@ -675,12 +661,12 @@ impl SegmentStore for MemoryStore {
         false
     }
 
-    fn make_room(&self) -> Turn {
+    fn make_room(&self) -> Permit {
         Box::new(())
     }
 
-    fn turn(&self, _: Work) -> BoxFuture<'static, Turn> {
-        Box::pin(async { Box::new(()) as Turn })
+    fn turn(&self, _: Work) -> BoxFuture<'static, Permit> {
+        Box::pin(async { Box::new(()) as Permit })
     }
 
     fn need(&self) -> BoxFuture<'static, Need> {
@@ -718,7 +704,7 @@ impl SegmentStore for MemoryStore {
     }
 
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>> {
-        self.call(Some(device), Box::new(move |state| Ok(state.list(device, volume, after))))
+        self.call(Some(device), move |state| Ok(state.list(device, volume, after)))
     }
 
     fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize {
@@ -733,18 +719,15 @@ impl SegmentStore for MemoryStore {
     }
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
-        self.call(None, Box::new(move |state| state.fill_holes(segment, segment_bytes, &holes)))
+        self.call(None, move |state| state.fill_holes(segment, segment_bytes, &holes))
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
         let store = self.clone();
-        self.call(
-            None,
-            Box::new(move |state| {
-                state.open_rows(segment)?;
-                Ok(Arc::new(rows::MemoryRows::new(store, segment)) as Arc<dyn RowWriter>)
-            }),
-        )
+        self.call(None, move |state| {
+            state.open_rows(segment)?;
+            Ok(Arc::new(rows::MemoryRows::new(store, segment)) as Arc<dyn RowWriter>)
+        })
     }
 
     fn changes(&self) -> watch::Receiver<u64> {

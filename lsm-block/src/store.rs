@@ -2,6 +2,9 @@
 
 pub mod stand_ins;
 
+#[doc(hidden)]
+pub use crate::compat::Turn;
+
 use crate::segment::Band;
 use stand_ins::StandIn;
 use std::sync::Arc;
@@ -155,6 +158,26 @@ pub struct SegmentRead {
     pub may_be_cold: bool,
 }
 
+impl SegmentRead {
+    /// A read of one block per checksum, from block `position` on, of a segment that is not cold.
+    pub(crate) fn blocks(
+        segment: SegmentName,
+        segment_bytes: u64,
+        position: u32,
+        crcs: Vec<Crc32c>,
+        wanted_by: WantedBy,
+    ) -> Self {
+        let (offset, length) = (u64::from(position) * BLOCK_BYTES, crcs.len() as u32 * BLOCK_BYTES as u32);
+        Self { segment, segment_bytes, offset, length, check: Check::Blocks(crcs), wanted_by, may_be_cold: false }
+    }
+
+    /// The engine's read of its own metadata, such as a footer or an index page, which has one checksum.
+    pub(crate) fn metadata(segment: SegmentName, segment_bytes: u64, offset: u64, length: u32, crc: Crc32c) -> Self {
+        let (check, wanted_by) = (Check::Whole(crc), WantedBy::Engine);
+        Self { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold: false }
+    }
+}
+
 /// A shard that a device holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldShard {
@@ -206,8 +229,8 @@ pub enum Cooling {
     Back,
 }
 
-/// Held while such work is done.
-pub type Turn = Box<dyn std::any::Any + Send>;
+/// Held while background work runs.
+pub type Permit = Box<dyn std::any::Any + Send>;
 
 /// Outcome of a seal: the positions that could not be written (their devices are away). At most m.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -365,10 +388,10 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn makes_room(&self) -> bool;
 
     /// Says that a volume is making room, until the answer is dropped.
-    fn make_room(&self) -> Turn;
+    fn make_room(&self) -> Permit;
 
     /// Waits for a turn to do work that no guest waits for.
-    fn turn(&self, work: Work) -> BoxFuture<'static, Turn>;
+    fn turn(&self, work: Work) -> BoxFuture<'static, Permit>;
 
     /// How much the pool needs room, by what its devices say now (RFC 0013).
     fn need(&self) -> BoxFuture<'static, Need>;

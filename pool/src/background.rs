@@ -185,7 +185,7 @@ pub(crate) enum Kind {
 }
 
 /// A turn; dropped when the work is done.
-pub(crate) struct Turn {
+pub(crate) struct Permit {
     shared: Arc<Shared>,
     kind: Kind,
     began: Moment,
@@ -193,7 +193,7 @@ pub(crate) struct Turn {
 }
 
 /// Waits for a turn.
-pub(crate) async fn turn(shared: Arc<Shared>, kind: Kind) -> Turn {
+pub(crate) async fn turn(shared: Arc<Shared>, kind: Kind) -> Permit {
     let background = &shared.background;
     let (turns, permits) = background.turns(kind);
     let permit = Arc::clone(turns).acquire_many_owned(permits).await.expect("the turns are never closed");
@@ -203,10 +203,10 @@ pub(crate) async fn turn(shared: Arc<Shared>, kind: Kind) -> Turn {
         shared.env.sleep(rest).await;
     }
     shared.config.loads.turns.fetch_add(1, Ordering::Relaxed);
-    Turn { began: shared.env.now(), kind, _permit: permit, shared }
+    Permit { began: shared.env.now(), kind, _permit: permit, shared }
 }
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
         let Self { shared, kind, began, .. } = self;
         shared.config.loads.turns.fetch_sub(1, Ordering::Relaxed);

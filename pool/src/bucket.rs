@@ -81,17 +81,9 @@ impl Cold {
             Kind::Read => &mut troubles.reads,
             Kind::Write => &mut troubles.writes,
         };
-        match answer {
-            Ok(answer) => {
-                *trouble = None;
-                Ok(answer)
-            }
-            Err(reason) => {
-                let since = trouble.as_ref().map_or(now, |(since, _)| *since);
-                *trouble = Some((since, reason.clone()));
-                Err(StoreError::Bucket { reason })
-            }
-        }
+        let since = trouble.as_ref().map_or(now, |(since, _)| *since);
+        *trouble = answer.as_ref().err().map(|reason| (since, reason.clone()));
+        answer.map_err(|reason| StoreError::Bucket { reason })
     }
 }
 
@@ -112,24 +104,14 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
         if found.is_some_and(|found| is_same(&found, &body)) {
             return Ok(());
         }
-        shared.cold.note(
-            Kind::Write,
-            shared.env.now(),
-            Err(format!("the bucket returned other data than was stored for {segment}")),
-        )
+        let reason = format!("the bucket returned other data than was stored for {segment}");
+        shared.cold.note(Kind::Write, shared.env.now(), Err(reason))
     })
 }
 
+/// Whether `found` is the concatenation of `body`.
 fn is_same(found: &[u8], body: &[Buf]) -> bool {
-    let mut rest = found;
-    let starts = body.iter().all(|piece| match rest.strip_prefix(&**piece) {
-        Some(behind) => {
-            rest = behind;
-            true
-        }
-        None => false,
-    });
-    starts && rest.is_empty()
+    body.iter().try_fold(found, |rest, piece| rest.strip_prefix(&**piece)).is_some_and(<[u8]>::is_empty)
 }
 
 /// A read of a segment that may be there alone.

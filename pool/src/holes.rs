@@ -10,7 +10,7 @@ use crate::put::{Claim, put};
 use crate::read::{Reading, ShardRead};
 use crate::salvage::Found;
 use crate::stand_ins::{self, Failed};
-use futures::future::join_all;
+use futures::future::{FutureExt, join_all};
 use lsm_block::store::stand_ins::original;
 use lsm_block::store::{Holes, StoreError, Work};
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use tokio::sync::SemaphorePermit;
 use xsan_env::{Buf, BufMut};
 use xsan_erasure::Stripe;
 use xsan_types::{PgId, SEGMENT_BYTES_MAX, SegmentName, ShardId, ShardIndex};
-use xsan_wire::node::NodeError;
+use xsan_wire::node::{NodeError, ShardInfo};
 
 /// Bytes of each shard read at once. A request costs more than the work on 64 KiB does. Devices cut longer reads into slices.
 const STEP_BYTES: u64 = 512 << 10;
@@ -38,7 +38,7 @@ pub(crate) fn survives(shared: &Shared, pg: PgId, holes: &[ShardIndex]) -> usize
 }
 
 /// What one more loss would end does not rest for guests.
-async fn turn(shared: &Arc<Shared>, pg: PgId, holes: &[ShardIndex]) -> background::Turn {
+async fn turn(shared: &Arc<Shared>, pg: PgId, holes: &[ShardIndex]) -> background::Permit {
     let work = if survives(shared, pg, holes) == 0 { Work::UrgentRepair } else { Work::Repair };
     background::turn(Arc::clone(shared), Kind::Own(work)).await
 }
@@ -104,15 +104,22 @@ async fn without_arrived(reading: &Reading, stripe: &Stripe, mut holes: Holes) -
     (holes.0.len() < noted).then_some(holes)
 }
 
-/// Whether k positions say that they hold their shards, so that a segment can be read without its stand-ins.
-pub(crate) async fn has_k_shards(shared: &Shared, segment: SegmentName) -> bool {
+/// Asks the readable positions of a segment about their shards, and returns the answers.
+pub(crate) fn shard_infos(
+    shared: &Shared,
+    segment: SegmentName,
+) -> impl Future<Output = impl Iterator<Item = ShardInfo> + use<>> + use<> {
     let view = shared.view();
     let infos = (0..shared.scheme().width()).filter_map(|index| {
         let shard = ShardId { segment, index: ShardIndex(index as u8) };
         Some(view.readable(segment.pg, index)?.ask(move |link| link.node.shard_info(link.device, shard)))
     });
-    let infos: Vec<_> = infos.collect();
-    join_all(infos).await.into_iter().flatten().filter(|info| !info.open).count() >= shared.scheme().k()
+    join_all(infos).map(|infos| infos.into_iter().flatten())
+}
+
+/// Whether k positions say that they hold their shards, so that a segment can be read without its stand-ins.
+pub(crate) async fn has_k_shards(shared: &Shared, segment: SegmentName) -> bool {
+    shard_infos(shared, segment).await.filter(|info| !info.open).count() >= shared.scheme().k()
 }
 
 /// The shards `wanted` of a segment with these `holes`, and the memory that they count against.

@@ -7,8 +7,8 @@ use crate::stand_ins::{self, Ledger, Protection};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::StandIn;
 use lsm_block::store::{
-    Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError,
-    StoreResult, Turn, Work,
+    Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
+    StoreError, StoreResult, Work,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -104,95 +104,71 @@ fn all(calls: Vec<StoreResult<()>>) -> StoreResult<()> {
     Box::pin(async move { futures::future::join_all(calls).await.into_iter().collect::<Result<(), StoreError>>() })
 }
 
+/// Implements methods by calling the same method of the home pool, or, with `= group`, of the pool of that placement group.
+macro_rules! forward {
+    ($(fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {
+        $(fn $name(&self, $($argument: $type),*) -> $result { self.at_home().$name($($argument),*) })*
+    };
+    ($(fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty = $group:expr;)*) => {
+        $(fn $name(&self, $($argument: $type),*) -> $result { self.of($group).$name($($argument),*) })*
+    };
+}
+
 impl SegmentStore for HomeStore {
+    forward! {
+        fn rows_possible() -> bool;
+        fn plan_set(volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError>;
+        fn domains(devices: &[DeviceId]) -> usize;
+        fn set_size() -> usize;
+        fn choose_pg(volume: VolumeId, number: u64) -> PgId;
+        fn create_member(device: DeviceId, volume: VolumeId, set: SetId, manifest: Vec<SealedSegment>)
+            -> StoreResult<NewMember>;
+        fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;
+        fn flush(request: FlushRequest) -> StoreResult<()>;
+        fn confirm(member: MemberRef) -> StoreResult<()>;
+        fn close(device: DeviceId, volume: VolumeId, generation: Generation) -> StoreResult<Vec<ClosedMember>>;
+        fn read_replica(
+            device: DeviceId, volume: VolumeId, set: SetId, segment: SegmentName, offset: u64, length: u32
+        ) -> StoreResult<Buf>;
+        fn sealed(member: MemberRef, segment: SealedSegment) -> StoreResult<()>;
+        fn trim_manifest(member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()>;
+        fn registered(view: RegisterView) -> StoreResult<()>;
+        fn gives_way() -> bool;
+        fn coolings() -> watch::Receiver<u64>;
+        fn cooling() -> Cooling;
+        fn is_avoided(device: DeviceId) -> bool;
+        fn is_full() -> bool;
+        fn makes_room() -> bool;
+        fn make_room() -> Permit;
+        fn turn(work: Work) -> BoxFuture<'static, Permit>;
+        fn need() -> BoxFuture<'static, Need>;
+        fn shortages() -> watch::Receiver<u64>;
+        fn map_epoch() -> Epoch;
+        fn devices() -> Vec<DeviceId>;
+        fn list(device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>>;
+        fn fills_at_once() -> usize;
+        fn allows_unprotected() -> bool;
+        fn changes() -> watch::Receiver<u64>;
+    }
+
+    forward! {
+        fn data_shards(pg: PgId) -> usize = pg;
+        fn lacks_band(segment: SegmentName, band: Band) -> BoxFuture<'static, bool> = segment.pg;
+        fn group_loss(pg: PgId) -> BoxFuture<'static, GroupLoss> = pg;
+        fn read(read: SegmentRead) -> StoreResult<Buf> = read.segment.pg;
+        fn store_cold(segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> = segment.pg;
+        fn positions(pg: PgId) -> Vec<Option<DeviceId>> = pg;
+        fn is_carried_from(pg: PgId, index: usize, device: DeviceId) -> bool = pg;
+        fn survives(pg: PgId, holes: &[ShardIndex]) -> usize = pg;
+        fn open_rows(segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> = segment.pg;
+    }
+
     fn home(&self) -> Home {
         self.home.read().unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn data_shards(&self, pg: PgId) -> usize {
-        self.of(pg).data_shards(pg)
-    }
-
-    fn rows_possible(&self) -> bool {
-        self.at_home().rows_possible()
-    }
-
-    fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
-        self.of(segment.pg).lacks_band(segment, band)
-    }
-
-    fn group_loss(&self, pg: PgId) -> BoxFuture<'static, GroupLoss> {
-        self.of(pg).group_loss(pg)
-    }
-
-    fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {
-        self.at_home().plan_set(volume, avoid)
-    }
-
-    fn domains(&self, devices: &[DeviceId]) -> usize {
-        self.at_home().domains(devices)
-    }
-
     fn overhead(&self, pool: PoolId) -> f64 {
         self.of(PgId { pool, index: 0 }).overhead(pool)
-    }
-
-    fn set_size(&self) -> usize {
-        self.at_home().set_size()
-    }
-
-    fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId {
-        self.at_home().choose_pg(volume, number)
-    }
-
-    fn create_member(
-        &self,
-        device: DeviceId,
-        volume: VolumeId,
-        set: SetId,
-        manifest: Vec<SealedSegment>,
-    ) -> StoreResult<NewMember> {
-        self.at_home().create_member(device, volume, set, manifest)
-    }
-
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
-        self.at_home().append(member, segment, offset, data)
-    }
-
-    fn flush(&self, request: FlushRequest) -> StoreResult<()> {
-        self.at_home().flush(request)
-    }
-
-    fn confirm(&self, member: MemberRef) -> StoreResult<()> {
-        self.at_home().confirm(member)
-    }
-
-    fn close(&self, device: DeviceId, volume: VolumeId, generation: Generation) -> StoreResult<Vec<ClosedMember>> {
-        self.at_home().close(device, volume, generation)
-    }
-
-    fn read_replica(
-        &self,
-        device: DeviceId,
-        volume: VolumeId,
-        set: SetId,
-        segment: SegmentName,
-        offset: u64,
-        length: u32,
-    ) -> StoreResult<Buf> {
-        self.at_home().read_replica(device, volume, set, segment, offset, length)
-    }
-
-    fn sealed(&self, member: MemberRef, segment: SealedSegment) -> StoreResult<()> {
-        self.at_home().sealed(member, segment)
-    }
-
-    fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()> {
-        self.at_home().trim_manifest(member, border, undecided)
-    }
-
-    fn registered(&self, view: RegisterView) -> StoreResult<()> {
-        self.at_home().registered(view)
     }
 
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
@@ -203,28 +179,8 @@ impl SegmentStore for HomeStore {
         self.of(segment.pg).seal_for(Arc::clone(&self.ledger), segment, body, Claim::Copy)
     }
 
-    fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
-        self.of(read.segment.pg).read(read)
-    }
-
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
         all(self.by_pool(segments).map(|(pool, names)| pool.delete(names)).collect())
-    }
-
-    fn gives_way(&self) -> bool {
-        self.at_home().gives_way()
-    }
-
-    fn coolings(&self) -> watch::Receiver<u64> {
-        self.at_home().coolings()
-    }
-
-    fn cooling(&self) -> Cooling {
-        self.at_home().cooling()
-    }
-
-    fn store_cold(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> {
-        self.of(segment.pg).store_cold(segment, body)
     }
 
     fn free_shards(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
@@ -242,42 +198,6 @@ impl SegmentStore for HomeStore {
         })
     }
 
-    fn positions(&self, pg: PgId) -> Vec<Option<DeviceId>> {
-        self.of(pg).positions(pg)
-    }
-
-    fn is_carried_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {
-        self.of(pg).is_carried_from(pg, index, device)
-    }
-
-    fn is_avoided(&self, device: DeviceId) -> bool {
-        self.at_home().is_avoided(device)
-    }
-
-    fn is_full(&self) -> bool {
-        self.at_home().is_full()
-    }
-
-    fn makes_room(&self) -> bool {
-        self.at_home().makes_room()
-    }
-
-    fn make_room(&self) -> Turn {
-        self.at_home().make_room()
-    }
-
-    fn turn(&self, work: Work) -> BoxFuture<'static, Turn> {
-        self.at_home().turn(work)
-    }
-
-    fn need(&self) -> BoxFuture<'static, Need> {
-        self.at_home().need()
-    }
-
-    fn shortages(&self) -> watch::Receiver<u64> {
-        self.at_home().shortages()
-    }
-
     fn room(&self) -> BoxFuture<'static, ()> {
         let (home, ledger) = (self.at_home(), Arc::clone(&self.ledger));
         Box::pin(async move {
@@ -286,43 +206,11 @@ impl SegmentStore for HomeStore {
         })
     }
 
-    fn map_epoch(&self) -> Epoch {
-        self.at_home().map_epoch()
-    }
-
-    fn devices(&self) -> Vec<DeviceId> {
-        self.at_home().devices()
-    }
-
-    fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>> {
-        self.at_home().list(device, volume, after)
-    }
-
-    fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize {
-        self.of(pg).survives(pg, holes)
-    }
-
-    fn fills_at_once(&self) -> usize {
-        self.at_home().fills_at_once()
-    }
-
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
         self.of(segment.pg).fill_for(Arc::clone(&self.ledger), segment, segment_bytes, holes)
     }
 
     fn note_holes(&self, segment: SegmentName, holes: Holes, stand_ins: Vec<StandIn>) {
         stand_ins::note_found(&self.ledger, segment, holes.0, stand_ins);
-    }
-
-    fn allows_unprotected(&self) -> bool {
-        self.at_home().allows_unprotected()
-    }
-
-    fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
-        self.of(segment.pg).open_rows(segment)
-    }
-
-    fn changes(&self) -> watch::Receiver<u64> {
-        self.at_home().changes()
     }
 }

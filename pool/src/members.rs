@@ -1,17 +1,14 @@
-//! Journal calls, passed on to the node of the member's device. The node's call starts before ours returns.
+//! Calls to the node of one device, and notifications of all nodes. The node's call starts before the function returns.
 
 use crate::background::SMALL_BYTES;
 use crate::pool::Shared;
 use crate::room::insist;
 use crate::view::{Link, View};
-use lsm_block::store::{HeldShard, NewMember, StoreError, StoreResult};
+use lsm_block::store::{HeldShard, StoreError, StoreResult};
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{
-    ClosedMember, DeviceId, FlushRequest, Generation, MemberRef, RegisterView, SealedSegment, SegmentName, SetId,
-    ShardId, VolumeId,
-};
-use xsan_wire::node::{CreateMember, NodeApi, NodeError, NodeResult};
+use xsan_types::{ClosedMember, DeviceId, Generation, MemberRef, RegisterView, SegmentName, SetId, ShardId, VolumeId};
+use xsan_wire::node::{NodeApi, NodeError, NodeResult};
 
 /// Shards asked for at once.
 const LIST_MAX: u32 = 1024;
@@ -36,7 +33,7 @@ fn read_error(device: DeviceId, segment: SegmentName, offset: u64, error: &NodeE
 }
 
 /// Calls the node of `device` and maps its refusals.
-fn call<T: Send + 'static, U: Send + 'static>(
+pub(crate) fn call<T: Send + 'static, U: Send + 'static>(
     view: &View,
     device: DeviceId,
     start: impl FnOnce(&Arc<Link>) -> NodeResult<T>,
@@ -49,22 +46,6 @@ fn call<T: Send + 'static, U: Send + 'static>(
         }
         None => Box::pin(std::future::ready(Err(StoreError::Unavailable { device }))),
     }
-}
-
-pub(crate) fn create_member(
-    view: &View,
-    device: DeviceId,
-    volume: VolumeId,
-    set: SetId,
-    manifest: Vec<SealedSegment>,
-) -> StoreResult<NewMember> {
-    let request = CreateMember { device, volume, set, manifest };
-    call(
-        view,
-        device,
-        |link| link.node.create_member(request),
-        |made| NewMember { incarnation: made.incarnation, sector: made.sector },
-    )
 }
 
 pub(crate) fn append(
@@ -93,14 +74,6 @@ pub(crate) fn append(
             length
         },
     )
-}
-
-pub(crate) fn flush(view: &View, request: FlushRequest) -> StoreResult<()> {
-    call(view, request.device, |link| link.node.flush(request), |()| ())
-}
-
-pub(crate) fn confirm(view: &View, member: MemberRef) -> StoreResult<()> {
-    call(view, member.device, |link| link.node.confirm(member), |()| ())
 }
 
 pub(crate) fn close(
@@ -135,14 +108,6 @@ pub(crate) fn read_replica(
     };
     let answer = link.node.read_replica(device, volume, set, segment, offset, length);
     Box::pin(async move { answer.await.map_err(|error| read_error(device, segment, offset, &error)) })
-}
-
-pub(crate) fn sealed(view: &View, member: MemberRef, segment: SealedSegment) -> StoreResult<()> {
-    call(view, member.device, |link| link.node.sealed(member, segment), |()| ())
-}
-
-pub(crate) fn trim_manifest(view: &View, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()> {
-    call(view, member.device, |link| link.node.trim_manifest(member, border, undecided), |()| ())
 }
 
 pub(crate) fn list(

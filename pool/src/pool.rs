@@ -13,14 +13,14 @@ use crate::stand_ins::{self, Ledger, StandIns};
 use crate::stats::{PoolStats, Stats};
 use crate::view::{PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
-use futures::future::join_all;
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::original;
 use lsm_block::store::{
-    Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError,
-    StoreResult, Turn, Work,
+    Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
+    StoreError, StoreResult, Work,
 };
 use std::collections::BTreeSet;
+use std::convert::identity;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -32,6 +32,7 @@ use xsan_types::{
     ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView, SEGMENT_BYTES_MAX,
     Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
+use xsan_wire::node::{CreateMember, CreatedMember};
 
 /// Unit of the memory budget of seals.
 const BUDGET_UNIT: u64 = 64 << 10;
@@ -304,13 +305,8 @@ impl SegmentStore for Pool {
 
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
         let shard_bytes = band.shard_bytes().end;
-        let view = self.shared.view();
-        let infos = (0..self.shared.scheme().width()).filter_map(|index| {
-            let shard = ShardId { segment, index: ShardIndex(index as u8) };
-            Some(view.readable(segment.pg, index)?.ask(move |link| link.node.shard_info(link.device, shard)))
-        });
-        let infos = join_all(infos);
-        Box::pin(async move { infos.await.into_iter().flatten().any(|info| info.open && info.bytes < shard_bytes) })
+        let infos = holes::shard_infos(&self.shared, segment);
+        Box::pin(async move { infos.await.any(|info| info.open && info.bytes < shard_bytes) })
     }
 
     fn group_loss(&self, pg: PgId) -> BoxFuture<'static, GroupLoss> {
@@ -356,7 +352,9 @@ impl SegmentStore for Pool {
         set: SetId,
         manifest: Vec<SealedSegment>,
     ) -> StoreResult<NewMember> {
-        members::create_member(&self.shared.view(), device, volume, set, manifest)
+        let request = CreateMember { device, volume, set, manifest };
+        let member = |made: CreatedMember| NewMember { incarnation: made.incarnation, sector: made.sector };
+        members::call(&self.shared.view(), device, |link| link.node.create_member(request), member)
     }
 
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
@@ -364,11 +362,11 @@ impl SegmentStore for Pool {
     }
 
     fn flush(&self, request: FlushRequest) -> StoreResult<()> {
-        members::flush(&self.shared.view(), request)
+        members::call(&self.shared.view(), request.device, |link| link.node.flush(request), identity)
     }
 
     fn confirm(&self, member: MemberRef) -> StoreResult<()> {
-        members::confirm(&self.shared.view(), member)
+        members::call(&self.shared.view(), member.device, |link| link.node.confirm(member), identity)
     }
 
     fn close(&self, device: DeviceId, volume: VolumeId, generation: Generation) -> StoreResult<Vec<ClosedMember>> {
@@ -388,11 +386,16 @@ impl SegmentStore for Pool {
     }
 
     fn sealed(&self, member: MemberRef, segment: SealedSegment) -> StoreResult<()> {
-        members::sealed(&self.shared.view(), member, segment)
+        members::call(&self.shared.view(), member.device, |link| link.node.sealed(member, segment), identity)
     }
 
     fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()> {
-        members::trim_manifest(&self.shared.view(), member, border, undecided)
+        members::call(
+            &self.shared.view(),
+            member.device,
+            |link| link.node.trim_manifest(member, border, undecided),
+            identity,
+        )
     }
 
     fn registered(&self, view: RegisterView) -> StoreResult<()> {
@@ -466,13 +469,13 @@ impl SegmentStore for Pool {
         self.shared.makes_room()
     }
 
-    fn make_room(&self) -> Turn {
+    fn make_room(&self) -> Permit {
         Box::new(MakingRoom::begin(&self.shared))
     }
 
-    fn turn(&self, work: Work) -> BoxFuture<'static, Turn> {
+    fn turn(&self, work: Work) -> BoxFuture<'static, Permit> {
         let turn = background::turn(Arc::clone(&self.shared), Kind::Own(work));
-        Box::pin(async move { Box::new(turn.await) as Turn })
+        Box::pin(async move { Box::new(turn.await) as Permit })
     }
 
     fn need(&self) -> BoxFuture<'static, Need> {

@@ -117,13 +117,7 @@ async fn while_up(
 /// Waits for a map that is as new as the node's, but not for ever.
 pub(crate) async fn wait_for_epoch(shared: &Shared, epoch: xsan_types::Epoch) {
     let mut changes = shared.changes();
-    let newer = async {
-        while shared.view().epoch < epoch {
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
-    };
+    let newer = async { while shared.view().epoch < epoch && changes.changed().await.is_ok() {} };
     if shared.env.timeout(shared.config.map_wait, newer).await.is_none() {
         tracing::warn!(%epoch, "a node has a newer placement map, which this host has not received");
     }

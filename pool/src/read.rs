@@ -8,14 +8,14 @@ use crate::pool::Shared;
 use crate::repair;
 use crate::stand_ins::{self, Failed, Substitutes};
 use crate::view::{Places, View};
-use futures::future::{Either, join_all, select};
+use futures::future::{Either, join_all, poll_immediate, select};
 use lsm_block::store::stand_ins::id_of;
 use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use xsan_env::{Buf, Moment};
 use xsan_erasure::{Piece, Stripe};
 use xsan_types::{BLOCK_BYTES, Crc32c, SegmentName, ShardId, ShardIndex, crc32c};
@@ -160,10 +160,7 @@ impl ShardRead {
     }
 
     pub(crate) fn poll_answer(&mut self, shared: &Shared, context: &mut Context<'_>) -> Poll<Result<Buf, NodeError>> {
-        let answer = match self.answer.as_mut().poll(context) {
-            Poll::Pending => return Poll::Pending,
-            Poll::Ready(answer) => answer,
-        };
+        let answer = ready!(self.answer.as_mut().poll(context));
         self.note_time(shared);
         Poll::Ready(match answer {
             // Fewer bytes than asked for are no bytes.
@@ -210,13 +207,9 @@ async fn attempt(reading: &Reading, unit: &Unit, read: Option<ShardRead>) -> Att
     let shared = &*reading.shared;
     let answer = if read.load.is_late() {
         // Others wait for this device already: no use in waiting as well.
-        poll_fn(|context| match read.poll_answer(shared, context) {
-            Poll::Ready(answer) => Poll::Ready(Some(answer)),
-            Poll::Pending => Poll::Ready(None),
-        })
-        .await
+        poll_immediate(read.wait(shared)).await
     } else {
-        shared.env.timeout(shared.late_after(), poll_fn(|context| read.poll_answer(shared, context))).await
+        shared.env.timeout(shared.late_after(), read.wait(shared)).await
     };
     match answer {
         Some(answer) => judge(unit, answer),

@@ -27,13 +27,9 @@ fn rewrite(reading: &Reading, index: usize, offset: u64, data: Buf) {
     let shared = &reading.shared;
     let blocks = (data.len() / BLOCK) as u64;
     shared.stats.damaged_blocks.add(blocks);
-    let Some((places, shard)) = reading.source(index) else {
-        shared.stats.repairs_failed.add(blocks);
-        return;
-    };
+    let Some((places, shard)) = reading.source(index) else { return shared.stats.repairs_failed.add(blocks) };
     let Ok(permit) = Arc::clone(&shared.repairs).try_acquire_owned() else {
-        shared.stats.repairs_failed.add(blocks);
-        return;
+        return shared.stats.repairs_failed.add(blocks);
     };
     let shared = Arc::clone(shared);
     let device = places.first.device;

@@ -261,9 +261,8 @@ async fn run(inner: Arc<Inner>, mut work: Box<Work>) {
     let mut changes = inner.shared.changes();
     let mut pacer = Pacer::default();
     loop {
-        match step(&inner, &mut work, &mut changes, &mut pacer).await {
-            Ok(()) => {}
-            Err(error) => return fail(&inner, *work, &error),
+        if let Err(error) = step(&inner, &mut work, &mut changes, &mut pacer).await {
+            return fail(&inner, *work, &error);
         }
         if work.is_idle() {
             let mut state = inner.state();
@@ -308,9 +307,7 @@ async fn step(
         biased;
         Some((index, answer)) = work.running.next() => take_answer(inner, work, index, answer),
         changed = changes.changed() => {
-            if changed.is_err() {
-                return Err(StoreError::Internal);
-            }
+            changed.map_err(|_| StoreError::Internal)?;
             all_up(inner)
         }
         () = inner.wake.notified() => Ok(()),

@@ -70,11 +70,13 @@ struct Packer<const N: usize> {
     /// A page that these rows replace was in the cache.
     hot: bool,
     page_bytes_max: usize,
+    /// While a tree is merged: the pages of this level so far, written or kept, in order.
+    out: Vec<Child>,
 }
 
 impl<const N: usize> Packer<N> {
     fn new(page_bytes_max: usize) -> Self {
-        Self { rows: Vec::new(), cut: 0, size: Size::default(), hot: false, page_bytes_max }
+        Self { rows: Vec::new(), cut: 0, size: Size::default(), hot: false, page_bytes_max, out: Vec::new() }
     }
 
     /// A page filled from a stream leaves room for columns that grow when its entries are overwritten.
@@ -251,10 +253,9 @@ impl<'a, 'b> Merger<'a, 'b> {
     async fn push_up(
         &mut self,
         levels: &mut Vec<Packer<INNER_COLUMNS>>,
-        level: usize,
-        child: Child,
+        mut level: usize,
+        mut child: Child,
     ) -> Result<(), IndexError> {
-        let (mut level, mut child) = (level, child);
         loop {
             if levels.len() == level {
                 levels.push(Packer::new(self.page_bytes_max));
@@ -305,15 +306,13 @@ impl<'a, 'b> Merger<'a, 'b> {
             let mut packer = Packer::new(self.page_bytes_max);
             let page = self.pages.tree_page(&self.roots.segments, &base.page, 0).await?;
             let mut rows = Vec::new();
-            let mut out = Vec::new();
-            if !self.merge_leaf(&page, u64::MAX, &mut rows, &mut packer, &mut out).await? && !self.is_victim(&base.page)
-            {
+            if !self.merge_leaf(&page, u64::MAX, &mut rows, &mut packer).await? && !self.is_victim(&base.page) {
                 return Ok(Some(*base));
             }
             packer.hot = self.is_hot(&base.page);
-            self.pack_leaf_rows(&rows, &mut packer, &mut out).await?;
-            self.flush_leaves(&mut packer, &mut out).await?;
-            (out, 0)
+            self.pack_leaf_rows(&rows, &mut packer).await?;
+            self.flush_leaves(&mut packer).await?;
+            (packer.out, 0)
         } else {
             let (children, changed) = self.merge_inner(root, base.level, u64::MAX).await?;
             if !changed && !self.is_victim(&base.page) {
@@ -326,10 +325,9 @@ impl<'a, 'b> Merger<'a, 'b> {
             level += 1;
             let mut packer = Packer::new(self.page_bytes_max);
             packer.hot = self.is_hot(&base.page);
-            let mut above = Vec::new();
-            self.pack_children(children, level, &mut packer, &mut above).await?;
-            self.flush_inner(level, &mut packer, &mut above).await?;
-            children = above;
+            self.pack_children(children, level, &mut packer).await?;
+            self.flush_inner(level, &mut packer).await?;
+            children = packer.out;
         }
         let root = children.pop().map(|child| (child, level));
         let entries = root.map_or(0, |(child, _)| child.blocks);
@@ -354,22 +352,14 @@ impl<'a, 'b> Merger<'a, 'b> {
     {
         Box::pin(async move {
             let page = self.pages.tree_page(&self.roots.segments, &node.page, level).await?;
-            let mut out = Vec::with_capacity(page.rows());
-            let changed = if level == 1 {
-                self.merge_above_leaves(&page, end, &mut out).await?
-            } else {
-                self.merge_above_inner(&page, level, end, &mut out).await?
-            };
-            Ok((out, changed))
+            match level {
+                1 => self.merge_above_leaves(&page, end).await,
+                _ => self.merge_above_inner(&page, level, end).await,
+            }
         })
     }
 
-    async fn merge_above_leaves(
-        &mut self,
-        page: &Arc<Page>,
-        end: u64,
-        out: &mut Vec<Child>,
-    ) -> Result<bool, IndexError> {
+    async fn merge_above_leaves(&mut self, page: &Arc<Page>, end: u64) -> Result<(Vec<Child>, bool), IndexError> {
         let mut packer = Packer::new(self.page_bytes_max);
         let mut rows = Vec::new();
         let mut any = false;
@@ -380,26 +370,26 @@ impl<'a, 'b> Merger<'a, 'b> {
             let moves = self.is_victim(&child.page);
             let touched = moves || self.overlay.peek(child_end).await?.is_some();
             if !touched && !packer.is_small() {
-                self.flush_leaves(&mut packer, out).await?;
-                out.push(child);
+                self.flush_leaves(&mut packer).await?;
+                packer.out.push(child);
                 continue;
             }
             let leaf = ahead.leaf(self.pages, self.roots, page, row).await?;
             rows.clear();
-            let changed = self.merge_leaf(&leaf, child_end, &mut rows, &mut packer, out).await?;
+            let changed = self.merge_leaf(&leaf, child_end, &mut rows, &mut packer).await?;
             if !changed && !moves && !packer.is_small() {
                 // Looked at in vain: nothing of it was touched.
-                self.flush_leaves(&mut packer, out).await?;
-                out.push(child);
+                self.flush_leaves(&mut packer).await?;
+                packer.out.push(child);
                 continue;
             }
             any = true;
             packer.hot |= self.is_hot(&child.page);
             self.free(&child.page);
-            self.pack_leaf_rows(&rows, &mut packer, out).await?;
+            self.pack_leaf_rows(&rows, &mut packer).await?;
         }
-        self.flush_leaves(&mut packer, out).await?;
-        Ok(any)
+        self.flush_leaves(&mut packer).await?;
+        Ok((packer.out, any))
     }
 
     async fn merge_above_inner(
@@ -407,8 +397,7 @@ impl<'a, 'b> Merger<'a, 'b> {
         page: &Arc<Page>,
         level: u8,
         end: u64,
-        out: &mut Vec<Child>,
-    ) -> Result<bool, IndexError> {
+    ) -> Result<(Vec<Child>, bool), IndexError> {
         let mut packer = Packer::new(self.page_bytes_max);
         let mut any = false;
         for row in 0..page.rows() {
@@ -417,23 +406,23 @@ impl<'a, 'b> Merger<'a, 'b> {
             // Any page below may lie in a segment that is cleared.
             let touched = !self.victims.is_empty() || self.overlay.peek(child_end).await?.is_some();
             if !touched && !packer.is_small() {
-                self.flush_inner(level - 1, &mut packer, out).await?;
-                out.push(child);
+                self.flush_inner(level - 1, &mut packer).await?;
+                packer.out.push(child);
                 continue;
             }
             let (children, changed) = self.merge_inner(child, level - 1, child_end).await?;
             if !changed && !self.is_victim(&child.page) && !packer.is_small() {
-                self.flush_inner(level - 1, &mut packer, out).await?;
-                out.push(child);
+                self.flush_inner(level - 1, &mut packer).await?;
+                packer.out.push(child);
                 continue;
             }
             any = true;
             packer.hot |= self.is_hot(&child.page);
             self.free(&child.page);
-            self.pack_children(children, level - 1, &mut packer, out).await?;
+            self.pack_children(children, level - 1, &mut packer).await?;
         }
-        self.flush_inner(level - 1, &mut packer, out).await?;
-        Ok(any)
+        self.flush_inner(level - 1, &mut packer).await?;
+        Ok((packer.out, any))
     }
 
     /// The rows of a leaf under the overlay before `end`; whether they differ. Rows that would be too many for memory (a
@@ -444,7 +433,6 @@ impl<'a, 'b> Merger<'a, 'b> {
         end: u64,
         rows: &mut Vec<LeafRow>,
         packer: &mut Packer<LEAF_COLUMNS>,
-        out: &mut Vec<Child>,
     ) -> Result<bool, IndexError> {
         let mut next = 0;
         let mut changed = false;
@@ -476,7 +464,7 @@ impl<'a, 'b> Merger<'a, 'b> {
             }
             if rows.len() >= 4096 {
                 changed = true;
-                self.pack_leaf_rows(rows, packer, out).await?;
+                self.pack_leaf_rows(rows, packer).await?;
                 rows.clear();
             }
         }
@@ -484,15 +472,10 @@ impl<'a, 'b> Merger<'a, 'b> {
         Ok(changed)
     }
 
-    async fn pack_leaf_rows(
-        &mut self,
-        rows: &[LeafRow],
-        packer: &mut Packer<LEAF_COLUMNS>,
-        out: &mut Vec<Child>,
-    ) -> Result<(), IndexError> {
+    async fn pack_leaf_rows(&mut self, rows: &[LeafRow], packer: &mut Packer<LEAF_COLUMNS>) -> Result<(), IndexError> {
         for row in rows {
             if let Some(full) = packer.push(*row) {
-                out.push(self.leaf(&full, packer.hot).await?);
+                packer.out.push(self.leaf(&full, packer.hot).await?);
             }
         }
         Ok(())
@@ -503,36 +486,26 @@ impl<'a, 'b> Merger<'a, 'b> {
         children: Vec<Child>,
         level: u8,
         packer: &mut Packer<INNER_COLUMNS>,
-        out: &mut Vec<Child>,
     ) -> Result<(), IndexError> {
         for child in children {
             if let Some(full) = packer.push(child.row()) {
-                out.push(self.inner(level, &full, packer.hot).await?);
+                packer.out.push(self.inner(level, &full, packer.hot).await?);
             }
         }
         Ok(())
     }
 
-    async fn flush_leaves(
-        &mut self,
-        packer: &mut Packer<LEAF_COLUMNS>,
-        out: &mut Vec<Child>,
-    ) -> Result<(), IndexError> {
+    async fn flush_leaves(&mut self, packer: &mut Packer<LEAF_COLUMNS>) -> Result<(), IndexError> {
         for rows in packer.flush() {
-            out.push(self.leaf(&rows, packer.hot).await?);
+            packer.out.push(self.leaf(&rows, packer.hot).await?);
         }
         packer.hot = false;
         Ok(())
     }
 
-    async fn flush_inner(
-        &mut self,
-        level: u8,
-        packer: &mut Packer<INNER_COLUMNS>,
-        out: &mut Vec<Child>,
-    ) -> Result<(), IndexError> {
+    async fn flush_inner(&mut self, level: u8, packer: &mut Packer<INNER_COLUMNS>) -> Result<(), IndexError> {
         for rows in packer.flush() {
-            out.push(self.inner(level, &rows, packer.hot).await?);
+            packer.out.push(self.inner(level, &rows, packer.hot).await?);
         }
         packer.hot = false;
         Ok(())

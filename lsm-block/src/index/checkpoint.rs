@@ -59,9 +59,10 @@ impl Default for Policy {
 }
 
 /// What a checkpoint does beside writing what is new: merging runs, and moving pages out of index segments that hold much garbage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Upkeep {
     /// Whatever is due.
+    #[default]
     Due,
     /// The same, and more of what runs hide is let go of: room is short.
     Room,

@@ -4,7 +4,7 @@ use super::cache::{PageCache, PageKey};
 use super::entry::{IndexError, PageError};
 use super::format::{Child, IndexSegment, Location, Page, PageKind, PageRef, Root, Tree};
 use super::origins::Origins;
-use crate::store::{Check, SegmentRead, SegmentStore, StoreError, WantedBy};
+use crate::store::{SegmentRead, SegmentStore, StoreError};
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,15 +79,8 @@ async fn read_stored(store: &dyn SegmentStore, read: SegmentRead) -> Result<Buf,
 
 /// The bytes of a root, verified.
 pub(super) async fn read_root(store: &dyn SegmentStore, root: CheckpointRef) -> Result<Buf, IndexError> {
-    let read = SegmentRead {
-        segment: root.segment,
-        segment_bytes: root.segment_bytes,
-        offset: root.root_offset,
-        length: root.root_bytes,
-        check: Check::Whole(root.root_crc),
-        wanted_by: WantedBy::Engine,
-        may_be_cold: false,
-    };
+    let read =
+        SegmentRead::metadata(root.segment, root.segment_bytes, root.root_offset, root.root_bytes, root.root_crc);
     read_stored(store, read).await
 }
 
@@ -122,15 +115,7 @@ impl Pages {
         if offset.checked_add(page.bytes.into()).is_none_or(|end| end > segment.bytes) {
             return Err(wrong(PageError::Length));
         }
-        let read = SegmentRead {
-            segment: segment.name,
-            segment_bytes: segment.bytes,
-            offset,
-            length: page.bytes,
-            check: Check::Whole(page.crc),
-            wanted_by: WantedBy::Engine,
-            may_be_cold: false,
-        };
+        let read = SegmentRead::metadata(segment.name, segment.bytes, offset, page.bytes, page.crc);
         // Copied out: the store's buffers are for I/O, and a small page must not hold a large one.
         let bytes = read_stored(&*self.store, read).await?.to_vec().into_boxed_slice();
         let page = Page::parse(bytes, kind, level, self.location(page)).map_err(wrong)?;

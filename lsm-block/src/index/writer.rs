@@ -121,7 +121,7 @@ impl<'a> Writer<'a> {
 
     async fn seal(&mut self) -> Result<(), IndexError> {
         let Some(open) = self.open.take() else { return Ok(()) };
-        self.sealed().await?;
+        self.settle().await?;
         let mut body = open.full;
         if open.used > 0 {
             let mut piece = open.piece;
@@ -132,7 +132,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    async fn sealed(&mut self) -> Result<(), IndexError> {
+    /// Waits until everything but the open segment is sealed, so that the root can record all holes but its own.
+    pub async fn settle(&mut self) -> Result<(), IndexError> {
         if let Some((number, sealing)) = self.sealing.take() {
             let holes = sealing.await?;
             let segment = self.segments.get_mut(&number).expect("a sealed segment has pages");
@@ -147,15 +148,10 @@ impl<'a> Writer<'a> {
         IndexSegment { name: open.name, bytes: end, live: end, holes: 0, held: 0 }
     }
 
-    /// Waits until everything but the open segment is sealed, so that the root can tell all holes but its own.
-    pub async fn settle(&mut self) -> Result<(), IndexError> {
-        self.sealed().await
-    }
-
     /// Seals the rest.
     pub async fn finish(mut self) -> Result<BTreeMap<u64, IndexSegment>, IndexError> {
         self.seal().await?;
-        self.sealed().await?;
+        self.settle().await?;
         Ok(self.segments)
     }
 }

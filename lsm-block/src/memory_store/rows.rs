@@ -234,7 +234,7 @@ impl RowWriter for MemoryRows {
             *next = band.shard_blocks().end;
         }
         let segment = self.segment;
-        self.store.call(None, Box::new(move |state| state.append_rows(segment, band, data)))
+        self.store.call(None, move |state| state.append_rows(segment, band, data))
     }
 
     fn flush_requests(&self) -> Vec<FlushRequest> {
@@ -255,6 +255,6 @@ impl RowWriter for MemoryRows {
     fn finish(&self, footer: Buf) -> StoreResult<()> {
         let blocks = *self.next.lock().expect("rows lock");
         let segment = self.segment;
-        self.store.call(None, Box::new(move |state| state.finish_rows(segment, blocks, &footer)))
+        self.store.call(None, move |state| state.finish_rows(segment, blocks, &footer))
     }
 }

@@ -1,73 +1,60 @@
 //! One volume: the owner's state machine (P1-P10) and the handle its clients use.
 //!
-//! A [`Volume`] is a handle on [`Shared`] state. Guest changes go through a queue to the one task that owns the log
-//! ([`writer`]); reads run in the caller's task over the index and the store ([`read`]). Take-over and recovery happen
-//! before the writer starts ([`recover`]).
+//! A [`Volume`] is a handle on [`Shared`] state. Reads run in the caller's task. All other requests go through a queue to the
+//! [`owner`] task, which runs the write path and the jobs, each a type with private state.
+//!
+//! | Module | Job | Type |
+//! |---|---|---|
+//! | [`recover`] | take the volume over, before the owner task starts (P10) | |
+//! | [`mod@write`] | batches, journal, rows, flushes, seals, set changes | `Writer` |
+//! | [`read`] | reads and readahead | |
+//! | [`checkpoint`] | checkpoints; deletion of unreferenced segments | `Checkpointer`, `Reclaimer` |
+//! | [`clean`] | garbage collection and migration | `Cleaner` |
+//! | [`repair`] | missing shards; reconciliation with the devices | `ShardRepair`, `Reconciler` |
+//! | [`tier`] | the cold tier | `Tiering` |
+//! | [`snapshot`] | snapshots | `Pins`, `Barrier` |
+//! | [`resize`], [`register`] | the size; writes to the register (P2) | `Resizer`, `RegisterClient` |
+//! | [`salvage`] | copy what is left of a damaged volume | |
 
-mod ahead;
-mod batch;
 mod checkpoint;
 mod clean;
-mod compression;
-mod cooling;
-mod copy;
-mod fetch;
-mod flush;
-mod footers;
-mod gather;
-mod graves;
-mod holes;
-mod home;
-mod journal;
-mod losses;
-mod lost_bytes;
-mod lost_rows;
-mod memory;
-mod open;
-mod parts;
-mod pins;
+mod context;
+mod owner;
 mod read;
-mod reconcile;
-mod records;
 mod recover;
 mod register;
-mod replay;
+mod repair;
+mod request;
 mod resize;
-mod room;
-mod row_flush;
-mod rows;
 pub mod salvage;
-mod seal;
-mod set_change;
+mod segments;
 mod shared;
 mod snapshot;
-mod stall;
-mod streams;
-mod together;
-mod ways;
-mod writer;
+mod tier;
+mod write;
 
 use crate::BlockCache;
 use crate::error::VolumeError;
-use crate::index::{Index, LBA_MAX, PageCache, Policy, StatusRun, Upkeep};
+use crate::index::{Index, IndexError, LBA_MAX, PageCache, Policy, StatusRun, Upkeep};
 use crate::store::{Registers, SegmentStore};
-use pins::Wanted;
-use shared::{Done, Request, Shared};
+use repair::lost_bytes;
+use request::Operation;
+use shared::Shared;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, BufPool, Env};
 use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, DeviceId, Epoch, VolumeId};
 
-pub use memory::SegmentMemory;
 pub use recover::WaitReason;
+pub use segments::memory::SegmentMemory;
 pub use shared::{Health, Piece, VolumeCounters, VolumeStatus};
 pub use snapshot::Snapshot;
-pub use together::Hold;
+pub use snapshot::barrier::Hold;
 
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -159,6 +146,12 @@ pub struct VolumeConfig {
     pub tuning: Tuning,
 }
 
+impl VolumeConfig {
+    async fn open_index(&self, volume: VolumeId, root: CheckpointRef) -> Result<Index, IndexError> {
+        Index::open(volume, Arc::clone(&self.store), Arc::clone(&self.cache), root).await
+    }
+}
+
 /// A served volume. Operations start at the call, in the order of the calls; dropping a returned future does not undo it.
 pub struct Volume {
     shared: Arc<Shared>,
@@ -186,7 +179,7 @@ impl Volume {
     pub async fn open_telling(config: VolumeConfig, waits: WaitReason) -> Result<Arc<Self>, VolumeError> {
         let recovered = recover::take_over(&config, waits).await?;
         let shared = Shared::new(config, &recovered);
-        let owner = writer::Writer::new(Arc::clone(&shared), recovered);
+        let owner = owner::Owner::new(Arc::clone(&shared), recovered);
         shared.env.spawn("volume-writer", owner.run());
         Ok(Arc::new(Self { shared }))
     }
@@ -246,24 +239,12 @@ impl Volume {
     /// Writes any range inside the volume; a block of which only a part is written is merged. Completes when acknowledged (and flushed, with
     /// `fua`).
     pub fn write(&self, offset: u64, data: Buf, fua: bool) -> Outcome<()> {
-        if let Err(error) = self.check(offset, data.len() as u64) {
-            return Box::pin(async move { Err(error) });
-        }
-        if data.is_empty() {
-            return Box::pin(async { Ok(()) });
-        }
-        self.submit(|done| Request::Write { offset, data, fua, done })
+        self.change(offset, data.len() as u64, Operation::Write { offset, data, fua })
     }
 
     /// Makes the range read as zeroes.
     pub fn zero(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
-        if let Err(error) = self.check(offset, length) {
-            return Box::pin(async move { Err(error) });
-        }
-        if length == 0 {
-            return Box::pin(async { Ok(()) });
-        }
-        self.submit(|done| Request::Zero { offset, length, fua, done })
+        self.change(offset, length, Operation::Zero { offset, length, fua })
     }
 
     /// Discards whole blocks inside the range.
@@ -277,12 +258,12 @@ impl Volume {
         if start >= end {
             return Box::pin(async { Ok(()) });
         }
-        self.submit(|done| Request::Zero { offset: start, length: end - start, fua, done })
+        self.shared.submit(Operation::Zero { offset: start, length: end - start, fua })
     }
 
     /// Completes when everything acknowledged before the call is on stable media.
     pub fn flush(&self) -> Outcome<()> {
-        self.submit(|done| Request::Flush { done })
+        self.shared.submit(Operation::Flush)
     }
 
     /// Allocation map in whole blocks, from the block of `offset`.
@@ -320,52 +301,40 @@ impl Volume {
         if size == 0 || !size.is_multiple_of(BLOCK_BYTES) || size > SIZE_MAX {
             return Box::pin(async { Err(VolumeError::Invalid) });
         }
-        self.submit(|done| Request::Resize { size, done })
+        self.shared.submit(Operation::Resize(size))
     }
 
     /// Writes a checkpoint now; for tests and operators.
     pub fn checkpoint(&self) -> Outcome<()> {
-        self.submit(|done| Request::Checkpoint { upkeep: Upkeep::Due, done })
+        self.shared.submit(Operation::Checkpoint(Upkeep::Due))
     }
 
     /// Writes a checkpoint, quickly, so that there is little left to write for a [`Volume::close`] that follows soon. Guests go on
     /// meanwhile.
     pub fn prepare_close(&self) -> Outcome<()> {
-        self.submit(|done| Request::Checkpoint { upkeep: Upkeep::Later, done })
+        self.shared.submit(Operation::Checkpoint(Upkeep::Later))
     }
 
     /// Writes a checkpoint after which [`Volume::live_bytes`] is exact, but for what changes meanwhile. One that runs already ends first.
     pub fn count_live(&self) -> Outcome<()> {
-        self.submit(|done| Request::Checkpoint { upkeep: Upkeep::All, done })
+        self.shared.submit(Operation::Checkpoint(Upkeep::All))
     }
 
     /// Writes a checkpoint with everything that was acknowledged before the call, and pins it: a snapshot. Guests go on
     /// meanwhile.
     pub fn pin(&self) -> Outcome<CheckpointRef> {
-        let (pinned, answer) = oneshot::channel();
-        let done = self.submit(|done| Request::Pin(Wanted { pinned, done }));
-        Box::pin(async move {
-            done.await?;
-            answer.await.map_err(|_| VolumeError::Closed)
-        })
+        self.submit_pin(Operation::Pin)
     }
 
     /// The same together with other volumes, at one instant: first all hold, then all logs are cut, then all go on.
     #[must_use]
     pub fn hold(&self) -> Hold {
-        Hold::new(|gate| {
-            let (pinned, answer) = oneshot::channel();
-            let done = self.submit(|done| Request::Hold { gate, wanted: Wanted { pinned, done } });
-            Box::pin(async move {
-                done.await?;
-                answer.await.map_err(|_| VolumeError::Closed)
-            })
-        })
+        Hold::new(|channels| self.submit_pin(|pinned| Operation::Hold(channels, pinned)))
     }
 
     /// Lets pins go, by the numbers of their roots' segments. What they alone held is freed soon.
     pub fn unpin(&self, roots: Vec<u64>) -> Outcome<()> {
-        self.submit(|done| Request::Unpin { roots, done })
+        self.shared.submit(Operation::Unpin(roots))
     }
 
     /// Whether nothing more of it goes to the pool's bucket. What clones read of it would never come back from there.
@@ -375,19 +344,12 @@ impl Volume {
 
     /// Begins to copy all that a clone reads of other volumes; [`VolumeStatus::is_flat`] tells the end.
     pub fn flatten(&self) -> Outcome<()> {
-        self.submit(|done| Request::Flatten { done })
+        self.shared.submit(Operation::Flatten)
     }
 
     /// Completes when no segment of another volume is listed, nor read any more; not before the volume stops if that is never so.
     pub fn flattened(&self) -> BoxFuture<'static, bool> {
-        let (mut is_flat, stopped) = (self.shared.is_flat.subscribe(), self.stopped());
-        Box::pin(async move {
-            tokio::select! {
-                biased;
-                flat = is_flat.wait_for(|is_flat| *is_flat) => flat.is_ok(),
-                _ = stopped => false,
-            }
-        })
+        self.wait_for(&self.shared.is_flat, |is_flat| *is_flat)
     }
 
     /// Changes when writes are acknowledged: it counts for all that come from now on.
@@ -405,17 +367,10 @@ impl Volume {
         self.shared.bands.store(true, Ordering::Relaxed);
     }
 
-    /// Completes when all of the volume is in its home pool, and no read needs another one.
+    /// Completes when all of the volume is in its target pool, and no read needs another one.
     /// `change`: of the [`Home`](crate::store::Home) that is meant. Answers `false` if the volume stops before.
     pub fn settled(&self, change: u64) -> BoxFuture<'static, bool> {
-        let (mut settled, stopped) = (self.shared.settled.subscribe(), self.stopped());
-        Box::pin(async move {
-            tokio::select! {
-                biased;
-                there = settled.wait_for(|settled| *settled == Some(change)) => there.is_ok(),
-                _ = stopped => false,
-            }
-        })
+        self.wait_for(&self.shared.settled, move |settled| *settled == Some(change))
     }
 
     /// Gives a volume that nobody serves the content of one of its pinned checkpoints, and the `size` that it had then.
@@ -435,7 +390,7 @@ impl Volume {
 
     /// Clean hand-over: seals, checkpoints, gives the set up, stops (P10). The next open needs no recovery.
     pub fn close(&self) -> Outcome<()> {
-        self.submit(|done| Request::Close { done })
+        self.shared.submit(Operation::Close)
     }
 
     /// Stops at once without sealing, as a crash would; for a volume that is being deleted, and for tests.
@@ -443,11 +398,40 @@ impl Volume {
         self.shared.stop(Health::Closed);
     }
 
-    fn submit(&self, request: impl FnOnce(Done) -> Request) -> Outcome<()> {
-        let (done, outcome) = Done::new(self.shared.env.now());
-        self.shared.submit(request(done));
-        let shared = Arc::clone(&self.shared);
-        Box::pin(async move { outcome.await.unwrap_or_else(|_| Err(shared.final_error())) })
+    /// Submits an operation on a range, unless that is invalid or empty.
+    fn change(&self, offset: u64, length: u64, operation: Operation) -> Outcome<()> {
+        match self.check(offset, length) {
+            Ok(()) if length > 0 => self.shared.submit(operation),
+            result => Box::pin(std::future::ready(result)),
+        }
+    }
+
+    fn submit_pin(
+        &self,
+        operation: impl FnOnce(oneshot::Sender<CheckpointRef>) -> Operation,
+    ) -> Outcome<CheckpointRef> {
+        let (pinned, answer) = oneshot::channel();
+        let done = self.shared.submit(operation(pinned));
+        Box::pin(async move {
+            done.await?;
+            answer.await.map_err(|_| VolumeError::Closed)
+        })
+    }
+
+    /// Completes with `true` when `watched` satisfies `is_reached`, or with `false` if the volume stops first.
+    fn wait_for<T: Send + Sync + 'static>(
+        &self,
+        watched: &watch::Sender<T>,
+        is_reached: impl Fn(&T) -> bool + Send + 'static,
+    ) -> BoxFuture<'static, bool> {
+        let (mut watched, stopped) = (watched.subscribe(), self.stopped());
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                reached = watched.wait_for(is_reached) => reached.is_ok(),
+                _ = stopped => false,
+            }
+        })
     }
 
     fn check(&self, offset: u64, length: u64) -> Result<(), VolumeError> {

@@ -1,94 +1,87 @@
-//! Changes of the size (P2), one after the other.
+//! Changes the size of a volume (P2), one request at a time.
 
-use super::batch::Queued;
-use super::register::Purpose;
-use super::shared::{Done, Request};
-use super::writer::{Event, Writer};
+use super::context::{Context, Event};
+use super::register::{Purpose, RegisterClient};
+use super::request::{Done, Operation, Request};
+use super::shared::Shared;
 use crate::error::VolumeError;
 use std::collections::VecDeque;
 use xsan_types::RegisterChange;
 
-/// Sizes that somebody asked for.
+/// The result of discarding the tail of a volume that shrinks from `old` to `size` bytes.
+pub(super) struct TailDiscarded {
+    old: u64,
+    size: u64,
+    done: Done,
+    result: Result<(), VolumeError>,
+}
+
 #[derive(Default)]
-pub(super) struct Resizes {
+pub(super) struct Resizer {
     waiting: VecDeque<(u64, Done)>,
-    /// One is being made.
     is_running: bool,
-    /// It can be registered.
+    /// The running request, once its size can be registered.
     ready: Option<(u64, Done)>,
 }
 
-impl Resizes {
+impl Resizer {
     pub(super) fn is_idle(&self) -> bool {
         !self.is_running && self.waiting.is_empty()
     }
 
-    pub(super) fn take_waiters(&mut self) -> impl Iterator<Item = Done> + use<> {
-        std::mem::take(&mut self.waiting).into_iter().chain(self.ready.take()).map(|(_, done)| done)
-    }
-}
-
-impl Writer {
-    pub(super) fn resize(&mut self, size: u64, done: Done) {
-        self.resizes.waiting.push_back((size, done));
-        self.begin_resize();
+    pub(super) fn take_waiters(&mut self) -> impl Iterator<Item = Done> {
+        self.waiting.drain(..).chain(self.ready.take()).map(|(_, done)| done)
     }
 
-    fn begin_resize(&mut self) {
-        if self.resizes.is_running {
-            return;
+    pub(super) fn enqueue(&mut self, size: u64, done: Done) {
+        self.waiting.push_back((size, done));
+    }
+
+    /// Begins the next resize unless one is running. For a shrink, returns the request that discards the tail.
+    pub(super) fn begin(&mut self, cx: &Context) -> Option<Request> {
+        if self.is_running {
+            return None;
         }
-        let Some((size, done)) = self.resizes.waiting.pop_front() else { return };
-        self.resizes.is_running = true;
-        let old = self.shared.size();
+        let (size, done) = self.waiting.pop_front()?;
+        self.is_running = true;
+        let old = cx.shared.size();
         if size >= old {
-            self.resizes.ready = Some((size, done));
-            return;
+            self.ready = Some((size, done));
+            return None;
         }
-        // First nothing above the new end, then the tail is discarded and that is flushed, then the register.
-        self.shared.set_size(size);
+        // First refuse I/O above the new end, then discard the tail durably, then change the register.
+        cx.shared.set_size(size);
         let (tail, discarded) = Done::new(done.since);
-        // Nothing was ever written beyond what is served.
-        let end = old.min(super::SIZE_MAX);
-        let zero = Request::Zero { offset: size, length: end - size, fua: true, done: tail };
-        // Ahead of everything that waits.
-        self.backlog.push_front(Queued { beyond_end: true, ..Queued::from(zero) });
-        self.events.push(Box::pin(async move {
+        cx.push(async move {
             let result = discarded.await.unwrap_or(Err(VolumeError::Closed));
-            Event::TailDiscarded { old, size, done, result }
-        }));
+            Event::TailDiscarded(TailDiscarded { old, size, done, result })
+        });
+        // Nothing was ever written beyond the largest size that is served.
+        let length = old.min(super::SIZE_MAX) - size;
+        Some(Request { operation: Operation::Zero { offset: size, length, fua: true }, done: tail })
     }
 
-    pub(super) fn tail_discarded(&mut self, old: u64, size: u64, done: Done, result: Result<(), VolumeError>) {
+    pub(super) fn tail_discarded(&mut self, shared: &Shared, TailDiscarded { old, size, done, result }: TailDiscarded) {
         if result.is_ok() {
-            self.resizes.ready = Some((size, done));
+            self.ready = Some((size, done));
         } else {
-            self.shared.set_size(old);
-            self.end_resize(done, result);
+            shared.set_size(old);
+            done.send(result);
+            self.is_running = false;
         }
     }
 
-    /// Registers the size that can be.
-    pub(super) fn register_size(&mut self) {
-        // A snapshot has the size of its moment.
-        if self.register_is_free()
-            && !self.pinning.has_next()
-            && let Some((size, done)) = self.resizes.ready.take()
-        {
-            self.write_register(RegisterChange::Resize(size), Purpose::Size { size, done });
+    pub(super) fn write_register(&mut self, cx: &Context, register: &mut RegisterClient) {
+        if let Some((size, done)) = self.ready.take() {
+            register.write(cx, RegisterChange::Resize(size), Purpose::Size { size, done });
         }
     }
 
-    pub(super) fn size_registered(&mut self, size: u64, done: Done, result: Result<(), VolumeError>) {
+    pub(super) fn registered(&mut self, shared: &Shared, size: u64, done: Done, result: Result<(), VolumeError>) {
         if result.is_ok() {
-            self.shared.set_size(size);
+            shared.set_size(size);
         }
-        self.end_resize(done, result);
-    }
-
-    fn end_resize(&mut self, done: Done, result: Result<(), VolumeError>) {
         done.send(result);
-        self.resizes.is_running = false;
-        self.begin_resize();
+        self.is_running = false;
     }
 }

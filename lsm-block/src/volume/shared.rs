@@ -1,102 +1,36 @@
-//! State that a volume's writer and its readers share. Every lock is held for a few instructions, never across an await.
+//! State that the owner task of a volume and its readers share. Every lock is held briefly, and never across an await.
 
-use super::ahead::Ahead;
-use super::compression::Decompressor;
-use super::holes::FillRate;
-use super::losses::Losses;
-use super::memory::SegmentMemory;
-use super::open::OpenSegments;
-use super::pins::Wanted;
+use super::read::readahead::Readahead;
 use super::recover::Recovered;
-use super::together::Gate;
-use super::{AckPolicy, Tuning, VolumeConfig};
+use super::repair::RepairRate;
+use super::repair::losses::Losses;
+use super::request::{Done, Operation, Request};
+use super::segments::compression::Decompressor;
+use super::segments::memory::SegmentMemory;
+use super::segments::open::OpenSegments;
+use super::{AckPolicy, Outcome, Tuning, VolumeConfig};
 use crate::BlockCache;
 use crate::error::VolumeError;
-use crate::index::{Cold, Elsewhere, Index, Upkeep};
+use crate::index::{Cold, Elsewhere, Index};
 use crate::store::{Registers, SegmentStore, StoreError};
 use futures::task::AtomicWaker;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use xsan_env::{Buf, BufPool, Env, Moment};
 use xsan_types::{
-    BLOCK_BYTES, DeviceId, Epoch, Generation, JournalSet, MemberRef, PgId, SetId, SetMember, ShardIndex, VolumeId,
+    BLOCK_BYTES, DeviceId, Epoch, Generation, JournalSet, MemberRef, PgId, SegmentName, SetId, SetMember, ShardIndex,
+    VolumeId,
 };
 
 /// Pause between two lines of the log that say the same.
-const TELL_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Why writes wait that were not refused yet.
-const ROOM_IS_MADE: &str = "its pool is full, and is being searched for garbage";
-/// How long a write that found no room counts as somebody who waits: a guest that still wants it tries again.
-const NO_ROOM_FOR: Duration = Duration::from_secs(10);
-
-/// Who waits for the outcome of a request, and since when.
-pub(super) struct Done {
-    outcome: oneshot::Sender<Result<(), VolumeError>>,
-    pub since: Moment,
-    /// A change that waits for stable media alone.
-    pub is_change: bool,
-}
-
-impl Done {
-    pub(super) fn new(since: Moment) -> (Self, oneshot::Receiver<Result<(), VolumeError>>) {
-        let (outcome, answer) = oneshot::channel();
-        (Self { outcome, since, is_change: false }, answer)
-    }
-
-    /// Answers, if anybody still listens.
-    pub(super) fn send(self, outcome: Result<(), VolumeError>) {
-        let _ = self.outcome.send(outcome);
-    }
-}
-
-/// A change on its way to the writer.
-pub(super) enum Request {
-    Write { offset: u64, data: Buf, fua: bool, done: Done },
-    Zero { offset: u64, length: u64, fua: bool, done: Done },
-    Flush { done: Done },
-    Resize { size: u64, done: Done },
-    Checkpoint { upkeep: Upkeep, done: Done },
-    Pin(Wanted),
-    Hold { gate: Gate, wanted: Wanted },
-    Unpin { roots: Vec<u64>, done: Done },
-    Flatten { done: Done },
-    Close { done: Done },
-}
-
-impl Request {
-    pub(super) fn done(&self) -> &Done {
-        match self {
-            Self::Write { done, .. }
-            | Self::Zero { done, .. }
-            | Self::Flush { done }
-            | Self::Resize { done, .. }
-            | Self::Checkpoint { done, .. }
-            | Self::Pin(Wanted { done, .. })
-            | Self::Hold { wanted: Wanted { done, .. }, .. }
-            | Self::Unpin { done, .. }
-            | Self::Flatten { done }
-            | Self::Close { done } => done,
-        }
-    }
-
-    pub(super) fn into_done(self) -> Done {
-        match self {
-            Self::Write { done, .. }
-            | Self::Zero { done, .. }
-            | Self::Flush { done }
-            | Self::Resize { done, .. }
-            | Self::Checkpoint { done, .. }
-            | Self::Pin(Wanted { done, .. })
-            | Self::Hold { wanted: Wanted { done, .. }, .. }
-            | Self::Unpin { done, .. }
-            | Self::Flatten { done }
-            | Self::Close { done } => done,
-        }
-    }
-}
+const FREEING_SPACE: &str = "its pool is full, and is being searched for garbage";
+/// How long a write that found no space is reported as waiting. A guest that still needs it retries.
+const SHORTAGE_REPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// Whether a volume serves, and if not why.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -267,7 +201,7 @@ pub struct VolumeStatus {
     pub borrowed_bytes: u64,
     /// Nothing of other volumes is listed, nor read any more.
     pub is_flat: bool,
-    /// What of it is not in its home pool.
+    /// What of it is not in its target pool.
     pub elsewhere: Elsewhere,
     /// Why that is not moved at the moment.
     pub fetch_waits: Option<&'static str>,
@@ -299,9 +233,9 @@ pub struct VolumeStatus {
     pub counters: VolumeCounters,
 }
 
-/// The last time that a write found no room.
+/// The last time that a write found no space.
 #[derive(Clone, Copy)]
-pub(super) struct NoRoom {
+pub(super) struct SpaceShortage {
     pub at: Moment,
     pub is_refused: bool,
 }
@@ -323,7 +257,7 @@ impl Drop for ReadWaits {
     }
 }
 
-/// Requests on their way to the writer.
+/// Requests on their way to the owner task.
 #[derive(Default)]
 struct Queue {
     requests: VecDeque<Request>,
@@ -354,29 +288,31 @@ pub(super) struct Shared {
     /// Replaced as a whole at a set change; readers wait on it for a new set.
     pub set: watch::Sender<Arc<ServingSet>>,
     pub open: OpenSegments,
-    pub ahead: Ahead,
+    pub readahead: Readahead,
     /// Held by running reads; a name is deleted only when every read that may know it has dropped its token (R5).
     read_token: Mutex<Arc<()>>,
     size: AtomicU64,
+    /// The number of the next segment.
+    next_number: AtomicU64,
     queue: Mutex<Queue>,
     /// No read may be confirmed: the register may know another set than the one that serves.
     reads_paused: AtomicBool,
     waker: AtomicWaker,
-    /// Set by a reader that found a member silent or closed; the writer looks at it.
+    /// Set by a reader that found a member silent or closed; the owner task checks it.
     suspects: Mutex<Vec<MemberRef>>,
     waiting_reads: Mutex<WaitingReads>,
     /// See [`super::Volume::keep_warm`].
     pub keeps_warm: AtomicBool,
     /// See [`VolumeStatus::cooling_bytes`].
-    pub cooling_bytes: AtomicU64,
-    /// A guest has read of a cold segment since the writer looked.
+    pub tiering_bytes: AtomicU64,
+    /// A guest has read of a cold segment since the owner task last checked.
     cold_read: AtomicBool,
     /// When it was last said that a seal waits, in nanoseconds; 0: never.
     told: AtomicU64,
-    /// `None`: there has been room since.
-    no_room: Mutex<Option<NoRoom>>,
+    /// `None`: there has been space since.
+    shortage: Mutex<Option<SpaceShortage>>,
     /// See [`VolumeStatus::repair_rate`].
-    pub fill_rate: Mutex<FillRate>,
+    pub repair_rate: Mutex<RepairRate>,
     /// See [`VolumeStatus::unchecked`].
     pub unchecked: AtomicBool,
     /// See [`VolumeStatus::is_flat`].
@@ -413,9 +349,10 @@ impl Shared {
             health: watch::Sender::new(Health::Serving),
             set: watch::Sender::new(Arc::clone(&recovered.set)),
             open: OpenSegments::default(),
-            ahead: Ahead::default(),
+            readahead: Readahead::default(),
             read_token: Mutex::new(Arc::new(())),
             size: AtomicU64::new(recovered.register.size),
+            next_number: AtomicU64::new(recovered.next_number),
             queue: Mutex::new(Queue::default()),
             reads_paused: AtomicBool::new(false),
             waker: AtomicWaker::new(),
@@ -423,11 +360,11 @@ impl Shared {
             waiting_reads: Mutex::default(),
             cold_read: AtomicBool::new(false),
             keeps_warm: AtomicBool::new(false),
-            cooling_bytes: AtomicU64::new(0),
+            tiering_bytes: AtomicU64::new(0),
             told: AtomicU64::new(0),
-            no_room: Mutex::default(),
-            fill_rate: Mutex::default(),
-            // The owner before may have known of missing positions and told nobody.
+            shortage: Mutex::default(),
+            repair_rate: Mutex::default(),
+            // The owner before may have known of missing positions without recording them.
             unchecked: AtomicBool::new(!is_empty),
             is_flat: watch::Sender::new(!recovered.index.has_origins()),
             fetch_waits: Mutex::default(),
@@ -452,19 +389,37 @@ impl Shared {
         self.size.store(size, Ordering::Release);
     }
 
-    pub(super) fn submit(&self, request: Request) {
-        let mut queue = self.queue.lock().expect("queue lock");
-        if queue.closed {
-            drop(queue);
-            request.into_done().send(Err(self.final_error()));
-            return;
-        }
-        queue.requests.push_back(request);
-        drop(queue);
-        self.waker.wake();
+    /// No segment has this number or a higher one yet.
+    pub(super) fn next_number(&self) -> u64 {
+        self.next_number.load(Ordering::SeqCst)
     }
 
-    /// The writer has ended: later requests are refused. Answers those that still wait.
+    /// Allocates the name of a new segment.
+    pub(super) fn new_name(&self) -> SegmentName {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        SegmentName { volume: self.id, generation: self.generation, number, pg: self.store.choose_pg(self.id, number) }
+    }
+
+    /// Whether the volume is closed or fenced.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.health.borrow().is_final()
+    }
+
+    /// Queues a request for the owner task.
+    pub(super) fn submit(self: &Arc<Self>, operation: Operation) -> Outcome<()> {
+        let (done, outcome) = Done::new(self.env.now());
+        let mut queue = self.queue.lock().expect("queue lock");
+        // Otherwise `done` is dropped, which gives the final error.
+        if !queue.closed {
+            queue.requests.push_back(Request { operation, done });
+            drop(queue);
+            self.waker.wake();
+        }
+        let shared = Arc::clone(self);
+        Box::pin(async move { outcome.await.unwrap_or_else(|_| Err(shared.final_error())) })
+    }
+
+    /// The owner task has ended: later requests are refused. Answers those that still wait.
     pub(super) fn close_queue(&self) -> VecDeque<Request> {
         let mut queue = self.queue.lock().expect("queue lock");
         queue.closed = true;
@@ -479,9 +434,9 @@ impl Shared {
         self.reads_paused.load(Ordering::SeqCst)
     }
 
-    /// Moves all waiting requests behind `backlog`.
-    pub(super) fn take_requests(&self, backlog: &mut VecDeque<Request>) {
-        backlog.append(&mut self.queue.lock().expect("queue lock").requests);
+    /// Removes all waiting requests. The queue keeps its capacity.
+    pub(super) fn take_requests(&self) -> VecDeque<Request> {
+        self.queue.lock().expect("queue lock").requests.drain(..).collect()
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -536,27 +491,27 @@ impl Shared {
     }
 
     /// Whether it is time to log that seals wait: the first time, then once a minute.
-    pub(super) fn tells_again(&self) -> bool {
+    pub(super) fn should_log_stalled_seal(&self) -> bool {
         let now = self.env.now();
-        let is_due = |told| told == 0 || now.since(Moment(told)) >= TELL_AGAIN_AFTER;
+        let is_due = |told| told == 0 || now.since(Moment(told)) >= LOG_INTERVAL;
         self.told.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |told| is_due(told).then_some(now.0)).is_ok()
     }
 
-    /// A write has found no room, or there is room again.
-    pub(super) fn note_no_room(&self, found: Option<NoRoom>) {
-        *self.no_room.lock().expect("room lock") = found;
+    /// A write has found no space, or there is space again.
+    pub(super) fn note_shortage(&self, found: Option<SpaceShortage>) {
+        *self.shortage.lock().expect("room lock") = found;
     }
 
     fn health_now(&self) -> Health {
         let health = self.health.borrow().clone();
-        let no_room = *self.no_room.lock().expect("room lock");
-        if let Some(NoRoom { at, is_refused }) = no_room
+        let shortage = *self.shortage.lock().expect("room lock");
+        if let Some(SpaceShortage { at, is_refused }) = shortage
             && health == Health::Serving
-            && self.env.now().since(at) < NO_ROOM_FOR
+            && self.env.now().since(at) < SHORTAGE_REPORTED_FOR
             && self.store.is_full()
         {
-            // Only a refusal has the trash emptied: the cleaner may still make room.
-            let reason = if is_refused { StoreError::NoSpace.to_string() } else { ROOM_IS_MADE.to_owned() };
+            // Only a refusal has the trash emptied: the cleaner may still free space.
+            let reason = if is_refused { StoreError::NoSpace.to_string() } else { FREEING_SPACE.to_owned() };
             return Health::Waiting { since: at, reason };
         }
         if let (Health::Serving, Some(&(_, since))) = (&health, self.open.stranded().first()) {
@@ -640,7 +595,7 @@ impl Shared {
             held_bytes: self.index.held_bytes(),
             pinned_garbage_bytes: self.index.pinned_garbage_bytes(),
             cold: self.index.cold(),
-            cooling_bytes: self.cooling_bytes.load(Ordering::Relaxed),
+            cooling_bytes: self.tiering_bytes.load(Ordering::Relaxed),
             borrowed_bytes: self.index.borrowed_bytes().0,
             is_flat: *self.is_flat.borrow(),
             elsewhere: self.index.elsewhere(),
@@ -650,7 +605,7 @@ impl Shared {
             segments: self.index.segment_count(),
             segments_with_holes: self.open.stranded().len() + self.index.hole_count(),
             segments_lost: self.segments_lost(),
-            repair_rate: self.fill_rate.lock().expect("rate lock").at(self.env.now()),
+            repair_rate: self.repair_rate.lock().expect("rate lock").at(self.env.now()),
             repair_gives_way: self.store.gives_way(),
             unchecked,
             checked_epoch,

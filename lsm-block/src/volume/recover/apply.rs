@@ -1,18 +1,18 @@
-//! A taker puts into its index what the closed members have (P10, steps 4 and 5).
+//! A new owner puts into its index what the closed members have (P10, steps 4 and 5).
 
 use super::Recovery;
 use super::bands::Bands;
 use super::close::Journal;
+use super::replay::{self, Replayed, Source};
 use crate::error::VolumeError;
 use crate::segment::footer::footer_bytes;
 use crate::segment::{Footer, FooterEntry, RecordHeader};
 use crate::store::Holes;
-use crate::volume::compression::Decompressor;
-use crate::volume::footers::{self, changes_of, sealed_line};
-use crate::volume::replay::{self, Replayed, Source};
+use crate::volume::segments::compression::Decompressor;
+use crate::volume::segments::footers::{self, changes_of, sealed_line};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, ErrorKind, MemberState, SealedSegment, SegmentName, Version, crc32c};
+use xsan_types::{BLOCK_BYTES, ErrorKind, MemberState, SealedSegment, SegmentName, crc32c};
 
 impl Recovery<'_> {
     /// Steps 4 and 5: every manifest name, then the open replicas, re-sealed. Answers whether anything was found.
@@ -121,12 +121,7 @@ impl Recovery<'_> {
 
 /// What a footer says of the writes of a record.
 pub(super) fn entries_of(header: &RecordHeader) -> impl Iterator<Item = FooterEntry> {
-    header.entries.iter().map(|entry| FooterEntry {
-        kind: entry.kind,
-        lba: entry.lba,
-        count: u64::from(entry.count),
-        version: Version { generation: header.segment.generation, sequence: entry.sequence },
-    })
+    footers::footer_entries(&header.entries, header.segment.generation)
 }
 
 /// Recovered blocks on their way into a new sealed segment.

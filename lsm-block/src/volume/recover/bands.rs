@@ -6,9 +6,9 @@ use super::suspect::ROWS_MISSING;
 use crate::error::VolumeError;
 use crate::index::Place;
 use crate::segment::{Band, FlushMark, Footer, RecordHeader, RowsRef};
-use crate::store::{Check, GroupLoss, SegmentRead, StoreError, WantedBy};
-use crate::volume::footers::{Moving, changes_of, describe_moved};
-use crate::volume::lost_rows::{OpenRows, list_as_lost};
+use crate::store::{GroupLoss, SegmentRead, StoreError, WantedBy};
+use crate::volume::repair::lost_rows::{OpenRows, list_as_lost};
+use crate::volume::segments::footers::{BlockRef, changes_of, describe_moved, footer_of_record};
 use futures::future::try_join_all;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, BlockRange, ErrorKind, SegmentName};
@@ -27,14 +27,14 @@ enum Found {
     Absent,
     /// It is gone, and may have been acknowledged.
     Doubtful,
-    /// It was flushed, or more than m of its disks were given up. Reads must fail.
+    /// It was flushed, or more than m of its disks were marked lost. Reads must fail.
     Lost(Vec<LostBlock>),
     /// Devices that are offline may have it.
     Unreachable(StoreError),
 }
 
 /// A block of a lost band. Its own shard may be left.
-type LostBlock = (OpenRows, Moving);
+type LostBlock = (OpenRows, BlockRef);
 
 impl Recovery<'_> {
     /// Adds the bands to `resealed` and seals it. `is_intact`: a journal member has kept its power.
@@ -92,15 +92,8 @@ impl Recovery<'_> {
         let segment = SegmentName { number: rows.number, pg: rows.pg, ..header.segment };
         let mut crcs = header.crcs.iter().copied();
         let read = |run: std::ops::Range<u32>| {
-            store.read(SegmentRead {
-                segment,
-                segment_bytes: band.segment_bytes(),
-                offset: u64::from(run.start) * BLOCK_BYTES,
-                length: run.len() as u32 * BLOCK_BYTES as u32,
-                check: Check::Blocks(crcs.by_ref().take(run.len()).collect()),
-                wanted_by: WantedBy::Engine,
-                may_be_cold: false,
-            })
+            let crcs = crcs.by_ref().take(run.len()).collect();
+            store.read(SegmentRead::blocks(segment, band.segment_bytes(), run.start, crcs, WantedBy::Engine))
         };
         let reads: Vec<_> = band.runs().into_iter().map(read).collect();
         let is_flushed =
@@ -129,7 +122,7 @@ impl Recovery<'_> {
 
     /// Seals what is left of lost bands, and lists the rest as lost. It comes last: their blocks may have been written again.
     async fn enter_lost(&mut self, blocks: Vec<LostBlock>) -> Result<(), VolumeError> {
-        // Half a segment leaves room for any footer.
+        // Half a segment leaves space for any footer.
         for some in blocks.chunks((self.config.tuning.segment_bytes / BLOCK_BYTES / 2) as usize) {
             let (mut body, mut left, mut lost) = (Vec::new(), Vec::new(), Vec::new());
             for &(rows, block) in some {
@@ -154,7 +147,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    async fn rescue(&self, rows: OpenRows, block: Moving) -> Result<Option<Buf>, VolumeError> {
+    async fn rescue(&self, rows: OpenRows, block: BlockRef) -> Result<Option<Buf>, VolumeError> {
         loop {
             match rows.rescue(&*self.config.store, block).await {
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
@@ -166,8 +159,8 @@ impl Recovery<'_> {
 
 /// The blocks of a record, at their positions in its band of segment `name`.
 fn blocks_of(header: &RecordHeader, name: SegmentName, band: Band) -> Vec<LostBlock> {
-    let dense = Footer { segment: name, entries: entries_of(header).collect(), crcs: header.crcs.clone() };
+    let dense = Footer { segment: name, ..footer_of_record(header) };
     let rows = OpenRows { name, bytes: band.segment_bytes() };
-    let blocks = changes_of(&dense).into_iter().filter_map(Moving::of).zip(band.positions());
-    blocks.map(|(block, position)| (rows, Moving { place: Place { position, ..block.place }, ..block })).collect()
+    let blocks = changes_of(&dense).into_iter().filter_map(BlockRef::of).zip(band.positions());
+    blocks.map(|(block, position)| (rows, BlockRef { place: Place { position, ..block.place }, ..block })).collect()
 }

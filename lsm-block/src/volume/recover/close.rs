@@ -1,4 +1,4 @@
-//! A taker closes the members of the registered journal set, and learns what they have (P10, steps 2 and 3).
+//! A new owner closes the members of the registered journal set, and learns what they have (P10, steps 2 and 3).
 
 use super::Recovery;
 use crate::error::VolumeError;

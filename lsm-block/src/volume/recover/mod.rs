@@ -3,9 +3,11 @@
 mod apply;
 mod bands;
 mod close;
+pub mod replay;
 mod suspect;
 
 use super::VolumeConfig;
+use super::register::REPEAT_AFTER;
 use super::shared::{Member, ServingSet};
 use crate::error::VolumeError;
 use crate::index::{Index, LBA_MAX, Upkeep};
@@ -23,8 +25,6 @@ use xsan_types::{
 
 /// How long to wait for nodes to come back before the next try, if no change is reported.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Pause before a register write without an answer is repeated.
-const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
 /// Where a take-over says what it has last waited for. It is dropped when the take-over ends.
 pub type WaitReason = tokio::sync::watch::Sender<Option<String>>;
@@ -146,8 +146,7 @@ impl<'a> Recovery<'a> {
         if self.register.checkpoint == Some(kept) {
             return Ok(true);
         }
-        let (store, cache) = (Arc::clone(&self.config.store), Arc::clone(&self.config.cache));
-        let kept = Index::open(self.config.id, store, cache, kept).await?;
+        let kept = self.config.open_index(self.config.id, kept).await?;
         let runs = self.index.changes(&kept, BlockRange::between(0, LBA_MAX), 2).await?;
         Ok(runs.iter().all(|run| !run.is_changed))
     }
@@ -188,7 +187,7 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Data that is gone counts as lost only if the volume is still this taker's afterwards. A newer owner frees what it has replaced.
+    /// Data that is gone counts as lost only if the volume is still this owner's afterwards. A newer owner frees what it has replaced.
     async fn confirm_loss<T>(&self, read: Result<T, VolumeError>) -> Result<T, VolumeError> {
         if !read.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Corrupt)) {
             return read;
@@ -197,7 +196,7 @@ impl<'a> Recovery<'a> {
         read
     }
 
-    /// Fails unless the register answers that the volume is still this taker's.
+    /// Fails unless the register answers that the volume is still this owner's.
     async fn confirm_owner(&self) -> Result<(), VolumeError> {
         let VolumeConfig { env, registers, id, tuning, .. } = self.config;
         let answered = async {
@@ -247,8 +246,7 @@ impl<'a> Recovery<'a> {
         };
         self.largest_number = self.largest_number.max(reference.border.max(reference.segment.number));
         loop {
-            let (store, cache) = (Arc::clone(&self.config.store), Arc::clone(&self.config.cache));
-            match Index::open(self.config.id, store, cache, reference).await {
+            match self.config.open_index(self.config.id, reference).await {
                 Ok(index) => {
                     // Copies that a cleaner made are named nowhere else.
                     self.largest_number = self.largest_number.max(index.largest_number());
@@ -262,7 +260,7 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Nodes are away, or nowhere is room at this moment, not even of the reserve: other volumes that are taken over give theirs back.
+    /// Waits if nodes are offline, or if even the reserve is full: other failovers will free their share of it.
     async fn wait_to_seal(&self, error: VolumeError) -> Result<(), VolumeError> {
         match error.kind() {
             ErrorKind::Unavailable => self.wait(error.to_string()).await,
@@ -275,7 +273,7 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Frees what earlier takers made and never registered. Since this one has the volume they never will, so nothing can make it valid
+    /// Frees what earlier failovers made and never registered. Since this one has the volume they never will, so nothing can make it valid
     /// any more (P7, P10). What the last owner left is kept: nobody knows yet what of it counts.
     async fn free_leftovers(&self) {
         let Register { generation, set, checkpoint, .. } = &self.register;

@@ -1,9 +1,9 @@
 //! Marks a volume as suspect when recovery cannot tell whether writes are missing (P10, RFC 0034).
 
 use super::close::Journal;
+use super::replay::{Replayed, Scan};
 use super::{REPEAT_AFTER, Recovery};
 use crate::error::VolumeError;
-use crate::volume::replay::{Replayed, Scan};
 use xsan_types::{MemberState, RegisterError};
 
 /// Reasons, as the operator sees them.

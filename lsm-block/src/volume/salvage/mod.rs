@@ -10,6 +10,7 @@ mod survey;
 
 pub use report::{DoubtfulRanges, SalvageProgress, SalvageReport};
 
+use super::snapshot::with_retries;
 use super::{Volume, VolumeConfig};
 use crate::error::VolumeError;
 use crate::index::{Change, NewestChanges};
@@ -158,9 +159,9 @@ impl Copier<'_> {
             let look_up = || async {
                 let mut found = Vec::new();
                 let gaps = checkpoint.index.lookup_with_gaps(chunk, &mut found).await?;
-                Ok((found, gaps))
+                Ok::<_, VolumeError>((found, gaps))
             };
-            let (found, gaps) = self.reader.patiently(look_up).await?;
+            let (found, gaps) = with_retries(self.reader.config, look_up).await?;
             let is_complete = gaps.is_empty();
             answers.push(Answers::new(checkpoint.horizon, checkpoint.generation, chunk.start.0, found, &gaps));
             if is_complete {

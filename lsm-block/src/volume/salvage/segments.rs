@@ -7,8 +7,9 @@ use crate::segment::compressed::{Table, page_crc};
 use crate::segment::footer::FOOTER_MAGIC;
 use crate::store::{Check, SegmentRead, WantedBy};
 use crate::volume::VolumeConfig;
-use crate::volume::compression::Decompressor;
-use crate::volume::{footers, snapshot};
+use crate::volume::segments::compression::Decompressor;
+use crate::volume::segments::footers;
+use crate::volume::snapshot;
 use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, Crc32c, SealedSegment, SegmentName, crc32c};
@@ -42,7 +43,7 @@ pub(super) enum Kind {
 
 /// Its methods wait for offline hosts, and return `None` for what cannot be read whichever host returns.
 pub(super) struct Reader<'a> {
-    config: &'a VolumeConfig,
+    pub config: &'a VolumeConfig,
     decompressor: Arc<Decompressor>,
 }
 
@@ -51,18 +52,11 @@ impl<'a> Reader<'a> {
         Self { config, decompressor: Decompressor::new(config) }
     }
 
-    pub async fn patiently<T, F: Future<Output = Result<T, VolumeError>>>(
-        &self,
-        attempt: impl Fn() -> F,
-    ) -> Result<T, VolumeError> {
-        snapshot::patiently(&self.config.env, &*self.config.store, self.config.tuning, attempt).await
-    }
-
-    pub async fn unless_lost<T, F: Future<Output = Result<T, VolumeError>>>(
+    pub async fn unless_lost<T, E: Into<VolumeError>, F: Future<Output = Result<T, E>>>(
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<Option<T>, VolumeError> {
-        match self.patiently(attempt).await {
+        match snapshot::with_retries(self.config, attempt).await {
             Err(VolumeError::TimedOut) => Err(VolumeError::TimedOut),
             result => Ok(result.ok()),
         }
@@ -93,7 +87,7 @@ impl<'a> Reader<'a> {
             wanted_by: WantedBy::Background,
             may_be_cold: stored.may_be_cold,
         };
-        self.unless_lost(|| async { Ok(self.decompressor.read(read.clone(), stored.is_compressed).await?) }).await
+        self.unless_lost(|| self.decompressor.read(read.clone(), stored.is_compressed)).await
     }
 
     pub async fn footer(&self, sealed: &SealedSegment) -> Result<Option<Footer>, VolumeError> {

@@ -4,11 +4,12 @@ use super::segments::{Kind, Reader, Stored};
 use super::{CHUNK_BLOCKS, FOOTERS_AT_ONCE, Salvage, SalvageProgress};
 use crate::error::VolumeError;
 use crate::index::{Change, Index, SegmentKind};
-use crate::segment::{Band, Footer, FooterEntry};
+use crate::segment::Band;
 use crate::store::stand_ins;
 use crate::volume::VolumeConfig;
-use crate::volume::footers::changes_of;
-use crate::volume::replay::{self, Replayed};
+use crate::volume::recover::replay::{self, Replayed};
+use crate::volume::segments::footers::{changes_of, footer_of_record};
+use crate::volume::snapshot::with_retries;
 use futures::future::{join_all, try_join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -96,7 +97,7 @@ pub(super) fn blocks_of(change: &Change) -> Range<u64> {
 }
 
 pub(super) async fn read_register(config: &VolumeConfig) -> Result<Register, VolumeError> {
-    Reader::new(config).patiently(|| async { Ok(config.registers.read(config.id).await?) }).await
+    with_retries(config, || config.registers.read(config.id)).await
 }
 
 impl Survey {
@@ -132,10 +133,10 @@ impl Survey {
         }
         survey.open_checkpoints(salvage, reader, &mut inventory).await?;
         if !salvage.is_checkpointed {
-            survey.read_journal(config, reader, &mut inventory).await?;
+            survey.read_journal(reader, &mut inventory).await?;
         }
         survey.look_for_cold(config, &inventory).await;
-        survey.read_footers(config, reader, inventory, progress).await?;
+        survey.read_footers(reader, inventory, progress).await?;
         if !survey.is_current && survey.data_end > end {
             let size = survey.data_end * BLOCK_BYTES;
             survey.notes.push(format!("data beyond the new volume's end is not copied; `--size {size}` includes it"));
@@ -185,14 +186,14 @@ impl Survey {
         }
         for root in roots {
             if self.checkpoints.len() < CHECKPOINTS_MAX
-                && !self.open_checkpoint(config, reader, root, inventory).await?
+                && !self.open_checkpoint(reader, root, inventory).await?
                 && Some(root) == registered
             {
                 self.doubt("the current checkpoint of the index cannot be read".into());
             }
         }
         if let Some(origin) = salvage.origin
-            && !self.open_checkpoint(config, reader, origin, inventory).await?
+            && !self.open_checkpoint(reader, origin, inventory).await?
         {
             self.notes.push("the snapshot that the source was cloned from cannot be read".into());
         }
@@ -202,14 +203,12 @@ impl Survey {
     /// `false`: it is lost.
     async fn open_checkpoint(
         &mut self,
-        config: &VolumeConfig,
         reader: &Reader<'_>,
         root: CheckpointRef,
         inventory: &mut Inventory,
     ) -> Result<bool, VolumeError> {
-        let open = || async {
-            Ok(Index::open(root.segment.volume, Arc::clone(&config.store), Arc::clone(&config.cache), root).await?)
-        };
+        let config = reader.config;
+        let open = || config.open_index(root.segment.volume, root);
         let Some(index) = reader.unless_lost(open).await? else { return Ok(false) };
         // A parent's segments also hold what it wrote after the clone was made: their footers do not count.
         for record in index.segments().into_iter().filter(|record| record.sealed.name.volume == config.id) {
@@ -225,12 +224,8 @@ impl Survey {
 
     /// Reads the members of all sets older than the register's generation. Its taker closes the same ones, so this fences
     /// neither the current owner nor a later one.
-    async fn read_journal(
-        &mut self,
-        config: &VolumeConfig,
-        reader: &Reader<'_>,
-        inventory: &mut Inventory,
-    ) -> Result<(), VolumeError> {
+    async fn read_journal(&mut self, reader: &Reader<'_>, inventory: &mut Inventory) -> Result<(), VolumeError> {
+        let config = reader.config;
         let (devices, generation) = (config.store.devices(), self.register.generation);
         let closes: Vec<_> = devices.iter().map(|device| config.store.close(*device, config.id, generation)).collect();
         let mut members: Vec<(DeviceId, ClosedMember)> = Vec::new();
@@ -266,7 +261,7 @@ impl Survey {
             let (copies, mut scan) = (sources.len(), replay::Scan::new(config, name, sources));
             let is_intact = loop {
                 match scan.next().await {
-                    Ok(Some(record)) => self.add_record(config, reader, record, &sealed).await?,
+                    Ok(Some(record)) => self.add_record(reader, record, &sealed).await?,
                     Ok(None) => {
                         break scan.tail().await.is_ok_and(|tail| !tail.was_flushed && tail.damaged.len() < copies);
                     }
@@ -282,20 +277,13 @@ impl Survey {
 
     async fn add_record(
         &mut self,
-        config: &VolumeConfig,
         reader: &Reader<'_>,
         record: Replayed,
         sealed: &BTreeSet<SegmentName>,
     ) -> Result<(), VolumeError> {
+        let config = reader.config;
         let (header, generation) = (&record.header, record.header.segment.generation);
-        let entries = header.entries.iter().map(|entry| FooterEntry {
-            kind: entry.kind,
-            lba: entry.lba,
-            count: entry.count.into(),
-            version: Version { generation, sequence: entry.sequence },
-        });
-        let footer = Footer { segment: header.segment, entries: entries.collect(), crcs: header.crcs.clone() };
-        let mut changes = changes_of(&footer);
+        let mut changes = changes_of(&footer_of_record(header));
         let Some(rows) = header.rows else {
             let blocks = self.count(&changes);
             self.sources.push(Source { content: Content::Inline(record.data, changes), generation, blocks });
@@ -347,11 +335,11 @@ impl Survey {
 
     async fn read_footers(
         &mut self,
-        config: &VolumeConfig,
         reader: &Reader<'_>,
         inventory: Inventory,
         progress: &watch::Sender<SalvageProgress>,
     ) -> Result<(), VolumeError> {
+        let config = reader.config;
         let mut segments: Vec<(SegmentName, Known)> =
             inventory.into_iter().filter(|(_, known)| !known.is_index).collect();
         segments.sort_by_key(|(_, known)| known.shards);

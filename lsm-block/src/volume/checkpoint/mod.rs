@@ -1,0 +1,249 @@
+//! Checkpoints (P7): cut the log, wait until everything before the cut is sealed, build the index, and register it.
+//! [`reclaim`] then deletes the segments that the checkpoint does not list.
+
+pub mod reclaim;
+mod target_pool;
+
+use super::context::{Context, Event};
+use super::register::{Purpose, RegisterClient};
+use super::request::Done;
+use super::shared::{Shared, count};
+use crate::error::VolumeError;
+use crate::index::Upkeep;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::Moment;
+use xsan_types::{CheckpointRef, RegisterChange, SegmentName};
+
+/// Delay after a failed checkpoint. It doubles with each further failure.
+const BACKOFF: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// A checkpoint begins at [`crate::Tuning::delta_bytes_max`]. At this multiple of it, writes wait for one.
+const DELTA_TIMES_MAX: usize = 4;
+/// How long an abandoned segment may occupy devices, which prevents their evacuation.
+const ABANDONED_WITHIN: Duration = Duration::from_secs(2);
+/// Index maintenance that was postponed while a guest waited runs this long after the volume is opened.
+const UPKEEP_AFTER: Duration = Duration::from_secs(30);
+/// Segments that cleaning has emptied, or that a pin no longer holds, are freed within this time.
+const RECLAIM_WITHIN: Duration = Duration::from_secs(5);
+/// After this many bytes were written or trimmed, a checkpoint may free enough to be worth its cost.
+pub(super) const RECLAIM_BYTES: u64 = 64 << 20;
+/// Delay of that checkpoint after trims, which come in bursts: normally, and in a full pool.
+const TRIM_DELAY: Duration = Duration::from_secs(3);
+const TRIM_DELAY_WHEN_FULL: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Idle,
+    /// The write path acknowledges and seals everything before the cut.
+    Sealing,
+    /// The index is being built.
+    Building,
+    /// It waits until the register is free.
+    Built(CheckpointRef),
+    Registering,
+    /// It is valid, and must be pinned before another one begins (P7).
+    Registered,
+    Pinning,
+}
+
+/// The checkpoint in progress, and the schedule of the next one.
+#[derive(Default)]
+pub(super) struct Checkpointer {
+    stage: Stage,
+    waiters: Vec<Done>,
+    /// The index delta has reached its memory limit, so writes wait for a checkpoint.
+    is_delta_full: bool,
+    /// The delay after the last failure, and when it ends. `None` after a success.
+    backoff: Option<(Duration, Moment)>,
+    /// The latest start of the next checkpoint, whatever guests do.
+    due: Option<Moment>,
+    /// How much the next checkpoint merges.
+    upkeep: Upkeep,
+    /// Names that will never be listed. They are deleted when a checkpoint has decided them.
+    abandoned: Vec<SegmentName>,
+    /// Bytes that guests had written when the last checkpoint began.
+    written_bytes: u64,
+    /// Bytes that they have trimmed since.
+    trimmed_bytes: u64,
+}
+
+impl Checkpointer {
+    pub(super) fn is_idle(&self) -> bool {
+        self.stage == Stage::Idle
+    }
+
+    pub(super) fn is_sealing(&self) -> bool {
+        self.stage == Stage::Sealing
+    }
+
+    pub(super) fn is_delta_full(&self) -> bool {
+        self.is_delta_full
+    }
+
+    /// Whether the last checkpoint failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.backoff.is_some()
+    }
+
+    /// Whether the backoff after a failure is over.
+    pub(super) fn may_retry(&self, shared: &Shared) -> bool {
+        self.backoff.is_none_or(|(_, ends)| shared.env.now() >= ends)
+    }
+
+    /// Bytes written since the last checkpoint began, given the total.
+    pub(super) fn bytes_since(&self, written_bytes: u64) -> u64 {
+        written_bytes.saturating_sub(self.written_bytes)
+    }
+
+    pub(super) fn trimmed_bytes(&self) -> u64 {
+        self.trimmed_bytes
+    }
+
+    pub(super) fn take_waiters(&mut self) -> impl Iterator<Item = Done> {
+        self.waiters.drain(..)
+    }
+
+    /// `done` completes with the checkpoint in progress, or else with the next one.
+    pub(super) fn request(&mut self, upkeep: Upkeep, done: Done) {
+        self.waiters.push(done);
+        self.upkeep = upkeep;
+    }
+
+    /// Makes a checkpoint begin after `delay` at the latest.
+    pub(super) fn schedule(&mut self, cx: &Context, delay: Duration) {
+        cx.schedule(&mut self.due, delay, |_| Event::Nothing);
+    }
+
+    /// Schedules a checkpoint for segments that have become unreferenced.
+    pub(super) fn schedule_reclaim(&mut self, cx: &Context) {
+        self.schedule(cx, RECLAIM_WITHIN);
+    }
+
+    /// Schedules an immediate checkpoint that frees space, unless a caller has chosen what the next one merges.
+    pub(super) fn schedule_for_space(&mut self, cx: &Context) {
+        if self.upkeep == Upkeep::Due {
+            self.upkeep = Upkeep::Room;
+        }
+        self.schedule(cx, Duration::ZERO);
+    }
+
+    /// Schedules an immediate checkpoint that merges the index into one tree.
+    pub(super) fn schedule_full_merge(&mut self, cx: &Context) {
+        self.upkeep = Upkeep::All;
+        self.schedule(cx, Duration::ZERO);
+    }
+
+    /// A volume with few writes would otherwise never do its postponed index maintenance.
+    pub(super) fn schedule_upkeep(&mut self, cx: &Context) {
+        if cx.shared.index.upkeep_is_due() {
+            self.schedule(cx, UPKEEP_AFTER);
+        }
+    }
+
+    /// A new owner reads every segment of the manifest, so a lost one would prevent the volume from opening.
+    /// Also, the pages of a lost index segment must be rewritten while they are still in memory.
+    pub(super) fn schedule_after_loss(&mut self, cx: &Context, oldest_in_manifest: Option<u64>) {
+        let newest_lost = cx.shared.losses.numbers().pop();
+        if cx.shared.index_needs_rewrite() || (oldest_in_manifest.is_some() && oldest_in_manifest <= newest_lost) {
+            self.schedule(cx, Duration::ZERO);
+        }
+    }
+
+    /// Schedules the deletion of a row segment that was sealed under another name, or of a failed copy.
+    pub(super) fn note_abandoned(&mut self, cx: &Context, name: SegmentName) {
+        self.abandoned.push(name);
+        self.schedule(cx, ABANDONED_WITHIN);
+    }
+
+    /// Trimmed space is freed soon, even on an idle volume.
+    pub(super) fn note_trimmed(&mut self, cx: &Context, bytes: u64) {
+        self.trimmed_bytes = self.trimmed_bytes.saturating_add(bytes);
+        if cx.shared.store.is_full() && self.trimmed_bytes >= cx.shared.tuning.segment_bytes {
+            self.schedule(cx, TRIM_DELAY_WHEN_FULL);
+        } else if self.trimmed_bytes >= RECLAIM_BYTES {
+            self.schedule(cx, TRIM_DELAY);
+        }
+    }
+
+    /// Updates [`Self::is_delta_full`], and returns whether a checkpoint should begin now.
+    pub(super) fn check_due(&mut self, shared: &Shared, written_bytes: u64, is_pin_waiting: bool) -> bool {
+        let delta_bytes = shared.index.delta_bytes();
+        self.is_delta_full = delta_bytes > shared.tuning.delta_bytes_max * DELTA_TIMES_MAX;
+        self.is_idle()
+            && self.may_retry(shared)
+            && (is_pin_waiting
+                || !self.waiters.is_empty()
+                || delta_bytes > shared.tuning.delta_bytes_max
+                || self.bytes_since(written_bytes) > shared.tuning.checkpoint_bytes
+                || self.due.is_some_and(|at| shared.env.now() >= at))
+    }
+
+    /// The log is being cut.
+    pub(super) fn begin(&mut self, written_bytes: u64) {
+        (self.stage, self.written_bytes, self.trimmed_bytes) = (Stage::Sealing, written_bytes, 0);
+    }
+
+    /// Builds the index, once every segment below `border` is sealed.
+    pub(super) fn build(&mut self, cx: &Context, border: u64, is_closing: bool) {
+        self.stage = Stage::Building;
+        let shared = Arc::clone(&cx.shared);
+        let upkeep = std::mem::replace(&mut self.upkeep, Upkeep::Due);
+        let upkeep = if is_closing { Upkeep::Later } else { upkeep };
+        cx.spawn("volume-checkpoint", Event::CheckpointBuilt(Err(VolumeError::Closed)), async move {
+            let result = shared.index.build_checkpoint(border, upkeep, &mut || shared.new_name()).await;
+            Event::CheckpointBuilt(result.map_err(VolumeError::from))
+        });
+    }
+
+    pub(super) fn built(&mut self, reference: CheckpointRef) {
+        self.stage = Stage::Built(reference);
+    }
+
+    /// Registers a checkpoint that is built, or pins one that is registered.
+    pub(super) fn write_register(&mut self, cx: &Context, register: &mut RegisterClient) {
+        if let Stage::Built(reference) = self.stage {
+            self.stage = Stage::Registering;
+            register.write(cx, RegisterChange::Checkpoint(reference), Purpose::Checkpoint { border: reference.border });
+        } else if self.stage == Stage::Registered {
+            self.stage = Stage::Pinning;
+            register.write(cx, RegisterChange::Pin, Purpose::Pin);
+        }
+    }
+
+    pub(super) fn fail(&mut self, cx: &Context, error: &VolumeError) {
+        tracing::warn!(volume = %cx.shared.id, %error, "checkpoint failed; retrying later");
+        cx.shared.index.abandon();
+        self.stage = Stage::Idle;
+        let delay = self.backoff.map_or(BACKOFF, |(last, _)| (last * 2).min(BACKOFF_MAX));
+        self.backoff = Some((delay, cx.shared.env.now().after(delay)));
+        cx.after(delay, Event::Nothing);
+    }
+
+    /// Switches the index to the checkpoint that was just registered.
+    pub(super) fn install(&mut self, shared: &Shared, needs_pin: bool) {
+        self.backoff = None;
+        count(&shared.counters.checkpoints, 1);
+        shared.index.install();
+        self.stage = if needs_pin { Stage::Registered } else { Stage::Idle };
+    }
+
+    /// Returns the names that the installed checkpoint frees, and schedules another checkpoint for what it did not cover.
+    pub(super) fn take_dead(&mut self, cx: &Context, border: u64, oldest_in_manifest: Option<u64>) -> Vec<SegmentName> {
+        let mut names = cx.shared.index.take_dead();
+        names.extend(self.abandoned.extract_if(.., |name| name.number < border));
+        self.due = None;
+        if !self.abandoned.is_empty() {
+            self.schedule(cx, ABANDONED_WITHIN);
+        }
+        self.schedule_after_loss(cx, oldest_in_manifest);
+        self.note_trimmed(cx, 0);
+        names
+    }
+
+    /// The register has answered the pin.
+    pub(super) fn end_pinning(&mut self) {
+        self.stage = Stage::Idle;
+    }
+}

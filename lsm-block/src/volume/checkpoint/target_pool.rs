@@ -1,0 +1,38 @@
+//! Tracks the pool that receives new segments (RFC 0020), and whether a checkpoint has completed the move to it.
+//! The pool may change while the volume is served. The cleaner copies the data that is in other pools.
+
+use crate::store::Home;
+use crate::volume::shared::Shared;
+
+#[derive(Default)]
+pub struct TargetPool {
+    current: Home,
+    /// Segments from this number on are certainly in the target pool.
+    since: u64,
+    /// The border of the last registered checkpoint, which decides all names below it.
+    border: u64,
+}
+
+impl TargetPool {
+    /// Reads the target pool from the store, and returns whether it has changed.
+    pub fn update(&mut self, shared: &Shared) -> bool {
+        let target = shared.store.home();
+        if self.current == target {
+            return false;
+        }
+        // Read the pool first: a name gets its number before its placement group.
+        (self.current, self.since) = (target, shared.next_number());
+        shared.index.set_home(target.pool);
+        true
+    }
+
+    /// A checkpoint with this border was registered.
+    pub fn note_border(&mut self, border: u64) {
+        self.border = border;
+    }
+
+    /// The version of the current target, if no segment is or will be in another pool.
+    pub fn settled(&self, shared: &Shared) -> Option<u64> {
+        (self.border >= self.since && shared.index.elsewhere().segments == 0).then_some(self.current.change)
+    }
+}

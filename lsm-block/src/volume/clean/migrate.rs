@@ -1,0 +1,62 @@
+//! Chooses the segments that the cleaner copies because they are in the wrong place, and not to free space: those in other pools
+//! (RFC 0020), those of other volumes (RFC 0016), and those in the bucket (RFC 0018).
+
+use super::Cleaner;
+use crate::store::Cooling;
+use crate::volume::shared::Shared;
+use std::collections::BTreeSet;
+
+/// Above this usage of the pool, cold data that guests read stays in the bucket, so that it displaces no other data.
+const RECALL_BELOW: f64 = 0.65;
+
+/// What the next pass migrates.
+pub(super) enum Migration {
+    /// It copies out of these segments.
+    Segments(Vec<u64>),
+    /// Everything is copied. The remaining references disappear when the index is merged into one tree.
+    References,
+    /// There is nothing to migrate, or it has to wait.
+    Nothing,
+}
+
+impl Cleaner {
+    /// Chooses the next migration, or publishes why it has to wait. `skipped`: segments that are emptied or unreadable.
+    pub(super) fn plan_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
+        let why = match (self.is_urgent(), self.may_copy(shared)) {
+            (true, _) => "its pool has too little free space",
+            (false, false) => "hosts are offline",
+            (false, true) => "a shard could not be read or written; retrying",
+        };
+        let next = self.next_migration(shared, skipped, bytes_max);
+        let waits = matches!(next, Migration::Nothing) && shared.index.has_unwanted();
+        *shared.fetch_waits.lock().expect("fetch lock") = waits.then_some(why);
+        next
+    }
+
+    fn next_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
+        if std::mem::take(&mut self.migration_failed) || !self.may_copy(shared) {
+            return Migration::Nothing;
+        }
+        let (index, store) = (&shared.index, &shared.store);
+        let segments = match (index.has_unwanted(), self.is_urgent()) {
+            (false, true) => Vec::new(),
+            // Cold segments that guests have read, or all of them if the pool gives up its bucket.
+            (false, false) => match store.cooling() == Cooling::Back {
+                false if self.need.taken > RECALL_BELOW => Vec::new(),
+                all => index.returning(all, skipped, bytes_max),
+            },
+            (true, false) => index.unwanted(skipped, bytes_max),
+            // When space is short, only data that takes less of it in the target pool is moved.
+            (true, true) => {
+                index.saving(skipped, bytes_max, |pool| store.overhead(store.home().pool) < store.overhead(pool))
+            }
+        };
+        if !segments.is_empty() {
+            Migration::Segments(segments)
+        } else if index.has_unwanted() && index.unwanted(&self.emptied, u64::MAX).is_empty() {
+            Migration::References
+        } else {
+            Migration::Nothing
+        }
+    }
+}

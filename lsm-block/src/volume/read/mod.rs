@@ -1,0 +1,308 @@
+//! The read path: looks blocks up in the index, takes them from open segments, readahead, the cache or the store, and then
+//! confirms that the journal set is still this owner's (P8).
+
+pub mod readahead;
+mod streams;
+
+use crate::error::VolumeError;
+use crate::index::{Found, Index, Place, SegmentRecord};
+use crate::store::{SegmentRead, StoreError, StoreResult, WantedBy};
+use crate::volume::segments::compression::Decompressor;
+use crate::volume::segments::open::OpenSegment;
+use crate::volume::shared::{Piece, ServingSet, Shared, count};
+use futures::future::{join_all, try_join_all};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::Buf;
+use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version};
+
+/// Blocks of one store read at most.
+const READ_BLOCKS_MAX: usize = 1024;
+/// Longer reads pass the cache by: they are seldom repeated, and to copy them would slow them down.
+const CACHED_BLOCKS_MAX: u64 = 16;
+/// How long to wait for nodes to come back before a read is tried again, if no change is reported.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Starts the read of a run of stored blocks.
+type ReadStored<'a> = &'a (dyn Fn(Stored) -> StoreResult<Buf> + Sync);
+
+/// A run of blocks of a read, before the bytes are there.
+pub(super) enum Run {
+    Hole(u64),
+    Memory(Buf),
+    Stored(Stored),
+}
+
+/// Blocks that follow each other in a segment on devices, or in the bucket.
+pub(super) struct Stored {
+    pub segment: SegmentName,
+    segment_bytes: u64,
+    pub position: u32,
+    pub crcs: Vec<Crc32c>,
+    is_compressed: bool,
+    /// See [`SegmentRead`].
+    pub may_be_cold: bool,
+    /// It is known to be.
+    pub is_cold: bool,
+}
+
+impl Stored {
+    /// One block of a plain segment on devices.
+    fn of(segment: SegmentName, segment_bytes: u64, place: &Place) -> Self {
+        let (position, crcs) = (place.position, vec![place.crc]);
+        Self { segment, segment_bytes, position, crcs, is_compressed: false, may_be_cold: false, is_cold: false }
+    }
+
+    /// Begins to read them for a guest.
+    pub(super) fn read(self, decompressor: &Arc<Decompressor>) -> StoreResult<Buf> {
+        let read = SegmentRead::blocks(self.segment, self.segment_bytes, self.position, self.crcs, WantedBy::Guest);
+        decompressor.read(SegmentRead { may_be_cold: self.may_be_cold, ..read }, self.is_compressed)
+    }
+}
+
+pub(super) async fn read(shared: Arc<Shared>, offset: u64, length: u64) -> Result<Vec<Piece>, VolumeError> {
+    count(&shared.counters.reads, 1);
+    count(&shared.counters.read_bytes, length);
+    if length == 0 {
+        return Ok(Vec::new());
+    }
+    let first = offset / BLOCK_BYTES;
+    let range = BlockRange::between(first, (offset + length).div_ceil(BLOCK_BYTES));
+    let _under_way = shared.readahead.begin();
+    readahead::follow(&shared, range);
+    let (_, pieces) = read_range(&shared, range).await?;
+    confirm(&shared).await?;
+    Ok(trim(pieces, offset - first * BLOCK_BYTES, length))
+}
+
+/// The content of one block and its version (`None`: a hole, returned as zeroes).
+pub(super) async fn read_block(shared: &Arc<Shared>, lba: Lba) -> Result<(Option<Version>, Buf), VolumeError> {
+    let (found, pieces) = read_range(shared, BlockRange { start: lba, count: 1 }).await?;
+    match (found.first(), pieces.into_iter().next()) {
+        (Some(Found::Data { version, .. }), Some(Piece::Data(data))) => Ok((Some(*version), data)),
+        _ => Ok((None, shared.buffers.get_zeroed(BLOCK_BYTES as usize).freeze())),
+    }
+}
+
+/// Looks blocks up and fetches them; waits for nodes to return, up to `io_timeout`.
+async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Found>, Vec<Piece>), VolumeError> {
+    let deadline = shared.env.now().after(shared.tuning.io_timeout);
+    let mut found = Vec::with_capacity(range.count as usize);
+    let mut waiting = None;
+    loop {
+        let mut changes = shared.store.changes();
+        let read = |run| read_stored(shared, run, range.count <= CACHED_BLOCKS_MAX);
+        match try_range(shared, range, &mut found, &read).await {
+            Ok(Some(pieces)) => return Ok((found, pieces)),
+            Ok(None) => xsan_env::yield_now().await,
+            Err(error) if waits(&error) => {
+                if shared.env.now() >= deadline && !waits_for_long(&error) {
+                    return Err(VolumeError::TimedOut);
+                }
+                if shared.is_stopped() {
+                    return Err(shared.final_error());
+                }
+                waiting.get_or_insert_with(|| shared.read_waits(&error));
+                shared.env.timeout(RETRY_AFTER, changes.changed()).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// One try. `None`: a segment was sealed between two look-ups.
+pub(super) async fn try_range(
+    shared: &Arc<Shared>,
+    range: BlockRange,
+    found: &mut Vec<Found>,
+    read: ReadStored<'_>,
+) -> Result<Option<Vec<Piece>>, VolumeError> {
+    // Names found under this token are not deleted while it is held (R5).
+    let _token = shared.read_token();
+    let moves = shared.open.moves();
+    found.clear();
+    if !shared.index.try_lookup(range, found) {
+        found.clear();
+        shared.index.lookup(range, found).await?;
+    }
+    match shared.open.look(moves, |open| plan(&shared.index, open, found)).flatten() {
+        Some(runs) => fetch(runs, read).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Whether an error may pass when nodes return.
+pub(super) fn waits(error: &VolumeError) -> bool {
+    error.kind() == xsan_types::ErrorKind::Unavailable
+}
+
+/// Whether a read waits without a timeout: a bucket may be offline for hours, and no error would help a guest.
+pub(super) fn waits_for_long(error: &VolumeError) -> bool {
+    matches!(error, VolumeError::Store(StoreError::Bucket { .. }))
+}
+
+/// Groups blocks into runs; `None` if a segment is neither open nor listed (it moved: look again).
+pub(super) fn plan(index: &Index, open: &BTreeMap<u64, OpenSegment>, found: &[Found]) -> Option<Vec<Run>> {
+    let mut runs: Vec<Run> = Vec::new();
+    for block in found {
+        let place = match block {
+            Found::Hole => {
+                match runs.last_mut() {
+                    Some(Run::Hole(blocks)) => *blocks += 1,
+                    _ => runs.push(Run::Hole(1)),
+                }
+                continue;
+            }
+            Found::Data { place, .. } => place,
+        };
+        if extend(&mut runs, place) {
+            continue;
+        }
+        let run = match open.get(&place.number) {
+            Some(segment @ OpenSegment::Journal { .. }) => Run::Memory(segment.block(place.position)?),
+            Some(segment @ OpenSegment::Rows { name, segment_bytes, .. }) => match segment.block(place.position) {
+                Some(bytes) => Run::Memory(bytes),
+                None => Run::Stored(Stored::of(*name, *segment_bytes, place)),
+            },
+            None => {
+                let SegmentRecord { sealed, is_cold, .. } = index.segment_to_read(place.number)?;
+                let run = Stored::of(sealed.name, sealed.bytes, place);
+                Run::Stored(Stored { is_compressed: sealed.is_compressed(), may_be_cold: true, is_cold, ..run })
+            }
+        };
+        runs.push(run);
+    }
+    Some(runs)
+}
+
+/// Adds a block to the last run if it continues it.
+fn extend(runs: &mut [Run], place: &Place) -> bool {
+    match runs.last_mut() {
+        Some(Run::Stored(Stored { segment, position, crcs, .. }))
+            if segment.number == place.number
+                && position.checked_add(crcs.len() as u32) == Some(place.position)
+                && crcs.len() < READ_BLOCKS_MAX =>
+        {
+            crcs.push(place.crc);
+            true
+        }
+        _ => false,
+    }
+}
+
+/// Blocks of a guest's read: those that were read ahead, those of the cache if it `is_small`, else those of the store.
+fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf> {
+    let (segment, position, blocks) = (run.segment, run.position, run.crcs.len() as u64);
+    // Whether a bucket has lost a segment is known only by reading it there.
+    if run.is_cold {
+        return read_cold(shared, run);
+    }
+    if let Some(found) = readahead::find(shared, segment, position, &run.crcs) {
+        return Box::pin(found.read(Arc::clone(&shared.decompressor), run));
+    }
+    if !is_small {
+        return run.read(&shared.decompressor);
+    }
+    if let Some(bytes) = shared.blocks.get(segment, position, &run.crcs, &shared.buffers) {
+        count(&shared.counters.cache_hits, blocks);
+        return Box::pin(std::future::ready(Ok(bytes)));
+    }
+    count(&shared.counters.cache_misses, blocks);
+    let (cache, read) = (Arc::clone(&shared.blocks), run.read(&shared.decompressor));
+    Box::pin(async move { read.await.inspect(|bytes| cache.insert(segment, position, bytes)) })
+}
+
+/// Blocks of a cold segment. It is noted whether the bucket has lost them.
+pub(super) fn read_cold(shared: &Shared, run: Stored) -> StoreResult<Buf> {
+    shared.note_cold_read();
+    let wanted = run.position..run.position.saturating_add(run.crcs.len() as u32);
+    shared.losses.watch(run.segment.number, wanted, run.read(&shared.decompressor))
+}
+
+/// The bytes of runs. `read` begins to get those that are stored.
+pub(super) async fn fetch(runs: Vec<Run>, read: ReadStored<'_>) -> Result<Vec<Piece>, VolumeError> {
+    let start = |run: Run| match run {
+        Run::Hole(blocks) => Ok(Piece::Hole(blocks * BLOCK_BYTES)),
+        Run::Memory(bytes) => Ok(Piece::Data(bytes)),
+        Run::Stored(stored) => Err(read(stored)),
+    };
+    let mut started: Vec<Result<Piece, StoreResult<Buf>>> = runs.into_iter().map(start).collect();
+    if let [Err(_)] = started.as_slice() {
+        // One block from one device: the common case, without the machinery of a join.
+        let Some(Err(read)) = started.pop() else { unreachable!("just matched") };
+        return Ok(vec![Piece::Data(read.await?)]);
+    }
+    try_join_all(started.into_iter().map(|piece| async move {
+        match piece {
+            Ok(piece) => Ok(piece),
+            Err(read) => Ok::<_, VolumeError>(Piece::Data(read.await?)),
+        }
+    }))
+    .await
+}
+
+/// Cuts whole blocks down to the bytes asked for.
+pub(super) fn trim(pieces: Vec<Piece>, mut skip: u64, mut length: u64) -> Vec<Piece> {
+    let mut out = Vec::with_capacity(pieces.len());
+    for piece in pieces {
+        let bytes = match &piece {
+            Piece::Data(data) => data.len() as u64,
+            Piece::Hole(bytes) => *bytes,
+        };
+        let start = skip.min(bytes);
+        skip -= start;
+        let take = (bytes - start).min(length);
+        length -= take;
+        if take > 0 {
+            out.push(match piece {
+                Piece::Data(data) => Piece::Data(data.slice(start as usize..(start + take) as usize)),
+                Piece::Hole(_) => Piece::Hole(take),
+            });
+        }
+    }
+    out
+}
+
+/// Waits until every member of the serving set has confirmed within the window (P8). A member that refuses or is silent
+/// starts a set change; the read goes on under the next set.
+pub(super) async fn confirm(shared: &Arc<Shared>) -> Result<(), VolumeError> {
+    let deadline = shared.env.now().after(shared.tuning.io_timeout);
+    let mut sets = shared.set.subscribe();
+    let mut waiting = None;
+    loop {
+        if shared.is_stopped() {
+            return Err(shared.final_error());
+        }
+        let set = Arc::clone(&sets.borrow_and_update());
+        let now = shared.env.now();
+        let paused = shared.reads_are_paused();
+        if !paused && set.confirmed_within(now, shared.tuning.read_window) {
+            return Ok(());
+        }
+        if now >= deadline {
+            return Err(VolumeError::TimedOut);
+        }
+        // (Looked at again behind the answers.)
+        let needs_set = paused || !ask_members(shared, &set, now).await;
+        if needs_set && shared.env.timeout(RETRY_AFTER, sets.changed()).await.is_none() {
+            waiting.get_or_insert_with(|| shared.read_waits("a host of its journal does not answer"));
+        }
+    }
+}
+
+async fn ask_members(shared: &Arc<Shared>, set: &ServingSet, sent: xsan_env::Moment) -> bool {
+    let asked = set.members.iter().map(|member| shared.store.confirm(member.at));
+    let answers = join_all(asked).await;
+    let mut all = true;
+    for (i, answer) in answers.into_iter().enumerate() {
+        match answer {
+            Ok(()) => set.confirm(i, sent),
+            Err(_) => {
+                all = false;
+                shared.suspect(set.members[i].at);
+            }
+        }
+    }
+    all
+}

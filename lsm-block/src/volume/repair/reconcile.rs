@@ -1,0 +1,298 @@
+//! Reconciliation (P7): compares the shards that devices hold with the segments that the volume lists.
+//!
+//! It deletes segments that the registered checkpoint has decided and does not list. Deletes are sent only once, so a node that was
+//! offline or a process that ended leaves such orphans. It also finds missing shards that nothing could record, such as those of the
+//! segment that holds the root, and starts their repair.
+//!
+//! It runs after the start, after nodes have returned, after the next checkpoint if some names were undecided, after a delay if a
+//! device did not answer, and every week. It holds one page of names at a time, and 16 bytes per listed segment.
+
+use super::ShardRepair;
+use crate::store::stand_ins::{self, StandIn};
+use crate::store::{Cooling, HeldShard, Holes, StoreError};
+use crate::volume::checkpoint::reclaim::Reclaimer;
+use crate::volume::context::{Context, Event};
+use crate::volume::shared::Shared;
+use crate::volume::{Tuning, tier};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use xsan_env::Moment;
+use xsan_types::{DeviceId, Epoch, Register, SegmentName, ShardId, ShardIndex};
+
+/// What reconciliation uses and knows of the rest of the volume.
+pub struct Handles<'a> {
+    pub cx: &'a Context,
+    pub register: &'a Register,
+    /// Whether a segment is unsealed, or in the manifest.
+    pub is_in_log: &'a dyn Fn(&SegmentName) -> bool,
+    pub reclaimer: &'a mut Reclaimer,
+    pub repair: &'a mut ShardRepair,
+}
+
+pub enum ReconcileEvent {
+    Start,
+    /// The timer for a periodic or repeated run, which was set for this moment, has expired.
+    Due(Moment),
+    /// One page of the shards of the current device.
+    Page(Result<Vec<HeldShard>, StoreError>),
+    /// The segments of the volume in the pool's bucket.
+    Bucket(Vec<SegmentName>),
+}
+
+#[derive(Default)]
+pub struct Reconciler {
+    /// A run is scheduled or in progress.
+    is_running: bool,
+    /// Another run was requested during this one.
+    again: bool,
+    /// A checkpoint has decided names during this run. Another run deletes them, but the volume counts as checked meanwhile.
+    has_leftovers: bool,
+    /// When the next run begins if nothing else starts one.
+    due: Option<Moment>,
+    /// An online device has not answered during this run.
+    met_unavailable: bool,
+    /// The delay after the last run if a device did not answer, or else zero.
+    backoff: Duration,
+    /// Devices that are not listed completely yet, the current one first.
+    devices: VecDeque<DeviceId>,
+    /// The last shard that the current device has listed.
+    after: Option<ShardId>,
+    /// The run has seen names that no checkpoint has decided.
+    undecided: bool,
+    /// The segments that were listed when the run began, and a bit for each position whose shard was found.
+    held: BTreeMap<u64, u64>,
+    /// Positions whose device has unfinished rows of a segment that was sealed without it. Readers get those rows, and do not ask
+    /// a former device.
+    hidden: BTreeSet<(u64, ShardIndex)>,
+    /// Stand-ins of listed segments (RFC 0035).
+    stand_ins: BTreeMap<SegmentName, Vec<StandIn>>,
+    /// Devices that have listed all their shards.
+    asked: BTreeSet<DeviceId>,
+    /// The map under which the run began.
+    epoch: Epoch,
+    has_listed_bucket: bool,
+}
+
+fn is_listed(shared: &Shared, name: &SegmentName) -> bool {
+    shared.index.segment(name.number).is_some_and(|record| record.sealed.name == *name)
+}
+
+impl Reconciler {
+    /// Starts a run soon, or another one after the current one.
+    pub fn schedule(&mut self, cx: &Context) {
+        if self.is_running {
+            self.again = true;
+        } else {
+            self.is_running = true;
+            cx.after(cx.shared.tuning.reconcile_after, Event::Reconcile(ReconcileEvent::Start));
+        }
+    }
+
+    pub fn checkpoint_registered(&mut self, cx: &Context) {
+        self.has_leftovers |= std::mem::take(&mut self.undecided);
+        if !self.is_running && std::mem::take(&mut self.has_leftovers) {
+            self.schedule(cx);
+        }
+    }
+
+    /// Deletes in the bucket get lost too. It is listed only once: nodes do not affect it, and each request costs money.
+    pub fn list_bucket(&mut self, cx: &Context) {
+        if cx.shared.store.cooling() != Cooling::Never && !std::mem::replace(&mut self.has_listed_bucket, true) {
+            let names = cx.shared.store.list_cold(cx.shared.id);
+            cx.push(async move { Event::Reconcile(ReconcileEvent::Bucket(names.await.unwrap_or_default())) });
+        }
+    }
+
+    pub fn handle(&mut self, volume: &mut Handles, event: ReconcileEvent) {
+        match event {
+            ReconcileEvent::Start => self.start(volume),
+            // An earlier timer may have replaced this one.
+            ReconcileEvent::Due(due) if self.due.take_if(|next| *next == due).is_none() => {}
+            ReconcileEvent::Due(_) => self.schedule(volume.cx),
+            ReconcileEvent::Page(page) => self.page_listed(volume, page),
+            ReconcileEvent::Bucket(names) => self.delete_orphans(volume, names),
+        }
+    }
+
+    fn start(&mut self, volume: &mut Handles) {
+        let shared = &volume.cx.shared;
+        (self.epoch, self.devices, self.after) = (shared.store.map_epoch(), shared.store.devices().into(), None);
+        (self.undecided, self.has_leftovers, self.met_unavailable) = (false, false, false);
+        // Segments that are sealed from now on may be listed incompletely, which proves nothing.
+        let listed = shared.index.segments().into_iter();
+        // The segments of other volumes are checked by their owners, and cold ones have no shards.
+        let own = listed.filter(|record| record.sealed.name.volume == shared.id && record.needs_shards);
+        self.held = own.map(|record| (record.sealed.name.number, 0)).collect();
+        self.asked.clear();
+        self.list_next_page(volume);
+        self.list_bucket(volume.cx);
+    }
+
+    fn list_next_page(&mut self, volume: &mut Handles) {
+        let cx = volume.cx;
+        if let Some(&device) = self.devices.front() {
+            let page = cx.shared.store.list(device, cx.shared.id, self.after);
+            return cx.push(async move { Event::Reconcile(ReconcileEvent::Page(page.await)) });
+        }
+        self.is_running = false;
+        self.note_missing(volume);
+        let again = std::mem::take(&mut self.again);
+        if !again {
+            cx.shared.unchecked.store(false, Ordering::Release);
+            self.schedule_repeat(cx);
+        }
+        if again || self.has_leftovers {
+            self.schedule(cx);
+        }
+    }
+
+    /// A node that restarts quickly is never reported as offline, so no event says when it answers again.
+    fn schedule_repeat(&mut self, cx: &Context) {
+        let Tuning { reconcile_after, reconcile_every, .. } = cx.shared.tuning;
+        let backoff = self.met_unavailable.then(|| (self.backoff * 2).max(reconcile_after).min(reconcile_every));
+        self.backoff = backoff.unwrap_or_default();
+        cx.schedule(&mut self.due, backoff.unwrap_or(reconcile_every), |at| Event::Reconcile(ReconcileEvent::Due(at)));
+    }
+
+    fn page_listed(&mut self, volume: &mut Handles, page: Result<Vec<HeldShard>, StoreError>) {
+        let (shared, device) = (&volume.cx.shared, self.devices.front().copied().unwrap_or_default());
+        let is_complete = page.as_ref().is_ok_and(Vec::is_empty);
+        self.met_unavailable |= page.is_err();
+        let page = page.unwrap_or_default();
+        self.after = page.last().map(|last| last.shard);
+        if page.is_empty() && self.devices.pop_front().is_some() && is_complete {
+            self.asked.insert(device);
+        }
+        self.note_held(shared, device, &page);
+        let mut names: Vec<SegmentName> = page.into_iter().map(|held| held.shard.segment).collect();
+        names.dedup();
+        // A device that was offline may still have shards of cold segments.
+        let cold = names.iter().copied().filter(|name| shared.index.listed_cold(name.number) == Some(*name));
+        tier::free_shards(volume.cx, cold.collect());
+        self.delete_orphans(volume, names);
+        self.list_next_page(volume);
+    }
+
+    fn delete_orphans(&mut self, volume: &mut Handles, mut names: Vec<SegmentName>) {
+        // A stand-in is deleted with its segment.
+        names.retain(|name| self.is_orphan(volume, &stand_ins::original(*name).map_or(*name, |shard| shard.segment)));
+        if !names.is_empty() {
+            tracing::info!(volume = %volume.cx.shared.id, names = names.len(), "deleting orphaned segments");
+            volume.reclaimer.delete(volume.cx, names);
+        }
+    }
+
+    /// Whether a name can never become valid again: the registered checkpoint decides it, and nothing lists it.
+    fn is_orphan(&mut self, volume: &Handles, name: &SegmentName) -> bool {
+        let (shared, Register { generation, checkpoint, .. }) = (&volume.cx.shared, volume.register);
+        if name.volume != shared.id
+            || name.generation > *generation
+            || is_listed(shared, name)
+            || (volume.is_in_log)(name)
+        {
+            return false;
+        }
+        // Since this owner has committed, only the registered checkpoint counts for what earlier owners left.
+        let is_decided = name.generation < *generation || checkpoint.is_some_and(|it| name.number < it.border);
+        self.undecided |= !is_decided;
+        is_decided
+    }
+
+    fn note_held(&mut self, shared: &Shared, device: DeviceId, page: &[HeldShard]) {
+        for &HeldShard { shard, open, .. } in page {
+            if let Some(ShardId { segment, index }) = stand_ins::original(shard.segment) {
+                if is_listed(shared, &segment) {
+                    self.stand_ins.entry(segment).or_default().push(StandIn { index, device });
+                }
+                continue;
+            }
+            let (index, number) = (usize::from(shard.index.0), shard.segment.number);
+            if index >= 64 || !is_listed(shared, &shard.segment) {
+                continue;
+            }
+            let (store, pg) = (&shared.store, shard.segment.pg);
+            let is_place = store.positions(pg).get(index) == Some(&Some(device));
+            if open && is_place {
+                self.hidden.insert((number, shard.index));
+            }
+            // A copy on another device than the position's is of no use, unless it is the source of a backfill.
+            if !open && (is_place || store.is_carried_from(pg, index, device)) {
+                self.held.entry(number).and_modify(|bits| *bits |= 1 << index);
+            }
+        }
+    }
+
+    /// Reports the missing shards of a segment to the store. Returns the names of the stand-ins whose positions were `found`.
+    fn report_missing(
+        &mut self,
+        shared: &Shared,
+        name: SegmentName,
+        found: u64,
+        missing: &[ShardIndex],
+    ) -> Vec<SegmentName> {
+        let stand_ins = self.stand_ins.remove(&name).unwrap_or_default();
+        let is_needed = |one: &StandIn| found >> one.index.0 & 1 == 0 || missing.contains(&one.index);
+        let (needed, replaced): (Vec<StandIn>, Vec<StandIn>) = stand_ins.into_iter().partition(is_needed);
+        // A root cannot record the holes of its own segment. Its stand-ins show them.
+        let holes: BTreeSet<ShardIndex> = missing.iter().copied().chain(needed.iter().map(|one| one.index)).collect();
+        shared.store.note_holes(name, Holes(holes.into_iter().collect()), needed);
+        replaced.iter().map(|one| stand_ins::id_of(name, one.index).segment).collect()
+    }
+
+    /// Updates the missing shards of the listed segments from what the devices reported.
+    fn note_missing(&mut self, volume: &mut Handles) {
+        let shared = &volume.cx.shared;
+        let mut held = std::mem::take(&mut self.held);
+        for (number, index) in std::mem::take(&mut self.hidden) {
+            held.entry(number).and_modify(|bits| *bits &= !(1 << index.0));
+        }
+        let asked = std::mem::take(&mut self.asked);
+        let (mut found, mut complete) = (false, true);
+        let (mut silent, mut unneeded) = (BTreeSet::new(), BTreeSet::new());
+        for (number, bits) in held {
+            // A checkpoint may have called it cold meanwhile. Then it misses nothing.
+            let record = shared.index.segment(number).filter(|record| record.needs_shards);
+            let Some(record) = record else { continue };
+            let positions = (0..64).zip(shared.store.positions(record.sealed.name.pg));
+            complete &= positions.clone().all(|(index, device)| device.is_some() || bits >> index & 1 == 1);
+            // Also if a past place has the shard: the place may hold garbage, or rows that hide it.
+            silent.extend(positions.clone().filter_map(|(_, device)| device).filter(|device| !asked.contains(device)));
+            let missing: Vec<ShardIndex> = positions
+                .filter(|(index, device)| match device {
+                    Some(device) if asked.contains(device) => bits >> index & 1 == 0,
+                    _ => record.holes.contains(&ShardIndex(*index)),
+                })
+                .map(|(index, _)| ShardIndex(index))
+                .collect();
+            let name = record.sealed.name;
+            unneeded.extend(self.report_missing(shared, name, bits, &missing));
+            if missing != record.holes {
+                tracing::warn!(volume = %shared.id, segment = %name, ?missing, known = ?record.holes, "shards are missing");
+                found |= !missing.is_empty();
+                if record.holes.iter().any(|hole| !missing.contains(hole)) {
+                    // If it is lost all the same, the next fill says so.
+                    shared.losses.has_shards(number);
+                }
+                shared.index.set_holes(number, missing);
+            }
+        }
+        // These were listed too late for this pass, or no longer need shards.
+        for (name, stand_ins) in std::mem::take(&mut self.stand_ins) {
+            if shared.index.segment(name.number).is_none_or(|record| !record.needs_shards) {
+                unneeded.extend(stand_ins.iter().map(|one| stand_ins::id_of(name, one.index).segment));
+            }
+        }
+        if !unneeded.is_empty() {
+            volume.reclaimer.delete(volume.cx, unneeded.into_iter().collect());
+        }
+        complete &= silent.is_empty();
+        *shared.asked.lock().expect("asked lock") = (self.epoch, silent);
+        if complete {
+            shared.checked_epoch.store(self.epoch.0, Ordering::Release);
+        }
+        if found {
+            volume.repair.start_pass(volume.cx);
+        }
+    }
+}

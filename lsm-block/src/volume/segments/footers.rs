@@ -1,0 +1,188 @@
+//! Footers of sealed segments: building them, reading them back, and turning them into index changes.
+
+use super::compression::Decompressor;
+use crate::error::VolumeError;
+use crate::index::{Change, Place};
+use crate::segment::{Entry, EntryKind, Footer, FooterEntry, FooterError, RecordHeader};
+use crate::store::SegmentRead;
+use crate::volume::shared::Shared;
+use std::sync::Arc;
+use xsan_env::Buf;
+use xsan_types::{BLOCK_BYTES, BlockRange, Generation, Lba, SealedSegment, SegmentName, Version, crc32c};
+
+/// A version of a block, and its current place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockRef {
+    pub lba: Lba,
+    pub version: Version,
+    pub place: Place,
+}
+
+impl BlockRef {
+    /// The block that a change is about; `None` for zeroes.
+    pub fn of(change: Change) -> Option<Self> {
+        match change {
+            Change::Data { lba, version, place } => Some(Self { lba, version, place }),
+            Change::Zero { .. } => None,
+        }
+    }
+}
+
+/// The footer of segment `name` that will hold these blocks in this order, versions kept, and what it changes in the index.
+pub fn describe_moved(name: SegmentName, blocks: &[BlockRef]) -> (Footer, Vec<Change>) {
+    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(blocks.len()) };
+    blocks.iter().for_each(|block| push_block(&mut footer, block));
+    let changes = changes_of(&footer);
+    (footer, changes)
+}
+
+/// The footer of a row segment of so many `positions`. The blocks stay where they are, and come in that order.
+/// Zeroes lie between them.
+pub fn describe_rows(name: SegmentName, blocks: &[BlockRef], positions: u32) -> Footer {
+    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(positions as usize) };
+    for block in blocks {
+        leave_unused(&mut footer, block.place.position);
+        push_block(&mut footer, block);
+    }
+    leave_unused(&mut footer, positions);
+    footer
+}
+
+/// The footer entries for the entries of a record that an owner of this generation wrote.
+pub fn footer_entries(entries: &[Entry], generation: Generation) -> impl Iterator<Item = FooterEntry> {
+    entries.iter().map(move |&Entry { kind, lba, count, sequence }| FooterEntry {
+        kind,
+        lba,
+        count: count.into(),
+        version: Version { generation, sequence },
+    })
+}
+
+/// Describes the writes of a record as if its blocks began at position 0 of its segment.
+pub fn footer_of_record(header: &RecordHeader) -> Footer {
+    let entries = footer_entries(&header.entries, header.segment.generation).collect();
+    Footer { segment: header.segment, entries, crcs: header.crcs.clone() }
+}
+
+fn push_block(footer: &mut Footer, &BlockRef { lba, version, place }: &BlockRef) {
+    let goes_on =
+        |last: &FooterEntry| (last.kind, last.version, last.lba.0 + last.count) == (EntryKind::Data, version, lba.0);
+    match footer.entries.last_mut() {
+        Some(last) if goes_on(last) => last.count += 1,
+        _ => footer.entries.push(FooterEntry { kind: EntryKind::Data, lba, count: 1, version }),
+    }
+    footer.crcs.push(place.crc);
+}
+
+/// Positions before `end` that the footer does not describe yet hold zeroes.
+fn leave_unused(footer: &mut Footer, end: u32) {
+    let count = u64::from(end) - footer.crcs.len() as u64;
+    if count > 0 {
+        footer.entries.push(FooterEntry { kind: EntryKind::Unused, lba: Lba(0), count, version: Version::default() });
+        footer.crcs.resize(end as usize, crc32c(&[0; BLOCK_BYTES as usize]));
+    }
+}
+
+/// For each block of a segment whether it is the newest of its place in the volume that the segment has.
+pub fn newest_of_each(footer: &Footer) -> Vec<bool> {
+    let mut blocks: Vec<(Lba, Version, u32)> = Vec::with_capacity(footer.crcs.len());
+    for block in changes_of(footer).into_iter().filter_map(BlockRef::of) {
+        blocks.push((block.lba, block.version, block.place.position));
+    }
+    blocks.sort_unstable();
+    let mut is_newest = vec![true; footer.crcs.len()];
+    for pair in blocks.windows(2).filter(|pair| pair[0].0 == pair[1].0) {
+        is_newest[pair[0].2 as usize] = false;
+    }
+    is_newest
+}
+
+/// The footer of the segment without those blocks that are not kept.
+pub fn footer_of(footer: &Footer, is_kept: &[bool]) -> Footer {
+    let mut entries = Vec::with_capacity(footer.entries.len());
+    let mut position = 0;
+    for entry in &footer.entries {
+        if entry.kind == EntryKind::Zero {
+            entries.push(*entry);
+            continue;
+        }
+        let mut lba = entry.lba.0;
+        for run in is_kept[position..position + entry.count as usize].chunk_by(|a, b| a == b) {
+            let count = run.len() as u64;
+            if run[0] {
+                entries.push(FooterEntry { lba: Lba(lba), count, ..*entry });
+            }
+            lba += count;
+        }
+        position += entry.count as usize;
+    }
+    let kept = footer.crcs.iter().zip(is_kept).filter(|(_, is_kept)| **is_kept);
+    Footer { segment: footer.segment, entries, crcs: kept.map(|(crc, _)| *crc).collect() }
+}
+
+/// The footer's bytes and the manifest line of a segment whose blocks it describes.
+pub fn encode_footer(shared: &Shared, footer: &Footer) -> (Buf, SealedSegment) {
+    let bytes = footer.encode();
+    let sealed = sealed_line(footer, &bytes);
+    (shared.buffers.copy_of(&bytes), sealed)
+}
+
+/// The manifest line of a segment with this footer.
+pub fn sealed_line(footer: &Footer, bytes: &[u8]) -> SealedSegment {
+    let footer_offset = footer.crcs.len() as u64 * BLOCK_BYTES;
+    SealedSegment {
+        name: footer.segment,
+        bytes: footer_offset + bytes.len() as u64,
+        footer_offset,
+        footer_crc: crc32c(bytes),
+        holes: 0,
+    }
+}
+
+/// Reads the footer of a sealed segment, and as it stands there. Nothing is waited for.
+pub async fn read_footer(
+    decompressor: &Arc<Decompressor>,
+    sealed: &SealedSegment,
+    may_be_cold: bool,
+) -> Result<(Footer, Buf), VolumeError> {
+    let wrong = |error| VolumeError::Footer { segment: sealed.name, error };
+    let length = u32::try_from(sealed.bytes.saturating_sub(sealed.footer_offset));
+    let length = length.map_err(|_| wrong(FooterError::Damaged))?;
+    let read = SegmentRead::metadata(sealed.name, sealed.bytes, sealed.footer_offset, length, sealed.footer_crc);
+    let read = SegmentRead { may_be_cold, ..read };
+    let bytes = match sealed.is_compressed() {
+        true => decompressor.read_rest(&read).await?,
+        false => decompressor.read(read, false).await?,
+    };
+    let footer = Footer::decode(&bytes, sealed.name).map_err(wrong)?;
+    // The blocks that it describes lie before it: nobody reads beyond the segment because of it.
+    let lies_behind = footer.crcs.len() as u64 * BLOCK_BYTES <= sealed.footer_offset;
+    if lies_behind { Ok((footer, bytes)) } else { Err(wrong(FooterError::Damaged)) }
+}
+
+/// Index changes that a footer stands for.
+pub fn changes_of(footer: &Footer) -> Vec<Change> {
+    let number = footer.segment.number;
+    let mut changes = Vec::with_capacity(footer.crcs.len());
+    let mut position = 0u32;
+    for entry in &footer.entries {
+        let version = entry.version;
+        match entry.kind {
+            EntryKind::Zero => {
+                let range = BlockRange { start: entry.lba, count: entry.count };
+                changes.push(Change::Zero { range, version, number });
+            }
+            EntryKind::Unused => position += entry.count as u32,
+            EntryKind::Data => {
+                for i in 0..entry.count {
+                    // The decoder checked that the counts add up to the checksums.
+                    let crc = footer.crcs[position as usize];
+                    let place = Place { number, position, crc };
+                    changes.push(Change::Data { lba: Lba(entry.lba.0 + i), version, place });
+                    position += 1;
+                }
+            }
+        }
+    }
+    changes
+}

@@ -1,0 +1,6 @@
+//! Segment handling that the write path, the read path and the background jobs share.
+
+pub mod compression;
+pub mod footers;
+pub mod memory;
+pub mod open;

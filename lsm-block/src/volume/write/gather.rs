@@ -1,0 +1,103 @@
+//! Decides which waiting writes form one band (RFC 0025), and when they wait for more.
+
+use super::Writer;
+use super::extents::{ENTRIES_MAX, ROWS_BLOCKS_MAX};
+use super::journal::{Batch, Stage};
+use super::path_selector::{Activity, WritePath};
+use crate::volume::request::{Operation, Request};
+use std::sync::atomic::Ordering;
+use xsan_types::BLOCK_BYTES;
+
+/// Fewer blocks are not worth a call to every position.
+const BLOCKS_MIN: usize = 8;
+/// While a band is on its way the next one waits for so many.
+const BLOCKS_WANTED: usize = 16;
+
+/// The number of blocks of an aligned write, or 0 for a flush. `None`: the request cannot be part of a band.
+fn blocks_of(request: &Request) -> Option<usize> {
+    match &request.operation {
+        Operation::Write { offset, data, .. } if (offset | data.len() as u64).is_multiple_of(BLOCK_BYTES) => {
+            Some(data.len() / BLOCK_BYTES as usize)
+        }
+        Operation::Flush => Some(0),
+        _ => None,
+    }
+}
+
+/// How many of the first requests, with so many blocks each, make a band across `k` shards. Those that would be left over wait.
+fn band_of(blocks: impl Iterator<Item = usize>, k: usize) -> Option<usize> {
+    let (mut sum, mut all, mut even) = (0, None, None);
+    for (requests, blocks) in (1..=ENTRIES_MAX).zip(blocks) {
+        sum += blocks;
+        if sum >= BLOCKS_MIN.max(k) {
+            all = Some(requests);
+            even = if sum.is_multiple_of(k) { all } else { even };
+        }
+        if sum >= ROWS_BLOCKS_MAX {
+            break;
+        }
+    }
+    even.or(all)
+}
+
+impl Writer {
+    /// Only what goes through the journal is compressed at its seal.
+    fn may_write_bands(&self) -> bool {
+        self.shared.bands.load(Ordering::Relaxed) && !self.shared.compresses()
+    }
+
+    fn waiting_blocks(&self) -> impl Iterator<Item = usize> {
+        self.backlog.iter().map_while(|queued| blocks_of(&queued.request))
+    }
+
+    /// Whether the backlog waits for more. The band that is on its way ends that, at the latest.
+    pub fn gathers(&self) -> bool {
+        let follows_band = self.in_flight.back().is_some_and(Batch::is_band) && self.selector.now() == WritePath::Bands;
+        let has_few = || {
+            let mut blocks = self.backlog.iter().map(|queued| blocks_of(&queued.request).filter(|&blocks| blocks > 0));
+            blocks.try_fold(0, |sum, blocks| Some(sum + blocks?).filter(|&sum| sum < BLOCKS_WANTED)).is_some()
+        };
+        follows_band && self.may_write_bands() && has_few()
+    }
+
+    /// How many of the requests that wait go as the next band, if they do.
+    pub(super) fn next_band(&mut self) -> Option<usize> {
+        let is_alone = self.backlog.len() == 1 && self.in_flight.is_empty();
+        if is_alone || !self.may_write_bands() {
+            return None;
+        }
+        band_of(self.waiting_blocks(), 1)?;
+        self.selector.note_choice();
+        if self.selector.now() == WritePath::Journal || !self.rows_ready() {
+            return None;
+        }
+        band_of(self.waiting_blocks(), self.last_band()?.k() as usize)
+    }
+
+    /// Reports the current activity to the path selector.
+    pub fn sample_activity(&mut self) {
+        let is_idle = self.in_flight.is_empty() && self.backlog.is_empty() && self.flushing.is_idle();
+        let seals = || self.segments.values().any(|segment| matches!(segment.stage, Stage::Sealing));
+        let activity = match is_idle {
+            true => Activity::Idle,
+            false if seals() => Activity::Sealing,
+            false => Activity::Busy,
+        };
+        self.selector.note(self.shared.env.now(), activity, self.shared.tuning.way_turn);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_band_takes_the_most_requests_that_leave_nothing_over() {
+        let band = |blocks: &[usize], k| band_of(blocks.iter().copied(), k);
+        assert_eq!(band(&[1; 7], 4), None);
+        assert_eq!(band(&[1; 19], 4), Some(16));
+        assert_eq!(band(&[3, 3, 3, 0, 3, 3], 4), Some(5));
+        assert_eq!(band(&[5, 5, 5], 4), Some(3), "what is over goes through the journal");
+        assert_eq!(band(&[1; 9], 10), None);
+    }
+}

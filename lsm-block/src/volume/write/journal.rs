@@ -1,0 +1,185 @@
+//! The state of unsealed segments, and of the batches in flight.
+
+use crate::index::Change;
+use crate::segment::{Band, Entry, FooterEntry};
+use crate::store::{Holes, RowWriter};
+use crate::volume::request::Done;
+use crate::volume::segments::footers::BlockRef;
+use crate::volume::segments::memory::MemoryCharge;
+use crate::volume::segments::open::RecordMemory;
+use std::sync::Arc;
+use xsan_env::{Buf, Moment};
+use xsan_types::{BLOCK_BYTES, Crc32c, SealedSegment, SegmentName};
+
+/// How far a segment is on its way from open to sealed (P6).
+#[derive(Clone)]
+pub(super) enum Stage {
+    /// Takes records, or waits until all of them are acknowledged.
+    Open,
+    /// Its shards are being written.
+    Sealing,
+    /// All shards are there and flushed; the members enter the name in their manifests.
+    Manifest {
+        sealed: SealedSegment,
+        holes: Holes,
+        /// Index changes of blocks that stand elsewhere now (rows that failed); applied when the name counts.
+        changes: Vec<Change>,
+        /// Members that have answered, of the current set.
+        answered: usize,
+    },
+}
+
+/// An unsealed journal segment.
+pub(super) struct Segment {
+    pub name: SegmentName,
+    /// Bytes appended.
+    pub end: u64,
+    /// Bytes acknowledged by every member.
+    pub acknowledged: u64,
+    /// Of them covered by a flush of every member.
+    pub flushed: u64,
+    /// Dense blocks.
+    pub blocks: u32,
+    pub entries: Vec<FooterEntry>,
+    pub crcs: Vec<Crc32c>,
+    pub records: Vec<RecordMemory>,
+    pub held: MemoryCharge,
+    /// Contiguous length each member answered (P4).
+    pub contiguous: Vec<u64>,
+    /// Batches not acknowledged yet, and flush marks that not every member has yet.
+    pub pending: usize,
+    /// Takes no more batches. Records of pending ones may still follow their rows.
+    pub frozen: bool,
+    pub stage: Stage,
+    /// Row segments that records here point to and that are not sealed yet: this segment is sealed after them, else its
+    /// records would be gone before their footers count.
+    pub rows: Vec<u64>,
+}
+
+impl Segment {
+    pub(super) fn new(name: SegmentName, members: usize, held: MemoryCharge) -> Self {
+        Self {
+            name,
+            end: 0,
+            acknowledged: 0,
+            flushed: 0,
+            blocks: 0,
+            entries: Vec::new(),
+            crcs: Vec::new(),
+            records: Vec::new(),
+            held,
+            contiguous: vec![0; members],
+            pending: 0,
+            frozen: false,
+            stage: Stage::Open,
+            rows: Vec::new(),
+        }
+    }
+
+    /// Whether its shards may be written now: all of it acknowledged, nothing it points to unsealed.
+    pub(super) fn can_seal(&self) -> bool {
+        self.frozen && matches!(self.stage, Stage::Open) && self.pending == 0 && self.rows.is_empty()
+    }
+
+    /// Whether every member has the bytes up to `end` (P4).
+    pub(super) fn is_on_members(&self, end: u64) -> bool {
+        self.contiguous.iter().copied().min().unwrap_or(0) >= end
+    }
+
+    /// Whether its replicas still hold what only they hold.
+    pub(super) fn needs_members(&self) -> bool {
+        !matches!(self.stage, Stage::Manifest { .. })
+    }
+}
+
+/// An unsealed row segment (P9).
+pub(super) struct RowSegment {
+    pub name: SegmentName,
+    pub writer: Arc<dyn RowWriter>,
+    /// What was sent last. Empty, and at the beginning, until something was.
+    pub last: Band,
+    /// Changes that are acknowledged: what its footer will list, or what must be written elsewhere if this segment fails.
+    pub acknowledged: Vec<Change>,
+    /// Blocks of each shard that hold them.
+    pub acknowledged_blocks: u32,
+    /// So many of the first changes are flushed on every position.
+    pub flushed: usize,
+    /// Blocks that could not be written elsewhere (RFC 0032).
+    pub lost: Vec<BlockRef>,
+    /// Its bands of small writes. Devices that lose power may forget them, and the owner must not.
+    pub held: MemoryCharge,
+    /// Acknowledged since the last flush round began.
+    pub dirty: bool,
+    pub pending: usize,
+    pub frozen: bool,
+    pub failed: bool,
+    pub stage: Stage,
+}
+
+impl RowSegment {
+    /// Whether a flush round has something to do for it.
+    pub(super) fn wants_flush(&self) -> bool {
+        self.dirty && !self.failed && !self.failed_over()
+    }
+
+    /// Whether its content was sealed under another name.
+    pub(super) fn failed_over(&self) -> bool {
+        matches!(&self.stage, Stage::Manifest { sealed, .. } if sealed.name != self.name)
+    }
+
+    pub(super) fn can_seal(&self) -> bool {
+        self.frozen && matches!(self.stage, Stage::Open) && self.pending == 0
+    }
+}
+
+/// The rows of a batch.
+pub(super) struct BatchRows {
+    /// The row segment.
+    pub number: u64,
+    /// Where in it.
+    pub band: Band,
+    /// The blocks, concatenated; kept until acknowledged so that they can be written elsewhere.
+    pub pieces: Vec<Buf>,
+    /// What its record lists.
+    pub entries: Vec<Entry>,
+    pub crcs: Vec<Crc32c>,
+    /// All k+m positions have them.
+    pub is_written: bool,
+}
+
+impl BatchRows {
+    /// The block at `position` of the row segment.
+    pub(super) fn block(&self, position: u32) -> Option<Buf> {
+        let mut skip = self.band.ordinal(position)? as usize * BLOCK_BYTES as usize;
+        for piece in &self.pieces {
+            if skip < piece.len() {
+                return Some(piece.slice(skip..skip + BLOCK_BYTES as usize));
+            }
+            skip -= piece.len();
+        }
+        None
+    }
+}
+
+/// A record on its way to the members; acknowledged in order, and together with the others that were built with it.
+pub(super) struct Batch {
+    pub id: u64,
+    /// Journal segment of the record.
+    pub number: u64,
+    /// Where the record ends in it. `None`: the record waits for its rows (P9).
+    pub end: Option<u64>,
+    pub changes: Vec<Change>,
+    /// Guest requests that are complete with this batch, and whether they ask for stable media.
+    pub requests: Vec<(Done, bool)>,
+    pub rows: Option<BatchRows>,
+    /// When its rows or its record were sent.
+    pub sent: Moment,
+    /// The next batch was built with this one.
+    pub more: bool,
+}
+
+impl Batch {
+    pub(super) fn is_band(&self) -> bool {
+        self.rows.is_some()
+    }
+}

@@ -1,0 +1,375 @@
+//! Lays the extents of a batch out as records of the open segment and as bands of a row segment, and sends them.
+
+use super::extents::{Content, ENTRIES_MAX, Extent, Extents, INLINE_BLOCKS_MAX};
+use super::journal::{Batch, BatchRows, Segment};
+use super::{WriteEvent, Writer};
+use crate::index::{Change, Place};
+use crate::segment::band::UNIT_BLOCKS;
+use crate::segment::footer::footer_bytes;
+use crate::segment::record::header_bytes;
+use crate::segment::{Band, Durability, Entry, FlushMark, RecordBuilder, RowsRef};
+use crate::volume::context::Event;
+use crate::volume::request::Done;
+use crate::volume::segments::footers::footer_entries;
+use crate::volume::segments::memory::{MemoryCharge, SMALL_SEGMENT_BYTES};
+use crate::volume::segments::open::{OpenSegment, RecordMemory};
+use crate::volume::shared::count;
+use std::sync::Arc;
+use xsan_env::{Buf, BufMut, BufPool};
+use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version, crc32c};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+/// Memory of an open segment grows in chunks of this size.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// What a record carries besides its entries.
+#[derive(Clone, Copy)]
+enum Payload<'a> {
+    Inline(&'a [&'a Buf]),
+    Rows(RowsRef),
+    Mark(FlushMark),
+}
+
+impl Writer {
+    /// Lays the extents out as records and sends them; the last one carries the requests.
+    pub(super) fn send(&mut self, mut extents: Extents) {
+        let others = self.in_flight.len();
+        let mut requests = std::mem::take(&mut extents.requests);
+        while let Some(band) = self.band_for(&extents) {
+            let is_kept = !fill_rows(&extents.direct, band.k());
+            let taken = extents.take_direct(band.blocks() as usize);
+            let requests = if extents.is_empty() { std::mem::take(&mut requests) } else { Vec::new() };
+            self.send_band(band, taken, is_kept, requests);
+            if self.rows_capacity() == 0 {
+                self.next_rows();
+            }
+        }
+        // What fills no band. Inline records are small: cut it. (A batch limit bounds the whole.)
+        extents.inline.extend(extents.direct.into_iter().flat_map(|extent| extent.cut(INLINE_BLOCKS_MAX)));
+        if !extents.inline.is_empty() {
+            self.send_inline(&extents.inline, requests);
+        }
+        self.join_from(others, false);
+    }
+
+    /// The batches from `index` on are acknowledged together, and with what follows them if `more`.
+    fn join_from(&mut self, index: usize, more: bool) {
+        self.in_flight.range_mut(index..).for_each(|batch| batch.more = true);
+        if let Some(last) = self.in_flight.range_mut(index..).next_back() {
+            last.more = more;
+        }
+    }
+
+    /// The band that the open row segment takes of the extents. `None`: they fill none.
+    fn band_for(&self, extents: &Extents) -> Option<Band> {
+        let last = self.last_band()?;
+        let (k, start) = (last.k(), last.shard_blocks().end);
+        let end = start + extents.direct_blocks.min(self.rows_capacity()) as u32 / k;
+        // A stream of large writes stays in step with the rows: it is read back in large pieces.
+        let end = match extents.is_gathered && !fill_rows(&extents.direct, k) {
+            true => end,
+            false if extents.direct_blocks < (k * UNIT_BLOCKS) as usize => start,
+            false => end - end % UNIT_BLOCKS,
+        };
+        (end > start).then(|| last.next(end - start))
+    }
+
+    /// `is_kept`: its blocks stay in memory until the seal, as those of the journal do.
+    fn send_band(&mut self, band: Band, extents: Vec<Extent>, is_kept: bool, requests: Vec<(Done, bool)>) {
+        let number = self.rows.expect("rows were ready");
+        let rows = self.row_segments.get_mut(&number).expect("the open row segment");
+        let writer = Arc::clone(&rows.writer);
+        let (entries, crcs, changes) = describe(&extents, self.shared.generation, number, band.positions());
+        rows.pending += 1;
+        rows.last = band;
+        rows.held.add(if is_kept { crcs.len() * BLOCK } else { 0 });
+        let mut pieces: Vec<Buf> = extents
+            .into_iter()
+            .map(|extent| match extent.content {
+                Content::Blocks(data) => data,
+                Content::Zeroes => unreachable!("rows are data"),
+            })
+            .collect();
+        let kept = is_kept.then(|| self.keep(&pieces));
+        if let Some(kept) = &kept {
+            pieces = vec![kept.clone()];
+        }
+        self.shared.open.push_band(number, band, kept);
+        count(&self.shared.counters.row_bytes, crcs.len() as u64 * BLOCK_BYTES);
+        self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
+        let append = writer.append(band, pieces.clone());
+        let id = self.next_batch;
+        self.cx.push(async move { Event::Write(WriteEvent::RowsWritten { batch: id, result: append.await }) });
+        // The segment is chosen now, so that the batch stays on its side of a checkpoint's cut.
+        let journal = self.segment_for_rows(number, entries.len());
+        let extent = BatchRows { number, band, pieces, entries, crcs, is_written: false };
+        self.push_batch(journal, None, changes, requests, Some(extent));
+    }
+
+    /// Appends, in order, the records of bands that all k+m positions have stored. Such a record proves that its rows were complete (P9).
+    pub(super) fn append_row_records(&mut self) {
+        for index in 0..self.in_flight.len() {
+            let batch = &mut self.in_flight[index];
+            let Some(rows) = batch.rows.as_mut().filter(|_| batch.end.is_none()) else { continue };
+            if !rows.is_written {
+                return;
+            }
+            let (entries, crcs) = (std::mem::take(&mut rows.entries), std::mem::take(&mut rows.crcs));
+            let reference = RowsRef {
+                number: rows.number,
+                pg: self.row_segments[&rows.number].name.pg,
+                first_block: rows.band.first_block(),
+                is_whole_rows: rows.band.is_whole_rows(),
+            };
+            let number = batch.number;
+            self.in_flight[index].end = Some(self.append_record(number, &entries, &crcs, Payload::Rows(reference)));
+        }
+    }
+
+    /// Appends a flush mark, and returns its segment and its end. The segment counts it as pending.
+    pub(super) fn append_mark(&mut self, mark: FlushMark) -> (u64, u64) {
+        let number = self.segment_for_rows(mark.number, 0);
+        self.segments.get_mut(&number).expect("current segment").pending += 1;
+        (number, self.append_record(number, &[], &[], Payload::Mark(mark)))
+    }
+
+    /// The journal segment for a record about the row segment `rows`. It is not sealed before that one.
+    fn segment_for_rows(&mut self, rows: u64, entries: usize) -> u64 {
+        self.ensure_open(entries, 0);
+        let number = self.current.expect("a segment is open");
+        let segment = self.segments.get_mut(&number).expect("current segment");
+        if !segment.rows.contains(&rows) {
+            segment.rows.push(rows);
+        }
+        number
+    }
+
+    fn send_inline(&mut self, extents: &[Extent], mut requests: Vec<(Done, bool)>) {
+        let mut rest = extents;
+        while !rest.is_empty() {
+            let mut blocks = 0;
+            let fits = rest
+                .iter()
+                .take_while(|extent| {
+                    let more = if matches!(extent.content, Content::Blocks(_)) { extent.count as usize } else { 0 };
+                    blocks += more;
+                    blocks <= INLINE_BLOCKS_MAX || blocks == more
+                })
+                .take(ENTRIES_MAX)
+                .count();
+            let (now, later) = rest.split_at(fits);
+            rest = later;
+            let requests = if rest.is_empty() { std::mem::take(&mut requests) } else { Vec::new() };
+            self.send_inline_record(now, requests);
+        }
+    }
+
+    fn send_inline_record(&mut self, extents: &[Extent], requests: Vec<(Done, bool)>) {
+        let blocks: usize =
+            extents.iter().filter(|p| matches!(p.content, Content::Blocks(_))).map(|p| p.count as usize).sum();
+        self.ensure_open(extents.len(), blocks);
+        let segment = self.current_segment();
+        let (number, first_block) = (segment.name.number, segment.blocks);
+        let (entries, crcs, changes) = describe(extents, self.shared.generation, number, first_block..);
+        let data: Vec<&Buf> = extents
+            .iter()
+            .filter_map(|extent| match &extent.content {
+                Content::Blocks(data) => Some(data),
+                Content::Zeroes => None,
+            })
+            .collect();
+        self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
+        let end = self.append_record(number, &entries, &crcs, Payload::Inline(&data));
+        self.push_batch(number, Some(end), changes, requests, None);
+    }
+
+    /// Writes one record into the memory of segment `number` and appends it to every member. Returns its end.
+    fn append_record(&mut self, number: u64, entries: &[Entry], crcs: &[Crc32c], payload: Payload) -> u64 {
+        let (data, rows, mark) = match payload {
+            Payload::Inline(data) => (data, None, None),
+            Payload::Rows(rows) => (&[][..], Some(rows), None),
+            Payload::Mark(mark) => (&[][..], None, Some(mark)),
+        };
+        let header = header_bytes(entries.len(), crcs.len(), rows.is_some(), self.sector);
+        let inline: usize = data.iter().map(|data| data.len()).sum();
+        let mut memory = match self.current == Some(number) {
+            true => carve(&mut self.chunk, &self.shared.buffers, header + inline),
+            // A new chunk would stay allocated while the volume is idle.
+            false => self.shared.buffers.get(header + inline),
+        };
+        let segment = self.segments.get_mut(&number).expect("a batch's segment is unsealed");
+        let builder = RecordBuilder { segment: segment.name, offset: segment.end, first_block: segment.blocks, rows };
+        let durability = Durability { follows_rows: rows.is_some(), flushed_bytes: segment.flushed as u32, mark };
+        builder.encode_with(durability, entries, crcs, &mut memory[..header]);
+        copy_together(data.iter().copied(), &mut memory[header..]);
+        let bytes = memory.freeze();
+        let offset = segment.end;
+        let record =
+            RecordMemory { offset, first_block: segment.blocks, bytes: bytes.clone(), header_bytes: header as u32 };
+        segment.records.push(record.clone());
+        segment.end += bytes.len() as u64;
+        segment.held.add(bytes.len());
+        if rows.is_none() {
+            segment.blocks += crcs.len() as u32;
+            segment.entries.extend(footer_entries(entries, self.shared.generation));
+            segment.crcs.extend_from_slice(crcs);
+        }
+        let (name, end) = (segment.name, segment.end);
+        self.shared.open.push_record(number, record);
+        count(&self.shared.counters.journal_bytes, bytes.len() as u64);
+        self.append_to_members(name, offset, &bytes);
+        end
+    }
+
+    /// Queues a batch of journal segment `number` for its acknowledgement.
+    fn push_batch(
+        &mut self,
+        number: u64,
+        end: Option<u64>,
+        changes: Vec<Change>,
+        requests: Vec<(Done, bool)>,
+        rows: Option<BatchRows>,
+    ) {
+        self.segments.get_mut(&number).expect("current segment").pending += 1;
+        count(&self.shared.counters.batches, 1);
+        let (id, sent) = (self.next_batch, self.shared.env.now());
+        self.next_batch += 1;
+        self.in_flight.push_back(Batch { id, number, end, changes, requests, rows, sent, more: false });
+    }
+
+    /// Appends a record to every member; while the set changes, later.
+    pub(super) fn append_to_members(&mut self, name: SegmentName, offset: u64, bytes: &Buf) {
+        if self.sets.is_changing() {
+            return;
+        }
+        let sent = self.shared.env.now();
+        for (member, at) in self.set.members.iter().enumerate() {
+            let (id, append) = (self.set.id, self.shared.store.append(at.at, name, offset, bytes.clone()));
+            self.cx.push(async move {
+                Event::Write(WriteEvent::Appended { set: id, member, number: name.number, result: append.await, sent })
+            });
+        }
+    }
+
+    /// Writes the rows of a batch that failed again, inline, under their old versions (P9). What stands for the batch keeps
+    /// its place in the order: versions must be acknowledged in order, or a checkpoint between them would take the older
+    /// one, when it comes, for a copy of something it holds.
+    pub(super) fn rejournal(&mut self, index: usize) {
+        let batch = &mut self.in_flight[index];
+        let Some(rows) = batch.rows.take() else { return };
+        let old_number = batch.number;
+        let changes = std::mem::take(&mut batch.changes);
+        let requests = std::mem::take(&mut batch.requests);
+        let (id, more) = (batch.id, batch.more);
+        if let Some(segment) = self.segments.get_mut(&old_number) {
+            segment.pending -= 1;
+        }
+        self.in_flight.remove(index);
+        let extents: Vec<Extent> = changes
+            .iter()
+            .filter_map(|change| match change {
+                Change::Data { lba, version, place } => Some(Extent {
+                    lba: *lba,
+                    count: 1,
+                    content: Content::Blocks(rows.block(place.position)?),
+                    sequence: version.sequence,
+                }),
+                Change::Zero { .. } => None,
+            })
+            .collect();
+        tracing::warn!(volume = %self.shared.id, batch = id, blocks = extents.len(), "rows failed, writing them to the journal");
+        let others = self.in_flight.len();
+        self.send_inline(&extents, requests);
+        self.join_from(others, more);
+        for (step, batch) in self.in_flight.split_off(others).into_iter().enumerate() {
+            self.in_flight.insert(index + step, batch);
+        }
+        if self.is_cutting {
+            // The batch may be from before the cut, and is in a newer segment now.
+            self.move_border();
+        }
+    }
+
+    /// Makes sure a segment is open that has space for a record of so many entries and blocks.
+    fn ensure_open(&mut self, entries: usize, blocks: usize) {
+        if let Some(number) = self.current {
+            let segment = &self.segments[&number];
+            let dense = (segment.blocks as usize + blocks) * BLOCK;
+            let footer = footer_bytes(segment.entries.len() + entries, segment.crcs.len() + blocks);
+            // Records that only point to rows fill no block: bound the journal's own length too.
+            let long = segment.end + (entries as u64 + 1) * 512 > 2 * self.shared.tuning.segment_bytes;
+            let is_large = segment.end >= SMALL_SEGMENT_BYTES && self.shared.memory.is_short();
+            if (dense + footer) as u64 > self.shared.tuning.segment_bytes || long || is_large {
+                self.rotate();
+            }
+        }
+        if self.current.is_none() {
+            let name = self.shared.new_name();
+            let segment = Segment::new(name, self.set.members.len(), MemoryCharge::new(&self.shared.memory));
+            self.segments.insert(name.number, segment);
+            self.shared.open.insert(name.number, OpenSegment::Journal { records: Vec::new() });
+            self.current = Some(name.number);
+        }
+    }
+
+    fn current_segment(&self) -> &Segment {
+        &self.segments[&self.current.expect("a segment is open")]
+    }
+
+    /// One copy of a band's blocks: a guest's buffers may be extents of much larger ones.
+    fn keep(&mut self, pieces: &[Buf]) -> Buf {
+        let mut memory =
+            carve(&mut self.rows_chunk, &self.shared.buffers, pieces.iter().map(|piece| piece.len()).sum());
+        copy_together(pieces, &mut memory);
+        memory.freeze()
+    }
+}
+
+/// Whether one of the extents has a row's blocks by itself.
+fn fill_rows(extents: &[Extent], k: u32) -> bool {
+    extents.iter().any(|extent| extent.count >= u64::from(k * UNIT_BLOCKS))
+}
+
+/// Memory from the current chunk, or from a new one.
+fn carve(chunk: &mut Option<BufMut>, buffers: &BufPool, bytes: usize) -> BufMut {
+    chunk.take_if(|chunk| chunk.len() < bytes);
+    chunk.get_or_insert_with(|| buffers.get(CHUNK_BYTES.max(bytes))).split_to(bytes)
+}
+
+fn copy_together<'a>(pieces: impl IntoIterator<Item = &'a Buf>, into: &mut [u8]) {
+    let mut at = 0;
+    for piece in pieces {
+        into[at..at + piece.len()].copy_from_slice(piece);
+        at += piece.len();
+    }
+}
+
+/// Entries, block checksums and index changes of extents whose blocks lie at `positions` of segment `number`.
+fn describe(
+    extents: &[Extent],
+    generation: xsan_types::Generation,
+    number: u64,
+    mut positions: impl Iterator<Item = u32>,
+) -> (Vec<Entry>, Vec<Crc32c>, Vec<Change>) {
+    let mut crcs = Vec::new();
+    let mut changes = Vec::with_capacity(extents.len());
+    for extent in extents {
+        let version = Version { generation, sequence: extent.sequence };
+        match &extent.content {
+            Content::Zeroes => {
+                let range = BlockRange { start: extent.lba, count: extent.count };
+                changes.push(Change::Zero { range, version, number });
+            }
+            Content::Blocks(data) => {
+                for (i, block) in data.chunks(BLOCK).enumerate() {
+                    let crc = crc32c(block);
+                    let position = positions.next().expect("a position for each block");
+                    crcs.push(crc);
+                    let lba = Lba(extent.lba.0 + i as u64);
+                    changes.push(Change::Data { lba, version, place: Place { number, position, crc } });
+                }
+            }
+        }
+    }
+    (extents.iter().map(Extent::entry).collect(), crcs, changes)
+}

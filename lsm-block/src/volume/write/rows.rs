@@ -1,0 +1,240 @@
+//! Row segments (P9), which take writes directly on their k+m shards: opening, rotation, failure and flush requests.
+
+use super::extents::ROWS_BLOCKS_MAX;
+use super::journal::{BatchRows, RowSegment, Stage};
+use super::{WriteEvent, Writer};
+use crate::index::Change;
+use crate::segment::Band;
+use crate::segment::band::UNIT_BLOCKS;
+use crate::segment::footer::footer_bytes;
+use crate::store::{RowWriter, StoreError};
+use crate::volume::context::Event;
+use crate::volume::segments::memory::{MemoryCharge, SMALL_SEGMENT_BYTES};
+use crate::volume::segments::open::OpenSegment;
+use std::sync::Arc;
+use xsan_types::{BLOCK_BYTES, FlushRequest, SegmentName, UNIT_BYTES};
+
+/// Rows that fit a segment together with the largest footer they can have.
+fn rows_max(row_bytes: u64, segment_bytes: u64) -> u64 {
+    let row_blocks = (row_bytes / BLOCK_BYTES) as usize;
+    let mut rows = segment_bytes / row_bytes;
+    while rows > 1 {
+        let blocks = rows as usize * row_blocks;
+        let footer = footer_bytes(blocks, blocks) as u64;
+        if rows * row_bytes + footer <= segment_bytes {
+            break;
+        }
+        rows -= 1;
+    }
+    rows
+}
+
+impl Writer {
+    /// The last band of the open row segment.
+    pub(super) fn last_band(&self) -> Option<Band> {
+        Some(self.row_segments.get(&self.rows?)?.last)
+    }
+
+    /// Blocks that the open row segment still takes.
+    pub(super) fn rows_capacity(&self) -> usize {
+        let capacity = |last: Band| {
+            let rows = rows_max(u64::from(last.k()) * UNIT_BYTES, self.shared.tuning.segment_bytes) as u32;
+            (rows * UNIT_BLOCKS).saturating_sub(last.shard_blocks().end) * last.k()
+        };
+        self.last_band().map_or(0, capacity) as usize
+    }
+
+    /// Whether rows can be written now; asks for a row segment when there is none, and for the next one before the open one is full.
+    pub(super) fn rows_ready(&mut self) -> bool {
+        if !self.shared.store.rows_possible() {
+            return false;
+        }
+        let held = self.rows.and_then(|number| self.row_segments.get(&number)).map_or(0, |rows| rows.held.bytes());
+        if self.rows_capacity() == 0 || (held as u64 >= SMALL_SEGMENT_BYTES && self.shared.memory.is_short()) {
+            self.next_rows();
+        }
+        // What crosses the end of the open segment goes on in the next one, and not through the journal.
+        let crossing = self.rows_capacity() <= ROWS_BLOCKS_MAX;
+        let wanted = self.rows.is_none() || (crossing && self.spare_rows.is_none());
+        if wanted && !self.rows_opening {
+            self.open_rows();
+        }
+        self.rows.is_some()
+    }
+
+    /// Freezes the open row segment; the one opened ahead takes its place.
+    pub(super) fn next_rows(&mut self) {
+        self.freeze_rows();
+        self.rows = self.spare_rows.take();
+        if let Some(number) = self.rows {
+            self.publish_rows(number);
+        }
+    }
+
+    fn open_rows(&mut self) {
+        self.rows_opening = true;
+        let name = self.shared.new_name();
+        let open = self.shared.store.open_rows(name);
+        self.cx.push(async move { Event::Write(WriteEvent::RowsOpened { name, result: open.await }) });
+    }
+
+    pub(super) fn rows_opened(&mut self, name: SegmentName, result: Result<Arc<dyn RowWriter>, StoreError>) {
+        self.rows_opening = false;
+        // Without rows writes go through the journal: nothing to report.
+        let Ok(writer) = result else { return };
+        if name.number < self.border {
+            // A checkpoint cut the log meanwhile and does not know this name: a new owner would not look at it.
+            return;
+        }
+        let segment = RowSegment {
+            name,
+            writer,
+            last: Band::new(self.shared.store.data_shards(name.pg), 0..0),
+            acknowledged: Vec::new(),
+            acknowledged_blocks: 0,
+            flushed: 0,
+            lost: Vec::new(),
+            held: MemoryCharge::new(&self.shared.memory),
+            dirty: false,
+            pending: 0,
+            frozen: false,
+            failed: false,
+            stage: Stage::Open,
+        };
+        self.row_segments.insert(name.number, segment);
+        if self.rows.is_some() {
+            self.spare_rows = Some(name.number);
+        } else {
+            self.rows = Some(name.number);
+            self.publish_rows(name.number);
+        }
+    }
+
+    /// Readers learn of a row segment, before anything is written to it.
+    fn publish_rows(&self, number: u64) {
+        let Some(rows) = self.row_segments.get(&number) else { return };
+        let open = OpenSegment::Rows { name: rows.name, segment_bytes: 0, kept: Vec::new(), stranded: None };
+        self.shared.open.insert(number, open);
+    }
+
+    /// Freezes the open row segment and forgets the one opened ahead: later rows get a name that is given from now on.
+    pub(super) fn rotate_rows(&mut self) {
+        self.freeze_rows();
+        if let Some(number) = self.spare_rows.take() {
+            self.forget_unused(number);
+        }
+    }
+
+    fn freeze_rows(&mut self) {
+        self.rows_chunk = None;
+        let Some(number) = self.rows.take() else { return };
+        if !self.forget_unused(number) {
+            self.row_segments.get_mut(&number).expect("the open row segment").frozen = true;
+        }
+    }
+
+    /// Forgets a row segment to which nothing was ever written: its name is simply never used.
+    fn forget_unused(&mut self, number: u64) -> bool {
+        let unused = self.row_segments.get(&number).is_some_and(|rows| rows.last.blocks() == 0);
+        if unused {
+            self.row_segments.remove(&number);
+            self.shared.open.remove(number);
+        }
+        unused
+    }
+
+    pub(super) fn rows_written(&mut self, batch: u64, result: Result<(), StoreError>) {
+        let Some(index) = self.in_flight.iter().position(|waiting| waiting.id == batch) else { return };
+        match result {
+            Ok(()) => {
+                if let Some(rows) = &mut self.in_flight[index].rows {
+                    rows.is_written = true;
+                }
+                // Opened ahead, so that the next large write finds rows ready.
+                if self.rows.is_some() && self.rows_capacity() == 0 {
+                    self.rows_ready();
+                }
+            }
+            Err(error) => {
+                tracing::warn!(volume = %self.shared.id, %error, "a row write failed");
+                if let Some(rows) = &self.in_flight[index].rows {
+                    let number = rows.number;
+                    self.fail_row_segment(number);
+                }
+            }
+        }
+    }
+
+    pub(super) fn rows_acknowledged(&mut self, extent: &BatchRows, changes: &[Change]) {
+        if let Some(rows) = self.row_segments.get_mut(&extent.number) {
+            rows.acknowledged_blocks = extent.band.shard_blocks().end;
+            rows.pending -= 1;
+            rows.dirty = true;
+            rows.acknowledged.extend_from_slice(changes);
+        }
+    }
+
+    /// A device of a row segment did not flush. What the round marked clean is not stable: a flush waits until it is sealed
+    /// elsewhere.
+    pub(super) fn row_flush_failed(&mut self) {
+        for rows in self.row_segments.values_mut() {
+            rows.dirty = true;
+            // A seal that runs ends well, flushed, or evacuates.
+            rows.failed |= matches!(rows.stage, Stage::Sealing);
+        }
+        self.fail_rows();
+    }
+
+    /// Fails every row segment that is still being written: a device of one of them failed.
+    fn fail_rows(&mut self) {
+        if let Some(number) = self.spare_rows.take() {
+            self.forget_unused(number);
+        }
+        let open: Vec<u64> =
+            self.row_segments.iter().filter(|(_, rows)| matches!(rows.stage, Stage::Open)).map(|(&n, _)| n).collect();
+        for number in open {
+            self.fail_row_segment(number);
+        }
+    }
+
+    /// A row segment takes no more: what is acknowledged in it is sealed elsewhere, what is not goes to the journal.
+    fn fail_row_segment(&mut self, number: u64) {
+        let Some(rows) = self.row_segments.get_mut(&number) else { return };
+        if rows.failed || !matches!(rows.stage, Stage::Open) {
+            return;
+        }
+        rows.failed = true;
+        rows.frozen = true;
+        rows.pending = 0;
+        if self.rows == Some(number) {
+            self.rows = None;
+        }
+        while let Some(index) =
+            self.in_flight.iter().position(|batch| batch.rows.as_ref().is_some_and(|rows| rows.number == number))
+        {
+            self.rejournal(index);
+        }
+    }
+
+    /// Device flushes that make acknowledged rows stable, one per device. Marks them clean: a later acknowledgement makes
+    /// them dirty again.
+    pub(super) fn row_flush_requests(&mut self) -> Vec<FlushRequest> {
+        let mut requests: Vec<FlushRequest> = Vec::new();
+        for rows in self.row_segments.values_mut() {
+            if !rows.wants_flush() {
+                continue;
+            }
+            rows.dirty = false;
+            for request in rows.writer.flush_requests() {
+                let same = |other: &&mut FlushRequest| {
+                    (other.device, other.incarnation) == (request.device, request.incarnation)
+                };
+                match requests.iter_mut().find(same) {
+                    Some(other) => other.shards.extend(request.shards),
+                    None => requests.push(request),
+                }
+            }
+        }
+        requests
+    }
+}

@@ -1,0 +1,357 @@
+//! Sealing (P6): writes the shards of a frozen segment, and then enters its name in the manifest of every member.
+
+use super::journal::Stage;
+use super::{WriteEvent, Writer};
+use crate::index::Change;
+use crate::segment::compressed::Saving;
+use crate::segment::{Band, Footer};
+use crate::store::{GroupLoss, Holes, RowWriter, StoreError};
+use crate::volume::context::Event;
+use crate::volume::repair::lost_rows::{OpenRows, list_as_lost};
+use crate::volume::segments::compression::compress;
+use crate::volume::segments::footers::{
+    BlockRef, changes_of, describe_moved, describe_rows, encode_footer, footer_of, newest_of_each,
+};
+use crate::volume::segments::memory::MemoryCharge;
+use crate::volume::segments::open::RecordMemory;
+use crate::volume::shared::{Shared, count};
+use futures::FutureExt;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::Buf;
+use xsan_types::{BLOCK_BYTES, SealedSegment, SegmentName, SetId};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+/// How long to wait for nodes to come back before a seal is tried again, if no change is reported; doubles with every try.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(16);
+/// Blocks read at once when rows are written elsewhere.
+const EVACUATE_BLOCKS: usize = 256;
+
+/// What other jobs must know about a segment that was sealed.
+pub struct SealOutcome {
+    /// The row segment that failed, and whose blocks this one holds. That name is never listed.
+    pub replaces: Option<SegmentName>,
+    /// Shards are missing.
+    pub is_degraded: bool,
+}
+
+/// A segment whose shards are written.
+pub struct Written {
+    pub sealed: SealedSegment,
+    pub holes: Holes,
+    /// Where its blocks stand now, if that is not where they stood.
+    pub changes: Vec<Change>,
+    /// Blocks of rows that were lost before. It has zeroes in their place, which fail their checksums.
+    pub lost: Vec<BlockRef>,
+}
+
+impl Writer {
+    /// Starts the seal of everything that can be sealed.
+    pub fn start_seals(&mut self) {
+        let ready: Vec<u64> = self.segments.iter().filter(|(_, s)| s.can_seal()).map(|(&n, _)| n).collect();
+        for number in ready {
+            let segment = self.segments.get_mut(&number).expect("just listed");
+            if segment.end == 0 {
+                self.segments.remove(&number);
+                self.shared.open.remove(number);
+                continue;
+            }
+            segment.stage = Stage::Sealing;
+            let footer = Footer {
+                segment: segment.name,
+                entries: std::mem::take(&mut segment.entries),
+                crcs: std::mem::take(&mut segment.crcs),
+            };
+            let records = segment.records.clone();
+            let shared = Arc::clone(&self.shared);
+            self.spawn_seal(number, async move {
+                let Body { pieces, sealed, changes } = sealed_body(&shared, footer, records);
+                let (sealed, pieces) = if shared.compresses() {
+                    compress(&shared, Saving::Eighth, sealed, pieces).await
+                } else {
+                    (sealed, pieces)
+                };
+                let holes = seal_until_done(&shared, sealed.name, &pieces).await?;
+                Some(Written { sealed, holes, changes, lost: Vec::new() })
+            });
+        }
+        let ready: Vec<u64> = self.row_segments.iter().filter(|(_, s)| s.can_seal()).map(|(&n, _)| n).collect();
+        for number in ready {
+            self.seal_rows(number);
+        }
+    }
+
+    fn seal_rows(&mut self, number: u64) {
+        let rows = self.row_segments.get_mut(&number).expect("a row segment");
+        rows.stage = Stage::Sealing;
+        let flushed = rows.acknowledged.iter().take(rows.flushed).copied().filter_map(BlockRef::of);
+        let work = RowSeal {
+            flushed: flushed.map(|block| block.place.position).collect(),
+            shared: Arc::clone(&self.shared),
+            name: rows.name,
+            last: rows.last,
+            writer: Arc::clone(&rows.writer),
+            blocks: std::mem::take(&mut rows.acknowledged).into_iter().filter_map(BlockRef::of).collect(),
+        };
+        let seal = work.run(rows.failed);
+        self.spawn_seal(number, seal);
+    }
+
+    /// Seals run in their own tasks, because they are CPU-intensive. `work` returns `None` if the owner has stopped.
+    fn spawn_seal(&self, number: u64, work: impl Future<Output = Option<Written>> + Send + 'static) {
+        let event = move |written| Event::Write(WriteEvent::ShardsWritten { number, written });
+        self.cx.spawn("volume-seal", Event::Nothing, work.map(move |written| written.map_or(Event::Nothing, event)));
+    }
+
+    fn stage_mut(&mut self, number: u64) -> Option<&mut Stage> {
+        let rows = self.row_segments.get_mut(&number).map(|rows| &mut rows.stage);
+        self.segments.get_mut(&number).map(|segment| &mut segment.stage).or(rows)
+    }
+
+    /// Shards of `number` are there: enter the name in the manifests (P6).
+    pub(super) fn shards_written(&mut self, number: u64, written: Written) {
+        let Written { mut sealed, holes, changes, lost } = written;
+        count(&self.shared.counters.seals, 1);
+        sealed.holes = holes.0.iter().fold(0, |bits, index| bits | 1 << index.0);
+        let stage = Stage::Manifest { sealed, holes, changes, answered: 0 };
+        if let Some(segment) = self.segments.get_mut(&number) {
+            segment.stage = stage;
+        } else if let Some(rows) = self.row_segments.get_mut(&number) {
+            (rows.stage, rows.lost) = (stage, lost);
+        }
+        self.send_sealed(number, sealed);
+    }
+
+    /// Asks every member to enter a name; while the set changes, later.
+    pub(super) fn send_sealed(&mut self, number: u64, sealed: SealedSegment) {
+        if self.sets.is_changing() {
+            return;
+        }
+        for (member, at) in self.set.members.iter().enumerate() {
+            let (set, call) = (self.set.id, self.shared.store.sealed(at.at, sealed));
+            self.cx.push(async move { Event::Write(WriteEvent::Entered { set, member, number, result: call.await }) });
+        }
+    }
+
+    pub(super) fn entered(
+        &mut self,
+        set: SetId,
+        member: usize,
+        number: u64,
+        result: Result<(), StoreError>,
+    ) -> Option<SealOutcome> {
+        if set != self.set.id {
+            return None;
+        }
+        if let Err(error) = result {
+            self.member_failed(member, &error);
+            return None;
+        }
+        let members = self.set.members.len();
+        let Stage::Manifest { answered, .. } = self.stage_mut(number)? else { return None };
+        *answered += 1;
+        (*answered == members).then(|| self.sealed(number))
+    }
+
+    /// The segment is sealed: readers find it in the store from now on.
+    pub(super) fn sealed(&mut self, number: u64) -> SealOutcome {
+        let (stage, lost, replaces) = match self.segments.remove(&number) {
+            Some(segment) => (segment.stage, Vec::new(), None),
+            None => {
+                let rows = self.row_segments.remove(&number).expect("a sealed segment was unsealed before");
+                for segment in self.segments.values_mut() {
+                    segment.rows.retain(|&pointed| pointed != number);
+                }
+                let replaces = rows.failed_over().then_some(rows.name);
+                (rows.stage, rows.lost, replaces)
+            }
+        };
+        let Stage::Manifest { sealed, holes, mut changes, .. } = stage else {
+            unreachable!("sealed after its manifests")
+        };
+        let is_degraded = !holes.0.is_empty() || !lost.is_empty();
+        // First the live list, then the open table: a reader that misses it here finds it there.
+        self.shared.index.segment_sealed(sealed, holes.0);
+        if !lost.is_empty() {
+            changes.extend(list_as_lost(&self.shared.index, &*self.shared.store, self.shared.new_name(), &lost));
+        }
+        match changes.as_slice() {
+            [] => self.shared.open.remove(number),
+            changes => self.shared.open.replace(number, || self.shared.index.apply(changes)),
+        }
+        self.manifest.push(sealed);
+        SealOutcome { replaces, is_degraded }
+    }
+}
+
+/// What a journal segment becomes when it is sealed.
+struct Body {
+    /// Dense blocks, then the footer.
+    pieces: Vec<Buf>,
+    sealed: SealedSegment,
+    /// Where its blocks stand now, if that is not where they stood.
+    changes: Vec<Change>,
+}
+
+/// A block that was written again in the same segment is left out: whoever has the segment has the newer one.
+fn sealed_body(shared: &Shared, mut footer: Footer, records: Vec<RecordMemory>) -> Body {
+    let is_newest = newest_of_each(&footer);
+    let replaced = is_newest.iter().filter(|is_newest| !**is_newest).count();
+    let mut changes = Vec::new();
+    if replaced > 0 {
+        count(&shared.counters.replaced_blocks, replaced as u64);
+        footer = footer_of(&footer, &is_newest);
+        changes = changes_of(&footer);
+    }
+    let mut pieces = Vec::with_capacity(records.len() + 1);
+    for record in records {
+        let data = record.bytes.slice(record.header_bytes as usize..);
+        let first = record.first_block as usize;
+        let mut from = 0;
+        for run in is_newest[first..first + data.len() / BLOCK].chunk_by(|a, b| a == b) {
+            let to = from + run.len() * BLOCK;
+            if run[0] {
+                pieces.push(data.slice(from..to));
+            }
+            from = to;
+        }
+    }
+    let (tail, sealed) = encode_footer(shared, &footer);
+    pieces.push(tail);
+    Body { pieces, sealed, changes }
+}
+
+/// Repeats what a seal needs until it is done, for as long as it takes: too few positions can be reached or there is no space,
+/// and the bytes are safe on the open replicas meanwhile. At once when nodes change, else after a pause that grows.
+/// `None`: the owner has stopped.
+async fn until_done<T, F: Future<Output = Result<T, StoreError>>>(
+    shared: &Shared,
+    segment: SegmentName,
+    call: impl Fn() -> F,
+) -> Option<T> {
+    let mut pause = RETRY_AFTER;
+    loop {
+        let mut changes = shared.store.changes();
+        let error = match call().await {
+            Ok(done) => return Some(done),
+            Err(_) if shared.is_stopped() => return None,
+            Err(error) => error,
+        };
+        if shared.should_log_stalled_seal() {
+            match error {
+                StoreError::Corrupt { .. } => {
+                    tracing::error!(%segment, %error, "an open segment is damaged; sealing is postponed")
+                }
+                _ => tracing::warn!(%segment, %error, "seal waits"),
+            }
+        }
+        let changed = shared.env.timeout(pause, changes.changed()).await.is_some();
+        pause = if changed { RETRY_AFTER } else { (pause * 2).min(RETRY_AFTER_MAX) };
+    }
+}
+
+async fn seal_until_done(shared: &Shared, name: SegmentName, body: &[Buf]) -> Option<Holes> {
+    until_done(shared, name, || shared.store.seal(name, body.to_vec())).await
+}
+
+/// The seal of a row segment.
+struct RowSeal {
+    shared: Arc<Shared>,
+    name: SegmentName,
+    last: Band,
+    writer: Arc<dyn RowWriter>,
+    /// Those that are acknowledged.
+    blocks: Vec<BlockRef>,
+    /// The positions of those that are flushed.
+    flushed: BTreeSet<u32>,
+}
+
+impl RowSeal {
+    /// `None`: the owner has stopped.
+    async fn run(mut self, failed: bool) -> Option<Written> {
+        self.blocks.sort_by_key(|block| block.place.position);
+        if !failed {
+            match self.finish().await {
+                Ok(sealed) => {
+                    return Some(Written { sealed, holes: Holes::default(), changes: Vec::new(), lost: Vec::new() });
+                }
+                Err(error) => tracing::warn!(segment = %self.name, %error, "finishing rows failed"),
+            }
+        }
+        self.evacuate().await
+    }
+
+    /// Fills the last row with zeroes, and puts the footer behind it.
+    async fn finish(&self) -> Result<SealedSegment, StoreError> {
+        let rest = self.last.rest_of_row();
+        if rest.blocks() > 0 {
+            let zeroes = self.shared.buffers.get_zeroed(rest.blocks() as usize * BLOCK).freeze();
+            self.writer.append(rest, vec![zeroes]).await?;
+        }
+        let footer = describe_rows(self.name, &self.blocks, (self.last.segment_bytes() / BLOCK_BYTES) as u32);
+        let (tail, sealed) = encode_footer(&self.shared, &footer);
+        self.writer.finish(tail).await.map(|()| sealed)
+    }
+
+    /// Takes what is acknowledged from memory, or reads it back, and seals it under a new name, versions kept.
+    /// The old name is never listed. It is deleted when a registered checkpoint has decided it, not before: until the new name
+    /// stands in the manifests, a new owner needs the rows (P7).
+    async fn evacuate(self) -> Option<Written> {
+        let name = self.shared.new_name();
+        let (mut body, mut lost) = (Vec::new(), Vec::new());
+        let mut held = MemoryCharge::new(&self.shared.memory);
+        let kept = |block: &BlockRef| self.shared.open.block(&block.place);
+        let is_flushed = |block: &BlockRef| self.flushed.contains(&block.place.position);
+        let goes_on = |a: &BlockRef, b: &BlockRef| {
+            a.place.position + 1 == b.place.position && is_flushed(a) == is_flushed(b) && kept(a).or(kept(b)).is_none()
+        };
+        for chunk in self.blocks.chunk_by(goes_on).flat_map(|run| run.chunks(EVACUATE_BLOCKS)) {
+            if let Some(bytes) = kept(&chunk[0]) {
+                body.push(bytes);
+                continue;
+            }
+            held.add(chunk.len() * BLOCK);
+            let is_loss_sure = is_flushed(&chunk[0]) || !lost.is_empty();
+            match until_done(&self.shared, self.name, || self.read_back(chunk, is_loss_sure)).await? {
+                Some(bytes) => body.push(bytes),
+                None => self.rescue(chunk, &mut body, &mut lost).await?,
+            }
+        }
+        let (footer, changes) = describe_moved(name, &self.blocks);
+        let (tail, sealed) = encode_footer(&self.shared, &footer);
+        body.push(tail);
+        let holes = seal_until_done(&self.shared, name, &body).await?;
+        Some(Written { sealed, holes, changes, lost })
+    }
+
+    fn rows(&self) -> OpenRows {
+        OpenRows { name: self.name, bytes: self.last.segment_bytes() }
+    }
+
+    /// `None`: they are gone with too many disks. Rows that may have gone with the power (R7) are left to a new owner.
+    async fn read_back(&self, blocks: &[BlockRef], is_loss_sure: bool) -> Result<Option<Buf>, StoreError> {
+        let store = &*self.shared.store;
+        let read = self.rows().read(store, blocks).await;
+        if read.is_err() {
+            self.shared.open.note_stranded(self.name, self.shared.env.now());
+        }
+        match read {
+            Err(StoreError::NotFound) if is_loss_sure || store.group_loss(self.name.pg).await == GroupLoss::GivenUp => {
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    /// `None`: the owner has stopped.
+    async fn rescue(&self, blocks: &[BlockRef], body: &mut Vec<Buf>, lost: &mut Vec<BlockRef>) -> Option<()> {
+        for &block in blocks {
+            let left = until_done(&self.shared, self.name, || self.rows().rescue(&*self.shared.store, block)).await?;
+            lost.extend(left.is_none().then_some(block));
+            body.push(left.unwrap_or_else(|| self.shared.buffers.get_zeroed(BLOCK).freeze()));
+        }
+        Some(())
+    }
+}
