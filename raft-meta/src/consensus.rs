@@ -2,9 +2,10 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
+use crate::format::{COMMAND_BYTES_MAX, encode_command};
 use crate::state::MetaState;
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{ChangeToken, Generation, Register, RegisterChange, RegisterError, VolumeId};
 
@@ -44,6 +45,26 @@ pub trait Consensus: Send + Sync + 'static {
     fn copy_barrier(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
+}
+
+/// Sends a request to the task of a replica, and waits for its result.
+pub(crate) fn ask<R: Send + 'static, T: Send + 'static>(
+    requests: &mpsc::Sender<R>,
+    request: impl FnOnce(oneshot::Sender<Result<T, MetaError>>) -> R,
+) -> BoxFuture<'static, Result<T, MetaError>> {
+    let (answer, answered) = oneshot::channel();
+    let (requests, request) = (requests.clone(), request(answer));
+    Box::pin(async move {
+        requests.send(request).await.map_err(|_| MetaError::Closed)?;
+        // If the task ends with the request in its queue or in progress, the outcome is unknown.
+        answered.await.unwrap_or(Err(MetaError::NoAnswer))
+    })
+}
+
+/// Encodes a command for the log, unless it is too large.
+pub(crate) fn envelope_of(command: &Command) -> Result<Vec<u8>, MetaError> {
+    let envelope = encode_command(command);
+    if envelope.len() > COMMAND_BYTES_MAX { Err(MetaError::TooLarge { bytes: envelope.len() }) } else { Ok(envelope) }
 }
 
 /// The volume registers in the words of a volume's owner; implementing `lsm-block`'s `Registers` with it is delegation.

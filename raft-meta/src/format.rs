@@ -74,9 +74,9 @@ const LOG_MAGIC: [u8; 8] = *b"XSANMLOG";
 const SNAPSHOT_MAGIC: [u8; 8] = *b"XSANMSNP";
 const FRAME_MARKER: [u8; 4] = *b"XMLG";
 
-// Both files begin alike.
+// All metadata files begin alike.
 const VERSION_AT: usize = 8;
-const CRC_AT: usize = VERSION_AT + 4;
+pub(crate) const CRC_AT: usize = VERSION_AT + 4;
 const CLUSTER_AT: usize = CRC_AT + 4;
 /// Bytes before the first frame of a log.
 pub const LOG_HEADER_BYTES: usize = CLUSTER_AT + 16;
@@ -113,13 +113,12 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     array_at(bytes, at).map(u64::from_le_bytes)
 }
 
-/// CRC of `bytes` with the four bytes at `crc_at` taken as zeroes.
-pub(crate) fn crc_without(bytes: &[u8], crc_at: usize) -> Crc32c {
+/// Whether the CRC at `crc_at` is that of `bytes` with this field taken as zero.
+pub(crate) fn crc_holds(bytes: &[u8], crc_at: usize) -> bool {
     let mut copy = bytes.to_vec();
-    if let Some(field) = copy.get_mut(crc_at..crc_at + 4) {
-        field.fill(0);
-    }
-    crc32c(&copy)
+    let Some(field) = copy.get_mut(crc_at..crc_at + 4) else { return false };
+    field.fill(0);
+    u32_at(bytes, crc_at) == Some(crc32c(&copy).0)
 }
 
 /// Writes the CRC of `bytes` into its field, which is zero so far.
@@ -159,8 +158,8 @@ pub fn decode_command(envelope: &[u8], offset: u64) -> Result<Command, FormatErr
     }
 }
 
-/// The first 32 bytes of both files, CRC field empty.
-fn file_header(magic: [u8; 8], version: u16, cluster: ClusterId) -> Vec<u8> {
+/// The first 32 bytes of every metadata file, with an empty CRC field.
+pub(crate) fn file_header(magic: [u8; 8], version: u16, cluster: ClusterId) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(SNAPSHOT_HEADER_BYTES);
     bytes.extend_from_slice(&magic);
     bytes.extend_from_slice(&version.to_le_bytes());
@@ -169,7 +168,10 @@ fn file_header(magic: [u8; 8], version: u16, cluster: ClusterId) -> Vec<u8> {
     bytes
 }
 
-fn check_file_header(bytes: &[u8], file: &'static str, magic: [u8; 8], newest: u16) -> Result<ClusterId, FormatError> {
+type Header = Result<(ClusterId, u16), FormatError>;
+
+/// Returns the cluster and the version of a file. The checksum comes later, so that a newer file is not called damaged.
+pub(crate) fn read_header(bytes: &[u8], file: &'static str, magic: [u8; 8], newest: u16) -> Header {
     if array_at::<8>(bytes, 0) != Some(magic) {
         return Err(FormatError::Magic { file });
     }
@@ -178,7 +180,7 @@ fn check_file_header(bytes: &[u8], file: &'static str, magic: [u8; 8], newest: u
     if found == 0 || found > newest {
         return Err(FormatError::Version { file, found, newest });
     }
-    array_at(bytes, CLUSTER_AT).map(|id| ClusterId(u128::from_le_bytes(id))).ok_or_else(damaged)
+    array_at(bytes, CLUSTER_AT).map(|id| (ClusterId(u128::from_le_bytes(id)), found)).ok_or_else(damaged)
 }
 
 /// An empty log: its header.
@@ -194,9 +196,8 @@ pub fn encode_log_header(cluster: ClusterId) -> Vec<u8> {
 /// # Errors
 /// `Magic`, `Version`, `Damaged` (it is written in one piece with the file: a crash cannot tear it).
 pub fn decode_log_header(bytes: &[u8]) -> Result<ClusterId, FormatError> {
-    let cluster = check_file_header(bytes, LOG_FILE, LOG_MAGIC, LOG_VERSION)?;
-    let header = bytes.get(..LOG_HEADER_BYTES).unwrap_or_default();
-    if u32_at(header, CRC_AT) != Some(crc_without(header, CRC_AT).0) {
+    let (cluster, _) = read_header(bytes, LOG_FILE, LOG_MAGIC, LOG_VERSION)?;
+    if !crc_holds(bytes.get(..LOG_HEADER_BYTES).unwrap_or_default(), CRC_AT) {
         return Err(FormatError::Damaged { file: LOG_FILE, offset: 0 });
     }
     Ok(cluster)
@@ -258,7 +259,7 @@ pub fn frame_at(log: &[u8], offset: usize) -> Option<Frame<'_>> {
         return None;
     }
     let bytes = rest.get(..FRAME_HEADER_BYTES + payload)?;
-    if u32_at(bytes, FRAME_CRC_AT)? != crc_without(bytes, FRAME_CRC_AT).0 {
+    if !crc_holds(bytes, FRAME_CRC_AT) {
         return None;
     }
     let mut envelopes = Vec::new();
@@ -340,8 +341,8 @@ pub fn encode_snapshot(state: &MetaState, last_index: u64) -> Vec<u8> {
 /// `Magic`, `Version`, `Damaged` (it is replaced atomically: a crash cannot tear it), `Content`, `Rule`.
 pub fn decode_snapshot(bytes: &[u8]) -> Result<(MetaState, u64), FormatError> {
     let file = SNAPSHOT_FILE;
-    let cluster = check_file_header(bytes, file, SNAPSHOT_MAGIC, SNAPSHOT_VERSION)?;
-    if u32_at(bytes, CRC_AT) != Some(crc_without(bytes, CRC_AT).0) {
+    let (cluster, version) = read_header(bytes, file, SNAPSHOT_MAGIC, SNAPSHOT_VERSION)?;
+    if !crc_holds(bytes, CRC_AT) {
         return Err(FormatError::Damaged { file, offset: 0 });
     }
     let content = || FormatError::Content { file, offset: SNAPSHOT_HEADER_BYTES as u64 };
@@ -350,7 +351,6 @@ pub fn decode_snapshot(bytes: &[u8]) -> Result<(MetaState, u64), FormatError> {
     if u64_at(bytes, SNAPSHOT_LENGTH_AT) != Some(payload.len() as u64) {
         return Err(content());
     }
-    let version = u16_at(bytes, VERSION_AT).ok_or_else(content)?;
     let state = decode_state(payload, version, file)?.filter(|state| state.cluster == cluster).ok_or_else(content)?;
     state.check()?;
     Ok((state, index))

@@ -96,14 +96,16 @@ pub struct SnapshotReport {
 /// Decodes a snapshot. It is one checksummed piece: damaged, nothing of it is shown.
 #[must_use]
 pub fn inspect_snapshot(bytes: &[u8]) -> SnapshotReport {
-    match format::decode_snapshot(bytes) {
-        Ok((state, index)) => SnapshotReport { last_index: Some(index), state: Some(state), fault: None },
-        Err(error) => SnapshotReport { last_index: None, state: None, fault: Some(fault(&error)) },
-    }
+    SnapshotReport::new(format::decode_snapshot(bytes))
 }
 
-fn fault(error: &FormatError) -> String {
-    error.to_string()
+impl SnapshotReport {
+    pub(crate) fn new(read: Result<(MetaState, u64), FormatError>) -> Self {
+        match read {
+            Ok((state, index)) => Self { last_index: Some(index), state: Some(state), fault: None },
+            Err(error) => Self { last_index: None, state: None, fault: Some(error.to_string()) },
+        }
+    }
 }
 
 impl fmt::Display for LogItem {

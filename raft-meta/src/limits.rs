@@ -19,10 +19,7 @@ pub enum OnFull {
 
 impl fmt::Display for OnFull {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Error => "error",
-            Self::Wait => "wait",
-        })
+        self.serialize(f)
     }
 }
 

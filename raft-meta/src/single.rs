@@ -4,7 +4,7 @@
 //! answers: what was answered survives power loss, and a crash can lose only commands nobody heard of.
 
 use crate::command::{Command, Outcome};
-use crate::consensus::Consensus;
+use crate::consensus::{Consensus, ask, envelope_of};
 use crate::error::{FormatError, MetaError};
 use crate::format;
 use crate::state::MetaState;
@@ -115,31 +115,16 @@ impl SingleReplica {
             done.await.ok();
         }
     }
-
-    fn ask<T: Send + 'static>(
-        &self,
-        request: impl FnOnce(oneshot::Sender<Result<T, MetaError>>) -> Request,
-    ) -> BoxFuture<'static, Result<T, MetaError>> {
-        let (answer, answered) = oneshot::channel();
-        let (requests, request) = (self.requests.clone(), request(answer));
-        Box::pin(async move {
-            if requests.send(request).await.is_err() {
-                return Err(MetaError::Closed);
-            }
-            // The task ended with the request in its queue, or in the middle of it: nobody knows.
-            answered.await.unwrap_or(Err(MetaError::NoAnswer))
-        })
-    }
 }
 
 impl Consensus for SingleReplica {
     fn propose(&self, command: Command) -> BoxFuture<'static, Result<Outcome, MetaError>> {
-        let envelope = format::encode_command(&command);
-        if envelope.len() > format::COMMAND_BYTES_MAX {
-            let bytes = envelope.len();
-            return Box::pin(std::future::ready(Err(MetaError::TooLarge { bytes })));
+        match envelope_of(&command) {
+            Ok(envelope) => {
+                ask(&self.requests, |answer| Request::Propose { command: Box::new(command), envelope, answer })
+            }
+            Err(error) => Box::pin(std::future::ready(Err(error))),
         }
-        self.ask(|answer| Request::Propose { command: Box::new(command), envelope, answer })
     }
 
     fn read_barrier(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
@@ -156,7 +141,7 @@ impl Consensus for SingleReplica {
     }
 
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        self.ask(|answer| Request::Snapshot { answer })
+        ask(&self.requests, |answer| Request::Snapshot { answer })
     }
 }
 

@@ -54,14 +54,7 @@ impl NodeState {
 
 impl fmt::Display for NodeState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Joining => "joining",
-            Self::Up => "up",
-            Self::Suspect => "suspect",
-            Self::Down => "down",
-            Self::Draining => "draining",
-            Self::Removed => "removed",
-        })
+        self.serialize(f)
     }
 }
 
@@ -108,10 +101,7 @@ pub enum AckPolicy {
 
 impl fmt::Display for AckPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Replicated => "replicated",
-            Self::Persisted => "persisted",
-        })
+        self.serialize(f)
     }
 }
 

@@ -19,10 +19,7 @@ pub enum UnprotectedWrites {
 
 impl fmt::Display for UnprotectedWrites {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Allow => "allow",
-            Self::Wait => "wait",
-        })
+        self.serialize(f)
     }
 }
 

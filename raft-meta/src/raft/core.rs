@@ -6,9 +6,9 @@
 
 use crate::command::Outcome;
 use crate::error::{FormatError, MetaError};
-use crate::raft::entry::{LogEntry, Payload, ReplicaId, Role, Step};
+use crate::raft::entry::{LogEntry, Payload, ReplicaId, Role, Step, encode_steps};
 use crate::raft::format::{HardState, encode_raft_snapshot};
-use crate::raft::library::{MemoryLog, change_context, from_message, logger, to_conf_change, to_entry, to_message};
+use crate::raft::library::{MemoryLog, from_message, logger, to_conf_change, to_entry, to_message};
 use crate::raft::machine::{Configuration, Machine, Member};
 use crate::raft::message::{Agreement, Body, ENTRIES_BYTES_MAX, Kind, Message, MessageError, encode};
 use crate::raft::requests::{Lead, Proposals, Reads, Ticket};
@@ -421,7 +421,7 @@ impl Core {
         if let Some(step) = steps.iter().find(|step| step.role != Role::Learner && !known(step)) {
             return Err(MembershipError::Role(step.replica));
         }
-        let context = change_context(steps);
+        let context = encode_steps(steps);
         self.node.propose_conf_change(context, to_conf_change(steps)).map_err(|_| MembershipError::Busy)
     }
 

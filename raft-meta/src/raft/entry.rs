@@ -157,28 +157,16 @@ pub(crate) fn decode_steps(bytes: &[u8]) -> Option<Vec<Step>> {
 pub(crate) fn put_entry(bytes: &mut Vec<u8>, entry: &LogEntry) {
     bytes.put_u64(entry.index);
     bytes.put_u64(entry.term);
-    match &entry.payload {
-        Payload::Empty => {
-            bytes.put_u8(0);
-            bytes.put_len(0);
-        }
-        Payload::Command { origin, envelope } => {
-            bytes.put_u8(1);
-            bytes.put_len(ORIGIN_BYTES + envelope.len());
-            bytes.put(&origin.encode());
-            bytes.put(envelope);
-        }
-        Payload::Change(steps) => {
-            let body = encode_steps(steps);
-            bytes.put_u8(2);
-            bytes.put_len(body.len());
-            bytes.put(&body);
-        }
-        Payload::Leave => {
-            bytes.put_u8(3);
-            bytes.put_len(0);
-        }
-    }
+    let (kind, head, tail): (u8, Vec<u8>, &[u8]) = match &entry.payload {
+        Payload::Empty => (0, Vec::new(), &[]),
+        Payload::Command { origin, envelope } => (1, origin.encode(), envelope),
+        Payload::Change(steps) => (2, encode_steps(steps), &[]),
+        Payload::Leave => (3, Vec::new(), &[]),
+    };
+    bytes.put_u8(kind);
+    bytes.put_len(head.len() + tail.len());
+    bytes.put(&head);
+    bytes.put(tail);
 }
 
 /// Takes an entry from the front.

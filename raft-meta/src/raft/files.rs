@@ -188,17 +188,14 @@ async fn refuse_existing(directory: &Arc<dyn Directory>) -> Result<(), FormatErr
             return Err(FormatError::Exists);
         }
     }
-    match directory.read(RAFT_LOG_FILE).await? {
-        // A creation that was cut short wrote nothing but the start of a log. More means that a snapshot is lost.
-        Some(bytes) if !is_unused(&decode_raft_log(&bytes)?) => {
-            Err(FormatError::SnapshotMissing { file: RAFT_SNAPSHOT_FILE })
-        }
-        _ => Ok(()),
-    }
+    refuse_used_log(directory.read(RAFT_LOG_FILE).await?)
 }
 
-fn is_unused(log: &RaftLog) -> bool {
-    log.header.start == 0 && log.frames <= 1 && log.entries.is_empty()
+/// Checks a log without a snapshot. An interrupted creation wrote only the start of a log; more means that a snapshot is lost.
+fn refuse_used_log(log: Option<Vec<u8>>) -> Result<(), FormatError> {
+    let Some(log) = log.map(|bytes| decode_raft_log(&bytes)).transpose()? else { return Ok(()) };
+    let is_unused = log.header.start == 0 && log.frames <= 1 && log.entries.is_empty();
+    if is_unused { Ok(()) } else { Err(FormatError::SnapshotMissing { file: RAFT_SNAPSHOT_FILE }) }
 }
 
 /// The snapshot comes last: a log without one is a creation that was cut short, and is made anew.
@@ -220,12 +217,8 @@ pub(crate) async fn open(directory: Arc<dyn Directory>) -> Result<(Files, Stored
     let snapshot = directory.read(RAFT_SNAPSHOT_FILE).await?;
     let log = directory.read(RAFT_LOG_FILE).await?;
     let Some(snapshot) = snapshot else {
-        return match log {
-            Some(bytes) if !is_unused(&decode_raft_log(&bytes)?) => {
-                Err(FormatError::SnapshotMissing { file: RAFT_SNAPSHOT_FILE })
-            }
-            _ => Err(FormatError::Absent),
-        };
+        refuse_used_log(log)?;
+        return Err(FormatError::Absent);
     };
     let machine = decode_raft_snapshot(&snapshot)?;
     let log = decode_raft_log(&log.ok_or(FormatError::LogMissing)?)?;

@@ -4,7 +4,9 @@
 //! bytes; nothing allocates more than the input is long.
 
 use crate::error::FormatError;
-use crate::format::{NUMBER_MAX, SNAPSHOT_VERSION, crc_without, seal};
+use crate::format::{
+    CRC_AT, LOG_HEADER_BYTES as COMMON_BYTES, NUMBER_MAX, SNAPSHOT_VERSION, crc_holds, file_header, read_header, seal,
+};
 use crate::migration::snapshot::{decode_state, put_state};
 use crate::raft::bytes::{Put, Reader};
 use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, ReplicaId, put_entry, read_entries};
@@ -30,11 +32,6 @@ const LOG_MAGIC: [u8; 8] = *b"XSANRLOG";
 const SNAPSHOT_MAGIC: [u8; 8] = *b"XSANRSNP";
 const FRAME_MARKER: [u8; 4] = *b"XRLG";
 
-// Both files begin alike.
-const VERSION_AT: usize = 8;
-const CRC_AT: usize = VERSION_AT + 4;
-const CLUSTER_AT: usize = CRC_AT + 4;
-const COMMON_BYTES: usize = CLUSTER_AT + 16;
 /// Bytes before the first frame of a log.
 pub const RAFT_LOG_HEADER_BYTES: usize = COMMON_BYTES + 8 + 8 + 8 + 8;
 
@@ -73,33 +70,6 @@ pub struct HardState {
     pub vote: u64,
     /// Everything up to here was agreed, as far as it knew.
     pub commit: u64,
-}
-
-fn file_header(magic: [u8; 8], version: u16, cluster: ClusterId) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(RAFT_LOG_HEADER_BYTES);
-    bytes.put(&magic);
-    bytes.put_u16(version);
-    bytes.put(&[0; 2 + 4]);
-    bytes.put(&cluster.0.to_le_bytes());
-    bytes
-}
-
-/// Checks magic and version, in this order, so that a newer file is called newer and not damaged.
-fn check_header(bytes: &[u8], file: &'static str, magic: [u8; 8], newest: u16) -> Result<ClusterId, FormatError> {
-    let mut reader = Reader::new(bytes);
-    if reader.take(8) != Some(&magic) {
-        return Err(FormatError::Magic { file });
-    }
-    let damaged = FormatError::Damaged { file, offset: 0 };
-    let Some(found) = reader.u16() else { return Err(damaged) };
-    if found == 0 || found > newest {
-        return Err(FormatError::Version { file, found, newest });
-    }
-    reader.take(2 + 4).and_then(|_| reader.u128()).map(ClusterId).ok_or(damaged)
-}
-
-fn crc_holds(bytes: &[u8], crc_at: usize) -> bool {
-    bytes.get(crc_at..crc_at + 4) == Some(&crc_without(bytes, crc_at).0.to_le_bytes()[..])
 }
 
 /// Whether the checksum of a snapshot, or of a log's header, holds. It distinguishes a newer version from a damaged version field.
@@ -228,7 +198,7 @@ pub struct RaftLog {
 /// # Errors
 /// `Magic`, `Version`, `Damaged` (it is written in one piece with the file: a crash cannot tear it).
 pub fn decode_raft_log_header(bytes: &[u8]) -> Result<LogHeader, FormatError> {
-    let cluster = check_header(bytes, RAFT_LOG_FILE, LOG_MAGIC, RAFT_LOG_VERSION)?;
+    let (cluster, _) = read_header(bytes, RAFT_LOG_FILE, LOG_MAGIC, RAFT_LOG_VERSION)?;
     let damaged = FormatError::Damaged { file: RAFT_LOG_FILE, offset: 0 };
     let Some(header) = bytes.get(..RAFT_LOG_HEADER_BYTES).filter(|header| crc_holds(header, CRC_AT)) else {
         return Err(damaged);
@@ -332,13 +302,11 @@ pub fn encode_raft_snapshot(machine: &Machine) -> Vec<u8> {
 /// `Magic`, `Version`, `Damaged` (it is replaced atomically: a crash cannot tear it), `Content`, `Rule`.
 pub fn decode_raft_snapshot(bytes: &[u8]) -> Result<Machine, FormatError> {
     let file = RAFT_SNAPSHOT_FILE;
-    let cluster = check_header(bytes, file, SNAPSHOT_MAGIC, SNAPSHOT_VERSION)?;
+    let (cluster, version) = read_header(bytes, file, SNAPSHOT_MAGIC, SNAPSHOT_VERSION)?;
     if !crc_holds(bytes, CRC_AT) {
         return Err(FormatError::Damaged { file, offset: 0 });
     }
     let content = FormatError::Content { file, offset: COMMON_BYTES as u64 };
-    let version =
-        bytes.get(VERSION_AT..VERSION_AT + 2).and_then(|bytes| bytes.try_into().ok()).map_or(0, u16::from_le_bytes);
     let machine = read_machine(Reader::new(bytes.get(COMMON_BYTES..).unwrap_or_default()), version).transpose()?;
     let machine = machine.filter(|machine| machine.state.cluster == cluster).ok_or(content)?;
     machine.state.check()?;

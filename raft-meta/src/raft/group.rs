@@ -4,10 +4,9 @@
 //! voter sets no timer, a larger one ticks as often as its heartbeat needs.
 
 use crate::command::{Command, Outcome};
-use crate::consensus::Consensus;
+use crate::consensus::{Consensus, ask, envelope_of};
 use crate::copy::{History, Position, Update};
 use crate::error::{FormatError, MetaError};
-use crate::format::{COMMAND_BYTES_MAX, encode_command};
 use crate::raft::core::{self, Answer, Core, Fault, MembershipError, Status, Ticks, Write};
 use crate::raft::entry::{ReplicaId, Role, Step};
 use crate::raft::files::{self, Files};
@@ -354,21 +353,6 @@ impl RaftGroup {
             done.await.ok();
         }
     }
-
-    fn ask<T: Send + 'static>(
-        &self,
-        request: impl FnOnce(oneshot::Sender<Result<T, MetaError>>) -> Request,
-    ) -> BoxFuture<'static, Result<T, MetaError>> {
-        let (answer, answered) = oneshot::channel();
-        let (requests, request) = (self.requests.clone(), request(answer));
-        Box::pin(async move {
-            if requests.send(request).await.is_err() {
-                return Err(MetaError::Closed);
-            }
-            // The task ended with the request in its queue, or in the middle of it: nobody knows.
-            answered.await.unwrap_or(Err(MetaError::NoAnswer))
-        })
-    }
 }
 
 /// Never 0, which means nobody.
@@ -378,16 +362,14 @@ fn draw_replica(env: &Env) -> ReplicaId {
 
 impl Consensus for RaftGroup {
     fn propose(&self, command: Command) -> BoxFuture<'static, Result<Outcome, MetaError>> {
-        let envelope = encode_command(&command);
-        if envelope.len() > COMMAND_BYTES_MAX {
-            let bytes = envelope.len();
-            return Box::pin(std::future::ready(Err(MetaError::TooLarge { bytes })));
+        match envelope_of(&command) {
+            Ok(envelope) => ask(&self.requests, |answer| Request::Propose { envelope, answer }),
+            Err(error) => Box::pin(std::future::ready(Err(error))),
         }
-        self.ask(|answer| Request::Propose { envelope, answer })
     }
 
     fn read_barrier(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        self.ask(|answer| Request::Read { answer })
+        ask(&self.requests, |answer| Request::Read { answer })
     }
 
     fn view(&self) -> Arc<MetaState> {
@@ -399,7 +381,7 @@ impl Consensus for RaftGroup {
     }
 
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        self.ask(|answer| Request::Snapshot { answer })
+        ask(&self.requests, |answer| Request::Snapshot { answer })
     }
 }
 

@@ -6,6 +6,7 @@ use crate::raft::entry::{LogEntry, Payload};
 use crate::raft::format::{
     RAFT_LOG_HEADER_BYTES, RaftFrame, decode_raft_log_header, decode_raft_snapshot, next_frame_at, raft_frame_at,
 };
+use crate::raft::machine::Machine;
 use serde::Serialize;
 use std::fmt;
 
@@ -136,30 +137,14 @@ pub struct GroupSnapshotReport {
 /// Decodes a snapshot. It is one checksummed piece: damaged, nothing of it is shown.
 #[must_use]
 pub fn inspect_group_snapshot(bytes: &[u8]) -> GroupSnapshotReport {
-    match decode_raft_snapshot(bytes) {
-        Ok(machine) => {
-            let nodes: Vec<String> =
-                machine.members.iter().map(|(replica, member)| format!("{replica} on {}", member.node)).collect();
-            let members = format!(
-                "entry {} of term {}, digest {:016x}; {:?}; members: {}",
-                machine.index,
-                machine.term,
-                machine.digest,
-                machine.configuration,
-                nodes.join(", ")
-            );
-            let state = Some(machine.state.as_ref().clone());
-            GroupSnapshotReport {
-                members,
-                state: SnapshotReport { last_index: Some(machine.index), state, fault: None },
-            }
-        }
-        Err(error) => {
-            let fault = Some(error.to_string());
-            let state = SnapshotReport { last_index: None, state: None, fault };
-            GroupSnapshotReport { members: String::new(), state }
-        }
-    }
+    let read = decode_raft_snapshot(bytes);
+    let members = read.as_ref().map(|Machine { index, term, digest, configuration, members, .. }| {
+        let nodes: Vec<_> = members.iter().map(|(replica, member)| format!("{replica} on {}", member.node)).collect();
+        format!("entry {index} of term {term}, digest {digest:016x}; {configuration:?}; members: {}", nodes.join(", "))
+    });
+    let members = members.unwrap_or_default();
+    let state = SnapshotReport::new(read.map(|machine| (machine.state.as_ref().clone(), machine.index)));
+    GroupSnapshotReport { members, state }
 }
 
 impl fmt::Display for GroupLogItem {

@@ -174,11 +174,6 @@ pub(crate) fn to_conf_change(steps: &[Step]) -> ConfChangeV2 {
     change
 }
 
-/// The context that a proposed change carries; what replicas read.
-pub(crate) fn change_context(steps: &[Step]) -> Vec<u8> {
-    encode_steps(steps)
-}
-
 pub(crate) fn to_entry(entry: &LogEntry) -> Entry {
     let mut result = Entry::default();
     (result.index, result.term) = (entry.index, entry.term);
