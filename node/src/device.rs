@@ -15,6 +15,7 @@ use crate::shard_index::{IndexResult, LogPosition, ShardIndex};
 use crate::state::{IndexChange, State, map_range};
 use crate::unanswered::Unanswered;
 use crate::watermarks::Watermarks;
+use futures::FutureExt;
 use futures::stream::FuturesUnordered;
 use futures::{TryFutureExt, TryStreamExt};
 use hashbrown::HashMap;
@@ -521,11 +522,18 @@ impl Device {
         Ok(())
     }
 
+    /// Runs a call as a task, so that it completes even if its caller is dropped. Closing the device waits for it.
+    pub(crate) fn spawn_call<T: Send + 'static, F>(self: &Arc<Self>, call: impl FnOnce(Arc<Self>) -> F) -> NodeResult<T>
+    where
+        F: Future<Output = Result<T, NodeError>> + Send + 'static,
+    {
+        let running = Running::new(self);
+        spawned(&self.env, call(Arc::clone(self)).inspect(move |_| drop(running)))
+    }
+
     /// See [`crate::Node::mend_log`].
     pub(crate) fn mend_log(self: &Arc<Self>) -> NodeResult<bool> {
-        let (device, running) = (Arc::clone(self), Running::new(self));
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             let (epoch, is_on_disk) = {
                 let log = device.log.lock().await;
                 (log.epoch(), log.is_on_disk(&device.env))
@@ -596,8 +604,8 @@ impl Device {
             let _ = self.write_frame(&mut *self.log.lock().await, &[]).await;
             let _ = self.flush().await;
         }
-        let (index, stable) = (Arc::clone(&self.index), self.stable());
-        let _ = self.index_call(move || index.set_log_position(stable).and_then(|()| index.persist())).await;
+        let stable = self.stable();
+        let _ = self.index_call(move |index| index.set_log_position(stable).and_then(|()| index.persist())).await;
     }
 
     /// Frees space; called when the records that freed it are stable.
@@ -692,8 +700,7 @@ impl Device {
             }
             inner.index_changes
         };
-        let index = Arc::clone(&self.index);
-        let entry = self.index_call(move || index.get(shard)).await?;
+        let entry = self.index_call(move |index| index.get(shard)).await?;
         Ok(entry.map(|entry| {
             let entry = Arc::new(entry);
             let mut inner = self.lock();
@@ -720,12 +727,13 @@ impl Device {
         }
     }
 
-    /// A call into the index, away from the tasks.
+    /// Calls the shard index on a blocking thread.
     pub(crate) async fn index_call<T: Send + 'static>(
         &self,
-        call: impl FnOnce() -> IndexResult<T> + Send + 'static,
+        call: impl FnOnce(&dyn ShardIndex) -> IndexResult<T> + Send + 'static,
     ) -> Result<T, NodeError> {
-        self.env.blocking(call).await.map_err(|error| {
+        let index = Arc::clone(&self.index);
+        self.env.blocking(move || call(&*index)).await.map_err(|error| {
             tracing::error!(device = %self.id, %error, "shard index");
             NodeError::DeviceFailed
         })

@@ -21,10 +21,7 @@ type Calls<T> = Result<T, NodeError>;
 
 impl Device {
     pub(crate) fn create_member(self: &Arc<Self>, request: CreateMember) -> NodeResult<CreatedMember> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             let made = CreatedMember { incarnation: device.incarnation, sector: device.sector };
             let key = (request.volume, request.set);
@@ -323,10 +320,7 @@ impl Device {
 
     /// P6: the manifest line is durable before the replica's space is free.
     pub(crate) fn sealed(self: &Arc<Self>, at: MemberRef, segment: SealedSegment) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             {
                 // In flight, as an append is: a close answers with the line or with the replica, never with one that is about
@@ -362,10 +356,7 @@ impl Device {
     }
 
     pub(crate) fn trim_manifest(self: &Arc<Self>, at: MemberRef, border: u64, undecided: Vec<u64>) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             {
                 let mut inner = device.lock();
                 device.live(&mut inner, &at)?;
@@ -377,10 +368,7 @@ impl Device {
 
     /// Frees what the register no longer counts (P2, P5).
     pub(crate) fn registered(self: &Arc<Self>, view: RegisterView) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             if view.deleted {
                 return device.free_volume(view.volume).await;

@@ -3,7 +3,7 @@
 use crate::allocator::Tenant;
 use crate::counters::count;
 use crate::device::{Device, Running};
-use crate::finish::{Finish, spawned, spawned_while_wanted};
+use crate::finish::{Finish, spawned_while_wanted};
 use crate::format::{Extent, LogRecord, SHARD_EXTENTS_MAX, SHARD_HEADER_BYTES, ShardEntry, UNIT};
 use crate::places::Put;
 use crate::scheduler::{Class, SLICE_BYTES};
@@ -23,10 +23,7 @@ type Found = BTreeMap<ShardId, ShardEntry>;
 impl Device {
     pub(crate) fn put_shard(self: &Arc<Self>, request: PutShard) -> NodeResult<()> {
         count(&self.counters.shard_puts, 1);
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             let bytes: u64 = request.data.iter().map(|piece| piece.len() as u64).sum();
             if bytes == 0 || !bytes.is_multiple_of(4096) || bytes > SEGMENT_BYTES_MAX {
@@ -112,10 +109,9 @@ impl Device {
             // Freed or replaced meanwhile, and its space given back.
             return Ok(());
         }
-        let index = Arc::clone(&self.index);
         let (stored, stable) = (entry.clone(), self.stable());
         let old = self
-            .index_call(move || {
+            .index_call(move |index| {
                 let old = index.get(shard)?;
                 index.set_log_position(stable)?;
                 index.put(shard, &stored)?;
@@ -165,10 +161,7 @@ impl Device {
     }
 
     pub(crate) fn repair_shard(self: &Arc<Self>, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             count(&device.counters.corrupt_found, 1);
             {
@@ -184,9 +177,7 @@ impl Device {
 
     /// See [`crate::Node::mend_header`].
     pub(crate) fn mend_header(self: &Arc<Self>, shard: ShardId) -> NodeResult<bool> {
-        let (device, running) = (Arc::clone(self), Running::new(self));
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             let Some(entry) = device.locate(shard).await? else { return Ok(false) };
             let header = entry.header(device.id, shard);
             let ranges = map_range(&entry.extents, 0, HEADER).ok_or(NodeError::Invalid)?;
@@ -267,10 +258,7 @@ impl Device {
     }
 
     pub(crate) fn delete_segments(self: &Arc<Self>, mut segments: Vec<SegmentName>) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             let _tenancy = device.tenancy.lock().await;
             {
@@ -285,10 +273,9 @@ impl Device {
                     open.finishing |= segments.contains(&shard.segment);
                 }
             }
-            let index = Arc::clone(&device.index);
             let asked = segments.clone();
             let found = device
-                .index_call(move || {
+                .index_call(move |index| {
                     let mut found = Found::new();
                     for segment in asked {
                         found.extend(index.of_segment(segment)?);
@@ -314,9 +301,8 @@ impl Device {
     /// covers the earlier ones.
     async fn drop_entries(self: &Arc<Self>, found: Found) -> Calls<()> {
         let shards: Vec<ShardId> = found.keys().copied().collect();
-        let index = Arc::clone(&self.index);
         let removed = shards.clone();
-        self.index_call(move || index.remove(&removed)).await?;
+        self.index_call(move |index| index.remove(&removed)).await?;
         {
             let mut inner = self.lock();
             Self::forget(&mut inner, &shards);
@@ -331,10 +317,7 @@ impl Device {
 
     /// Whether the shard is here; see `NodeApi::hold_shard`.
     pub(crate) fn hold_shard(self: &Arc<Self>, request: HoldShard) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             drop(device.admit_put(request.shard, request.epoch).await?);
             let known = device.locate(request.shard).await?.ok_or(NodeError::NotFound)?;
@@ -364,18 +347,14 @@ impl Device {
     /// Frees sealed shards of positions that are other devices' under the map of `epoch`, unless a put under a newer map has
     /// come since: the position may be this device's again (P11).
     pub(crate) fn free_misplaced(self: &Arc<Self>, shards: Vec<ShardId>, epoch: Epoch) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             // Puts look again for what they found under the same lock.
             let _tenancy = device.tenancy.lock().await;
             device.lock().places.check_newest(epoch)?;
-            let index = Arc::clone(&device.index);
             let asked = shards.clone();
             let found = device
-                .index_call(move || {
+                .index_call(move |index| {
                     let mut found = Found::new();
                     for shard in asked {
                         found.extend(index.get(shard)?.map(|entry| (shard, entry)));
@@ -416,8 +395,7 @@ impl Device {
         })
         .await;
         let _tenancy = self.tenancy.lock().await;
-        let index = Arc::clone(&self.index);
-        let mut page = self.index_call(move || index.volume_page(volume, None, 1024)).await?;
+        let mut page = self.index_call(move |index| index.volume_page(volume, None, 1024)).await?;
         let holds = {
             let inner = self.lock();
             inner.state.members.keys().any(|(of, _)| *of == volume)
@@ -432,8 +410,7 @@ impl Device {
         self.give_back(&committed.freed);
         while !page.is_empty() {
             self.drop_entries(page.into_iter().collect()).await?;
-            let index = Arc::clone(&self.index);
-            page = self.index_call(move || index.volume_page(volume, None, 1024)).await?;
+            page = self.index_call(move |index| index.volume_page(volume, None, 1024)).await?;
         }
         self.indexed(&committed);
         Ok(())
@@ -453,8 +430,7 @@ impl Device {
             let behind = of_volume.filter(|(shard, _)| after.is_none_or(|after| **shard > after));
             behind.map(|(&shard, open)| self.open_info(shard, open)).collect()
         };
-        let index = Arc::clone(&self.index);
-        let found = self.index_call(move || index.volume_page(volume, after, limit as usize)).await?;
+        let found = self.index_call(move |index| index.volume_page(volume, after, limit as usize)).await?;
         if found.len() == limit as usize {
             open.retain(|info| found.last().is_some_and(|(last, _)| info.shard < *last));
         }
@@ -581,10 +557,7 @@ impl Device {
         bytes: u64,
         hash: [u8; 32],
     ) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             if let Some((space, _put)) = device.begin_finish(incarnation, shard, bytes)? {
                 let finished = device.finish_in_place(shard, space, bytes, hash).await;

@@ -3,8 +3,7 @@
 //!
 //! The log position cannot serve for this. Opening a device advances it, also when the disk is an older copy.
 
-use crate::device::{Device, Running};
-use crate::finish::spawned;
+use crate::device::Device;
 use crate::node::{DeviceIdentity, Node};
 use std::io;
 use std::sync::Arc;
@@ -164,9 +163,7 @@ impl Device {
     }
 
     fn advance_stamp(self: &Arc<Self>, node: NodeId) -> NodeResult<u64> {
-        let (device, running) = (Arc::clone(self), Running::new(self));
-        spawned(&self.env, async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             let mut known = device.stamp.lock().await;
             device.check_writable()?;
             if !device.is_verified() || device.unreadable.load(Ordering::Relaxed) {

@@ -3,7 +3,7 @@
 //! The client says hello, the server welcomes or refuses. These three messages must be understood by every release for
 //! ever, so they only grow at their end, and what a reader does not know there it skips. Bytes: docs/protocol/wire.md.
 
-use crate::codec::{Field, Malformed, Reader, WireVersion, Writer};
+use crate::codec::{Field, Malformed, Reader, WireVersion, Writer, structures};
 use xsan_types::{ClusterId, NodeId};
 
 /// What a connection is for. Each class has its own connection, so that none waits behind another's bytes.
@@ -165,17 +165,15 @@ impl Field for Class {
     }
 }
 
+structures! {
+    Hello { versions: (u16, u16), cluster: ClusterId, node: NodeId, instance: u64, target: NodeId, class: Class, link: u64 }
+    Welcome { version: u16, node: NodeId, instance: u64, requests_max: u32, bytes_max: u64 }
+}
+
 impl Hello {
     /// Its bytes.
     pub fn put(&self, out: &mut Vec<u8>) {
-        let mut out = Writer::new(out, WireVersion::V1);
-        out.put(&self.versions);
-        out.put(&self.cluster);
-        out.put(&self.node);
-        out.put(&self.instance);
-        out.put(&self.target);
-        out.put(&self.class);
-        out.put(&self.link);
+        Writer::new(out, WireVersion::V1).put(self);
     }
 
     /// Reads one; what follows is skipped.
@@ -183,16 +181,7 @@ impl Hello {
     /// # Errors
     /// [`Malformed`]: too short, or an unknown class.
     pub fn get(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut input = Reader::new(bytes, WireVersion::V1);
-        Ok(Self {
-            versions: input.get()?,
-            cluster: input.get()?,
-            node: input.get()?,
-            instance: input.get()?,
-            target: input.get()?,
-            class: input.get()?,
-            link: input.get()?,
-        })
+        Reader::new(bytes, WireVersion::V1).get()
     }
 
     /// Judges a hello as the node `node` of `cluster`. `certified`: the node that the client's certificate names, if
@@ -223,12 +212,7 @@ fn common_version((oldest, newest): (u16, u16)) -> Option<WireVersion> {
 impl Welcome {
     /// Its bytes.
     pub fn put(&self, out: &mut Vec<u8>) {
-        let mut out = Writer::new(out, WireVersion::V1);
-        out.put(&self.version);
-        out.put(&self.node);
-        out.put(&self.instance);
-        out.put(&self.requests_max);
-        out.put(&self.bytes_max);
+        Writer::new(out, WireVersion::V1).put(self);
     }
 
     /// Reads one; what follows is skipped.
@@ -236,14 +220,7 @@ impl Welcome {
     /// # Errors
     /// [`Malformed`]: too short.
     pub fn get(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut input = Reader::new(bytes, WireVersion::V1);
-        Ok(Self {
-            version: input.get()?,
-            node: input.get()?,
-            instance: input.get()?,
-            requests_max: input.get()?,
-            bytes_max: input.get()?,
-        })
+        Reader::new(bytes, WireVersion::V1).get()
     }
 }
 

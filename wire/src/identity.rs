@@ -18,6 +18,7 @@ use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -252,10 +253,19 @@ impl Tls {
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone())?;
         let roots = Arc::new(roots);
-        let (provider, clock) = (provider(), Arc::new(Clock(env.clone())));
-        let client = client_config(&provider, &clock, &roots, certificate.clone(), key.clone_key())?;
-        let join = join_config(&provider, &clock, vec![certificate.clone(), ca], key.clone_key())?;
-        let server = server_config(&provider, &clock, &roots, certificate, key)?;
+        let (provider, clock) = provider_and_clock(env);
+        let mut client = ClientConfig::builder_with_details(Arc::clone(&provider), clock)
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_root_certificates(Arc::clone(&roots))
+            .with_client_auth_cert(vec![certificate.clone()], key.clone_key())?;
+        // Connections are few and long-lived, so each one proves its certificate again.
+        client.resumption = Resumption::disabled();
+        // A joining host has no certificate. It checks the CA in the chain against its token.
+        let mut join =
+            server_config(env, WebPkiClientVerifier::no_client_auth(), vec![certificate.clone(), ca], key.clone_key())?;
+        join.alpn_protocols = vec![JOIN_ALPN.to_vec()];
+        let members = WebPkiClientVerifier::builder_with_provider(roots, provider).build()?;
+        let server = server_config(env, members, vec![certificate], key)?;
         Ok(Arc::new(Self { cluster, client: Arc::new(client), server: Arc::new(server), join: Arc::new(join) }))
     }
 
@@ -293,54 +303,17 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 }
 
-fn client_config(
-    provider: &Arc<CryptoProvider>,
-    clock: &Arc<Clock>,
-    roots: &Arc<RootCertStore>,
-    certificate: CertificateDer<'static>,
-    key: PrivateKeyDer<'static>,
-) -> Result<ClientConfig, IdentityError> {
-    let clock: Arc<dyn TimeProvider> = Arc::<Clock>::clone(clock);
-    let mut config = ClientConfig::builder_with_details(Arc::clone(provider), clock)
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(Arc::clone(roots))
-        .with_client_auth_cert(vec![certificate], key)?;
-    // Connections are few and long: each proves its certificate anew.
-    config.resumption = Resumption::disabled();
-    Ok(config)
-}
-
 fn server_config(
-    provider: &Arc<CryptoProvider>,
-    clock: &Arc<Clock>,
-    roots: &Arc<RootCertStore>,
-    certificate: CertificateDer<'static>,
-    key: PrivateKeyDer<'static>,
-) -> Result<ServerConfig, IdentityError> {
-    let clock: Arc<dyn TimeProvider> = Arc::<Clock>::clone(clock);
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider)).build()?;
-    let mut config = ServerConfig::builder_with_details(Arc::clone(provider), clock)
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(vec![certificate], key)?;
-    config.send_tls13_tickets = 0;
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    Ok(config)
-}
-
-/// For a client without a certificate: it is shown the CA's, which its token names.
-fn join_config(
-    provider: &Arc<CryptoProvider>,
-    clock: &Arc<Clock>,
+    env: &Env,
+    verifier: Arc<dyn ClientCertVerifier>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<ServerConfig, IdentityError> {
-    let clock: Arc<dyn TimeProvider> = Arc::<Clock>::clone(clock);
-    let mut config = ServerConfig::builder_with_details(Arc::clone(provider), clock)
+    let (provider, clock) = provider_and_clock(env);
+    let mut config = ServerConfig::builder_with_details(provider, clock)
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_no_client_auth()
+        .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)?;
-    config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(config)

@@ -7,8 +7,7 @@ pub mod format;
 use self::format::{BLOCK_BYTES, EXTENTS_MAX, Header, Position, SLOT_BYTES, SLOT_OFFSETS};
 use self::format::{decode_frame, encode_frame, frame_bytes};
 use crate::allocator::{self, Tenant, sum};
-use crate::device::{Device, Running};
-use crate::finish::spawned;
+use crate::device::Device;
 use crate::format::{Extent, LogRecord, Unreadable};
 use crate::state::map_range;
 use std::io;
@@ -179,9 +178,7 @@ impl Device {
     /// Returns the extents of a slot, after growing them if a base of `bytes` would leave little space for updates. The space for
     /// updates grows with the base, so the cost of new bases is a constant for each update.
     async fn reserve_for_copy(self: &Arc<Self>, slot: usize, bytes: u64) -> Result<Vec<Extent>, NodeError> {
-        let (device, running) = (Arc::clone(self), Running::new(self));
-        let reserve = async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             device.check_writable()?;
             let shard = reservation(slot);
             let known = device.lock().state.open_shards.get(&shard).map(|open| open.space.extents.clone());
@@ -203,15 +200,13 @@ impl Device {
             // No header may name extents that a power loss would free again.
             device.flush().await?;
             Ok(all)
-        };
-        spawned(&self.env, reserve).await
+        })
+        .await
     }
 
     /// Writes and flushes bytes of the copy. A failed write does not fail the device: no data depends on it.
     async fn store_copy(self: &Arc<Self>, ranges: Vec<Extent>, bytes: Vec<u8>) -> Result<(), NodeError> {
-        let (device, running) = (Arc::clone(self), Running::new(self));
-        let store = async move {
-            let _running = running;
+        self.spawn_call(|device| async move {
             let mut at = 0;
             for request in requests(&ranges) {
                 device.check_writable()?;
@@ -223,8 +218,8 @@ impl Device {
                 device.disk.write(request.offset, data).await.map_err(|error| write_error(&error))?;
             }
             device.flush().await
-        };
-        spawned(&self.env, store).await
+        })
+        .await
     }
 }
 
