@@ -4,6 +4,7 @@
 
 mod handshake;
 mod hostile;
+mod interop;
 mod limits;
 mod sessions;
 mod support;

@@ -1,12 +1,6 @@
 //! The gateway beside the tools people use: libnbd (nbdinfo, nbdcopy, nbdsh), QEMU (qemu-io, qemu-img) and fio.
 //!
 //! Each test starts a server of its own on a unix socket and skips, with a word, what is not installed (with `CI=true` it fails).
-#![allow(missing_docs, reason = "test code")]
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "runs other programs and looks at the files they make"
-)]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

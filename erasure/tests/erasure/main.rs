@@ -1,0 +1,4 @@
+//! The codec and the geometry of stripes.
+
+mod codec;
+mod geometry;

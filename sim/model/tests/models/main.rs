@@ -1,0 +1,4 @@
+//! The models, within bounds that are searched in seconds.
+
+mod rules;
+mod volume;
