@@ -90,19 +90,37 @@ fn an_image_of_any_format_comes_back_as_it_went() {
 }
 
 #[test]
-fn an_image_that_was_cut_short_is_refused() {
+fn an_incomplete_image_is_refused() {
     if !installed(&["qemu-img", "qemu-nbd"]) {
         return;
     }
     let cluster = Cluster::started();
     let raw = name(&raw_image(&cluster, 20 * MIB));
-    for format in ["qcow2", "vmdk"] {
+    let refused = |image: &Path, code, words| {
+        let import = cluster.run(&["volume", "import", &name(image), "new", "--trusted"]);
+        assert_refused(&cluster, &import, code, words);
+    };
+    let open = |path: &Path| std::fs::File::options().write(true).open(path).expect("a file");
+    for (format, options, file) in [
+        ("qcow2", "compat=1.1", "cut.qcow2"),
+        ("qcow", "encrypt=off", "cut.qcow"),
+        ("vdi", "static=off", "cut.vdi"),
+        ("vpc", "subformat=dynamic", "cut.vpc"),
+        ("vmdk", "subformat=monolithicSparse", "cut.vmdk"),
+        ("vmdk", "subformat=monolithicFlat", "cut-flat.vmdk"),
+    ] {
         let image = beside(&cluster, &format!("cut.{format}"));
-        succeed("qemu-img", &["convert", "-f", "raw", "-O", format, &raw, &name(&image)]);
-        let file = std::fs::File::options().write(true).open(&image).expect("a file");
-        file.set_len(4 << 20).expect("cut");
-        assert_refused(&cluster, &cluster.run(&["volume", "import", &name(&image), "new"]), CORRUPT, "truncated");
+        succeed("qemu-img", &["convert", "-f", "raw", "-O", format, "-o", options, &raw, &name(&image)]);
+        // Less than a cluster, which `qemu-img check` accepts.
+        let file = open(&beside(&cluster, file));
+        file.set_len(file.metadata().expect("a file").len() - 20_000).expect("cut");
+        refused(&image, CORRUPT, "truncated");
     }
+
+    let child = beside(&cluster, "child.vhd");
+    succeed("qemu-img", &["create", "-q", "-f", "vpc", &name(&child), "1M"]);
+    std::os::unix::fs::FileExt::write_all_at(&open(&child), &[4], 63).expect("the disk type");
+    refused(&child, INVALID, "differencing VHD");
 }
 
 #[test]

@@ -97,6 +97,11 @@ impl Format {
     }
 }
 
+/// Whether the footer of a VHD, or its copy at the start, marks a differencing disk. QEMU would read it without its parent.
+pub(super) fn is_differencing_vhd(footer: &[u8]) -> bool {
+    footer.starts_with(VPC) && footer.get(60..64) == Some(&4_u32.to_be_bytes())
+}
+
 /// The name in the head of a qcow2 image.
 fn backing_name(head: &[u8]) -> Option<String> {
     let at = u64::from_be_bytes(head.get(8..16)?.try_into().ok()?);

@@ -1,6 +1,6 @@
 //! Opens an image for an import: detects its format, and refuses images that are unsafe or incomplete.
 
-use super::format::{Format, HEAD_BYTES, VPC, unpacked_by};
+use super::format::{Format, HEAD_BYTES, VPC, is_differencing_vhd, unpacked_by};
 use super::import::ImportOptions;
 use super::qemu::{self, Served};
 use super::source::Source;
@@ -71,9 +71,9 @@ impl Image {
 /// The format of an image, if it may be imported in that format.
 fn format(options: &ImportOptions, head: &[u8], file: &File, size: Option<u64>) -> Result<Format, Error> {
     let path = options.image.display();
-    let mut end = [0; VPC.len()];
-    let is_vpc =
-        size.and_then(|size| file.read_exact_at(&mut end, size.checked_sub(512)?).ok()).is_some() && end == *VPC;
+    let mut end = [0; 512];
+    let is_vpc = size.and_then(|size| file.read_exact_at(&mut end, size.checked_sub(512)?).ok()).is_some()
+        && end.starts_with(VPC);
     let found = if is_vpc { Format::Vpc } else { Format::of(head) };
     let format = options.format.unwrap_or(found);
     if size.is_none() && format != Format::Raw {
@@ -87,6 +87,10 @@ fn format(options: &ImportOptions, head: &[u8], file: &File, size: Option<u64>) 
             options.volume
         );
         return Err(error(Invalid, format!("image {path} is compressed or in an archive"), &next));
+    }
+    if format == Format::Vpc && (is_differencing_vhd(head) || is_differencing_vhd(&end)) {
+        let text = format!("image {path} is a differencing VHD: it contains only the changes to its parent");
+        return Err(error(Invalid, text, "merge it with its parent first, for example with Convert-VHD in Hyper-V"));
     }
     match format.elsewhere(head).filter(|_| !options.trusted) {
         None => Ok(format),

@@ -3,12 +3,16 @@
 use super::copy::Disk;
 use super::format::Format;
 use crate::error::{Error, error};
+use serde_json::Value;
+use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
+use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use xsan_env::net::Stream;
 use xsan_env::{input, os, quote};
@@ -17,6 +21,8 @@ use xsan_gateway::nbd::proto::Style;
 use xsan_types::ErrorKind::{Corrupt, Internal, Invalid, NoSpace, NotFound, Unavailable};
 
 const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// The advice for a damaged image.
+const COPY_AGAIN: &str = "copy or download it again";
 
 /// A `qemu-nbd` process that serves an image. It is killed when this value is dropped.
 pub(super) struct Served {
@@ -74,17 +80,15 @@ impl Served {
 
 /// Overwrites a file with an empty image.
 pub(super) async fn create(image: &Path, format: Format, size: u64) -> Result<(), Error> {
-    let mut command = tool("qemu-img");
-    command.args(["create", "-q", "-f", &format.name()]).arg(image).arg(size.to_string()).stdin(Stdio::null());
-    let done = command.output().await.map_err(|error| missing("qemu-img", &error))?;
+    let mut command = qemu_img(&["create", "-q"], image, format);
+    let done = command.arg(size.to_string()).output().await.map_err(|error| missing("qemu-img", &error))?;
     if done.status.success() { Ok(()) } else { Err(refusal(&String::from_utf8_lossy(&done.stderr))) }
 }
 
-/// Refuses an image that is damaged. QEMU would serve one that was cut short, with zeroes for what is missing.
+/// Refuses a damaged or truncated image. QEMU would serve it, with zeroes for the missing data.
 pub(super) async fn check(image: &Path, format: Format) -> Result<(), Error> {
-    let mut command = tool("qemu-img");
-    command.args(["check", "-q", "-f", &format.name()]).arg(image).stdin(Stdio::null());
-    let done = command.output().await.map_err(|error| missing("qemu-img", &error))?;
+    check_lengths(image, format).await?;
+    let done = qemu_img(&["check", "-q"], image, format).output().await.map_err(|error| missing("qemu-img", &error))?;
     let said = String::from_utf8_lossy(&done.stderr);
     // A check of a vmdk gives up at the first damage, which has the code of all other failures.
     let has_given_up = said.contains("Check failed");
@@ -94,10 +98,61 @@ pub(super) async fn check(image: &Path, format: Format) -> Result<(), Error> {
         code if code == Some(2) || has_given_up => Err(error(
             Corrupt,
             format!("image {} is corrupt or truncated: some of its data would be missing", image.display()),
-            &format!("copy or download it again; `qemu-img check {}` shows the details", quote::shell(image)),
+            &format!("{COPY_AGAIN}; `qemu-img check {}` shows the details", quote::shell(image)),
         )),
         _ => Err(refusal(&said)),
     }
+}
+
+/// Checks that all data lies within the image's files. `qemu-img check` does not, or allows a last cluster to be incomplete.
+async fn check_lengths(image: &Path, format: Format) -> Result<(), Error> {
+    let not_started = |error| missing("qemu-img", &error);
+    let info = qemu_img(&["info", "--output=json", "--backing-chain"], image, format).output().await;
+    let info = info.map_err(not_started)?;
+    let chain = serde_json::from_slice::<Vec<Value>>(&info.stdout);
+    let chain = chain.map_err(|_| refusal(&String::from_utf8_lossy(&info.stderr)))?;
+    let mut map = qemu_img(&["map", "--output=json"], image, format);
+    let mut map = map.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().map_err(not_started)?;
+    let mut lines = map.stdout.take().map(|stdout| BufReader::new(stdout).lines());
+    // A map can be very long. It has one range on each line. If it breaks off, the check or the copy fails too.
+    let mut needed = BTreeMap::new();
+    while let Some(lines) = &mut lines
+        && let Ok(Some(line)) = lines.next_line().await
+    {
+        let range = serde_json::from_str(line.trim_matches(['[', ',', ']'])).unwrap_or_default();
+        if let Some((file, end)) = location(&chain, &range) {
+            needed.insert(file, end.max(needed.get(file).copied().unwrap_or(0)));
+        }
+    }
+    for (file, end) in needed {
+        let length = File::open(file).and_then(|mut file| file.seek(SeekFrom::End(0)));
+        // QEMU pads a raw backing file to a full sector.
+        if let Some(length) = length.ok().filter(|length| length.next_multiple_of(512) < end) {
+            let text = format!("{file} is truncated: it has {length} bytes, but the image needs at least {end}");
+            return Err(error(Corrupt, text, COPY_AGAIN));
+        }
+    }
+    Ok(())
+}
+
+/// The file that holds a range of `qemu-img map`, and the offset at which the range ends there. `chain` is from `qemu-img info`.
+fn location<'a>(chain: &'a [Value], range: &Value) -> Option<(&'a str, u64)> {
+    let end = range["offset"].as_u64().filter(|_| range["data"] == true)?.saturating_add(range["length"].as_u64()?);
+    let image = chain.get(usize::try_from(range["depth"].as_u64()?).ok()?)?;
+    let (details, mut start) = (&image["format-specific"]["data"], range["start"].as_u64()?);
+    for extent in details["extents"].as_array().into_iter().flatten() {
+        match start.checked_sub(extent["virtual-size"].as_u64()?) {
+            Some(rest) => start = rest,
+            None => return Some((extent["filename"].as_str()?, end)),
+        }
+    }
+    Some((details["data-file"].as_str().or(image["filename"].as_str())?, end))
+}
+
+fn qemu_img(arguments: &[&str], image: &Path, format: Format) -> Command {
+    let mut command = tool("qemu-img");
+    command.args(arguments).args(["-f", &format.name()]).arg(image).stdin(Stdio::null());
+    command
 }
 
 fn tool(name: &str) -> Command {
@@ -126,7 +181,8 @@ fn refusal(said: &str) -> Error {
     let lines = said.lines().map(|line| line.trim_start_matches("qemu-nbd: ").trim_start_matches("qemu-img: ").trim());
     let said = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
     let (kind, next) = match &said {
-        said if said.contains("lock") => (Unavailable, super::IN_USE),
+        said if said.contains("been truncated") || said.contains("File truncated") => (Corrupt, COPY_AGAIN),
+        said if said.contains("\" lock") || said.contains("Failed to lock") => (Unavailable, super::IN_USE),
         said if said.contains("No such file") => (NotFound, "provide the missing file"),
         said if said.contains("No space left") => (NoSpace, super::NO_SPACE),
         _ => (Invalid, "run `qemu-img check` on the image for details"),
