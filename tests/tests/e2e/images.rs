@@ -351,8 +351,15 @@ fn what_is_no_image_or_no_volume_is_told_in_words() {
     let (packed, raw) = (file("disk.raw.xz", b"\xfd7zXZ\0"), file("disk.raw", b""));
     let (missing, other) = (name(&beside(&cluster, "no.raw")), name(&beside(&cluster, "new.raw")));
     let folder = name(&cluster.dir());
+    let (page, footless) = (file("page.qcow2", b"<html>"), file("fixed.vhd", b""));
+    let ova = file("a.ova", &[&b"a.ovf"[..], &[0; 252], b"ustar"].concat());
     let table: &[(&[&str], i32, &str)] = &[
         (&["import", &packed, "new"], INVALID, "xz -dc"),
+        (&["import", &file("a.qcow2.lz4", b"\x04\x22\x4d\x18"), "new"], INVALID, "&& xsan volume import a.qcow2 new"),
+        (&["import", &ova, "new"], INVALID, "import each of its .vmdk files"),
+        (&["import", &file("a.ovf", b"<?xml"), "new"], INVALID, "--format raw"),
+        (&["import", &page, "new"], INVALID, "--format raw"),
+        (&["import", &footless, "new"], INVALID, "--format raw"),
         (&["import", &missing, "new"], NOT_FOUND, "no.raw"),
         (&["import", &folder, "new"], INVALID, "is a directory"),
         (&["import", &raw, "new", "--size", "1B", "--pool", "nope"], INVALID, "larger than --size"),
@@ -366,6 +373,8 @@ fn what_is_no_image_or_no_volume_is_told_in_words() {
     for (arguments, code, words) in table {
         assert_refused(&cluster, &outcome(&mut volume(&cluster, arguments)), *code, words);
     }
+    cluster.ok(&["volume", "import", &page, "page", "--format", "raw"]);
+    cluster.ok(&["volume", "import", &file("esx-flat.vmdk", b""), "esx"]);
 }
 
 #[test]

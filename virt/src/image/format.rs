@@ -37,14 +37,19 @@ pub(super) const VPC: &[u8] = b"conectix";
 const VMDK_TEXT: std::ops::Range<usize> = 512..512 + 20 * 512;
 
 /// How files begin that have an image in them, and what gets it out.
-const PACKED: [(usize, &[u8], &str); 6] = [
+const PACKED: [(usize, &[u8], &str); 8] = [
     (0, b"\x1f\x8b", "gzip -dc"),
     (0, b"\xfd7zXZ\0", "xz -dc"),
     (0, b"\x28\xb5\x2f\xfd", "zstd -dc"),
+    (0, b"\x50\x2a\x4d\x18", "zstd -dc"), // written by pzstd
+    (0, b"\x04\x22\x4d\x18", "lz4 -dc"),
     (0, b"BZh", "bzip2 -dc"),
     (0, b"PK\x03\x04", "unzip -p"),
     (257, b"ustar", "tar -xOf"),
 ];
+
+/// File name extensions of archives and descriptions, which are never raw disks.
+const NOT_RAW: [&str; 10] = ["ova", "ovf", "tar", "zip", "7z", "gz", "xz", "bz2", "zst", "lz4"];
 
 impl Format {
     /// By how a file begins.
@@ -100,6 +105,20 @@ impl Format {
 /// Whether the footer of a VHD, or its copy at the start, marks a differencing disk. QEMU would read it without its parent.
 pub(super) fn is_differencing_vhd(footer: &[u8]) -> bool {
     footer.starts_with(VPC) && footer.get(60..64) == Some(&4_u32.to_be_bytes())
+}
+
+/// Whether the name of a file suggests something other than a raw disk.
+pub(super) fn is_named_not_raw(file: &Path) -> bool {
+    let name = file.to_string_lossy().to_ascii_lowercase();
+    let is_other = name.rsplit_once('.').is_some_and(|(_, extension)| NOT_RAW.contains(&extension));
+    // VMware keeps the raw data of a disk in such a file.
+    is_other || (Format::named(file).is_some_and(|format| format != Format::Raw) && !name.ends_with("-flat.vmdk"))
+}
+
+/// Whether a file is a virtual appliance: a tar archive whose first member is its description.
+pub(super) fn is_ova(head: &[u8]) -> bool {
+    let first_name = head.split(|byte| *byte == 0).next().unwrap_or_default();
+    head.get(257..262) == Some(b"ustar") && first_name.to_ascii_lowercase().ends_with(b".ovf")
 }
 
 /// The name in the head of a qcow2 image.

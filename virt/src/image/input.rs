@@ -1,6 +1,6 @@
 //! Opens an image for an import: detects its format, and refuses images that are unsafe or incomplete.
 
-use super::format::{Format, HEAD_BYTES, VPC, is_differencing_vhd, unpacked_by};
+use super::format::{Format, HEAD_BYTES, VPC, is_differencing_vhd, is_named_not_raw, is_ova, unpacked_by};
 use super::import::ImportOptions;
 use super::qemu::{self, Served};
 use super::source::Source;
@@ -80,13 +80,8 @@ fn format(options: &ImportOptions, head: &[u8], file: &File, size: Option<u64>) 
         let text = format!("a {} image cannot be read from a pipe", format.name());
         return Err(error(Invalid, text, "save the image to a file, and import the file"));
     }
-    if let Some(tool) = unpacked_by(head).filter(|_| options.format.is_none()) {
-        let next = format!(
-            "{tool} {} | xsan volume import - {} --size SIZE",
-            xsan_env::quote::shell(&options.image),
-            options.volume
-        );
-        return Err(error(Invalid, format!("image {path} is compressed or in an archive"), &next));
+    if options.format.is_none() && found == Format::Raw {
+        check_raw(options, head)?;
     }
     if format == Format::Vpc && (is_differencing_vhd(head) || is_differencing_vhd(&end)) {
         let text = format!("image {path} is a differencing VHD: it contains only the changes to its parent");
@@ -100,6 +95,31 @@ fn format(options: &ImportOptions, head: &[u8], file: &File, size: Option<u64>) 
             Err(error(Invalid, text, next))
         }
     }
+}
+
+/// Any bytes are a valid raw image, so this refuses what is probably something else.
+fn check_raw(options: &ImportOptions, head: &[u8]) -> Result<(), Error> {
+    let ImportOptions { image, volume, .. } = options;
+    let (path, quoted) = (image.display(), xsan_env::quote::shell(image));
+    let (text, next) = if is_ova(head) {
+        let next = format!("unpack it with `tar -xf {quoted}`, and import each of its .vmdk files");
+        (format!("{path} is a virtual appliance (OVA), not a disk image"), next)
+    } else if let Some(tool) = unpacked_by(head) {
+        let next = match image.file_stem().filter(|inner| is_named_not_raw(Path::new(inner))) {
+            // Only raw images can be read from a pipe.
+            Some(inner) => {
+                format!("{tool} {quoted} >{0} && xsan volume import {0} {volume}", xsan_env::quote::shell(inner))
+            }
+            None => format!("{tool} {quoted} | xsan volume import - {volume} --size SIZE"),
+        };
+        (format!("image {path} is compressed or in an archive"), next)
+    } else if is_named_not_raw(image) {
+        let text = format!("{path} has no known image format, and its name is not that of a raw image");
+        (text, "it may be truncated, or not a disk image; if it is a raw image, pass --format raw".to_owned())
+    } else {
+        return Ok(());
+    };
+    Err(error(Invalid, text, &next))
 }
 
 /// Whether QEMU has the file open for writing. It then holds a lock on one byte.
