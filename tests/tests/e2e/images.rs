@@ -84,6 +84,8 @@ fn an_image_of_any_format_comes_back_as_it_went() {
         let made = cluster.ok(&["volume", "export", format, &back]);
         assert_eq!(made["format"], format);
         succeed("qemu-img", &["compare", "-f", "raw", "-F", format, &raw, &back]);
+        let again = cluster.ok(&["volume", "import", &back, &format!("{format}2")]);
+        assert_eq!(again["size"], made["size"], "{format}: the image has the size of the volume");
         let stored = made["stored_bytes"].as_u64().expect("bytes");
         assert!(stored < 14 << 20, "{format}: its holes take {stored}");
     }

@@ -81,6 +81,10 @@ impl Served {
 /// Overwrites a file with an empty image.
 pub(super) async fn create(image: &Path, format: Format, size: u64) -> Result<(), Error> {
     let mut command = qemu_img(&["create", "-q"], image, format);
+    if format == Format::Vpc {
+        // Otherwise QEMU rounds the size up to a disk geometry.
+        command.args(["-o", "force_size=on"]);
+    }
     let done = command.arg(size.to_string()).output().await.map_err(|error| missing("qemu-img", &error))?;
     if done.status.success() { Ok(()) } else { Err(refusal(&String::from_utf8_lossy(&done.stderr))) }
 }
