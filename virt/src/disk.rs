@@ -9,6 +9,7 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{ClusterStatus, VolumeInfo};
 use xsan_env::{os, quote};
+use xsan_gateway::vhost::QUEUES_MAX;
 use xsan_types::ErrorKind::{Internal, Invalid, Unavailable};
 use xsan_types::VolumeId;
 
@@ -78,9 +79,10 @@ async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Re
     dir.pop();
     let path = virtio_socket(&dir, VolumeId(volume.id));
     wait_for_socket(&path, &volume.name).await?;
+    // Without `queues`, QEMU asks for one per vCPU, and does not start if the daemon offers fewer.
     Ok(format!(
         "<disk type='vhostuser' device='disk'>
-  <driver name='qemu' type='raw'/>
+  <driver name='qemu' type='raw' queues='{QUEUES_MAX}'/>
   <source type='unix' path='{}'>
     <reconnect enabled='yes' timeout='1'/>
   </source>

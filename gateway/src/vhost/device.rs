@@ -25,7 +25,8 @@ use std::task::{Context, Poll};
 use xsan_env::Stream;
 use xsan_env::shared::{Event, SharedFile, Signal};
 
-const QUEUES_MAX: usize = 16;
+/// The number of request queues that a virtio disk offers.
+pub const QUEUES_MAX: usize = 16;
 
 /// What QEMU has said of a queue.
 #[derive(Default)]

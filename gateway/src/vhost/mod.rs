@@ -14,6 +14,7 @@ mod queue;
 mod request;
 mod tracking;
 
+pub use device::QUEUES_MAX;
 pub(crate) use device::serve;
 
 #[cfg(test)]

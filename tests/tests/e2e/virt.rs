@@ -165,3 +165,11 @@ async fn the_hook_prepares_a_migration_and_never_affects_other_guests() {
     assert!(cancelled.code != 0 && cancelled.stderr.contains("cannot prepare volume vm1"), "{cancelled:?}");
     assert_eq!((hook(&programs, "migrate", OTHER_DISKS).code, hook(&programs, "reconnect", &disks).code), (0, 0));
 }
+
+#[test]
+fn a_virtio_disk_asks_for_no_more_queues_than_the_daemon_offers() {
+    let cluster = Cluster::started();
+    cluster.create_volume("data1", "64MiB");
+    let element = cluster.ok(&["virt", "xml", "data1", "--virtio"]);
+    assert!(element["xml"].as_str().is_some_and(|xml| xml.contains(" queues='16'")), "{element}");
+}
