@@ -14,6 +14,8 @@ pub(crate) struct Disk {
     pub export: Option<String>,
     /// The unix socket of an NBD disk.
     pub nbd_socket: Option<PathBuf>,
+    /// The socket of a vhost-user disk.
+    pub vhost_socket: Option<PathBuf>,
     /// The volume that the disk was defined for, if `xsan virt` wrote its serial number.
     pub volume_id: Option<u64>,
     /// The `<disk>` element.
@@ -37,11 +39,13 @@ pub(crate) fn disks(xml: &str) -> Result<Vec<Disk>, Error> {
         .map_err(|cause| error(Invalid, format!("cannot parse the guest's definition: {cause}"), ""))?;
     let disk = |disk: Node<'_, '_>| {
         let nbd = child(disk, "source").filter(|source| source.attribute("protocol") == Some("nbd"));
+        let vhost = child(disk, "source").filter(|_| disk.attribute("type") == Some("vhostuser"));
         let serial = child(disk, "serial").and_then(|serial| serial.text());
         Some(Disk {
             target: child(disk, "target")?.attribute("dev")?.to_owned(),
             export: nbd.and_then(|source| source.attribute("name")).map(str::to_owned),
             nbd_socket: nbd.and_then(|source| child(source, "host")?.attribute("socket")).map(PathBuf::from),
+            vhost_socket: vhost.and_then(|source| source.attribute("path")).map(PathBuf::from),
             volume_id: serial.and_then(|serial| serial.strip_prefix("xsan-")?.parse().ok()),
             xml: xml[disk.range()].to_owned(),
         })

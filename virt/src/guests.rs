@@ -8,9 +8,10 @@ use hyper::Method;
 use serde::Serialize;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ChangeVolume, Done, VolumeInfo};
+use xsan_api::{ChangeVolume, ClusterStatus, Done, VolumeInfo};
 use xsan_env::{os, quote};
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound, Unavailable};
+use xsan_types::VolumeId;
 
 /// Time that a guest has to release a disk, or to see its new size.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -116,6 +117,7 @@ pub async fn attach(
         );
         return Err(error(Exists, text, &next));
     }
+    refuse_virtio_duplicate(libvirt, &status, volume, domain).await?;
     let taken = current.iter().chain(&persistent).map(|disk| disk.target.as_str());
     let target = target.or_else(|| disk::free_target(taken));
     let target = target.ok_or_else(|| error(Invalid, "the guest has too many disks", ""))?;
@@ -130,6 +132,28 @@ pub async fn attach(
         )),
         attached => attached.map(|()| Attached { xml, target, live: scope.live }),
     }
+}
+
+/// Fails if `domain` has the volume as a vhost-user disk, or if another guest has and the volume is not shared.
+async fn refuse_virtio_duplicate(
+    libvirt: &impl Libvirt,
+    status: &ClusterStatus,
+    volume: &VolumeInfo,
+    domain: &str,
+) -> Result<(), Error> {
+    let socket = disk::virtio_socket(&daemon::nbd_socket(status)?.with_file_name(""), VolumeId(volume.id));
+    let guests = if volume.shared { vec![domain.to_owned()] } else { libvirt.domains().await? };
+    for guest in guests {
+        let (current, persistent) = disks(libvirt, &guest).await.unwrap_or_default();
+        let found = current.into_iter().chain(persistent).find(|disk| disk.vhost_socket.as_ref() == Some(&socket));
+        if let Some(Disk { target, .. }) = found {
+            let text = format!("volume {} is already attached as virtio disk {target} of guest {guest}", volume.name);
+            let next =
+                format!("detach it first with `virsh detach-disk {} {target} --persistent`", quote::shell(&guest));
+            return Err(error(Exists, text, &next));
+        }
+    }
+    Ok(())
 }
 
 /// Removes a volume from a guest, and waits until the guest has released it. An empty `scope` means both.

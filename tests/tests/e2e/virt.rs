@@ -167,9 +167,14 @@ async fn the_hook_prepares_a_migration_and_never_affects_other_guests() {
 }
 
 #[test]
-fn a_virtio_disk_asks_for_no_more_queues_than_the_daemon_offers() {
+fn a_virtio_disk_limits_its_queues_and_is_not_attached_a_second_time() {
     let cluster = Cluster::started();
     cluster.create_volume("data1", "64MiB");
     let element = cluster.ok(&["virt", "xml", "data1", "--virtio"]);
     assert!(element["xml"].as_str().is_some_and(|xml| xml.contains(" queues='16'")), "{element}");
+
+    let programs = with_virsh(&cluster);
+    std::fs::write(programs.join("disks"), element["xml"].as_str().expect("text")).expect("the guest's disk");
+    let refused = virt(&cluster, &path_with(&programs), &["attach", "web1", "data1"]);
+    assert!(refused.code == 5 && refused.stderr.contains("virtio disk vda of guest web1"), "{refused:?}");
 }
