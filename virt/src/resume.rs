@@ -32,7 +32,9 @@ pub async fn once(client: &Client, on_resumed: impl Fn(&String)) -> Result<(), E
         }
         if env.now() > until {
             let text = format!("these guests pause again after each resume: {}", Vec::from_iter(resumed).join(", "));
-            return Err(error(Unavailable, text, "`xsan health` shows what is wrong with their volumes"));
+            let next = "`xsan health` shows what is wrong with their volumes; if data is lost, add rerror_policy='report' to \
+                        the disk's <driver> and restart the guest";
+            return Err(error(Unavailable, text, next));
         }
         reported.extend(resumed);
         env.sleep(POLL_INTERVAL).await;

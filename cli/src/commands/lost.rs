@@ -83,7 +83,7 @@ fn print_known(name: &str, known: &LostData) {
         print_ranges(ranges);
         line!(
             "reads of these ranges fail in part or entirely; the rest of volume {name} is available, and reads that succeed return \
-             correct data; overwriting all the ranges clears the loss"
+             correct data; overwriting all the ranges clears the loss\n{PAUSED_GUEST}"
         );
     } else if *unsure_segments == 0 && doubts.is_empty() {
         return line!("volume {name} has no lost data");
@@ -92,6 +92,9 @@ fn print_known(name: &str, known: &LostData) {
     }
     line!("to list exactly the unreadable ranges, run `xsan volume lost {name} --read`");
 }
+
+const PAUSED_GUEST: &str = "a libvirt guest that reads them pauses again after each resume; to give it an I/O error instead, \
+                            add rerror_policy='report' to the disk's <driver> and restart the guest";
 
 fn print_salvage_advice(name: &str) {
     line!(
@@ -111,6 +114,7 @@ fn print_read(name: &str, read: &Read) {
             print_salvage_advice(name);
         } else {
             line!("{lost} of volume {name} cannot be read; restore these ranges from a backup; the rest is readable");
+            line!("{PAUSED_GUEST}");
         }
     }
     let is_unreadable = |known: &LostRange| {

@@ -118,6 +118,9 @@ async fn the_newest_writes_are_lost_and_never_read_as_zeroes(killed: &[usize]) {
     });
     let lost = hosts.ok(1, &["volume", "lost", "vm1", "--read"]);
     assert!(lost["ranges"] != json!([]) && lost["ranges"] == lost["unreadable"], "{lost}");
+    let admin = hosts.dir(1).join("admin.sock");
+    let text = outcome(Command::new(program()).arg("--admin").arg(admin).args(["volume", "lost", "vm1"])).stdout;
+    assert!(text.contains("rerror_policy='report'"), "{text}");
     let mut guest = hosts.connect(2, "vm1").await.expect("served");
     for block in 0..BLOCKS {
         let read = guest.read((block * BLOCK) as u64, BLOCK as u64).await;
