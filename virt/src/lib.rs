@@ -12,7 +12,7 @@ pub mod disk;
 mod error;
 pub mod guests;
 pub mod image;
-mod libvirt;
+pub mod libvirt;
 pub mod migration;
 mod monitor;
 pub mod resume;

@@ -39,11 +39,12 @@ impl Drop for Connection {
 }
 
 /// Connects to the same daemon as `virsh` would.
-pub(crate) async fn connect() -> Result<impl Libvirt, Error> {
+pub async fn connect() -> Result<impl Libvirt, Error> {
     open(std::env::var("VIRSH_DEFAULT_CONNECT_URI").ok().filter(|uri| !uri.is_empty())).await
 }
 
-async fn open(uri: Option<String>) -> Result<Arc<Connection>, Error> {
+/// Connects to `uri`, or to libvirt's default.
+pub async fn open(uri: Option<String>) -> Result<impl Libvirt, Error> {
     // Otherwise the library also prints each error.
     virt::error::clear_error_callback();
     events::start_loop();
@@ -139,29 +140,4 @@ async fn call<T: Send + 'static>(
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     tokio::task::spawn_blocking(work).await.map_err(|cause| error(Internal, format!("libvirt: {cause}"), ""))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use futures::{FutureExt, StreamExt};
-    use std::time::Duration;
-
-    /// libvirt's test driver runs in this process, and starts with the running guest `test`.
-    #[tokio::test]
-    async fn a_paused_guest_is_reported_by_an_event_and_can_be_resumed() {
-        let libvirt = open(Some("test:///default".into())).await.unwrap();
-        assert_eq!(libvirt.domains().await.unwrap(), ["test"]);
-        assert!(libvirt.versions().await.unwrap().daemon.is_some());
-        assert!(libvirt.definition("1", true).await.unwrap().contains("<name>test</name>"));
-        assert!(matches!(libvirt.state("other").await, Err(Error::Refused(error)) if error.kind == "not_found"));
-
-        let mut events = libvirt.events().await.unwrap();
-        assert_eq!(events.next().now_or_never(), None);
-        on_domain(&libvirt, "test", "", |domain, _| domain.suspend()).await.unwrap();
-        assert_eq!(tokio::time::timeout(Duration::from_secs(60), events.next()).await, Ok(Some(())));
-        assert_eq!(libvirt.state("test").await.unwrap().0, "paused (user)");
-        libvirt.resume("test").await.unwrap();
-        assert_eq!(libvirt.state("test").await.unwrap().0, "running (unpaused)");
-    }
 }

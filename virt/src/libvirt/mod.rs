@@ -8,26 +8,32 @@ mod library;
 mod virsh;
 
 #[cfg(feature = "libvirt")]
-pub(crate) use library::connect;
+pub use library::{connect, open};
 #[cfg(not(feature = "libvirt"))]
-pub(crate) use virsh::connect;
+pub use virsh::connect;
 
 use crate::error::{Error, error};
 use futures::stream::BoxStream;
 use xsan_types::ErrorKind::{NotFound, Unavailable};
 
 /// A connection to libvirt. `domain` is the name, ID or UUID of a guest.
-pub(crate) trait Libvirt {
+#[allow(async_fn_in_trait, reason = "callers do not spawn these futures")]
+pub trait Libvirt {
+    /// The versions of the daemon and its hypervisor.
     async fn versions(&self) -> Result<Versions, Error>;
     /// The names of all guests.
     async fn domains(&self) -> Result<Vec<String>, Error>;
+    /// Whether the guest runs, and why.
     async fn state(&self, domain: &str) -> Result<State, Error>;
     /// The current domain XML or, if `inactive`, the one for the guest's next start.
     async fn definition(&self, domain: &str, inactive: bool) -> Result<String, Error>;
+    /// Adds the device that `xml` defines.
     async fn attach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error>;
-    /// A running guest may release the device only after this returns.
+    /// Removes a device. A running guest may release it only after this returns.
     async fn detach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error>;
+    /// Notifies a running guest of the new size of a disk.
     async fn resize_disk(&self, domain: &str, target: &str, bytes: u64) -> Result<(), Error>;
+    /// Resumes a paused guest.
     async fn resume(&self, domain: &str) -> Result<(), Error>;
     /// Sends a QMP command to the guest's QEMU, and returns the response.
     async fn monitor(&self, domain: &str, command: &str) -> Result<String, Error>;
@@ -44,7 +50,8 @@ pub struct Scope {
     pub config: bool,
 }
 
-pub(crate) struct Versions {
+/// Each is `None` if libvirt does not report it.
+pub struct Versions {
     /// Of libvirt's daemon, such as `9.0.0`.
     pub daemon: Option<String>,
     /// Such as `QEMU 10.0.2`.
@@ -52,7 +59,7 @@ pub(crate) struct Versions {
 }
 
 /// A guest's state and the reason for it, in the words of `virsh domstate --reason`: `paused (user)`.
-pub(crate) struct State(pub String);
+pub struct State(pub String);
 
 impl State {
     /// Whether the guest has a process: it runs, or is paused.
@@ -60,6 +67,7 @@ impl State {
         !self.0.starts_with("shut")
     }
 
+    /// Whether it is paused, for any reason.
     pub fn is_paused(&self) -> bool {
         self.0.starts_with("paused")
     }

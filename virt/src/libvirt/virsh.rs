@@ -11,7 +11,8 @@ use xsan_types::ErrorKind::{Internal, Invalid, NotFound};
 /// Each call runs `virsh` once.
 struct Virsh;
 
-pub(crate) async fn connect() -> Result<impl Libvirt, Error> {
+/// Cannot fail: each call connects by itself.
+pub async fn connect() -> Result<impl Libvirt, Error> {
     Ok(Virsh)
 }
 
