@@ -12,7 +12,6 @@ pub struct GuestLatency {
     /// Writes.
     pub writes: Distribution,
     /// The total time for which policy limits throttled requests.
-    #[serde(default)]
     pub held: u64,
     /// The total time for which requests were throttled to meet reservations.
     pub gave_way: u64,
@@ -20,6 +19,7 @@ pub struct GuestLatency {
 
 /// The state and counters of an attached volume's engine.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct EngineStatus {
     /// Journal members.
     pub members: usize,
@@ -30,22 +30,16 @@ pub struct EngineStatus {
     /// Sealed segments with missing shards.
     pub segments_with_holes: usize,
     /// Sealed segments that can no longer be read.
-    #[serde(default)]
     pub segments_lost: usize,
     /// Bytes of segments repaired per second; 0: unknown.
-    #[serde(default)]
     pub repair_rate: u64,
     /// Repair is throttled, because it slowed guest I/O.
-    #[serde(default)]
     pub repair_gives_way: bool,
     /// The volume is being checked for missing shards, after a failover or a change of nodes.
-    #[serde(default)]
     pub unchecked: bool,
     /// The newest map version under which all shards were checked.
-    #[serde(default)]
     pub checked_epoch: u64,
     /// Why copying from other volumes or pools is blocked.
-    #[serde(default)]
     pub copy_waits_for: Option<String>,
     /// Segments open or being sealed.
     pub open_segments: usize,
@@ -56,10 +50,8 @@ pub struct EngineStatus {
     /// Guest bytes read.
     pub read_bytes: u64,
     /// Blocks found in the read cache.
-    #[serde(default)]
     pub cache_hits: u64,
     /// Blocks not found in the read cache.
-    #[serde(default)]
     pub cache_misses: u64,
     /// Guest writes.
     pub writes: u64,
@@ -84,16 +76,12 @@ pub struct EngineStatus {
     /// Segments freed.
     pub freed_segments: u64,
     /// Bytes copied by the cleaner, before parity.
-    #[serde(default)]
     pub copied_bytes: u64,
     /// The total time that writes were queued for the journal.
-    #[serde(default)]
     pub queue_micros: u64,
     /// The total time from then until all journal members had them.
-    #[serde(default)]
     pub journal_micros: u64,
     /// The total time from then until they were durable, for the writes that required it.
-    #[serde(default)]
     pub flush_micros: u64,
 }
 

@@ -3,7 +3,7 @@
 
 /// The description of a health code.
 pub struct HealthCode {
-    /// The value of [`Problem::code`](xsan_api::Problem::code).
+    /// The value of [`Problem::code`](crate::Problem::code).
     pub code: &'static str,
     /// The severities with which it is reported.
     pub severities: &'static [&'static str],

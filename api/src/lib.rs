@@ -1,6 +1,7 @@
 //! The admin API as its clients see it: requests, responses, and the [`client`] (docs/protocol/admin.md).
 //!
-//! Field names are stable, because scripts read them.
+//! Field names are stable, because scripts read them. A new field is an `Option` or has `#[serde(default)]`, because older
+//! releases do not send it.
 #![forbid(unsafe_code)]
 
 pub mod client;

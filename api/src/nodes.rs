@@ -91,16 +91,12 @@ pub struct NodeStatus {
     #[serde(default)]
     pub unopened: Vec<UnopenedDisk>,
     /// The state of the rebuild while the node or one of its disks is offline; null: all are online.
-    #[serde(default)]
     pub rebuild: Option<Rebuild>,
     /// The progress and findings of its scrub; null: not reported.
-    #[serde(default)]
     pub scrub: Option<ScrubReport>,
     /// How long it may be offline before a rebuild, if it is in maintenance mode.
-    #[serde(default)]
     pub maintenance_seconds: Option<u64>,
     /// The version and commit that its daemon runs; null if it does not respond or is too old to report them.
-    #[serde(default)]
     pub version: Option<String>,
 }
 
@@ -130,7 +126,6 @@ pub struct DeviceInfo {
     /// Its ID.
     pub id: String,
     /// Its path on its host; null if the node does not serve it, does not respond, or is too old to report it.
-    #[serde(default)]
     pub path: Option<String>,
     /// Bytes for shards and replicas. The last known value if its node does not respond.
     pub capacity: u64,
@@ -194,7 +189,6 @@ pub struct Damage {
     /// Its name.
     pub shard: String,
     /// Its ID; null if an earlier release found it.
-    #[serde(default)]
     pub id: Option<ShardId>,
     /// Why it could not be repaired; null: it was repaired.
     pub left: Option<String>,

@@ -27,17 +27,14 @@ pub struct CreatePool {
     /// Redundancy.
     pub scheme: Scheme,
     /// The shards of a segment are placed in different ones. `None`: the host, or the node if all are on one host.
-    #[serde(default)]
     pub failure_domain: Option<FailureDomain>,
     /// What happens to writes while the pool is full.
     #[serde(default)]
     pub on_full: OnFull,
     /// What happens to writes during an outage if there is no space for their redundancy; `None`: they are allowed.
-    #[serde(default)]
     pub unprotected_writes: Option<UnprotectedWrites>,
     /// How long a node or disk may be offline before its data is rebuilt. 0: no automatic rebuild; `None`: 600, if all hosts support
     /// it.
-    #[serde(default)]
     pub rebuild_after_seconds: Option<u32>,
 }
 
@@ -88,16 +85,13 @@ pub struct CreateVolume {
     /// `replicated` or `persisted`; `None`: the pool's.
     pub ack: Option<String>,
     /// Its service address.
-    #[serde(default)]
     pub address: Option<SetAddress>,
     /// Multiple clients may write to it at the same time.
     #[serde(default)]
     pub shared: bool,
     /// The limit on its live data; `None`: no limit.
-    #[serde(default)]
     pub quota_bytes: Option<u64>,
     /// Its policy; `None`: that of its pool.
-    #[serde(default)]
     pub policy: Option<String>,
 }
 
@@ -121,7 +115,6 @@ pub struct SetAddress {
     /// `ADDRESS/PREFIX`; `None` removes the address.
     pub address: Option<String>,
     /// The network interface, which has this name on every host; `None`: the one in the address's subnet.
-    #[serde(default)]
     pub interface: Option<String>,
 }
 
@@ -185,7 +178,6 @@ pub struct AddDevice {
     /// Its path on that host.
     pub path: std::path::PathBuf,
     /// A device whose data it takes over.
-    #[serde(default)]
     pub replaces: Option<String>,
     /// An older copy of a missing device is accepted as that device.
     #[serde(default)]
@@ -201,12 +193,11 @@ pub struct AddedDevice {
 
 /// Removes a device.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct RemoveDevice {
     /// Marks a missing device as lost, so that its data is rebuilt from other devices. This cannot be undone.
-    #[serde(default)]
     pub lost: bool,
     /// Marks it as lost even if that loses data.
-    #[serde(default)]
     pub accept_data_loss: bool,
 }
 

@@ -32,7 +32,6 @@ pub struct CreateSnapshot {
     /// The volumes to snapshot at the same instant.
     pub volumes: Vec<String>,
     /// Its name; `None`: the current time.
-    #[serde(default)]
     pub name: Option<String>,
     /// How long it cannot be deleted; 0: it is not locked.
     #[serde(default)]
@@ -81,6 +80,5 @@ pub struct RolledBack {
     /// The snapshot with the volume's previous content; empty if there is a `kept_volume`.
     pub before: String,
     /// Its index was lost, so a clone has replaced it. The damaged volume and all its snapshots have this name now.
-    #[serde(default)]
     pub kept_volume: Option<String>,
 }

@@ -176,10 +176,8 @@ pub struct PoolStatus {
     /// Volumes in it.
     pub volumes: usize,
     /// Failure domains that may be lost now; null: not known before its volumes have been checked.
-    #[serde(default)]
     pub survives: Option<usize>,
     /// Failure domains that may be lost now before the metadata loses its quorum; null: all nodes share a process.
-    #[serde(default)]
     pub quorum_survives: Option<usize>,
     /// A description for users: `whole` if the pool is healthy, otherwise what is wrong.
     #[serde(default)]
@@ -191,10 +189,8 @@ pub struct PoolStatus {
     #[serde(default)]
     pub unprotected_writes: UnprotectedWrites,
     /// The default policy of its volumes; null: none.
-    #[serde(default)]
     pub policy: Option<String>,
     /// How long a node or disk may be offline before its data is rebuilt; null: no automatic rebuild.
-    #[serde(default)]
     pub rebuild_after_seconds: Option<u64>,
     /// Its space usage.
     #[serde(flatten)]

@@ -4,15 +4,13 @@ use serde::{Deserialize, Serialize};
 
 /// Deletes a volume.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct DeleteVolume {
     /// Disconnects its clients.
-    #[serde(default)]
     pub force: bool,
     /// Also deletes its snapshots.
-    #[serde(default)]
     pub with_snapshots: bool,
     /// Deletes it permanently instead of moving it to the trash.
-    #[serde(default)]
     pub now: bool,
 }
 
@@ -57,7 +55,6 @@ pub struct TrashedVolume {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RestoreVolume {
     /// Its new name; `None`: its name in the trash.
-    #[serde(default)]
     pub name: Option<String>,
 }
 

@@ -13,27 +13,20 @@ pub struct VolumeInfo {
     /// Its pool.
     pub pool: String,
     /// The progress of its move to that pool; `None`: it is not moving.
-    #[serde(default)]
     pub pool_move: Option<PoolMove>,
     /// Its size in bytes.
     pub size: u64,
     /// An upper bound of the data that guests have written and not discarded; `None`: unknown.
-    #[serde(default)]
     pub live_bytes: Option<u64>,
     /// Its stored data, without redundancy; `None`: unknown.
-    #[serde(default)]
     pub stored_bytes: Option<u64>,
     /// The space saved by compression; `None`: unknown.
-    #[serde(default)]
     pub saved_bytes: Option<u64>,
     /// Stored data that only snapshots need; `None`: unknown.
-    #[serde(default)]
     pub snapshot_bytes: Option<u64>,
     /// Live data in the pool's cold tier; `None`: unknown.
-    #[serde(default)]
     pub cold_bytes: Option<u64>,
     /// Live data that a clone shares with its parents; `None`: unknown, or it is not a clone.
-    #[serde(default)]
     pub borrowed_bytes: Option<u64>,
     /// Other pools that hold the shared data, and so determine its redundancy.
     #[serde(default)]
@@ -45,16 +38,12 @@ pub struct VolumeInfo {
     #[serde(default)]
     pub snapshots: usize,
     /// Its snapshot schedule, if any.
-    #[serde(default)]
     pub schedule: Option<SetSchedule>,
     /// How long the next scheduled snapshot is overdue, if it is.
-    #[serde(default)]
     pub snapshot_late_seconds: Option<u64>,
     /// The limit on its live data; `None`: no limit.
-    #[serde(default)]
     pub quota_bytes: Option<u64>,
     /// The policy that applies to it, if any.
-    #[serde(default)]
     pub policy: Option<String>,
     /// `replicated` or `persisted`.
     pub ack: String,
@@ -68,10 +57,8 @@ pub struct VolumeInfo {
     #[serde(default)]
     pub redundancy: String,
     /// Why a `mending` or `lacking` volume is not being repaired; `None`: repair is making progress, or the volume is neither.
-    #[serde(default)]
     pub repair_waits: Option<crate::RepairWait>,
     /// Why it may lack flushed writes although reads succeed; `None`: it is not suspect.
-    #[serde(default)]
     pub suspect: Option<String>,
     /// A recovery found newer data on the disks. The volume stays closed, and none of its space is freed, until the suspect mark is
     /// cleared.
@@ -92,18 +79,15 @@ pub struct VolumeInfo {
     /// Its URI on the Unix socket of the node that serves it, or else of the node that responds.
     pub uri: String,
     /// Its service address, which follows it on failover.
-    #[serde(default)]
     pub address: Option<AddressInfo>,
     /// The state of its engine, if it is attached.
     pub engine: Option<EngineStatus>,
     /// Guest latency since it was attached on this node; `None`: it is not attached.
-    #[serde(default)]
     pub latency_us: Option<GuestLatency>,
     /// Its policy compresses new data.
     #[serde(default)]
     pub compress: bool,
     /// The IOPS that its policy reserves.
-    #[serde(default)]
     pub reserved_iops: Option<u64>,
     /// It has recently received less than its reservation, although all other volumes were throttled.
     #[serde(default)]

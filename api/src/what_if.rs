@@ -23,7 +23,6 @@ pub struct Outlook {
     /// Why the remaining nodes could not rebuild all data; null: they could.
     pub no_rebuild: Option<String>,
     /// Whether the metadata keeps its quorum; null: answered by an older release.
-    #[serde(default)]
     pub quorum: Option<bool>,
     /// Volumes that are not known to stay readable.
     #[serde(default)]
