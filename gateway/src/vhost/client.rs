@@ -217,3 +217,30 @@ impl VirtioDisk {
         data
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::disallowed_methods, reason = "tests make their own runtime")]
+    use super::*;
+    use crate::memory_export::{MemoryExport, MemoryExports};
+    use crate::{Export, Limits, Server};
+    use std::sync::Arc;
+    use std::time::Duration;
+    use xsan_env::net::{Listener, UnixOptions};
+    use xsan_env::{BufPool, OsRuntime};
+
+    #[tokio::test]
+    async fn a_new_connection_repeats_the_interrupt_and_offers_no_cache_mode() {
+        let (env, pool, dir) = (OsRuntime::current(), BufPool::new(0, 0), tempfile::tempdir().expect("a directory"));
+        let export: Arc<dyn Export> = Arc::new(MemoryExport::new("v", 1 << 20, true, pool.clone()));
+        let server = Server::new(env.clone(), pool, Arc::new(MemoryExports::new([export])), Limits::default());
+        let socket = dir.path().join("virtio");
+        let _listening =
+            server.listen_for_virtio(Listener::unix(&socket, &UnixOptions::default()).await.expect("a socket"));
+        let disk = Guest::new().expect("memory").connect(&socket).await.expect("a connection");
+        let interrupt = poll_fn(|context| disk.call.poll_happened(context));
+        assert!(env.timeout(Duration::from_secs(30), interrupt).await.is_some(), "no interrupt");
+        let (features, _) = ask(&disk.stream, 1, &[]).await.expect("features");
+        assert_eq!(u64::from_ne_bytes(features.try_into().expect("a word")) & 1 << 11, 0);
+    }
+}

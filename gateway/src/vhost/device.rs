@@ -3,8 +3,10 @@
 //! Bounds are those of an NBD connection: requests and bytes under way.
 //! When one is reached the guest's requests wait in its own memory.
 
+mod cache_mode;
 mod setup;
 
+use self::cache_mode::CacheMode;
 use super::memory::{Outside, Ram};
 use super::message::Header;
 use super::queue::{Chain, Queue};
@@ -39,6 +41,16 @@ struct Ring {
     call: Option<Signal>,
     is_on: bool,
     running: Option<Running>,
+}
+
+impl Ring {
+    /// Interrupts the guest unconditionally. The previous connection may have ended between a completion and its interrupt, and
+    /// with event indexes no later completion would raise one.
+    fn repeat_interrupt(&self) {
+        if let (Some(call), Some(_)) = (&self.call, &self.running) {
+            call.tell();
+        }
+    }
 }
 
 struct Running {
@@ -99,8 +111,7 @@ struct Device {
     incoming: Incoming,
     features: u64,
     protocol_features: u64,
-    /// Writes are flushed before they are answered.
-    writes_through: bool,
+    cache: CacheMode,
     ram: Ram,
     kept: Option<Kept>,
     rings: Vec<Ring>,
@@ -138,7 +149,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
         incoming: Incoming::default(),
         features: 0,
         protocol_features: 0,
-        writes_through: false,
+        cache: CacheMode::default(),
         ram: Ram::default(),
         kept: None,
         rings: std::iter::repeat_with(Ring::default).take(QUEUES_MAX).collect(),
@@ -258,7 +269,8 @@ impl Device {
             Ok(asked) => asked,
             Err(status) => return self.finish(note, status, &[]),
         };
-        let (export, fua) = (&self.export, self.writes_through);
+        self.cache.has_flushed |= matches!(asked, Asked::Flush);
+        let (export, fua) = (&self.export, self.cache.is_write_through());
         let work = match asked {
             Asked::Read(Range { offset, length }) => Work::Read(export.read(offset, length as u32)),
             Asked::Identity => return self.finish(note, Status::Done, &[ReadPiece::Data(identity(&export.key()))]),

@@ -71,8 +71,9 @@ impl Asked {
 
     /// Bytes of the disk that it reads or writes. What is shorter than a sector says which ranges are trimmed.
     pub(super) fn moves(chain: &Chain) -> u64 {
-        let data = total(&chain.asked) + total(&chain.answer) - HEADER_BYTES as u64;
-        data / SECTOR * SECTOR
+        let data = (total(&chain.asked) + total(&chain.answer)).saturating_sub(HEADER_BYTES as u64);
+        // A longer request fails without moving anything, and must not use up the volume's bandwidth.
+        data.min(DATA_BYTES_MAX) / SECTOR * SECTOR
     }
 
     /// Reads a request to a disk of `size` bytes.
@@ -173,5 +174,16 @@ impl Room<'_> {
             }
         }
         Ok(before - self.left)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_malformed_request_is_charged_no_more_than_the_longest_valid_one() {
+        let charged = |bytes| Asked::moves(&Chain { asked: vec![Piece { guest: 0, bytes }], ..Chain::default() });
+        assert_eq!([1, 16 + 4096, u32::MAX].map(charged), [0, 4096, DATA_BYTES_MAX]);
     }
 }

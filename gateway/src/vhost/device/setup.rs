@@ -22,6 +22,7 @@ mod feature {
     pub(super) const BLOCK_SIZE: u64 = 1 << 6;
     pub(super) const FLUSH: u64 = 1 << 9;
     pub(super) const TOPOLOGY: u64 = 1 << 10;
+    /// Not offered: see [`super::super::cache_mode`].
     pub(super) const WRITE_BACK: u64 = 1 << 11;
     pub(super) const QUEUES: u64 = 1 << 12;
     pub(super) const DISCARD: u64 = 1 << 13;
@@ -34,7 +35,6 @@ mod feature {
         | BLOCK_SIZE
         | FLUSH
         | TOPOLOGY
-        | WRITE_BACK
         | QUEUES
         | DISCARD
         | WRITE_ZEROES
@@ -104,7 +104,8 @@ impl Device {
             }
             Request::SetFeatures(features) => {
                 self.features = features;
-                self.writes_through = features & feature::FLUSH == 0;
+                self.cache.can_flush = features & feature::FLUSH != 0;
+                self.cache.can_choose = features & feature::WRITE_BACK != 0;
                 if features & feature::PROTOCOL == 0 {
                     self.rings.iter_mut().for_each(|ring| ring.is_on = true);
                 }
@@ -123,6 +124,7 @@ impl Device {
             Request::SetQueueNext { queue, next } => self.ring(queue)?.next = next,
             Request::SetCall { queue, has_file } => {
                 self.ring(queue)?.call = files.pop().filter(|_| has_file).map(Signal::new).transpose()?;
+                self.ring(queue)?.repeat_interrupt();
             }
             Request::SetKick { queue, .. } => {
                 let file = files.pop().ok_or_else(|| {
@@ -134,7 +136,7 @@ impl Device {
             Request::EnableQueue { queue, is_on } => self.ring(queue)?.is_on = is_on,
             Request::SetConfig { offset, value } => {
                 if let (32, [is_back]) = (offset, &value[..]) {
-                    self.writes_through = *is_back == 0;
+                    self.cache.chosen = Some(*is_back == 0);
                 }
             }
             Request::SetBackChannel => {
@@ -166,7 +168,7 @@ impl Device {
         put(12, &126_u32.to_le_bytes());
         put(20, &(SECTOR as u32).to_le_bytes());
         put(24, &[3, 0, 8, 0]);
-        put(32, &[u8::from(!self.writes_through), 0]);
+        put(32, &[u8::from(self.cache.chosen != Some(true)), 0]);
         put(34, &(QUEUES_MAX as u16).to_le_bytes());
         let [sectors, ranges] = [RANGE_SECTORS_MAX, RANGES_MAX as u32].map(u32::to_le_bytes);
         for (at, value) in [(36, sectors), (40, ranges), (44, 8_u32.to_le_bytes()), (48, sectors), (52, ranges)] {
@@ -198,6 +200,7 @@ impl Device {
         }
         ring.running =
             Some(Running { queue, tracked, again: again.into(), turn: Turn::default(), under_way: 0, has_news: false });
+        ring.repeat_interrupt();
         // It may have changed while QEMU was not connected.
         self.tell_qemu_of_size()
     }
