@@ -14,28 +14,28 @@ use xsan_cluster::report::Reports;
 use xsan_env::Moment;
 use xsan_types::PoolId;
 
-/// Time is told to the metadata in steps of this.
+/// The retention clock advances in steps of so many seconds.
 pub const PASS_SECONDS: u32 = 600;
 
-/// A pool that is fuller is short of room, in percent.
+/// A pool that is fuller than this percentage is short of space.
 pub const SHORT_PERCENT: u64 = 85;
 
-/// Counts the time that this process leads. Pure: time is told.
+/// Counts the time for which this process has been the leader.
 #[derive(Default)]
-pub struct Count(Option<(u64, Moment)>);
+pub struct RetentionClock(Option<(u64, Moment)>);
 
-impl Count {
-    /// This process leads in `term`, and did so at `now`. Answers whether a step more has passed since it began to.
+impl RetentionClock {
+    /// Records that this process leads in `term` at `now`. Returns whether another step has passed.
     pub fn has_passed(&mut self, term: u64, now: Moment) -> bool {
         let (counted, since) = self.0.unwrap_or((term, now));
         let has_passed = counted == term && now.since(since) >= Duration::from_secs(PASS_SECONDS.into());
-        // Of a longer time one step is told: the rest is a present.
+        // A longer interval counts as one step, which only extends the retention.
         self.0 = Some((term, if has_passed || counted != term { now } else { since }));
         has_passed
     }
 }
 
-/// The volume that is to go for good now, if one is. `taken`: how much of the pools is taken, in percent.
+/// The volume to delete permanently now, if any. `taken`: the usage of each pool, in percent.
 #[must_use]
 pub fn next<'a>(view: &'a MetaState, taken: &BTreeMap<PoolId, u64>, now_millis: u64) -> Option<&'a Volume> {
     let is_short = |pool: &PoolId| taken.get(pool).is_some_and(|percent| *percent >= SHORT_PERCENT);
@@ -49,7 +49,7 @@ pub fn next<'a>(view: &'a MetaState, taken: &BTreeMap<PoolId, u64>, now_millis: 
     view.trashed().filter(may_go).min_by_key(age).map(|(volume, _)| volume)
 }
 
-/// How much of a pool is taken, in percent. One whose writes find no room is full, whatever its devices say.
+/// The usage of a pool, in percent. A pool whose writes find no space is full, whatever its devices report.
 #[must_use]
 pub fn taken_percent(view: &MetaState, known: &Known<'_>, reports: &Reports, pool: &Pool) -> u64 {
     let no_room = StoreError::NoSpace.to_string();
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn only_time_counts_in_which_this_process_led() {
         let at = |seconds: u64| Moment(0).after(Duration::from_secs(seconds));
-        let mut count = Count::default();
+        let mut count = RetentionClock::default();
         let told = (0..=6100).step_by(10).filter(|second| count.has_passed(1, at(*second))).count();
         assert_eq!(told, 10);
         assert!(!count.has_passed(2, at(9000)), "another process may have led meanwhile");

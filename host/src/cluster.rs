@@ -1,5 +1,7 @@
 //! The interface between the admin API and the process that it manages.
 
+#[doc(hidden)]
+pub use crate::compat::control::{create_pool, delete_pool};
 use raft_meta::{Command, MetaState, Outcome, PinId, ServiceAddress};
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -4,18 +4,17 @@
 //! Layout of the directory: `lock`, `meta/` (metadata), `nN/device.img` and `nN/index/` per node, `admin.sock`, `nbd.sock`.
 
 use crate::join::Mute;
-use crate::keeper::{self, Keeper, Memory};
-use crate::{Cluster, Done, Events, events};
+use crate::leader::{Leader, LeaderState};
+use crate::{Cluster, events, leader};
 use lsm_block::Tuning;
 use raft_meta::{Command, Consensus, FormatError, GroupOptions, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use xsan_cluster::ClusterError;
-use xsan_cluster::Member;
-use xsan_cluster::events::News;
+use xsan_cluster::events::{Events, News};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{Facts, NodeFacts, NodeReport, Reports};
+use xsan_cluster::{ClusterError, Done, Member};
 use xsan_env::os_disk::Backend;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Directory, Env, Registry};
@@ -27,11 +26,11 @@ use xsan_serving::cold_tier::system_opener;
 use xsan_serving::pools::Pools;
 use xsan_serving::volumes::CacheSizes;
 use xsan_serving::{Serving, VolumeManager};
-use xsan_storage::Storage;
 use xsan_storage::files::{lock_directory, share_of_space};
 use xsan_storage::follow::Follower;
 use xsan_storage::handle::NodeHandle;
-use xsan_storage::scrub::{self, Scrubber};
+use xsan_storage::scrub::Scrubber;
+use xsan_storage::{Storage, scrub};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::node::{DeviceStatus, NodeApi};
 
@@ -48,9 +47,9 @@ pub struct DevOptions {
     pub backend: Backend,
     /// I/O memory registered with the kernel, in bytes.
     pub arena_bytes: usize,
-    /// Memory for index pages, in bytes.
+    /// LeaderState for index pages, in bytes.
     pub page_cache_bytes: usize,
-    /// Memory for blocks that guests have read, in bytes.
+    /// LeaderState for blocks that guests have read, in bytes.
     pub block_cache_bytes: u64,
     /// Bounds of volumes.
     pub tuning: Tuning,
@@ -137,7 +136,7 @@ pub struct DevCluster {
     nodes: Vec<DevNode>,
     handles: Arc<Handles>,
     serving: Arc<Serving>,
-    memory: Memory,
+    memory: LeaderState,
     tasks: Mutex<Vec<TaskHandle>>,
     /// Serialises stops, starts and map changes.
     changing: tokio::sync::Mutex<()>,
@@ -171,7 +170,7 @@ impl DevCluster {
             member,
             nodes: Vec::new(),
             handles,
-            memory: Memory::default(),
+            memory: LeaderState::default(),
             tasks: Mutex::default(),
             changing: tokio::sync::Mutex::new(()),
             _lock: lock,
@@ -305,7 +304,7 @@ impl DevCluster {
 
     /// Starts the leader's tasks, which run until the cluster is closed.
     pub fn keep(self: &Arc<Self>) {
-        self.tasks.lock().expect("task lock").extend(keeper::start(self));
+        self.tasks.lock().expect("task lock").extend(leader::start(self));
     }
 
     async fn facts(&self) -> Facts {
@@ -498,7 +497,7 @@ impl DevCluster {
     }
 }
 
-impl Keeper for DevCluster {
+impl Leader for DevCluster {
     fn env(&self) -> &Env {
         &self.member.env
     }
@@ -508,7 +507,7 @@ impl Keeper for DevCluster {
     fn volumes(&self) -> &VolumeManager {
         self.serving.volumes()
     }
-    fn memory(&self) -> &Memory {
+    fn memory(&self) -> &LeaderState {
         &self.memory
     }
     fn propose(&self, command: Command) -> Done<'_, Outcome> {

@@ -2,11 +2,14 @@
 
 use raft_meta::Consensus;
 use std::sync::Arc;
-pub use xsan_api::Event;
-pub use xsan_cluster::events::{Events, News};
-pub use xsan_control::events::Watch;
 use xsan_control::events::differences;
 use xsan_env::Env;
+#[doc(hidden)]
+pub use {
+    xsan_api::Event,
+    xsan_cluster::events::{Events, News},
+    xsan_control::events::Watch,
+};
 
 /// Follows the metadata until its replica ends.
 pub async fn follow(env: Env, consensus: Arc<dyn Consensus>, events: Arc<Events>) {

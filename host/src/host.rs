@@ -5,7 +5,7 @@ use crate::connectivity::LinkProber;
 use crate::connectivity::links::{Links, MetaService, Neighbours};
 use crate::join::Admitter;
 use crate::join::identity::Identity;
-use crate::keeper::{Keeper, Memory};
+use crate::leader::{Leader, LeaderState};
 use crate::membership::detection::{Beats, Heard};
 use crate::membership::{Membership, Scrub, detection, gate};
 pub use crate::parts::HostOptions;
@@ -13,7 +13,7 @@ use crate::parts::Parts;
 use crate::recover::fence::FenceService;
 use crate::settings::Settings;
 use crate::settings::devices::SettingsFile;
-use crate::{Cluster, Done, Events, events, keeper};
+use crate::{Cluster, events, leader};
 use lsm_block::Tuning;
 use raft_meta::detector::Options;
 use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
@@ -21,14 +21,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
-use xsan_cluster::ClusterError;
-use xsan_cluster::Member;
-use xsan_cluster::events::News;
+use xsan_cluster::events::{Events, News};
 use xsan_cluster::maps::answers;
 use xsan_cluster::member::Report;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{Facts, NodeReport, Reports};
 use xsan_cluster::rpc::{Handlers, Operation};
+use xsan_cluster::{ClusterError, Done, Member};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
 use xsan_node::Node;
@@ -37,11 +36,11 @@ use xsan_serving::pools::Pools;
 use xsan_serving::protocol::Reply;
 use xsan_serving::volumes::CacheSizes;
 use xsan_serving::{Serving, VolumeManager};
-use xsan_storage::Devices;
 use xsan_storage::follow::Follower;
 use xsan_storage::handle::NodeHandle;
 use xsan_storage::metadata_copy::{CopiedConsensus, Copies, CopyBarrier};
-use xsan_storage::scrub::{self, Scrubber};
+use xsan_storage::scrub::Scrubber;
+use xsan_storage::{Devices, scrub};
 use xsan_types::{DeviceId, NodeId};
 use xsan_wire::node::NodeApi;
 use xsan_wire::{Server, ServiceId, Services};
@@ -67,7 +66,7 @@ pub struct Host {
     devices: Arc<Devices>,
     admitter: Admitter,
     follower: Follower,
-    memory: Memory,
+    memory: LeaderState,
     scrubber: Arc<Scrubber>,
     server: Server,
     tasks: Mutex<Vec<TaskHandle>>,
@@ -124,7 +123,7 @@ impl Host {
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
             admitter: admitter(me, &member, &devices),
             follower: Follower::start(env, membership.identity.node, &node, &consensus, &peers),
-            memory: Memory::default(),
+            memory: LeaderState::default(),
             scrubber: Arc::new(Scrubber::new(env, &node, serving.volumes(), Some(&dir), publisher(&member, &events))),
             server: Server::new(&endpoint, services(me, &membership, &serving, &devices, &prober, own)),
             member,
@@ -168,7 +167,7 @@ impl Host {
             env.spawn("gate", gate::raise_version_when_supported(self.member.clone())),
         ];
         tasks.extend(self.serving.start());
-        tasks.extend(keeper::start(self));
+        tasks.extend(leader::start(self));
         *self.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
     }
 
@@ -374,7 +373,7 @@ impl Host {
     }
 }
 
-impl Keeper for Host {
+impl Leader for Host {
     fn env(&self) -> &Env {
         &self.member.env
     }
@@ -384,7 +383,7 @@ impl Keeper for Host {
     fn volumes(&self) -> &VolumeManager {
         self.serving.volumes()
     }
-    fn memory(&self) -> &Memory {
+    fn memory(&self) -> &LeaderState {
         &self.memory
     }
     fn propose(&self, command: Command) -> Done<'_, Outcome> {
@@ -406,7 +405,7 @@ impl Keeper for Host {
         Box::pin(async move {
             let view = self.view();
             let leads = |node: &NodeId| view.hosts.nodes.get(node).is_some_and(|record| record.replica == leader.0);
-            let reports = Keeper::reports(self, Arc::clone(&view)).await.nodes;
+            let reports = Leader::reports(self, Arc::clone(&view)).await.nodes;
             let looks_after = |report: &NodeReport| report.metadata_version >= CARE_SINCE;
             let is_older = reports.iter().any(|(node, report)| leads(node) && !looks_after(report));
             // One is enough.

@@ -4,12 +4,12 @@ pub mod changes;
 pub(crate) mod devices;
 mod reference;
 
-use crate::error::ClusterError;
 use raft_meta::Name;
 use raft_meta::hosts::TEXT_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use xsan_cluster::error::ClusterError;
 use xsan_env::input;
 use xsan_types::{format_bytes, parse_bytes};
 

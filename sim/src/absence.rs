@@ -8,10 +8,9 @@ use crate::{invariant, operations};
 use raft_meta::{Command, Consensus, Pool, Rebalance};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_cluster::report::DeviceReport;
-use xsan_host::moves::carry::place;
-use xsan_host::report::NodeReport;
+use xsan_cluster::report::{DeviceReport, NodeReport};
 use xsan_placement::{DeviceState, Position};
+use xsan_storage::map::place;
 use xsan_types::PoolId;
 
 /// Time after which the others must have everything that a lost host held.

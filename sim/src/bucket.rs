@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
-use xsan_host::serving::tiers::Reach;
 use xsan_objects::{Listed, Objects, StoreError};
+use xsan_serving::cold_tier::BucketOpener as Reach;
 use xsan_types::{ErrorKind, PoolId};
 
 /// Longest time that a request takes.

@@ -13,8 +13,8 @@ use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Env};
 use xsan_gateway::{Export, ExportInfo, Exports, Limits, OpenError, Peer, Server, Tls, Transport};
 use xsan_host::VolumeManager;
-use xsan_host::serving::export::VolumeExport;
-use xsan_host::serving::volumes::Attached;
+use xsan_serving::export::VolumeExport;
+use xsan_serving::volumes::Attached;
 use xsan_types::VolumeId;
 
 /// How long requests may take to end when the process stops in order.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use xsan_env::Env;
 use xsan_host::membership::detection::{Beats, Heard, Heartbeat};
-use xsan_host::storage::probe::DiskProbe;
+use xsan_storage::probe::DiskProbe;
 use xsan_types::NodeId;
 
 /// Who may lead, and where that process hears heartbeats.

@@ -6,23 +6,23 @@ use crate::world::{Running, World};
 use futures::FutureExt;
 use raft_meta::{Command, Consensus, MetaState, Outcome, RaftGroup, ReplicaId};
 use std::sync::Arc;
-use xsan_cluster::report::{Asked, layout};
+use xsan_cluster::Done;
+use xsan_cluster::events::News;
+use xsan_cluster::report::{Asked, NodeReport, Reports, layout};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
-use xsan_host::events::News;
-use xsan_host::keeper::{Keeper, Memory, Reports};
-use xsan_host::report::NodeReport;
-use xsan_host::{Done, VolumeManager};
+use xsan_host::VolumeManager;
+use xsan_host::leader::{Leader, LeaderState};
 
 /// A replica of the metadata, and what its process serves for a while.
 pub(crate) struct Replica {
     pub(crate) world: Arc<World>,
     pub(crate) group: RaftGroup,
     pub(crate) gateway: Arc<Gateway>,
-    pub(crate) memory: Memory,
+    pub(crate) memory: LeaderState,
 }
 
-impl Keeper for Replica {
+impl Leader for Replica {
     fn env(&self) -> &Env {
         &self.gateway.env
     }
@@ -32,7 +32,7 @@ impl Keeper for Replica {
     fn volumes(&self) -> &VolumeManager {
         &self.gateway.manager
     }
-    fn memory(&self) -> &Memory {
+    fn memory(&self) -> &LeaderState {
         &self.memory
     }
     fn propose(&self, mut command: Command) -> Done<'_, Outcome> {

@@ -21,8 +21,8 @@ use tokio::sync::{Notify, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
 use xsan_host::VolumeManager;
-use xsan_host::repair::orders;
 use xsan_pool::{Filled, Helper, Order};
+use xsan_serving::rebuild;
 use xsan_types::{
     ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment, SegmentName,
     SetId, ShardId, VolumeId,
@@ -308,7 +308,7 @@ impl Helper for NodeLink {
             return Box::pin(std::future::ready(Some(Filled { missing: Vec::new(), gives_way: false })));
         }
         let (env, volumes) = self.behind().clone().map(|behind| (behind.env, behind.volumes)).unzip();
-        let help = async move { orders::carry_out(&volumes??, order).await };
+        let help = async move { rebuild::execute(&volumes??, order).await };
         Box::pin(self.way.call(self.caller, "fill", env, || Box::pin(help)).map(Option::flatten))
     }
 }

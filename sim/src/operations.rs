@@ -9,8 +9,8 @@ use raft_meta::{Command, Consensus, Name, Outcome};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use xsan_cluster::error::ClusterError;
 use xsan_env::Buf;
-use xsan_host::ClusterError;
 
 /// Sizes are multiples of it.
 const STEP_BYTES: u64 = 64 << 10;

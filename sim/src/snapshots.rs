@@ -10,10 +10,10 @@ use raft_meta::{Command, Consensus, Name, Outcome, PinId, Snapshot, SnapshotComm
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use xsan_cluster::error::ClusterError;
 use xsan_env::Buf;
 use xsan_gateway::{ReadPiece, Transport};
-use xsan_host::ClusterError;
-use xsan_host::serving::volumes::Attached;
+use xsan_serving::volumes::Attached;
 use xsan_types::VolumeId;
 
 /// How long a checkpoint may take while hosts are away.

@@ -10,7 +10,8 @@ use crate::heartbeat::{Listeners, Speaker};
 use crate::keeper::Replica;
 use crate::lag::Lagging;
 use crate::link::{Behind, MetaLink, NodeLink, Way, Weather};
-use crate::meta::{self, MetaGroup, REPLICAS};
+use crate::meta;
+use crate::meta::{MetaGroup, REPLICAS};
 use crate::run::Options;
 use crate::shape::{Shape, VolumeShape};
 use crate::snapshots::Album;
@@ -23,19 +24,20 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use xsan_cluster::peers::Peers;
 use xsan_env::{BufPool, Disk, Env, Registry};
 use xsan_host::membership::detection;
-use xsan_host::peers::Peers;
-use xsan_host::repair::scrub::{self, Scrubber};
-use xsan_host::serving::pools::{self, Pools};
-use xsan_host::serving::snapshots;
-use xsan_host::serving::volumes::{Attached, CacheSizes};
-use xsan_host::storage::follow::Follower;
-use xsan_host::storage::probe::{self, DiskProbe};
-use xsan_host::{VolumeManager, keeper};
+use xsan_host::{VolumeManager, leader};
 use xsan_node::{DeviceIdentity, Node, NodeConfig};
 use xsan_placement::DeviceState;
 use xsan_pool::Helper;
+use xsan_serving::pools::Pools;
+use xsan_serving::volumes::{Attached, CacheSizes};
+use xsan_serving::{pools, snapshots};
+use xsan_storage::follow::Follower;
+use xsan_storage::probe::DiskProbe;
+use xsan_storage::scrub::Scrubber;
+use xsan_storage::{probe, scrub};
 use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId, PoolId, SegmentName, UNIT_BYTES, VolumeId};
 use xsan_wire::node::NodeApi;
 
@@ -347,7 +349,7 @@ impl World {
             let heard = self.listeners.add(&gateway.env, &group);
             let replica = Replica { world: Arc::clone(self), group, gateway, memory: Default::default() };
             let replica = Arc::new(replica);
-            drop(keeper::start(&replica));
+            drop(leader::start(&replica));
             let judges = detection::lead(Arc::clone(&replica) as _, self.shape.detector, heard);
             drop(replica.gateway.env.spawn("detector", judges));
         }
@@ -638,7 +640,7 @@ impl World {
         let served = Arc::new(Pools::new(&env, &Registry::new(), &buffers, &peers, &manager, self.bucket.reach()));
         served.follow(&meta.view()).expect("maps that fit");
         drop(env.spawn("pools", pools::follow(Arc::clone(&served), meta)));
-        drop(env.spawn("devices", pools::ask_devices(served)));
+        drop(env.spawn("devices", pools::poll_devices(served)));
         if self.has_snapshots {
             drop(env.spawn("snapshots", snapshots::follow(env.clone(), manager.clone(), Arc::clone(&of_snapshots))));
         }

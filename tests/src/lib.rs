@@ -25,6 +25,7 @@ pub mod machine;
 pub mod network;
 pub mod proxy;
 pub mod random;
+mod released;
 pub mod rounds;
 pub mod s3;
 pub mod tools;

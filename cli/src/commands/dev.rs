@@ -10,13 +10,14 @@ use clap::builder::RangedU64ValueParser;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use xsan_cluster::error::ClusterError;
 use xsan_env::net::UnixOptions;
 use xsan_env::{descriptors, input, os};
 use xsan_gateway::nbd::handshake::TlsMode;
 use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::{Tls, server_config};
 use xsan_host::settings::WORKERS_MAX;
-use xsan_host::{ClusterError, DevCluster, DevOptions};
+use xsan_host::{DevCluster, DevOptions};
 
 #[derive(Debug, Args)]
 #[command(

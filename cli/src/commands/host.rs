@@ -21,14 +21,15 @@ use std::sync::Arc;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{CreateToken, Done, JoinToken, TokenInfo, route};
+use xsan_cluster::error::ClusterError;
 use xsan_env::net::UnixOptions;
 use xsan_env::quote::shell;
 use xsan_env::{Env, descriptors, os};
 use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::Tls;
-use xsan_host::join::{self, JoinOptions, Place, preflight, unfinished};
-use xsan_host::settings::{self, Settings};
-use xsan_host::{ClusterError, Host, HostOptions};
+use xsan_host::join::{JoinOptions, Place, preflight, unfinished};
+use xsan_host::settings::Settings;
+use xsan_host::{Host, HostOptions, join, settings};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]

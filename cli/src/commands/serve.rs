@@ -6,15 +6,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_cluster::error::ClusterError;
 use xsan_env::Env;
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::TaskHandle;
 use xsan_gateway::server::Server;
 use xsan_gateway::tls::Tls;
 use xsan_gateway::uri;
+use xsan_host::Cluster;
 use xsan_host::admin::metrics;
 use xsan_host::admin::server::{Admin, serve};
-use xsan_host::{Cluster, ClusterError};
 
 /// How long clients have to finish at shutdown.
 const GRACE: Duration = Duration::from_secs(10);

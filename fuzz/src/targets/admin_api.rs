@@ -9,14 +9,16 @@ use std::future::ready;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
+use xsan_api::Unreadable;
+use xsan_cluster::Done as Doing;
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::events::Events;
+use xsan_cluster::report::{Facts, NodeFacts, Reports};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, OsRuntime, Registry, Stream};
-use xsan_host::ClusterError;
+use xsan_host::Cluster;
 use xsan_host::admin::server::{Admin, Connections};
-use xsan_host::keeper::Reports;
-use xsan_host::report::NodeFacts;
-use xsan_host::serving::losses::{LostParts, Unreadable};
-use xsan_host::{Cluster, Done as Doing, Events, Facts};
+use xsan_serving::data_loss::KnownLoss;
 use xsan_types::{ChangeToken, CheckpointRef, ClusterId, DeviceId, Generation, RegisterChange, VolumeId};
 
 /// See the module.
@@ -174,8 +176,8 @@ impl Cluster for Paper {
     fn unreadable(&self, name: String, from: u64) -> Doing<'_, Unreadable> {
         now(self.volume(&name).map(|_| Unreadable { end: from, ..Unreadable::default() }))
     }
-    fn lost(&self, name: String) -> Doing<'_, LostParts> {
-        now(self.volume(&name).map(|_| LostParts {
+    fn lost(&self, name: String) -> Doing<'_, KnownLoss> {
+        now(self.volume(&name).map(|_| KnownLoss {
             ranges: std::iter::once(0..4096).collect(),
             unsure: 1,
             is_index_lost: false,

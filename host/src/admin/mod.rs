@@ -18,6 +18,8 @@ mod volumes;
 
 // Paths of earlier releases.
 #[doc(hidden)]
-pub use xsan_api::{self as api, self as homes, client, health_codes as codes};
-#[doc(hidden)]
-pub use xsan_control::{health as problems, status::jobs};
+pub use {
+    crate::compat::control::problems,
+    xsan_api::{self as api, self as homes, client},
+    xsan_control::status::jobs,
+};

@@ -9,11 +9,14 @@ use xsan_cluster::ClusterError;
 use xsan_env::runtime::BoxFuture;
 use xsan_wire::join::JoinService;
 
-pub use xsan_cluster::{capacity as room, growth};
+pub use xsan_cluster::capacity as room;
 pub use xsan_storage::disks::{DiskDriver, Storage, stable_name as lasting_name};
 pub use xsan_storage::files::{lock_directory, share_of_space};
 pub use xsan_storage::{devices, follow, handle, probe};
 
+pub mod growth {
+    pub use xsan_cluster::{growth::Growths, report::Growth};
+}
 pub mod carry {
     pub use xsan_cluster::{maps::places_before, report::CarryReport};
     pub use xsan_storage::backfill::{Backfill as Carrier, run};

@@ -1,10 +1,10 @@
 //! Who a node is: cluster, id, certificate and key, in `identity.json` of its directory. A node without it is no member.
 
-use crate::error::ClusterError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use xsan_cluster::error::ClusterError;
 use xsan_env::{Env, input};
 use xsan_types::{ClusterId, NodeId};
 use xsan_wire::Tls;

@@ -23,8 +23,8 @@ pub use admission::{Admission, Admitter, read_request};
 pub use candidate::{JoinOptions, Joined, join, join_with};
 pub use messages::BroughtDisk;
 
-use crate::error::ClusterError;
-use crate::settings::{self, Settings};
+use crate::settings;
+use crate::settings::Settings;
 use identity::Identity;
 use new_disks::NewDisks;
 use raft_meta::{
@@ -35,6 +35,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_cluster::error::ClusterError;
 use xsan_env::Env;
 use xsan_env::os_disk::Backend;
 use xsan_storage::files::lock_directory;

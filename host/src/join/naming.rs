@@ -1,8 +1,8 @@
 //! Tells machines apart that have the same host name, as clones of one image do. No I/O.
 
 use super::messages::Member;
-use crate::error::ClusterError;
 use raft_meta::name::NAME_BYTES_MAX;
+use xsan_cluster::error::ClusterError;
 use xsan_types::ErrorKind;
 
 /// A member, and whether its address is one of this machine's.

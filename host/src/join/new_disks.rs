@@ -2,9 +2,9 @@
 
 use super::messages::BroughtDisk;
 use super::{Place, discard};
-use crate::error::ClusterError;
 use std::path::Path;
 use std::sync::Arc;
+use xsan_cluster::error::ClusterError;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_node::format::DEVICE_BYTES_MIN;
 use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeOpenError};

@@ -2,10 +2,10 @@
 
 use super::messages::BroughtDisk;
 use super::new_disks::check_count;
-use crate::error::ClusterError;
 use raft_meta::disks::superseding_stamp;
 use raft_meta::{Candidacy, MetaState, NodeState};
 use std::collections::BTreeMap;
+use xsan_cluster::error::ClusterError;
 use xsan_types::{DeviceId, NodeId};
 
 #[derive(Debug, Default, PartialEq, Eq)]

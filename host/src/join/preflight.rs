@@ -1,15 +1,16 @@
 //! What `cluster init` and `node join` check before they change a disk or the cluster: ports, addresses, names and links.
 
-use super::callback::{self, CallFailure, Nonce, STEP_WITHIN};
+use super::callback::{CallFailure, Nonce, STEP_WITHIN};
 use super::candidate::{JOIN_FOR, exchange, joining_key};
 use super::messages::{CallBack, Check, CheckAnswer, CheckRequest, Member};
 use super::naming::{Located, default_host};
-use super::{Place, begin, refused};
-use crate::error::ClusterError;
+use super::{Place, begin, callback, refused};
 use crate::settings::Settings;
-use futures::stream::{self, StreamExt};
+use futures::stream;
+use futures::stream::StreamExt;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use xsan_cluster::error::ClusterError;
 use xsan_env::{Env, Listener};
 use xsan_types::ErrorKind;
 use xsan_wire::join::JoinToken;

@@ -4,9 +4,10 @@
 use super::Place;
 use super::identity::Identity;
 use super::preflight::check_alone;
-use crate::error::ClusterError;
-use crate::settings::{self, Settings};
+use crate::settings;
+use crate::settings::Settings;
 use std::path::Path;
+use xsan_cluster::error::ClusterError;
 use xsan_env::Env;
 use xsan_storage::files::lock_directory;
 use xsan_types::{ClusterId, ErrorKind, NodeId};

@@ -1,7 +1,7 @@
 //! Failure detection: the metadata leader derives the states of nodes from their heartbeats (RFC 0005). Hosts and the simulator
 //! run the same code.
 
-use crate::keeper::Keeper;
+use crate::leader::Leader;
 use raft_meta::detector::{Beat, Detector, Observed, Options};
 use raft_meta::raft::Status;
 use raft_meta::{Command, Consensus, GroupOptions, NodeState};
@@ -55,8 +55,8 @@ impl Beats {
 }
 
 /// Detects failures whenever this process leads, until the metadata replica stops.
-pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Receiver<Heard>) {
-    let mut status = keeper.group().status();
+pub async fn lead(process: Arc<dyn Leader>, options: Options, mut beats: mpsc::Receiver<Heard>) {
+    let mut status = process.group().status();
     let mut former = None;
     loop {
         let leads = |status: &Status| {
@@ -72,7 +72,7 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
         tracing::info!("this node is now the metadata leader");
         // Heartbeats from an earlier term are stale.
         while beats.try_recv().is_ok() {}
-        let (mut looked, mut proposed) = (keeper.env().now(), 0);
+        let (mut looked, mut proposed) = (process.env().now(), 0);
         let mut detector = Detector::new(options, looked);
         if let Some(former) = former.take() {
             // If it handed the lead over instead, it must be heard in time: two beats.
@@ -84,7 +84,7 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
                 status if status.leads() => status.term,
                 _ => break,
             };
-            let now = keeper.env().now();
+            let now = process.env().now();
             // A leader that has not run for almost that long has missed heartbeats through its own fault.
             let frozen_for = options.suspect_after * 9 / 10;
             if now.since(looked) > frozen_for + PROPOSAL_FOR * proposed {
@@ -92,9 +92,9 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
                 detector = Detector::new(options, now);
             }
             looked = now;
-            proposed = judge(&*keeper, &mut detector, term).await;
+            proposed = judge(&*process, &mut detector, term).await;
             let pause = detector.next_at().map_or(options.beat_every, |at| at.since(now).min(options.beat_every));
-            let first = keeper.env().timeout(pause.max(Duration::from_millis(5)), beats.recv()).await;
+            let first = process.env().timeout(pause.max(Duration::from_millis(5)), beats.recv()).await;
             let mut next = first.flatten();
             while let Some(heard) = next {
                 let beat = Beat {
@@ -112,8 +112,8 @@ pub async fn lead(keeper: Arc<dyn Keeper>, options: Options, mut beats: mpsc::Re
 }
 
 /// Proposes the state changes that are due, and returns their number.
-async fn judge(keeper: &dyn Keeper, detector: &mut Detector, term: u64) -> u32 {
-    let (view, now) = (keeper.group().view(), keeper.env().now());
+async fn judge(process: &dyn Leader, detector: &mut Detector, term: u64) -> u32 {
+    let (view, now) = (process.group().view(), process.env().now());
     let observed = view.nodes.values().filter(|node| view.node(node.id).is_some()).map(|node| Observed {
         node: node.id,
         // Draining says nothing about whether it responds.
@@ -134,12 +134,12 @@ async fn judge(keeper: &dyn Keeper, detector: &mut Detector, term: u64) -> u32 {
             term,
             from: node.state,
             to: verdict.state,
-            now_millis: keeper.env().wall_millis(),
+            now_millis: process.env().wall_millis(),
             reason,
         };
         proposed += 1;
         // After a timeout the node is evaluated again. A refusal means that another change came first.
-        let outcome = keeper.env().timeout(PROPOSAL_FOR, keeper.group().propose(command)).await;
+        let outcome = process.env().timeout(PROPOSAL_FOR, process.group().propose(command)).await;
         if let Some(Err(error)) = outcome {
             tracing::debug!(node = %node.name, %error, "the metadata group refused a node state change");
         }

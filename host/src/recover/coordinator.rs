@@ -2,7 +2,6 @@
 
 use super::messages::{Answer, Chunk, Decision, Request, Step, encode};
 use super::{Progress, REPEAT, Survivor, explain_wait, fence, invalid};
-use crate::error::ClusterError;
 use crate::join::Place;
 use raft_meta::Authority;
 use raft_meta::format::FEATURE_VERSION;
@@ -12,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use xsan_cluster::error::ClusterError;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Listener};
 use xsan_types::ClusterId;

@@ -3,7 +3,6 @@
 //! The new CA is what fences it, so it cannot authenticate any member. The answer proves itself instead: it has a hash of the
 //! host's replica id, which only the metadata knows, and which members give out only after a recovery has fenced that replica.
 
-use crate::error::ClusterError;
 use crate::join::identity;
 use crate::settings::Settings;
 use raft_meta::{Consensus, NodeState};
@@ -12,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::Member;
+use xsan_cluster::error::ClusterError;
 use xsan_env::quote::shell;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Stream};

@@ -16,7 +16,7 @@ pub use interruption::{REPEAT, explain_wait, is_interrupted};
 pub use participant::participate;
 pub use survey::{Options, Survivor, traces};
 
-use crate::error::ClusterError;
+use xsan_cluster::error::ClusterError;
 
 /// Shows the operator one line about what is going on.
 pub type Progress<'a> = &'a (dyn Fn(&str) + Sync);

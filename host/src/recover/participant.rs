@@ -2,11 +2,11 @@
 
 use super::messages::{Answer, CHUNK_BYTES, Chunk, Decision, Request, Step, encode};
 use super::{Progress, REPEAT, Survivor, explain_wait, invalid};
-use crate::error::ClusterError;
 use crate::join::Place;
 use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::format::decode_raft_snapshot;
 use std::time::Duration;
+use xsan_cluster::error::ClusterError;
 use xsan_env::{Env, Stream};
 use xsan_wire::join::{JoinError, JoinToken};
 

@@ -1,9 +1,9 @@
 //! Finds what has survived on this host. It changes neither the disks nor the metadata.
 
 use super::{Progress, invalid};
-use crate::error::ClusterError;
 use crate::join::identity::Identity;
-use crate::settings::{self, Settings};
+use crate::settings;
+use crate::settings::Settings;
 use lsm_block::index::{PAGE_MAGIC, ROOT_MAGIC};
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
 use raft_meta::recover::{DiskSurvey, Metadata, SegmentTrace, Survey};
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xsan_cluster::error::ClusterError;
 use xsan_env::os_disk::Backend;
 use xsan_env::{BufPool, Disk, Env, input};
 use xsan_node::survey::{Contents, first_bytes};

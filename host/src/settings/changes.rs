@@ -2,10 +2,10 @@
 //! [`crate::membership`].
 
 use super::{FILE, Settings};
-use crate::error::ClusterError;
 use raft_meta::{Command, MetaError, MetaState, Name};
 use std::path::Path;
 use xsan_cluster::Member;
+use xsan_cluster::error::ClusterError;
 use xsan_env::input;
 use xsan_storage::map::wait_for_newest;
 use xsan_types::{ErrorKind, NodeId};

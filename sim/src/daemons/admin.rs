@@ -6,8 +6,8 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
+use xsan_api::ApiError;
 use xsan_env::Stream;
-use xsan_host::admin::api::ApiError;
 use xsan_host::admin::server::{Admin, Connections};
 
 /// The operator interrupts a command that takes longer.

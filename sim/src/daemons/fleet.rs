@@ -14,9 +14,9 @@ use raft_meta::{Candidacy, Command, Consensus, MetaState, NodeState, Outcome};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use xsan_api::ClusterStatus;
 use xsan_env::Env;
 use xsan_gateway::Transport;
-use xsan_host::admin::api::ClusterStatus;
 use xsan_host::admin::status::cluster_status;
 use xsan_types::{Scheme, VolumeId};
 

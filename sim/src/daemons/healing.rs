@@ -10,8 +10,8 @@ use futures::future::join_all;
 use raft_meta::Command;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::ClusterStatus;
 use xsan_host::Host;
-use xsan_host::admin::api::ClusterStatus;
 use xsan_placement::DeviceState;
 use xsan_types::DeviceId;
 

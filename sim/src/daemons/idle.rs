@@ -3,8 +3,8 @@
 use super::fleet::Fleet;
 use crate::model::{SECTOR, content};
 use lsm_block::{Piece, Volume, VolumeError};
+use xsan_api::Unreadable;
 use xsan_env::Buf;
-use xsan_host::serving::losses::Unreadable;
 use xsan_host::{Cluster, Host};
 use xsan_types::{ErrorKind, VolumeId};
 

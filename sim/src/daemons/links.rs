@@ -6,7 +6,7 @@ use super::story::Story;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_host::admin::api::Problem;
+use xsan_api::Problem;
 use xsan_host::admin::status::cluster_status;
 
 /// Every link has been probed by then, and found broken. A guest that waits for it sees no error yet.

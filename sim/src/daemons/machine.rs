@@ -22,11 +22,10 @@ use xsan_host::join::identity::Identity;
 use xsan_host::join::{Admission, BroughtDisk};
 use xsan_host::membership::links::{Links, MetaTransport};
 use xsan_host::parts::{Parts, prepare_repair};
-use xsan_host::serving::HostExports;
 use xsan_host::settings::Settings;
-use xsan_host::storage::devices::Disks;
-use xsan_host::storage::{DiskDriver, Storage};
 use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeConfig};
+use xsan_storage::devices::Disks;
+use xsan_storage::disks::{DiskDriver, Storage};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::Endpoint;
 use xsan_wire::node::NodeApi;
@@ -236,7 +235,7 @@ impl Machine {
             reach: Arc::new(|_| Err("nobody reaches a bucket from here".to_owned())),
         };
         let host = Host::run(&env, parts, PAGE_CACHE_BYTES, shape.tuning).map_err(|error| error.to_string())?;
-        let exports = Arc::new(HostExports(Arc::clone(&host)));
+        let exports = Arc::clone(host.serving()) as _;
         let gateway = Server::new(env.clone(), buffers, exports, Limits::default());
         host.set_gateway(gateway.clone());
         self.state().daemon = Some(Daemon { owner, env, host, gateway });

@@ -11,11 +11,12 @@ use raft_meta::format::REDIRECT_SINCE;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use xsan_cluster::report::Facts;
 use xsan_env::memory::Operation;
 use xsan_env::net::Stream;
 use xsan_gateway::client::Client;
-use xsan_host::trash::{self, Deletion};
-use xsan_host::{Cluster, Facts};
+use xsan_host::admin::trash::Deletion;
+use xsan_host::{Cluster, trash};
 
 /// Once everything is there again, a guest waits no longer than that: it asks again after 15 s at most.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(40);

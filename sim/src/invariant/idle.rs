@@ -4,7 +4,7 @@
 use super::Broken;
 use crate::world::World;
 use raft_meta::Consensus;
-use xsan_host::repair::condition::{Condition, Known};
+use xsan_cluster::redundancy::{Condition, Known};
 
 /// Of every idle volume the cluster says that it is whole.
 ///

@@ -14,15 +14,16 @@ use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStdin};
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{ClusterStatus, CreatePool, CreateToken, Done, JoinToken};
+use xsan_cluster::error::ClusterError;
 use xsan_env::os_disk::Backend;
 use xsan_env::quote::shell;
 use xsan_env::{Env, os};
 use xsan_gateway::uri;
-use xsan_host::ClusterError;
 use xsan_host::dev::{NODES_DEFAULT, NODES_MAX, default_scheme};
+use xsan_host::join::Place;
 use xsan_host::join::identity::Identity;
-use xsan_host::join::{self, Place};
-use xsan_host::settings::{self, Settings};
+use xsan_host::settings::Settings;
+use xsan_host::{join, settings};
 use xsan_storage::files::lock_directory;
 
 /// How long a process has to end in order.

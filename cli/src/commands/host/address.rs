@@ -2,8 +2,8 @@
 
 use crate::commands::Failure;
 use std::net::{IpAddr, UdpSocket};
+use xsan_cluster::error::ClusterError;
 use xsan_env::addresses::assigned;
-use xsan_host::ClusterError;
 use xsan_host::settings::NODE_PORT;
 
 /// Addresses that nobody has: the way there is the way to the world.

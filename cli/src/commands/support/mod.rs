@@ -14,15 +14,17 @@ use flate2::write::GzEncoder;
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
+use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
+use xsan_cluster::error::ClusterError;
 use xsan_env::{Env, os};
 use xsan_host::join::identity::Identity;
-use xsan_host::{ClusterError, settings};
+use xsan_host::settings;
 
 /// How long the daemon and each tool may take. They run concurrently.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,7 +3,6 @@
 //! Fewer requests than connections are allowed at one time, so a full table always has an idle connection. A new connection
 //! replaces the one that has been idle longest. Idle clients therefore cannot lock out a command or a scrape.
 
-use crate::admin::api::ApiError;
 use axum::body::Body;
 use axum::http::header::CONNECTION;
 use axum::http::{Request, StatusCode};
@@ -18,8 +17,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use xsan_env::descriptors::{self, Refusals};
-use xsan_env::{Env, Listener, Moment, Stream};
+use xsan_api::ApiError;
+use xsan_env::descriptors::Refusals;
+use xsan_env::{Env, Listener, Moment, Stream, descriptors};
 use xsan_types::format_bytes;
 
 /// A connection is not replaced before it has had this long to send its request.

@@ -1,6 +1,6 @@
 //! Finds the commands in the advice of health. The operator depends on no other wording.
 
-use xsan_host::admin::api::Problem;
+use xsan_api::Problem;
 
 /// Whether the advice has a command in backticks that contains all of these words.
 pub(super) fn suggests(problem: &Problem, words: &str) -> bool {

@@ -18,10 +18,10 @@ use operator::Operator;
 use std::sync::Arc;
 use std::time::Duration;
 use workload::Tracked;
-use xsan_api::Fate;
-use xsan_host::serving::losses::Unreadable;
-use xsan_host::survival::Scenario;
-use xsan_host::{Cluster, survival};
+use xsan_api::{Fate, Unreadable};
+use xsan_control::survival;
+use xsan_control::survival::Scenario;
+use xsan_host::Cluster;
 use xsan_wire::node::NodeApi;
 
 const VOLUMES: u64 = 4;

@@ -12,11 +12,12 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, RemovedDevice};
+use xsan_cluster::error::ClusterError;
+use xsan_control::survival::data_loss;
 use xsan_env::Moment;
-use xsan_host::admin::api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, RemovedDevice};
 use xsan_host::admin::status::cluster_status;
-use xsan_host::survival::data_loss;
-use xsan_host::{Cluster, ClusterError, Host};
+use xsan_host::{Cluster, Host};
 use xsan_types::DeviceId;
 
 /// All hosts are back by then, and every volume is healthy or lost. An idle volume whose repair has failed waits for minutes.

@@ -6,8 +6,7 @@ use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::Daemon;
 use serde_json::{Value, json};
 use std::ops::Range;
-use xsan_host::admin::api::ApiError;
-use xsan_host::admin::salvage::{SalvageVolume, Salvaged};
+use xsan_api::{ApiError, SalvageVolume, Salvaged};
 
 /// Salvages a volume into a new one, checks that, and deletes it.
 pub(super) async fn salvage(fleet: &Fleet, daemon: &Daemon, source: &Tracked, copy: &str) -> Result<(), ApiError> {

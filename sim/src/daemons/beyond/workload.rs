@@ -10,9 +10,9 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use xsan_api::Unreadable;
 use xsan_env::net::Stream;
 use xsan_gateway::client::{Client, ClientError, Connect};
-use xsan_host::serving::losses::Unreadable;
 use xsan_types::VolumeId;
 
 pub(super) const VOLUME_BYTES: u64 = 2 << 20;

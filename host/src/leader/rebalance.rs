@@ -1,20 +1,13 @@
 //! The leader's loop for data movement. It gathers reports, and proposes what [`xsan_control::rebalance`] decides.
 
-#[doc(hidden)]
-pub use crate::compat::storage::carry;
-pub use xsan_cluster::maps;
-pub use xsan_control::headroom as room;
-pub use xsan_control::survival::failed_device as failed;
-
-use crate::keeper::Keeper;
+use super::Leader;
 use raft_meta::{Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_cluster::report::Reports;
-pub(crate) use xsan_control::rebalance::Rebuilds;
-use xsan_control::rebalance::next_plan;
+use xsan_control::rebalance::{Rebuilds, next_plan};
 use xsan_types::{Epoch, PoolId};
 
 /// How long the map must be stable before a plan, so that three new hosts cause one move.
@@ -23,10 +16,10 @@ const STABLE_FOR: Duration = Duration::from_secs(2);
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Plans moves and ends rebuilds while this process leads. Runs until it is aborted.
-pub async fn plan(keeper: Arc<dyn Keeper>) {
-    let mut applied = keeper.group().subscribe();
-    let mut status = keeper.group().status();
-    let (mut epoch, mut since) = (Epoch::default(), keeper.env().now());
+pub async fn run(process: Arc<dyn Leader>) {
+    let mut applied = process.group().subscribe();
+    let mut status = process.group().status();
+    let (mut epoch, mut since) = (Epoch::default(), process.env().now());
     // A plan is not repeated until the map, the number of emptied holders or the command has changed.
     let mut tried: BTreeMap<PoolId, (Epoch, usize, Command)> = BTreeMap::new();
     loop {
@@ -34,19 +27,19 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
         if status.wait_for(|status| status.leads()).await.is_err() {
             return;
         }
-        let view = keeper.group().view();
+        let view = process.group().view();
         let mut is_busy = view.pools.values().any(|pool| pool.next.is_some());
         let mut reports = Reports::default();
         if is_busy {
-            reports = keeper.reports(Arc::clone(&view)).await;
-            for command in rebuilds(&*keeper, &view, &reports).finished(&view, &reports) {
-                match keeper.propose(command.clone()).await {
+            reports = process.reports(Arc::clone(&view)).await;
+            for command in rebuilds(&*process, &view, &reports).finished(&view, &reports) {
+                match process.propose(command.clone()).await {
                     Ok(_) => tracing::info!(?command, "rebuild of a lost device finished"),
                     Err(error) => tracing::debug!(?command, %error, "cannot record the end of the rebuild"),
                 }
             }
         }
-        let (view, now) = (keeper.group().view(), keeper.env().now());
+        let (view, now) = (process.group().view(), process.env().now());
         if view.epoch != epoch {
             (epoch, since) = (view.epoch, now);
         }
@@ -57,7 +50,7 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
             is_busy |= is_new;
             if is_new && now.since(since) >= STABLE_FOR {
                 tried.insert(pool.id, attempt);
-                match keeper.propose(command).await {
+                match process.propose(command).await {
                     Ok(_) => tracing::info!(pool = %pool.name, "rebalancing started"),
                     Err(ClusterError::Meta(MetaError::NoAnswer)) => drop(tried.remove(&pool.id)),
                     Err(error) => tracing::warn!(pool = %pool.name, %error, "cannot plan a data move"),
@@ -66,7 +59,7 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
         }
         let changed = applied.changed();
         if is_busy {
-            let _ = keeper.env().timeout(CHECK_EVERY, changed).await;
+            let _ = process.env().timeout(CHECK_EVERY, changed).await;
         } else if changed.await.is_err() {
             return;
         }
@@ -74,14 +67,14 @@ pub async fn plan(keeper: Arc<dyn Keeper>) {
 }
 
 /// For each pool with a rebuild, the oldest epoch in which a check of its volumes counts.
-pub fn rebuilt_since(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) -> BTreeMap<PoolId, Epoch> {
-    rebuilds(keeper, view, reports).since()
+pub fn rebuilt_since(process: &dyn Leader, view: &MetaState, reports: &Reports) -> BTreeMap<PoolId, Epoch> {
+    rebuilds(process, view, reports).since()
 }
 
 /// The running rebuilds, after these reports.
-fn rebuilds(keeper: &dyn Keeper, view: &MetaState, reports: &Reports) -> Rebuilds {
-    let absences = keeper.memory().absences.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut rebuilds = keeper.memory().rebuilds.lock().unwrap_or_else(PoisonError::into_inner);
-    rebuilds.observe(keeper.env().now(), view, reports, &absences);
+fn rebuilds(process: &dyn Leader, view: &MetaState, reports: &Reports) -> Rebuilds {
+    let absences = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut rebuilds = process.memory().rebuilds.lock().unwrap_or_else(PoisonError::into_inner);
+    rebuilds.observe(process.env().now(), view, reports, &absences);
     rebuilds.clone()
 }

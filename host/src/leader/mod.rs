@@ -1,0 +1,66 @@
+//! The loops that a process runs while it leads the metadata, in a daemon, in `xsan dev` and in the simulator. They gather
+//! reports, let [`xsan_control`] decide, and carry out the result.
+
+pub mod absence;
+pub mod rebalance;
+pub mod repair;
+pub mod trash;
+
+use raft_meta::{Command, MetaState, Outcome, RaftGroup, ReplicaId};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use xsan_cluster::Done;
+use xsan_cluster::events::News;
+use xsan_cluster::report::Reports;
+use xsan_control::absence::Absences;
+use xsan_control::rebalance::Rebuilds;
+use xsan_env::runtime::{BoxFuture, TaskHandle};
+use xsan_env::{Env, Moment};
+use xsan_serving::volumes::VolumeManager;
+use xsan_types::DeviceId;
+
+/// What a leader keeps in memory between its checks.
+#[derive(Default)]
+pub struct LeaderState {
+    pub(crate) absences: Mutex<Absences>,
+    pub(crate) rebuilds: Mutex<Rebuilds>,
+}
+
+impl LeaderState {
+    /// For how many seconds devices have been offline; empty unless this process leads.
+    #[must_use]
+    pub fn away(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
+        self.absences.lock().unwrap_or_else(PoisonError::into_inner).told(now)
+    }
+}
+
+/// A process that may lead the metadata.
+pub trait Leader: Send + Sync + 'static {
+    /// The environment.
+    fn env(&self) -> &Env;
+    /// Its replica of the metadata.
+    fn group(&self) -> &RaftGroup;
+    /// The volumes it serves.
+    fn volumes(&self) -> &VolumeManager;
+    /// Its state as a leader.
+    fn memory(&self) -> &LeaderState;
+    /// Proposes a metadata command.
+    fn propose(&self, command: Command) -> Done<'_, Outcome>;
+    /// Collects the reports of all nodes that may respond.
+    fn reports(&self, view: Arc<MetaState>) -> BoxFuture<'_, Reports>;
+    /// Sends events to all nodes.
+    fn tell(&self, news: News);
+    /// Whether this process repairs idle volumes in place of `leader`, whose release is too old to do it.
+    fn stands_in(&self, leader: ReplicaId) -> BoxFuture<'_, bool>;
+}
+
+/// Starts all loops.
+pub fn start(process: &Arc<impl Leader>) -> Vec<TaskHandle> {
+    let handle = || Arc::clone(process) as Arc<dyn Leader>;
+    let env = process.env();
+    vec![
+        env.spawn("moves", rebalance::run(handle())),
+        env.spawn("idle repair", repair::run(handle())),
+        env.spawn("trash", trash::run(handle())),
+    ]
+}

@@ -1,0 +1,189 @@
+//! Repairs idle volumes (RFC 0012): the leader opens a few at a time, lets their engines find and rebuild missing shards, and
+//! closes them again. Nothing is opened while all volumes are known to be healthy.
+
+use super::{Leader, absence, rebalance};
+use lsm_block::SegmentStore;
+use raft_meta::raft::Status;
+use raft_meta::{Consensus, ReplicaId};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::{Finding, space};
+use xsan_control::events::Watch;
+use xsan_control::repair::{
+    BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates, silent, wants_owner,
+};
+use xsan_env::Moment;
+use xsan_serving::volumes::{Attached, VolumeManager};
+use xsan_types::VolumeId;
+
+/// The interval of checks in a quiet cluster: findings about idle volumes expire.
+const QUIET_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often the progress of an open volume is checked.
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// How long devices may take to list their shards of a volume.
+const ASKED_WITHIN: Duration = Duration::from_secs(600);
+
+/// Waits until this process is responsible for idle volumes, and returns the leader; `None` when the metadata shuts down.
+/// The substitute for an older leader changes with the map.
+async fn wait_until_responsible(process: &dyn Leader) -> Option<ReplicaId> {
+    let (mut status, mut applied) = (process.group().status(), process.group().subscribe());
+    loop {
+        let epoch = process.group().view().epoch;
+        let leader = status.borrow_and_update().leader;
+        if let Some(leader) = leader
+            && (leader == process.group().replica() || process.stands_in(leader).await)
+        {
+            return Some(leader);
+        }
+        let is_same = |status: &Status| status.leader == leader && process.group().view().epoch == epoch;
+        while is_same(&status.borrow_and_update()) {
+            let changed = tokio::select! {
+                biased;
+                changed = status.changed() => changed,
+                changed = applied.changed() => changed,
+            };
+            changed.ok()?;
+        }
+    }
+}
+
+/// Repairs idle volumes while this process is responsible for them. Runs until it is aborted.
+pub async fn run(process: Arc<dyn Leader>) {
+    let mut applied = process.group().subscribe();
+    let queue = Arc::new(Mutex::new(RepairQueue::default()));
+    let (mut watch, mut silence) = (Watch::default(), SilentNodes::default());
+    while let Some(leader) = wait_until_responsible(&*process).await {
+        applied.borrow_and_update();
+        let check_soon = check(&*process, &queue, &mut watch, &mut silence).await;
+        let now = process.env().now();
+        while let Some(entry) = next(&queue, now) {
+            let work = work(Arc::clone(&process), Arc::clone(&queue), entry, leader);
+            drop(process.env().spawn("idle repair", work));
+        }
+        let due = lock(&queue).next_look(now);
+        let pause = due.unwrap_or(if check_soon { BUSY_INTERVAL } else { QUIET_INTERVAL });
+        if process.env().timeout(pause, applied.changed()).await.is_some() {
+            process.env().sleep(INTERVAL_MIN).await;
+        }
+    }
+}
+
+fn lock(queue: &Mutex<RepairQueue>) -> MutexGuard<'_, RepairQueue> {
+    queue.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn next(queue: &Mutex<RepairQueue>, now: Moment) -> Option<(VolumeId, Ownership)> {
+    lock(queue).next(now)
+}
+
+/// Collects reports and updates the queue. Returns whether to check again soon: a volume is served, or a device is offline.
+async fn check(process: &dyn Leader, queue: &Mutex<RepairQueue>, watch: &mut Watch, silence: &mut SilentNodes) -> bool {
+    let view = process.group().view();
+    let reports = process.reports(Arc::clone(&view)).await;
+    absence::update(process, &view, &reports).await;
+    for step in view.policy_steps() {
+        if let Err(error) = process.propose(step.clone()).await {
+            tracing::info!(?step, %error, "cannot apply a policy to a volume yet; will retry");
+        }
+    }
+    let since = rebalance::rebuilt_since(process, &view, &reports);
+    let now = process.env().now();
+    silence.learn(now, &silent(&view, &reports));
+    let findings = reports.all().flat_map(|report| &report.findings).filter(|finding| finding.is_last);
+    // The last owner may restart and forget its finding.
+    findings.for_each(|finding| process.volumes().findings().note(finding.clone()));
+    let mut known = Known::new(&view, reports.all());
+    process.tell(watch.news(&view, &known, &reports));
+    process.volumes().growths().look(now, &view, &known);
+    since.into_iter().for_each(|(pool, epoch)| known.since(pool, epoch));
+    // A returning device still holds deleted shards and needs their space. Only owners know which they are.
+    for pool in view.pools.values().filter(|pool| view.has_return(pool.id)) {
+        known.since(pool.id, pool.map_epoch);
+    }
+    let candidates = candidates(&view, &known, &reports, silence, now, process.env().wall_millis());
+    lock(queue).learn(now, view.epoch, &candidates);
+    let any_offline = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
+    any_offline || view.volumes.values().any(|volume| !volume.is_deleted() && volume.register().set.is_some())
+}
+
+/// Repairs one volume after another, while the queue has due entries and the leader stays the same.
+async fn work(
+    process: Arc<dyn Leader>,
+    queue: Arc<Mutex<RepairQueue>>,
+    entry: (VolumeId, Ownership),
+    leader: ReplicaId,
+) {
+    let (mut id, mut seen) = entry;
+    loop {
+        let made_progress = match repair_volume(&*process, id, seen).await {
+            Ok(made_progress) => made_progress,
+            Err(ClusterError::Closing) => false,
+            Err(error) => {
+                tracing::warn!(volume = %id, %error, "cannot check or repair an idle volume");
+                false
+            }
+        };
+        let now = process.env().now();
+        lock(&queue).ended(now, id, made_progress);
+        let is_led_by_same = process.group().status().borrow().leader == Some(leader);
+        let Some(another) = is_led_by_same.then(|| next(&queue, now)).flatten() else { return };
+        (id, seen) = another;
+    }
+}
+
+/// Opens a volume, waits until nothing more can be repaired, and closes it unless a client has connected. Does nothing if its
+/// ownership has changed since `seen`. Returns whether data was copied.
+async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> Result<bool, ClusterError> {
+    process.group().read_barrier().await?;
+    let view = process.group().view();
+    if view.volume(id).is_none_or(|volume| Ownership::of(&view, volume) != seen) {
+        return Ok(false);
+    }
+    let (env, volumes) = (process.env(), process.volumes());
+    let began = env.now();
+    let attached = volumes.attach_for_repair(id).await?;
+    // Freed space counts only from the next checkpoint on.
+    let has_tier = view.volume(id).is_some_and(|volume| view.tiers.contains_key(&volume.pool));
+    let mut copied = 0;
+    let (mut least, mut since, mut filled) = (u64::MAX, began, has_tier || wants_owner(&view, id));
+    while attached.is_for_repair() && !attached.volume.status().health.is_final() {
+        let status = attached.volume.status();
+        let view = volumes.view();
+        let is_held = |volume| space(&status).is_held_elsewhere(volume);
+        let moves = view.leaving.contains_key(&id) && !view.volume(id).is_some_and(is_held);
+        let has_work = status.cooling_bytes > 0 || moves || wants_owner(&view, id);
+        let left = status.borrowed_bytes + status.cooling_bytes + status.elsewhere.live_bytes;
+        let work_left = if has_work { left } else { 0 };
+        let missing = status.segments_with_holes as u64 + work_left;
+        let finding = volumes.findings().of(&attached, false);
+        let patience = if finding.asked.is_some() { STALL_TIMEOUT } else { ASKED_WITHIN };
+        filled |= missing > 0;
+        // What was copied counts only from the next checkpoint on.
+        let now_copied = status.counters.copied_blocks;
+        if missing < least || now_copied > copied {
+            (least, copied, since) = (missing.min(least), now_copied, env.now());
+        }
+        if (is_done(volumes, &attached, &finding) && !has_work) || env.now().since(since) > patience {
+            // Otherwise the next owner would look for the missing shards again.
+            if filled && let Err(error) = attached.volume.prepare_close().await {
+                tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");
+            }
+            let took = env.now().since(began);
+            if volumes.end_repair(id).await? {
+                tracing::info!(volume = attached.name(), ?took, filled, "finished background work on an idle volume");
+            }
+            return Ok(copied > 0);
+        }
+        env.sleep(CHECK_EVERY).await;
+    }
+    Ok(copied > 0)
+}
+
+/// Whether all responding devices hold their shards, except those of lost segments.
+fn is_done(volumes: &VolumeManager, attached: &Attached, finding: &Finding) -> bool {
+    let present = volumes.pools().get(attached.pool()).map(|pool| pool.devices()).unwrap_or_default();
+    let only_losses_are_left = finding.fault.is_some() && finding.has_filled_all;
+    finding.asked.is_some() && (only_losses_are_left || !finding.lacks.iter().any(|device| present.contains(device)))
+}

@@ -1,0 +1,83 @@
+//! Empties the trash while this process leads, as [`xsan_control::trash`] decides.
+
+use super::Leader;
+use raft_meta::{Consensus, Pool, TrashCommand};
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::redundancy::Known;
+use xsan_control::trash::{PASS_SECONDS, RetentionClock, next, taken_percent};
+
+/// A pool that is fuller than this percentage is checked more often.
+const NEARLY_PERCENT: u64 = 70;
+const INTERVAL: Duration = Duration::from_secs(10);
+const SHORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits until this process leads and the trash is not empty, and returns the term; `None` when the metadata shuts down.
+async fn wait_for_trash(process: &dyn Leader, count: &mut RetentionClock) -> Option<u64> {
+    let (mut status, mut applied) = (process.group().status(), process.group().subscribe());
+    loop {
+        applied.borrow_and_update();
+        let term = {
+            let status = status.borrow_and_update();
+            (status.leader == Some(process.group().replica())).then_some(status.term)
+        };
+        if !process.group().view().trash.is_empty()
+            && let Some(term) = term
+        {
+            return Some(term);
+        }
+        *count = RetentionClock::default();
+        let changed = tokio::select! {
+            biased;
+            changed = status.changed() => changed,
+            changed = applied.changed() => changed,
+        };
+        changed.ok()?;
+    }
+}
+
+/// Empties the trash until it is aborted, while this process leads.
+pub async fn run(process: Arc<dyn Leader>) {
+    let mut count = RetentionClock::default();
+    while let Some(term) = wait_for_trash(&*process, &mut count).await {
+        let pause = match check(&*process, &mut count, term).await {
+            Ok(pause) => pause,
+            Err(error) => {
+                tracing::warn!(%error, "cannot empty the trash; will retry");
+                INTERVAL
+            }
+        };
+        process.env().sleep(pause).await;
+    }
+}
+
+/// Advances the retention clock, and deletes one volume if one is due. Returns the delay until the next check.
+async fn check(process: &dyn Leader, count: &mut RetentionClock, term: u64) -> Result<Duration, ClusterError> {
+    let now = process.env().now();
+    // This process still has a quorum, so no other leader counts the same time.
+    process.group().read_barrier().await?;
+    if process.group().status().borrow().term != term {
+        return Ok(SHORT_INTERVAL);
+    }
+    if count.has_passed(term, now) {
+        process.propose(TrashCommand::Pass { seconds: PASS_SECONDS }.into()).await?;
+    }
+    let view = process.group().view();
+    let reports = process.reports(Arc::clone(&view)).await;
+    let known = Known::new(&view, reports.all());
+    let has_trash = |pool: &&Pool| view.trashed().any(|(volume, _)| volume.pool == pool.id);
+    let pools = view.pools.values().filter(has_trash);
+    let taken = pools.map(|pool| (pool.id, taken_percent(&view, &known, &reports, pool))).collect();
+    let Some(volume) = next(&view, &taken, process.env().wall_millis()) else {
+        let is_nearly_short = taken.values().any(|percent| *percent >= NEARLY_PERCENT);
+        return Ok(if is_nearly_short { SHORT_INTERVAL } else { INTERVAL });
+    };
+    let (name, percent) = (volume.name.as_str(), taken.get(&volume.pool));
+    tracing::info!(volume = name, percent, "permanently deleted a volume from the trash");
+    let now_millis = process.env().wall_millis();
+    process.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await?;
+    process.volumes().delete(volume.id).await?;
+    // The next check shows whether that freed enough space.
+    Ok(SHORT_INTERVAL)
+}
