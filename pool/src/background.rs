@@ -3,6 +3,7 @@
 
 use crate::pool::Shared;
 use lsm_block::store::Work;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -75,11 +76,8 @@ impl Strain {
 /// How much time work may take that can wait.
 struct Pace {
     share: f64,
-    repair_rests: Moment,
-    order_rests: Moment,
-    cleaning_rests: Moment,
-    scrub_rests: Moment,
-    cooling_rests: Moment,
+    /// No work of a kind begins before its time here. Urgent work has no entry.
+    rests: BTreeMap<Kind, Moment>,
     /// Until then a helper may rest, by its last answer.
     helper_rests: Moment,
 }
@@ -109,15 +107,7 @@ impl Default for Background {
             copies: turns(1),
             scrubs: turns(1),
             coolings: turns(2),
-            pace: Mutex::new(Pace {
-                share: 1.0,
-                repair_rests: Moment::default(),
-                order_rests: Moment::default(),
-                cleaning_rests: Moment::default(),
-                scrub_rests: Moment::default(),
-                cooling_rests: Moment::default(),
-                helper_rests: Moment::default(),
-            }),
+            pace: Mutex::new(Pace { share: 1.0, rests: BTreeMap::new(), helper_rests: Moment::default() }),
         }
     }
 }
@@ -146,14 +136,7 @@ impl Background {
 
     /// Until when work of this kind rests.
     fn rests_until(&self, kind: Kind) -> Moment {
-        match kind {
-            Kind::UrgentOrder | Kind::Own(Work::UrgentRepair | Work::UrgentCleaning) => Moment::default(),
-            Kind::Order => self.pace().order_rests,
-            Kind::Own(Work::Repair) => self.pace().repair_rests,
-            Kind::Own(Work::Cleaning) => self.pace().cleaning_rests,
-            Kind::Own(Work::Scrub) => self.pace().scrub_rests,
-            Kind::Own(Work::Cooling) => self.pace().cooling_rests,
-        }
+        self.pace().rests.get(&kind).copied().unwrap_or_default()
     }
 
     /// The turns of a kind, and how many of them one piece of work takes now. With all of them it runs alone.
@@ -174,7 +157,7 @@ impl Background {
 
 /// What a turn is for. Orders have turns and rests apart from repairs: else two hosts that help each other would hold
 /// what the other one waits for, and each would rest for the other's rests.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// Work of this process.
     Own(Work),
@@ -221,15 +204,12 @@ impl Drop for Permit {
         };
         pace.share = share.clamp(SHARE_MIN, 1.0);
         let now = shared.env.now();
-        let rest_of = |share: f64| now.after(now.since(*began).mul_f64(1.0 / share - 1.0).min(REST_MAX));
-        match kind {
-            Kind::UrgentOrder | Kind::Own(Work::UrgentRepair | Work::UrgentCleaning) => {}
-            Kind::Order => pace.order_rests = rest_of(pace.share.max(REPAIR_SHARE_MIN)),
-            Kind::Own(Work::Repair) => pace.repair_rests = rest_of(pace.share.max(REPAIR_SHARE_MIN)),
-            Kind::Own(Work::Cleaning) => pace.cleaning_rests = rest_of(pace.share),
-            Kind::Own(Work::Scrub) => pace.scrub_rests = rest_of(pace.share),
-            Kind::Own(Work::Cooling) => pace.cooling_rests = rest_of(pace.share),
-        }
+        let share = match kind {
+            Kind::UrgentOrder | Kind::Own(Work::UrgentRepair | Work::UrgentCleaning) => return,
+            Kind::Order | Kind::Own(Work::Repair) => pace.share.max(REPAIR_SHARE_MIN),
+            Kind::Own(Work::Cleaning | Work::Scrub | Work::Cooling) => pace.share,
+        };
+        pace.rests.insert(*kind, now.after(now.since(*began).mul_f64(1.0 / share - 1.0).min(REST_MAX)));
     }
 }
 

@@ -208,10 +208,8 @@ impl View {
                 nodes.push(Arc::clone(&link.node));
             }
         }
-        let mut domains: Vec<&str> = links.iter().filter(|link| !link.leaving).map(|link| &*link.domain).collect();
-        domains.sort_unstable();
-        domains.dedup();
-        let domains = domains.len();
+        let domains =
+            links.iter().filter(|link| !link.leaving).map(|link| &*link.domain).collect::<BTreeSet<_>>().len();
         Ok(Self {
             epoch: map.epoch,
             pool,

@@ -112,6 +112,7 @@ impl Presence {
 
 /// Changes since a point in the log. The newest version of a block wins, whatever the order in which they come; of equal
 /// versions the later one.
+#[derive(Default)]
 pub(super) struct Delta {
     tables: Box<[HashTable<Slot>]>,
     len: usize,
@@ -134,20 +135,7 @@ pub(super) struct Delta {
 
 impl Delta {
     pub fn new(horizon: Version) -> Self {
-        Self {
-            tables: Box::default(),
-            len: 0,
-            copies: 0,
-            sources: Vec::new(),
-            source_index: BTreeMap::new(),
-            last_source: 0,
-            zeroes: BTreeMap::new(),
-            presence: Presence::default(),
-            newest: Version::default(),
-            oldest_data: None,
-            number_min: None,
-            horizon,
-        }
+        Self { horizon, ..Self::default() }
     }
 
     pub fn is_empty(&self) -> bool {

@@ -46,6 +46,11 @@ pub enum Change {
 }
 
 impl Change {
+    pub(crate) fn version(&self) -> Version {
+        let (Self::Data { version, .. } | Self::Zero { version, .. }) = *self;
+        version
+    }
+
     /// The segment whose log holds it.
     #[must_use]
     pub fn number(&self) -> u64 {

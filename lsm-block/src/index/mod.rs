@@ -138,10 +138,7 @@ impl State {
     }
 
     fn apply(&mut self, change: &Change) {
-        let version = match *change {
-            Change::Data { version, .. } | Change::Zero { version, .. } => version,
-        };
-        if version <= self.active.horizon {
+        if change.version() <= self.active.horizon {
             // Known below: a zeroed range has had its effect, data may have moved.
             // Not while a build reads the frozen delta, nor after: it would be lost with it.
             if self.built.is_none()
@@ -521,9 +518,8 @@ impl Index {
     /// Memory of this index without the shared cache: delta, live list, root.
     #[must_use]
     pub fn memory(&self) -> usize {
-        let state = self.state();
+        let (delta, state) = (self.delta_bytes(), self.state());
         let roots = state.roots.root.live.len() * 40 + state.roots.segments.len() * 160;
-        let delta = state.active.memory() + state.frozen.as_ref().map_or(0, |frozen| frozen.memory());
         size_of::<Self>() + delta + state.segments.memory() + roots
     }
 

@@ -276,9 +276,7 @@ impl Writer {
             Change::Data { lba: at, .. } => *at == lba,
             Change::Zero { range, .. } => range.contains(lba),
         });
-        let newest = of_block.max_by_key(|(_, change)| match change {
-            Change::Data { version, .. } | Change::Zero { version, .. } => *version,
-        });
+        let newest = of_block.max_by_key(|(_, change)| change.version());
         Some(match newest? {
             (_, Change::Zero { .. }) => Old::Known(None),
             (batch, Change::Data { place, .. }) => {
