@@ -135,6 +135,13 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// A problem with this code and severity.
+    #[must_use]
+    pub fn new(code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) -> Self {
+        let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
+        Self { code, severity, subject, message, advice: advice.into() }
+    }
+
     /// Whether it keeps the cluster from being `ok`.
     #[must_use]
     pub fn affects_health(&self) -> bool {

@@ -80,10 +80,6 @@ fn address(facts: &Facts, node: NodeId) -> &str {
     facts.view.hosts.nodes.get(&node).map_or("", |record| record.address.as_str())
 }
 
-fn warning(code: &str, subject: &str, message: String, advice: String) -> Problem {
-    Problem { code: code.to_owned(), severity: "warning".to_owned(), subject: subject.to_owned(), message, advice }
-}
-
 fn broken(facts: &Facts, fault: LinkFault, node: NodeId, mut peers: Vec<NodeId>) -> Cause {
     let list = |of: fn(&Facts, NodeId) -> &str| names(&peers.iter().map(|peer| of(facts, *peer)).collect::<Vec<_>>());
     let (host, others) = (name(facts, node), list(name));
@@ -104,7 +100,7 @@ fn broken(facts: &Facts, fault: LinkFault, node: NodeId, mut peers: Vec<NodeId>)
         ),
     };
     let message = format!("the link between {host} and {others} is broken: {symptom}");
-    let problem = warning("LINK_BROKEN", host, message, format!("{advice} (docs/recover/network.md)"));
+    let problem = Problem::new("LINK_BROKEN", "warning", host, message, format!("{advice} (docs/recover/network.md)"));
     peers.push(node);
     Cause { nodes: peers, problem }
 }
@@ -123,5 +119,5 @@ fn slow_disk(facts: &Facts, node: &NodeFacts, disk: &SlowDisk) -> Cause {
         "check the disk, its cable and any I/O limit; to replace it, run `xsan device replace {device} PATH` on \
          {host} with a blank disk"
     );
-    Cause { nodes: vec![node.id], problem: warning("DEVICE_SLOW", host, message, advice) }
+    Cause { nodes: vec![node.id], problem: Problem::new("DEVICE_SLOW", "warning", host, message, advice) }
 }

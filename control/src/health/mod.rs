@@ -304,8 +304,7 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
 
 impl Found {
     fn add(&mut self, code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) {
-        let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
-        self.0.push(Problem { code, severity, subject, message, advice: advice.into() });
+        self.0.push(Problem::new(code, severity, subject, message, advice));
     }
 
     fn warn(&mut self, code: &str, subject: &str, message: String, advice: impl Into<String>) {

@@ -26,7 +26,7 @@ fn space_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
         "on {name}, free space on that file system, but do not delete anything in {dir}; the node then \
              resumes automatically"
     );
-    Some(problem(code, severity, name, message, advice))
+    Some(Problem::new(code, severity, name, message, advice))
 }
 
 fn replica_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
@@ -39,11 +39,7 @@ fn replica_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
     );
     let advice = "start the other hosts, and finish any upgrade in progress; if too many replicas are lost to reach \
              quorum, see docs/recover/metadata-replica.md for `xsan cluster recover`";
-    Some(problem("REPLICA_DAMAGED", "warning", name, message, advice.to_owned()))
-}
-
-fn problem(code: &str, severity: &str, subject: &str, message: String, advice: String) -> Problem {
-    Problem { code: code.to_owned(), severity: severity.to_owned(), subject: subject.to_owned(), message, advice }
+    Some(Problem::new("REPLICA_DAMAGED", "warning", name, message, advice.to_owned()))
 }
 
 /// Adds the problems of all system disks, and corrects other problems that are only their symptoms.

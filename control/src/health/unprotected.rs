@@ -33,13 +33,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
             let affected: Vec<&str> = own.filter(applies).map(|volume| volume.name.as_str()).collect();
             (!affected.is_empty()).then(|| names(&affected))
         };
-        let error = |code: &str, message, advice| Problem {
-            code: code.to_owned(),
-            severity: "error".to_owned(),
-            subject: name.to_string(),
-            message,
-            advice,
-        };
+        let error = |code: &str, message, advice: String| Problem::new(code, "error", name.as_str(), message, advice);
         let remedy = "bring offline hosts and disks back, or add space (`xsan device add PATH`)";
         if let Some(volumes) = volumes(|known| known.unprotected > 0) {
             let message = format!(

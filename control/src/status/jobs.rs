@@ -70,25 +70,14 @@ fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
         Rebuild::Runs if moves.is_empty() => UNPLANNED.to_owned(),
         _ => return None,
     };
-    Some(JobStatus {
-        job: "rebuild".into(),
-        subject: format!("{}node {}", if node.answers { "a disk of " } else { "" }, node.name),
-        state: "waits".into(),
-        reason: Some(reason),
-        ..JobStatus::default()
-    })
+    let subject = format!("{}node {}", if node.answers { "a disk of " } else { "" }, node.name);
+    Some(job("rebuild", subject, true, Some(reason)))
 }
 
 /// One that has not begun.
 fn drain(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
     let is_wanted = node.rebuild != Some(Rebuild::Runs) && node.devices.iter().any(|device| device.state == "leaving");
-    (is_wanted && moves.is_empty()).then(|| JobStatus {
-        job: "move".into(),
-        subject: format!("node {}", node.name),
-        state: "waits".into(),
-        reason: Some(UNPLANNED.into()),
-        ..JobStatus::default()
-    })
+    (is_wanted && moves.is_empty()).then(|| job("move", format!("node {}", node.name), true, Some(UNPLANNED.into())))
 }
 
 fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
@@ -98,13 +87,9 @@ fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
         false => volume.engine.as_ref().and_then(|engine| engine.copy_waits_for.clone()),
     };
     volume.flattens.then(|| JobStatus {
-        job: "flatten".into(),
-        subject: format!("volume {}", volume.name),
-        state: if reason.is_some() { "waits" } else { "runs" }.into(),
         done_bytes: volume.live_bytes.zip(volume.borrowed_bytes).map(|(live, left)| live.saturating_sub(left)),
         total_bytes: volume.live_bytes,
-        reason,
-        ..JobStatus::default()
+        ..job("flatten", format!("volume {}", volume.name), reason.is_some(), reason)
     })
 }
 
@@ -114,26 +99,18 @@ fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
     let lost_bytes = |volume: &VolumeInfo| Some(volume.engine.as_ref()?.segments_lost as u64 * SEGMENT_BYTES);
     let is_stuck = cold.peek().is_some() && cold.all(|volume| volume.cold_bytes <= lost_bytes(volume));
     let why = if is_stuck { "; some of that data is lost: see `xsan health`" } else { "" };
-    (tier.cold_after_seconds == 0 && tier.live_bytes > 0).then(|| JobStatus {
-        job: "recall".into(),
-        subject: format!("pool {}", tier.pool),
-        state: if tier.troubles.is_empty() && !is_stuck { "runs" } else { "waits" }.into(),
-        reason: Some(format!("{} remaining in {}{why}", format_bytes(tier.live_bytes), tier.place)),
-        ..JobStatus::default()
-    })
+    let reason = format!("{} remaining in {}{why}", format_bytes(tier.live_bytes), tier.place);
+    let is_waiting = is_stuck || !tier.troubles.is_empty();
+    (tier.cold_after_seconds == 0 && tier.live_bytes > 0)
+        .then(|| job("recall", format!("pool {}", tier.pool), is_waiting, Some(reason)))
 }
 
 /// One job for each volume that has counted its degraded segments, and one for all others that wait for the same thing.
 fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
     let job = |subject, wait: Option<RepairWait>, count: Option<String>| {
         let reasons: Vec<&str> = count.as_deref().into_iter().chain(wait.map(RepairWait::reason)).collect();
-        JobStatus {
-            job: "repair".into(),
-            subject,
-            state: if matches!(wait, None | Some(RepairWait::Checking)) { "runs" } else { "waits" }.into(),
-            reason: (!reasons.is_empty()).then(|| reasons.join("; ")),
-            ..JobStatus::default()
-        }
+        let is_waiting = !matches!(wait, None | Some(RepairWait::Checking));
+        job("repair", subject, is_waiting, (!reasons.is_empty()).then(|| reasons.join("; ")))
     };
     let (mut jobs, mut uncounted) = (Vec::new(), BTreeMap::<_, Vec<&str>>::new());
     for volume in volumes.iter().filter(|volume| volume.redundancy == "mending") {
@@ -153,29 +130,27 @@ fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
 fn check(volumes: &[VolumeInfo]) -> Option<JobStatus> {
     let unchecked = volumes.iter().filter(|volume| volume.redundancy == "unchecked");
     let unchecked: Vec<&str> = unchecked.map(|volume| volume.name.as_str()).collect();
-    (!unchecked.is_empty()).then(|| JobStatus {
-        job: "check".into(),
-        subject: format!("volume {}", names(&unchecked)),
-        state: "runs".into(),
-        reason: Some("checking for missing shards".into()),
-        ..JobStatus::default()
-    })
+    let reason = Some("checking for missing shards".into());
+    (!unchecked.is_empty()).then(|| job("check", format!("volume {}", names(&unchecked)), false, reason))
 }
 
 fn scrub(node: &NodeStatus) -> Option<JobStatus> {
     let report = node.scrub.as_ref().filter(|report| report.is_running)?;
     Some(JobStatus {
-        job: "scrub".into(),
-        subject: format!("node {}", node.name),
-        state: "runs".into(),
         done_bytes: Some(report.done_bytes),
         total_bytes: Some(report.total_bytes),
         rate: report.rate,
         eta_seconds: report
             .rate
             .and_then(|rate| report.total_bytes.saturating_sub(report.done_bytes).checked_div(rate)),
-        reason: None,
+        ..job("scrub", format!("node {}", node.name), false, None)
     })
+}
+
+/// A job without figures of its progress.
+fn job(kind: &str, subject: String, is_waiting: bool, reason: Option<String>) -> JobStatus {
+    let state = if is_waiting { "waits" } else { "runs" }.into();
+    JobStatus { job: kind.into(), subject, state, reason, ..JobStatus::default() }
 }
 
 #[cfg(test)]

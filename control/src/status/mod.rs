@@ -9,9 +9,7 @@ mod repair;
 pub mod tiers;
 mod volumes;
 
-use std::path::Path;
 pub use volumes::doubts;
-use xsan_api::Event;
 
 use crate::health::{self, Filling, Seen};
 use crate::survival::{Scenario, assess_with};
@@ -19,8 +17,9 @@ use moves::move_statuses;
 use nodes::{node_status, tell_rebuilds};
 use pools::{filling, pool_statuses};
 use raft_meta::Job;
+use std::path::Path;
 use volumes::volume_infos;
-use xsan_api::{ClusterStatus, NodeStatus, Problem, ProcessCounters};
+use xsan_api::{ClusterStatus, Event, NodeStatus, Problem, ProcessCounters};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Facts, KeptOut};
@@ -60,7 +59,7 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
         .flat_map(|report| &report.kept_out)
         .filter_map(|kept_out| Some((view.volume(kept_out.volume)?.name.as_str(), kept_out)))
         .collect();
-    let tiers = crate::status::tiers::infos(facts);
+    let tiers = tiers::infos(facts);
     let problems = health::diagnose(&Seen {
         facts,
         survival: &survival,

@@ -3,7 +3,7 @@
 use crate::absence;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use xsan_api::{DeviceInfo, DeviceIo, NodeStatus};
+use xsan_api::{DeviceInfo, NodeStatus};
 use xsan_cluster::report::{DeviceReport, Facts, NodeFacts};
 use xsan_placement::DeviceState;
 use xsan_types::DeviceId;
@@ -11,36 +11,24 @@ use xsan_types::DeviceId;
 pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
     let record = facts.view.nodes.get(&node.id);
     let told: &[DeviceReport] = node.report.as_ref().map_or(&[], |report| &report.devices);
-    let mut devices: Vec<DeviceInfo> = told
-        .iter()
-        .map(|device| DeviceInfo {
-            id: device.id.to_string(),
-            path: node.report.as_ref().and_then(|report| report.paths.get(&device.id).cloned()),
-            capacity: device.capacity,
-            weight: facts.view.devices.get(&device.id).map_or(0, |record| record.capacity),
-            used: device.used,
-            failed: device.failed,
-            lacks_room: device.lacks_room,
-            missing: false,
-            given_up: facts.view.is_given_up(device.id),
-            state: device_state(facts, device.id),
-            io: device.io,
-        })
-        .collect();
-    let untold = facts.view.devices_of(node.id).filter(|device| !told.iter().any(|known| known.id == device.id));
-    devices.extend(untold.map(|device| DeviceInfo {
+    let info = |device: &DeviceReport| DeviceInfo {
         id: device.id.to_string(),
-        path: None,
+        path: node.report.as_ref().and_then(|report| report.paths.get(&device.id).cloned()),
         capacity: device.capacity,
-        weight: device.capacity,
-        used: 0,
-        failed: false,
-        lacks_room: false,
-        missing: facts.is_missing(device.id),
+        weight: facts.view.devices.get(&device.id).map_or(0, |record| record.capacity),
+        used: device.used,
+        failed: device.failed,
+        lacks_room: device.lacks_room,
+        missing: false,
         given_up: facts.view.is_given_up(device.id),
         state: device_state(facts, device.id),
-        io: DeviceIo::default(),
-    }));
+        io: device.io,
+    };
+    let mut devices: Vec<DeviceInfo> = told.iter().map(info).collect();
+    for device in facts.view.devices_of(node.id).filter(|device| !told.iter().any(|known| known.id == device.id)) {
+        let unreported = info(&DeviceReport { id: device.id, capacity: device.capacity, ..DeviceReport::default() });
+        devices.push(DeviceInfo { path: None, missing: facts.is_missing(device.id), ..unreported });
+    }
     let sum = |field: fn(&DeviceReport) -> u64| node.report.iter().flat_map(|report| &report.devices).map(field).sum();
     NodeStatus {
         name: record.map_or_else(|| node.id.to_string(), |record| record.name.to_string()),
