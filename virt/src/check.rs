@@ -1,6 +1,6 @@
 //! Checks whether the guests of this host can use volumes as disks.
 
-use crate::daemon;
+use crate::disk;
 use crate::error::Error;
 use crate::libvirt::{Libvirt, Versions, connect};
 use crate::migration::{self, HOOK_PATH};
@@ -37,13 +37,13 @@ fn lacking(of: &'static str, message: String, next_step: &str) -> Finding {
 
 /// Runs all checks.
 pub async fn all(client: &Client) -> Result<Vec<Finding>, Error> {
-    let status = daemon::status(client).await?;
+    let status = client.status().await?;
     let mut found = match async { connect().await?.versions().await }.await {
         Ok(known) => versions(&known, is_resume_running()),
         Err(Error::Refused(error)) => vec![lacking("libvirt", error.message, &error.next_step.unwrap_or_default())],
         Err(error) => return Err(error),
     };
-    match daemon::nbd_socket(&status) {
+    match disk::nbd_socket(&status) {
         Ok(socket) => {
             found.push(permissions(&socket));
             // A cluster in one process has no other host that a guest could come from.

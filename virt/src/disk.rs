@@ -1,13 +1,12 @@
 //! The `<disk>` element of a volume, for a guest's definition.
 
-use crate::daemon;
 use crate::error::{Error, error};
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, VolumeInfo};
+use xsan_api::{ClusterStatus, VolumeInfo, socket_alias};
 use xsan_env::{os, quote};
 use xsan_gateway::vhost::QUEUES_MAX;
 use xsan_types::ErrorKind::{Internal, Invalid, Unavailable};
@@ -23,8 +22,8 @@ const SOCKET_APPEARS_WITHIN: Duration = Duration::from_secs(2);
 
 /// The element of a volume as the device `target`: an NBD disk or, with `use_virtio`, a vhost-user disk.
 pub async fn element(client: &Client, name: &str, target: &str, use_virtio: bool) -> Result<String, Error> {
-    let status = daemon::status(client).await?;
-    let volume = daemon::find(&status, name)?;
+    let status = client.status().await?;
+    let volume = status.volume(name)?;
     if use_virtio { virtio(&status, volume, target).await } else { nbd(&status, volume, target) }
 }
 
@@ -33,9 +32,15 @@ pub(crate) fn nbd(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> 
     let host = match &volume.address {
         Some(address) => at_address(&address.uri)
             .ok_or_else(|| error(Internal, format!("the daemon reported an invalid URI: {}", address.uri), ""))?,
-        None => at_socket(&daemon::nbd_socket(status)?)?,
+        None => at_socket(&nbd_socket(status)?)?,
     };
     Ok(disk(volume, &host, target))
+}
+
+/// The absolute path of this host's NBD socket. QEMU has another working directory.
+pub(crate) fn nbd_socket(status: &ClusterStatus) -> Result<PathBuf, Error> {
+    let path = status.nbd.iter().find_map(|uri| std::path::absolute(xsan_gateway::uri::socket(uri)?).ok());
+    path.map(socket_alias::resolve).ok_or_else(|| error(Invalid, "this node has no NBD socket", ""))
 }
 
 fn at_socket(path: &Path) -> Result<String, Error> {
@@ -75,7 +80,7 @@ pub fn virtio_socket(dir: &Path, volume: VolumeId) -> PathBuf {
 
 /// A vhost-user disk at this host's socket. The guest must share its memory.
 async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
-    let mut dir = daemon::nbd_socket(status)?;
+    let mut dir = nbd_socket(status)?;
     dir.pop();
     let path = virtio_socket(&dir, VolumeId(volume.id));
     wait_for_socket(&path, &volume.name).await?;

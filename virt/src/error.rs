@@ -1,6 +1,6 @@
 //! Errors of this crate.
 
-use xsan_api::{ApiError, kind_name};
+use xsan_api::ApiError;
 use xsan_types::ErrorKind;
 
 /// Failures of libvirt, QEMU and files are reported in the same form as the daemon's refusals (docs/errors.md).
@@ -8,6 +8,5 @@ pub type Error = xsan_api::client::ClientError;
 
 /// `next_step` is empty if there is no advice.
 pub(crate) fn error(kind: ErrorKind, message: impl Into<String>, next_step: &str) -> Error {
-    let next_step = Some(next_step.to_owned()).filter(|next| !next.is_empty());
-    Error::Refused(ApiError { kind: kind_name(kind).to_owned(), message: message.into(), next_step })
+    ApiError::new(kind, message, next_step).into()
 }

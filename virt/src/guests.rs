@@ -3,12 +3,11 @@
 use crate::definition::{self, Disk};
 use crate::error::{Error, error};
 use crate::libvirt::{Libvirt, Scope, connect};
-use crate::{daemon, disk, monitor};
-use hyper::Method;
+use crate::{disk, monitor};
 use serde::Serialize;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ChangeVolume, ClusterStatus, Done, VolumeInfo};
+use xsan_api::{ChangeVolume, ClusterStatus, Done, VolumeInfo, route};
 use xsan_env::{os, quote};
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound, Unavailable};
 use xsan_types::VolumeId;
@@ -55,7 +54,7 @@ pub struct Attached {
 
 /// The volumes of all guests, including disks whose volume no longer exists.
 pub async fn list(client: &Client) -> Result<Vec<Attachment>, Error> {
-    let volumes = daemon::status(client).await?.volumes;
+    let volumes = client.status().await?.volumes;
     attachments(&connect().await?, &volumes).await
 }
 
@@ -105,8 +104,8 @@ pub async fn attach(
     target: Option<String>,
     scope: Scope,
 ) -> Result<Attached, Error> {
-    let status = daemon::status(client).await?;
-    let (volume, libvirt) = (daemon::find(&status, name)?, &connect().await?);
+    let status = client.status().await?;
+    let (volume, libvirt) = (status.volume(name)?, &connect().await?);
     let (current, persistent) = disks(libvirt, domain).await?;
     let all = attachments(libvirt, &status.volumes).await?;
     if let Some(other) = all.iter().find(|other| other.volume == name && (!volume.shared || other.domain == domain)) {
@@ -141,7 +140,7 @@ async fn refuse_virtio_duplicate(
     volume: &VolumeInfo,
     domain: &str,
 ) -> Result<(), Error> {
-    let socket = disk::virtio_socket(&daemon::nbd_socket(status)?.with_file_name(""), VolumeId(volume.id));
+    let socket = disk::virtio_socket(&disk::nbd_socket(status)?.with_file_name(""), VolumeId(volume.id));
     let guests = if volume.shared { vec![domain.to_owned()] } else { libvirt.domains().await? };
     for guest in guests {
         let (current, persistent) = disks(libvirt, &guest).await.unwrap_or_default();
@@ -206,14 +205,14 @@ pub async fn resize(client: &Client, domain: &str, volume: &str, size: u64) -> R
     let Some(disk) = disks(libvirt, domain).await?.0.into_iter().find(|disk| disk.is_volume(volume)) else {
         return Err(not_attached(domain, volume, "use `xsan volume resize` for a volume that is not attached"));
     };
-    let path = format!("/v1/volumes/{volume}");
+    let path = route!("/v1/volumes/{}", volume);
     let request = ChangeVolume { size: Some(size), shrink: false, name: None };
-    let _: Done = client.call(Method::PATCH, &path, &request).await?;
+    let _: Done = client.patch(&path, &request).await?;
     if !libvirt.state(domain).await?.is_active() || libvirt.resize_disk(domain, &disk.target, size).await.is_ok() {
         return Ok(());
     }
     // QEMU learns the size of an export only when it connects.
-    let _: Done = client.call(Method::POST, &format!("{path}/reconnect"), &Done {}).await?;
+    let _: Done = client.post(&format!("{path}/reconnect"), &Done {}).await?;
     let until = env.now().after(GUEST_TIMEOUT);
     while let Err(error) = libvirt.resize_disk(domain, &disk.target, size).await {
         if env.now() > until {

@@ -6,7 +6,6 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it starts programs and reads image files")]
 
 pub mod check;
-mod daemon;
 mod definition;
 pub mod disk;
 mod error;

@@ -2,15 +2,14 @@
 //!
 //! libvirt waits for its hooks, so nothing here may call libvirt.
 
+use crate::definition;
 use crate::error::{Error, error};
-use crate::{daemon, definition};
-use hyper::Method;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
-use xsan_api::Done;
 use xsan_api::client::Client;
+use xsan_api::{Done, route};
 use xsan_env::os;
 use xsan_types::ErrorKind::{Internal, Unavailable};
 
@@ -56,9 +55,9 @@ pub async fn prepare(domain_xml: &str) -> Result<Vec<String>, Error> {
 
 /// Returns `false` if the export is not a volume. A snapshot needs no standby, and QEMU reports any other name itself.
 async fn stand_by(client: &Client, name: &str) -> Result<bool, Error> {
-    let is_volume = daemon::find(&daemon::status(client).await?, name).is_ok();
+    let is_volume = client.status().await?.volume(name).is_ok();
     if is_volume {
-        let _: Done = client.call(Method::POST, &format!("/v1/volumes/{name}/standby"), &Done {}).await?;
+        let _: Done = client.post(&route!("/v1/volumes/{}/standby", name), &Done {}).await?;
     }
     Ok(is_volume)
 }

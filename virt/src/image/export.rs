@@ -7,7 +7,6 @@ use super::qemu::{self, Served};
 use super::source::{Source, mapped};
 use super::target::Target;
 use super::volume::{of_volume, open, settled};
-use crate::daemon;
 use crate::error::{Error, error};
 use serde::Serialize;
 use std::fs::{File, Permissions};
@@ -68,12 +67,12 @@ impl Export {
         let format = format(&options)?;
         let name = options.volume.split('@').next().unwrap_or_default();
         let must_be_idle = name == options.volume && !options.live;
-        let volume = if must_be_idle { settled(client, name).await? } else { daemon::volume(client, name).await? };
+        let volume = if must_be_idle { settled(client, name).await? } else { client.volume(name).await? };
         if must_be_idle && volume.clients > 0 {
             return Err(torn(format!("volume {name} is in use and could change during the export"), &options));
         }
         let mut disk = open(&volume, &options.volume).await?;
-        let before = if must_be_idle { Some(daemon::volume(client, name).await?) } else { None };
+        let before = if must_be_idle { Some(client.volume(name).await?) } else { None };
         let ranges = mapped(&mut disk).await.map_err(|cause| of_volume(&options.volume, &cause))?;
         Ok(Self { options, format, disk, ranges, before })
     }
@@ -98,7 +97,7 @@ impl Export {
             served.end().await?;
         }
         if let Some(before) = before
-            && writes(&before) != writes(&daemon::volume(client, &before.name).await?)
+            && writes(&before) != writes(&client.volume(&before.name).await?)
         {
             return Err(torn(format!("a client wrote to volume {} during the export", before.name), &options));
         }

@@ -2,12 +2,10 @@
 
 use super::copy::Disk;
 use super::reason;
-use crate::daemon;
 use crate::error::{Error, error};
-use hyper::Method;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{CreateVolume, DeleteVolume, Done, VolumeInfo};
+use xsan_api::{CreateVolume, DeleteVolume, Done, VolumeInfo, route};
 use xsan_env::net::Stream;
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Connect};
@@ -38,18 +36,9 @@ pub async fn create(
     if_taken: &str,
 ) -> Result<VolumeInfo, Error> {
     let NewVolume { pool, policy } = new;
-    let request = CreateVolume {
-        name: name.to_owned(),
-        size,
-        pool,
-        ack: None,
-        address: None,
-        shared: false,
-        quota_bytes: None,
-        policy,
-    };
-    match client.call(Method::POST, "/v1/volumes", &request).await {
-        Ok(Done {}) => daemon::volume(client, name).await,
+    let request = CreateVolume { name: name.to_owned(), size, pool, policy, ..CreateVolume::default() };
+    match client.post("/v1/volumes", &request).await {
+        Ok(Done {}) => client.volume(name).await,
         Err(Error::Refused(refusal)) if refusal.kind == "exists" => Err(error(Exists, refusal.message, if_taken)),
         Err(other) => Err(other),
     }
@@ -58,13 +47,13 @@ pub async fn create(
 /// Looks a volume up, after a short wait for its clients to disconnect.
 pub(super) async fn settled(client: &Client, name: &str) -> Result<VolumeInfo, Error> {
     for _ in 0..POLLS {
-        let volume = daemon::volume(client, name).await?;
+        let volume = client.volume(name).await?;
         if volume.clients == 0 {
             return Ok(volume);
         }
         os::OsRuntime::current().sleep(POLL_INTERVAL).await;
     }
-    daemon::volume(client, name).await
+    client.volume(name).await
 }
 
 /// Opens a volume, or a snapshot of it (`vm1@name`), at the socket of the node that serves it.
@@ -119,7 +108,7 @@ pub async fn undo(client: &Client, volume: &VolumeInfo, existing: bool) -> Strin
 
 async fn delete(client: &Client, name: &str) -> Result<(), Error> {
     let request = DeleteVolume { force: true, with_snapshots: false, now: true };
-    client.call(Method::DELETE, &format!("/v1/volumes/{name}"), &request).await.map(|Done {}| ())
+    client.delete(&route!("/v1/volumes/{}", name), &request).await.map(|Done {}| ())
 }
 
 async fn empty(volume: &VolumeInfo) -> Result<(), Error> {
