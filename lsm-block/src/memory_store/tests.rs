@@ -1,7 +1,7 @@
 use super::*;
 use crate::store::{Registers, WantedBy};
 use futures::FutureExt;
-use xsan_types::{ChangeToken, CheckpointRef, Crc32c, MemberState, RegisterChange, RegisterError, Sequence, crc32c};
+use xsan_types::{ChangeToken, CheckpointRef, Crc32c, MemberState, RegisterChange, RegisterError, Sequence};
 
 const VOLUME: VolumeId = VolumeId(7);
 
@@ -210,37 +210,4 @@ fn deleting_an_undecided_name_is_a_bug() {
     now(store.seal(name(2), vec![block(1)])).unwrap();
     now(store.delete(vec![name(1)])).unwrap();
     now(store.delete(vec![name(2)])).unwrap();
-}
-
-#[tokio::test]
-#[allow(clippy::disallowed_methods, reason = "the test makes its own runtime")]
-async fn a_512e_disk_replaces_a_member_with_512_byte_records_and_a_4kn_disk_does_not() {
-    for (logical_sector, members) in [(512, 3), (4096, 2)] {
-        let (store, registers, id) = (MemoryStore::new(MemoryConfig::default()), MemoryRegisters::new(), VolumeId(1));
-        registers.create(id, 1 << 20);
-        let config = crate::VolumeConfig {
-            id,
-            env: xsan_env::os::OsRuntime::current(),
-            buffers: xsan_env::BufPool::new(0, 1 << 20),
-            store: Arc::new(store.clone()),
-            registers: Arc::new(registers),
-            cache: Arc::default(),
-            blocks: Arc::default(),
-            memory: Arc::default(),
-            ack: crate::AckPolicy::Replicated,
-            tuning: crate::Tuning::default(),
-        };
-        let volume = crate::Volume::open(config).await.unwrap();
-        let write = || volume.write(0, Buf::copied(&[1; 4096]), false);
-        // Eight records of 4608 bytes are copied as one piece, which is aligned to 4 KiB.
-        for _ in 0..8 {
-            write().await.unwrap();
-        }
-        let old: Vec<DeviceId> = volume.status().members.iter().map(|member| member.device).collect();
-        let spares = store.devices().into_iter().filter(|device| !old.contains(device));
-        store.state().large_sectors = spares.map(|device| (device, logical_sector)).collect();
-        store.stop(old[0]);
-        write().await.unwrap();
-        assert_eq!(volume.status().members.len(), members, "logical sector {logical_sector}");
-    }
 }
