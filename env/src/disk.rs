@@ -28,11 +28,6 @@ pub struct Geometry {
 pub trait Disk: Send + Sync + 'static {
     /// Size and alignment.
     fn geometry(&self) -> Geometry;
-    /// The smallest unit that the medium writes: 4096 on a 512e disk. A smaller write rewrites the whole unit, so a power failure
-    /// can damage the bytes next to it.
-    fn physical_sector(&self) -> u32 {
-        self.geometry().sector
-    }
     /// Which attachment of the medium to its host this is, among those since the host's boot. Under another number than before its
     /// own cache may have been lost, as by a power loss of the host: it was unplugged. 0 where that is not told.
     fn attachment(&self) -> u64;

@@ -98,7 +98,6 @@ pub(crate) struct Device {
     pub(crate) incarnation: Incarnation,
     /// As long as it is the same, nothing that was completed is lost from the disk's cache.
     pub(crate) boot: u128,
-    /// The size to which owners should pad their records.
     pub(crate) sector: u32,
     pub(crate) buffers: BufPool,
     pub(crate) counters: Counters,

@@ -46,7 +46,7 @@ pub struct Superblock {
     pub device: DeviceId,
     /// Bytes of the device when it was formatted.
     pub bytes: u64,
-    /// The unit of its writes: 4096 if the physical sector was larger than 512 bytes when it was formatted, else 512.
+    /// Logical sector when it was formatted.
     pub sector: u32,
     /// Bytes of one half of the log.
     pub log_half_bytes: u64,

@@ -103,8 +103,7 @@ impl Device {
         self.check_writable()?;
         let bytes = data.len() as u64;
         let end = offset.checked_add(bytes).filter(|&end| end <= REPLICA_BYTES_MAX).ok_or(NodeError::Invalid)?;
-        // Not `self.sector`: a 512e disk must be able to replace a member whose records are padded to 512 bytes.
-        let sector = u64::from(self.disk.geometry().sector);
+        let sector = u64::from(self.sector);
         if bytes == 0 || !offset.is_multiple_of(sector) || !bytes.is_multiple_of(sector) {
             return Err(NodeError::Invalid);
         }
@@ -310,7 +309,7 @@ impl Device {
                 let replica = member.replicas.get(&segment).ok_or(NodeError::NotFound)?;
                 map_range(&replica.extents, offset, length.into()).ok_or(NodeError::Invalid)?
             };
-            let sector = u64::from(device.disk.geometry().sector);
+            let sector = u64::from(device.sector);
             if ranges.iter().any(|range| !range.offset.is_multiple_of(sector) || !range.bytes.is_multiple_of(sector)) {
                 return Err(NodeError::Invalid);
             }

@@ -94,8 +94,7 @@ impl Node {
             node: identity.node,
             device: identity.device,
             bytes: geometry.bytes,
-            // Log frames and journal records are padded to it, so that no write shares a physical sector with flushed data.
-            sector: if disk.physical_sector() > 512 { 4096 } else { 512 },
+            sector: geometry.sector,
             log_half_bytes,
             active_half: 0,
             log_epoch: 1,

@@ -126,7 +126,7 @@ pub struct CreateMember {
 pub struct CreatedMember {
     /// The process that made it.
     pub incarnation: Incarnation,
-    /// Offsets and lengths of appends should be multiples of it. A 512e disk reports 4096, and also accepts multiples of 512.
+    /// Logical sector of the device: offsets and lengths of appends are multiples of it.
     pub sector: u32,
 }
 
@@ -184,7 +184,7 @@ pub struct DeviceStatus {
     pub capacity: u64,
     /// Of them allocated.
     pub used: u64,
-    /// See [`CreatedMember::sector`].
+    /// Logical sector.
     pub sector: u32,
     /// Shards on it.
     pub shards: u64,

@@ -85,11 +85,6 @@ impl DiskFile {
         self.geometry
     }
 
-    /// Only block devices report a physical sector.
-    pub(crate) fn physical_sector(&self) -> u32 {
-        rustix::fs::ioctl_blkpbszget(&self.file).unwrap_or(0).max(self.geometry.sector)
-    }
-
     pub(crate) fn attachment(&self) -> u64 {
         self.attachment
     }

@@ -6,7 +6,6 @@ mod metadata_copy;
 mod room;
 mod scheduler;
 mod scrub;
-mod sectors;
 
 use std::sync::Arc;
 use std::time::Duration;
