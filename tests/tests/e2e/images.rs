@@ -104,15 +104,15 @@ fn an_incomplete_image_is_refused() {
     };
     let open = |path: &Path| std::fs::File::options().write(true).open(path).expect("a file");
     for (format, options, file) in [
-        ("qcow2", "compat=1.1", "cut.qcow2"),
-        ("qcow", "encrypt=off", "cut.qcow"),
-        ("vdi", "static=off", "cut.vdi"),
-        ("vpc", "subformat=dynamic", "cut.vpc"),
-        ("vmdk", "subformat=monolithicSparse", "cut.vmdk"),
-        ("vmdk", "subformat=monolithicFlat", "cut-flat.vmdk"),
+        ("qcow2", &[][..], "cut.qcow2"),
+        ("qcow", &[], "cut.qcow"),
+        ("vdi", &[], "cut.vdi"),
+        ("vpc", &[], "cut.vpc"),
+        ("vmdk", &[], "cut.vmdk"),
+        ("vmdk", &["-o", "subformat=monolithicFlat"], "cut-flat.vmdk"),
     ] {
         let image = beside(&cluster, &format!("cut.{format}"));
-        succeed("qemu-img", &["convert", "-f", "raw", "-O", format, "-o", options, &raw, &name(&image)]);
+        succeed("qemu-img", &[&["convert", "-f", "raw", "-O", format], options, &[&raw, &name(&image)]].concat());
         // Less than a cluster, which `qemu-img check` accepts.
         let file = open(&beside(&cluster, file));
         file.set_len(file.metadata().expect("a file").len() - 20_000).expect("cut");
