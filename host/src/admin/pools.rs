@@ -81,9 +81,14 @@ async fn create_with_options(
         return Err(ClusterError::PoolExists(name.to_string()));
     }
     options::check_supported(cluster, &changes).await?;
-    if cluster.check_all_know(ABSENCE_SINCE).await.is_ok() {
+    match cluster.check_all_know(ABSENCE_SINCE).await {
         // Below version 19, a pool does not start with this default.
-        changes.entry(REBUILD_AFTER).or_insert(None);
+        Ok(()) => _ = changes.entry(REBUILD_AFTER).or_insert(None),
+        Err(error) => tracing::warn!(
+            %error,
+            "pool {name} will not rebuild automatically; once all hosts are upgraded and online, run \
+             `xsan option reset pool {name} rebuild-after`"
+        ),
     }
     let command = Command::CreatePool { name, scheme, failure_domain, pg_count: None, ack: AckPolicy::Replicated };
     if let Outcome::Pool(pool) = cluster.propose(command).await? {
@@ -91,8 +96,11 @@ async fn create_with_options(
     }
     // Repair needs features when a host is gone and cannot be asked, so they are enabled now (RFC 0011).
     let supported = supported_version(|version| cluster.check_all_know(version)).await;
-    if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version)) {
-        cluster.propose(command).await?;
+    if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))
+        && let Err(error) = cluster.propose(command).await
+    {
+        // The pool exists, so its creation has not failed.
+        tracing::warn!(%error, "cannot raise the cluster's feature version now; the leader will retry");
     }
     cluster.follow_pools().await
 }
