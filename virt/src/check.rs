@@ -27,6 +27,14 @@ pub struct Finding {
     pub next_step: Option<String>,
 }
 
+impl Finding {
+    /// Whether guests cannot use volumes because of it. They can without the hook, if their migrations are prepared by hand.
+    #[must_use]
+    pub fn is_blocking(&self) -> bool {
+        !self.is_ready && self.of != "hook"
+    }
+}
+
 fn fine(of: &'static str, message: String) -> Finding {
     Finding { of, is_ready: true, message, next_step: None }
 }
@@ -184,5 +192,6 @@ mod tests {
         let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging");
         let ready = ["libvirt-hook", "apparmor", "missing"].map(|name| hook(&packaging.join(name)).is_ready);
         assert_eq!(ready, [true, false, false]);
+        assert!(!hook(&packaging.join("missing")).is_blocking(), "scripts of earlier releases expect exit code 0");
     }
 }

@@ -141,7 +141,7 @@ pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, o
         VirtCommand::Check => {
             let found = check::all(&client?).await?;
             output::show(output, &found, || found.iter().for_each(print_finding));
-            if !found.iter().all(|one| one.is_ready) {
+            if found.iter().any(Finding::is_blocking) {
                 return Err(Failure::Unhealthy);
             }
         }
