@@ -78,9 +78,14 @@ fn must_show(sabotage: Sabotage, nodes: u32) {
     panic!("{sabotage:?} was not noticed in 300 lives");
 }
 
-#[test]
-fn canary_term_and_vote_that_are_not_flushed_are_noticed() {
-    must_show(Sabotage::StateNotFlushed, 3);
+/// Few seeds detect this rule, so only scripts/soak searches for one.
+mod soak {
+    use super::{Sabotage, must_show};
+
+    #[test]
+    fn canary_term_and_vote_that_are_not_flushed_are_noticed() {
+        must_show(Sabotage::StateNotFlushed, 3);
+    }
 }
 
 #[test]
