@@ -66,19 +66,6 @@ pub fn assign_with_returns(
     previous: Option<&PgTable>,
     former: &FormerPositions,
 ) -> Result<PgTable, PlacementError> {
-    balance(topology, shape, least, previous, former, false)
-}
-
-/// As [`assign_with_returns`]. With `pin_domains`, a device takes its share from no group in which its failure domain
-/// is handing over another position: the rule of [`crate::holders`] would refuse that.
-pub(crate) fn balance(
-    topology: &Topology,
-    shape: Shape,
-    least: usize,
-    previous: Option<&PgTable>,
-    former: &FormerPositions,
-    pin_domains: bool,
-) -> Result<PgTable, PlacementError> {
     if shape.width == 0 || shape.width > WIDTH_MAX {
         return Err(PlacementError::Width { width: shape.width });
     }
@@ -99,9 +86,6 @@ pub(crate) fn balance(
     let mut plan = Plan::new(layout, shape);
     if let Some(table) = previous {
         plan.keep(table);
-    }
-    if pin_domains {
-        plan.origins = plan.cells.clone();
     }
     let has_joined = |slot: &Slot| slot.load == 0 || former.contains_key(&slot.id);
     let joined: Vec<bool> = plan.layout.slots.iter().map(has_joined).collect();
@@ -141,8 +125,6 @@ struct Plan {
     cells: Vec<u32>,
     /// Per cell whether it was taken over from the previous table.
     kept: Vec<bool>,
-    /// The cells that were taken over, if their domains are pinned; otherwise empty.
-    origins: Vec<u32>,
     pg_hashes: Vec<u64>,
     /// Per domain the last group (plus one) that was seen to use it: a set that is emptied by counting on.
     used_by: Vec<u32>,
@@ -154,7 +136,7 @@ impl Plan {
         let cells = vec![HOLE; shape.pg_count as usize * shape.width];
         let kept = vec![false; cells.len()];
         let used_by = vec![0; layout.domains.len()];
-        Self { layout, shape, cells, kept, origins: Vec::new(), pg_hashes, used_by }
+        Self { layout, shape, cells, kept, pg_hashes, used_by }
     }
 
     fn group(&self, pg: u32) -> &[u32] {
@@ -172,12 +154,6 @@ impl Plan {
         }
         *cell = slot;
         self.layout.load(slot);
-    }
-
-    /// Whether a position is pinned to the failure domain of `to`.
-    fn began_beside(&self, pg: u32, position: usize, to: &Slot) -> bool {
-        let origin = self.origins.get(pg as usize * self.shape.width + position);
-        origin.and_then(|at| self.layout.slots.get(*at as usize)).is_some_and(|slot| slot.domain == to.domain)
     }
 
     /// Marks the domains that a group uses.
@@ -294,13 +270,11 @@ impl Plan {
             return false;
         }
         let slot = |at: &u32| self.layout.slots.get(*at as usize);
-        let pg = group;
         let (to, group, index) = (&self.layout.slots[receiver as usize], self.group(group), usize::from(index));
         let mut others = group.iter().enumerate().filter(|(other, _)| *other != index).filter_map(|(_, at)| slot(at));
         to.has_room()
             && group.get(index).and_then(slot).is_some_and(|from| from.excess() >= 0.0)
             && others.all(|other| other.domain != to.domain)
-            && (0..group.len()).all(|other| other == index || !self.began_beside(pg, other, to))
     }
 
     /// Lets the chosen devices take positions from devices that hold more than their share; the one that lacks the
@@ -363,9 +337,7 @@ impl Plan {
             let held = self.group(pg).iter().enumerate().filter(|(_, slot)| **slot != HOLE);
             held.map(|(position, slot)| (position, &self.layout.slots[*slot as usize]))
         };
-        let is_in_domain =
-            |(position, slot): &(usize, &Slot)| slot.domain == to.domain || self.began_beside(pg, *position, to);
-        let same_domain = holders().find(is_in_domain).map(|(position, _)| position);
+        let same_domain = holders().find(|(_, slot)| slot.domain == to.domain).map(|(position, _)| position);
         holders()
             .filter(|(position, _)| donors == Donors::All || !kept[*position])
             .filter(|(position, _)| same_domain.is_none_or(|only| only == *position))

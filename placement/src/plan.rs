@@ -2,12 +2,12 @@
 //!
 //! Every replica of the metadata runs it, so a change of its results, or those of [`mod@crate::assign`], needs a new feature version.
 
-use crate::assign::balance;
+use crate::assign::assign_with_returns;
 use crate::error::PlacementError;
 use crate::hash::{self, combine, exponential};
 use crate::holders::Holders;
 use crate::table::{FormerPositions, PgTable};
-use crate::topology::{Device, DomainKey, domain_of};
+use crate::topology::{Device, DomainKey, Topology, domain_of};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::{DeviceId, PgId};
 
@@ -30,8 +30,7 @@ pub fn plan(
     available: &BTreeSet<DeviceId>,
 ) -> Result<PgTable, PlacementError> {
     let Holders { topology, targets, earlier, .. } = *holders;
-    let at_rest = || balance(topology, targets.shape(), targets.width, Some(targets), returned, true);
-    let balanced = earlier.is_empty().then(at_rest).transpose()?;
+    let balanced = earlier.is_empty().then(|| balanced(topology, targets, returned)).transpose()?;
     let origins = earlier.last().unwrap_or(&targets);
     let mut plan = targets.clone();
     for at in targets.all_positions() {
@@ -68,6 +67,22 @@ pub fn plan(
         }
     }
     Ok(plan)
+}
+
+/// A table with fair shares. A failure domain that stays in a group keeps its position there, because the rule would refuse it
+/// any other. Positions that both move are swapped for that, which changes no share.
+fn balanced(topology: &Topology, origins: &PgTable, returned: &FormerPositions) -> Result<PgTable, PlacementError> {
+    let mut table = assign_with_returns(topology, origins.shape(), origins.width, Some(origins), returned)?;
+    let domain = |device: Option<DeviceId>| Some(domain_of(topology.device(device?)?, origins.failure_domain));
+    for (group, before) in table.positions.iter_mut().zip(&origins.positions) {
+        let moving: Vec<usize> = (0..group.len()).filter(|at| group[*at] != before[*at]).collect();
+        for &at in &moving {
+            if let Some(&other) = moving.iter().find(|other| domain(group[**other]) == domain(before[at])) {
+                group.swap(at, other);
+            }
+        }
+    }
+    Ok(table)
 }
 
 /// How many more positions each spare device may take: up to a quarter more than its share, so that a host as large as a

@@ -184,6 +184,16 @@ fn disks_that_are_added_to_all_hosts_get_their_shares_in_one_move() {
 }
 
 #[test]
+fn disks_of_two_hosts_are_rebuilt_at_once() {
+    let second_disk = Command::AddDevice { device: device(5), node: NodeId(2), capacity: 100 * GIB };
+    let mut cluster = Cluster(state_after(&[nodes(4), vec![second_disk, create_pool("p", "2+1"), RAISE]].concat()));
+    cluster.mark_out(1);
+    cluster.mark_out(2);
+    assert!(cluster.plan([]));
+    assert_eq!(cluster.pool().places().devices(), [3, 4, 5].map(device).into());
+}
+
+#[test]
 fn only_a_moved_holder_counts_as_sharing_a_failure_domain() {
     let mut cluster = Cluster::rebuilding();
     cluster.add_disk(8, 7, 1);
@@ -263,7 +273,7 @@ fn random_failures_keep_the_rule_and_give_the_plans_of_version_19() {
         }
         assert_eq!(check(&cluster.0.topology().unwrap(), &cluster.pool().table).violations, [], "{scheme}");
     }
-    assert_eq!(digest, 4_322_791_209_943_186_161);
+    assert_eq!(digest, 9_792_291_788_232_385_697);
 }
 
 #[test]
