@@ -12,7 +12,7 @@ pub(super) struct CacheMode {
     pub(super) can_choose: bool,
     /// What it has chosen on this connection: `true` for write-through.
     pub(super) chosen: Option<bool>,
-    /// It has sent a flush on this connection, as only a guest in write-back mode does.
+    /// Its present driver has sent a flush, as only a guest in write-back mode does.
     pub(super) has_flushed: bool,
 }
 

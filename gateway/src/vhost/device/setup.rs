@@ -106,6 +106,8 @@ impl Device {
                 self.features = features;
                 self.cache.can_flush = features & feature::FLUSH != 0;
                 self.cache.can_choose = features & feature::WRITE_BACK != 0;
+                // The next driver may not flush, although the firmware did.
+                self.cache.has_flushed = false;
                 if features & feature::PROTOCOL == 0 {
                     self.rings.iter_mut().for_each(|ring| ring.is_on = true);
                 }
