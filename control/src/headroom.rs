@@ -147,8 +147,9 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
     let nodes: Vec<&str> = of_nodes.into_keys().collect();
     let together = if nodes.len() > 1 { " in total" } else { "" };
     Err(format!(
-        "{leaves} would have to move, and at least {missing} more must be free on {}{together}: add devices there first, or delete data \
-         (`xsan volume trash` lists deleted volumes that still use space)",
+        "{leaves} would have to move, and at least {missing} more must be free on {}{together}, on the existing disks: delete data \
+         (`xsan volume trash` lists deleted volumes that still use space), or add large devices there first; a new device \
+         takes only its share of the data, so it frees much less than its size",
         nodes.join(", ")
     ))
 }

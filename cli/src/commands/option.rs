@@ -1,7 +1,7 @@
 //! `xsan option`: lists, sets and resets the options of any volume, pool or policy. The daemon knows the options.
 
 use super::arguments::name;
-use super::{Failure, Output, output};
+use super::{Failure, Output, output, warnings};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use xsan_api::client::Client;
@@ -56,15 +56,26 @@ pub(super) async fn run(client: &Client, command: OptionCommand, output: Output)
         }
     };
     let path = route!("/v1/options/{}/{}", scope, name);
-    let options: Vec<OptionInfo> =
-        if changes.is_empty() { client.get(&path).await? } else { client.patch(&path, &changes).await? };
-    if output == Output::Text && changes.is_empty() {
-        let rows = options.into_iter().map(|option| vec![option.name, option.value, option.default, option.values]);
-        output::table(&["option", "value", "default", "accepts"], &[], rows.collect());
-    } else {
-        let changed = options.iter().filter(|option| changes.contains_key(&option.name));
-        let changed: Vec<_> = changed.map(|option| format!("{} = {}", option.name, option.value)).collect();
-        output::done(output, &options, &format!("{scope} {name}: {}", changed.join(", ")));
+    let before: Vec<OptionInfo> = client.get(&path).await?;
+    if changes.is_empty() {
+        let row = |option: &OptionInfo| {
+            [&option.name, &option.value, &option.default, &option.values].map(String::clone).to_vec()
+        };
+        let header = ["option", "value", "default", "accepts"];
+        output::show(output, &before, || output::table(&header, &[], before.iter().map(row).collect()));
+        return Ok(());
     }
+    let options: Vec<OptionInfo> = client.patch(&path, &changes).await?;
+    // One change can cause another: a policy's burst goes with its last limit.
+    let changed = options.iter().filter(|option| changes.contains_key(&option.name) || !before.contains(option));
+    let mut lines = Vec::new();
+    for option in changed {
+        let warning = match (option.name.as_str(), option.number) {
+            ("quota", Some(quota)) => warnings::exceeded_quota(client, &name, quota).await?,
+            _ => String::new(),
+        };
+        lines.push(format!("{} = {}{warning}", option.name, option.value));
+    }
+    output::done(output, &options, &format!("{scope} {name}: {}", lines.join(", ")));
     Ok(())
 }

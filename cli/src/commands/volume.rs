@@ -276,10 +276,7 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
 async fn set_quota(client: &Client, name: &str, quota_bytes: Option<u64>) -> Result<String, Failure> {
     let _: Done = client.post(&route!("/v1/volumes/{}/quota", name), &SetQuota { quota_bytes }).await?;
     let Some(quota) = quota_bytes else { return Ok("quota removed".to_owned()) };
-    let live = client.status().await?.volume(name).ok().and_then(|volume| volume.live_bytes);
-    let more = live.filter(|live| quota < *live).map_or_else(String::new, |live| {
-        format!(" (it already has {}, so writes that need more space will fail)", format_bytes(live))
-    });
+    let more = warnings::exceeded_quota(client, name, quota).await?;
     Ok(format!("quota set to {} of live data{more}", format_bytes(quota)))
 }
 

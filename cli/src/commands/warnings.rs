@@ -46,3 +46,11 @@ pub(super) async fn compresses(client: &Client, volume: &VolumeInfo) -> bool {
     let Some(name) = &volume.policy else { return false };
     client.policy(name).await.is_ok_and(|policy| policy.terms.compress == Some(true))
 }
+
+/// A remark to append if a volume already has more live data than `quota`; otherwise empty.
+pub(super) async fn exceeded_quota(client: &Client, name: &str, quota: u64) -> Result<String, Failure> {
+    let live = client.status().await?.volume(name).ok().and_then(|volume| volume.live_bytes);
+    Ok(live.filter(|live| quota < *live).map_or_else(String::new, |live| {
+        format!(" (it already has {}, so writes that need more space will fail)", format_bytes(live))
+    }))
+}

@@ -52,7 +52,8 @@ async fn change(admin: Admin, path: Path<(Scope, String)>, Json(request): Json<S
     for (name, value) in request {
         let Some(tag) = scope.options().find(|option| option.name == name).map(|option| option.tag) else {
             let known: Vec<_> = scope.options().map(|option| option.name).collect();
-            return invalid(format!("unknown option {name:?}; use one of: {}", known.join(", ")));
+            let others = "other settings are flags, for example of `xsan volume set`";
+            return invalid(format!("unknown option {name:?}; use one of: {}; {others}", known.join(", ")));
         };
         changes.extend([match (value.as_u64(), value) {
             (number @ Some(_), _) | (number, Value::Null) => checked(tag, number)?,

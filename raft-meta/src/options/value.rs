@@ -84,14 +84,17 @@ impl Definition {
             Kind::Flag => index(FLAG_WORDS),
             Kind::Choice(words) => index(words),
             // A small number without a unit is a mistake, which rounding up would hide.
-            Kind::Bytes if word.parse::<u64>().is_ok_and(|bytes| bytes < 1 << 20) => {
+            Kind::Bytes if word.parse::<u64>().is_ok_and(|bytes| (1..1 << 20).contains(&bytes)) => {
                 return Err(format!("{} needs a unit, for example {word}GiB", self.name));
             }
             Kind::Bytes => parse_bytes(text).ok(),
             Kind::Rate { .. } => parse_rate(text).ok(),
             Kind::Count { .. } => parse_count(text).ok(),
             Kind::Seconds { .. } if word == "never" || word == "none" => Some(0),
-            Kind::Seconds { .. } => parse_duration(text).ok().map(|time| time.as_secs()).filter(|seconds| *seconds > 0),
+            Kind::Seconds { .. } => match parse_duration(text).map(|time| time.as_secs()) {
+                Ok(0) | Err(_) => return Err(format!("{}, not {text:?}; the shortest duration is 1s", self.invalid())),
+                Ok(seconds) => Some(seconds),
+            },
             Kind::Pool => state.pool_named(text).map(|pool| pool.id.0.into()),
         };
         self.check(value.ok_or_else(|| format!("{}, not {text:?}", self.invalid()))?)

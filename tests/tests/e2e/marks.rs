@@ -1,7 +1,7 @@
 //! Marks of volumes; and what is new in the metadata waits until all hosts know it.
 
 use std::process::Command;
-use xsan_tests::cluster::outcome;
+use xsan_tests::cluster::{outcome, program};
 use xsan_tests::tools::skipped;
 use xsan_tests::{Hosts, Outcome, eventually};
 
@@ -48,7 +48,10 @@ fn the_option_command_and_the_flags_change_the_same_settings() {
 
     ok("policy create gold --max-iops 1k --burst 1m");
     assert_eq!(run("option set policy gold min-iops=2k").code, 2, "a reservation above the limit");
-    ok("option set policy gold max-iops=none compress=true");
+    let mut set = Command::new(program());
+    set.arg("--admin").arg(cluster.home().join("admin.sock"));
+    let printed = outcome(set.args(["option", "set", "policy", "gold", "max-iops=none", "compress=true"])).stdout;
+    assert!(printed.contains("burst = never"), "an implied change is shown: {printed}");
     let gold = ok("policy show gold");
     assert!(gold["burst_seconds"].is_null() && gold["compress"] == true, "the burst goes with the last limit: {gold}");
 }
