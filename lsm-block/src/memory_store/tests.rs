@@ -1,7 +1,7 @@
 use super::*;
 use crate::store::{Registers, WantedBy};
 use futures::FutureExt;
-use xsan_types::{ChangeToken, CheckpointRef, Crc32c, MemberState, RegisterChange, RegisterError, Sequence};
+use xsan_types::{ChangeToken, CheckpointRef, Crc32c, MemberState, RegisterChange, RegisterError, Sequence, crc32c};
 
 const VOLUME: VolumeId = VolumeId(7);
 
