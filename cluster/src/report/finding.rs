@@ -124,7 +124,7 @@ pub fn layout(view: &MetaState, pool: &Pool) -> u64 {
     u64::from_le_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// Part of a [`Finding`](super::Finding). Travels between nodes as JSON: fields are added, never changed.
+/// Part of a [`Finding`]. Travels between nodes as JSON: fields are added, never changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Protection {

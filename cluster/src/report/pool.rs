@@ -6,7 +6,7 @@ use xsan_tier::Requests;
 /// What a process says of a pool's bucket. Travels between nodes as JSON: fields are added, never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TierReport {
-    /// What the process goes by: see [`Setting`]. Null: it is of an older release.
+    /// The pool's `cold-after` setting as this process applies it; `None` from an older release.
     #[serde(default)]
     pub cold_after_seconds: Option<u32>,
     /// What it was asked for since the process runs.
@@ -31,7 +31,7 @@ pub struct Trouble {
 /// By how much a pool has filled. Travels between nodes as JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Growth {
-    /// Bytes of [`Room::taken_bytes`]; not 0.
+    /// Bytes of [`crate::capacity::Room::taken_bytes`]; not 0.
     pub bytes: u64,
     /// Over what time.
     pub seconds: u64,
