@@ -35,6 +35,84 @@ pub fn read_to_string(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<Stri
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "the file is not UTF-8 text"))
 }
 
+/// Like [`read`], for a file that a person has saved. See [`decode_text`].
+///
+/// # Errors
+/// Those of [`read`] and [`decode_text`].
+pub fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<String> {
+    decode_text(&read(path, bytes_max)?)
+}
+
+/// Decodes text as editors save it: UTF-8, UTF-16 or UTF-32 with or without a byte order mark, or else Latin-1. All line
+/// endings become LF.
+///
+/// # Errors
+/// `InvalidInput` if the bytes are not text.
+pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
+    let text = match bytes {
+        [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => utf32(bytes, u32::from_le_bytes),
+        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0xff, ..] => utf32(bytes, u32::from_be_bytes),
+        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => utf16(bytes, u16::from_le_bytes),
+        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => utf16(bytes, u16::from_be_bytes),
+        _ => std::str::from_utf8(bytes).ok().map(str::to_owned).or_else(|| latin1(bytes)),
+    };
+    let text = text.filter(|text| !text.contains('\0'));
+    let text =
+        text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the file is not text; save it as UTF-8"))?;
+    // DOS programs end a file with Ctrl-Z.
+    Ok(text.trim_start_matches('\u{feff}').trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let units = bytes.chunks(2).map(|pair| pair.try_into().ok().map(unit)).collect::<Option<Vec<u16>>>()?;
+    String::from_utf16(&units).ok()
+}
+
+fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Option<String> {
+    bytes.chunks(4).map(|four| char::from_u32(unit(four.try_into().ok()?))).collect()
+}
+
+fn latin1(bytes: &[u8]) -> Option<String> {
+    let is_text = bytes.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace());
+    is_text.then(|| bytes.iter().copied().map(char::from).collect())
+}
+
+/// Undoes what web pages and word processors do to pasted text: typographic quotes and spaces become ASCII, and invisible
+/// characters are removed.
+#[must_use]
+pub fn plain(text: &str) -> String {
+    let plain = |c: char| match c {
+        '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
+        '\u{2018}'..='\u{201b}' => Some('\''),
+        '\u{201c}'..='\u{201f}' => Some('"'),
+        c if c.is_whitespace() && !c.is_ascii() => Some(' '),
+        c => Some(c),
+    };
+    text.chars().filter_map(plain).collect()
+}
+
+/// Like [`read_text`], for certificates and keys. PEM parsers accept neither indentation nor invisible characters.
+///
+/// # Errors
+/// Those of [`read_text`].
+pub fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
+    Ok(plain(&read_text(path, SMALL_FILE_BYTES_MAX)?).lines().flat_map(|line| [line.trim(), "\n"]).collect())
+}
+
+/// The `NAME=VALUE` lines of an environment file. `export`, quotes, comments and spaces around `=` are accepted.
+#[must_use]
+pub fn variables(text: &str) -> Vec<(String, String)> {
+    let variable = |line: &str| {
+        let (name, value) = line.split_once('=').filter(|_| !line.trim_start().starts_with(['#', ';']))?;
+        let value = value.trim();
+        let quoted = |quote: char| Some(value.strip_prefix(quote)?.split_once(quote)?.0);
+        let bare = || value.split(" #").next().unwrap_or_default().trim_end();
+        let value = quoted('"').or_else(|| quoted('\'')).unwrap_or_else(bare);
+        Some((name.split_whitespace().last()?.to_owned(), value.to_owned()))
+    };
+    plain(text).lines().filter_map(variable).collect()
+}
+
 /// Reads the answer to a prompt from standard input, without surrounding white space.
 ///
 /// Returns `None` at the end of input, after an error, or if the line is too long. Callers treat that as "no".
@@ -58,6 +136,27 @@ mod tests {
         let error = read("/dev/zero", SMALL_FILE_BYTES_MAX).expect_err("too large");
         assert_eq!(error.to_string(), "the file is larger than the limit of 1 MiB");
         assert_eq!(read("/dev/null", 0).expect("exactly the limit"), b"");
+    }
+
+    #[test]
+    fn text_is_read_as_editors_save_it() {
+        for text in ["# é\na=1\n", "\u{feff}# é\r\na=1\r\n", "# é\ra=1\r\x1a"] {
+            let forms: [Vec<u8>; 4] = [
+                text.into(),
+                text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+                text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+                text.chars().flat_map(|c| u32::from(c).to_le_bytes()).collect(),
+            ];
+            forms.iter().for_each(|bytes| assert_eq!(decode_text(bytes).expect("text"), "# é\na=1\n", "{bytes:?}"));
+        }
+        assert_eq!(decode_text(b"# \xe9\n").expect("Latin-1"), "# é\n");
+        assert!(decode_text(b"\x30\x82\x01\x0a").is_err() && decode_text(&[0; 8]).is_err());
+    }
+
+    #[test]
+    fn variables_are_read_as_people_paste_them() {
+        let found = variables("# A=0\n export A = \u{201c}x y\u{201d} # why\nB=k=/+\u{a0}\nC=1 # one\nnothing");
+        assert_eq!(found, [("A", "x y"), ("B", "k=/+"), ("C", "1")].map(|(name, value)| (name.into(), value.into())));
     }
 
     #[test]

@@ -84,11 +84,18 @@ pub enum ParseQuantityError {
     CountRange,
 }
 
-/// Parses a duration of whole seconds: `90s`, `30min`, `1.5h`, `1h30m`, `2 days`, `1w`. Every number needs a unit.
+/// Parses a duration of whole seconds: `90s`, `30min`, `1.5h`, `1h30m`, `2 days`, `1w`, `daily`. Every number needs a unit.
 ///
 /// # Errors
 /// What is wrong, with an example.
 pub fn parse_duration(text: &str) -> Result<Duration, ParseQuantityError> {
+    let text = match text.trim().to_ascii_lowercase().as_str() {
+        "hourly" | "hour" => "1h",
+        "daily" | "day" => "1d",
+        "weekly" | "week" => "1w",
+        "monthly" | "month" | "yearly" | "year" => return Err(ParseQuantityError::Calendar),
+        _ => text,
+    };
     let (mut rest, mut total, mut previous) = (unsigned(text), 0u64, u64::MAX);
     loop {
         let (number, after) = Decimal::split(rest).ok_or(ParseQuantityError::Duration)?;

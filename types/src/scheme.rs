@@ -110,7 +110,7 @@ impl FromStr for Scheme {
         }
         let (k, m) = match inside("rs(") {
             Some(pair) => pair.split_once(','),
-            None => text.split_once('+'),
+            None => text.split_once(['+', ':']),
         }
         .ok_or(SchemeError::Form)?;
         Self::rs(number(k)?, number(m)?)
@@ -137,6 +137,7 @@ mod tests {
     #[test]
     fn schemes_are_read_as_users_write_them() {
         assert_eq!("4+2".parse(), Scheme::rs(4, 2));
+        assert_eq!("4:2".parse(), Scheme::rs(4, 2));
         assert_eq!("rs(8, 3)".parse(), Scheme::rs(8, 3));
         assert_eq!("replica(3)".parse(), Scheme::replica(3));
         for wrong in ["", "4", "4+", "+2", "4+2+1", "replica(x)", "rs(4)", "-1+2"] {

@@ -14,6 +14,7 @@ fn seconds(text: &str) -> Result<u64, E> {
 fn values_are_accepted_as_people_type_them() {
     let times = ["1w", "1h30m", "30min", "1.5h", " 2 Days 1 hour ", "+5m"];
     assert_eq!(times.map(seconds), [604_800, 5400, 1800, 5400, 176_400, 300].map(Ok));
+    assert_eq!(["1H", "hourly", "Daily", "1 week"].map(seconds), [3600, 3600, 86_400, 604_800].map(Ok));
     assert_eq!(["100MB/s", "100Mi", "100 MiB / sec"].map(parse_rate), [Ok(100 << 20); 3]);
     assert_eq!(["500", "10k", "2.5K", "1.5M", "+7"].map(parse_count), [500, 10_000, 2500, 1_500_000, 7].map(Ok));
 }
