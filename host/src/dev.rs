@@ -7,6 +7,7 @@ use crate::join::Mute;
 use crate::leader::{Leader, LeaderState};
 use crate::{Cluster, events, leader};
 use lsm_block::Tuning;
+use raft_meta::format::FEATURE_VERSION;
 use raft_meta::{Command, Consensus, FormatError, GroupOptions, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -178,6 +179,10 @@ impl DevCluster {
         cluster.open_nodes().await?;
         if cluster.view().pools.is_empty() {
             crate::create_pool(&cluster, "default", default_scheme(cluster.nodes.len()), None, None).await?;
+        }
+        // No other host can be older, so there is nothing to wait for.
+        if let Some(command) = cluster.view().raise_command(FEATURE_VERSION) {
+            cluster.propose(command).await?;
         }
         cluster.serving.pools().poll().await?;
         let mut tasks = cluster.serving.start();

@@ -82,6 +82,9 @@ impl MetaState {
             | Command::AllowBands
             | Command::RememberPositions => self.apply_legacy(command),
             Command::Safeguard(command) => self.apply_safeguard(command),
+            Command::Backup(command) => self.apply_backup(command),
+            Command::Attachments(changes) => Ok(self.change_attachments(changes)),
+            Command::Incomplete(command) => self.apply_incomplete(command),
             Command::Snapshot(command) => self.apply_snapshot(command),
             Command::Trash(command) => self.apply_trash(command),
             Command::ServiceAddress(command) => self.apply_address(command),
@@ -362,6 +365,8 @@ impl MetaState {
             self.policies.of_volumes.remove(&id);
             self.leaving.remove(&id);
             self.safeguards.suspects.remove(&id);
+            self.attachments.remove(&id);
+            self.incomplete.remove(&id);
             self.remove_options(&Target::Volume(id));
         }
         Ok(Outcome::Register(register))
@@ -465,7 +470,16 @@ impl MetaState {
         }
         let open = self.volumes.values().filter(|volume| !volume.is_deleted()).count();
         rule(open == self.volume_names.len() + self.trash.len(), BrokenRule::Names)?;
+        self.check_version_20()?;
         self.topology().map(|_| ()).map_err(BrokenRule::Topology)
+    }
+
+    fn check_version_20(&self) -> Result<(), BrokenRule> {
+        if let Some(id) = self.attachments.keys().chain(self.incomplete.keys()).find(|id| self.volume(**id).is_none()) {
+            return Err(BrokenRule::Volume(*id));
+        }
+        let invalid = self.backup_schedules.iter().find(|(_, schedule)| !self.are_valid(&schedule.settings));
+        invalid.map_or(Ok(()), |(name, _)| Err(BrokenRule::BackupSchedule(name.clone())))
     }
 }
 
@@ -521,4 +535,7 @@ pub enum BrokenRule {
     /// An option of an object that does not exist, or of another scope.
     #[error("the options of {0:?} are inconsistent")]
     Options(Target),
+    /// A backup schedule with settings that no command accepts.
+    #[error("the settings of backup schedule {0} are invalid")]
+    BackupSchedule(Name),
 }

@@ -2,12 +2,16 @@
 
 use crate::absence::Job;
 use crate::addresses::AddressCommand;
+use crate::attachments::AttachmentChange;
+use crate::backups::BackupCommand;
 use crate::format::{
-    ABSENCE_SINCE, BANDS_SINCE, HOMES_SINCE, LIMITS_SINCE, OPTIONS_SINCE, REDIRECT_SINCE, RETURNS_SINCE,
-    SAFEGUARDS_SINCE, SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
+    ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, HOMES_SINCE, INCOMPLETE_SINCE, LIMITS_SINCE,
+    OPTIONS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD,
+    SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
+use crate::incomplete::IncompleteCommand;
 use crate::limits::OnFull;
 use crate::name::Name;
 use crate::options::{Changes, Target};
@@ -343,6 +347,12 @@ pub enum Command {
     },
     /// Starts a move, or changes the targets of the running one (RFC 0045). It replaces `PlanMove`, `RedirectMove`, `TurnBack` and `Divert`.
     Rebalance(crate::moves::Rebalance),
+    /// Backup schedules (RFC 0048).
+    Backup(BackupCommand),
+    /// Clients attach to volumes or detach from them, in this order (RFC 0047). It is never refused.
+    Attachments(Vec<AttachmentChange>),
+    /// Volumes that an import or restore is writing (RFC 0049).
+    Incomplete(IncompleteCommand),
 }
 
 impl Command {
@@ -370,6 +380,9 @@ impl Command {
             Self::TurnBack { .. } | Self::Divert { .. } => TURN_BACK_SINCE,
             Self::Safeguard(_) => SAFEGUARDS_SINCE,
             Self::Rebalance(_) => OPTIONS_SINCE,
+            Self::Backup(_) => BACKUP_SCHEDULES_SINCE,
+            Self::Attachments(_) => ATTACHMENTS_SINCE,
+            Self::Incomplete(_) => INCOMPLETE_SINCE,
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),
             Self::SetOptions { changes, .. } => {
                 changes.keys().map(|tag| tag.definition().since).fold(OPTIONS_SINCE, u16::max)

@@ -145,6 +145,12 @@ pub enum MetaError {
     /// The replica is shutting down; the command was not taken.
     #[error("the metadata service is shutting down")]
     Closed,
+    /// No backup schedule has that name or ID.
+    #[error("no such backup schedule")]
+    NoBackupSchedule,
+    /// The volume is marked incomplete, or its mark is not the expected one.
+    #[error("the volume is incomplete: an import or restore has not finished; see `xsan health`")]
+    Incomplete(VolumeId),
 }
 
 impl MetaError {
@@ -165,6 +171,7 @@ impl MetaError {
             | Self::NoPool(_)
             | Self::NoVolume(_)
             | Self::NoSnapshot
+            | Self::NoBackupSchedule
             | Self::NoPolicy => ErrorKind::NotFound,
             Self::HostElsewhere(_)
             | Self::Transition { .. }
@@ -184,6 +191,7 @@ impl MetaError {
             | Self::Outdated
             | Self::SnapshotLocked(_)
             | Self::NoClone
+            | Self::Incomplete(_)
             | Self::TooManyOrigins
             | Self::TooLarge { .. } => ErrorKind::Invalid,
             Self::IdsExhausted => ErrorKind::Internal,

@@ -21,7 +21,7 @@ pub const SNAPSHOT_VERSION: u16 = 19;
 /// Newest feature version that this release supports (RFC 0044): that of its newest command or option.
 pub const FEATURE_VERSION: u16 = {
     // Start with the version of the newest command.
-    let (mut newest, mut row) = (OPTIONS_SINCE, 0);
+    let (mut newest, mut row) = (BACKUP_SCHEDULES_SINCE, 0);
     while row < options::TABLE.len() {
         if options::TABLE[row].since > newest {
             newest = options::TABLE[row].since;
@@ -62,6 +62,16 @@ pub const TURN_BACK_SINCE: u16 = 17;
 pub const SAFEGUARDS_SINCE: u16 = 18;
 /// The version that brought tagged options, and a feature version that is separate from the snapshot format.
 pub const OPTIONS_SINCE: u16 = 19;
+/// The version that brought backup schedules.
+pub const BACKUP_SCHEDULES_SINCE: u16 = 20;
+/// The version that brought attachments that survive restarts.
+pub const ATTACHMENTS_SINCE: u16 = 20;
+/// The version that brought incomplete volumes.
+pub const INCOMPLETE_SINCE: u16 = 20;
+/// The version that brought compaction of pinned segments. Hosts that know it read compacted segments.
+pub const COMPACTION_SINCE: u16 = 20;
+/// The version that brought devices that are written in whole physical sectors.
+pub const PHYSICAL_SECTORS_SINCE: u16 = 20;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

@@ -127,6 +127,11 @@ fn bounded(text: &str) -> Result<(), MetaError> {
     if text.len() > TEXT_BYTES_MAX { Err(MetaError::TextTooLong) } else { Ok(()) }
 }
 
+/// The longest prefix of `text` that has at most `bytes` bytes.
+pub(crate) fn truncated(text: &str, bytes: usize) -> &str {
+    &text[..(0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0)]
+}
+
 impl MetaState {
     /// Applies a command that is about hosts.
     ///

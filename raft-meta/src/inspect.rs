@@ -1,5 +1,6 @@
 //! Reads the files of a replica for people: tolerant of damage, changes nothing. Behind `xsan debug meta`.
 
+use crate::backups::BackupSettings;
 use crate::command::Command;
 use crate::error::FormatError;
 use crate::format;
@@ -172,6 +173,18 @@ impl fmt::Display for SnapshotReport {
                 register.version,
                 register.pins.len()
             )?;
+            if let Some(mark) = state.incomplete(volume.id) {
+                writeln!(f, "    incomplete ({})", mark.operation)?;
+            }
+            for (client, attachment) in state.attachments.get(&volume.id).into_iter().flatten() {
+                writeln!(f, "    attached: {} ({})", attachment.description, client.key)?;
+            }
+        }
+        for (name, schedule) in &state.backup_schedules {
+            let BackupSettings { volumes, place, rule, .. } = &schedule.settings;
+            let volumes = volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+            let (every, attempts) = (rule.every_seconds, schedule.attempts);
+            writeln!(f, "  backup schedule {name} of {volumes} to {place} every {every} s, {attempts} attempts")?;
         }
         Ok(())
     }

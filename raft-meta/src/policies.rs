@@ -137,7 +137,7 @@ impl Policies {
         self.of_pools.values().chain(self.of_volumes.values()).all(|used| self.named.contains_key(used))
     }
 
-    fn known(&self, name: Option<&Name>) -> Result<(), MetaError> {
+    pub(crate) fn known(&self, name: Option<&Name>) -> Result<(), MetaError> {
         let is_known = name.is_none_or(|name| self.named.contains_key(name));
         if is_known { Ok(()) } else { Err(MetaError::NoPolicy) }
     }

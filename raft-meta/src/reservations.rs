@@ -3,6 +3,7 @@
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::homes::HomeCommand;
+use crate::incomplete::IncompleteCommand;
 use crate::options::Scope;
 use crate::policies::{PolicyCommand, Term};
 use crate::snapshots::SnapshotCommand;
@@ -29,6 +30,7 @@ impl MetaState {
             Command::Policy(command) => !matches!(command, PolicyCommand::SetReservable { .. }),
             Command::SetOptions { target, .. } => target.scope() == Scope::Policy,
             Command::CreateVolume { .. }
+            | Command::Incomplete(IncompleteCommand::Create { .. })
             | Command::Snapshot(SnapshotCommand::Clone { .. })
             | Command::Home(HomeCommand::Change { .. }) => {
                 self.policies.named.values().any(|terms| terms.contains_key(&Term::MinIops))

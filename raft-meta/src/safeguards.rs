@@ -3,7 +3,7 @@
 use crate::command::{Command, Outcome};
 use crate::disks::DiskCommand;
 use crate::error::MetaError;
-use crate::hosts::TEXT_BYTES_MAX;
+use crate::hosts::{TEXT_BYTES_MAX, truncated};
 use crate::raft::ReplicaId;
 use crate::recover::Recoveries;
 use crate::state::MetaState;
@@ -92,7 +92,6 @@ impl MetaState {
 
     /// A long reason is cut, not refused: the mark matters more than its text.
     pub(crate) fn mark_suspect(&mut self, volume: VolumeId, reason: &str) {
-        let end = (0..=TEXT_BYTES_MAX.min(reason.len())).rfind(|end| reason.is_char_boundary(*end)).unwrap_or(0);
-        self.safeguards.suspects.entry(volume).or_insert_with(|| reason[..end].to_owned());
+        self.safeguards.suspects.entry(volume).or_insert_with(|| truncated(reason, TEXT_BYTES_MAX).to_owned());
     }
 }

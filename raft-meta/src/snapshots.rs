@@ -266,6 +266,7 @@ impl MetaState {
     fn name_pins(&mut self, pins: &[PinId], snapshot: &Snapshot) -> Result<Outcome, MetaError> {
         for pin in pins {
             self.volume(pin.volume).ok_or(MetaError::NoVolume(pin.volume))?;
+            self.check_complete(pin.volume)?;
             let known = self.snapshots_of(pin.volume).find(|(_, _, known)| known.name == snapshot.name);
             match known {
                 // A repeat.

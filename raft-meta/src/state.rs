@@ -2,9 +2,12 @@
 
 use crate::absence::Job;
 use crate::addresses::AddressRecord;
+use crate::attachments::{Attachment, ClientId};
+use crate::backups::BackupSchedule;
 use crate::format::SNAPSHOT_VERSION_UNTOLD;
 use crate::homes::Leaving;
 use crate::hosts::Hosts;
+use crate::incomplete::Incomplete;
 use crate::moves::SharedTable;
 use crate::name::Name;
 use crate::options::{SHARED, Tag, Target};
@@ -254,6 +257,13 @@ pub struct MetaState {
     pub(crate) former_positions: BTreeMap<PoolId, FormerPositions>,
     /// What version 18 adds.
     pub safeguards: Safeguards,
+    /// Backup schedules, by name.
+    pub backup_schedules: BTreeMap<Name, BackupSchedule>,
+    /// The clients of each volume that has any.
+    #[serde(with = "crate::attachments::as_pairs")]
+    pub attachments: BTreeMap<VolumeId, BTreeMap<ClientId, Attachment>>,
+    /// Volumes that an import or restore has not finished writing.
+    pub incomplete: BTreeMap<VolumeId, Incomplete>,
     // A new field goes here, with a row in `migration::snapshot`. The following two are stored before all others.
     /// The options that are set; see [`Self::option`].
     #[serde(skip)]
@@ -303,6 +313,9 @@ impl MetaState {
             reservable_iops: 0,
             former_positions: BTreeMap::new(),
             safeguards: Safeguards::default(),
+            backup_schedules: BTreeMap::new(),
+            attachments: BTreeMap::new(),
+            incomplete: BTreeMap::new(),
             options: BTreeMap::new(),
             version: SNAPSHOT_VERSION_UNTOLD,
         }

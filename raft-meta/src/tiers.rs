@@ -19,7 +19,7 @@ pub struct Tier {
 }
 
 /// Whoever prints it prints one line.
-fn is_place(text: &str) -> bool {
+pub(crate) fn is_place(text: &str) -> bool {
     (1..=PLACE_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control)
 }
 

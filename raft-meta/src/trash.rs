@@ -106,6 +106,7 @@ impl MetaState {
             self.give_name(older, self.next_free(&name));
         }
         self.volume_names.remove(&name);
+        self.attachments.remove(&id);
         let address = self.addresses.remove(&id).map(|record| record.place);
         let trashed = Trashed { deleted_millis: now_millis, left_seconds: seconds, address, is_given_up: false };
         self.trash.insert(id, trashed);

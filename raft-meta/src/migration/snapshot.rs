@@ -23,6 +23,7 @@ const APPENDED: &[(u16, usize)] = &[
     (13, 1), // reservable IOPS
     (16, 1), // former positions
     (18, 6), // safeguards
+    (20, 3), // backup schedules, attachments, incomplete volumes
 ];
 
 /// Bytes of the empty fields that `version` does not have.

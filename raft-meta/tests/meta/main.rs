@@ -16,3 +16,4 @@ mod snapshots;
 mod state;
 mod support;
 mod trash;
+mod version_20;

@@ -1,0 +1,84 @@
+//! The clients that use each volume (RFC 0047). The table survives restarts and failovers; no other command consults it.
+
+use crate::command::Outcome;
+use crate::state::MetaState;
+use serde::{Deserialize, Serialize};
+use xsan_types::{NodeId, VolumeId};
+
+/// Most attachments of one volume. Further ones are not recorded.
+pub const ATTACHMENTS_MAX: usize = 256;
+/// Longest key or description, in bytes. An attachment with a longer one is not recorded.
+pub const ATTACHMENT_TEXT_MAX: usize = 160;
+
+/// Identifies a client across its connections.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClientId {
+    /// The node that it connected to; `None` in `xsan dev`.
+    pub node: Option<NodeId>,
+    /// Its process or TCP address. The metadata does not interpret it.
+    pub key: String,
+}
+
+/// A client's use of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachment {
+    /// The client, for the operator.
+    pub description: String,
+    /// When it attached, in milliseconds since 1970.
+    pub since_millis: u64,
+}
+
+/// Adds, replaces or removes an attachment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachmentChange {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The client.
+    pub client: ClientId,
+    /// `None` removes it.
+    pub attachment: Option<Attachment>,
+}
+
+impl MetaState {
+    /// Skips what cannot be recorded, so that one change does not block the others of its batch.
+    pub(crate) fn change_attachments(&mut self, changes: &[AttachmentChange]) -> Outcome {
+        for AttachmentChange { volume, client, attachment } in changes {
+            if self.open_volume(*volume).is_err() {
+                continue;
+            }
+            let clients = self.attachments.entry(*volume).or_default();
+            match attachment {
+                Some(attachment) => {
+                    let fits = client.key.len().max(attachment.description.len()) <= ATTACHMENT_TEXT_MAX;
+                    if fits && (clients.len() < ATTACHMENTS_MAX || clients.contains_key(client)) {
+                        clients.insert(client.clone(), attachment.clone());
+                    }
+                }
+                None => drop(clients.remove(client)),
+            }
+            if clients.is_empty() {
+                self.attachments.remove(volume);
+            }
+        }
+        Outcome::Done
+    }
+}
+
+/// Encodes the clients of a volume as a list of pairs: the same bytes in postcard, and valid in JSON, whose keys are text.
+pub(crate) mod as_pairs {
+    use super::{Attachment, ClientId};
+    use serde::{Deserialize, Deserializer, Serializer};
+    use std::collections::BTreeMap;
+    use xsan_types::VolumeId;
+
+    type Table = BTreeMap<VolumeId, BTreeMap<ClientId, Attachment>>;
+
+    pub fn serialize<S: Serializer>(table: &Table, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(table.iter().map(|(volume, clients)| (volume, clients.iter().collect::<Vec<_>>())))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Table, D::Error> {
+        let lists = BTreeMap::<VolumeId, Vec<(ClientId, Attachment)>>::deserialize(deserializer)?;
+        Ok(lists.into_iter().map(|(volume, clients)| (volume, clients.into_iter().collect())).collect())
+    }
+}
