@@ -28,6 +28,11 @@ pub struct Geometry {
 pub trait Disk: Send + Sync + 'static {
     /// Size and alignment.
     fn geometry(&self) -> Geometry;
+    /// The unit that the medium rewrites for any smaller write, so that a power failure can damage all of it. On a 512e disk it is
+    /// larger than [`Geometry::sector`].
+    fn physical_sector(&self) -> u32 {
+        self.geometry().sector
+    }
     /// Which attachment of the medium to its host this is, among those since the host's boot. Under another number than before its
     /// own cache may have been lost, as by a power loss of the host: it was unplugged. 0 where that is not told.
     fn attachment(&self) -> u64;

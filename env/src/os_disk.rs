@@ -160,6 +160,10 @@ impl Disk for OsDisk {
         self.file.geometry()
     }
 
+    fn physical_sector(&self) -> u32 {
+        self.file.physical_sector()
+    }
+
     fn attachment(&self) -> u64 {
         self.file.attachment()
     }

@@ -113,6 +113,7 @@ impl MemoryStore {
         let state = State {
             scheme: config.scheme,
             sector: config.sector.into(),
+            large_sectors: BTreeMap::new(),
             order: (1..=config.devices).map(|n| DeviceId(n.into())).collect(),
             devices,
             segments: BTreeMap::new(),
@@ -562,8 +563,9 @@ impl SegmentStore for MemoryStore {
             let replica = member.replicas.get(&segment).ok_or(StoreError::NotFound)?;
             let end = offset + u64::from(length);
             let unreadable = state.unreadable.get(&device).is_some_and(|bad| end > bad.start && offset < bad.end);
+            let sector = state.large_sectors.get(&device).copied().unwrap_or(state.sector);
             // As nodes do: whole sectors, and none that the disk cannot give.
-            if unreadable || !offset.is_multiple_of(state.sector) || !end.is_multiple_of(state.sector) {
+            if unreadable || !offset.is_multiple_of(sector) || !end.is_multiple_of(sector) {
                 return Err(StoreError::Internal);
             }
             Ok(replica.read(offset, length))

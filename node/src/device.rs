@@ -21,7 +21,7 @@ use futures::{TryFutureExt, TryStreamExt};
 use hashbrown::HashMap;
 use std::collections::BTreeMap;
 use std::hash::BuildHasherDefault;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_env::{Buf, BufPool, Disk, Env};
@@ -98,7 +98,8 @@ pub(crate) struct Device {
     pub(crate) incarnation: Incarnation,
     /// As long as it is the same, nothing that was completed is lost from the disk's cache.
     pub(crate) boot: u128,
-    pub(crate) sector: u32,
+    /// Log frames and journal records are padded to this, so that no write shares a physical sector with flushed data. It only grows.
+    pub(crate) sector: AtomicU32,
     pub(crate) buffers: BufPool,
     pub(crate) counters: Counters,
     pub(crate) index: Arc<dyn ShardIndex>,
@@ -206,7 +207,7 @@ impl Device {
         // A new half, a new epoch: frames behind a torn tail can never be read as a continuation, and numbers that carry
         // the epoch never repeat.
         let mut log = replay.log;
-        log.flip(&state.snapshot()).await.map_err(|source| NodeOpenError::Io { device, source })?;
+        log.flip(&state.snapshot(), superblock.sector).await.map_err(|source| NodeOpenError::Io { device, source })?;
         watermarks.log_written(log.position());
         let (stable, known) = (log.position(), Arc::clone(&index));
         env.blocking(move || known.set_log_position(stable)).await?;
@@ -235,7 +236,7 @@ impl Device {
             id: superblock.device,
             incarnation,
             boot,
-            sector: disk.geometry().sector.max(superblock.sector),
+            sector: AtomicU32::new(disk.geometry().sector.max(superblock.sector)),
             buffers,
             counters: Counters::default(),
             index,
@@ -264,6 +265,10 @@ impl Device {
         self.inner.lock().expect("device lock")
     }
 
+    pub(crate) fn sector(&self) -> u32 {
+        self.sector.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn status(&self) -> DeviceStatus {
         let inner = self.lock();
         DeviceStatus {
@@ -271,7 +276,7 @@ impl Device {
             incarnation: self.incarnation,
             capacity: inner.space.capacity(),
             used: inner.space.used_bytes(),
-            sector: self.sector,
+            sector: self.sector(),
             shards: inner.shards,
             members: inner.state.members.len() as u64,
             failed: self.failed.load(Ordering::Relaxed) || self.unreadable.load(Ordering::Relaxed),
@@ -446,7 +451,9 @@ impl Device {
         count(&self.counters.log_frames, 1);
         count(&self.counters.device_writes, 1);
         let failed = |error: std::io::Error| self.fail("a log write", &error);
-        if !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
+        // All frames of a half have the same padding.
+        let is_outdated = log.superblock.sector < self.sector();
+        if is_outdated || !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
             self.flip(log).await?;
             if !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
                 return Err(failed(std::io::ErrorKind::StorageFull.into()));
@@ -515,7 +522,7 @@ impl Device {
             // With the superblocks that are written now, an overwritten disk would look well again.
             self.fail("a probe", &std::io::ErrorKind::InvalidData.into());
         }
-        log.flip(&snapshot).await.map_err(|error| self.fail("a log flip", &error))?;
+        log.flip(&snapshot, self.sector()).await.map_err(|error| self.fail("a log flip", &error))?;
         self.note_stable(log.position());
         count(&self.counters.device_flushes, 4);
         Ok(())

@@ -46,7 +46,7 @@ pub struct Superblock {
     pub device: DeviceId,
     /// Bytes of the device when it was formatted.
     pub bytes: u64,
-    /// Logical sector when it was formatted.
+    /// The size to which the frames of the active half are padded.
     pub sector: u32,
     /// Bytes of one half of the log.
     pub log_half_bytes: u64,

@@ -23,7 +23,7 @@ impl Device {
     pub(crate) fn create_member(self: &Arc<Self>, request: CreateMember) -> NodeResult<CreatedMember> {
         self.spawn_call(|device| async move {
             device.check_writable()?;
-            let made = CreatedMember { incarnation: device.incarnation, sector: device.sector };
+            let made = CreatedMember { incarnation: device.incarnation, sector: device.sector() };
             let key = (request.volume, request.set);
             let mut known = false;
             {
@@ -103,7 +103,8 @@ impl Device {
         self.check_writable()?;
         let bytes = data.len() as u64;
         let end = offset.checked_add(bytes).filter(|&end| end <= REPLICA_BYTES_MAX).ok_or(NodeError::Invalid)?;
-        let sector = u64::from(self.sector);
+        // The logical sector: a 512e disk can replace a member whose records are padded to 512 bytes.
+        let sector = u64::from(self.disk.geometry().sector);
         if bytes == 0 || !offset.is_multiple_of(sector) || !bytes.is_multiple_of(sector) {
             return Err(NodeError::Invalid);
         }
@@ -309,7 +310,7 @@ impl Device {
                 let replica = member.replicas.get(&segment).ok_or(NodeError::NotFound)?;
                 map_range(&replica.extents, offset, length.into()).ok_or(NodeError::Invalid)?
             };
-            let sector = u64::from(device.sector);
+            let sector = u64::from(device.disk.geometry().sector);
             if ranges.iter().any(|range| !range.offset.is_multiple_of(sector) || !range.bytes.is_multiple_of(sector)) {
                 return Err(NodeError::Invalid);
             }

@@ -146,8 +146,9 @@ impl Log {
     }
 
     /// Goes over to the other half: snapshot, flush, superblocks, flush. A crash in between leaves the old half valid.
-    pub(crate) async fn flip(&mut self, snapshot: &[LogRecord]) -> io::Result<()> {
-        let mut next = self.superblock;
+    /// The frames of the new half are padded to `sector`.
+    pub(crate) async fn flip(&mut self, snapshot: &[LogRecord], sector: u32) -> io::Result<()> {
+        let mut next = Superblock { sector, ..self.superblock };
         next.active_half ^= 1;
         next.log_epoch += 1;
         let mut fresh = Self::fresh(Arc::clone(&self.disk), self.buffers.clone(), next);

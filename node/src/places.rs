@@ -2,6 +2,7 @@
 
 use crate::device::Device;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_types::{DeviceId, Epoch, ShardId};
 use xsan_wire::node::NodeError;
@@ -19,6 +20,11 @@ pub trait Assignment: Send + Sync + 'static {
 
     /// Whether somebody has said that the device is to be done without: what it held and cannot give is lost.
     fn is_given_up(&self, device: DeviceId) -> bool;
+
+    /// Whether all hosts accept a journal member that has larger sectors than the one that it replaces (RFC 0050).
+    fn allows_physical_sectors(&self) -> bool {
+        false
+    }
 }
 
 /// What a device knows of the map. In memory only: a node that starts learns it anew.
@@ -74,6 +80,9 @@ impl Device {
 
     /// From here on puts of positions that are others' are refused.
     pub(crate) fn set_map(&self, map: Arc<dyn Assignment>) {
+        if map.allows_physical_sectors() && self.disk.physical_sector() > 512 {
+            self.sector.store(4096, Ordering::Relaxed);
+        }
         let mut inner = self.lock();
         if inner.places.map.as_ref().is_none_or(|known| known.epoch() < map.epoch()) {
             inner.places.map = Some(map);

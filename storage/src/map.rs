@@ -1,5 +1,6 @@
 //! The placement map as a storage node sees it.
 
+use raft_meta::format::PHYSICAL_SECTORS_SINCE;
 use raft_meta::{Consensus, MetaState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +32,10 @@ impl Assignment for HostMap {
 
     fn is_given_up(&self, device: DeviceId) -> bool {
         self.0.is_given_up(device)
+    }
+
+    fn allows_physical_sectors(&self) -> bool {
+        self.0.version >= PHYSICAL_SECTORS_SINCE
     }
 }
 

@@ -126,7 +126,7 @@ pub struct CreateMember {
 pub struct CreatedMember {
     /// The process that made it.
     pub incarnation: Incarnation,
-    /// Logical sector of the device: offsets and lengths of appends are multiples of it.
+    /// The size to which records should be padded. A 512e disk reports 4096, and also accepts multiples of 512.
     pub sector: u32,
 }
 
@@ -184,7 +184,7 @@ pub struct DeviceStatus {
     pub capacity: u64,
     /// Of them allocated.
     pub used: u64,
-    /// Logical sector.
+    /// See [`CreatedMember::sector`].
     pub sector: u32,
     /// Shards on it.
     pub shards: u64,

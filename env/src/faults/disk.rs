@@ -264,6 +264,10 @@ impl Disk for HeldDisk {
         self.0.disk.geometry()
     }
 
+    fn physical_sector(&self) -> u32 {
+        self.0.disk.physical_sector()
+    }
+
     fn attachment(&self) -> u64 {
         self.0.disk.attachment()
     }

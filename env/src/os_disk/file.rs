@@ -52,6 +52,7 @@ pub(crate) struct DiskFile {
     file: File,
     path: PathBuf,
     geometry: Geometry,
+    physical_sector: u32,
     attachment: u64,
     poisoned: AtomicBool,
     /// Index among the ring's registered descriptors, once the driver has chosen one.
@@ -83,6 +84,10 @@ impl DiskFile {
 
     pub(crate) fn geometry(&self) -> Geometry {
         self.geometry
+    }
+
+    pub(crate) fn physical_sector(&self) -> u32 {
+        self.physical_sector
     }
 
     pub(crate) fn attachment(&self) -> u64 {
@@ -148,11 +153,17 @@ fn open_locked(options: DiskOptions) -> io::Result<DiskFile> {
     if geometry.bytes == 0 || !matches!(geometry.sector, 512 | 1024 | 2048 | 4096) {
         return Err(fail("use as a disk")(io::ErrorKind::InvalidData.into()));
     }
-    let attachment = attachment(&found);
+    let physical_sector = match found.file_type().is_block_device() {
+        true => rustix::fs::ioctl_blkpbszget(&file).map_err(|errno| fail("measure")(errno.into()))?,
+        false => disk_attribute(&found, "queue/physical_block_size").unwrap_or(0),
+    };
+    // `diskseq` exists since Linux 5.15.
+    let attachment = disk_attribute(&found, "diskseq").unwrap_or(0);
     Ok(DiskFile {
         file,
         path,
         geometry,
+        physical_sector: physical_sector.max(geometry.sector),
         attachment,
         poisoned: AtomicBool::new(false),
         slot: AtomicU32::new(NO_SLOT),
@@ -202,13 +213,13 @@ fn device_geometry(mut file: &File) -> io::Result<Geometry> {
     Ok(Geometry { bytes: bytes / u64::from(sector.max(1)) * u64::from(sector), sector })
 }
 
-/// The kernel's number of the disk's attachment (`diskseq`, since Linux 5.15), of the one below for a file; a partition has its disk's.
-/// 0 where the kernel does not tell, as below a file system that is on no single disk.
-fn attachment(found: &Metadata) -> u64 {
+/// A sysfs attribute of a block device, or of the one that holds a file. A partition has the attributes of its disk. `None` if the
+/// kernel does not report it, as for a file system that is not on a single disk.
+fn disk_attribute<T: std::str::FromStr>(found: &Metadata, name: &str) -> Option<T> {
     let number = if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
     let disk = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
     let read = |path: PathBuf| std::fs::read_to_string(path).ok()?.trim().parse().ok();
-    read(disk.join("diskseq")).or_else(|| read(disk.join("../diskseq"))).unwrap_or_default()
+    read(disk.join(name)).or_else(|| read(disk.join("..").join(name)))
 }
 
 /// What direct I/O on this file asks of offsets, lengths and memory; 512 where the kernel does not tell.

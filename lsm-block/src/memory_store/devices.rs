@@ -153,6 +153,8 @@ pub(super) struct Sealed {
 pub(super) struct State {
     pub(super) scheme: Scheme,
     pub(super) sector: u64,
+    /// Devices that report 4 KiB sectors instead, and the smallest read that each accepts.
+    pub(super) large_sectors: BTreeMap<DeviceId, u64>,
     pub(super) order: Vec<DeviceId>,
     pub(super) devices: BTreeMap<DeviceId, Device>,
     pub(super) segments: BTreeMap<SegmentName, Sealed>,
@@ -232,7 +234,7 @@ impl State {
         set: SetId,
         manifest: Vec<SealedSegment>,
     ) -> Result<NewMember, StoreError> {
-        let sector = self.sector as u32;
+        let sector = if self.large_sectors.contains_key(&device) { 4096 } else { self.sector as u32 };
         let at = self.device_mut(device);
         if at.closed.get(&volume).is_some_and(|closed| set.generation < *closed) {
             return Err(StoreError::Closed { device });

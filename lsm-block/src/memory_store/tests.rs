@@ -211,3 +211,39 @@ fn deleting_an_undecided_name_is_a_bug() {
     now(store.delete(vec![name(1)])).unwrap();
     now(store.delete(vec![name(2)])).unwrap();
 }
+
+#[tokio::test]
+async fn a_512e_disk_replaces_a_member_with_512_byte_records_and_a_4kn_disk_does_not() {
+    for (logical_sector, members) in [(512, 3), (4096, 2)] {
+        let (store, registers, id) = (MemoryStore::new(MemoryConfig::default()), MemoryRegisters::new(), VolumeId(1));
+        registers.create(id, 1 << 20);
+        let config = crate::VolumeConfig {
+            id,
+            env: xsan_env::os::OsRuntime::current(),
+            buffers: xsan_env::BufPool::new(0, 1 << 20),
+            store: Arc::new(store.clone()),
+            registers: Arc::new(registers),
+            cache: Arc::default(),
+            blocks: Arc::default(),
+            memory: Arc::default(),
+            ack: crate::AckPolicy::Replicated,
+            tuning: crate::Tuning::default(),
+        };
+        let volume = crate::Volume::open(config).await.unwrap();
+        let write = || volume.write(0, Buf::copied(&[1; 4096]), false);
+        // Eight records of 4608 bytes are copied as one piece, which is aligned to 4 KiB.
+        for _ in 0..8 {
+            write().await.unwrap();
+        }
+        let old: Vec<DeviceId> = volume.status().members.iter().map(|member| member.device).collect();
+        let spares = store.devices().into_iter().filter(|device| !old.contains(device));
+        store.state().large_sectors = spares.map(|device| (device, logical_sector)).collect();
+        store.stop(old[0]);
+        write().await.unwrap();
+        assert_eq!(volume.status().members.len(), members, "logical sector {logical_sector}");
+        let before = volume.status().counters.journal_bytes;
+        write().await.unwrap();
+        let padded = if members == 3 { 8192 } else { 4608 };
+        assert_eq!(volume.status().counters.journal_bytes - before, padded);
+    }
+}

@@ -6,6 +6,7 @@ mod metadata_copy;
 mod room;
 mod scheduler;
 mod scrub;
+mod sectors;
 
 use std::sync::Arc;
 use std::time::Duration;

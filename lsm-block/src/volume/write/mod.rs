@@ -98,7 +98,7 @@ pub struct Writer {
     written_bytes: u64,
 
     set: Arc<ServingSet>,
-    /// The largest sector size of the first set's devices.
+    /// Records are padded to this: the largest sector size of any member so far.
     sector: u32,
     /// The set whose members are being asked whether they are live.
     confirming: Option<SetId>,

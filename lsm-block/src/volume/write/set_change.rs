@@ -16,7 +16,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use xsan_env::{Buf, Moment};
 use xsan_types::{
-    DeviceId, FlushRequest, Generation, MemberRef, Register, RegisterChange, RegisterError, RegisterView,
+    BLOCK_BYTES, DeviceId, FlushRequest, Generation, MemberRef, Register, RegisterChange, RegisterError, RegisterView,
     SealedSegment, SegmentName, SetId,
 };
 
@@ -40,6 +40,8 @@ struct SetContents {
     manifest: Vec<SealedSegment>,
     /// Unsealed segments, how long they are, and their records, in order.
     replicas: Vec<(SegmentName, u64, Pieces)>,
+    /// The largest sector size, up to a block, to which all of these records are aligned.
+    alignment: u32,
 }
 
 impl SetContents {
@@ -254,7 +256,7 @@ impl Writer {
         // Guests wait for new members, but not for long if the set serves.
         let limit = (!self.sets.has_failed()).then_some(GROW_MAX);
         let env = self.shared.env.clone();
-        let set = next_set(Arc::clone(&self.shared), avoided, id, contents, self.sector);
+        let set = next_set(Arc::clone(&self.shared), avoided, id, contents);
         self.cx.push(async move {
             Event::Set(SetEvent::Filled(match limit {
                 Some(limit) => env.timeout(limit, set).await.unwrap_or(Err(SetFailure::Late)),
@@ -401,7 +403,9 @@ impl Writer {
             .filter(|segment| segment.needs_members() && segment.end > 0)
             .map(|segment| (segment.name, segment.end, pieces(&segment.records)))
             .collect();
-        SetContents { manifest, replicas }
+        let records = self.segments.values().filter(|segment| segment.needs_members()).flat_map(|it| &it.records);
+        let lengths = records.fold(BLOCK_BYTES as usize, |bits, record| bits | record.bytes.len());
+        SetContents { manifest, replicas, alignment: 1 << lengths.trailing_zeros() }
     }
 
     /// The new set is registered: it alone counts from here on.
@@ -429,6 +433,11 @@ impl Writer {
             on_sealed(&self.cx, outcome);
         }
         self.send_rest(contents);
+        if let Some(sector) = set.members.iter().map(|member| member.sector).max().filter(|it| *it > self.sector) {
+            // The open segment may end in the middle of such a sector.
+            self.sector = sector;
+            self.rotate();
+        }
         self.shared.set.send_replace(Arc::clone(&set));
         self.shared.pause_reads(false);
         self.stall.stalled = false;
@@ -472,7 +481,6 @@ async fn next_set(
     avoided: Vec<DeviceId>,
     id: SetId,
     contents: Arc<SetContents>,
-    sector_max: u32,
 ) -> Result<ServingSet, SetFailure> {
     let planned = shared.store.plan_set(shared.id, &avoided);
     let is_last_resort = planned.is_err() && !avoided.is_empty();
@@ -483,7 +491,7 @@ async fn next_set(
     };
     let (shared, contents) = (&*shared, &*contents);
     let fill = devices.into_iter().map(|device| async move {
-        fill_member(shared, device, id, contents, sector_max).await.map_err(|error| match is_last_resort {
+        fill_member(shared, device, id, contents).await.map_err(|error| match is_last_resort {
             true => SetFailure::Plan(error),
             false => SetFailure::Device(device, error),
         })
@@ -496,13 +504,8 @@ async fn fill_member(
     device: DeviceId,
     id: SetId,
     contents: &SetContents,
-    sector_max: u32,
 ) -> Result<Member, StoreError> {
     let made = shared.store.create_member(device, shared.id, id, contents.manifest.clone()).await?;
-    if made.sector > sector_max && !contents.replicas.is_empty() {
-        // Its sector is larger than the offsets of what is to be copied.
-        return Err(StoreError::Internal);
-    }
     let at = MemberRef { device, volume: shared.id, set: id, incarnation: made.incarnation };
     let sent = shared.env.now();
     for (name, end, pieces) in &contents.replicas {
@@ -511,6 +514,10 @@ async fn fill_member(
         if lengths.into_iter().max() != Some(*end) {
             return Err(StoreError::Internal);
         }
+    }
+    if let Some((name, ..)) = contents.replicas.first().filter(|_| made.sector > contents.alignment) {
+        // Recovery reads at record boundaries. A 512e disk can do that. A 4Kn disk cannot, even if it accepted the merged pieces.
+        shared.store.read_replica(device, shared.id, id, *name, 0, contents.alignment).await?;
     }
     let flush = FlushRequest {
         device,

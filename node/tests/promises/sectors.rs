@@ -1,0 +1,103 @@
+//! Disks with 512-byte logical and 4 KiB physical sectors (512e).
+
+use super::*;
+use xsan_env::{BufMut, Disk, Geometry, IoFuture};
+use std::sync::atomic::{AtomicU64, Ordering};
+use xsan_node::Assignment;
+use xsan_types::{Epoch, ShardId};
+
+/// Counts the writes that cover only a part of a physical sector.
+struct Emulated(Arc<dyn Disk>, AtomicU64);
+
+impl Emulated {
+    fn count(&self, offset: u64, bytes: usize) {
+        self.1.fetch_add(u64::from(!(offset | bytes as u64).is_multiple_of(4096)), Ordering::Relaxed);
+    }
+
+    fn take_partial_writes(&self) -> u64 {
+        self.1.swap(0, Ordering::Relaxed)
+    }
+}
+
+struct Upgraded;
+
+impl Assignment for Upgraded {
+    fn epoch(&self) -> Epoch {
+        Epoch(0)
+    }
+    fn is_elsewhere(&self, _: DeviceId, _: ShardId) -> bool {
+        false
+    }
+    fn is_given_up(&self, _: DeviceId) -> bool {
+        false
+    }
+    fn allows_physical_sectors(&self) -> bool {
+        true
+    }
+}
+
+impl Disk for Emulated {
+    fn physical_sector(&self) -> u32 {
+        4096
+    }
+    fn geometry(&self) -> Geometry {
+        self.0.geometry()
+    }
+    fn attachment(&self) -> u64 {
+        self.0.attachment()
+    }
+    fn read(&self, offset: u64, into: BufMut) -> IoFuture<BufMut> {
+        self.0.read(offset, into)
+    }
+    fn write(&self, offset: u64, data: Buf) -> IoFuture<()> {
+        self.count(offset, data.len());
+        self.0.write(offset, data)
+    }
+    fn write_vectored(&self, offset: u64, data: Vec<Buf>) -> IoFuture<()> {
+        self.count(offset, data.iter().map(|piece| piece.len()).sum());
+        self.0.write_vectored(offset, data)
+    }
+    fn flush(&self) -> IoFuture<()> {
+        self.0.flush()
+    }
+    fn discard(&self, offset: u64, bytes: u64) -> IoFuture<()> {
+        self.0.discard(offset, bytes)
+    }
+}
+
+#[test]
+fn a_512e_disk_is_written_in_physical_sectors_once_all_hosts_allow_it() {
+    run(|env| async move {
+        let emulated = Arc::new(Emulated(MemoryDisk::new(256 << 20, 512).open(), AtomicU64::new(0)));
+        let disk: Arc<dyn Disk> = emulated.clone();
+        let identity = DeviceIdentity { cluster: ClusterId(1), node: NodeId(1), device: DEVICE };
+        Node::format(&env, &disk, identity).await.expect("formatted");
+        let open = async || {
+            let config = NodeConfig::new(ClusterId(1), NodeId(1), BufPool::new(0, 1 << 20));
+            let handle = DeviceHandle { disk: Arc::clone(&disk), index: Box::new(MemoryIndex::default()) };
+            Node::open(&env, config, vec![handle]).await.expect("opened")
+        };
+        let sector = async |node: &Node| node.devices().await.expect("listed")[0].sector;
+
+        // Owners of older releases would refuse a larger sector.
+        let node = open().await;
+        let at = member(&node).await.expect("created");
+        assert_eq!(node.append(at, segment(1), 0, bytes(1, 512), Room::Free).await, Ok(512));
+        assert_eq!(sector(&node).await, 512);
+        assert!(emulated.take_partial_writes() > 0);
+
+        node.set_map(&(Arc::new(Upgraded) as Arc<dyn Assignment>));
+        assert_eq!(sector(&node).await, 4096);
+        assert_eq!(node.append(at, segment(2), 0, bytes(2, 8192), Room::Free).await, Ok(8192));
+        node.remove_device(DEVICE).await;
+
+        // The choice is stored, and earlier records remain readable.
+        let node = open().await;
+        assert_eq!(sector(&node).await, 4096);
+        for (number, length) in [(1, 512), (2, 8192)] {
+            let read = node.read_replica(DEVICE, VOLUME, at.set, segment(number), 0, length).await;
+            assert_eq!(*read.expect("read"), *bytes(number as u8, length as usize));
+        }
+        assert_eq!(emulated.take_partial_writes(), 0);
+    });
+}
