@@ -296,6 +296,31 @@ mod tests {
     }
 
     #[test]
+    fn the_disks_advised_for_a_rebuild_are_large_enough() {
+        for used in [7 * GIB, 8 * GIB, 9 * GIB] {
+            let mut state = cluster(4);
+            down(&mut state, 2);
+            let advice = seen(&state, used, &[(2, 700)]).obstacle.expect("too full");
+            let (size, nodes) = advice.split_once("at least ").and_then(|it| it.1.split_once(" to ")).expect(&advice);
+            let capacity = xsan_types::parse_bytes(size).expect("a size") / 128 * 127;
+            let mut all = reports(&state, used);
+            for (node, report) in all.nodes.iter_mut().filter(|(node, _)| nodes.contains(&format!("n{}", node.0))) {
+                let id = device(10 + node.0);
+                state.apply(&Command::AddDevice { device: id, node: *node, capacity }).expect("added");
+                report.devices.push(DeviceReport { id, capacity, ..report.devices[0].clone() });
+            }
+            state.apply(&Command::PlanMove { pool: PoolId(1), holes_allowed: false }).expect("planned");
+            // Each of the first four devices had 32 positions.
+            let places = state.pools[&PoolId(1)].places();
+            for report in all.nodes.values_mut().flat_map(|report| &mut report.devices) {
+                let positions = places.positions.iter().flatten().filter(|at| **at == Some(report.id)).count();
+                report.used = used / 32 * positions as u64;
+            }
+            assert_eq!(check_room(&state, &Vec::from_iter(all.all()), &[device(2)].into()), Ok(()), "{advice}");
+        }
+    }
+
+    #[test]
     fn a_rebuild_does_not_count_on_a_new_disk_that_is_away_itself() {
         for (owner, due) in [(2, vec![device(2), device(9)]), (3, vec![device(2)])] {
             let mut state = cluster(4);

@@ -1,14 +1,19 @@
 //! Checks whether the data of devices fits on the others, before they are drained or marked out.
 
-use raft_meta::{MetaState, NodeState, Pool};
+use raft_meta::{DeviceRecord, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xsan_cluster::error::ClusterError;
-use xsan_cluster::maps::awaits_its_positions;
+use xsan_cluster::maps::{awaits_its_positions, node_name};
 use xsan_cluster::report::{Facts, NodeReport};
 use xsan_placement::{DeviceState, assign_with_holes};
-use xsan_types::{DeviceId, format_bytes};
+use xsan_types::{DeviceId, NodeId, format_bytes};
 use xsan_wire::node::room_bytes;
+
+/// The smallest disk that can be formatted.
+const DISK_BYTES_MIN: u64 = 64 << 20;
+/// Disk sizes tried for the advice: up to 2,048 times the missing space.
+const SIZES_TRIED: usize = 24;
 
 /// How many positions each device has, or is about to have.
 fn positions(view: &MetaState) -> BTreeMap<DeviceId, u64> {
@@ -79,10 +84,10 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
 ///
 /// # Errors
 /// Which pool would not fit, and where to run the command instead.
-pub fn check_replacement(view: &MetaState, device: DeviceId, node: xsan_types::NodeId) -> Result<(), ClusterError> {
+pub fn check_replacement(view: &MetaState, device: DeviceId, node: NodeId) -> Result<(), ClusterError> {
     let mut after = view.clone();
     let Some(record) = after.devices.get_mut(&device).filter(|record| record.node != node) else { return Ok(()) };
-    let owner = xsan_cluster::maps::node_name(view, std::mem::replace(&mut record.node, node));
+    let owner = node_name(view, std::mem::replace(&mut record.node, node));
     match after.pools.values().filter(|pool| misfit(view, pool).is_none()).find_map(|pool| misfit(&after, pool)) {
         Some(why) => Err(ClusterError::Invalid(format!(
             "device {device} belongs to node {owner}, and with a disk of this host instead, {why}. Nothing was changed; \
@@ -106,50 +111,133 @@ fn keeps_spare_shards(view: &MetaState, device: DeviceId) -> bool {
     awaited().next().is_some() && !awaited().any(|pool| view.is_on(pool, device))
 }
 
-/// Whether what these devices hold has room on the others, at the places that it would get.
+/// The capacity and usage of every device.
+#[derive(Clone)]
+struct Usage {
+    capacities: BTreeMap<DeviceId, u64>,
+    used: BTreeMap<DeviceId, u64>,
+    full: BTreeSet<DeviceId>,
+    /// The average size of a position.
+    position_bytes: u64,
+}
+
+fn count(counts: &BTreeMap<DeviceId, u64>, device: DeviceId) -> u64 {
+    counts.get(&device).copied().unwrap_or(0)
+}
+
+impl Usage {
+    fn new(view: &MetaState, reports: &[&NodeReport]) -> Self {
+        let reported = || reports.iter().flat_map(|report| &report.devices);
+        // The metadata knows the first disk of a device: it may have grown, or been replaced.
+        let known = view.devices.values().map(|record| (record.id, record.capacity));
+        let capacities = known.chain(reported().map(|device| (device.id, device.capacity))).collect();
+        let counted = reported().filter(|device| !keeps_spare_shards(view, device.id));
+        let mut used: BTreeMap<DeviceId, u64> = counted.map(|device| (device.id, device.used)).collect();
+        // Data is spread evenly, so the usage of a device without a report follows from its positions.
+        let positions = positions(view);
+        let reported_positions: u64 = used.keys().map(|&device| count(&positions, device)).sum();
+        let position_bytes = used.values().sum::<u64>().checked_div(reported_positions).unwrap_or(0);
+        for (device, positions) in positions {
+            used.entry(device).or_insert(positions * position_bytes);
+        }
+        let full = reported().filter(|device| device.is_full()).map(|device| device.id).collect();
+        Self { capacities, used, full, position_bytes }
+    }
+
+    /// The free space that each node lacks for the data of the devices `out`.
+    fn shortfall(&self, view: &MetaState, out: &BTreeSet<DeviceId>) -> BTreeMap<NodeId, u64> {
+        let after = without(view, out);
+        let mut kept = coming_back(view, &after);
+        // A full device has not received the data that was moving to it.
+        kept.retain(|device, _| !self.full.contains(device));
+        let before = positions(view);
+        let mut nodes = BTreeMap::new();
+        for (device, positions) in positions(&after) {
+            let gets = positions.saturating_sub(count(&before, device) + count(&kept, device)) * self.position_bytes;
+            // Some space is always needed for open segments.
+            let limit = room_bytes(count(&self.capacities, device), 0) / 20 * 19;
+            let missing = (count(&self.used, device) + gets).saturating_sub(limit);
+            if let Some(record) = view.devices.get(&device).filter(|_| gets > 0 && missing > 0) {
+                *nodes.entry(record.node).or_default() += missing;
+            }
+        }
+        nodes
+    }
+
+    /// The cluster after a disk of `bytes` was added to each of `nodes`, and the data was rebalanced.
+    fn with_disks(&self, view: &MetaState, nodes: &BTreeSet<NodeId>, bytes: u64) -> (MetaState, Self) {
+        let (mut grown, mut usage) = (view.clone(), self.clone());
+        // The logs and superblocks take a part of the disk.
+        let capacity = bytes - bytes / 128 - (4 << 20);
+        let unused = (0..).map(DeviceId).filter(|id| !view.devices.contains_key(id));
+        for (&node, id) in nodes.iter().zip(unused) {
+            grown.devices.insert(id, DeviceRecord { id, node, capacity, state: DeviceState::In });
+            usage.capacities.insert(id, capacity);
+        }
+        let mut grown = without(&grown, &BTreeSet::new());
+        for pool in grown.pools.values_mut() {
+            if let Some(next) = pool.next.take() {
+                pool.table = next;
+            }
+        }
+        let (before, after) = (positions(view), positions(&grown));
+        for &device in grown.devices.keys() {
+            let used = count(&self.used, device) + count(&after, device) * self.position_bytes;
+            usage.used.insert(device, used.saturating_sub(count(&before, device) * self.position_bytes));
+        }
+        (grown, usage)
+    }
+
+    /// A disk size that ends the `shortfall` if each of the returned nodes gets one such disk. That is much more than the missing
+    /// bytes, because a new disk takes only its share of the data from the others.
+    fn sufficient_disks(
+        &self,
+        view: &MetaState,
+        out: &BTreeSet<DeviceId>,
+        shortfall: &BTreeMap<NodeId, u64>,
+    ) -> Option<(u64, BTreeSet<NodeId>)> {
+        let mut nodes: BTreeSet<NodeId> = shortfall.keys().copied().collect();
+        let least = shortfall.values().copied().chain([self.position_bytes, DISK_BYTES_MIN]).max()?;
+        let powers = (least.checked_next_power_of_two()?.ilog2()..62).map(|exponent| 1_u64 << exponent);
+        for bytes in powers.flat_map(|bytes| [bytes, bytes / 2 * 3]).take(SIZES_TRIED) {
+            let (grown, usage) = self.with_disks(view, &nodes, bytes);
+            let left = usage.shortfall(&grown, out);
+            if left.is_empty() {
+                return Some((bytes, nodes));
+            }
+            nodes.extend(left.into_keys());
+        }
+        None
+    }
+}
+
+/// Checks that the data of the devices `out` fits on the others, at the positions that it would get.
 ///
 /// # Errors
-/// How much would have to move, and how much is missing where.
+/// How much would have to move, how much free space is missing where, and which new disks would be enough.
 pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
-    let reported = || reports.iter().flat_map(|report| &report.devices);
-    // The metadata knows the first disk of a device: it may have grown, or been replaced.
-    let known = view.devices.values().map(|record| (record.id, record.capacity));
-    let capacities: BTreeMap<DeviceId, u64> = known.chain(reported().map(|told| (told.id, told.capacity))).collect();
-    let told = reported().map(|told| (told.id, told.used));
-    let told: BTreeMap<DeviceId, u64> = told.filter(|(device, _)| !keeps_spare_shards(view, *device)).collect();
-    let after = without(view, out);
-    let mut kept = coming_back(view, &after);
-    // A full device has not got what was on its way to it.
-    kept.retain(|device, _| !reported().any(|told| told.id == *device && told.is_full()));
-    let (before, after) = (positions(view), positions(&after));
-    let at = |places: &BTreeMap<DeviceId, u64>, device| places.get(&device).copied().unwrap_or(0);
-    // Data is spread evenly: what a device holds that says nothing is what others hold for as many positions.
-    let told_positions: u64 = told.keys().map(|&device| at(&before, device)).sum();
-    let each = told.values().sum::<u64>().checked_div(told_positions).unwrap_or(0);
-    let used = |device| told.get(&device).copied().unwrap_or_else(|| at(&before, device) * each);
-    let missing = |(&device, &positions): (&DeviceId, &u64)| {
-        let gets = positions.saturating_sub(at(&before, device) + at(&kept, device)) * each;
-        let room = room_bytes(at(&capacities, device), 0);
-        // A little is always needed for what is being written.
-        if gets == 0 { 0 } else { (used(device) + gets).saturating_sub(room / 20 * 19) }
-    };
-    let mut of_nodes: BTreeMap<&str, u64> = BTreeMap::new();
-    for (device, bytes) in after.iter().map(|place| (place.0, missing(place))).filter(|(_, bytes)| *bytes > 0) {
-        let node = view.devices.get(device).and_then(|record| view.node(record.node));
-        *of_nodes.entry(node.map_or("", |node| node.name.as_str())).or_default() += bytes;
-    }
-    if of_nodes.is_empty() {
+    let usage = Usage::new(view, reports);
+    let shortfall = usage.shortfall(view, out);
+    if shortfall.is_empty() {
         return Ok(());
     }
-    let (leaves, missing) =
-        (format_bytes(out.iter().map(|device| used(*device)).sum()), format_bytes(of_nodes.values().sum()));
-    // All are named: each of them needs room.
-    let nodes: Vec<&str> = of_nodes.into_keys().collect();
-    let together = if nodes.len() > 1 { " in total" } else { "" };
+    let names = |nodes: &mut dyn Iterator<Item = &NodeId>| {
+        let names: BTreeSet<String> = nodes.map(|node| node_name(view, *node)).collect();
+        Vec::from_iter(names).join(", ")
+    };
+    let leaves = format_bytes(out.iter().map(|device| count(&usage.used, *device)).sum());
+    let missing = format_bytes(shortfall.values().sum());
+    let together = if shortfall.len() > 1 { " in total" } else { "" };
+    let add = match usage.sufficient_disks(view, out, &shortfall) {
+        Some((bytes, nodes)) => {
+            let each = if nodes.len() > 1 { "each of " } else { "" };
+            format!("add a disk of at least {} to {each}{}", format_bytes(bytes), names(&mut nodes.iter()))
+        }
+        None => "add hosts".to_owned(),
+    };
     Err(format!(
-        "{leaves} would have to move, and at least {missing} more must be free on {}{together}, on the existing disks: delete data \
-         (`xsan volume trash` lists deleted volumes that still use space), or add large devices there first; a new device \
-         takes only its share of the data, so it frees much less than its size",
-        nodes.join(", ")
+        "{leaves} would have to move, and {missing} more must be free on {}{together}: {add}, or delete data (`xsan volume trash` \
+         lists deleted volumes that still use space)",
+        names(&mut shortfall.keys())
     ))
 }
