@@ -3,12 +3,14 @@
 #![forbid(unsafe_code)]
 
 pub mod capacity;
+pub mod connectivity;
 pub mod error;
 pub mod events;
 pub mod growth;
 pub mod maps;
 pub mod member;
 pub mod peers;
+pub mod rebuild;
 pub mod redundancy;
 pub mod report;
 pub mod rpc;

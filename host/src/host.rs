@@ -1,8 +1,8 @@
 //! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
 //! them, and starts and stops their tasks (RFC 0005). [`crate::join`] describes the directory.
 
-use crate::connectivity::LinkProber;
-use crate::connectivity::links::{Links, MetaService, Neighbours};
+use xsan_cluster::connectivity::LinkProber;
+use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
 use crate::join::Admitter;
 use crate::join::identity::Identity;
 use crate::leader::{Leader, LeaderState};

@@ -6,7 +6,7 @@
 //! | [`dev`] | a complete cluster in one process, on directories |
 //! | [`cluster`], [`admin`] | the operations that both offer, and the HTTP server for them |
 //! | [`join`], [`settings`] | how a host becomes a node, and its configuration file |
-//! | [`membership`], [`connectivity`] | heartbeats, failure detection, and the links between hosts |
+//! | [`membership`] | heartbeats and failure detection |
 //! | [`leader`] | the loops of the metadata leader: rebalancing, repair of idle volumes, the trash |
 //! | [`recover`] | restoring a lost quorum |
 //! | [`events`], [`system_disk`] | sources of this host's report |
@@ -24,7 +24,6 @@ mod compat {
 }
 pub mod admin;
 pub mod cluster;
-pub mod connectivity;
 pub mod dev;
 pub mod events;
 pub mod host;

@@ -1,6 +1,6 @@
 //! The resources that a daemon is built from. `xsan node run` opens those of the machine, and the simulator provides its own.
 
-use crate::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
+use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
 use crate::join::identity::Identity;
 use crate::membership::rejoin;
 use crate::settings::{Settings, changes};

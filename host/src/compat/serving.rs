@@ -73,7 +73,7 @@ pub mod orders {
 
 pub(crate) mod membership {
     use super::{Arc, BoxFuture, Duration, Host};
-    pub use crate::connectivity::links;
+    pub use xsan_cluster::connectivity::links;
     pub use xsan_serving::protocol::{
         FindUnreadable, HoldVolume, Lost, Pin, Pinned, Prepare, Reconnect, Release, Reply, Resize, Serve,
     };

@@ -5,7 +5,7 @@ use super::identity::{Identity, write_secret};
 use super::messages::{Admitted, JoinAnswer, JoinRequest};
 use super::new_disks::NewDisks;
 use super::{Mute, Named, Place, begin, discard, meta_directory, named, refused, write_settings};
-use crate::connectivity::links::{Links, Tcp};
+use xsan_cluster::connectivity::links::{Links, Tcp};
 use raft_meta::format::FEATURE_VERSION;
 use raft_meta::{FormatError, GroupOptions, RaftGroup, ReplicaId};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! What a node registers in the metadata when it starts: its address, its devices, and the end of its maintenance.
 
 use super::Membership;
-use crate::connectivity::links::CLONE_ANSWERS_WITHIN;
+use xsan_cluster::connectivity::links::CLONE_ANSWERS_WITHIN;
 use raft_meta::{Command, MetaState};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

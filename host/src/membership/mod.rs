@@ -10,7 +10,7 @@ pub use crate::compat::serving::membership::*;
 pub use introduction::NewAddress;
 
 use self::detection::{Beats, Heartbeat};
-use crate::connectivity::links::Links;
+use xsan_cluster::connectivity::links::Links;
 use crate::join::identity::Identity;
 use raft_meta::detector::Options;
 use raft_meta::{MetaState, NodeState, ReplicaId};

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::time::Duration;
-use xsan_cluster::peers::Peers;
+use crate::peers::Peers;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Stream};
 use xsan_pool::Helper;
-use xsan_serving::rebuild::RemoteHelper;
+use crate::rebuild::RemoteHelper;
 use xsan_types::NodeId;
 use xsan_wire::config::Endpoint;
 use xsan_wire::{
@@ -27,7 +27,7 @@ const NOTHING: u16 = 0;
 const FAILED_FOR: Duration = Duration::from_millis(500);
 
 /// How long a second process with a node's identity has to respond. A closed port is detected at once, a host that is off is not.
-pub(crate) const CLONE_ANSWERS_WITHIN: Duration = Duration::from_millis(700);
+pub const CLONE_ANSWERS_WITHIN: Duration = Duration::from_millis(700);
 
 /// Opens connections to the addresses of nodes.
 pub trait Network: Send + Sync + 'static {
@@ -81,7 +81,7 @@ impl Links {
     }
 
     /// What the probes of the links have found.
-    pub(crate) fn monitor(&self) -> MutexGuard<'_, Monitor> {
+    pub fn monitor(&self) -> MutexGuard<'_, Monitor> {
         self.monitor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

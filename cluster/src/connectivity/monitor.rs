@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use xsan_cluster::report::{FaultReport, LinkFault, LinkReport};
+use crate::report::{FaultReport, LinkFault, LinkReport};
 use xsan_env::Moment;
 use xsan_types::NodeId;
 
@@ -55,7 +55,7 @@ struct Link {
 
 /// The links of one host.
 #[derive(Debug, Default)]
-pub(crate) struct Monitor {
+pub struct Monitor {
     links: BTreeMap<NodeId, Link>,
     routine_at: Moment,
 }
@@ -130,7 +130,8 @@ impl Monitor {
     }
 
     /// The state of all links.
-    pub(crate) fn report(&self, now: Moment) -> LinkReport {
+    #[must_use]
+    pub fn report(&self, now: Moment) -> LinkReport {
         let faults = self.links.iter().filter_map(|(&peer, link)| {
             let (fault, since) = link.failures?.verdict?;
             Some((peer, FaultReport { fault, seconds: now.since(since).as_secs() }))

@@ -7,8 +7,8 @@ use raft_meta::{Consensus, NodeState};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_cluster::Member;
-use xsan_cluster::report::LinkFault;
+use crate::Member;
+use crate::report::LinkFault;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::NodeId;
 use xsan_wire::{CallError, Class, PeerInfo, Service, ServiceError, ServiceId};
@@ -25,7 +25,7 @@ const PING_EVERY: Duration = Duration::from_millis(250);
 const PING_FOR: Duration = Duration::from_secs(1);
 
 /// Probes the links of this host, and answers the probes of other hosts.
-pub(crate) struct LinkProber {
+pub struct LinkProber {
     pub member: Member,
     pub links: Arc<Links>,
     /// Called when a link has failed or recovered.

@@ -5,5 +5,5 @@ pub mod links;
 mod monitor;
 mod probe;
 
-pub(crate) use monitor::Monitor;
-pub(crate) use probe::LinkProber;
+pub use monitor::Monitor;
+pub use probe::LinkProber;
