@@ -697,6 +697,10 @@ impl SegmentStore for MemoryStore {
         self.state().before.get(&(pg.index, index as u8)) == Some(&device)
     }
 
+    fn sector(&self, device: DeviceId) -> Option<u32> {
+        self.state().large_sectors.contains_key(&device).then_some(4096)
+    }
+
     fn is_avoided(&self, device: DeviceId) -> bool {
         self.state().leaving.contains(&device)
     }

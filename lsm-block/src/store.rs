@@ -100,7 +100,7 @@ pub enum GroupLoss {
 pub struct NewMember {
     /// The process that made it.
     pub incarnation: Incarnation,
-    /// Logical sector of its device.
+    /// The size to which its device wants records padded.
     pub sector: u32,
 }
 
@@ -380,6 +380,11 @@ pub trait SegmentStore: Send + Sync + 'static {
 
     /// Whether journal members should leave a device if there are others: it is full or being emptied, or not of this pool any more.
     fn is_avoided(&self, device: DeviceId) -> bool;
+
+    /// The sector size that a device last reported, if any. It can grow while the device is a journal member (RFC 0050).
+    fn sector(&self, _device: DeviceId) -> Option<u32> {
+        None
+    }
 
     /// Whether new data has no place. What is written all the same uses up the reserve (RFC 0010).
     fn is_full(&self) -> bool;

@@ -137,6 +137,7 @@ impl SegmentStore for HomeStore {
         fn coolings() -> watch::Receiver<u64>;
         fn cooling() -> Cooling;
         fn is_avoided(device: DeviceId) -> bool;
+        fn sector(device: DeviceId) -> Option<u32>;
         fn is_full() -> bool;
         fn makes_room() -> bool;
         fn make_room() -> Permit;

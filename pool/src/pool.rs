@@ -457,6 +457,10 @@ impl SegmentStore for Pool {
         self.shared.view().link(device).is_none_or(|link| link.leaving) || self.shared.full.devices().contains(&device)
     }
 
+    fn sector(&self, device: DeviceId) -> Option<u32> {
+        self.shared.full.sector(device)
+    }
+
     fn is_full(&self) -> bool {
         self.shared.full.is_everywhere()
     }

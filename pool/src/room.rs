@@ -28,6 +28,8 @@ pub(crate) struct Full {
     devices: Mutex<BTreeSet<DeviceId>>,
     /// What copies could take of devices when they were asked last.
     left: Mutex<BTreeMap<DeviceId, u64>>,
+    /// The sector sizes that they reported then.
+    sectors: Mutex<BTreeMap<DeviceId, u32>>,
     /// When one had more than before.
     grew: Mutex<Moment>,
     /// Volumes of this process that are making room.
@@ -68,7 +70,12 @@ impl Full {
         up.filter_map(|device| left.get(&device).copied()).min().unwrap_or(0)
     }
 
+    pub(crate) fn sector(&self, device: DeviceId) -> Option<u32> {
+        self.sectors.lock().unwrap_or_else(PoisonError::into_inner).get(&device).copied()
+    }
+
     fn note(&self, status: &DeviceStatus, now: Moment) {
+        self.sectors.lock().unwrap_or_else(PoisonError::into_inner).insert(status.device, status.sector);
         let left = status.for_copies();
         let before = self.left.lock().unwrap_or_else(PoisonError::into_inner).insert(status.device, left);
         if before.is_some_and(|before| left > before) {

@@ -245,5 +245,12 @@ async fn a_512e_disk_replaces_a_member_with_512_byte_records_and_a_4kn_disk_does
         write().await.unwrap();
         let padded = if members == 3 { 8192 } else { 4608 };
         assert_eq!(volume.status().counters.journal_bytes - before, padded);
+
+        // A member whose sector grows gets larger records from the next segment on.
+        store.state().large_sectors.insert(old[1], 512);
+        volume.checkpoint().await.unwrap();
+        let before = volume.status().counters.journal_bytes;
+        write().await.unwrap();
+        assert_eq!(volume.status().counters.journal_bytes - before, 8192);
     }
 }

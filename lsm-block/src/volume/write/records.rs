@@ -304,6 +304,10 @@ impl Writer {
             }
         }
         if self.current.is_none() {
+            let sectors = self.set.members.iter().filter_map(|member| self.shared.store.sector(member.at.device));
+            if sectors.max() > Some(self.sector) {
+                self.sector = BLOCK as u32;
+            }
             let name = self.shared.new_name();
             let segment = Segment::new(name, self.set.members.len(), MemoryCharge::new(&self.shared.memory));
             self.segments.insert(name.number, segment);
