@@ -124,7 +124,8 @@ ensure_garage() {
 ensure_what_tests_need() {
   ensure_packages cc:build-essential git:git fio:fio nbdcopy:libnbd-bin nbdfuse:nbdfuse nbdkit:nbdkit qemu-io:qemu-utils \
     mke2fs:e2fsprogs debugfs:e2fsprogs mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs losetup:mount python3:nbd:python3-libnbd \
-    setsid:util-linux ip:iproute2 pkg-config:pkg-config /usr/include/libvirt/libvirt.h:libvirt-dev
+    setsid:util-linux ip:iproute2 xz:xz-utils zstd:zstd bzip2:bzip2 lz4:lz4 \
+    pkg-config:pkg-config /usr/include/libvirt/libvirt.h:libvirt-dev
   ensure_garage
   ensure_rust -- rustfmt clippy
   ensure_cargo_tools

@@ -1,9 +1,9 @@
 //! Orders to rebuild the missing shards of a segment, which the owner of a volume sends to a helper on another host (RFC 0033).
 
+use crate::rpc::{self, Operation, Request};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use crate::rpc::{self, Operation, Request};
 use xsan_env::runtime::BoxFuture;
 use xsan_pool::{Filled, Helper, Order};
 use xsan_types::{Epoch, SegmentName, ShardIndex};

@@ -1,8 +1,6 @@
 //! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
 //! them, and starts and stops their tasks (RFC 0005). [`crate::join`] describes the directory.
 
-use xsan_cluster::connectivity::LinkProber;
-use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
 use crate::join::Admitter;
 use crate::join::identity::Identity;
 use crate::leader::{Leader, LeaderState};
@@ -21,6 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
+use xsan_cluster::connectivity::LinkProber;
+use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
 use xsan_cluster::events::{Events, News};
 use xsan_cluster::maps::answers;
 use xsan_cluster::member::Report;

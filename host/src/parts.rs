@@ -1,6 +1,5 @@
 //! The resources that a daemon is built from. `xsan node run` opens those of the machine, and the simulator provides its own.
 
-use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
 use crate::join::identity::Identity;
 use crate::membership::rejoin;
 use crate::settings::{Settings, changes};
@@ -10,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::ClusterError;
+use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
 use xsan_env::os_disk::Backend;
 use xsan_env::{BufPool, Disk, Env, Listener};
 use xsan_node::Node;

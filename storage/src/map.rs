@@ -35,7 +35,7 @@ impl Assignment for HostMap {
     }
 
     fn allows_physical_sectors(&self) -> bool {
-        self.0.version >= PHYSICAL_SECTORS_SINCE
+        self.0.version() >= PHYSICAL_SECTORS_SINCE
     }
 }
 

@@ -1,16 +1,16 @@
 //! The connections to other nodes: their addresses, which node runs which metadata replica, and one [`Peer`] for each.
 
 use super::Monitor;
+use crate::peers::Peers;
+use crate::rebuild::RemoteHelper;
 use raft_meta::{RaftGroup, RaftTransport, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::time::Duration;
-use crate::peers::Peers;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Stream};
 use xsan_pool::Helper;
-use crate::rebuild::RemoteHelper;
 use xsan_types::NodeId;
 use xsan_wire::config::Endpoint;
 use xsan_wire::{

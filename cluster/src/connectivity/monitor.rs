@@ -2,9 +2,9 @@
 //!
 //! A verdict needs evidence, and elapsed time alone is none: a process that was stalled must not blame its links.
 
+use crate::report::{FaultReport, LinkFault, LinkReport};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use crate::report::{FaultReport, LinkFault, LinkReport};
 use xsan_env::Moment;
 use xsan_types::NodeId;
 

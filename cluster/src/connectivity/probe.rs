@@ -2,13 +2,13 @@
 
 use super::links::Links;
 use super::monitor::{Monitor, Probed};
+use crate::Member;
+use crate::report::LinkFault;
 use futures::stream::{FuturesUnordered, StreamExt};
 use raft_meta::{Consensus, NodeState};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use crate::Member;
-use crate::report::LinkFault;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::NodeId;
 use xsan_wire::{CallError, Class, PeerInfo, Service, ServiceError, ServiceId};
@@ -26,7 +26,9 @@ const PING_FOR: Duration = Duration::from_secs(1);
 
 /// Probes the links of this host, and answers the probes of other hosts.
 pub struct LinkProber {
+    /// This host.
     pub member: Member,
+    /// Its links.
     pub links: Arc<Links>,
     /// Called when a link has failed or recovered.
     pub on_change: Box<dyn Fn() + Send + Sync>,

@@ -1,11 +1,11 @@
 //! What a node registers in the metadata when it starts: its address, its devices, and the end of its maintenance.
 
 use super::Membership;
-use xsan_cluster::connectivity::links::CLONE_ANSWERS_WITHIN;
 use raft_meta::{Command, MetaState};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_cluster::connectivity::links::CLONE_ANSWERS_WITHIN;
 use xsan_cluster::request;
 use xsan_serving::protocol::Reply;
 use xsan_types::NodeId;

@@ -10,7 +10,6 @@ pub use crate::compat::serving::membership::*;
 pub use introduction::NewAddress;
 
 use self::detection::{Beats, Heartbeat};
-use xsan_cluster::connectivity::links::Links;
 use crate::join::identity::Identity;
 use raft_meta::detector::Options;
 use raft_meta::{MetaState, NodeState, ReplicaId};
@@ -18,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::MetadataRole;
+use xsan_cluster::connectivity::links::Links;
 use xsan_cluster::report::{NodeFacts, NodeReport};
 use xsan_cluster::rpc::{self, Handlers, Operation};
 use xsan_cluster::{Member, request};

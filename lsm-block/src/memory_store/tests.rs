@@ -213,6 +213,7 @@ fn deleting_an_undecided_name_is_a_bug() {
 }
 
 #[tokio::test]
+#[allow(clippy::disallowed_methods, reason = "a test may own its runtime")]
 async fn a_512e_disk_replaces_a_member_with_512_byte_records_and_a_4kn_disk_does_not() {
     for (logical_sector, members) in [(512, 3), (4096, 2)] {
         let (store, registers, id) = (MemoryStore::new(MemoryConfig::default()), MemoryRegisters::new(), VolumeId(1));

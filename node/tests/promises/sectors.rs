@@ -1,8 +1,8 @@
 //! Disks with 512-byte logical and 4 KiB physical sectors (512e).
 
 use super::*;
-use xsan_env::{BufMut, Disk, Geometry, IoFuture};
 use std::sync::atomic::{AtomicU64, Ordering};
+use xsan_env::{BufMut, Disk, Geometry, IoFuture};
 use xsan_node::Assignment;
 use xsan_types::{Epoch, ShardId};
 
