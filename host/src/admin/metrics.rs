@@ -200,10 +200,11 @@ impl Told {
             *done = done.saturating_add(job.done_bytes.unwrap_or(0));
             *total = total.saturating_add(job.total_bytes.unwrap_or(0));
         }
+        // `job` is Prometheus's own label. It stored that of earlier releases as `exported_job`, which existing queries use.
         for ((job, state), count) in counts {
             self.gauge(
                 "xsan_jobs",
-                &[("job", job), ("state", state)],
+                &[("kind", job), ("exported_job", job), ("state", state)],
                 "Number of jobs that `xsan job list` shows.",
                 count,
             );
@@ -211,11 +212,16 @@ impl Told {
         for (job, (done, total)) in bytes {
             self.gauge(
                 "xsan_job_done_bytes",
-                &[("job", job)],
+                &[("kind", job), ("exported_job", job)],
                 "Bytes completed by the current jobs of this kind.",
                 done,
             );
-            self.gauge("xsan_job_total_bytes", &[("job", job)], "Total bytes of the current jobs of this kind.", total);
+            self.gauge(
+                "xsan_job_total_bytes",
+                &[("kind", job), ("exported_job", job)],
+                "Total bytes of the current jobs of this kind.",
+                total,
+            );
         }
     }
 }

@@ -55,6 +55,8 @@ async fn alerts_and_dashboard_ask_only_for_what_is_told() {
     // So that `xsan health` lists something.
     cluster.ok(&["job", "pause", "moves"]);
     let told = series(&cluster.dir());
+    assert!(!told.keys().any(|name| name.contains("{job=") || name.contains(",job=")), "Prometheus reserves `job`");
+    assert!(told.keys().any(|name| name.contains(r#"kind="move""#) && name.contains(r#"exported_job="move""#)));
     let told = families(&told);
     let is_of_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     for (file, text) in [("rules", RULES), ("dashboard", DASHBOARD)] {

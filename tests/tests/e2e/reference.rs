@@ -64,7 +64,7 @@ const SECTIONS: [Section; 9] = [
     ),
     (
         "Jobs",
-        "The metadata leader reports these metrics. Prometheus stores the `job` label as `exported_job`.",
+        "The metadata leader reports these metrics. `exported_job` has the same value as `kind`, for existing queries.",
         |name, _| name.starts_with("xsan_job"),
     ),
     ("Pool I/O", "Each host reports its own I/O to a pool.", |name, _| name.starts_with("xsan_pool_")),
