@@ -469,7 +469,7 @@ impl ClusterError {
             }
             Self::NoBucket { .. } => {
                 "on every host, the daemon needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and \
-                 AWS_ENDPOINT_URL for providers other than Amazon; see docs/use/cold-data.md".into()
+                 AWS_ENDPOINT_URL for providers other than Amazon, or an AWS profile; see docs/use/object-storage.md".into()
             }
             Self::TierInUse { pool } => {
                 format!(

@@ -3,13 +3,16 @@
 //! [`Place`] says where and gives the [`Objects`] there.
 #![forbid(unsafe_code)]
 
-mod http;
+mod compat;
+mod lazy;
+mod os;
 mod place;
-mod refusal;
+mod progress;
 mod remote;
+mod s3;
 
-pub use http::Connector;
-pub use place::{Place, PlaceError, S3Settings};
+pub use compat::{Connector, S3Settings};
+pub use place::{Place, PlaceError};
 pub use remote::Remote;
 
 use std::ops::Range;
@@ -20,7 +23,7 @@ use xsan_types::ErrorKind;
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {name}: {}", remote::said(&**source))]
 pub struct StoreError {
-    /// `read`, `write`, `list` or `delete`.
+    /// For example `read`, `write`, `list` or `delete`.
     pub action: &'static str,
     /// The object.
     pub name: String,
@@ -28,6 +31,14 @@ pub struct StoreError {
     pub kind: ErrorKind,
     /// What the store said.
     pub source: Box<dyn std::error::Error + Send + Sync>,
+}
+
+impl StoreError {
+    /// Whether the object is in an archive storage class, and must be restored before it can be read.
+    #[must_use]
+    pub fn is_archived(&self) -> bool {
+        remote::refusal(&*self.source).is_some_and(s3::Refusal::is_of_archive)
+    }
 }
 
 /// An object in a list.
@@ -62,4 +73,13 @@ pub trait Objects: Send + Sync + 'static {
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>>;
     /// Deletes objects; fine when there are none.
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>>;
+    /// Denies other local users access to the existing objects below a prefix. New objects are always private.
+    fn make_private(&self, _prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Whether a delete has shown that the store keeps deleted objects, as buckets with versioning or Object Lock do.
+    /// Deleting then frees no space.
+    fn keeps_deleted(&self) -> bool {
+        false
+    }
 }

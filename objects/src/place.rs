@@ -1,20 +1,35 @@
-//! Where objects lie, as users write it, and how S3 is reached.
+//! The location of a store, as users write it, and how it is opened.
 
+use crate::Objects;
+use crate::lazy::Lazy;
+use crate::os::{Directory, Threads};
+use crate::progress::STALLED_AFTER;
 use crate::remote::said;
-use crate::{Connector, Objects, Remote};
-use hyper::Uri;
-use object_store::aws::AmazonS3Builder;
-use object_store::local::LocalFileSystem;
-use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, RetryConfig};
-use std::fmt;
+use crate::s3::{self, Settings, Variables};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
-use xsan_env::Env;
+use std::time::Duration;
+use std::{fmt, io};
+use xsan_env::{Env, quote};
+use xsan_types::ErrorKind;
 
-/// A minute in all: a server that restarts ends no work.
-const S3_RETRIES: u32 = 6;
+/// How long a store tries before it reports a failure.
+#[derive(Clone, Copy)]
+pub(crate) struct Patience {
+    /// Retries of an S3 request.
+    pub retries: u32,
+    /// The time that an operation on a directory may make no progress.
+    pub directory: Duration,
+}
+
+impl Patience {
+    /// Outlasts the restart of a server, and the flush of a slow disk.
+    pub const LONG: Self = Self { retries: 6, directory: Duration::from_secs(600) };
+    /// For callers that retry by themselves.
+    pub const SHORT: Self = Self { retries: 0, directory: STALLED_AFTER };
+}
 
 /// Where objects lie.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,13 +50,13 @@ pub enum Place {
 #[non_exhaustive]
 pub enum PlaceError {
     /// Another scheme than `s3://`.
-    #[error("{0:?} is neither s3://BUCKET/PREFIX nor a directory")]
+    #[error("{0:?} is neither s3://BUCKET/PREFIX nor a directory; a network share must be mounted first")]
     Scheme(String),
     /// No bucket behind `s3://`.
     #[error("s3:// must be followed by a bucket name that consists of letters, digits, dots and hyphens")]
     Bucket,
     /// A variable that S3 needs is not set.
-    #[error("{0} is not set: S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
+    #[error("{0} is not set: S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or an AWS profile with credentials")]
     Variable(&'static str),
     /// A variable has a value that cannot be right.
     #[error("{0} contains a space or another invalid character")]
@@ -49,6 +64,17 @@ pub enum PlaceError {
     /// The address of the server is none.
     #[error("{0:?} is not a valid S3 endpoint: it must begin with http:// or https://")]
     Endpoint(String),
+    /// A setting of S3, or a file that it names, is invalid or not supported.
+    #[error("{problem}")]
+    Setting {
+        /// What is wrong.
+        problem: String,
+        /// What to do.
+        advice: String,
+    },
+    /// The directory, or a file with settings, does not respond.
+    #[error("{0}: the file system did not respond for {seconds} s", seconds = STALLED_AFTER.as_secs())]
+    Stalled(Place),
     /// The store's library refused the settings, or the directory does not exist.
     #[error("{place}: {}", said(&**source))]
     Refused {
@@ -57,6 +83,29 @@ pub enum PlaceError {
         /// Why.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+}
+
+impl PlaceError {
+    /// What the caller can do about it.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        if matches!(self, Self::Stalled(_)) { ErrorKind::Unavailable } else { ErrorKind::Invalid }
+    }
+
+    /// What the user can do about it, unless the message says so.
+    #[must_use]
+    pub fn advice(&self) -> Option<String> {
+        Some(match self {
+            Self::Variable(name) => format!("export {name}=…"),
+            Self::Endpoint(_) => "export AWS_ENDPOINT_URL=https://HOST:PORT".into(),
+            Self::Setting { advice, .. } => advice.clone(),
+            Self::Stalled(_) => "check the server of the mounted file system, and try again".into(),
+            Self::Refused { place: Place::Directory(path), .. } => {
+                format!("mount the directory, or create it: mkdir -p {}", quote::shell(path))
+            }
+            _ => return None,
+        })
+    }
 }
 
 impl fmt::Display for Place {
@@ -81,138 +130,75 @@ impl FromStr for Place {
             }
             return Ok(Self::S3 { bucket: bucket.to_owned(), prefix: prefix.trim_matches('/').to_owned() });
         }
-        if text.is_empty() || text.contains("://") {
+        // `s3:bucket/prefix` and `host:/export` are not meant as relative paths.
+        let is_remote = text.split_once(':').is_some_and(|(host, rest)| {
+            host.eq_ignore_ascii_case("s3") || (!host.contains('/') && rest.starts_with('/'))
+        });
+        if text.is_empty() || text.contains("://") || is_remote {
             return Err(PlaceError::Scheme(text.to_owned()));
         }
         Ok(Self::Directory(text.into()))
     }
 }
 
-/// How S3 is reached. Nothing is looked up elsewhere: no metadata of a cloud's machine is ever asked for credentials.
-#[derive(Clone)]
-pub struct S3Settings {
-    /// `http://` or `https://`, host and port; without it Amazon's for the region.
-    pub endpoint: Option<String>,
-    /// Part of signatures.
-    pub region: String,
-    /// Who asks.
-    pub access_key: String,
-    /// The secret of that.
-    pub secret_key: String,
-    /// Of credentials for a time.
-    pub session_token: Option<String>,
-}
-
-impl fmt::Debug for S3Settings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "S3Settings({:?}, {}, {})", self.endpoint, self.region, self.access_key)
-    }
-}
-
-impl S3Settings {
-    /// From the variables that AWS's own programs read.
-    ///
-    /// # Errors
-    /// When there are no credentials, or a value cannot be right.
-    pub fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Self, PlaceError> {
-        let value = |name| variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
-        let first = |names: &[&'static str]| match names.iter().find_map(|&name| Some((name, value(name)?))) {
-            // They go into headers as they are.
-            Some((name, value)) if !value.chars().all(|char| char.is_ascii_graphic()) => {
-                Err(PlaceError::Character(name))
-            }
-            found => Ok(found.map(|(_, value)| value)),
-        };
-        let needed = |name: &'static str| first(&[name])?.ok_or(PlaceError::Variable(name));
-        Ok(Self {
-            endpoint: first(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])?,
-            region: first(&["AWS_REGION", "AWS_DEFAULT_REGION"])?.unwrap_or_else(|| "us-east-1".to_owned()),
-            access_key: needed("AWS_ACCESS_KEY_ID")?,
-            secret_key: needed("AWS_SECRET_ACCESS_KEY")?,
-            session_token: first(&["AWS_SESSION_TOKEN"])?,
-        })
-    }
-
-    /// `object_store` panics at an address that is none.
-    fn checked(self) -> Result<Self, PlaceError> {
-        let is_address = |text: &str| {
-            let address = text.parse::<Uri>().ok();
-            address.is_some_and(|address| matches!(address.scheme_str(), Some("http" | "https")))
-        };
-        match self.endpoint {
-            Some(endpoint) if !is_address(&endpoint) => Err(PlaceError::Endpoint(endpoint)),
-            _ => Ok(self),
-        }
-    }
-}
-
 impl Place {
-    /// The objects there. Asks the store nothing yet.
+    /// Opens the store, with the environment and the AWS profile of this process. It sends no request to S3, and never blocks
+    /// the caller's thread. Requests are retried for some minutes.
     ///
     /// # Errors
-    /// When the directory does not exist, or the settings of S3 are wrong or missing.
-    pub fn objects(
-        &self,
-        env: &Env,
-        s3: impl FnOnce() -> Result<S3Settings, PlaceError>,
-    ) -> Result<Arc<dyn Objects>, PlaceError> {
-        self.open(env, s3, S3_RETRIES)
+    /// The directory does not exist or does not respond, or the settings of S3 are wrong or missing.
+    pub async fn open(&self, env: &Env) -> Result<Arc<dyn Objects>, PlaceError> {
+        self.open_as(env, None, Patience::LONG).await
     }
 
-    /// The same for those who try again by themselves, and want to know soon that they must.
+    /// Like [`Place::open`], with `variables` in place of the environment.
     ///
     /// # Errors
-    /// As [`Place::objects`].
-    pub fn objects_at_once(
+    /// As [`Place::open`].
+    pub async fn open_with(
         &self,
         env: &Env,
-        s3: impl FnOnce() -> Result<S3Settings, PlaceError>,
+        variables: BTreeMap<String, String>,
     ) -> Result<Arc<dyn Objects>, PlaceError> {
-        self.open(env, s3, 0)
+        self.open_as(env, Some(Variables(variables)), Patience::LONG).await
     }
 
-    fn open(
+    /// A store that is opened on first use, and does not retry requests. For callers that must report a failure soon.
+    #[must_use]
+    pub fn open_lazily(&self, env: &Env) -> Arc<dyn Objects> {
+        Arc::new(Lazy::new(env, self))
+    }
+
+    pub(crate) async fn open_as(
         &self,
         env: &Env,
-        s3: impl FnOnce() -> Result<S3Settings, PlaceError>,
-        s3_retries: u32,
+        variables: Option<Variables>,
+        patience: Patience,
     ) -> Result<Arc<dyn Objects>, PlaceError> {
-        let refused = |source| PlaceError::Refused { place: self.clone(), source };
-        let (store, retries): (Arc<dyn ObjectStore>, u32) = match self {
+        match self.clone() {
             Self::Directory(path) => {
-                let store = LocalFileSystem::new_with_prefix(path).map_err(|e| refused(e.into()))?;
-                (Arc::new(store.with_fsync(true).with_automatic_cleanup(true)), 0)
+                let directory = Directory::new(env, &path, patience.directory);
+                directory.check().await.map_err(|error| self.refused(error))?;
+                Ok(Arc::new(directory))
             }
             Self::S3 { bucket, prefix } => {
-                let store = s3_store(env, bucket, &s3()?.checked()?).map_err(refused)?;
-                (Arc::new(PrefixStore::new(store, prefix.as_str())), s3_retries)
+                let own_env = env.clone();
+                let open = move |_: &dyn Fn()| {
+                    let settings = Settings::load(variables.unwrap_or_else(Variables::of_process))?;
+                    s3::open(&own_env, &bucket, &prefix, settings, patience.retries)
+                };
+                let opened = Threads::of_settings().run(env, STALLED_AFTER, open).await;
+                Ok(Arc::new(opened.map_err(|error| self.refused(error))??))
             }
-        };
-        Ok(Arc::new(Remote::new(store, env.clone(), retries)))
+        }
     }
-}
 
-fn s3_store(
-    env: &Env,
-    bucket: &str,
-    settings: &S3Settings,
-) -> Result<impl ObjectStore, Box<dyn std::error::Error + Send + Sync>> {
-    let is_plain = settings.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-    let mut builder = AmazonS3Builder::new()
-        .with_http_connector(Connector::new(env.clone(), !is_plain)?)
-        .with_bucket_name(bucket)
-        .with_region(&settings.region)
-        .with_access_key_id(&settings.access_key)
-        .with_secret_access_key(&settings.secret_key)
-        .with_retry(RetryConfig { max_retries: 3, ..RetryConfig::default() })
-        .with_allow_http(is_plain);
-    if let Some(token) = &settings.session_token {
-        builder = builder.with_token(token);
+    pub(crate) fn refused(&self, error: io::Error) -> PlaceError {
+        match error.kind() {
+            io::ErrorKind::TimedOut => PlaceError::Stalled(self.clone()),
+            _ => PlaceError::Refused { place: self.clone(), source: error.into() },
+        }
     }
-    if let Some(endpoint) = &settings.endpoint {
-        builder = builder.with_endpoint(endpoint.trim_end_matches('/'));
-    }
-    Ok(builder.build()?)
 }
 
 #[cfg(test)]
@@ -227,29 +213,9 @@ mod tests {
         assert_eq!("/mnt/nas".parse::<Place>().unwrap(), Place::Directory("/mnt/nas".into()));
         assert!(matches!("s3:///p".parse::<Place>(), Err(PlaceError::Bucket)));
         assert!(matches!("s3://my bucket/p".parse::<Place>(), Err(PlaceError::Bucket)));
-        assert!(matches!("gs://b/p".parse::<Place>(), Err(PlaceError::Scheme(_))));
-        assert_eq!(s3("b", "p").to_string(), "s3://b/p");
-    }
-
-    #[test]
-    fn credentials_come_from_the_environment_and_from_nowhere_else() {
-        let variables = |name: &str| match name {
-            "AWS_ACCESS_KEY_ID" => Some("id".to_owned()),
-            "AWS_SECRET_ACCESS_KEY" => Some("hidden\r".to_owned()),
-            "AWS_ENDPOINT_URL" => Some("http://127.0.0.1:1".to_owned()),
-            "AWS_REGION" => Some(String::new()),
-            _ => None,
-        };
-        let settings = S3Settings::from_variables(variables).unwrap();
-        assert_eq!((settings.region.as_str(), settings.endpoint.as_deref()), ("us-east-1", Some("http://127.0.0.1:1")));
-        assert!(!format!("{settings:?}").contains("hidden"));
-        assert_eq!(settings.secret_key, "hidden");
-        assert!(matches!(S3Settings::from_variables(|_| None), Err(PlaceError::Variable("AWS_ACCESS_KEY_ID"))));
-        let odd = S3Settings::from_variables(|_| Some("http://a b".to_owned()));
-        assert!(matches!(odd, Err(PlaceError::Character(_))));
-        for address in ["127.0.0.1:9000", "localhost", "ftp://host", "https://"] {
-            let settings = S3Settings { endpoint: Some(address.to_owned()), ..settings.clone() };
-            assert!(matches!(settings.checked(), Err(PlaceError::Endpoint(_))), "{address}");
+        for text in ["gs://b/p", "s3:b/p", "S3:/b", "nas:/export"] {
+            assert!(matches!(text.parse::<Place>(), Err(PlaceError::Scheme(_))), "{text}");
         }
+        assert_eq!(s3("b", "p").to_string(), "s3://b/p");
     }
 }

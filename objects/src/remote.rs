@@ -1,10 +1,10 @@
 //! Any store of the crate `object_store`.
 
-use crate::refusal::Refusal;
+use crate::s3::{Client, Refusal};
 use crate::{Listed, Objects, StoreError};
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{Error, GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
+use object_store::{Error, GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 use std::future::Future;
 use std::io;
 use std::ops::Range;
@@ -28,12 +28,44 @@ pub struct Remote {
     retries: u32,
     /// Whether anybody has answered. Until then the address is wrong, and waiting does not help.
     has_answered: AtomicBool,
+    s3: Option<S3>,
+}
+
+struct S3 {
+    client: Client,
+    /// The same bucket, for servers that reject checksum headers.
+    without_checksums: Arc<dyn ObjectStore>,
+    rejects_checksums: AtomicBool,
 }
 
 impl Remote {
     /// On `store`; what fails though it need not is tried `retries` times more.
     pub fn new(store: Arc<dyn ObjectStore>, env: Env, retries: u32) -> Self {
-        Self { store, env, retries, has_answered: AtomicBool::new(false) }
+        Self { store, env, retries, has_answered: AtomicBool::new(false), s3: None }
+    }
+
+    pub(crate) fn on_s3(self, client: Client, without_checksums: Arc<dyn ObjectStore>) -> Self {
+        Self { s3: Some(S3 { client, without_checksums, rejects_checksums: AtomicBool::new(false) }), ..self }
+    }
+
+    async fn write(&self, path: &Path, payload: &PutPayload, mode: PutMode) -> Result<(), Error> {
+        let put = |store| ObjectStore::put_opts(store, path, payload.clone(), mode.clone().into());
+        let Some(s3) = &self.s3 else { return put(&*self.store).await.map(drop) };
+        if s3.rejects_checksums.load(Ordering::Relaxed) {
+            return put(&*s3.without_checksums).await.map(drop);
+        }
+        match put(&*self.store).await {
+            Err(error) if refusal(&error).is_some_and(Refusal::may_be_of_checksum_header) => {
+                match put(&*s3.without_checksums).await {
+                    // The header was not the cause.
+                    Err(second) if refusal(&second).is_some_and(|second| second.kind() == ErrorKind::Invalid) => {
+                        Err(error)
+                    }
+                    result => result.map(|_| s3.rejects_checksums.store(true, Ordering::Relaxed)),
+                }
+            }
+            result => result.map(drop),
+        }
     }
 
     async fn attempt<T, F: Future<Output = Result<T, Error>>>(
@@ -92,8 +124,7 @@ impl Objects for Remote {
         let payload = PutPayload::from(bytes);
         Box::pin(async move {
             let path = Path::from(name.as_str());
-            let request = || self.store.put_opts(&path, payload.clone(), PutOptions::default());
-            self.attempt("write", &name, request).await.map(drop)
+            self.attempt("write", &name, || self.write(&path, &payload, PutMode::Overwrite)).await
         })
     }
 
@@ -106,16 +137,14 @@ impl Objects for Remote {
             let path = Path::from(name.as_str());
             let payload = PutPayload::from(bytes);
             let request = || async {
-                match self.store.put_opts(&path, payload.clone(), PutMode::Create.into()).await {
-                    Err(error) if knows_no_conditions(&error) => {
-                        self.store.put_opts(&path, payload.clone(), PutOptions::default()).await
-                    }
+                match self.write(&path, &payload, PutMode::Create).await {
+                    Err(error) if knows_no_conditions(&error) => self.write(&path, &payload, PutMode::Overwrite).await,
                     result => result,
                 }
             };
             match self.attempt("write", &name, request).await {
                 Err(error) if error.kind == ErrorKind::Exists => Ok(false),
-                result => result.map(|_| true),
+                result => result.map(|()| true),
             }
         })
     }
@@ -165,6 +194,10 @@ impl Objects for Remote {
             self.attempt("delete", &first, request).await
         })
     }
+
+    fn keeps_deleted(&self) -> bool {
+        self.s3.as_ref().is_some_and(|s3| s3.client.saw_delete_marker())
+    }
 }
 
 fn failed(action: &'static str, name: &str, error: Error) -> StoreError {
@@ -190,7 +223,7 @@ fn cause<E: std::error::Error + 'static>(error: &AnyError) -> Option<&E> {
     std::iter::successors(Some(error), |error| error.source()).find_map(|cause| cause.downcast_ref())
 }
 
-fn refusal(error: &AnyError) -> Option<&Refusal> {
+pub(crate) fn refusal(error: &AnyError) -> Option<&Refusal> {
     cause(error)
 }
 

@@ -95,13 +95,17 @@ impl S3Server {
 
     /// What the environment must say to reach it through `proxy`.
     #[must_use]
-    pub fn variables(&self, proxy: &Proxy) -> [(&'static str, String); 5] {
+    pub fn variables(&self, proxy: &Proxy) -> [(&'static str, String); 8] {
         [
             ("AWS_ENDPOINT_URL_S3", proxy.url()),
             ("AWS_REGION", REGION.to_owned()),
             ("AWS_ACCESS_KEY_ID", self.access_key.clone()),
             ("AWS_SECRET_ACCESS_KEY", self.secret_key.clone()),
             ("AWS_SESSION_TOKEN", String::new()),
+            // The developer's own profiles and proxies must not apply.
+            ("AWS_CONFIG_FILE", "/dev/null".to_owned()),
+            ("AWS_PROFILE", "default".to_owned()),
+            ("no_proxy", "*".to_owned()),
         ]
     }
 
@@ -174,6 +178,7 @@ rpc_public_addr = "{address}"
 rpc_secret = "{secret}"
 [s3_api]
 s3_region = "{REGION}"
+root_domain = ".localhost"
 api_bind_addr = "{}"
 "#,
         socket.display()

@@ -39,6 +39,7 @@ const BANNED_CALLS_IN: &[&str] = &[
     "virt/",
     "storage/",
     "api/src/socket_alias.rs",
+    "objects/src/os/",
     "serving/src/volumes/findings.rs",
     "sim/src/main.rs",
     "sim/model/src/main.rs",

@@ -4,7 +4,7 @@ use futures::{StreamExt, stream};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use xsan_env::os::OsRuntime;
-use xsan_objects::{Objects, Place, S3Settings};
+use xsan_objects::{Objects, Place};
 use xsan_tests::{Fault, S3Server, within};
 use xsan_types::ErrorKind;
 
@@ -36,19 +36,20 @@ async fn keep_promises(objects: &dyn Objects) {
     objects.delete([names, vec!["never/there".into()]].concat()).await.unwrap();
     assert_eq!(objects.list("many/".into()).await.unwrap(), []);
     assert_eq!(objects.list("a/".into()).await.unwrap().len(), 2);
+    assert!(!objects.keeps_deleted());
 }
 
-fn objects(place: &str, variables: &[(&str, String)]) -> Arc<dyn Objects> {
-    let variable = |name: &str| Some(variables.iter().find(|variable| variable.0 == name)?.1.clone());
+async fn objects(place: &str, variables: &[(&str, String)]) -> Arc<dyn Objects> {
+    let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     let place: Place = place.parse().expect("a place");
-    place.objects(&OsRuntime::current(), || S3Settings::from_variables(variable)).expect("objects")
+    place.open_with(&OsRuntime::current(), variables).await.expect("objects")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_keeps_the_promises_of_objects() {
     let dir = std::env::temp_dir().join(format!("xsan-objects-{}", std::process::id()));
     std::fs::create_dir_all(&dir).expect("a folder");
-    keep_promises(&*objects(&dir.display().to_string(), &[])).await;
+    keep_promises(&*objects(&dir.display().to_string(), &[]).await).await;
     std::fs::remove_dir_all(&dir).expect("it goes");
 }
 
@@ -56,14 +57,14 @@ async fn a_directory_keeps_the_promises_of_objects() {
 async fn an_s3_server_keeps_the_promises_of_objects() {
     let Some(server) = S3Server::start() else { return };
     let proxy = server.proxy();
-    keep_promises(&*objects(&server.place("some prefix/ä#1%"), &server.variables(&proxy))).await;
+    keep_promises(&*objects(&server.place("some prefix/ä#1%"), &server.variables(&proxy)).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_fails_for_a_moment_is_asked_again() {
     let Some(server) = S3Server::start() else { return };
     let proxy = server.proxy();
-    let objects = objects(&server.place("p"), &server.variables(&proxy));
+    let objects = objects(&server.place("p"), &server.variables(&proxy)).await;
     for fault in [Fault::Throttled, Fault::Cut] {
         let wait = async {
             proxy.fail(fault, 0..1);
@@ -88,7 +89,7 @@ async fn a_server_that_fails_for_a_moment_is_asked_again() {
 async fn a_request_that_hears_nothing_for_a_minute_is_repeated() {
     let Some(server) = S3Server::start() else { return };
     let proxy = server.proxy();
-    let objects = objects(&server.place("p"), &server.variables(&proxy));
+    let objects = objects(&server.place("p"), &server.variables(&proxy)).await;
     objects.put("one".into(), vec![7]).await.unwrap();
     proxy.fail(Fault::Silent, 0..1);
     let read = within(100, "the second try", objects.get("one".into(), None, 1)).await;
@@ -101,8 +102,32 @@ async fn a_full_bucket_and_a_missing_one_are_told_apart() {
     let (proxy, name) = (server.proxy(), || "one".to_owned());
     let variables = server.variables(&proxy);
     server.set_quota(1 << 20);
-    let full = objects(&server.place("p"), &variables).put(name(), vec![7; 2 << 20]).await.unwrap_err();
+    let full = objects(&server.place("p"), &variables).await.put(name(), vec![7; 2 << 20]).await.unwrap_err();
     assert_eq!(full.kind, ErrorKind::NoSpace, "{full}");
-    let missing = objects("s3://nowhere/p", &variables).get(name(), None, 1).await.unwrap_err();
+    let missing = objects("s3://nowhere/p", &variables).await.get(name(), None, 1).await.unwrap_err();
     assert!(missing.kind == ErrorKind::Invalid && missing.to_string().contains("NoSuchBucket"), "{missing}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_profile_reaches_a_virtual_host_through_a_proxy() {
+    let Some(server) = S3Server::start() else { return };
+    let (endpoint, proxy) = (server.proxy(), server.proxy());
+    endpoint.fail(Fault::Forbidden, 0..u64::MAX);
+    let [_, (_, region), (_, id), (_, secret), ..] = server.variables(&proxy);
+    let url = endpoint.url().replace("127.0.0.1", "localhost");
+    let config = std::env::temp_dir().join(format!("xsan-aws-config-{}", std::process::id()));
+    let keys = format!(r#"{{"Version": 1, "AccessKeyId": "{id}", "SecretAccessKey": "{secret}"}}"#);
+    let profile = format!(
+        "[profile p]\nregion = {region}\nendpoint_url = {url}\ncredential_process = echo '{keys}'\ns3 =\n  addressing_style = virtual"
+    );
+    std::fs::write(&config, profile).expect("a file");
+    let variables =
+        [("AWS_CONFIG_FILE", config.display().to_string()), ("AWS_PROFILE", "p".into()), ("HTTP_PROXY", proxy.url())];
+    let objects = objects(&server.place("p"), &variables).await;
+    objects.put("one".into(), vec![7]).await.unwrap();
+    let by_path = self::objects(&server.place("p"), &server.variables(&proxy)).await;
+    assert_eq!(by_path.get("one".into(), None, 1).await.unwrap(), Some(vec![7]));
+    objects.delete(vec!["one".into()]).await.unwrap();
+    assert_eq!(objects.list(String::new()).await.unwrap(), []);
+    std::fs::remove_file(config).expect("it exists");
 }

@@ -26,9 +26,24 @@ impl Refusal {
         if status.is_success() || (tells_of_object.contains(&status) && code != "NoSuchBucket") {
             return None;
         }
-        let message = [code.clone(), element(&body, "Message")];
+        Some(Self::new(status, &body))
+    }
+
+    /// A request to delete several objects succeeds with a list of those that were not deleted. This is the first of them.
+    pub fn of_delete(body: &str) -> Option<Self> {
+        let error = body.split("<Error>").skip(1).find(|error| element(error, "Code") != "NoSuchKey")?;
+        let status = match element(error, "Code").as_str() {
+            "InternalError" | "SlowDown" | "ServiceUnavailable" => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::FORBIDDEN,
+        };
+        Some(Self::new(status, error))
+    }
+
+    fn new(status: StatusCode, body: &str) -> Self {
+        let code = element(body, "Code");
+        let message = [code.clone(), element(body, "Message")];
         let message = message.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
-        Some(Self { status, code, message })
+        Self { status, code, message }
     }
 
     pub fn kind(&self) -> ErrorKind {
@@ -49,6 +64,16 @@ impl Refusal {
     /// Whether the range that was asked for lies behind the end of the object.
     pub fn is_of_range(&self) -> bool {
         self.status == StatusCode::RANGE_NOT_SATISFIABLE
+    }
+
+    pub fn is_of_archive(&self) -> bool {
+        self.code == "InvalidObjectState"
+    }
+
+    /// Whether the server may not support `x-amz-checksum-sha256`. A checksum that does not match has other codes.
+    pub fn may_be_of_checksum_header(&self) -> bool {
+        let is_invalid = matches!(self.code.as_str(), "InvalidArgument" | "InvalidRequest");
+        self.is_of_unknown_feature() || (self.status == StatusCode::BAD_REQUEST && is_invalid)
     }
 
     /// Whether the server does not know what it was asked for, such as a condition.

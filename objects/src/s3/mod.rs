@@ -1,0 +1,52 @@
+//! Access to S3: settings as the AWS tools read them, credentials, and the HTTP client.
+
+mod client;
+mod credentials;
+mod profile;
+mod refusal;
+mod settings;
+
+pub(crate) use client::Client;
+pub(crate) use refusal::Refusal;
+pub(crate) use settings::{Settings, Variables};
+
+use crate::{Place, PlaceError, Remote};
+use object_store::aws::{AmazonS3Builder, Checksum};
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, RetryConfig};
+use std::sync::Arc;
+use xsan_env::Env;
+
+/// Sends no request, but blocks while it reads certificates.
+pub(crate) fn open(
+    env: &Env,
+    bucket: &str,
+    prefix: &str,
+    settings: Settings,
+    retries: u32,
+) -> Result<Remote, PlaceError> {
+    let place = || Place::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() };
+    let (endpoint, is_virtual) = settings.endpoint_of(bucket)?;
+    let client =
+        Client::new(env, settings.proxy_for(&endpoint)?, settings.certificates()?, endpoint.scheme() == "https");
+    let client = client.map_err(|error| PlaceError::Refused { place: place(), source: error.into() })?;
+    let builder = AmazonS3Builder::new()
+        .with_http_connector(client.clone())
+        .with_bucket_name(bucket)
+        .with_region(settings.region)
+        .with_endpoint(endpoint.as_str().trim_end_matches('/'))
+        .with_virtual_hosted_style_request(is_virtual)
+        // Without a provider, `object_store` would ask the cloud's metadata service.
+        .with_credentials(Arc::new(credentials::Provider::new(env, settings.credentials)))
+        .with_retry(RetryConfig { max_retries: 3, ..RetryConfig::default() });
+    let build = |builder: AmazonS3Builder| match builder.build() {
+        Ok(store) => Ok(Arc::new(PrefixStore::new(store, prefix)) as Arc<dyn ObjectStore>),
+        Err(error) => Err(PlaceError::Refused { place: place(), source: error.into() }),
+    };
+    // Buckets with Object Lock reject a PUT that has no checksum.
+    let store = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
+    Ok(Remote::new(store, env.clone(), retries).on_s3(client, build(builder)?))
+}
+
+#[cfg(test)]
+mod tests;
