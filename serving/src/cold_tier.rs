@@ -5,16 +5,20 @@ use lsm_block::Cooling;
 use raft_meta::{MetaState, Tier as Setting};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use xsan_cluster::report::{TierReport, Trouble};
-use xsan_env::{Buf, Env, Registry};
-use xsan_objects::{Objects, Place, S3Settings};
+use xsan_env::{Buf, Env, Moment, Registry};
+use xsan_objects::{Objects, Place};
 use xsan_pool::{Answer, Bucket, Pool};
 use xsan_tier::{Requests, Tier};
 use xsan_types::{ClusterId, PoolId, SegmentName, VolumeId};
 
-/// Opens the bucket at a location, or returns the reason why it cannot.
+/// Delay before the next attempt to make a directory private. It doubles with each failure.
+const PRIVACY_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3600));
+
+/// Returns the bucket at a location, or the reason why the location is invalid. It must not block, so it does not access the
+/// location.
 pub type BucketOpener = Arc<dyn Fn(&str) -> Result<Arc<dyn Objects>, String> + Send + Sync>;
 
 /// Opens real buckets, with the credentials in the environment of the process.
@@ -26,12 +30,11 @@ pub fn system_opener(env: &Env) -> BucketOpener {
         if matches!(&place, Place::Directory(path) if path.is_relative()) {
             return Err("a bucket directory must be an absolute path that is the same on all hosts".to_owned());
         }
-        let variable = |name: &str| std::env::var(name).ok();
-        place.objects_at_once(&env, || S3Settings::from_variables(variable)).map_err(|error| error.to_string())
+        Ok(place.open_lazily(&env))
     })
 }
 
-/// A pool's bucket, opened on first use: its directory may be mounted later.
+/// A pool's bucket, created on first use.
 struct LazyBucket {
     opener: BucketOpener,
     place: String,
@@ -53,6 +56,24 @@ impl LazyBucket {
 
     fn requests(&self) -> Requests {
         lock(&self.tier).as_ref().map_or_else(Requests::default, Tier::requests)
+    }
+
+    fn read_trouble(&self) -> Option<(Moment, String)> {
+        lock(&self.tier).as_ref()?.read_trouble()
+    }
+}
+
+/// Makes a directory private even if no volume uses it. Retries while it is not mounted, until the bucket is dropped.
+async fn make_private(env: Env, bucket: Weak<LazyBucket>, cluster: ClusterId) {
+    let mut delay = PRIVACY_BACKOFF.0;
+    while let Some(Ok(objects)) = bucket.upgrade().map(|bucket| (bucket.opener)(&bucket.place)) {
+        let Err(error) = xsan_tier::make_private(&*objects, cluster).await else { return };
+        tracing::warn!(%error, "cannot make the cold tier's directory private");
+        if error.kind != xsan_types::ErrorKind::Unavailable {
+            return;
+        }
+        env.sleep(delay).await;
+        delay = (delay * 2).min(PRIVACY_BACKOFF.1);
     }
 }
 
@@ -94,8 +115,8 @@ impl ColdTiers {
     pub(crate) async fn mark(&self, place: &str, cluster: ClusterId, is_new: bool) -> Result<(), String> {
         let objects = (self.opener)(place)?;
         match is_new {
-            true => xsan_tier::mark(&*objects, cluster).await,
-            false => xsan_tier::has_mark(&*objects, cluster).await,
+            true => xsan_tier::in_time(&self.env, xsan_tier::mark(&*objects, cluster)).await,
+            false => xsan_tier::in_time(&self.env, xsan_tier::has_mark(&*objects, cluster)).await,
         }
     }
 
@@ -118,6 +139,9 @@ impl ColdTiers {
             make: Box::new(move |objects| Tier::new(&env, objects, cluster, &registry, &name)),
             tier: Mutex::default(),
         });
+        if matches!(wanted.place.parse(), Ok(Place::Directory(_))) {
+            drop(self.env.spawn("tier-privacy", make_private(self.env.clone(), Arc::downgrade(&bucket), cluster)));
+        }
         let cooling = match wanted.cold_after_seconds {
             0 => Cooling::Back,
             seconds => Cooling::After(Duration::from_secs(seconds.into())),
@@ -133,7 +157,9 @@ impl ColdTiers {
         let report = |(id, (setting, bucket)): (&PoolId, &(Setting, Arc<LazyBucket>))| {
             let troubles = pools.get(id)?.bucket_troubles();
             let trouble = |(since, reason)| Trouble { seconds: now.since(since).as_secs(), reason };
-            let (reads_fail, writes_fail) = (troubles.reads.map(trouble), troubles.writes.map(trouble));
+            // The pool sees only the reads that have ended, and takes a cached one for a success.
+            let reads = bucket.read_trouble().or(troubles.reads);
+            let (reads_fail, writes_fail) = (reads.map(trouble), troubles.writes.map(trouble));
             let cold_after_seconds = Some(setting.cold_after_seconds);
             Some((*id, TierReport { cold_after_seconds, requests: bucket.requests(), reads_fail, writes_fail }))
         };

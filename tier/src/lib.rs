@@ -6,15 +6,17 @@
 
 mod names;
 mod pieces;
+mod reads;
 
 pub use pieces::PIECE_BYTES;
 use pieces::Pieces;
+use reads::Reads;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::metrics::labelled;
-use xsan_env::{Buf, Counter, Env, Registry};
+use xsan_env::{Buf, Counter, Env, Moment, Registry};
 use xsan_objects::{Objects, StoreError};
 use xsan_pool::{Answer, Bucket};
 use xsan_types::{ClusterId, SEGMENT_BYTES_MAX, SegmentName, VolumeId};
@@ -84,6 +86,7 @@ struct Inner {
     objects: Arc<dyn Objects>,
     cluster: ClusterId,
     pieces: Pieces,
+    reads: Reads,
     counters: Counters,
 }
 
@@ -96,7 +99,13 @@ impl Tier {
     #[must_use]
     pub fn new(env: &Env, objects: Arc<dyn Objects>, cluster: ClusterId, registry: &Registry, pool: &str) -> Self {
         let (pieces, counters) = (Pieces::default(), Counters::new(registry, pool));
-        Self(Arc::new(Inner { env: env.clone(), objects, cluster, pieces, counters }))
+        Self(Arc::new(Inner { env: env.clone(), objects, cluster, pieces, reads: Reads::default(), counters }))
+    }
+
+    /// Since when reads have failed or waited without a response, and why.
+    #[must_use]
+    pub fn read_trouble(&self) -> Option<(Moment, String)> {
+        self.0.reads.trouble(self.0.env.now())
     }
 
     /// What was asked of it so far.
@@ -117,6 +126,26 @@ impl Tier {
 /// What a server says is printed: no more of it than people read, on one line.
 fn words(error: StoreError) -> String {
     error.to_string().chars().map(|one| if one.is_control() { ' ' } else { one }).take(WORDS_MAX).collect()
+}
+
+fn no_response(time: Duration) -> String {
+    format!("no response for {} s", time.as_secs())
+}
+
+/// Limits the time of a small request.
+///
+/// # Errors
+/// That of the request, or that it got no response.
+pub async fn in_time<T>(env: &Env, request: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    env.timeout(READ_WITHIN, request).await.unwrap_or_else(|| Err(no_response(READ_WITHIN)))
+}
+
+/// Denies other local users access to the objects of a cluster. Earlier releases created them readable by all.
+///
+/// # Errors
+/// The store's.
+pub async fn make_private(objects: &dyn Objects, cluster: ClusterId) -> Result<(), StoreError> {
+    objects.make_private(names::of_cluster(cluster)).await
 }
 
 const MARK: &[u8] = b"Data of an XSAN cluster that is nowhere else. If something here is removed, guests lose data.\n";
@@ -146,11 +175,15 @@ pub async fn has_mark(objects: &dyn Objects, cluster: ClusterId) -> Result<(), S
 }
 
 impl Inner {
+    async fn check_mark(&self) -> Result<(), String> {
+        in_time(&self.env, has_mark(&*self.objects, self.cluster)).await
+    }
+
     async fn get(&self, segment: SegmentName, range: Range<u64>) -> Result<Option<Vec<u8>>, String> {
         self.counters.gets.inc();
         let name = names::of_segment(self.cluster, segment);
         let found = self.objects.get(name, Some(range), SEGMENT_BYTES_MAX).await.map_err(words)?;
-        let Some(bytes) = found else { return has_mark(&*self.objects, self.cluster).await.map(|()| None) };
+        let Some(bytes) = found else { return self.check_mark().await.map(|()| None) };
         self.counters.get_bytes.add(bytes.len() as u64);
         Ok(Some(bytes))
     }
@@ -162,10 +195,8 @@ impl Inner {
         while at < range.end {
             let number = at / PIECE_BYTES;
             let first = number * PIECE_BYTES;
-            let read = || async {
-                let read = self.env.timeout(READ_WITHIN, self.get(segment, first..first + PIECE_BYTES)).await;
-                read.unwrap_or_else(|| Err(format!("no response for {} s", READ_WITHIN.as_secs())))
-            };
+            let read =
+                || self.reads.track(&self.env, in_time(&self.env, self.get(segment, first..first + PIECE_BYTES)));
             let Some(piece) = self.pieces.get(segment, number, read).await? else { return Ok(None) };
             let end = range.end.min(first + PIECE_BYTES);
             let Some(part) = piece.get((at - first) as usize..(end - first) as usize) else {
@@ -186,7 +217,7 @@ impl Bucket for Tier {
             let mut bytes = Vec::with_capacity(body.iter().map(|piece| piece.len()).sum());
             body.iter().for_each(|piece| bytes.extend_from_slice(piece));
             // Below a directory that is not mounted there is room as well.
-            has_mark(&*inner.objects, inner.cluster).await?;
+            inner.check_mark().await?;
             inner.counters.puts.inc();
             inner.counters.put_bytes.add(bytes.len() as u64);
             inner.objects.put(names::of_segment(inner.cluster, segment), bytes).await.map_err(words)
@@ -199,7 +230,7 @@ impl Bucket for Tier {
             if is_fresh {
                 inner.pieces.forget(segment);
                 let found = inner.get(segment, range).await?.map(|bytes| Buf::copied(&bytes));
-                has_mark(&*inner.objects, inner.cluster).await?;
+                inner.check_mark().await?;
                 return Ok(found);
             }
             inner.get_pieces(segment, range).await
@@ -209,7 +240,7 @@ impl Bucket for Tier {
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()> {
         let inner = Arc::clone(&self.0);
         Box::pin(async move {
-            has_mark(&*inner.objects, inner.cluster).await?;
+            inner.check_mark().await?;
             inner.counters.deletes.inc();
             let names = segments.into_iter().map(|segment| names::of_segment(inner.cluster, segment)).collect();
             inner.objects.delete(names).await.map_err(words)
@@ -221,7 +252,7 @@ impl Bucket for Tier {
         Box::pin(async move {
             inner.counters.lists.inc();
             let listed = inner.objects.list(names::of_volume(inner.cluster, volume)).await.map_err(words)?;
-            has_mark(&*inner.objects, inner.cluster).await?;
+            inner.check_mark().await?;
             Ok(listed.iter().filter_map(|object| names::parse(volume, &object.name)).collect())
         })
     }

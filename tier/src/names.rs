@@ -2,6 +2,10 @@
 
 use xsan_types::{ClusterId, Generation, PgId, PoolId, SegmentName, VolumeId};
 
+pub(crate) fn of_cluster(cluster: ClusterId) -> String {
+    format!("{:032x}/", cluster.0)
+}
+
 pub(crate) fn of_volume(cluster: ClusterId, volume: VolumeId) -> String {
     format!("{:032x}/{}/", cluster.0, volume.0)
 }

@@ -1,5 +1,7 @@
 //! What nobody touches lies in a pool's bucket alone, and guests have it all the same.
 
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_tests::cluster::Guest;
 use xsan_tests::{Cluster, Fault, Hosts, Random, S3Server, eventually, within};
@@ -125,4 +127,61 @@ async fn guests_read_cold_data_whatever_an_s3_server_does() {
         let words: Vec<&str> = info.split_whitespace().collect();
         if words.windows(2).any(|pair| pair == ["Objects:", "1"]) { Ok(()) } else { Err(info) }
     });
+}
+
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path()).collect()
+}
+
+/// Opening a FIFO blocks in the kernel, as on an NFS mount whose server is down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_tier_is_private_and_when_it_hangs_only_its_reads_wait() {
+    let mut cluster = Cluster::new(&["--device-size", "1GiB", "--nodes", "1"]);
+    cluster.start();
+    cluster.create_volume("vm1", "32MiB");
+    let content: Vec<u8> = Random::of_test().bytes(12 * MIB as usize);
+    cluster.guest("vm1").await.write(0, &content, 0).await.expect("a write");
+    let bucket = cluster.dir().with_file_name("bucket");
+    std::fs::create_dir(&bucket).expect("a directory");
+    cluster.ok(&["pool", "set", "default", "--tier", &bucket.display().to_string(), "--cold-after", "1s"]);
+    eventually(120, "the shards are freed", || match cluster.used_bytes() {
+        used if used < 6 * MIB && cluster.ok(&["tier", "status"])[0]["live_bytes"] == 12 * MIB => Ok(()),
+        used => Err(format!("{used} bytes; {}", cluster.ok(&["tier", "status"]))),
+    });
+    cluster.ok(&["pool", "set", "default", "--cold-after", "30d"]);
+    cluster.stop();
+
+    let mode = |path: &Path| std::fs::metadata(path).expect("it exists").permissions().mode() & 0o777;
+    let top = entries(&bucket).remove(0);
+    let volume = entries(&top).into_iter().find(|path| path.is_dir()).expect("the volume's directory");
+    let objects = entries(&volume);
+    assert_eq!([mode(&top), mode(&volume), mode(&objects[0])], [0o700, 0o700, 0o600]);
+    // As an earlier release left it.
+    std::fs::set_permissions(&top, std::fs::Permissions::from_mode(0o755)).expect("changed");
+    for object in &objects {
+        std::fs::rename(object, object.with_extension("saved")).expect("moved");
+        assert!(std::process::Command::new("mkfifo").arg(object).status().expect("it runs").success());
+    }
+    cluster.start();
+    eventually(
+        30,
+        "the existing tier is private",
+        || if mode(&top) == 0o700 { Ok(()) } else { Err("it is not".into()) },
+    );
+
+    cluster.ok(&["pool", "set", "default", "--no-tier"]);
+    let mut guest = cluster.guest("vm1").await;
+    guest.write(16 * MIB, &content[..4096], 0).await.expect("a write");
+    eventually(90, "health reports the recall that hangs", || {
+        let health = cluster.run(&["health"]).stdout;
+        if health.contains("reads of cold data are blocked: no response") { Ok(()) } else { Err(health) }
+    });
+    cluster.ok(&["snapshot", "create", "vm1", "--name", "hung"]);
+    assert!(guest.read(16 * MIB, 4096).await.expect("a read") == content[..4096]);
+    drop(guest);
+    cluster.stop();
+
+    objects.iter().for_each(|object| std::fs::rename(object.with_extension("saved"), object).expect("moved"));
+    cluster.start();
+    assert!(cluster.guest("vm1").await.read(0, 12 * MIB).await.expect("a read") == content);
 }
