@@ -60,6 +60,10 @@ impl Objects for Lazy {
         Box::pin(async move { self.opened().await?.delete(names).await })
     }
 
+    fn remove_unfinished(&self, prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
+        Box::pin(async move { self.opened().await?.remove_unfinished(prefix).await })
+    }
+
     fn make_private(&self, prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move { self.opened().await?.make_private(prefix).await })
     }

@@ -73,6 +73,10 @@ pub trait Objects: Send + Sync + 'static {
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>>;
     /// Deletes objects; fine when there are none.
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>>;
+    /// Removes what writes below a prefix left behind when they were killed over a day ago. Returns the bytes freed.
+    fn remove_unfinished(&self, _prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
+        Box::pin(async { Ok(0) })
+    }
     /// Denies other local users access to the existing objects below a prefix. New objects are always private.
     fn make_private(&self, _prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async { Ok(()) })

@@ -12,6 +12,9 @@ use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::ErrorKind;
 
+/// No write of an object pauses for a day.
+const ABANDONED_AFTER_MILLIS: u64 = 24 * 3600 * 1000;
+
 pub(crate) struct Directory {
     env: Env,
     root: Arc<Path>,
@@ -77,6 +80,13 @@ impl Objects for Directory {
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
         let first = names.first().cloned().unwrap_or_default();
         self.run("delete", first, move |root, _, progress| files::delete(root, &names, progress))
+    }
+
+    fn remove_unfinished(&self, prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
+        let before = self.env.wall_millis().saturating_sub(ABANDONED_AFTER_MILLIS);
+        self.run("clean up", prefix, move |root, prefix, progress| {
+            files::remove_temporary(root, prefix, before, progress)
+        })
     }
 
     fn make_private(&self, prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {

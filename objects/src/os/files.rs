@@ -169,6 +169,20 @@ fn rename_under_lock(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Any error fails the list, because callers delete whatever no listed object refers to.
 pub(super) fn list(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec<Listed>> {
+    let mut files = files_below(root, prefix, progress)?;
+    files.retain(|file| !is_temporary(&file.name));
+    Ok(files)
+}
+
+/// Removes the temporary files that were last written before `before_millis`, and returns their size.
+pub(super) fn remove_temporary(root: &Path, prefix: &str, before_millis: u64, progress: &dyn Fn()) -> io::Result<u64> {
+    let mut files = files_below(root, prefix, progress)?;
+    files.retain(|file| is_temporary(&file.name) && file.written_at < before_millis);
+    let bytes = files.iter().map(|file| file.bytes).sum();
+    delete(root, &files.into_iter().map(|file| file.name).collect::<Vec<_>>(), progress).map(|()| bytes)
+}
+
+fn files_below(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec<Listed>> {
     let prefix = prefix.trim_end_matches('/');
     let mut pending = vec![if prefix.is_empty() { String::new() } else { format!("{prefix}/") }];
     let mut listed = Vec::new();
@@ -181,7 +195,7 @@ pub(super) fn list(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result
             let Some(metadata) = found(fs::metadata(entry.path()))? else { continue };
             if metadata.is_dir() {
                 pending.push(format!("{prefix}{name}/"));
-            } else if metadata.is_file() && !is_temporary(&name) {
+            } else if metadata.is_file() {
                 let written_at = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
                 let written_at = u64::try_from(written_at).unwrap_or(u64::MAX);
                 listed.push(Listed { name: format!("{prefix}{name}"), bytes: metadata.len(), written_at });
@@ -192,7 +206,7 @@ pub(super) fn list(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result
 }
 
 fn is_temporary(name: &str) -> bool {
-    name.split_once('#')
+    name.rsplit_once('#')
         .is_some_and(|(_, number)| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
@@ -248,6 +262,8 @@ mod tests {
             assert_eq!(fs::read(&path).unwrap(), winners);
         }
         assert_eq!(list(&root, "", &|| {}).unwrap().len(), 60, "temporary files are not listed");
+        let removed = |before_millis| remove_temporary(&root, "", before_millis, &|| {}).unwrap();
+        assert_eq!((removed(1), removed(u64::MAX), fs::read_dir(&root).unwrap().count()), (0, 3 * 60, 60));
         fs::remove_dir_all(root).unwrap();
     }
 
