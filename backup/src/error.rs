@@ -68,6 +68,9 @@ pub enum Error {
     /// The size of a volume is a multiple of its blocks', and a name is not longer than is stored.
     #[error("the backup format does not support the size or name of this volume")]
     SourceShape,
+    /// The definition of a guest is larger than the format allows.
+    #[error("the guest's definition is larger than 8 MiB")]
+    GuestTooLarge,
     /// The volume could not be written.
     #[error("cannot write the volume: {0}")]
     Target(io::Error),
@@ -83,14 +86,21 @@ impl Error {
             Self::NoRepository | Self::Unknown(_) | Self::BaseGone(_) => ErrorKind::NotFound,
             Self::PruneRuns | Self::GivenUp(_) => ErrorKind::Unavailable,
             Self::Source(error) | Self::Target(error) => xsan_env::error::kind(error),
-            Self::Place(_)
-            | Self::KeyNeeded
+            Self::Place(error) => error.kind(),
+            Self::KeyNeeded
             | Self::KeyWrong
             | Self::KeyUnused
             | Self::BaseOther(_)
+            | Self::GuestTooLarge
             | Self::SourceRange(_)
             | Self::SourceShape => ErrorKind::Invalid,
         }
+    }
+
+    /// Whether an object cannot be read because it is in an archive storage class.
+    #[must_use]
+    pub fn is_archived(&self) -> bool {
+        matches!(self, Self::Store(error) if error.is_archived())
     }
 
     /// For `map_err`: the object with this name has a fault.

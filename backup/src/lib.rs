@@ -2,12 +2,13 @@
 //!
 //! [`Place`] says where, [`Repository`] does everything: [`Repository::back_up`] from a [`Source`],
 //! [`Repository::restore`] to a [`Target`], [`Repository::verify`], [`Repository::prune`]. Reading order: `volume`,
-//! `repository`, `create`, `view`, `restore`, `verify`, `marks`, `prune`; below them, without I/O, `plan`, `index` and `format`.
+//! `repository`, `create`, `view`, `restore`, `verify`, `marks`, `prune`, `guests`; below them, without I/O, `plan`, `index` and `format`.
 #![forbid(unsafe_code)]
 
 mod create;
 mod error;
 mod format;
+mod guests;
 mod index;
 mod inventory;
 mod marks;
@@ -23,9 +24,11 @@ mod volume;
 pub use create::NewBackup;
 pub use error::Error;
 pub use format::Fault;
+pub use format::guest::{Consistency, GuestBackup, GuestDisk};
 pub use format::head::UserKey;
 pub use format::name::BackupId;
 pub use format::record::Backup;
+pub use guests::Guests;
 pub use plan::Change;
 pub use prune::{GIVEN_UP_AFTER, Pruned};
 pub use repository::{List, Repository};

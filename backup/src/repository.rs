@@ -27,6 +27,8 @@ pub struct Repository {
     /// Whether new packs are compressed.
     pub(crate) compress: bool,
     pub(crate) pack_blocks: u64,
+    /// The label of new backups.
+    pub(crate) label: Option<String>,
 }
 
 /// Backups that are there, and those that cannot be read.
@@ -70,7 +72,10 @@ impl Repository {
         };
         let key = match (head.encrypts, user) {
             (false, None) => head.open(),
-            (true, Some(user)) => env.blocking(move || head.unlock(&user)).await.ok_or(Error::KeyWrong)?,
+            (true, Some(user)) => {
+                let unlock = move || user.forms().iter().find_map(|form| head.unlock(form));
+                env.blocking(unlock).await.ok_or(Error::KeyWrong)?
+            }
             (true, None) => return Err(Error::KeyNeeded),
             // Whoever has the store could else have everything sent to him in the clear.
             (false, Some(_)) => return Err(Error::KeyUnused),
@@ -79,7 +84,31 @@ impl Repository {
     }
 
     fn with_key(env: Env, objects: Arc<dyn Objects>, key: RepositoryKey) -> Self {
-        Self { env, objects, key: Arc::new(key), compress: true, pack_blocks: PACK_BLOCKS }
+        Self { env, objects, key: Arc::new(key), compress: true, pack_blocks: PACK_BLOCKS, label: None }
+    }
+
+    /// The repository's random ID, as 32 hex digits.
+    #[must_use]
+    pub fn id(&self) -> String {
+        format!("{:032x}", self.key.id)
+    }
+
+    /// The same repository, with a label of at most 128 bytes for new backups.
+    #[must_use]
+    pub fn with_label(self, label: &str) -> Self {
+        Self { label: Some(label.to_owned()).filter(|label| !label.is_empty()), ..self }
+    }
+
+    /// Whether a delete has shown that the store keeps deleted objects as old versions.
+    #[must_use]
+    pub fn keeps_deleted(&self) -> bool {
+        self.objects.keeps_deleted()
+    }
+
+    /// The label of new backups.
+    #[must_use]
+    pub fn label(&self) -> Option<&str> {
+        self.label.as_deref()
     }
 
     /// The same, with backups that are not compressed: their sizes tell nothing of their content.

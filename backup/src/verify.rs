@@ -25,7 +25,7 @@ const RANGES_MAX: usize = 10_000;
 /// How much is looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Depth {
-    /// All objects are there in their full size, and the indexes are right.
+    /// All objects exist, have their full size and are not archived, and the indexes are intact.
     Quick,
     /// Every byte is read.
     Full,
@@ -173,13 +173,30 @@ impl Repository {
             report.objects.push(DamagedObject { name: format!("{}{more}", name::pack_stem(sender, first)), fault });
             bad.entry(sender).or_default().push(positions(first).start..positions(last).end);
         }
-        let there: BTreeMap<(BackupId, u32), u64> = needs.iter().flat_map(|need| listing.there(need)).collect();
+        let mut there: BTreeMap<(BackupId, u32), u64> = needs.iter().flat_map(|need| listing.there(need)).collect();
         report.packs = there.len();
+        for (sender, pack) in self.archived(&there).await? {
+            there.remove(&(sender, pack));
+            report.objects.push(DamagedObject { name: name::pack_stem(sender, pack), fault: Fault::Archived });
+            bad.entry(sender).or_default().push(positions(pack));
+        }
         if depth == Depth::Full {
             self.read_packs(&listing, there, &mut bad, report, on_progress).await?;
         }
         bad.values_mut().for_each(|ranges| ranges.sort_unstable_by_key(|range| range.start));
         Ok(bad)
+    }
+
+    /// The packs that a lifecycle rule has archived. They are listed like all others, so one byte of each is read.
+    async fn archived(&self, packs: &BTreeMap<(BackupId, u32), u64>) -> Result<Vec<(BackupId, u32)>, Error> {
+        let probes = stream::iter(packs.clone()).map(|((sender, pack), bytes)| async move {
+            match self.objects.get(name::pack(sender, pack, bytes), Some(0..1), 1).await.map_err(Error::from) {
+                Err(error) if error.is_archived() => Ok(Some((sender, pack))),
+                read => read.map(|_| None),
+            }
+        });
+        let probed: Vec<_> = probes.buffered(SMALL_AT_ONCE).try_collect().await?;
+        Ok(probed.into_iter().flatten().collect())
     }
 
     async fn read_packs(

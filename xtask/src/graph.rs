@@ -24,6 +24,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-tier", &["xsan-types", "xsan-env", "xsan-objects", "xsan-pool"]),
     ("xsan-api", &["xsan-types", "xsan-env", "xsan-placement", "raft-meta", "xsan-tier"]),
     ("xsan-virt", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
+    ("xsan-backup-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-backup", "xsan-api", "xsan-virt"]),
     ("xsan-cluster", &WITH_API),
     // These three do not know each other.
     ("xsan-control", &WITH_CLUSTER),
@@ -57,9 +58,9 @@ const COMPOSED: &[&str] = &[
 ];
 const WITH_API: [&str; 14] = with(COMPOSED, &["xsan-api"]);
 const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
-const DAEMON: [&str; 18] = with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage"]);
-const WITH_HOST: [&str; 20] = with(&DAEMON, &["xsan-host", "xsan-virt"]);
-const WITH_SIM: [&str; 22] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
+const DAEMON: [&str; 19] = with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
+const WITH_HOST: [&str; 21] = with(&DAEMON, &["xsan-host", "xsan-virt"]);
+const WITH_SIM: [&str; 23] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];

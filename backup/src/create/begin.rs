@@ -44,6 +44,7 @@ pub async fn begin(repository: &Repository, bytes: u64, new: NewBackup) -> Resul
         made_at: new.made_at.unwrap_or_else(|| repository.env.wall_millis()),
         base: new.base,
         sent_bytes: 0,
+        label: repository.label.clone(),
     };
     let tries = match earlier_tries(repository, &backup).await? {
         Tries::Complete(backup) => return Ok(Start::Complete(backup)),

@@ -47,7 +47,8 @@ impl Repository {
     ) -> Result<Backup, Error> {
         let blocks = source.bytes() / BLOCK_BYTES;
         let is_whole = source.bytes().is_multiple_of(BLOCK_BYTES) && blocks <= LBA_END;
-        if !is_whole || new.name.len() > TEXT_BYTES_MAX || new.snapshot.len() > TEXT_BYTES_MAX {
+        let longest = new.name.len().max(new.snapshot.len()).max(self.label.as_ref().map_or(0, String::len));
+        if !is_whole || longest > TEXT_BYTES_MAX {
             return Err(Error::SourceShape);
         }
         let begun = match begin::begin(self, source.bytes(), new).await? {

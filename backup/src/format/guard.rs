@@ -30,6 +30,8 @@ pub enum Kind {
     Root,
     /// Draft of a backup.
     Draft,
+    /// Record of a guest's backup.
+    Guest,
 }
 
 impl Kind {
@@ -39,6 +41,7 @@ impl Kind {
             Self::Part => *b"XBIX",
             Self::Root => *b"XBRT",
             Self::Draft => *b"XBDR",
+            Self::Guest => *b"XBGU",
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::codec::Reader;
 use super::guard::RepositoryKey;
-use super::{Fault, VERSION};
+use super::{Fault, VERSION, key_text};
 use argon2::{Algorithm, Argon2, Params, Version};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use std::fmt;
@@ -25,7 +25,7 @@ const PASSES: u32 = 3;
 const LANES: u32 = 1;
 
 /// What a user encrypts backups with: a passphrase, or the content of a file.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct UserKey(Vec<u8>);
 
 impl fmt::Debug for UserKey {
@@ -40,6 +40,23 @@ impl UserKey {
     pub fn new(bytes: &[u8]) -> Option<Self> {
         let end = bytes.iter().rposition(|byte| !b"\r\n".contains(byte))?;
         Some(Self(bytes[..=end].to_vec()))
+    }
+
+    /// Whether it has no text besides a byte order mark and white space.
+    #[must_use]
+    pub fn is_blank(&self) -> bool {
+        key_text::text(&self.0).is_some_and(|text| text.trim().is_empty())
+    }
+
+    /// This key, and then the same text as other editors save it.
+    pub(crate) fn forms(&self) -> Vec<Self> {
+        let mut forms = vec![self.clone()];
+        for form in key_text::forms(&self.0).iter().filter_map(|bytes| Self::new(bytes)) {
+            if !forms.contains(&form) {
+                forms.push(form);
+            }
+        }
+        forms
     }
 
     fn lock(&self, salt: &[u8; SALT_BYTES]) -> LessSafeKey {

@@ -2,7 +2,9 @@
 
 pub mod codec;
 pub mod guard;
+pub mod guest;
 pub mod head;
+pub mod key_text;
 pub mod name;
 pub mod pack;
 pub mod part;
@@ -37,4 +39,7 @@ pub enum Fault {
     /// There is no such object.
     #[error("the object is missing")]
     Missing,
+    /// It is in an archive storage class, such as Glacier.
+    #[error("the object is archived and cannot be read until it is retrieved")]
+    Archived,
 }

@@ -17,6 +17,8 @@ pub const INDEX: &str = "index/";
 pub const PRUNES: &str = "prunes/";
 /// Marks of damaged backups.
 pub const DAMAGED: &str = "damaged/";
+/// Guest records.
+pub const GUESTS: &str = "guests/";
 
 /// A backup's identity: random, drawn by the process that makes it, never used twice. Written as 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,6 +52,16 @@ pub fn root(id: BackupId) -> String {
 /// Name of its draft.
 pub fn draft(id: BackupId) -> String {
     format!("{DRAFTS}{id}")
+}
+
+/// Name of a guest record.
+pub fn guest(id: BackupId) -> String {
+    format!("{GUESTS}{id}")
+}
+
+/// The ID in the name of a guest record.
+pub fn parse_guest(name: &str) -> Option<BackupId> {
+    parse(name, GUESTS).filter(|(_, rest)| rest.is_empty()).map(|(id, _)| id)
 }
 
 /// All parts of the run that it wrote lie below.

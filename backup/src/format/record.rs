@@ -13,7 +13,7 @@ use xsan_types::{BLOCK_BYTES, ClusterId, VolumeId};
 const SUMMARY_BYTES: usize = 512;
 /// What must be read to know what a root is of.
 pub const SUMMARY_END: u64 = (HEADER_BYTES + SUMMARY_BYTES + TAG_BYTES) as u64;
-/// Longest name of a volume, and longest identity of a snapshot.
+/// The longest volume name, snapshot ID or label.
 pub const TEXT_BYTES_MAX: usize = 128;
 /// Longest record: a hundred thousand backups that have each sent something that is still needed, with gaps.
 pub const RECORD_BYTES_MAX: u64 = 64 << 20;
@@ -43,6 +43,8 @@ pub struct Backup {
     pub base: Option<BackupId>,
     /// Bytes that it added to the store, without those that an earlier try had sent.
     pub sent_bytes: u64,
+    /// The series that it belongs to, such as a schedule.
+    pub label: Option<String>,
 }
 
 /// Part of a run.
@@ -175,6 +177,8 @@ fn put_summary(backup: &Backup, into: &mut Vec<u8>) {
     into.extend_from_slice(&backup.base.map_or(0, |base| base.0).to_le_bytes());
     put_text(into, &backup.name);
     put_text(into, &backup.snapshot);
+    // An empty text equals the padding, which older releases write here and do not read.
+    put_text(into, backup.label.as_deref().unwrap_or_default());
     assert!(into.len() - start <= SUMMARY_BYTES, "texts are held against their bound first");
     into.resize(start + SUMMARY_BYTES, 0);
 }
@@ -195,7 +199,8 @@ fn summary(id: BackupId, bytes: &[u8]) -> Result<Root<Backup>, Fault> {
     }
     let base = Some(BackupId(reader.u128()?)).filter(|base| base.0 != 0);
     let (name, snapshot) = (reader.text()?, reader.text()?);
-    Ok(Root::Backup(Backup { id, cluster, volume, name, snapshot, bytes, made_at, base, sent_bytes }))
+    let label = Some(reader.text()?).filter(|label| !label.is_empty());
+    Ok(Root::Backup(Backup { id, cluster, volume, name, snapshot, bytes, made_at, base, sent_bytes, label }))
 }
 
 fn put_run(into: &mut Vec<u8>, run: &Run) {
@@ -291,6 +296,7 @@ mod tests {
             made_at: 1_766_000_000_000,
             base: Some(BackupId(4)),
             sent_bytes: 4711,
+            label: Some("nightly".into()),
         };
         let runs = vec![run(5, vec![need(5, &[(0, 0)]), need(2, &[(0, 2), (5, u32::MAX)])]), run(3, vec![])];
         Record { backup, runs, drafts: vec![BackupId(8)] }

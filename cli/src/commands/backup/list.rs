@@ -1,30 +1,37 @@
-//! `xsan backup list`, and how backups are shown and named.
+//! `xsan backup list`, and how backups are shown.
 
-use super::place::{KeyArgs, open, place, quoted};
-use crate::commands::{Failure, Output, output, refused};
+use super::place::{KeyArgs, read};
+use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use xsan_api::text::time_of;
-use xsan_backup::{Backup, List, Place};
+use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List};
+use xsan_backup_client::{Catalog, Place, parse_place, quoted, short_id};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct ListArgs {
     /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(value_parser = place)]
+    #[arg(value_parser = parse_place)]
     place: Place,
+    /// List only the backups of whole guests, which `xsan virt backup` creates.
+    #[arg(long)]
+    guests: bool,
     #[command(flatten)]
     key: KeyArgs,
 }
 
-/// A backup, as programs read it.
+/// The JSON form of a volume's backup. If it is unreadable, only `id` and `damage` are set.
 #[derive(Default, Serialize)]
 pub(super) struct BackupInfo {
     id: String,
-    /// Its volume's name; `None`: it is damaged, and nothing is known of it.
     volume: Option<String>,
+    /// Distinguishes volumes that had the same name.
+    volume_id: Option<u64>,
     cluster: Option<String>,
+    /// The schedule that created it.
+    label: Option<String>,
     made_at_millis: Option<u64>,
     size: Option<u64>,
     sent_bytes: Option<u64>,
@@ -37,23 +44,81 @@ impl BackupInfo {
         Self {
             id: backup.id.to_string(),
             volume: Some(backup.name.clone()),
+            volume_id: Some(backup.volume.0),
             cluster: Some(backup.cluster.to_string()),
+            label: backup.label.clone(),
             made_at_millis: Some(backup.made_at),
             size: Some(backup.bytes),
             sent_bytes: Some(backup.sent_bytes),
             damage: None,
         }
     }
+}
 
-    /// Enough of an identity to type.
-    pub fn short(backup: &Backup) -> String {
-        backup.id.to_string()[..8].to_owned()
+/// The JSON form of a guest's backup. If it is unreadable, only `id` and `damage` are set.
+#[derive(Default, Serialize)]
+pub(super) struct GuestInfo {
+    id: String,
+    guest: Option<String>,
+    cluster: Option<String>,
+    made_at_millis: Option<u64>,
+    consistency: Option<&'static str>,
+    disks: Vec<DiskInfo>,
+    /// The disks that are not in the backup.
+    skipped: Vec<String>,
+    damage: Option<String>,
+}
+
+#[derive(Serialize)]
+struct DiskInfo {
+    target: String,
+    volume: String,
+    backup: String,
+}
+
+impl GuestInfo {
+    pub fn of(guest: &GuestBackup) -> Self {
+        let disk = |disk: &GuestDisk| DiskInfo {
+            target: disk.target.clone(),
+            volume: disk.volume.clone(),
+            backup: disk.backup.to_string(),
+        };
+        Self {
+            id: guest.id.to_string(),
+            guest: Some(guest.name.clone()),
+            cluster: Some(guest.cluster.to_string()),
+            made_at_millis: Some(guest.made_at),
+            consistency: Some(consistency(guest)),
+            disks: guest.disks.iter().map(disk).collect(),
+            skipped: guest.skipped.clone(),
+            damage: None,
+        }
+    }
+}
+
+pub(super) fn consistency(guest: &GuestBackup) -> &'static str {
+    match guest.consistency {
+        Consistency::Crash => "crash-consistent",
+        Consistency::Frozen => "frozen",
+        Consistency::ShutOff => "shut-off",
     }
 }
 
 pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> {
-    let list = read(&args.place, &args.key).await?.1;
-    output::show(output, &infos(&list), || print(&list, &args.place));
+    let catalog = read(&args.place, &args.key).await?.1;
+    let has_guests = !catalog.guests.backups.is_empty() || !catalog.guests.damaged.is_empty();
+    if args.guests {
+        let text = || if has_guests { print_guests(&catalog) } else { output::put("no backups of guests") };
+        output::show(output, &guest_infos(&catalog), text);
+        return Ok(());
+    }
+    output::show(output, &infos(&catalog.list), || {
+        print(&catalog.list, &args.place);
+        if has_guests {
+            output::put("");
+            print_guests(&catalog);
+        }
+    });
     Ok(())
 }
 
@@ -70,16 +135,15 @@ fn print(list: &List, place: &Place) {
     }
 }
 
-/// Opens a repository and lists its backups.
-pub(super) async fn read(place: &Place, key: &KeyArgs) -> Result<(xsan_backup::Repository, List), Failure> {
-    let repository = open(place, key).await?;
-    let list = repository.list().await.map_err(|error| super::place::failure(place, &error))?;
-    Ok((repository, list))
+fn print_guests(catalog: &Catalog) {
+    guest_table(catalog, &catalog.guests.backups);
+    for (id, fault) in &catalog.guests.damaged {
+        output::put(&format!("guest backup {id} is unreadable: {fault}"));
+    }
 }
 
 fn infos(list: &List) -> Vec<BackupInfo> {
-    let damaged = list.damaged.iter();
-    let damaged = damaged.map(|(id, fault)| BackupInfo {
+    let damaged = list.damaged.iter().map(|(id, fault)| BackupInfo {
         id: id.to_string(),
         damage: Some(fault.to_string()),
         ..BackupInfo::default()
@@ -92,15 +156,34 @@ fn infos(list: &List) -> Vec<BackupInfo> {
     list.backups.iter().map(backup).chain(damaged).collect()
 }
 
-/// A column: its heading, whether it is shown, and what stands in it.
+fn guest_infos(catalog: &Catalog) -> Vec<GuestInfo> {
+    let damaged = catalog.guests.damaged.iter().map(|(id, fault)| GuestInfo {
+        id: id.to_string(),
+        damage: Some(fault.to_string()),
+        ..GuestInfo::default()
+    });
+    let guest = |guest: &GuestBackup| {
+        let damage = (!catalog.is_intact(guest)).then(|| "the backup of a disk is missing or damaged".to_owned());
+        GuestInfo { damage, ..GuestInfo::of(guest) }
+    };
+    catalog.guests.backups.iter().map(guest).chain(damaged).collect()
+}
+
+/// A column: its heading, whether it is shown, and its cells.
 type Column = (&'static str, bool, fn(&List, &Backup) -> String);
 
-/// Some backups of a list.
+/// Prints some backups of a list.
 pub(super) fn table<'a>(list: &List, backups: impl IntoIterator<Item = &'a Backup>) {
-    let columns: [Column; 7] = [
-        ("backup", true, |_, backup| BackupInfo::short(backup)),
+    let columns: [Column; 9] = [
+        ("backup", true, |_, backup| short_id(backup.id)),
         ("volume", true, |_, backup| backup.name.clone()),
-        ("cluster", has_namesakes(list), |_, backup| backup.cluster.to_string()[..8].to_owned()),
+        ("volume id", namesakes_differ(list, |backup| backup.volume), |_, backup| backup.volume.0.to_string()),
+        ("cluster", namesakes_differ(list, |backup| backup.cluster), |_, backup| {
+            backup.cluster.to_string()[..8].to_owned()
+        }),
+        ("schedule", list.backups.iter().any(|backup| backup.label.is_some()), |_, backup| {
+            backup.label.clone().unwrap_or_default()
+        }),
         ("created", true, |_, backup| time_of(backup.made_at)),
         ("size", true, |_, backup| format_bytes(backup.bytes)),
         ("sent", true, |_, backup| format_bytes(backup.sent_bytes)),
@@ -116,72 +199,26 @@ pub(super) fn table<'a>(list: &List, backups: impl IntoIterator<Item = &'a Backu
     output::table(&header, &numbers, backups.into_iter().map(row).collect());
 }
 
-/// Whether two clusters have a volume of one name.
-fn has_namesakes(list: &List) -> bool {
-    let mut clusters = BTreeMap::new();
-    list.backups.iter().any(|backup| *clusters.entry(&backup.name).or_insert(backup.cluster) != backup.cluster)
+/// Prints some backups of guests.
+pub(super) fn guest_table<'a>(catalog: &Catalog, guests: impl IntoIterator<Item = &'a GuestBackup>) {
+    let disk = |disk: &GuestDisk| {
+        let state = match catalog.disk(disk) {
+            None => " (missing)",
+            Some(backup) if catalog.list.marked.contains_key(&backup.id) => " (damaged)",
+            Some(_) => "",
+        };
+        format!("{}: {} {}{state}", disk.target, disk.volume, short_id(disk.backup))
+    };
+    let row = |guest: &GuestBackup| {
+        let skipped = guest.skipped.iter().map(|target| format!("{target}: not included"));
+        let disks = guest.disks.iter().map(disk).chain(skipped).collect::<Vec<_>>().join(", ");
+        vec![short_id(guest.id), guest.name.clone(), time_of(guest.made_at), consistency(guest).to_owned(), disks]
+    };
+    output::table(&["backup", "guest", "created", "consistency", "disks"], &[], guests.into_iter().map(row).collect());
 }
 
-/// The backup that somebody named: by its volume, which means the newest, or by how its identity begins.
-pub(super) fn find<'a>(list: &'a List, named: &str, place: &Place) -> Result<&'a Backup, Failure> {
-    let of_volume: Vec<&Backup> = list.backups.iter().filter(|backup| backup.name == named).collect();
-    let clusters: BTreeSet<_> = of_volume.iter().map(|backup| backup.cluster).collect();
-    if clusters.len() > 1 {
-        let text = format!("several clusters have backups of a volume named {named:?} in this repository");
-        return Err(Failure::Usage(text, Some(name_by_id(place))));
-    }
-    of_volume.last().map_or_else(|| by_id(list, named, place), |newest| Ok(newest))
-}
-
-/// The backup whose identity begins so.
-pub(super) fn by_id<'a>(list: &'a List, begin: &str, place: &Place) -> Result<&'a Backup, Failure> {
-    let begins_so = |backup: &&Backup| backup.id.to_string().starts_with(&begin.to_ascii_lowercase());
-    match list.backups.iter().filter(begins_so).collect::<Vec<_>>()[..] {
-        [one] => Ok(one),
-        [] => Err(refused("not_found", format!("there is no backup {begin:?} at {place}"), &name_by_id(place))),
-        _ => Err(Failure::Usage(
-            format!("several backup IDs begin with {begin:?}"),
-            Some("specify more characters of the ID".into()),
-        )),
-    }
-}
-
-fn name_by_id(place: &Place) -> String {
-    format!("run `xsan backup list {}` and specify the backup by its ID", quoted(place))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use xsan_backup::BackupId;
-    use xsan_types::{ClusterId, VolumeId};
-
-    fn backup(id: u128, name: &str, cluster: u128) -> Backup {
-        Backup {
-            id: BackupId(id << 96),
-            cluster: ClusterId(cluster),
-            volume: VolumeId(1),
-            name: name.into(),
-            snapshot: String::new(),
-            bytes: 0,
-            made_at: 0,
-            base: None,
-            sent_bytes: 0,
-        }
-    }
-
-    #[test]
-    fn a_backup_is_named_by_its_volume_or_by_how_its_id_begins() {
-        let backups = vec![backup(0xab10_0000, "vm1", 1), backup(0xab20_0000, "vm1", 1), backup(0xcd00_0000, "vm2", 2)];
-        let mut list = List { backups, ..List::default() };
-        let found = |list: &List, named| find(list, named, &Place::Directory("/x".into())).ok().map(BackupInfo::short);
-        assert_eq!(found(&list, "vm1").as_deref(), Some("ab200000"), "the newest");
-        assert_eq!(found(&list, "AB1").as_deref(), Some("ab100000"));
-        assert_eq!(found(&list, "ab"), None, "two begin so");
-        assert_eq!(found(&list, "vm3"), None);
-        assert!(!has_namesakes(&list));
-        list.backups.push(backup(1, "vm1", 2));
-        assert_eq!(found(&list, "vm1"), None, "of which cluster?");
-        assert!(has_namesakes(&list), "so the list must tell");
-    }
+/// Whether two backups with the same volume name differ in `property`.
+fn namesakes_differ<T: Copy + Eq>(list: &List, property: fn(&Backup) -> T) -> bool {
+    let mut first = BTreeMap::new();
+    list.backups.iter().any(|backup| *first.entry(&backup.name).or_insert(property(backup)) != property(backup))
 }

@@ -1,36 +1,32 @@
 //! `xsan backup …`: volumes go to a repository outside of the cluster, and come back (docs/use/backups.md).
 //!
-//! `xsan-backup` does the work. Here are its two ends, a snapshot that is read ([`source`]) and a volume that is filled
-//! ([`restore`]), and the choice of what a backup builds upon ([`create`]).
+//! The work is done by `xsan_backup_client`.
 
 mod create;
-mod leftovers;
 mod list;
-mod lock;
 mod place;
 mod prune;
 mod restore;
-mod snapshots;
-mod source;
 mod verify;
 
 use super::image::Progress;
-use super::{Failure, Output};
+use super::{Failure, Output, output};
 use clap::Subcommand;
-use rustix::fs::Mode;
-use rustix::process::umask;
+use std::io::IsTerminal;
 use std::sync::Arc;
 use xsan_api::client::Client;
-use xsan_backup::OnProgress;
+use xsan_backup_client::Observer;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum BackupCommand {
     /// Back up a volume while it is in use. Backups after the first are incremental.
     #[command(after_help = "Examples:
   xsan backup create vm1 --to /mnt/nas/xsan
+  xsan backup create vm1 --with data1 --to /mnt/nas/xsan     # two volumes from one instant
+  xsan backup create vm1@monday --to /mnt/nas/xsan           # an existing snapshot
   xsan backup create vm1 --to s3://bucket/xsan --key-file /etc/xsan/backup.key
 
-For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For a server other than Amazon's, also set AWS_ENDPOINT_URL.")]
+For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, or use an AWS profile. For a server other than Amazon's, also set AWS_ENDPOINT_URL.")]
     Create(create::CreateArgs),
     /// List backups.
     List(list::ListArgs),
@@ -48,7 +44,7 @@ For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For a serve
   xsan backup prune /mnt/nas/xsan --keep 3 --daily 7 --weekly 8
   xsan backup prune /mnt/nas/xsan 3f9c2a10                        # the backup with this ID
 
-The newest backup of each volume is kept unless you specify its ID.")]
+The newest backup of each volume and guest is kept unless you specify its ID.")]
     Prune(prune::PruneArgs),
 }
 
@@ -58,8 +54,6 @@ pub(super) async fn run(
     command: BackupCommand,
     output: Output,
 ) -> Result<(), Failure> {
-    // Without a key, whoever may read what is written to a directory reads the disks of guests.
-    umask(Mode::from_raw_mode(0o077));
     match command {
         BackupCommand::Create(args) => create::create(&client?, args, output).await,
         BackupCommand::List(args) => list::list(args, output).await,
@@ -69,9 +63,12 @@ pub(super) async fn run(
     }
 }
 
-/// A progress bar, and the callback that updates it.
-fn progress() -> (Arc<Progress>, OnProgress) {
+/// A progress bar, and an observer that updates it and prints notices.
+fn observer() -> (Arc<Progress>, Observer) {
     let progress = Arc::new(Progress::new(0));
     let shown = Arc::clone(&progress);
-    (progress, Arc::new(move |now| shown.set(now.done, now.total)))
+    // A notice replaces the progress bar's line.
+    let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
+    let observer = Observer::new(move |text| output::remark(&format!("{clear}{text}")));
+    (progress, observer.with_progress(Arc::new(move |now| shown.set(now.done, now.total))))
 }

@@ -1,17 +1,17 @@
 //! `xsan backup prune`.
 
-use super::leftovers;
-use super::list::{by_id, read, table};
-use super::place::{KeyArgs, failure, place, quoted};
+use super::list::{guest_table, table};
+use super::place::{KeyArgs, locate};
 use crate::commands::arguments::{count, name};
 use crate::commands::consent::confirm;
 use crate::commands::{Failure, Output, output, refused};
 use clap::Args;
 use raft_meta::Schedule;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use xsan_api::text::counted;
-use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, List, Place, Pruned};
+use xsan_backup::{Backup, BackupId, List, Place, Pruned};
+use xsan_backup_client::{Prune, PruneOptions, Retain, parse_place, quoted};
 use xsan_cluster::schedule::kept;
 use xsan_env::quote;
 use xsan_types::format_bytes;
@@ -19,12 +19,12 @@ use xsan_types::format_bytes;
 #[derive(Debug, Args)]
 pub(in crate::commands) struct PruneArgs {
     /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(value_parser = place)]
+    #[arg(value_parser = parse_place)]
     place: Place,
-    /// IDs of backups to delete, regardless of the retention options.
+    /// IDs of backups to delete, regardless of the retention options. The ID of a guest's backup includes its disks.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
-    /// Keep this many of the newest backups of each volume.
+    /// Keep this many of the newest backups of each volume and guest.
     #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
     keep: Option<u32>,
     /// Also keep the last backup of each day, for this many days.
@@ -47,7 +47,10 @@ pub(in crate::commands) struct PruneArgs {
 #[derive(Serialize)]
 struct Done {
     deleted: Vec<String>,
+    deleted_guests: Vec<String>,
     freed_bytes: u64,
+    /// The bytes of deleted objects that the bucket keeps as old versions.
+    retained_bytes: u64,
     /// Backups that were never completed, and were given up.
     given_up: usize,
     /// Backups that are in progress or can be resumed.
@@ -57,39 +60,42 @@ struct Done {
 }
 
 pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure> {
-    let (repository, mut list) = read(&args.place, &args.key).await?;
-    let lacking = repository.lacking().await.map_err(|error| failure(&args.place, &error))?;
-    list.marked.extend(lacking.into_iter().map(|id| (id, Depth::Quick)));
-    let of_it = |backup: &&Backup| args.volume.as_ref().is_none_or(|name| backup.name == *name);
-    let backups: Vec<&Backup> = list.backups.iter().filter(of_it).collect();
-    if let Some(name) = args.volume.as_ref().filter(|_| backups.is_empty()) {
+    let store = locate(&args.place, &args.key).await?.open().await?;
+    let filter = |backup: &Backup| args.volume.as_ref().is_none_or(|name| backup.name == *name);
+    let retain = rule(&args).map(|rule| move |made| kept(&rule, made));
+    let retain = retain.as_ref().map(|retain| retain as Retain<'_>);
+    let options = PruneOptions { retain, filter: Some(&filter), ids: &args.backups, unreadable: true };
+    let prune = Prune::plan(&store, &options).await?;
+    let list = &prune.catalog.list;
+    if let Some(name) = args.volume.as_ref().filter(|_| !list.backups.iter().any(filter)) {
         let text = format!("there is no backup of volume {name} at {}", args.place);
         let next = format!("list the backups with `xsan backup list {}`", quoted(&args.place));
         return Err(refused("not_found", text, &next));
     }
-    let mut ids = rule(&args).map_or_else(BTreeSet::new, |rule| outdated(&backups, &list.marked, &rule));
-    for named in &args.backups {
-        ids.insert(by_id(&list, named, &args.place)?.id);
-    }
-    let going = list.backups.iter().filter(|backup| ids.contains(&backup.id));
-    // Nobody knows what these need, so nothing could be deleted while they are there.
-    let lost = list.damaged.iter().map(|(id, _)| *id);
-    let ids: Vec<BackupId> = going.clone().map(|backup| backup.id).chain(lost).collect();
-    if !ids.is_empty() {
+    if !prune.backups.is_empty() || !prune.guests.is_empty() {
         if !args.yes && output == Output::Text {
-            table(&list, going);
+            table(list, list.backups.iter().filter(|backup| prune.backups.contains(&backup.id)));
+            if !prune.guests.is_empty() {
+                let guests = prune.catalog.guests.backups.iter();
+                guest_table(&prune.catalog, guests.filter(|guest| prune.guests.contains(&guest.id)));
+            }
         }
         let lost = if list.damaged.is_empty() { "" } else { ", including the unreadable ones" };
-        confirm(args.yes, &format!("Delete {}{lost}? This cannot be undone.", counted(ids.len(), "backup")))?;
+        confirm(args.yes, &format!("Delete {}{lost}? This cannot be undone.", count_of(&prune)))?;
     }
-    let mut pruned = repository.prune(&ids, GIVEN_UP_AFTER).await.map_err(|error| failure(&args.place, &error))?;
-    if let Place::Directory(path) = &args.place {
-        pruned.bytes += leftovers::remove(path);
-    }
-    let staying = backups.into_iter().filter(|backup| !ids.contains(&backup.id)).collect::<Vec<_>>();
-    let damaged = warn_of_damage(&staying, &list, &args.place);
-    print(&ids, pruned, damaged, output);
+    let pruned = prune.run(&store).await.map_err(|error| store.error(&error))?;
+    let staying: Vec<_> = list.backups.iter().filter(|one| filter(one) && !prune.backups.contains(&one.id)).collect();
+    print(&prune, pruned, store.repository.keeps_deleted(), warn_of_damage(&staying, list, &args.place), output);
     Ok(())
+}
+
+fn count_of(prune: &Prune) -> String {
+    let backups = counted(prune.backups.len(), "backup");
+    if prune.guests.is_empty() {
+        backups
+    } else {
+        format!("{backups} and {}", counted(prune.guests.len(), "guest backup"))
+    }
 }
 
 /// `None`: nothing was said, so all stay.
@@ -102,21 +108,6 @@ fn rule(args: &PruneArgs) -> Option<Schedule> {
         daily: args.daily.unwrap_or(0),
         weekly: args.weekly.unwrap_or(0),
     })
-}
-
-/// What a rule does not keep, volume by volume. Damaged backups take no sound one's place: the rule is asked about the
-/// sound ones alone, and about all.
-fn outdated(backups: &[&Backup], damaged: &BTreeMap<BackupId, Depth>, rule: &Schedule) -> BTreeSet<BackupId> {
-    let mut volumes: BTreeMap<_, Vec<(u64, BackupId)>> = BTreeMap::new();
-    for backup in backups {
-        let made = (backup.made_at, backup.id);
-        volumes.entry((backup.cluster, backup.volume, false)).or_default().push(made);
-        if !damaged.contains_key(&backup.id) {
-            volumes.entry((backup.cluster, backup.volume, true)).or_default().push(made);
-        }
-    }
-    let kept: BTreeSet<BackupId> = volumes.into_values().flat_map(|made| kept(rule, made)).collect();
-    backups.iter().map(|backup| backup.id).filter(|id| !kept.contains(id)).collect()
 }
 
 /// Says which of the backups that stay are damaged, and of which volumes there is no sound one; answers the ids.
@@ -138,14 +129,22 @@ fn warn_of_damage(staying: &[&Backup], list: &List, place: &Place) -> Vec<String
     damaged.iter().map(|backup| backup.id.to_string()).collect()
 }
 
-fn print(deleted: &[BackupId], pruned: Pruned, damaged: Vec<String>, output: Output) {
+fn print(prune: &Prune, pruned: Pruned, keeps_deleted: bool, damaged: Vec<String>, output: Output) {
     let Pruned { bytes, given_up, unfinished, .. } = pruned;
-    let deleted_ids = deleted.iter().map(BackupId::to_string).collect();
-    let done = Done { deleted: deleted_ids, freed_bytes: bytes, given_up, unfinished, damaged };
+    let [deleted, deleted_guests] =
+        [&prune.backups, &prune.guests].map(|ids| ids.iter().map(BackupId::to_string).collect());
+    let (freed_bytes, retained_bytes) = if keeps_deleted { (0, bytes) } else { (bytes, 0) };
+    let done = Done { deleted, deleted_guests, freed_bytes, retained_bytes, given_up, unfinished, damaged };
     let more = match unfinished {
         0 => String::new(),
         unfinished => format!("; {unfinished} in progress or resumable"),
     };
-    let text = format!("{} deleted, {} freed{more}", counted(deleted.len(), "backup"), format_bytes(bytes));
+    let bytes = format_bytes(bytes);
+    let space = if keeps_deleted {
+        format!("; the bucket keeps {bytes} as old versions until a lifecycle rule expires them")
+    } else {
+        format!(", {bytes} freed")
+    };
+    let text = format!("{} deleted{space}{more}", count_of(prune));
     output::done(output, &done, &text);
 }

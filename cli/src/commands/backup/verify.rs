@@ -1,26 +1,28 @@
 //! `xsan backup verify`.
 
-use super::list::{find, read};
-use super::place::{KeyArgs, failure, place, quoted};
-use super::progress;
+use super::observer;
+use super::place::{KeyArgs, read};
 use crate::commands::output::{self, line};
 use crate::commands::{Failure, Output};
 use clap::Args;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use xsan_api::text::counted;
-use xsan_backup::{BackupId, DamagedBackup, Depth, List, Place, Report};
+use xsan_backup::{BackupId, DamagedBackup, Depth, Fault, GuestBackup, List, Place, Report};
+use xsan_backup_client::{Catalog, parse_place, quoted};
 use xsan_env::quote;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct VerifyArgs {
     /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(value_parser = place)]
+    #[arg(value_parser = parse_place)]
     place: Place,
-    /// Verify only these backups: IDs, or volume names for the newest backup of a volume.
+    /// Verify only these backups: IDs, or the name of a volume or guest for its newest backup.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
-    /// Read every byte. By default, only the indexes are read and other objects are checked for presence and size.
+    /// Read every byte. By default, only the indexes are read and other objects are checked for presence, size and
+    /// readability.
     #[arg(long)]
     full: bool,
     #[command(flatten)]
@@ -34,7 +36,10 @@ struct Found {
     damaged: Vec<Damaged>,
     /// Those that were damaged when every byte was read. This look cannot tell whether they still are.
     damaged_before: Vec<String>,
+    damaged_guests: Vec<DamagedGuest>,
     objects: Vec<Object>,
+    /// How many of `objects` are in an archive storage class.
+    archived_objects: usize,
 }
 
 #[derive(Serialize)]
@@ -52,27 +57,49 @@ struct Object {
     fault: String,
 }
 
+/// A guest's backup that cannot be restored completely.
+#[derive(Serialize)]
+struct DamagedGuest {
+    id: String,
+    guest: Option<String>,
+    damage: String,
+}
+
 pub(super) async fn verify(args: VerifyArgs, output: Output) -> Result<(), Failure> {
-    let place = &args.place;
-    let (repository, list) = read(place, &args.key).await?;
-    let named = args.backups.iter().map(|named| find(&list, named, place).map(|backup| backup.id));
-    let only = if args.backups.is_empty() { None } else { Some(named.collect::<Result<_, _>>()?) };
+    let (store, catalog) = read(&args.place, &args.key).await?;
+    let (mut volumes, mut guests) = (BTreeSet::new(), Vec::new());
+    for named in &args.backups {
+        let guest = catalog.guest(named).ok();
+        // A guest and its volume often have the same name.
+        match catalog.volume(named) {
+            Ok(backup) => volumes.extend([backup.id]),
+            Err(error) if guest.is_none() => return Err(error.into()),
+            Err(_) => {}
+        }
+        volumes.extend(guest.iter().flat_map(|guest| &guest.disks).filter_map(|disk| Some(catalog.disk(disk)?.id)));
+        guests.extend(guest.map(|guest| guest.id));
+    }
+    let is_all = args.backups.is_empty();
     let depth = if args.full { Depth::Full } else { Depth::Quick };
-    let (progress, on_progress) = progress();
-    let report = progress.during(repository.verify(depth, only, on_progress)).await;
-    let report = report.map_err(|error| failure(place, &error))?;
-    if let Err(error) = repository.remember(depth, &report).await {
+    let (progress, observer) = observer();
+    let report = progress.during(store.repository.verify(depth, (!is_all).then_some(volumes), observer.progress()));
+    let report = report.await.map_err(|error| store.error(&error))?;
+    if let Err(error) = store.repository.remember(depth, &report).await {
         let text = "cannot record the result in the repository, so `create` and `prune` will not use it";
         output::remark(&format!("warning: {text}: {error}"));
     }
-    let found = found(&report, &list, depth);
+    let mut found = found(&report, &catalog.list, depth);
+    found.damaged_guests = damaged_guests(&catalog, &report, |id| is_all || guests.contains(&id));
     output::show(output, &found, || print(&found, &args));
     if found.is_nothing() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
 impl Found {
     fn is_nothing(&self) -> bool {
-        self.damaged.is_empty() && self.damaged_before.is_empty() && self.objects.is_empty()
+        self.damaged.is_empty()
+            && self.damaged_before.is_empty()
+            && self.damaged_guests.is_empty()
+            && self.objects.is_empty()
     }
 }
 
@@ -90,8 +117,23 @@ fn found(report: &Report, list: &List, depth: Depth) -> Found {
         backups: report.backups,
         damaged: report.damaged.iter().map(damaged).collect(),
         damaged_before: before.map(BackupId::to_string).collect(),
+        damaged_guests: Vec::new(),
         objects: report.objects.iter().map(object).collect(),
+        archived_objects: report.objects.iter().filter(|object| object.fault == Fault::Archived).count(),
     }
+}
+
+fn damaged_guests(catalog: &Catalog, report: &Report, is_wanted: impl Fn(BackupId) -> bool) -> Vec<DamagedGuest> {
+    let incomplete = |guest: &GuestBackup| {
+        let disk = guest.disks.iter().find(|disk| !report.sound.contains(&disk.backup))?;
+        let state = if catalog.disk(disk).is_some() { "damaged" } else { "missing" };
+        let damage = format!("the backup of disk {} (volume {}) is {state}", disk.target, disk.volume);
+        Some(DamagedGuest { id: guest.id.to_string(), guest: Some(guest.name.clone()), damage })
+    };
+    let unreadable = catalog.guests.damaged.iter().filter(|(id, _)| is_wanted(*id));
+    let unreadable =
+        unreadable.map(|(id, fault)| DamagedGuest { id: id.to_string(), guest: None, damage: fault.to_string() });
+    catalog.guests.backups.iter().filter(|guest| is_wanted(guest.id)).filter_map(incomplete).chain(unreadable).collect()
 }
 
 fn print(found: &Found, args: &VerifyArgs) {
@@ -107,6 +149,9 @@ fn print(found: &Found, args: &VerifyArgs) {
             continue;
         };
         line!("backup {id} of volume {volume} is damaged: {} cannot be read", format_bytes(*lost_bytes));
+        if found.archived_objects == found.objects.len() {
+            continue;
+        }
         let volume = quote::shell(volume);
         line!("  create a new full backup: xsan backup create {volume} --to {place} --whole");
         line!("  restore the intact data: xsan backup restore {id} NEW-VOLUME --from {place} --skip-damaged");
@@ -115,6 +160,18 @@ fn print(found: &Found, args: &VerifyArgs) {
         let id = &id[..8];
         line!("backup {id} was found damaged by an earlier full verification");
         line!("  check it again: xsan backup verify {place} {id} --full");
+    }
+    for DamagedGuest { id, guest, damage } in &found.damaged_guests {
+        let (id, of) =
+            (&id[..8], guest.as_ref().map_or_else(|| "an unknown guest".into(), |name| format!("guest {name}")));
+        line!("backup {id} of {of} cannot be restored completely: {damage}");
+        if found.archived_objects == 0 {
+            line!("  when you no longer need it, delete it: xsan backup prune {place} {id}");
+        }
+    }
+    if found.archived_objects > 0 {
+        line!("the bucket has archived {}", counted(found.archived_objects, "object"));
+        line!("  retrieve them from the archive, exclude the repository from the lifecycle rule, and verify again");
     }
     if found.is_nothing() {
         let how = if args.full { "every byte was read" } else { "all objects are present; --full reads every byte" };

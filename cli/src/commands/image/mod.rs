@@ -5,7 +5,7 @@ mod hangup;
 mod progress;
 
 pub(super) use self::progress::Progress;
-pub(super) use xsan_virt::image::{Disk, Piece, Target, connect, of_volume, open, undo};
+pub(super) use xsan_virt::image::{Disk, of_volume, open, undo};
 
 use super::arguments::{name, size, snapshot_name};
 use super::serve::Signals;

@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 /// No write of an object takes so long.
 const LEFT_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// Where objects lie in a repository. What people keep beside them is left alone.
-const FOLDERS: [&str; 6] = ["packs", "index", "drafts", "backups", "prunes", "damaged"];
+const FOLDERS: [&str; 7] = ["packs", "index", "drafts", "backups", "prunes", "damaged", "guests"];
 
 /// Removes them from a repository; answers how many bytes they had. What cannot be removed stays for the next time.
-pub(super) fn remove(repository: &Path) -> u64 {
+pub fn remove(repository: &Path) -> u64 {
     FOLDERS.iter().map(|folder| remove_below(&repository.join(folder))).sum()
 }
 

@@ -1,0 +1,141 @@
+//! A backup on request: it locks the volumes, completes interrupted backups, and manages its own snapshots.
+
+use crate::lock::BackupLock;
+use crate::transfer::{Transfer, cluster_id};
+use crate::{Error, Location, Observer, Store, error, short_id, snapshots};
+use xsan_api::client::Client;
+use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, SnapshotInfo};
+use xsan_backup::Backup;
+use xsan_types::ErrorKind::NotFound;
+
+/// What to back up.
+#[derive(Clone, Debug, Default)]
+pub struct CreateOptions {
+    /// The volumes. Without `snapshot`, they are snapshotted at one instant.
+    pub volumes: Vec<String>,
+    /// The name of a snapshot that each volume has. No snapshot is created or deleted then.
+    pub snapshot: Option<String>,
+    /// Create full backups, which do not depend on earlier ones.
+    pub whole: bool,
+}
+
+/// Creates one backup of each volume, and the repository if this is its first backup.
+pub async fn create(
+    client: &Client,
+    location: &Location,
+    options: &CreateOptions,
+    observer: &Observer,
+) -> Result<Vec<Backup>, Error> {
+    let (status, volumes) = (client.status().await?, &options.volumes);
+    let Some(name) = &options.snapshot else {
+        let mut run = Run::begin(client, location, status, volumes, observer).await?;
+        run.complete_interrupted().await?;
+        let name = run.snapshot().await?;
+        return run.finish(&name, options.whole).await;
+    };
+    volumes.iter().try_for_each(|volume| status.volume(volume).map(drop))?;
+    // A misspelled name must not create a repository.
+    named(client, volumes, name).await?;
+    Run::begin(client, location, status, volumes, observer).await?.back_up(name, options.whole).await
+}
+
+async fn named(client: &Client, volumes: &[String], name: &str) -> Result<Vec<SnapshotInfo>, Error> {
+    let all = snapshots::list(client).await?;
+    volumes.iter().map(|volume| snapshots::find(&all, volume, name).cloned()).collect()
+}
+
+/// The backup of a group of volumes, in steps, so that a guest is frozen only for [`Run::snapshot`].
+pub(crate) struct Run<'a> {
+    pub transfer: Transfer<'a>,
+    volumes: Vec<String>,
+    /// The snapshots that earlier backups of these volumes to this place have created, oldest first.
+    earlier: Vec<SnapshotInfo>,
+    _locks: Vec<BackupLock>,
+}
+
+impl<'a> Run<'a> {
+    pub async fn begin(
+        client: &'a Client,
+        location: &Location,
+        status: ClusterStatus,
+        names: &[String],
+        observer: &'a Observer,
+    ) -> Result<Self, Error> {
+        let (mut volumes, mut locks) = (Vec::new(), Vec::new());
+        for name in names {
+            if !volumes.contains(name) {
+                locks.push(BackupLock::acquire(cluster_id(&status)?, status.volume(name)?, &location.place)?);
+                volumes.push(name.clone());
+            }
+        }
+        let (mut earlier, prefix) = (snapshots::list(client).await?, snapshots::prefix(&location.place));
+        earlier.retain(|snapshot| snapshot.name.starts_with(&prefix));
+        let store = open(location, earlier.last(), observer).await?;
+        earlier.retain(|snapshot| volumes.contains(&snapshot.volume));
+        Ok(Self { transfer: Transfer::new(client, store, status, observer).await?, volumes, earlier, _locks: locks })
+    }
+
+    /// Backs up the snapshots that are newer than the last backup of their volume. Interrupted runs have left them.
+    pub async fn complete_interrupted(&mut self) -> Result<(), Error> {
+        for volume in &self.volumes {
+            let own: Vec<&SnapshotInfo> = self.earlier.iter().filter(|snapshot| snapshot.volume == *volume).collect();
+            let last_done = own.iter().rposition(|snapshot| !self.transfer.backups_of(snapshot).is_empty());
+            for snapshot in &own[last_done.map_or(0, |last| last + 1)..] {
+                let backup = self.transfer.back_up(snapshot, false).await?;
+                self.transfer.observer.notice(&format!("completed the interrupted backup {}", short_id(backup.id)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Snapshots all volumes at one instant, and returns the name.
+    pub async fn snapshot(&self) -> Result<String, Error> {
+        let Store { place, env, .. } = &self.transfer.store;
+        let name = snapshots::next_name(place, env.wall_millis(), &self.earlier);
+        let request = CreateSnapshot { volumes: self.volumes.clone(), name: Some(name), lock_seconds: 0 };
+        let created: CreatedSnapshot = self.transfer.client.post("/v1/snapshots", &request).await?;
+        Ok(created.name)
+    }
+
+    /// Backs up the result of [`Run::snapshot`], and deletes the earlier snapshots, which it replaces as the base.
+    pub async fn finish(&mut self, name: &str, whole: bool) -> Result<Vec<Backup>, Error> {
+        let backups = self.back_up(name, whole).await?;
+        for snapshot in &self.earlier {
+            snapshots::delete(self.transfer.client, snapshot, self.transfer.observer).await;
+        }
+        Ok(backups)
+    }
+
+    async fn back_up(&mut self, name: &str, whole: bool) -> Result<Vec<Backup>, Error> {
+        let snapshots = named(self.transfer.client, &self.volumes, name).await?;
+        self.transfer.back_up_all(&snapshots, whole).await.map_err(|cause| match cause {
+            Error::Refused(mut refusal) => {
+                refusal.message.push_str("; the next run resumes this backup");
+                refusal.into()
+            }
+            other => other,
+        })
+    }
+}
+
+/// Opens or creates the repository. `earlier` is a snapshot for this place, which shows that it has had one.
+async fn open(location: &Location, earlier: Option<&SnapshotInfo>, observer: &Observer) -> Result<Store, Error> {
+    let place = &location.place;
+    match (location.find().await?, earlier) {
+        (Some(store), _) => Ok(store),
+        (None, None) => {
+            let store = location.create().await?;
+            observer.notice(&format!("this is the first backup at {place}"));
+            Ok(store)
+        }
+        (None, Some(SnapshotInfo { volume, name, .. })) => {
+            let text = format!(
+                "the repository at {place} had backups but is now missing; check the location and that it is mounted"
+            );
+            let next = format!(
+                "if the repository is permanently lost, run `xsan snapshot delete {volume}@{name}` and delete its other snapshots too"
+            );
+            Err(error(NotFound, text, &next))
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Backups of a cluster's volumes and guests (docs/use/backups.md).
+//!
+//! `xsan-backup` implements the repository. This crate connects it to a daemon, through the admin API and NBD, and prints
+//! nothing. Dropping any of its futures is safe: the next backup resumes an interrupted one.
+#![forbid(unsafe_code)]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses this host's files and processes")]
+
+mod create;
+mod leftovers;
+mod lock;
+mod maps;
+mod observer;
+mod prune;
+mod restore;
+mod select;
+mod snapshots;
+mod source;
+mod store;
+mod transfer;
+
+pub use create::{CreateOptions, create};
+pub use observer::Observer;
+pub use prune::{Filter, Prune, PruneOptions, Retain};
+pub use restore::Restore;
+pub use select::{Catalog, short_id};
+pub use store::{Location, Store, parse_place, quoted, read_key};
+pub use transfer::back_up_snapshots;
+pub use xsan_backup::{Backup, BackupId, Place, Progress, UserKey};
+
+/// Failures of the repository are reported in the same form as the daemon's refusals (docs/errors.md).
+pub type Error = xsan_api::client::ClientError;
+
+/// `next_step` is empty if there is no advice.
+fn error(kind: xsan_types::ErrorKind, message: impl Into<String>, next_step: &str) -> Error {
+    xsan_api::ApiError::new(kind, message, next_step).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use xsan_api::client::Client;
+
+    #[test]
+    fn the_daemon_can_spawn_backups_and_prunes() {
+        fn is_send(_: impl Send) {}
+        let _ = |client: &Client, location: &Location, store: &Store, observer: &Observer, prune: &Prune| {
+            is_send(location.create());
+            is_send(back_up_snapshots(client, store, &[], observer));
+            is_send(Prune::plan(store, &PruneOptions::default()));
+            is_send(prune.run(store));
+        };
+    }
+}

@@ -1,0 +1,151 @@
+//! Decides which backups a retention rule deletes, and deletes them.
+
+use crate::{Catalog, Error, Store, leftovers};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Place, Pruned};
+
+/// A retention rule. It receives the times and IDs of a series of backups, and returns those to keep.
+pub type Retain<'a> = &'a (dyn Fn(Vec<(u64, BackupId)>) -> BTreeSet<BackupId> + Sync);
+/// Selects backups.
+pub type Filter<'a> = &'a (dyn Fn(&Backup) -> bool + Sync);
+
+/// What to delete. By default, only data that no backup needs.
+#[derive(Clone, Copy, Default)]
+pub struct PruneOptions<'a> {
+    /// Applied to the backups of each volume and label, and to those of each guest. A backup stays if either keeps it.
+    pub retain: Option<Retain<'a>>,
+    /// The backups that the rule may delete; `None`: all.
+    pub filter: Option<Filter<'a>>,
+    /// The starts of the IDs of backups to delete regardless of the rule. A guest's backup includes its disks.
+    pub ids: &'a [String],
+    /// Also delete backups with an unreadable root. While one exists, a prune fails, because its needs are unknown.
+    pub unreadable: bool,
+}
+
+/// What a prune will delete.
+#[derive(Debug)]
+pub struct Prune {
+    /// All backups. Those that lack an object are marked as damaged.
+    pub catalog: Catalog,
+    /// The backups of volumes to delete, oldest first, and then the unreadable ones.
+    pub backups: Vec<BackupId>,
+    /// The guest records to delete: those that were named, lose a disk, or have none left.
+    pub guests: Vec<BackupId>,
+}
+
+impl Prune {
+    /// Reads the repository and changes nothing.
+    pub async fn plan(store: &Store, options: &PruneOptions<'_>) -> Result<Self, Error> {
+        let mut catalog = Catalog::read(store).await?;
+        let lacking = store.repository.lacking().await.map_err(|cause| store.error(&cause))?;
+        catalog.list.marked.extend(lacking.into_iter().map(|id| (id, Depth::Quick)));
+        Self::of(catalog, options)
+    }
+
+    fn of(catalog: Catalog, options: &PruneOptions<'_>) -> Result<Self, Error> {
+        let named: BTreeSet<BackupId> = options.ids.iter().map(|start| catalog.id(start)).collect::<Result<_, _>>()?;
+        let mut deleted = options.retain.map_or_else(BTreeSet::new, |rule| outdated(&catalog, rule, options.filter));
+        deleted.extend(&named);
+        deleted.extend(catalog.guests.backups.iter().filter(|guest| named.contains(&guest.id)).flat_map(disks));
+        let unreadable = catalog.list.damaged.iter().map(|(id, _)| *id).filter(|_| options.unreadable);
+        let backups = catalog.list.backups.iter().map(|backup| backup.id).filter(|id| deleted.contains(id));
+        let backups: Vec<BackupId> = backups.chain(unreadable).collect();
+        let is_deleted = |guest: &&GuestBackup| {
+            let is_empty = guest.disks.iter().all(|disk| catalog.disk(disk).is_none());
+            named.contains(&guest.id) || is_empty && options.unreadable || disks(guest).any(|id| deleted.contains(&id))
+        };
+        let unreadable = catalog.guests.damaged.iter().map(|(id, _)| *id).filter(|id| named.contains(id));
+        let guests = catalog.guests.backups.iter().filter(is_deleted).map(|guest| guest.id).chain(unreadable).collect();
+        Ok(Self { catalog, backups, guests })
+    }
+
+    /// Deletes the backups, and all data that no other backup needs.
+    ///
+    /// # Errors
+    /// Those of the repository, such as [`xsan_backup::Error::PruneRuns`]. [`Store::error`] adds advice.
+    pub async fn run(&self, store: &Store) -> Result<Pruned, xsan_backup::Error> {
+        let mut pruned = store.repository.prune(&self.backups, GIVEN_UP_AFTER).await?;
+        // Last, so that a prune that is refused leaves the guests' backups complete.
+        store.repository.remove_guests(&self.guests).await?;
+        if let Place::Directory(path) = store.place.clone() {
+            // A mount that hangs must not occupy one of the runtime's blocking threads.
+            let (sender, freed) = tokio::sync::oneshot::channel();
+            drop(std::thread::Builder::new().spawn(move || sender.send(leftovers::remove(&path))));
+            pruned.bytes += freed.await.unwrap_or(0);
+        }
+        Ok(pruned)
+    }
+}
+
+fn disks(guest: &GuestBackup) -> impl Iterator<Item = BackupId> {
+    guest.disks.iter().map(|disk| disk.backup)
+}
+
+/// The backups of volumes that the rule keeps neither for their volume nor for their guest.
+fn outdated(catalog: &Catalog, rule: Retain<'_>, filter: Option<Filter<'_>>) -> BTreeSet<BackupId> {
+    let backups = || catalog.list.backups.iter().filter(|backup| filter.is_none_or(|filter| filter(backup)));
+    let of_volumes = backups().map(|backup| {
+        let is_intact = !catalog.list.marked.contains_key(&backup.id);
+        ((backup.cluster, backup.volume, &backup.label), backup.made_at, backup.id, is_intact)
+    });
+    let guests = &catalog.guests.backups;
+    let of_guests =
+        guests.iter().map(|guest| ((guest.cluster, &guest.name), guest.made_at, guest.id, catalog.is_intact(guest)));
+    let (mut kept, kept_guests) = (kept(rule, of_volumes), kept(rule, of_guests));
+    kept.extend(guests.iter().filter(|guest| kept_guests.contains(&guest.id)).flat_map(disks));
+    backups().map(|backup| backup.id).filter(|id| !kept.contains(id)).collect()
+}
+
+/// Applies the rule to each series twice: to all backups, and to the intact ones, which damaged ones must not displace.
+fn kept<S: Copy + Ord>(rule: Retain<'_>, all: impl Iterator<Item = (S, u64, BackupId, bool)>) -> BTreeSet<BackupId> {
+    let mut groups: BTreeMap<(S, bool), Vec<(u64, BackupId)>> = BTreeMap::new();
+    for (series, made_at, id, is_intact) in all {
+        groups.entry((series, false)).or_default().push((made_at, id));
+        if is_intact {
+            groups.entry((series, true)).or_default().push((made_at, id));
+        }
+    }
+    groups.into_values().flat_map(rule).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::select::tests::{backup, catalog};
+    use xsan_backup::{Consistency, GuestDisk};
+    use xsan_types::ClusterId;
+
+    /// Guest backups 11 and 12 have the disks 1, 2 and 3, 4. Backup 5 is a newer one of the first volume alone.
+    fn plan(options: &PruneOptions<'_>) -> (Vec<u128>, Vec<u128>) {
+        let volumes = [(1, 1, 10), (2, 2, 10), (3, 1, 20), (4, 2, 20), (5, 1, 30)];
+        let mut catalog = catalog(volumes.map(|(id, volume, at)| backup(id, "vm", volume, at)).to_vec());
+        let disk = |id: u128| GuestDisk { target: String::new(), volume: String::new(), backup: BackupId(id << 96) };
+        let guest = |(id, made_at, disks): (u128, u64, [u128; 2])| GuestBackup {
+            id: BackupId(id << 96),
+            cluster: ClusterId(1),
+            made_at,
+            consistency: Consistency::Frozen,
+            name: "web".into(),
+            definition: String::new(),
+            disks: disks.map(disk).to_vec(),
+            skipped: Vec::new(),
+        };
+        catalog.guests.backups = [(11, 10, [1, 2]), (12, 20, [3, 4])].map(guest).to_vec();
+        let prune = Prune::of(catalog, options).unwrap();
+        let numbers = |ids: Vec<BackupId>| ids.iter().map(|id| id.0 >> 96).collect();
+        (numbers(prune.backups), numbers(prune.guests))
+    }
+
+    #[test]
+    fn retention_keeps_all_disks_of_the_guest_backups_that_it_keeps() {
+        let newest = |made: Vec<(u64, BackupId)>| made.into_iter().max().map(|(_, id)| id).into_iter().collect();
+        assert_eq!(plan(&PruneOptions { retain: Some(&newest), ..PruneOptions::default() }), (vec![1, 2], vec![11]));
+        assert_eq!(plan(&PruneOptions::default()), (vec![], vec![]));
+    }
+
+    #[test]
+    fn a_named_guest_backup_is_deleted_with_its_disks() {
+        let ids = ["0000000c".to_owned()];
+        assert_eq!(plan(&PruneOptions { ids: &ids, ..PruneOptions::default() }), (vec![3, 4], vec![12]));
+    }
+}

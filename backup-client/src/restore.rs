@@ -1,0 +1,86 @@
+//! Restores a backup to a new volume.
+
+use crate::{Error, Observer, Store, error};
+use std::io;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use xsan_api::VolumeInfo;
+use xsan_api::client::Client;
+use xsan_backup::{Backup, BackupId};
+use xsan_env::runtime::BoxFuture;
+use xsan_types::{BLOCK_BYTES, ErrorKind, Lba, format_bytes};
+use xsan_virt::image::{self, NewVolume, Piece, Target};
+
+/// Pieces that wait to be written. Reading pauses when there are that many.
+const PIECES: usize = 32;
+
+/// A new volume for a backup. Call [`Restore::undo`] if a later step fails or is cancelled.
+pub struct Restore {
+    client: Client,
+    backup: BackupId,
+    volume: VolumeInfo,
+}
+
+/// Passes the repository's blocks to the task that writes them.
+struct Pieces(mpsc::Sender<Piece>);
+
+impl xsan_backup::Target for Pieces {
+    fn write(&self, first: Lba, blocks: Vec<u8>) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let piece = Piece { offset: first.0 * BLOCK_BYTES, bytes: blocks };
+            // The writer has failed, and reports why.
+            self.0.send(piece).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+        })
+    }
+}
+
+impl Restore {
+    /// Creates the volume.
+    pub async fn create(client: &Client, backup: &Backup, name: &str, new: NewVolume) -> Result<Self, Error> {
+        let if_taken = "choose another name; if an interrupted restore left this volume, it is incomplete: delete it";
+        let volume = image::create(client, name, backup.bytes, new, if_taken).await?;
+        Ok(Self { client: client.clone(), backup: backup.id, volume })
+    }
+
+    /// Writes the data. With `skip_damaged`, damaged ranges read as zeroes.
+    pub async fn fill(&mut self, store: &Store, skip_damaged: bool, observer: &Observer) -> Result<(), Error> {
+        self.check_free_space(store, observer).await?;
+        let disk = image::open(&self.volume, &self.volume.name).await?;
+        let (sender, pieces) = mpsc::channel(PIECES);
+        let reading =
+            store.repository.restore(self.backup, Arc::new(Pieces(sender)), skip_damaged, observer.progress());
+        let (read, written) = tokio::join!(reading, Target::Disk(disk).write(pieces));
+        written.map_err(|cause| image::of_volume(&self.volume.name, &cause))?;
+        let restored = read.map_err(|cause| store.error(&cause))?;
+        let lost: u64 = restored.lost.iter().map(|range| range.count * BLOCK_BYTES).sum();
+        if lost > 0 {
+            let (lost, name) = (format_bytes(lost), &self.volume.name);
+            observer.notice(&format!("warning: {lost} of damaged data was skipped and reads as zeroes in {name}"));
+        }
+        Ok(())
+    }
+
+    /// Deletes the volume, and describes the outcome.
+    pub async fn undo(self) -> String {
+        image::undo(&self.client, &self.volume, false).await
+    }
+
+    /// Refuses a backup that cannot fit, because the guests of a full pool cannot write.
+    async fn check_free_space(&self, store: &Store, observer: &Observer) -> Result<(), Error> {
+        let VolumeInfo { pool, policy, .. } = &self.volume;
+        let data = store.repository.data_bytes(self.backup).await.map_err(|cause| store.error(&cause))?;
+        let free = self.client.status().await.ok().and_then(|status| status.pool(pool).ok()?.room.free_bytes);
+        let Some(free) = free.filter(|free| *free < data) else { return Ok(()) };
+        let (data, free) = (format_bytes(data), format_bytes(free));
+        let text = format!("the backup has {data} of data, but pool {pool} has only {free} of free space");
+        if let Some(policy) = policy
+            && self.client.policy(policy).await.is_ok_and(|policy| policy.terms.compress == Some(true))
+        {
+            let risk = "it fits only if it compresses well; if the pool fills up, none of its guests can write";
+            observer.notice(&format!("warning: {text}; {risk}"));
+            return Ok(());
+        }
+        let next = "free some space (see `xsan pool list` and `xsan volume list`), or choose another pool (--pool NAME) or a policy with compression (--policy NAME)";
+        Err(error(ErrorKind::NoSpace, text, next))
+    }
+}

@@ -1,0 +1,146 @@
+//! Finds the backups that a user names.
+
+use crate::{Error, Store, error, quoted};
+use std::collections::BTreeSet;
+use xsan_backup::{Backup, BackupId, GuestBackup, GuestDisk, Guests, List, Place};
+use xsan_types::ErrorKind::{Invalid, NotFound};
+
+/// The start of an ID, which is enough to name a backup.
+#[must_use]
+pub fn short_id(id: BackupId) -> String {
+    id.to_string()[..8].to_owned()
+}
+
+/// All backups in a repository.
+#[derive(Debug)]
+pub struct Catalog {
+    /// Those of volumes, including the disks of guests.
+    pub list: List,
+    /// Those of guests.
+    pub guests: Guests,
+    pub(crate) place: Place,
+}
+
+impl Catalog {
+    /// Reads it from a repository.
+    pub async fn read(store: &Store) -> Result<Self, Error> {
+        // A guest record is written after its disks, so it must be read before them.
+        let guests = store.repository.guests().await.map_err(|cause| store.error(&cause))?;
+        Ok(Self { list: store.list().await?, guests, place: store.place.clone() })
+    }
+
+    /// The newest backup of the volume with this name, or the backup of a volume whose ID starts with it.
+    pub fn volume(&self, named: &str) -> Result<&Backup, Error> {
+        let namesakes: Vec<&Backup> = self.list.backups.iter().filter(|backup| backup.name == named).collect();
+        self.check_one_cluster("volume", named, namesakes.iter().map(|backup| backup.cluster.0))?;
+        if let Some(newest) = namesakes.last() {
+            return Ok(newest);
+        }
+        let found = self.by_id("backup", named, self.list.backups.iter().map(|backup| (backup.id, backup)));
+        found.map_err(|cause| match self.guest(named) {
+            Ok(guest) => {
+                let (id, place) = (short_id(guest.id), quoted(&self.place));
+                let next = format!("restore it with `xsan virt restore {id} --from {place} --xml guest.xml`");
+                error(NotFound, format!("{named:?} is a backup of a guest, not of a volume"), &next)
+            }
+            Err(_) => cause,
+        })
+    }
+
+    /// The newest backup of the guest with this name, or the backup of a guest whose ID starts with it.
+    pub fn guest(&self, named: &str) -> Result<&GuestBackup, Error> {
+        let namesakes: Vec<&GuestBackup> = self.guests.backups.iter().filter(|guest| guest.name == named).collect();
+        self.check_one_cluster("guest", named, namesakes.iter().map(|guest| guest.cluster.0))?;
+        match namesakes.last() {
+            Some(newest) => Ok(newest),
+            None => self.by_id("guest backup", named, self.guests.backups.iter().map(|guest| (guest.id, guest))),
+        }
+    }
+
+    /// The ID that starts with `start`: that of a volume's backup, or of a guest's, even if that is unreadable.
+    pub fn id(&self, start: &str) -> Result<BackupId, Error> {
+        let guests = self.guests.backups.iter().map(|guest| guest.id);
+        let guests = guests.chain(self.guests.damaged.iter().map(|(id, _)| *id));
+        self.by_id("backup", start, self.list.backups.iter().map(|backup| backup.id).chain(guests).map(|id| (id, id)))
+    }
+
+    /// The backup of a guest's disk, unless it was deleted or is unreadable.
+    #[must_use]
+    pub fn disk(&self, disk: &GuestDisk) -> Option<&Backup> {
+        self.list.backups.iter().find(|backup| backup.id == disk.backup)
+    }
+
+    /// Whether all disks of a guest's backup exist, and none is known to be damaged.
+    #[must_use]
+    pub fn is_intact(&self, guest: &GuestBackup) -> bool {
+        guest.disks.iter().all(|disk| self.disk(disk).is_some() && !self.list.marked.contains_key(&disk.backup))
+    }
+
+    fn check_one_cluster(&self, noun: &str, named: &str, clusters: impl Iterator<Item = u128>) -> Result<(), Error> {
+        if clusters.collect::<BTreeSet<_>>().len() > 1 {
+            let text = format!("several clusters have backups of a {noun} named {named:?} in this repository");
+            return Err(error(Invalid, text, &self.advice()));
+        }
+        Ok(())
+    }
+
+    fn by_id<T>(&self, noun: &str, start: &str, all: impl Iterator<Item = (BackupId, T)>) -> Result<T, Error> {
+        let lower = start.to_ascii_lowercase();
+        let mut found = all.filter(|(id, _)| !lower.is_empty() && id.to_string().starts_with(&lower));
+        match (found.next(), found.next()) {
+            (Some((_, one)), None) => Ok(one),
+            (None, _) => {
+                Err(error(NotFound, format!("there is no {noun} {start:?} at {}", self.place), &self.advice()))
+            }
+            _ => {
+                let text = format!("several backup IDs begin with {start:?}");
+                Err(error(Invalid, text, "specify more characters of the ID"))
+            }
+        }
+    }
+
+    fn advice(&self) -> String {
+        format!("run `xsan backup list {}` and specify the backup by its ID", quoted(&self.place))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use xsan_types::{ClusterId, VolumeId};
+
+    pub fn backup(id: u128, name: &str, volume: u64, made_at: u64) -> Backup {
+        Backup {
+            id: BackupId(id << 96),
+            cluster: ClusterId(1),
+            volume: VolumeId(volume),
+            name: name.into(),
+            snapshot: String::new(),
+            bytes: 0,
+            made_at,
+            base: None,
+            sent_bytes: 0,
+            label: None,
+        }
+    }
+
+    pub fn catalog(backups: Vec<Backup>) -> Catalog {
+        Catalog {
+            list: List { backups, ..List::default() },
+            guests: Guests::default(),
+            place: Place::Directory("/x".into()),
+        }
+    }
+
+    #[test]
+    fn a_backup_is_named_by_its_volume_or_by_the_start_of_its_id() {
+        let mut catalog = catalog(vec![backup(0xab10_0000, "vm1", 1, 0), backup(0xab20_0000, "vm1", 1, 1)]);
+        let found = |catalog: &Catalog, named| catalog.volume(named).ok().map(|backup| short_id(backup.id));
+        assert_eq!(found(&catalog, "vm1").as_deref(), Some("ab200000"), "the newest");
+        assert_eq!(found(&catalog, "AB1").as_deref(), Some("ab100000"));
+        assert_eq!(found(&catalog, "ab"), None, "ambiguous");
+        assert_eq!(found(&catalog, "vm3"), None);
+        catalog.list.backups.push(Backup { cluster: ClusterId(2), ..backup(1, "vm1", 1, 2) });
+        assert_eq!(found(&catalog, "vm1"), None, "two clusters have that name");
+    }
+}

@@ -1,0 +1,51 @@
+//! The snapshots that backups create. The newest one stays in the cluster, as the base of the next backup.
+
+use crate::{Error, Observer, error};
+use xsan_api::client::Client;
+use xsan_api::text::name_of_time;
+use xsan_api::{Done, SnapshotInfo, route};
+use xsan_backup::Place;
+use xsan_types::ErrorKind::{NotFound, Unavailable};
+
+/// The start of the names of all snapshots for a place.
+pub fn prefix(place: &Place) -> String {
+    format!("backup-{}-", &blake3::hash(place.to_string().as_bytes()).to_hex()[..8])
+}
+
+/// The snapshots of all volumes, oldest first.
+pub async fn list(client: &Client) -> Result<Vec<SnapshotInfo>, Error> {
+    let mut snapshots: Vec<SnapshotInfo> = client.get("/v1/snapshots").await?;
+    if snapshots.iter().any(|snapshot| snapshot.id.is_empty()) {
+        let text = "this host runs an older release that does not support backups";
+        return Err(error(Unavailable, text, "upgrade it, or run the command on another host"));
+    }
+    snapshots.sort_by_key(|snapshot| snapshot.created_millis);
+    Ok(snapshots)
+}
+
+pub fn find<'a>(snapshots: &'a [SnapshotInfo], volume: &str, name: &str) -> Result<&'a SnapshotInfo, Error> {
+    snapshots.iter().find(|snapshot| snapshot.volume == volume && snapshot.name == name).ok_or_else(|| {
+        let next = format!("list the snapshots with `xsan snapshot list {volume}`");
+        error(NotFound, format!("snapshot {volume}@{name} does not exist"), &next)
+    })
+}
+
+/// A name for the next snapshot that none of `existing` has.
+pub fn next_name(place: &Place, mut millis: u64, existing: &[SnapshotInfo]) -> String {
+    loop {
+        let name = format!("{}{}", prefix(place), name_of_time(millis));
+        if !existing.iter().any(|snapshot| snapshot.name == name) {
+            return name;
+        }
+        millis += 1000;
+    }
+}
+
+/// Deletes a snapshot that no backup needs. If that fails, the next backup tries again.
+pub async fn delete(client: &Client, snapshot: &SnapshotInfo, observer: &Observer) {
+    let SnapshotInfo { volume, name, .. } = snapshot;
+    let deleted: Result<Done, _> = client.delete(&route!("/v1/volumes/{}/snapshots/{}", volume, name), &Done {}).await;
+    if let Err(error) = deleted {
+        observer.notice(&format!("warning: cannot delete snapshot {volume}@{name}: {error}"));
+    }
+}

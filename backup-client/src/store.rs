@@ -1,0 +1,182 @@
+//! Opens a repository, and adds advice to its errors.
+
+use crate::{Error, error};
+use std::path::Path;
+use std::sync::Arc;
+use xsan_backup::Error as RepositoryError;
+use xsan_backup::{List, Objects, Place, Repository, UserKey};
+use xsan_env::{Env, input, quote};
+use xsan_types::ErrorKind;
+
+/// Any file can serve as a key, so this is larger than the limit for other small files.
+const KEY_FILE_BYTES_MAX: u64 = 64 << 20;
+const CREATE_KEY: &str = "create a key: head -c 32 /dev/urandom | base64 >";
+
+/// A location as an argument of a suggested command.
+#[must_use]
+pub fn quoted(place: &Place) -> String {
+    quote::shell(place.to_string())
+}
+
+/// Parses a location. A directory becomes absolute, so that it has the same name wherever the command runs.
+pub fn parse_place(text: &str) -> Result<Place, String> {
+    let place = text.parse::<Place>().map_err(|error| error.to_string())?;
+    let Place::Directory(path) = place else { return Ok(place) };
+    let path = std::path::absolute(path).map_err(|error| error.to_string())?;
+    // This removes a trailing slash.
+    Ok(Place::Directory(path.components().collect()))
+}
+
+/// Reads a key file. This call blocks.
+pub fn read_key(path: &Path) -> Result<UserKey, Error> {
+    let shown = path.display();
+    let bytes = input::read(path, KEY_FILE_BYTES_MAX).map_err(|cause| {
+        error(xsan_env::error::kind(&cause), format!("key file {shown}: {cause}"), "check the path of the key file")
+    })?;
+    let next = format!("{CREATE_KEY} {}", quote::shell(path));
+    UserKey::new(&bytes).ok_or_else(|| error(ErrorKind::Invalid, format!("key file {shown} is empty"), &next))
+}
+
+/// A place that has a repository, or where one can be created.
+pub struct Location {
+    pub(crate) env: Env,
+    pub(crate) place: Place,
+    objects: Arc<dyn Objects>,
+    key: Option<UserKey>,
+}
+
+/// An open repository.
+#[derive(Clone)]
+pub struct Store {
+    /// Where it is.
+    pub place: Place,
+    /// Its operations. [`Store::error`] converts their errors.
+    pub repository: Repository,
+    pub(crate) env: Env,
+}
+
+impl Location {
+    /// Prepares access to a place. Credentials come from the environment.
+    pub async fn connect(env: Env, place: Place, key: Option<UserKey>) -> Result<Self, Error> {
+        let objects = place.open(&env).await.map_err(|cause| describe(&place, &cause.into()))?;
+        Ok(Self { env, place, objects, key })
+    }
+
+    /// The objects at the place.
+    #[must_use]
+    pub fn objects(&self) -> &Arc<dyn Objects> {
+        &self.objects
+    }
+
+    /// Opens the repository, which must exist.
+    pub async fn open(&self) -> Result<Store, Error> {
+        self.find().await?.ok_or_else(|| describe(&self.place, &RepositoryError::NoRepository))
+    }
+
+    /// Opens the repository if it exists.
+    pub async fn find(&self) -> Result<Option<Store>, Error> {
+        match Repository::open(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await {
+            Err(RepositoryError::NoRepository) => Ok(None),
+            opened => self.store(opened).map(Some),
+        }
+    }
+
+    /// Creates the repository, or opens it if it exists.
+    pub async fn create(&self) -> Result<Store, Error> {
+        if self.key.as_ref().is_some_and(UserKey::is_blank) {
+            let blank = || error(ErrorKind::Invalid, "the key file contains no text", &format!("{CREATE_KEY} FILE"));
+            return self.find().await?.ok_or_else(blank);
+        }
+        self.store(Repository::create(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await)
+    }
+
+    fn store(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {
+        let repository = opened.map_err(|cause| describe(&self.place, &cause))?;
+        Ok(Store { place: self.place.clone(), repository, env: self.env.clone() })
+    }
+}
+
+impl Store {
+    /// The same repository, with a label of at most 128 bytes for new backups.
+    #[must_use]
+    pub fn with_label(self, label: &str) -> Self {
+        Self { repository: self.repository.with_label(label), ..self }
+    }
+
+    /// All backups of volumes.
+    pub async fn list(&self) -> Result<List, Error> {
+        self.repository.list().await.map_err(|cause| self.error(&cause))
+    }
+
+    /// Adds the location and advice to an error of the repository.
+    #[must_use]
+    pub fn error(&self, cause: &RepositoryError) -> Error {
+        describe(&self.place, cause)
+    }
+}
+
+fn describe(place: &Place, cause: &RepositoryError) -> Error {
+    let text = match cause {
+        RepositoryError::Place(_) => cause.to_string(),
+        _ => format!("{place}: {cause}"),
+    };
+    error(cause.kind(), text, &next_step(place, cause))
+}
+
+fn next_step(place: &Place, cause: &RepositoryError) -> String {
+    use RepositoryError as E;
+    match cause {
+        E::Place(cause) => cause.advice().unwrap_or_default(),
+        E::NoRepository => {
+            "check the location and that it is mounted; `xsan backup create VOLUME --to PLACE` creates a repository"
+                .into()
+        }
+        E::KeyNeeded => "specify the key with --key-file FILE".into(),
+        E::KeyWrong => {
+            "specify the key file that was used for the first backup; the backups cannot be read without it".into()
+        }
+        E::KeyUnused => "omit --key-file, or choose another location for encrypted backups".into(),
+        E::Unknown(_) => format!("list the backups with `xsan backup list {}`", quoted(place)),
+        E::Damaged { .. } => format!("`xsan backup verify {} --full` shows which backups are affected", quoted(place)),
+        E::Source(_) | E::Target(_) => "check the cluster with `xsan health`".into(),
+        E::GivenUp(_) => "run the command again".into(),
+        _ if cause.is_archived() => {
+            "retrieve the repository's objects from the archive, and exclude them from the bucket's lifecycle rule"
+                .into()
+        }
+        _ => match cause.kind() {
+            ErrorKind::NoSpace => "free some space in the repository and run the command again".into(),
+            ErrorKind::Unavailable | ErrorKind::Closed => {
+                "run the command again when the repository is reachable".into()
+            }
+            ErrorKind::Invalid if matches!(cause, E::Store(_)) => not_allowed(place),
+            _ => String::new(),
+        },
+    }
+}
+
+/// The advice for a request that the store has refused.
+fn not_allowed(place: &Place) -> String {
+    match place {
+        Place::Directory(path) => {
+            format!("give this user read and write access; check with: ls -ld {}", quote::shell(path))
+        }
+        Place::S3 { bucket, .. } => format!(
+            "check that bucket {bucket} exists, and that the endpoint, region and credentials allow listing, reading, \
+             writing and deleting its objects"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_has_one_name() {
+        let here = std::env::current_dir().unwrap();
+        assert_eq!(parse_place("nas/"), Ok(Place::Directory(here.join("nas"))));
+        assert_eq!(parse_place("/mnt/nas//x/"), parse_place("/mnt/nas/x"));
+        assert!(parse_place("gs://bucket").is_err());
+    }
+}

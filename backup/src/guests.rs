@@ -1,0 +1,63 @@
+//! Backups of whole guests. A guest record only refers to ordinary backups, so releases that do not know it can still
+//! restore, verify and prune those.
+
+use crate::error::Error;
+use crate::format::Fault;
+use crate::format::guest::{self, GUEST_BYTES_MAX, GuestBackup};
+use crate::format::name::{self, BackupId};
+use crate::repository::{self, Repository, SMALL_AT_ONCE};
+use futures::{StreamExt, TryStreamExt, stream};
+
+/// The guest records of a repository.
+#[derive(Debug, Default)]
+pub struct Guests {
+    /// Oldest first.
+    pub backups: Vec<GuestBackup>,
+    /// The records that cannot be read, and why.
+    pub damaged: Vec<(BackupId, Fault)>,
+}
+
+impl Repository {
+    /// Stores a guest record. The backups of its disks must be complete, and its ID must be random.
+    ///
+    /// # Errors
+    /// The record is too large, or the store fails.
+    pub async fn add_guest(&self, backup: &GuestBackup) -> Result<(), Error> {
+        let object = guest::encode(&self.key, backup, self.salt()).ok_or(Error::GuestTooLarge)?;
+        Ok(self.objects.put(name::guest(backup.id), object).await?)
+    }
+
+    /// All guest records. Call this before [`Repository::list`]: a disk that the list then lacks was deleted.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn guests(&self) -> Result<Guests, Error> {
+        let listed = self.objects.list(name::GUESTS.into()).await?;
+        let ids: Vec<BackupId> = listed.iter().filter_map(|object| name::parse_guest(&object.name)).collect();
+        let records = stream::iter(ids).map(|id| async move {
+            let parse = |object| guest::read(&self.key, id, object);
+            let record = repository::read(&*self.objects, name::guest(id), None, GUEST_BYTES_MAX, parse).await;
+            record.map(|record| (id, record))
+        });
+        let records: Vec<_> = records.buffered(SMALL_AT_ONCE).try_collect().await?;
+        let mut guests = Guests::default();
+        for (id, record) in records {
+            match record {
+                Ok(backup) => guests.backups.push(backup),
+                // Pruned since it was listed.
+                Err(Fault::Missing) => {}
+                Err(fault) => guests.damaged.push((id, fault)),
+            }
+        }
+        guests.backups.sort_by_key(|backup| (backup.made_at, backup.id));
+        Ok(guests)
+    }
+
+    /// Deletes guest records, but not the backups of their disks.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn remove_guests(&self, ids: &[BackupId]) -> Result<(), Error> {
+        self.delete(ids.iter().copied().map(name::guest).collect()).await
+    }
+}
