@@ -6,6 +6,7 @@ pub mod check;
 mod fingerprint;
 pub mod holders;
 pub mod moves;
+pub mod packs;
 pub mod pins;
 pub mod reconnect;
 pub mod recovery;

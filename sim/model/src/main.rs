@@ -7,6 +7,7 @@ use std::time::Instant;
 use xsan_model::check::{Outcome, Report, Walks, search, walk};
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
+use xsan_model::packs::Packs;
 use xsan_model::pins::Pins;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
@@ -49,6 +50,7 @@ fn main() -> ExitCode {
         Moves::NAME => run::<Moves>(&request),
         Rows::NAME => run::<Rows>(&request),
         Pins::NAME => run::<Pins>(&request),
+        Packs::NAME => run::<Packs>(&request),
         Holders::NAME => run::<Holders>(&request),
         Reconnect::NAME => run::<Reconnect>(&request),
         StandIns::NAME => run::<StandIns>(&request),
@@ -101,6 +103,7 @@ fn help() {
     help_for::<Moves>();
     help_for::<Rows>();
     help_for::<Pins>();
+    help_for::<Packs>();
     help_for::<Holders>();
     help_for::<Reconnect>();
     help_for::<StandIns>();

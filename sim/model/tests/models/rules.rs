@@ -3,6 +3,7 @@
 
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
+use xsan_model::packs::Packs;
 use xsan_model::pins::Pins;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
@@ -70,4 +71,9 @@ fn every_rule_of_connections_is_needed() {
 #[test]
 fn every_rule_of_cold_segments_is_needed() {
     every_rule_is_needed::<Tier>();
+}
+
+#[test]
+fn every_rule_of_packs_is_needed() {
+    every_rule_is_needed::<Packs>();
 }
