@@ -24,6 +24,7 @@ pub mod metrics;
 pub mod net;
 pub mod os;
 pub mod os_disk;
+pub mod process;
 pub mod quote;
 pub mod runtime;
 pub mod scratch;

@@ -58,7 +58,7 @@ impl Admission {
     /// An account for one connection.
     #[must_use]
     pub fn account(&self) -> Account {
-        Account { admission: self.clone(), held: 0, waiter: None }
+        Account { admission: self.clone(), held: 0, waiter: None, has_waited: false }
     }
 
     /// Returns bytes (maybe none: after a waiter left the queue) and serves those who wait, in order.
@@ -82,6 +82,8 @@ pub struct Account {
     admission: Admission,
     held: u64,
     waiter: Option<Arc<Waiter>>,
+    /// A charge had to wait since the last [`Account::settle`].
+    has_waited: bool,
 }
 
 impl Account {
@@ -102,6 +104,7 @@ impl Account {
         if let Some(waiter) = &self.waiter {
             waiter.task.register(context.waker());
             if !waiter.granted.load(Ordering::Acquire) {
+                self.has_waited = true;
                 return Poll::Pending;
             }
             self.held += waiter.need;
@@ -123,6 +126,7 @@ impl Account {
         waiter.task.register(context.waker());
         state.queue.push_back(Arc::clone(&waiter));
         self.waiter = Some(waiter);
+        self.has_waited = true;
         Poll::Pending
     }
 
@@ -132,11 +136,13 @@ impl Account {
         self.admission.is_contended()
     }
 
-    /// Gives back what is not needed for `used` bytes; an idle account keeps nothing.
+    /// Gives back what is not needed for `used` bytes; an idle account keeps nothing. An account that has stopped asking for
+    /// more leaves the queue.
     pub fn settle(&mut self, used: u64) {
-        if self.waiter.is_some() {
+        if std::mem::take(&mut self.has_waited) && self.waiter.is_some() {
             return;
         }
+        self.leave_queue();
         let keep = if used == 0 { 0 } else { used + 2 * QUANTUM };
         if self.held > keep {
             let keep = if used == 0 { 0 } else { used + QUANTUM };
@@ -144,17 +150,17 @@ impl Account {
             self.held = keep;
         }
     }
+
+    fn leave_queue(&mut self) {
+        let Some(waiter) = self.waiter.take() else { return };
+        self.admission.lock().queue.retain(|queued| !Arc::ptr_eq(queued, &waiter));
+        self.admission.give_back(if waiter.granted.load(Ordering::Acquire) { waiter.need } else { 0 });
+    }
 }
 
 impl Drop for Account {
     fn drop(&mut self) {
-        if let Some(waiter) = self.waiter.take() {
-            let mut state = self.admission.lock();
-            state.queue.retain(|queued| !Arc::ptr_eq(queued, &waiter));
-            if waiter.granted.load(Ordering::Acquire) {
-                self.held += waiter.need;
-            }
-        }
+        self.leave_queue();
         self.admission.give_back(self.held);
     }
 }

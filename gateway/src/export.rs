@@ -102,6 +102,10 @@ pub trait Export: Send + Sync + 'static {
     }
     /// The client sends nothing more, and may be gone: what has not begun need not be.
     fn client_left(&self) {}
+    /// Whether a read can wait for a cold tier, without a time limit. Slow reads then return their share of the gateway's budget.
+    fn reads_may_stall(&self) -> bool {
+        false
+    }
     /// When a request may be taken that reads or writes `bytes`; `None`: now. It is asked once for each. Until then what comes
     /// behind it on the same connection waits as well.
     fn turn(&self, _bytes: u64) -> Option<BoxFuture<'static, ()>> {
@@ -109,7 +113,7 @@ pub trait Export: Send + Sync + 'static {
     }
     /// Current description; cheap. The size grows on resize (clients learn it at their next connection).
     fn info(&self) -> ExportInfo;
-    /// Reads `length` bytes.
+    /// Reads `length` bytes. The future is dropped if the connection ends first.
     fn read(&self, offset: u64, length: u32) -> BoxFuture<'static, Result<Vec<ReadPiece>, ExportError>>;
     /// Writes `data`. Zero copy when its memory is aligned to 4096.
     fn write(&self, offset: u64, data: Buf, fua: bool) -> BoxFuture<'static, Result<(), ExportError>>;

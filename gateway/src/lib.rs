@@ -9,8 +9,10 @@
 pub mod admission;
 pub mod client;
 pub mod export;
+mod load;
 pub mod memory_export;
 pub mod nbd;
+pub mod observer;
 pub mod server;
 pub mod sessions;
 pub mod tls;

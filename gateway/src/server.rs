@@ -6,6 +6,7 @@
 use crate::admission::Admission;
 use crate::export::{Exports, Transport};
 use crate::nbd::{connection, refusal};
+use crate::observer::Observer;
 use crate::sessions::{ClientInfo, Guard, Order, Peer, Sessions, Turned};
 use crate::tls::Tls;
 use crate::vhost;
@@ -116,6 +117,11 @@ impl Server {
         let (env, pool, limits) = (env.clone(), pool.clone(), *limits);
         let (admission, sessions, refusals) = (admission.clone(), sessions.clone(), Arc::clone(refusals));
         Self(Arc::new(Shared { env, pool, exports, limits, admission, sessions, refusals }))
+    }
+
+    /// Reports the clients of all listeners to `observer`. Only the first call has an effect.
+    pub fn observe(&self, observer: Arc<dyn Observer>) {
+        self.0.sessions.observe(observer);
     }
 
     /// What it offers.

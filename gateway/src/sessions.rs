@@ -6,12 +6,14 @@
 //! connection's task owns its [`Guard`].
 
 use crate::export::{Export, ExportError, Transport};
+use crate::observer::{Connection, Departure, Observer};
 use futures::task::AtomicWaker;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -104,6 +106,8 @@ pub(crate) struct Session {
     is_resized: AtomicBool,
     /// Its client sends nothing more.
     ended: AtomicBool,
+    /// Its client has closed or reset the connection, or has announced that.
+    is_closed_by_client: AtomicBool,
     watch: Mutex<Option<Watch>>,
     requests: AtomicU64,
     read_bytes: AtomicU64,
@@ -124,6 +128,7 @@ impl Session {
             went_on_at: AtomicU64::new(NEVER),
             is_resized: AtomicBool::new(false),
             ended: AtomicBool::new(false),
+            is_closed_by_client: AtomicBool::new(false),
             watch: Mutex::new(watch),
             requests: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
@@ -184,6 +189,21 @@ impl Session {
     fn has_left(&self) -> bool {
         let watch = self.watch.lock().unwrap_or_else(PoisonError::into_inner);
         self.ended.load(Ordering::Acquire) || watch.as_ref().is_some_and(Watch::is_gone)
+    }
+
+    /// As [`Session::has_left`], but a peer that is only silent does not count.
+    pub(crate) fn has_hung_up(&self) -> bool {
+        let watch = self.watch.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ended.load(Ordering::Acquire) || watch.as_ref().is_some_and(Watch::has_hung_up)
+    }
+
+    /// Records what a failed read or write says about the client.
+    pub(crate) fn note_error(&self, error: &io::Error) {
+        // TLS reports a close without its own goodbye as an unexpected end.
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        if matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) {
+            self.is_closed_by_client.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Somebody waits for it to leave: cuts it if its client has, else has the kernel look for the client.
@@ -364,6 +384,7 @@ pub(crate) struct Sessions {
     /// Told whenever a connection leaves the table or is to leave it.
     left: Arc<Notify>,
     connections_max: usize,
+    observer: Arc<OnceLock<Arc<dyn Observer>>>,
 }
 
 /// Why a connection may not go on.
@@ -377,7 +398,11 @@ pub(crate) enum Turned {
 
 impl Sessions {
     pub(crate) fn new(connections_max: usize) -> Self {
-        Self { table: Arc::default(), left: Arc::default(), connections_max }
+        Self { table: Arc::default(), left: Arc::default(), connections_max, observer: Arc::default() }
+    }
+
+    pub(crate) fn observe(&self, observer: Arc<dyn Observer>) {
+        let _ = self.observer.set(observer);
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
@@ -396,7 +421,7 @@ impl Sessions {
         table.next += 1;
         let session = Arc::new(Session::new(table.next, peer, watch, now));
         table.open.insert(session.id, Entry { session: Arc::clone(&session), place: None });
-        Ok(Arc::new(Guard { sessions: self.clone(), session }))
+        Ok(Arc::new(Guard { sessions: self.clone(), session, observed: OnceLock::new() }))
     }
 
     /// The clients of the export with that key, oldest first.
@@ -508,6 +533,7 @@ fn client_info(session: &Session, place: &Place) -> ClientInfo {
 pub(crate) struct Guard {
     sessions: Sessions,
     session: Arc<Session>,
+    observed: OnceLock<Arc<dyn Connection>>,
 }
 
 impl Guard {
@@ -530,6 +556,26 @@ impl Guard {
             _ => Poll::Ready(Err(Turned::Ended)),
         })
         .await
+    }
+
+    /// Reports to the observer that the connection has opened an export. Returns false if it must open the export again.
+    ///
+    /// # Errors
+    /// [`Turned::Ended`]: close.
+    pub(crate) async fn announce(&self, key: &str) -> Result<bool, Turned> {
+        let Some(observer) = self.sessions.observer.get().cloned() else { return Ok(true) };
+        let connection = self.unless_ended(observer.connect(key, self.peer())).await?;
+        Ok(connection.map(|connection| self.observed.set(connection)).is_some())
+    }
+
+    /// Reports to the observer how a served connection has ended. Must precede the server's own close, to which clients react.
+    pub(crate) fn depart(&self) {
+        let Some(connection) = self.observed.get() else { return };
+        let has_left = self.session.is_closed_by_client.load(Ordering::Relaxed) || {
+            let watch = self.session.watch.lock().unwrap_or_else(PoisonError::into_inner);
+            watch.as_ref().is_some_and(Watch::is_closed_by_peer)
+        };
+        connection.ended(if has_left { Departure::Left } else { Departure::Interrupted });
     }
 
     /// Takes a place on the export with that key (P12), when nothing can happen any more that was asked for by clients
@@ -567,7 +613,10 @@ impl Guard {
             let (is_shared, now) = (export.is_shared(), env.now());
             let standing = self.sessions.lock().claim(self.session.id, is_shared, now, patience);
             match standing {
-                Standing::Writes => return Ok(()),
+                Standing::Writes => {
+                    self.observed.get().inspect(|connection| connection.writes());
+                    return Ok(());
+                }
                 Standing::Refused { .. } => return Err(ExportError::Taken),
                 Standing::Outdated => return Err(ExportError::Moved),
                 Standing::Reads | Standing::Waits { .. } => {}
@@ -600,6 +649,7 @@ impl Guard {
 
     /// Its client has said that it sends nothing more, after all that it sent.
     pub(crate) fn leave(&self) {
+        self.session.is_closed_by_client.store(true, Ordering::Relaxed);
         self.sessions.lock().leave(&self.session);
     }
 

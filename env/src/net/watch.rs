@@ -3,6 +3,7 @@
 use super::Stream;
 use crate::descriptors::Purpose;
 use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::io::Errno;
 use rustix::net::sockopt;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -52,10 +53,28 @@ impl Watch {
         }
     }
 
-    fn has_hung_up(&self) -> bool {
-        let mut polled = [PollFd::new(&self.socket, PollFlags::empty())];
-        rustix::event::poll(&mut polled, Some(&Timespec::default())).is_ok()
-            && polled[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
+    /// Whether the connection has ended in both directions, or has failed.
+    #[must_use]
+    pub fn has_hung_up(&self) -> bool {
+        self.events().intersects(PollFlags::HUP | PollFlags::ERR)
+    }
+
+    /// Whether the peer has closed or reset the connection; false after a timeout. Consumes the socket's pending error.
+    #[must_use]
+    pub fn is_closed_by_peer(&self) -> bool {
+        match self.has_hung_up() {
+            true if self.is_tcp => {
+                matches!(sockopt::socket_error(&self.socket), Ok(Err(Errno::CONNRESET | Errno::PIPE)))
+            }
+            true => true,
+            false => self.events().contains(PollFlags::RDHUP),
+        }
+    }
+
+    fn events(&self) -> PollFlags {
+        let mut polled = [PollFd::new(&self.socket, PollFlags::RDHUP)];
+        let _ = rustix::event::poll(&mut polled, Some(&Timespec::default()));
+        polled[0].revents()
     }
 
     /// How often the kernel has sent again what the peer does not confirm, or asked in vain whether it has room.

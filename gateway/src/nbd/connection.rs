@@ -77,6 +77,7 @@ where
     tracing::info!(peer = guard.peer().address, style = ?rules.style, "client connected");
     let mut transmission = Transmission::new(&mut stream, shared, export, Arc::clone(guard), rules);
     let end = poll_fn(|context| transmission.poll_run(context)).await;
+    guard.depart();
     let mut unfinished = transmission.into_unfinished();
     if end == End::Done {
         // TLS wants a goodbye; a peer that does not take it is gone anyway.
@@ -220,7 +221,11 @@ impl Haggling<'_> {
         let opened = loop {
             let opened = self.shared.exports.open(&name, self.guard.peer().transport);
             match self.unless_ended(opened).await? {
-                Ok(export) => break Ok(export),
+                Ok(export) => {
+                    if self.guard.announce(&export.key()).await.map_err(|_| Closed)? {
+                        break Ok(export);
+                    }
+                }
                 Err(OpenError::NotFound) => break Err(Absent::Unknown),
                 Err(OpenError::Unavailable(why)) => {
                     tracing::info!(export = name, why, "cannot open the export");

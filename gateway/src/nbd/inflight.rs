@@ -86,6 +86,20 @@ impl<M, F: Future + Unpin> InFlight<M, F> {
         }
     }
 
+    /// The notes of the futures in the set.
+    pub fn notes_mut(&mut self) -> impl Iterator<Item = &mut M> {
+        self.slots.iter_mut().filter_map(|slot| Some(&mut slot.work.as_mut()?.0))
+    }
+
+    /// Drops the futures that `keep` rejects.
+    pub fn retain(&mut self, keep: impl Fn(&F) -> bool) {
+        for slot in &mut self.slots {
+            if slot.work.take_if(|(_, future)| !keep(future)).is_some() {
+                self.free.push(slot.state.index);
+            }
+        }
+    }
+
     fn grow(&mut self) -> u32 {
         let index = u32::try_from(self.slots.len()).unwrap_or(u32::MAX);
         let state = Arc::new(SlotWaker { ready: Arc::clone(&self.ready), index, queued: AtomicBool::new(false) });

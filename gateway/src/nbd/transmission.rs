@@ -14,6 +14,7 @@ use super::request::{
 };
 use crate::admission::Account;
 use crate::export::{Export, ExportError, ReadPiece};
+use crate::load::{Abandoned, Charge, Load};
 use crate::server::{Limits, Shared};
 use crate::sessions::{ClientStats, Guard, Order};
 use crate::turns::Turn;
@@ -78,6 +79,13 @@ pub(crate) enum Work {
     Status(BoxFuture<'static, OpResult<Vec<Map>>>),
 }
 
+impl Work {
+    /// Whether it must finish although its connection has ended (P12).
+    pub(crate) fn is_change(&self) -> bool {
+        matches!(self, Self::Change(_))
+    }
+}
+
 /// Its result.
 pub(crate) enum Outcome {
     Read(OpResult<Vec<ReadPiece>>),
@@ -101,14 +109,14 @@ impl Future for Work {
 pub(crate) struct Note {
     echo: Echo,
     command: Command,
-    charge: u64,
+    charge: Charge,
 }
 
 /// A request whose payload is on its way, to be kept or not.
 struct Current {
     echo: Echo,
     verdict: Result<Command, Refusal>,
-    charge: u64,
+    charge: Charge,
     payload: u32,
 }
 
@@ -136,8 +144,8 @@ pub(crate) struct Transmission<'a, S> {
     ops: InFlight<Note, Work>,
     output: Output,
     unflushed: bool,
-    /// Bytes charged for operations that are not answered yet.
-    charged: u64,
+    /// Of the operations that are not answered yet.
+    load: Load,
     /// The client said goodbye or its side of the stream ended: answer what is there, then close.
     closing: bool,
     /// The server wants it to end: the same, but nobody is told of failures that may come from that.
@@ -175,7 +183,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             ops: InFlight::default(),
             output: Output::default(),
             unflushed: false,
-            charged: 0,
+            load: Load::default(),
             closing: false,
             draining: false,
             moved_away: false,
@@ -212,6 +220,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                 }
             }
             if !progress {
+                let charges = self.ops.notes_mut().map(|note| &mut note.charge);
+                match self.load.check(context, &self.env, &*self.export, self.guard.session(), charges) {
+                    Ok(has_checked) => progress = has_checked,
+                    Err(Abandoned) => return Poll::Ready(End::Lost),
+                }
+            }
+            if !progress {
                 break;
             }
             order = self.guard.session().order_now();
@@ -227,15 +242,21 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         self.poll_stall(context)
     }
 
-    /// The operations still under way. Nobody waits for their answers.
-    pub(crate) fn into_unfinished(self) -> InFlight<Note, Work> {
+    /// The changes that are still in flight. Nobody waits for their answers, so reads are dropped.
+    pub(crate) fn into_unfinished(mut self) -> InFlight<Note, Work> {
         self.export.client_left();
+        self.ops.retain(Work::is_change);
         self.ops
     }
 
     /// Bytes this connection must hold of the budget.
     fn used(&self) -> u64 {
-        self.charged + self.output.len() as u64
+        self.load.bytes() + self.output.len() as u64
+    }
+
+    fn lost(&self, error: &std::io::Error) -> End {
+        self.guard.session().note_error(error);
+        End::Lost
     }
 
     /// Answers what has completed.
@@ -262,14 +283,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                     self.unflushed = true;
                     progress = true;
                 }
-                Poll::Ready(_) => return Err(End::Lost),
+                Poll::Ready(Ok(_)) => return Err(End::Lost),
+                Poll::Ready(Err(error)) => return Err(self.lost(&error)),
             }
         }
         if self.unflushed {
             match Pin::new(&mut *self.io).poll_flush(context) {
                 Poll::Pending => {}
                 Poll::Ready(Ok(())) => self.unflushed = false,
-                Poll::Ready(Err(_)) => return Err(End::Lost),
+                Poll::Ready(Err(error)) => return Err(self.lost(&error)),
             }
         }
         Ok(progress)
@@ -286,7 +308,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         let mut room = ReadBuf::new(self.input.room());
         match Pin::new(&mut *self.io).poll_read(context, &mut room) {
             Poll::Pending => return Ok(progress),
-            Poll::Ready(Err(_)) => return Err(End::Lost),
+            Poll::Ready(Err(error)) => return Err(self.lost(&error)),
             Poll::Ready(Ok(())) => {}
         }
         let count = room.filled().len();
@@ -348,7 +370,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         }
         self.turn.end();
         self.begun += 1;
-        self.charged += charge;
+        let charge = self.load.add(charge);
         self.current = Some(Current { echo, verdict, charge, payload });
         Ok(None)
     }
@@ -361,13 +383,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         if used > 0 && used + charge > self.limits.connection_bytes_max {
             return false;
         }
-        self.ops.len() < self.limits.requests_max
+        self.load.admits_request(self.ops.len(), &self.limits)
             && self.account.poll_charge(context, used, charge.max(REPLY_BYTES)).is_ready()
     }
 
     /// Calls the export. The first poll is done here: what is ready at once costs no place in the set.
     fn launch(&mut self, current: Current, payload: Buf) {
-        let Current { echo, verdict, charge, .. } = current;
+        let Current { echo, verdict, mut charge, .. } = current;
         let chosen = verdict.and_then(|command| match command {
             Command::StatusChoice { offset, one } => validate_status_payload(&payload, offset, one, &self.rules),
             _ => Ok(command),
@@ -375,7 +397,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         let command = match chosen {
             Ok(command) => command,
             Err(refusal) => {
-                self.charged -= charge;
+                self.load.remove(charge);
                 self.refuse(echo, refusal);
                 return;
             }
@@ -384,6 +406,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         let work = match command {
             // A read of nothing is answered in the style of reads, but no export needs to know such a thing.
             Command::Read { length: 0, .. } => {
+                self.load.remove(charge);
                 reply::read(&mut self.output, self.rules.style, echo, 0, true, Vec::new());
                 self.uncounted.requests += 1;
                 return;
@@ -404,12 +427,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                 Work::Status(status(&**export, offset, length, extents, maps))
             }
             Command::Nothing | Command::StatusChoice { .. } | Command::Disconnect => {
-                self.charged -= charge;
+                self.load.remove(charge);
                 reply::done(&mut self.output, self.rules.style, echo);
                 self.uncounted.requests += 1;
                 return;
             }
         };
+        if !work.is_change() {
+            self.load.watch_read(&mut charge);
+        }
         if let Some((note, outcome)) = self.ops.start(Note { echo, command, charge }, work) {
             self.answer(note, outcome);
         }
@@ -424,7 +450,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
 
     fn answer(&mut self, note: Note, outcome: Outcome) {
         let Note { echo, command, charge } = note;
-        self.charged -= charge;
+        self.load.remove(charge);
         let (output, style) = (&mut self.output, self.rules.style);
         let result = match (outcome, command) {
             (Outcome::Read(Ok(pieces)), Command::Read { length, fragment, .. }) => {

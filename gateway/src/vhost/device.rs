@@ -14,6 +14,7 @@ use super::request::{Asked, Range, Status, answer, identity};
 use super::tracking::{Kept, Tracked};
 use crate::admission::Account;
 use crate::export::{Export, ExportError, OpenError, ReadPiece};
+use crate::load::{Abandoned, Charge, Load};
 use crate::nbd::inflight::InFlight;
 use crate::nbd::transmission::{Outcome, Work};
 use crate::server::Shared;
@@ -67,7 +68,7 @@ struct Running {
 struct Note {
     ring: usize,
     chain: Chain,
-    charge: u64,
+    charge: Charge,
 }
 
 /// Why it ends.
@@ -107,7 +108,7 @@ struct Device {
     size: u64,
     guard: Arc<Guard>,
     account: Account,
-    charged: u64,
+    load: Load,
     incoming: Incoming,
     features: u64,
     protocol_features: u64,
@@ -125,14 +126,21 @@ struct Device {
 /// Serves a connection to the only export that is offered.
 pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>) {
     let name = shared.exports.list().await.into_iter().next().map(|(name, _)| name).unwrap_or_default();
-    let opened = shared.exports.open(&name, guard.peer().transport);
-    let export = match guard.unless_ended(opened).await {
-        Ok(Ok(export)) => export,
-        Ok(Err(OpenError::NotFound)) | Err(_) => return,
-        // QEMU connects again by itself.
-        Ok(Err(OpenError::Unavailable(why) | OpenError::NotYet(why))) => {
-            tracing::info!(volume = name, why, "cannot serve the volume over vhost-user");
-            return;
+    let export = loop {
+        let opened = shared.exports.open(&name, guard.peer().transport);
+        let export = match guard.unless_ended(opened).await {
+            Ok(Ok(export)) => export,
+            Ok(Err(OpenError::NotFound)) | Err(_) => return,
+            // QEMU connects again by itself.
+            Ok(Err(OpenError::Unavailable(why) | OpenError::NotYet(why))) => {
+                tracing::info!(volume = name, why, "cannot serve the volume over vhost-user");
+                return;
+            }
+        };
+        match guard.announce(&export.key()).await {
+            Ok(true) => break export,
+            Ok(false) => {}
+            Err(_) => return,
         }
     };
     if guard.enter(&export.key(), export.info().multi_conn).await.is_err() {
@@ -145,7 +153,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
         stream,
         export,
         guard: Arc::clone(&guard),
-        charged: 0,
+        load: Load::default(),
         incoming: Incoming::default(),
         features: 0,
         protocol_features: 0,
@@ -160,7 +168,10 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
     };
     let end = poll_fn(|context| device.poll_run(context)).await;
     let Device { mut ops, export, stream, .. } = device;
+    guard.depart();
     export.client_left();
+    // Unanswered reads stay tracked, so they are repeated if QEMU reconnects.
+    ops.retain(Work::is_change);
     guard.end();
     drop(stream);
     match end {
@@ -206,7 +217,12 @@ impl Device {
                 progress |= self.receive(context)?;
             }
             if !progress {
-                self.account.settle(self.charged);
+                let charges = self.ops.notes_mut().map(|note| &mut note.charge);
+                let checked = self.load.check(context, &self.shared.env, &*self.export, self.guard.session(), charges);
+                progress = checked.map_err(|Abandoned| End::Left)?;
+            }
+            if !progress {
+                self.account.settle(self.load.bytes());
                 return Ok(());
             }
         }
@@ -219,7 +235,7 @@ impl Device {
             let is_stopping = self.stopping.as_ref().is_some_and(|(queue, _)| *queue == at);
             let ring = &mut self.rings[at];
             let Some(running) = ring.running.as_mut() else { return Ok(progress) };
-            if self.ops.len() >= self.shared.limits.requests_max {
+            if !self.load.admits_request(self.ops.len(), &self.shared.limits) {
                 return Ok(progress);
             }
             let (is_again, head) = match running.again.front() {
@@ -230,11 +246,10 @@ impl Device {
             };
             if let Some(head) = head {
                 let chain = running.queue.chain(&self.ram, head)?;
-                let charge = Asked::bytes(&chain);
-                let is_full = self.charged > 0 && self.charged + charge > self.shared.limits.connection_bytes_max;
+                let (charge, used) = (Asked::bytes(&chain), self.load.bytes());
+                let is_full = used > 0 && used + charge > self.shared.limits.connection_bytes_max;
                 let turn = running.turn.poll(context, &*self.export, Asked::moves(&chain));
-                if turn.is_pending() || is_full || self.account.poll_charge(context, self.charged, charge).is_pending()
-                {
+                if turn.is_pending() || is_full || self.account.poll_charge(context, used, charge).is_pending() {
                     if !is_again {
                         running.again.push_front(head);
                     }
@@ -248,7 +263,7 @@ impl Device {
                     tracked.begin(head);
                 }
                 running.under_way += 1;
-                self.charged += charge;
+                let charge = self.load.add(charge);
                 self.start(Note { ring: at, chain, charge })?;
                 progress = true;
                 continue;
@@ -264,7 +279,7 @@ impl Device {
         }
     }
 
-    fn start(&mut self, note: Note) -> Result<(), End> {
+    fn start(&mut self, mut note: Note) -> Result<(), End> {
         let asked = match Asked::parse(&self.ram, &note.chain, self.size, &self.shared.pool)? {
             Ok(asked) => asked,
             Err(status) => return self.finish(note, status, &[]),
@@ -283,6 +298,9 @@ impl Device {
                 self.change_each(ranges, move |export, range| export.zero(range.offset, range.length, fua, false))
             }
         };
+        if !work.is_change() {
+            self.load.watch_read(&mut note.charge);
+        }
         match self.ops.start(note, work) {
             Some((note, outcome)) => self.answer(note, outcome),
             None => Ok(()),
@@ -337,7 +355,7 @@ impl Device {
     /// The guest has its answer; it is told of it with others.
     fn finish(&mut self, note: Note, status: Status, data: &[ReadPiece]) -> Result<(), End> {
         let Note { ring, chain, charge } = note;
-        self.charged -= charge;
+        self.load.remove(charge);
         let written = answer(&self.ram, &chain, status, data)?;
         let Some(running) = &mut self.rings[ring].running else { return Ok(()) };
         if let Some(tracked) = &running.tracked {

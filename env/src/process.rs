@@ -1,0 +1,111 @@
+//! Other processes of this machine, identified so that a later run of this program can tell whether they have exited.
+
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+use std::fmt;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+/// Identifies a process across reboots and reused process IDs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Process {
+    boot: String,
+    /// The inode of the PID namespace in which `pid` is valid.
+    namespace: u64,
+    pid: Pid,
+    /// The start time in clock ticks since boot; 0 if `/proc` hides the process.
+    started: u64,
+}
+
+/// Fields of `/proc/PID/stat`.
+struct Stat {
+    /// A zombie without running threads.
+    has_exited: bool,
+    started: u64,
+}
+
+impl Process {
+    /// The process that has this ID now; `None` if `/proc` is not that of this PID namespace.
+    #[must_use]
+    pub fn with_id(pid: i32) -> Option<Self> {
+        let (pid, (boot, namespace)) = (Pid::from_raw(pid.max(0))?, scope()?);
+        Some(Self { boot, namespace, pid, started: stat(pid).map_or(0, |stat| stat.started) })
+    }
+
+    /// The inverse of `to_string`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let [boot, namespace, pid, started] = text.split(':').collect::<Vec<_>>()[..] else { return None };
+        let pid = Pid::from_raw(pid.parse::<i32>().ok()?.max(0))?;
+        Some(Self { boot: boot.to_owned(), namespace: namespace.parse().ok()?, pid, started: started.parse().ok()? })
+    }
+
+    /// Whether it still runs; `None` if that is not certain.
+    #[must_use]
+    pub fn is_running(&self) -> Option<bool> {
+        let (boot, namespace) = scope()?;
+        if boot != self.boot {
+            return Some(false);
+        }
+        if namespace != self.namespace {
+            return None;
+        }
+        // Unlike `/proc`, this also works for processes that `hidepid` hides.
+        if test_kill_process(self.pid) == Err(Errno::SRCH) {
+            return Some(false);
+        }
+        let now = stat(self.pid).filter(|_| self.started != 0)?;
+        Some(now.started == self.started && !now.has_exited)
+    }
+
+    /// Its command line; empty if that cannot be read. Blocks while the process changes its memory map.
+    #[must_use]
+    pub fn arguments(&self) -> Vec<String> {
+        let bytes = fs::read(format!("/proc/{}/cmdline", self.pid.as_raw_nonzero())).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned).collect()
+    }
+}
+
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}:{}", self.boot, self.namespace, self.pid.as_raw_nonzero(), self.started)
+    }
+}
+
+/// The boot ID and this process's PID namespace.
+fn scope() -> Option<(String, u64)> {
+    let is_own = fs::read_link("/proc/self").ok()?.as_os_str() == std::process::id().to_string().as_str();
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().filter(|_| is_own)?;
+    Some((boot.trim().to_owned(), fs::metadata("/proc/self/ns/pid").ok()?.ino()))
+}
+
+fn stat(pid: Pid) -> Option<Stat> {
+    let bytes = fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    // The name before these fields may contain spaces and parentheses.
+    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
+    let (state, threads, started) = (*fields.first()?, *fields.get(17)?, fields.get(19)?.parse().ok()?);
+    Some(Stat { has_exited: matches!(state, "Z" | "X") && matches!(threads, "0" | "1"), started })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_counts_as_exited_only_if_that_is_certain() {
+        let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+        let process = Process::with_id(child.id().try_into().unwrap()).unwrap();
+        let found = [
+            Process::parse(&process.to_string()).unwrap(),
+            Process { started: process.started + 1, ..process.clone() },
+            Process { boot: "earlier".into(), ..process.clone() },
+            Process { namespace: 1, ..process.clone() },
+            Process { started: 0, ..process.clone() },
+        ]
+        .map(|process| process.is_running());
+        child.kill().and_then(|()| child.wait()).unwrap();
+        assert_eq!(found, [Some(true), Some(false), Some(false), None, None]);
+        assert_eq!(process.is_running(), Some(false));
+    }
+}

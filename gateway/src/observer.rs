@@ -1,0 +1,29 @@
+//! Reports the arrival and departure of clients, so that they can be remembered beyond their connections (RFC 0047).
+
+use crate::sessions::Peer;
+use std::sync::Arc;
+use xsan_env::runtime::BoxFuture;
+
+/// Learns of every connection before it is served.
+pub trait Observer: Send + Sync + 'static {
+    /// A client has opened the export with this key. `None`: the export may have changed while the client waited, so the gateway
+    /// opens it again.
+    fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>>;
+}
+
+/// The observer's handle on a connection. It is dropped when no request of the connection can take effect any more.
+pub trait Connection: Send + Sync + 'static {
+    /// The connection has obtained the right to write (P12). May be called more than once.
+    fn writes(&self);
+    /// The connection was served, and has ended.
+    fn ended(&self, departure: Departure);
+}
+
+/// How a connection ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Departure {
+    /// The client closed it, or exited.
+    Left,
+    /// The server closed it, or the network failed. The client may reconnect.
+    Interrupted,
+}
