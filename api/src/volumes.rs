@@ -1,7 +1,10 @@
 //! The status of volumes.
 
-use crate::{EngineStatus, GuestLatency, SetSchedule};
+use crate::text::counted;
+use crate::{ApiError, EngineStatus, GuestLatency, SetSchedule};
 use serde::{Deserialize, Serialize};
+use std::fmt;
+use xsan_types::ErrorKind;
 
 /// The status of a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -69,8 +72,11 @@ pub struct VolumeInfo {
     pub lacks: Vec<String>,
     /// The node that serves it.
     pub node: Option<String>,
-    /// Its NBD clients.
+    /// The connections of its clients.
     pub clients: usize,
+    /// The clients that use it without a known connection, for example since a restart of their daemon.
+    #[serde(default)]
+    pub disconnected_clients: Vec<DisconnectedClient>,
     /// Multiple clients may write to it at the same time.
     #[serde(default)]
     pub shared: bool,
@@ -95,11 +101,95 @@ pub struct VolumeInfo {
 }
 
 impl VolumeInfo {
+    /// Checks that no client uses it without a connection.
+    ///
+    /// # Errors
+    /// Names the clients, and how to release them.
+    pub fn refuse_disconnected(&self) -> Result<(), ApiError> {
+        if self.disconnected_clients.is_empty() {
+            return Ok(());
+        }
+        let message = DisconnectedClient::refusal(&self.name, &self.disconnected_clients);
+        Err(ApiError::new(ErrorKind::Invalid, message, &DisconnectedClient::advice(&self.name)))
+    }
+
     /// Whether `pool` is its pool, or one that it is moving out of.
     #[must_use]
     pub fn has_data_in(&self, pool: &str) -> bool {
         self.pool == pool || self.pool_move.iter().flat_map(|pool_move| &pool_move.from).any(|from| from == pool)
     }
+}
+
+/// A client that has not closed its volume, and has no known connection (RFC 0047).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DisconnectedClient {
+    /// Selects it for a release.
+    pub id: String,
+    /// Its guest or program, or its address.
+    pub description: String,
+    /// The node that it was connected to; `None` in `xsan dev`.
+    pub node: Option<String>,
+    /// When it first connected, in milliseconds since 1970.
+    pub since_millis: u64,
+    /// Whether it still exists.
+    pub state: ClientState,
+}
+
+/// What is known about a disconnected client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientState {
+    /// Its process is running.
+    Running,
+    /// The node that it was connected to does not respond.
+    NodeOffline,
+    /// Its process cannot be checked.
+    #[serde(other)]
+    Unknown,
+}
+
+impl DisconnectedClient {
+    /// The message of a command that these clients prevent.
+    #[must_use]
+    pub fn refusal(volume: &str, clients: &[Self]) -> String {
+        let list: Vec<String> = clients.iter().map(ToString::to_string).collect();
+        format!("volume {volume:?} is in use by {}: {}", counted(clients.len(), "disconnected client"), list.join("; "))
+    }
+
+    /// The advice for that message.
+    #[must_use]
+    pub fn advice(volume: &str) -> String {
+        format!(
+            "shut down the guest or detach the disk; if the client is gone or no longer uses the volume, run `xsan volume \
+             release {volume}`"
+        )
+    }
+}
+
+impl fmt::Display for DisconnectedClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let node = self.node.as_ref().map(|node| format!(" via node {node}")).unwrap_or_default();
+        let state = match self.state {
+            ClientState::Running => "is still running",
+            ClientState::NodeOffline => "may still be running (the node does not respond)",
+            ClientState::Unknown => "may still be running",
+        };
+        write!(f, "{}{node} {state}", self.description)
+    }
+}
+
+/// Releases disconnected clients of a volume.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ReleaseClients {
+    /// The ID of one; `None` selects all.
+    pub client: Option<String>,
+}
+
+/// The response to [`ReleaseClients`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ReleasedClients {
+    /// The clients that were released.
+    pub released: Vec<DisconnectedClient>,
 }
 
 /// The service address of a volume.

@@ -4,6 +4,7 @@ use lsm_block::{StoreError, VolumeError};
 use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
+use xsan_api::DisconnectedClient;
 use xsan_api::text::counted;
 use xsan_env::quote::shell;
 use xsan_pool::PoolError;
@@ -161,6 +162,14 @@ pub enum ClusterError {
         name: String,
         /// How many.
         clients: usize,
+    },
+    /// The volume has clients that may reconnect.
+    #[error("{}", DisconnectedClient::refusal(name, clients))]
+    Disconnected {
+        /// The volume.
+        name: String,
+        /// The clients.
+        clients: Vec<DisconnectedClient>,
     },
     /// Another node serves the volume, for clients of its own.
     #[error("volume {name:?} is served by {node}")]
@@ -389,6 +398,7 @@ impl ClusterError {
             Self::NoSnapshot { .. } => ErrorKind::NotFound,
             Self::SnapshotLocked { .. } | Self::HasSnapshots { .. } | Self::HasClones { .. } => ErrorKind::Invalid,
             Self::RollbackInUse { .. } | Self::HasTrashedClones { .. } => ErrorKind::Invalid,
+            Self::Disconnected { .. } => ErrorKind::Invalid,
             Self::NotInTrash(_) => ErrorKind::NotFound,
             Self::RestoreExists { .. } => ErrorKind::Exists,
             Self::OlderHosts(_) | Self::SilentHosts(_) | Self::NoTrashYet { .. } => ErrorKind::Unavailable,
@@ -483,6 +493,7 @@ impl ClusterError {
             }
             Self::PoolIsLeft { .. } => "see `xsan job list` for the progress of the migration".into(),
             Self::Shrinks { .. } => "if you do not need that data, repeat the command with `--shrink`".into(),
+            Self::Disconnected { name, .. } => DisconnectedClient::advice(name),
             Self::InUse { name, .. } => {
                 format!("disconnect the clients (for a guest, use `xsan virt detach`), or force the deletion with `xsan \
                      volume delete {name} --force`")

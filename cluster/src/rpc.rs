@@ -36,6 +36,7 @@ pub enum Operation {
     Rebuild = 18,
     CopyBarrier = 24,
     Rejoin = 25,
+    Clients = 30,
 }
 
 /// The body of a request to another host.

@@ -13,12 +13,14 @@
 //! | [`snapshots`] | snapshot schedules, releasing pins, flattening clones |
 //! | [`data_loss`], [`rebuild`] | finds lost ranges; rebuilds shards for other hosts |
 //! | [`protocol`] | the requests to the owner of a volume |
+//! | `attachments` | the clients that use volumes, also while they are disconnected |
 //! | `ownership` | takeover and handover between hosts |
 //! | [`standby`], [`group_snapshot`], [`addresses`] | live migration, snapshots of several volumes, service addresses |
 //! | `service` | [`Serving`], with the administrative operations |
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+mod attachments;
 pub mod cold_tier;
 mod compat;
 pub mod data_loss;

@@ -4,7 +4,7 @@ use crate::data_loss::KnownLoss;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use xsan_api::Unreadable;
+use xsan_api::{DisconnectedClient, Unreadable};
 use xsan_cluster::request;
 use xsan_cluster::rpc::{Operation, Request};
 use xsan_types::VolumeId;
@@ -56,6 +56,48 @@ pub struct Reconnect {
     pub volume: VolumeId,
 }
 request!(Reconnect -> Reply);
+
+/// Returns the receiver's clients of a volume. Any host can have some, so it goes to all (RFC 0047).
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Clients {
+    /// The volume.
+    pub volume: VolumeId,
+    /// What else the receiver does.
+    pub action: ClientsAction,
+}
+request!(Clients -> KnownClients);
+
+/// The effect of a [`Clients`] request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientsAction {
+    /// None.
+    List,
+    /// New clients wait for a limited time, which a repetition extends.
+    Exclude {
+        /// A random number that identifies the command.
+        ticket: u64,
+    },
+    /// Ends an exclusion.
+    Admit {
+        /// That of the exclusion.
+        ticket: u64,
+    },
+    /// Releases disconnected clients. The response lists only those.
+    Release {
+        /// The ID of one; `None` selects all.
+        id: Option<String>,
+    },
+}
+
+/// The response to [`Clients`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct KnownClients {
+    /// The number of connections.
+    pub connected: usize,
+    /// The clients that have none.
+    pub disconnected: Vec<DisconnectedClient>,
+}
 
 /// Pins a checkpoint: a snapshot that has no name yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]

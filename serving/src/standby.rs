@@ -5,7 +5,7 @@ use crate::export::{Outcome, VolumeExport, export_key, volume_info};
 use crate::lock;
 use crate::ownership::Ownership;
 use crate::protocol::Read;
-use crate::volumes::{Attached, VolumeManager};
+use crate::volumes::{Attached, VolumeManager, may_read_cold_data};
 use lsm_block::Piece;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -253,6 +253,10 @@ impl Export for StandbyExport {
         if let Some(here) = self.0.here.get() {
             here.client_left();
         }
+    }
+
+    fn reads_may_stall(&self) -> bool {
+        may_read_cold_data(&self.0.member().view(), self.0.volume)
     }
 
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {

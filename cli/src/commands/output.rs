@@ -462,7 +462,10 @@ pub(super) fn volumes(volumes: &[VolumeInfo]) {
             volume.pool.clone(),
             volume_state(volume),
             volume.node.clone().unwrap_or_else(|| "-".to_owned()),
-            volume.clients.to_string(),
+            match volume.disconnected_clients.len() {
+                0 => volume.clients.to_string(),
+                count => format!("{} + {count} disconnected", volume.clients),
+            },
             volume.address.as_ref().map_or_else(|| "-".to_owned(), |info| info.address.clone()),
         ]
     };
@@ -528,6 +531,9 @@ pub(super) fn volume(volume: &VolumeInfo) {
     }
     let shared = if volume.shared { " (shared: multiple writers allowed)" } else { "" };
     line!("clients     {}{shared}", volume.clients);
+    for client in &volume.disconnected_clients {
+        line!("            disconnected: {client} (id {}, attached {})", client.id, time_of(client.since_millis));
+    }
     line!("generation  {}", volume.generation);
     let place = volume.node.as_ref().map_or_else(String::new, |node| format!(" (on the host of {node})"));
     line!("uri         {}{place}", volume.uri);

@@ -1,11 +1,12 @@
 //! `xsan volume …`
 
 use super::arguments::{NewSize, SnapshotName, name, new_size, size, snapshot_name};
-use super::{Failure, Output, image, lost, output, policy, trash, warnings};
+use super::{Failure, Output, image, lost, output, policy, refused, trash, warnings};
 use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::{
-    ChangeVolume, CreateVolume, DeleteVolume, Done, SetAck, SetAddress, SetPool, SetQuota, ShareVolume, route,
+    ChangeVolume, CreateVolume, DeleteVolume, Done, ReleaseClients, ReleasedClients, SetAck, SetAddress, SetPool,
+    SetQuota, ShareVolume, route,
 };
 use xsan_types::format_bytes;
 
@@ -215,6 +216,18 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         #[arg(long)]
         standby: bool,
     },
+    /// Release the disconnected clients of a volume.
+    ///
+    /// A client that lost its connection without closing the volume still counts as using it, and blocks a rollback,
+    /// deletion or export. Release it only if it is gone or no longer uses the volume. It can still reconnect.
+    Release {
+        /// Volume name.
+        #[arg(value_parser = name)]
+        name: String,
+        /// Release only this client. `xsan volume stat` shows the IDs.
+        #[arg(long, value_name = "ID")]
+        client: Option<String>,
+    },
     /// Move a volume to the trash.
     ///
     /// The volume can be restored for one day, or until its pool runs low on free space. Asks for confirmation.
@@ -229,7 +242,7 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
-        /// Disconnect any clients.
+        /// Delete the volume even if it has clients, and disconnect them.
         #[arg(long)]
         force: bool,
         /// Also delete the volume's snapshots.
@@ -395,6 +408,7 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
             let done: Done = client.post(&route!("/v1/volumes/{}/attach", name), &Done {}).await?;
             output::done(output, &done, &format!("volume {name} is now served by this node"));
         }
+        VolumeCommand::Release { name, client: id } => release(client, &name, id, output).await?,
         VolumeCommand::Clone { which, name } => super::snapshot::make_clone(client, &which, name, output).await?,
         VolumeCommand::Flatten { name } => super::snapshot::flatten(client, &name, output).await?,
         VolumeCommand::Delete { name, yes, force, with_snapshots, now } => {
@@ -403,6 +417,22 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         VolumeCommand::Restore { name, new_name } => trash::restore(client, &name, new_name, output).await?,
         VolumeCommand::Trash => trash::list(client, output).await?,
     }
+    Ok(())
+}
+
+async fn release(client: &Client, name: &str, id: Option<String>, output: Output) -> Result<(), Failure> {
+    let request = ReleaseClients { client: id };
+    let done: ReleasedClients = client.post(&route!("/v1/volumes/{}/release", name), &request).await?;
+    let released: Vec<&str> = done.released.iter().map(|client| client.description.as_str()).collect();
+    let text = match (released.is_empty(), request.client) {
+        (false, _) => format!("volume {name}: released {}", released.join("; ")),
+        (true, None) => format!("volume {name} has no disconnected clients"),
+        (true, Some(id)) => {
+            let text = format!("volume {name} has no disconnected client with the ID {id:?}");
+            return Err(refused("not_found", text, &format!("see `xsan volume stat {name}`")));
+        }
+    };
+    output::done(output, &done, &text);
     Ok(())
 }
 

@@ -2,12 +2,14 @@
 //!
 //! Reports travel between nodes as JSON: fields are added, never changed.
 
+mod clients;
 mod device;
 mod finding;
 mod host;
 mod pool;
 mod volume;
 
+pub use clients::*;
 pub use device::*;
 pub use finding::*;
 pub use host::*;
@@ -18,7 +20,7 @@ use raft_meta::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use xsan_api::{MetadataRole, UnopenedDisk};
+use xsan_api::{DisconnectedClient, MetadataRole, UnopenedDisk};
 use xsan_api::{ProcessCounters, ScrubReport};
 use xsan_node::Node;
 use xsan_types::{DeviceId, NodeId, PoolId, VolumeId};
@@ -92,6 +94,9 @@ pub struct NodeReport {
     pub take_overs_waiting: BTreeMap<VolumeId, String>,
     /// What it did.
     pub counters: ProcessCounters,
+    /// Its clients that use a volume without a connection (RFC 0047).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub disconnected: BTreeMap<VolumeId, Vec<DisconnectedClient>>,
     /// Clients that may not write, because others do.
     #[serde(default)]
     pub kept_out: Vec<KeptOut>,

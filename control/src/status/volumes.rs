@@ -210,6 +210,7 @@ pub(super) fn volume_infos(
                 .and_then(|node| view.node(node.id))
                 .map(|node| node.name.to_string()),
             clients: told.map_or(0, |told| told.clients),
+            disconnected_clients: facts.disconnected_clients(volume.id),
             shared: view.is_shared(volume.id),
             generation: volume.register().generation.0,
             uri: uri::unix(&name, served_at.unwrap_or(socket)),

@@ -177,6 +177,7 @@ async fn prepare(
 ) -> Result<Salvage, ClusterError> {
     let facts = cluster.facts().await;
     for volume in [source, target] {
+        super::clients::refuse_disconnected(cluster, volume).await?;
         if let Some(clients @ 1..) = facts.volume(volume.id).map(|report| report.clients) {
             let text = format!(
                 "volume {} is in use by {}: disconnect all clients before the salvage",

@@ -1,5 +1,6 @@
 //! Deleting volumes, and restoring them from the trash.
 
+use super::clients::while_unused;
 use super::handler::{Answer, detached};
 use super::server::Admin;
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
@@ -120,16 +121,29 @@ pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<
         let trashed = trashed.ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?;
         return delete_trashed(cluster, &view, trashed).await;
     };
+    let deletion = trash_or_retire(cluster, &view, volume, how);
+    if how.force {
+        return deletion.await;
+    }
+    while_unused(cluster, volume, |clients| ClusterError::InUse { name: name.to_owned(), clients }, deletion).await
+}
+
+async fn trash_or_retire(
+    cluster: &dyn Cluster,
+    view: &MetaState,
+    volume: &Volume,
+    how: Deletion,
+) -> Result<Deleted, ClusterError> {
     if how.now {
         return delete_for_good(cluster, volume, how).await.map(|()| Deleted::ForGood);
     }
     match cluster.check_all_know(TRASH_SINCE).await {
-        Ok(()) => put(cluster, &view, volume, how).await.map(Deleted::ForNow),
+        Ok(()) => put(cluster, view, volume, how).await.map(Deleted::ForNow),
         Err(ClusterError::OlderHosts(hosts)) => {
             delete_for_good(cluster, volume, how).await.map(|()| Deleted::OlderHosts(hosts))
         }
         // Nobody is to lose a volume because a host is away.
-        Err(ClusterError::SilentHosts(hosts)) => Err(ClusterError::NoTrashYet { name: name.to_owned(), hosts }),
+        Err(ClusterError::SilentHosts(hosts)) => Err(ClusterError::NoTrashYet { name: volume.name.to_string(), hosts }),
         Err(error) => Err(error),
     }
 }

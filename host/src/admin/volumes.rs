@@ -2,7 +2,7 @@
 
 use super::handler::{Answer, detached, done, find_policy, find_pool, find_volume, invalid};
 use super::server::Admin;
-use super::{options, pools, trash};
+use super::{clients, options, pools, trash};
 use axum::extract::Path;
 use axum::routing::{patch, post};
 use axum::{Json, Router};
@@ -15,7 +15,7 @@ use raft_meta::{
 };
 use xsan_api::{ChangeVolume, CreateVolume, Done, SetAck, SetAddress, SetPool, SetQuota, ShareVolume};
 use xsan_cluster::error::ClusterError;
-use xsan_types::{BLOCK_BYTES, VolumeId, format_bytes};
+use xsan_types::{BLOCK_BYTES, format_bytes};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new()
@@ -24,6 +24,7 @@ pub(super) fn routes() -> Router<Admin> {
         .route("/v1/volumes/{name}/attach", post(attach_volume))
         .route("/v1/volumes/{name}/standby", post(stand_by))
         .route("/v1/volumes/{name}/reconnect", post(reconnect_clients))
+        .route("/v1/volumes/{name}/release", post(clients::release))
         .route("/v1/volumes/{name}/address", post(set_address))
         .route("/v1/volumes/{name}/shared", post(set_shared))
         .route("/v1/volumes/{name}/quota", post(set_quota))
@@ -175,38 +176,41 @@ async fn set_pool(admin: Admin, Path(name): Path<String>, Json(request): Json<Se
     Ok(Json(Done {}))
 }
 
-/// Refuses to rename a volume with clients: after a reconnect they would find no disk, or another one.
-async fn refuse_used(admin: &Admin, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
-    let clients = admin.cluster.facts().await.volume(volume).map_or(0, |told| told.clients);
-    let text = format!(
-        "volume {name} has {clients} connected clients that use this name; disconnect them before you rename it"
-    );
-    if clients > 0 { Err(ClusterError::Invalid(text)) } else { Ok(()) }
-}
-
 async fn change_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeVolume>) -> Answer<Done> {
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?;
     let (id, old) = (volume.id, volume.register().size);
-    if request.name.as_ref().is_some_and(|new| *new != name) {
-        refuse_used(&admin, id, &name).await?;
-    }
-    if let Some(size) = request.size {
-        let size = volume_bytes(size)?;
+    let resize = async {
+        let Some(size) = request.size.map(volume_bytes).transpose()? else { return Ok(()) };
         if size < old && !request.shrink {
-            return Err(ClusterError::Shrinks { name, old, new: size }.into());
+            return Err(ClusterError::Shrinks { name: name.clone(), old, new: size });
         }
-        admin.cluster.resize(name.clone(), size).await?;
-    }
-    if let Some(new) = request.name {
+        if size < old {
+            clients::refuse_disconnected(&*admin.cluster, volume).await?;
+        }
+        admin.cluster.resize(name.clone(), size).await
+    };
+    let Some(new) = request.name.as_ref().filter(|new| **new != name) else { return done(resize.await) };
+    // After a reconnect, clients would find no disk or another one.
+    let in_use = |clients| {
+        let text = format!(
+            "volume {name} has {clients} connected clients that use this name; disconnect them before you rename it"
+        );
+        ClusterError::Invalid(text)
+    };
+    let rename = async {
+        // Older hosts report their clients only here.
+        if let Some(clients @ 1..) = admin.cluster.facts().await.volume(id).map(|report| report.clients) {
+            return Err(in_use(clients));
+        }
         let new_name: Name = new.parse()?;
-        if new != name {
-            refuse_known(&view, &new_name)?;
-        }
+        refuse_known(&view, &new_name)?;
+        resize.await?;
         admin.cluster.propose(Command::RenameVolume { volume: id, name: new_name }).await?;
-        admin.cluster.renamed(id, &new);
-    }
-    Ok(Json(Done {}))
+        admin.cluster.renamed(id, new);
+        Ok(())
+    };
+    done(clients::while_unused(&*admin.cluster, volume, in_use, rename).await)
 }
 
 async fn attach_volume(admin: Admin, Path(name): Path<String>) -> Answer<Done> {

@@ -1,5 +1,6 @@
 //! A volume as the gateway sees it.
 
+mod cold;
 pub mod snapshot;
 
 use self::snapshot::{parts_of, snapshot_info};
@@ -60,6 +61,11 @@ impl VolumeExport {
 #[must_use]
 pub fn export_key(volume: VolumeId) -> String {
     volume.to_string()
+}
+
+/// The inverse of [`export_key`]; `None` for the key of a snapshot.
+pub(crate) fn volume_of_key(key: &str) -> Option<VolumeId> {
+    key.strip_prefix('v')?.parse().ok().map(VolumeId)
 }
 
 /// What a client may know of a volume before it opens it.
@@ -136,6 +142,10 @@ impl Export for VolumeExport {
         self.client_left.store(true, Ordering::Relaxed);
     }
 
+    fn reads_may_stall(&self) -> bool {
+        self.attached.may_read_cold_data()
+    }
+
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         self.attached.admit(bytes)
     }
@@ -148,7 +158,7 @@ impl Export for VolumeExport {
         let pieces = self.attached.volume.read(offset, u64::from(length));
         let (attached, in_flight) = (Arc::clone(&self.attached), self.attached.qos.begin(length.into()));
         Box::pin(async move {
-            let _in_flight = in_flight;
+            let pieces = cold::read(&attached, pieces, in_flight);
             match attached.latency.of_read(pieces).await {
                 Ok(pieces) => Ok(read_pieces(pieces)),
                 Err(error) => {
@@ -161,12 +171,13 @@ impl Export for VolumeExport {
 
     fn write(&self, offset: u64, data: Buf, fua: bool) -> Outcome<()> {
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
-        let in_flight = attached.qos.begin(data.len() as u64);
-        let write = async move {
-            let _in_flight = in_flight;
-            attached.latency.of_write(capacity::write(Arc::clone(&attached), offset, data, fua, client_left)).await
-        };
-        self.logged("write", Box::pin(write))
+        self.after_partial_blocks("write", offset, data.len() as u64, move || {
+            let in_flight = attached.qos.begin(data.len() as u64);
+            Box::pin(async move {
+                let _in_flight = in_flight;
+                attached.latency.of_write(capacity::write(Arc::clone(&attached), offset, data, fua, client_left)).await
+            })
+        })
     }
 
     fn flush(&self) -> Outcome<()> {
@@ -178,7 +189,8 @@ impl Export for VolumeExport {
     }
 
     fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {
-        self.logged("zero", self.attached.volume.zero(offset, length, fua))
+        let volume = Arc::clone(&self.attached.volume);
+        self.after_partial_blocks("zero", offset, length, move || volume.zero(offset, length, fua))
     }
 
     fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {

@@ -80,6 +80,10 @@ impl Export for SnapshotExport {
         self.info.clone()
     }
 
+    fn reads_may_stall(&self) -> bool {
+        crate::volumes::may_read_cold_data(&self.volumes.view(), self.volume)
+    }
+
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         self.qos.admit(bytes)
     }

@@ -1,8 +1,10 @@
 //! [`Serving`], which connects the components of this crate, and the exports that it offers to the gateway.
 
+mod clients;
 mod operations;
 
 use crate::addresses::{self, AddressSettings, ServiceAddresses};
+use crate::attachments::{Attachments, RECORD_FOR};
 use crate::export::snapshot::{parts_of, snapshot_info};
 use crate::export::{VolumeExport, blocked_writers, volume_info};
 use crate::group_snapshot::PausedVolumes;
@@ -27,6 +29,7 @@ use xsan_types::{ErrorKind, VolumeId};
 /// Serves the volumes of one process: a host's daemon, or `xsan dev`, which has no remote peers.
 pub struct Serving {
     ownership: Arc<Ownership>,
+    attachments: Arc<Attachments>,
     pools: Arc<Pools>,
     addresses: Arc<ServiceAddresses>,
     standby: Arc<Standby>,
@@ -50,6 +53,7 @@ impl Serving {
         volumes.qos().publish_with(move |pressure| others.broadcast(Operation::Pressure, &pressure));
         let ownership = Arc::new(Ownership::new(member.clone(), volumes));
         Arc::new(Self {
+            attachments: Attachments::new(member),
             pools: Arc::new(pools),
             addresses: ServiceAddresses::new(&ownership, addresses),
             standby: Standby::new(&ownership),
@@ -65,6 +69,7 @@ impl Serving {
         let Member { env, consensus, .. } = self.member();
         let mut tasks = vec![
             env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
+            env.spawn("attachments", Arc::clone(&self.attachments).maintain()),
             env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
             env.spawn("snapshots", snapshots::follow(env.clone(), self.volumes().clone(), Arc::clone(consensus))),
         ];
@@ -104,6 +109,7 @@ impl Serving {
 
     /// Sets the gateway whose clients are counted and disconnected. Only the first call has an effect.
     pub fn set_gateway(&self, gateway: Server) {
+        gateway.observe(Arc::<Attachments>::clone(&self.attachments));
         let _ = self.ownership.gateway.set(gateway);
         self.addresses.reconcile_soon();
     }
@@ -122,6 +128,7 @@ impl Serving {
     /// Adds the volumes, buckets and service addresses of this process to its report.
     pub fn add_to(&self, report: &mut NodeReport) {
         report.add_volumes(self.volumes(), |volume| self.clients(volume));
+        report.disconnected = self.attachments.all_disconnected();
         report.taking.extend(self.ownership.takeovers());
         report.tiers = self.pools.tier_reports();
         report.kept_out =
@@ -131,7 +138,8 @@ impl Serving {
 
     /// Hands all volumes over, and saves the findings.
     pub async fn close(&self) {
-        self.ownership.close().await;
+        let recorded = self.member().env.timeout(RECORD_FOR, self.attachments.record(true));
+        let _ = futures::future::join(recorded, self.ownership.close()).await;
         self.volumes().findings().save(&self.dir, &self.member().view());
     }
 }

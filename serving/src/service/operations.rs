@@ -41,6 +41,7 @@ impl Serving {
         handlers.on(self, |this, _, Reconnect { volume }| async move { Some(this.reconnect_here(volume).await) });
         handlers.on(self, |this, _, Serve { volume }| async move { Some(this.addresses.serve(volume).await) });
         handlers.on(self, |this, _, Pin { volume }| async move { Some(this.pin_here(volume).await) });
+        handlers.on(self, |this, _, request| async move { this.clients_here(request).await });
         handlers.on(self, |this, _, step| async move { Some(this.hold_here(step).await) });
         handlers.on(self, |this, _, read: Read| async move { standby::read(this.volumes(), read).await });
         handlers.on(self, |this, _, SnapshotSpace { volume }| async move {

@@ -39,7 +39,7 @@ pub struct Attached {
     pub(crate) qos: Arc<VolumeQos>,
     pub(crate) pins: Arc<Pins>,
     pub(crate) snapshot_tasks: SnapshotTasks,
-    pub(super) env: Env,
+    pub(crate) env: Env,
     pub(super) meta: Arc<dyn Consensus>,
     pub(super) store: Arc<HomeStore>,
     pub(super) migration: Migration,
@@ -127,6 +127,11 @@ impl Attached {
     pub fn pools(&self) -> Vec<PoolId> {
         let view = self.meta.view();
         view.volume(self.id).map_or_else(|| vec![self.pool()], |volume| view.pools_of(volume).collect())
+    }
+
+    /// Whether some of its data, or of the data that it shares with a parent, may be in a cold tier.
+    pub(crate) fn may_read_cold_data(&self) -> bool {
+        super::may_read_cold_data(&self.meta.view(), self.id)
     }
 
     /// Whether several clients may write to it at a time.

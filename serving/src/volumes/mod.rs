@@ -53,6 +53,13 @@ fn describe_loss(error: &VolumeError) -> String {
     }
 }
 
+/// Whether reads of a volume or of its snapshots can depend on a cold tier.
+pub(crate) fn may_read_cold_data(view: &MetaState, id: VolumeId) -> bool {
+    let has_tier =
+        |volume| view.pools_of(volume).chain(view.pools_read_by(volume)).any(|pool| view.tiers.contains_key(&pool));
+    !view.tiers.is_empty() && view.volume(id).is_some_and(has_tier)
+}
+
 fn ack_of(volume: &raft_meta::Volume) -> AckPolicy {
     match volume.ack {
         raft_meta::AckPolicy::Replicated => AckPolicy::Replicated,

@@ -3,6 +3,7 @@
 mod replace;
 pub(super) mod routes;
 
+use super::clients::while_unused;
 use super::handler::{find_volume, invalid};
 use crate::Cluster;
 use raft_meta::format::SNAPSHOTS_SINCE;
@@ -183,10 +184,18 @@ pub(crate) async fn roll_back_or_replace(cluster: &dyn Cluster, which: &Which) -
     if let Some(kept) = replace::resume(cluster, which).await? {
         return Ok(Kept::Volume(kept));
     }
-    match roll_back(cluster, which).await {
-        Err(error) if error.kind() == ErrorKind::Corrupt => replace::replace(cluster, which).await.map(Kept::Volume),
-        before => before.map(Kept::Snapshot),
-    }
+    let view = cluster.view();
+    which.find(&view)?;
+    let rollback = async {
+        match roll_back(cluster, which).await {
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                replace::replace(cluster, which).await.map(Kept::Volume)
+            }
+            before => before.map(Kept::Snapshot),
+        }
+    };
+    let in_use = |clients| ClusterError::RollbackInUse { name: which.volume.clone(), clients };
+    while_unused(cluster, find_volume(&view, &which.volume)?, in_use, rollback).await
 }
 
 /// Makes a volume that begins with the content of a snapshot. Nothing is copied.

@@ -1,0 +1,46 @@
+//! Clients that use a volume although they are not connected (RFC 0047).
+
+use super::Facts;
+use raft_meta::{Attachment, ClientId, MetaState};
+use xsan_api::{ClientState, DisconnectedClient};
+use xsan_types::{NodeId, VolumeId, crc32c};
+
+/// An attachment as the admin API shows it.
+#[must_use]
+pub fn disconnected_client(
+    view: &MetaState,
+    client: &ClientId,
+    attachment: &Attachment,
+    state: ClientState,
+) -> DisconnectedClient {
+    let identity = format!("{}/{}", client.node.map_or(0, |node| node.0), client.key);
+    DisconnectedClient {
+        id: format!("{:08x}", crc32c(identity.as_bytes()).0),
+        description: attachment.description.clone(),
+        node: client.node.and_then(|node| view.nodes.get(&node)).map(|node| node.name.to_string()),
+        since_millis: attachment.since_millis,
+        state,
+    }
+}
+
+/// The recorded clients of the nodes that did not respond. They may or may not be connected.
+pub fn unreported_clients(
+    view: &MetaState,
+    volume: VolumeId,
+    has_responded: impl Fn(NodeId) -> bool,
+) -> impl Iterator<Item = (&ClientId, DisconnectedClient)> {
+    let recorded = view.attachments.get(&volume).into_iter().flatten();
+    let unreported = recorded.filter(move |(client, _)| client.node.is_some_and(|node| !has_responded(node)));
+    unreported
+        .map(|(client, attachment)| (client, disconnected_client(view, client, attachment, ClientState::NodeOffline)))
+}
+
+impl Facts {
+    /// The clients that use a volume without a known connection.
+    #[must_use]
+    pub fn disconnected_clients(&self, volume: VolumeId) -> Vec<DisconnectedClient> {
+        let reported = self.reports().filter_map(|report| report.disconnected.get(&volume)).flatten().cloned();
+        let has_responded = |id| self.nodes.iter().any(|node| node.id == id && node.told().is_some());
+        reported.chain(unreported_clients(&self.view, volume, has_responded).map(|(_, client)| client)).collect()
+    }
+}

@@ -1,0 +1,37 @@
+//! Commands that need a volume to be unused, and the release of clients that will not reconnect (RFC 0047).
+
+use super::handler::{Answer, find_volume};
+use super::server::Admin;
+use crate::Cluster;
+use axum::Json;
+use axum::extract::Path;
+use raft_meta::Volume;
+use xsan_api::{ReleaseClients, ReleasedClients};
+use xsan_cluster::error::ClusterError;
+
+/// See [`Serving::while_unused`](xsan_serving::Serving::while_unused).
+pub(super) async fn while_unused<T>(
+    cluster: &dyn Cluster,
+    volume: &Volume,
+    in_use: impl FnOnce(usize) -> ClusterError,
+    operation: impl Future<Output = Result<T, ClusterError>>,
+) -> Result<T, ClusterError> {
+    let Some(serving) = cluster.serving() else { return operation.await };
+    serving.while_unused(volume, in_use, Box::pin(operation)).await
+}
+
+/// See [`Serving::refuse_disconnected`](xsan_serving::Serving::refuse_disconnected).
+pub(super) async fn refuse_disconnected(cluster: &dyn Cluster, volume: &Volume) -> Result<(), ClusterError> {
+    let Some(serving) = cluster.serving() else { return Ok(()) };
+    serving.refuse_disconnected(volume).await
+}
+
+pub(super) async fn release(
+    admin: Admin,
+    Path(name): Path<String>,
+    Json(request): Json<ReleaseClients>,
+) -> Answer<ReleasedClients> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
+    Ok(Json(ReleasedClients { released: serving.release_clients(volume, request.client).await? }))
+}

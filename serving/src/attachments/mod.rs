@@ -1,0 +1,265 @@
+//! Remembers the clients of volumes across lost connections, restarts and failovers, and keeps new ones out while a command
+//! needs a volume to be unused (RFC 0047).
+
+mod table;
+#[cfg(test)]
+mod tests;
+
+use self::table::{Identity, Key, Table};
+use crate::export::volume_of_key;
+use crate::lock;
+use raft_meta::{Attachment, ClientId, Command, Consensus};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Mutex as AsyncMutex, Notify};
+use xsan_api::{ClientState, DisconnectedClient};
+use xsan_cluster::report::disconnected_client;
+use xsan_cluster::{ClusterError, Member};
+use xsan_env::Moment;
+use xsan_env::process::Process;
+use xsan_env::runtime::BoxFuture;
+use xsan_gateway::Peer;
+use xsan_gateway::observer::{Connection, Departure, Observer};
+use xsan_types::VolumeId;
+
+/// How long a new client, or a shutdown, waits for the metadata.
+pub(crate) const RECORD_FOR: Duration = Duration::from_secs(1);
+/// How long the background task waits for a proposal before it repeats it.
+const PROPOSE_FOR: Duration = Duration::from_secs(10);
+/// The delay of removals and retries. A client that reconnects within it causes no metadata write.
+const DELAY: Duration = Duration::from_secs(1);
+/// How long new clients are kept out unless the command renews its request.
+pub(crate) const EXCLUDE_FOR: Duration = Duration::from_secs(15);
+/// The longest name of a guest or program in a description, in bytes.
+const NAME_BYTES_MAX: usize = 120;
+
+struct State {
+    table: Table,
+    /// Until when each command, identified by its ticket, keeps new clients out of a volume.
+    exclusions: BTreeMap<(VolumeId, u64), Moment>,
+}
+
+/// The attachments of this process's clients.
+pub(crate) struct Attachments {
+    member: Member,
+    state: Mutex<State>,
+    /// Held during a proposal, so that proposals are applied in order.
+    proposing: AsyncMutex<()>,
+    changed: Notify,
+    exclusion_ended: Notify,
+}
+
+impl Attachments {
+    pub fn new(member: &Member) -> Arc<Self> {
+        let state = Mutex::new(State { table: Table::new(member.own()), exclusions: BTreeMap::new() });
+        let (proposing, changed, exclusion_ended) = Default::default();
+        Arc::new(Self { member: member.clone(), state, proposing, changed, exclusion_ended })
+    }
+
+    /// The number of connections to a volume, including those that are about to be served.
+    pub fn connections(&self, volume: VolumeId) -> usize {
+        lock(&self.state).table.connections(volume)
+    }
+
+    /// This process's disconnected clients of a volume. Those whose process has exited are released.
+    pub fn disconnected(&self, volume: VolumeId) -> Vec<(ClientId, DisconnectedClient)> {
+        let mut state = lock(&self.state);
+        let (view, mut found) = (self.member.view(), Vec::new());
+        for (client, attachment) in state.table.disconnected(&view, volume) {
+            let known = match Process::parse(&client.key).and_then(|process| process.is_running()) {
+                Some(true) => ClientState::Running,
+                None => ClientState::Unknown,
+                Some(false) => {
+                    state.table.release((volume, client));
+                    self.changed.notify_one();
+                    continue;
+                }
+            };
+            let shown = disconnected_client(&view, &client, &attachment, known);
+            found.push((client, shown));
+        }
+        found
+    }
+
+    /// The same of all volumes, for the report.
+    pub fn all_disconnected(&self) -> BTreeMap<VolumeId, Vec<DisconnectedClient>> {
+        let volumes: BTreeSet<VolumeId> = lock(&self.state).table.volumes(&self.member.view()).collect();
+        let of = |volume| (volume, self.disconnected(volume).into_iter().map(|(_, shown)| shown).collect::<Vec<_>>());
+        volumes.into_iter().map(of).filter(|(_, clients)| !clients.is_empty()).collect()
+    }
+
+    /// Ends an attachment, unless its client is connected here.
+    pub fn release(&self, volume: VolumeId, client: ClientId) {
+        tracing::info!(%volume, client = client.key, "released a disconnected client");
+        lock(&self.state).table.release((volume, client));
+        self.changed.notify_one();
+    }
+
+    /// Makes new clients of a volume wait for [`EXCLUDE_FOR`], or until [`Attachments::end_exclusion`].
+    pub fn exclude(&self, volume: VolumeId, ticket: u64) {
+        let (mut state, now) = (lock(&self.state), self.member.env.now());
+        state.exclusions.retain(|_, until| *until > now);
+        state.exclusions.insert((volume, ticket), now.after(EXCLUDE_FOR));
+    }
+
+    pub fn end_exclusion(&self, volume: VolumeId, ticket: u64) {
+        lock(&self.state).exclusions.remove(&(volume, ticket));
+        self.exclusion_ended.notify_waiters();
+    }
+
+    /// Brings the metadata up to date. This node's removals can be left for later, because its reports override its records.
+    pub async fn record(&self, with_own_removals: bool) -> Result<(), ClusterError> {
+        let _proposing = self.proposing.lock().await;
+        loop {
+            let changes = lock(&self.state).table.changes(&self.member.view(), with_own_removals);
+            if changes.is_empty() {
+                return Ok(());
+            }
+            self.member.group.propose(Command::Attachments(changes.clone())).await?;
+            lock(&self.state).table.applied(changes);
+        }
+    }
+
+    /// Records changes in the background, until it is aborted.
+    pub async fn maintain(self: Arc<Self>) {
+        let (env, mut applied) = (&self.member.env, self.member.group.subscribe());
+        loop {
+            // A higher feature version or a deleted volume can affect the entries.
+            let has_entries = !lock(&self.state).table.is_empty();
+            tokio::select! {
+                biased;
+                () = self.changed.notified() => {}
+                Ok(()) = applied.changed(), if has_entries => {}
+            }
+            env.sleep(DELAY).await;
+            applied.borrow_and_update();
+            if !matches!(env.timeout(PROPOSE_FOR, self.record(true)).await, Some(Ok(()))) {
+                tracing::debug!("cannot record the clients of volumes; retrying");
+                self.changed.notify_one();
+            }
+        }
+    }
+
+    /// `None` for a client in this process, which does not outlive it.
+    async fn identify(&self, peer: &str) -> Option<(Identity, String)> {
+        if let Some(address) = peer.strip_prefix("tcp:") {
+            let host = address.parse::<SocketAddr>().map(|address| address.ip().to_canonical().to_string());
+            let host = host.unwrap_or_else(|_| "an unknown address".to_owned());
+            return Some((Identity::Anonymous(format!("tcp/{host}")), format!("NBD client at {host}")));
+        }
+        let credentials = peer.strip_prefix("unix:")?;
+        let pid = credentials.strip_prefix("pid=").and_then(|rest| rest.split(',').next()?.parse().ok()).unwrap_or(0);
+        let found =
+            self.member.env.blocking(move || Process::with_id(pid).map(|one| (one.to_string(), one.arguments())));
+        Some(match found.await {
+            Some((key, arguments)) => (Identity::Process(key), format!("{} (pid {pid})", program(&arguments))),
+            None => {
+                let origin = format!("unix/{}", self.member.own().unwrap_or_default());
+                (Identity::Anonymous(origin), "client in another container".to_owned())
+            }
+        })
+    }
+
+    /// Returns `None` after it has waited for the end of an exclusion.
+    async fn admit(self: Arc<Self>, volume: VolumeId, peer: &str) -> Option<Arc<dyn Connection>> {
+        let Some((identity, description)) = self.identify(peer).await else { return Some(Arc::new(Untracked)) };
+        let env = &self.member.env;
+        let mut ended = pin!(self.exclusion_ended.notified());
+        ended.as_mut().enable();
+        // Under one lock, so that a command either sees this client or keeps it out.
+        let admitted = {
+            let (mut state, now) = (lock(&self.state), env.now());
+            let ends = state.exclusions.range((volume, 0)..=(volume, u64::MAX)).map(|(_, until)| *until);
+            match ends.max().filter(|until| *until > now) {
+                Some(until) => Err(until.since(now)),
+                None => {
+                    let attachment = Attachment { description, since_millis: env.wall_millis() };
+                    Ok(state.table.connect(&self.member.view(), volume, identity, attachment))
+                }
+            }
+        };
+        let (key, is_recorded) = match admitted {
+            Ok(admitted) => admitted,
+            Err(left) => {
+                env.timeout(left, ended).await;
+                return None;
+            }
+        };
+        let connection = Arc::new(Tracked { attachments: Arc::clone(&self), key, has_written: AtomicBool::new(false) });
+        self.changed.notify_one();
+        // Clients do not depend on a quorum. The background task records them when it returns.
+        if !is_recorded && self.member.group.status().borrow().leader.is_some() {
+            env.timeout(RECORD_FOR, self.record(false)).await;
+        }
+        Some(connection)
+    }
+}
+
+/// The name of the guest that a QEMU command line starts, or else that of the program.
+fn program(arguments: &[String]) -> String {
+    let program = arguments.first().and_then(|path| path.rsplit('/').next()).unwrap_or("process");
+    let name = arguments.windows(2).find(|pair| program.starts_with("qemu") && pair[0] == "-name").map(|pair| {
+        // QEMU doubles a comma in a value.
+        let name = pair[1].strip_prefix("guest=").unwrap_or(&pair[1]).replace(",,", "\0");
+        format!("guest {}", name.split(',').next().unwrap_or_default().replace('\0', ","))
+    });
+    let printable = name.as_deref().unwrap_or(program).replace(char::is_control, "?");
+    printable.char_indices().take_while(|(at, _)| *at < NAME_BYTES_MAX).map(|(_, letter)| letter).collect()
+}
+
+impl Observer for Attachments {
+    fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        let (volume, peer) = (volume_of_key(key), peer.address.clone());
+        Box::pin(async move {
+            match volume {
+                Some(volume) => self.admit(volume, &peer).await,
+                // Snapshots do not change.
+                None => Some(Arc::new(Untracked) as Arc<dyn Connection>),
+            }
+        })
+    }
+}
+
+struct Untracked;
+
+impl Connection for Untracked {
+    fn writes(&self) {}
+    fn ended(&self, _: Departure) {}
+}
+
+struct Tracked {
+    attachments: Arc<Attachments>,
+    key: Key,
+    has_written: AtomicBool,
+}
+
+impl Connection for Tracked {
+    fn writes(&self) {
+        let this = Arc::clone(&self.attachments);
+        if self.has_written.swap(true, Ordering::Relaxed)
+            || !lock(&this.state).table.writes(&this.member.view(), &self.key)
+        {
+            return;
+        }
+        // The node that the replaced client was connected to reports it until the metadata changes.
+        this.changed.notify_one();
+        drop(self.attachments.member.env.spawn("replaced client", async move {
+            this.member.env.timeout(RECORD_FOR, this.record(false)).await;
+        }));
+    }
+
+    fn ended(&self, departure: Departure) {
+        lock(&self.attachments.state).table.ended(&self.attachments.member.view(), &self.key, departure);
+    }
+}
+
+impl Drop for Tracked {
+    fn drop(&mut self) {
+        lock(&self.attachments.state).table.disconnect(&self.attachments.member.view(), &self.key);
+        self.attachments.changed.notify_one();
+    }
+}

@@ -1,0 +1,211 @@
+//! The attachments of this process's clients, and the changes that bring the metadata up to date with them. No I/O.
+//!
+//! An entry overrides the metadata. It exists while its client is connected, or while the two may differ.
+
+use raft_meta::format::ATTACHMENTS_SINCE;
+use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState};
+use std::collections::BTreeMap;
+use xsan_gateway::observer::Departure;
+use xsan_types::{NodeId, VolumeId};
+
+/// Most changes in one proposal.
+const BATCH_MAX: usize = 128;
+/// Separates the origin of an anonymous client from its number, in a key.
+const NUMBER_SEPARATOR: char = '#';
+
+pub(super) type Key = (VolumeId, ClientId);
+
+/// What is known about the peer of a connection.
+pub(super) enum Identity {
+    /// A local process, which is recognized when it reconnects.
+    Process(String),
+    /// Only its origin, which it may share with other clients: an IP address, or the sockets of a node.
+    Anonymous(String),
+}
+
+#[derive(Default)]
+struct Entry {
+    attachment: Option<Attachment>,
+    connections: usize,
+    /// The client uses the volume even without a connection.
+    is_held: bool,
+    /// The metadata has accepted it. If it is missing there later, another node has released it, so it is not added again.
+    is_recorded: bool,
+    /// An insertion was proposed, and no removal has succeeded since.
+    is_proposed: bool,
+}
+
+impl Entry {
+    fn is_attached(&self) -> bool {
+        self.connections > 0 || self.is_held
+    }
+}
+
+pub(super) struct Table {
+    own: Option<NodeId>,
+    entries: BTreeMap<Key, Entry>,
+}
+
+fn recorded(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = (&ClientId, &Attachment)> {
+    view.attachments.get(&volume).into_iter().flatten()
+}
+
+fn is_recorded(view: &MetaState, (volume, client): &Key) -> bool {
+    view.attachments.get(volume).is_some_and(|clients| clients.contains_key(client))
+}
+
+fn origin(client: &ClientId) -> Option<&str> {
+    client.key.split_once(NUMBER_SEPARATOR).map(|(origin, _)| origin)
+}
+
+impl Table {
+    pub fn new(own: Option<NodeId>) -> Self {
+        Self { own, entries: BTreeMap::new() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    fn of(&self, volume: VolumeId) -> impl Iterator<Item = (&ClientId, &Entry)> {
+        let from = self.entries.range((volume, ClientId { node: None, key: String::new() })..);
+        from.take_while(move |(key, _)| key.0 == volume).map(|((_, client), entry)| (client, entry))
+    }
+
+    /// The number of connections to a volume.
+    pub fn connections(&self, volume: VolumeId) -> usize {
+        self.of(volume).map(|(_, entry)| entry.connections).sum()
+    }
+
+    /// The attachments of a volume that have no connection here, including those of other nodes.
+    fn unconnected(&self, view: &MetaState, volume: VolumeId) -> Vec<(ClientId, Attachment)> {
+        let mut all: BTreeMap<_, _> = recorded(view, volume).collect();
+        for (client, entry) in self.of(volume) {
+            if entry.connections > 0 || !entry.is_held {
+                all.remove(client);
+            } else if let Some(attachment) = entry.attachment.as_ref().filter(|_| !entry.is_recorded) {
+                all.insert(client, attachment);
+            }
+        }
+        all.into_iter().map(|(client, attachment)| (client.clone(), attachment.clone())).collect()
+    }
+
+    /// This process's clients that use a volume without a connection.
+    pub fn disconnected(&self, view: &MetaState, volume: VolumeId) -> Vec<(ClientId, Attachment)> {
+        let mut all = self.unconnected(view, volume);
+        all.retain(|(client, _)| client.node == self.own);
+        all
+    }
+
+    /// The volumes that may have disconnected clients.
+    pub fn volumes<'a>(&'a self, view: &'a MetaState) -> impl Iterator<Item = VolumeId> {
+        self.entries.keys().map(|(volume, _)| *volume).chain(view.attachments.keys().copied())
+    }
+
+    /// Adds a connection. Returns its key, and whether the metadata has its attachment already.
+    pub fn connect(
+        &mut self,
+        view: &MetaState,
+        volume: VolumeId,
+        identity: Identity,
+        attachment: Attachment,
+    ) -> (Key, bool) {
+        let node = self.own;
+        let key = match identity {
+            Identity::Process(key) => {
+                // Several nodes can run on one machine.
+                let moved = recorded(view, volume).filter(|(client, _)| client.key == key && client.node != node);
+                moved.for_each(|(client, _)| self.release((volume, client.clone())));
+                (volume, ClientId { node, key })
+            }
+            Identity::Anonymous(origin) => {
+                // The lowest free number, so that a client that reconnects at once finds its record still there.
+                let numbered = |n: u64| (volume, ClientId { node, key: format!("{origin}{NUMBER_SEPARATOR}{n}") });
+                let is_taken = |key: &Key| self.entries.get(key).map_or(is_recorded(view, key), Entry::is_attached);
+                (0..).map(numbered).find(|key| !is_taken(key)).expect("there are more numbers than clients")
+            }
+        };
+        let is_known = is_recorded(view, &key);
+        let inherited = || Entry { is_held: is_known, is_recorded: is_known, ..Entry::default() };
+        let entry = self.entries.entry(key.clone()).or_insert_with(inherited);
+        entry.connections += 1;
+        entry.is_recorded &= is_known;
+        entry.attachment.get_or_insert(attachment);
+        (key, entry.is_recorded)
+    }
+
+    /// An anonymous client that writes is taken for the disconnected client of its origin, and replaces it. A reader may be any
+    /// tool. Returns whether one was replaced.
+    pub fn writes(&mut self, view: &MetaState, (volume, writer): &Key) -> bool {
+        let Some(from) = origin(writer) else { return false };
+        let mut earlier = self.unconnected(view, *volume);
+        earlier.retain(|(client, _)| origin(client) == Some(from));
+        if view.is_shared(*volume) {
+            earlier.truncate(1);
+        }
+        let has_replaced = !earlier.is_empty();
+        earlier.into_iter().for_each(|(client, _)| self.release((*volume, client)));
+        has_replaced
+    }
+
+    /// Records how a connection that was served has ended.
+    pub fn ended(&mut self, view: &MetaState, key: &Key, departure: Departure) {
+        // Without the metadata, no other node could replace an anonymous client.
+        let can_hold = view.version() >= ATTACHMENTS_SINCE || origin(&key.1).is_none();
+        let is_held =
+            departure == Departure::Interrupted && can_hold && self.unconnected(view, key.0).len() < ATTACHMENTS_MAX;
+        self.entries.entry(key.clone()).and_modify(|entry| entry.is_held = is_held);
+    }
+
+    /// Removes a connection.
+    pub fn disconnect(&mut self, view: &MetaState, key: &Key) {
+        let Some(entry) = self.entries.get_mut(key) else { return };
+        entry.connections -= 1;
+        if !entry.is_attached() && !entry.is_proposed && !is_recorded(view, key) {
+            self.entries.remove(key);
+        }
+    }
+
+    /// Ends an attachment, unless its client is connected here.
+    pub fn release(&mut self, key: Key) {
+        self.entries.entry(key).or_default().is_held = false;
+    }
+
+    /// Forgets the entries that the metadata agrees with, and returns the changes to propose for the others. The caller must not
+    /// call this while an earlier proposal is pending.
+    pub fn changes(&mut self, view: &MetaState, with_own_removals: bool) -> Vec<AttachmentChange> {
+        let mut changes = Vec::new();
+        self.entries.retain(|key, entry| {
+            let (volume, client) = key;
+            if view.volume(*volume).is_none() || view.is_trashed(*volume) {
+                return entry.connections > 0;
+            }
+            let (is_due, attachment) = match entry.is_attached() {
+                true if entry.is_recorded => return entry.connections > 0,
+                true => (view.version() >= ATTACHMENTS_SINCE, entry.attachment.as_ref()),
+                false if !entry.is_proposed && !is_recorded(view, key) => return false,
+                false => (with_own_removals || client.node != self.own, None),
+            };
+            if is_due && changes.len() < BATCH_MAX {
+                changes.push(AttachmentChange {
+                    volume: *volume,
+                    client: client.clone(),
+                    attachment: attachment.cloned(),
+                });
+                (entry.is_proposed, entry.is_recorded) = (true, false);
+            }
+            true
+        });
+        changes
+    }
+
+    /// The metadata has applied `changes`.
+    pub fn applied(&mut self, changes: Vec<AttachmentChange>) {
+        for AttachmentChange { volume, client, attachment } in changes {
+            let is_added = attachment.is_some();
+            self.entries.entry((volume, client)).and_modify(|entry| {
+                (entry.is_proposed, entry.is_recorded) = (is_added, is_added);
+            });
+        }
+    }
+}

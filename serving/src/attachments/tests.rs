@@ -1,0 +1,127 @@
+use super::program;
+use super::table::{Identity, Key, Table};
+use raft_meta::format::ATTACHMENTS_SINCE;
+use raft_meta::{AckPolicy, Attachment, Command, MetaState, NodeState};
+use xsan_gateway::observer::Departure::{self, Interrupted, Left};
+use xsan_types::{ClusterId, DeviceId, NodeId, PoolId, VolumeId};
+
+const VOLUME: VolumeId = VolumeId(1);
+
+fn metadata(version: u16) -> MetaState {
+    let (mut state, node) = (MetaState::new(ClusterId(1), true), NodeId(1));
+    let (scheme, ack) = ("replica(1)".parse().unwrap(), AckPolicy::Replicated);
+    let name = |text: &str| text.parse().unwrap();
+    for command in [
+        Command::AddNode { name: name("n1"), host: name("h1"), rack: None, zone: None },
+        Command::AddDevice { device: DeviceId(1), node, capacity: 100 << 30 },
+        Command::SetNodeState { node, state: NodeState::Up },
+        Command::CreatePool { name: name("p"), scheme, failure_domain: None, pg_count: Some(1), ack },
+        Command::CreateVolume { name: name("v"), pool: PoolId(1), size: 1 << 20, ack: None },
+        Command::RaiseVersion { version },
+    ] {
+        state.apply(&command).unwrap();
+    }
+    state
+}
+
+fn table(node: u32) -> Table {
+    Table::new(Some(NodeId(node)))
+}
+
+fn process() -> Identity {
+    Identity::Process("process".into())
+}
+
+fn remote() -> Identity {
+    Identity::Anonymous("tcp/10.0.0.7".into())
+}
+
+fn connect(table: &mut Table, view: &MetaState, identity: Identity) -> Key {
+    table.connect(view, VOLUME, identity, Attachment { description: "guest".into(), since_millis: 1 }).0
+}
+
+fn end(table: &mut Table, view: &MetaState, key: &Key, departure: Departure) {
+    table.ended(view, key, departure);
+    table.disconnect(view, key);
+}
+
+/// Applies the table's changes to the metadata, and returns their number.
+fn record(table: &mut Table, view: &mut MetaState) -> usize {
+    let changes = table.changes(view, true);
+    if !changes.is_empty() {
+        view.apply(&Command::Attachments(changes.clone())).unwrap();
+    }
+    let count = changes.len();
+    table.applied(changes);
+    count
+}
+
+#[test]
+fn a_client_stays_attached_across_a_restart_until_it_leaves() {
+    let (mut view, mut before) = (metadata(ATTACHMENTS_SINCE), table(1));
+    connect(&mut before, &view, process());
+    assert_eq!(record(&mut before, &mut view), 1);
+
+    let mut after = table(1);
+    assert_eq!(after.disconnected(&view, VOLUME).len(), 1);
+    let key = connect(&mut after, &view, process());
+    assert_eq!((after.disconnected(&view, VOLUME).len(), record(&mut after, &mut view)), (0, 0));
+    end(&mut after, &view, &key, Left);
+    assert!(after.disconnected(&view, VOLUME).is_empty(), "before the metadata has changed");
+    assert_eq!((record(&mut after, &mut view), record(&mut after, &mut view)), (1, 0));
+    assert!(view.attachments.is_empty() && after.is_empty());
+}
+
+#[test]
+fn reconnects_cause_no_metadata_writes() {
+    for (identity, departure) in [(process as fn() -> Identity, Interrupted), (process, Left), (remote, Left)] {
+        let (mut view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));
+        for round in 0..3 {
+            let key = connect(&mut table, &view, identity());
+            assert_eq!(record(&mut table, &mut view), usize::from(round == 0));
+            end(&mut table, &view, &key, departure);
+        }
+    }
+}
+
+#[test]
+fn after_a_failover_only_a_writer_replaces_the_client_of_its_address() {
+    let (mut view, mut old, mut new) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
+    let guest = connect(&mut old, &view, remote());
+    record(&mut old, &mut view);
+
+    let tool = connect(&mut new, &view, remote());
+    record(&mut new, &mut view);
+    end(&mut new, &view, &tool, Left);
+    record(&mut new, &mut view);
+    assert_eq!(view.attachments[&VOLUME].keys().collect::<Vec<_>>(), [&guest.1]);
+
+    let reconnected = connect(&mut new, &view, remote());
+    assert!(new.writes(&view, &reconnected));
+    record(&mut new, &mut view);
+    // The old owner was only stalled, and notices late.
+    assert_eq!(record(&mut old, &mut view), 0);
+    end(&mut old, &view, &guest, Interrupted);
+    assert_eq!((old.disconnected(&view, VOLUME).len(), record(&mut old, &mut view)), (0, 0));
+    assert_eq!(view.attachments[&VOLUME].keys().collect::<Vec<_>>(), [&reconnected.1]);
+}
+
+#[test]
+fn before_the_feature_version_a_process_is_remembered_in_memory_and_recorded_later() {
+    let (mut view, mut table) = (metadata(ATTACHMENTS_SINCE - 1), table(1));
+    for identity in [process(), remote()] {
+        let key = connect(&mut table, &view, identity);
+        end(&mut table, &view, &key, Interrupted);
+    }
+    assert_eq!((record(&mut table, &mut view), table.disconnected(&view, VOLUME).len()), (0, 1));
+    view.apply(&Command::RaiseVersion { version: ATTACHMENTS_SINCE }).unwrap();
+    assert_eq!(record(&mut table, &mut view), 1);
+}
+
+#[test]
+fn a_client_is_described_by_its_guest_or_its_program() {
+    let of = |line: &str| program(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+    assert_eq!(of("/usr/bin/qemu-system-x86_64 -name guest=a,,b\n,debug-threads=on -S"), "guest a,b?");
+    assert_eq!((of("/bin/nbdcopy -name x"), program(&[])), ("nbdcopy".into(), "process".into()));
+    assert!(of(&"é".repeat(200)).len() + " (pid 4194304)".len() <= raft_meta::ATTACHMENT_TEXT_MAX);
+}

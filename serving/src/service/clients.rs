@@ -1,0 +1,150 @@
+//! Operations that concern the clients of a volume on all hosts (RFC 0047).
+
+use super::Serving;
+use crate::attachments::{EXCLUDE_FOR, RECORD_FOR};
+use crate::protocol::{Clients, ClientsAction, KnownClients};
+use raft_meta::{ClientId, MetaError, Node, NodeState};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use xsan_api::DisconnectedClient;
+use xsan_cluster::ClusterError;
+use xsan_cluster::maps::answers;
+use xsan_cluster::report::unreported_clients;
+use xsan_types::VolumeId;
+
+/// How long a host may take to respond.
+const RESPOND_WITHIN: Duration = Duration::from_secs(3);
+/// The same for a host that is marked down. It may still have clients.
+const DOWN_RESPOND_WITHIN: Duration = Duration::from_millis(500);
+/// How long a release waits for the metadata.
+const RELEASE_FOR: Duration = Duration::from_secs(10);
+
+/// The responses of all hosts.
+#[derive(Default)]
+struct Responses {
+    known: KnownClients,
+    /// The recorded clients of the hosts that did not respond.
+    unreported: Vec<(ClientId, DisconnectedClient)>,
+}
+
+impl Responses {
+    fn refuse_disconnected(self, name: &str) -> Result<(), ClusterError> {
+        let mut clients = self.known.disconnected;
+        clients.extend(self.unreported.into_iter().map(|(_, client)| client));
+        if clients.is_empty() { Ok(()) } else { Err(ClusterError::Disconnected { name: name.to_owned(), clients }) }
+    }
+}
+
+impl Serving {
+    /// Handles [`Clients`]. Returns `None` without a quorum, because this node may not know all its clients then.
+    pub(super) async fn clients_here(&self, Clients { volume, action }: Clients) -> Option<KnownClients> {
+        let (attachments, member) = (&self.attachments, self.member());
+        if let ClientsAction::Exclude { ticket } = action {
+            attachments.exclude(volume, ticket);
+        }
+        let is_current = matches!(member.env.timeout(2 * RECORD_FOR, member.newest_view()).await, Some(Ok(_)));
+        if let ClientsAction::Admit { ticket } = action {
+            // After the barrier, so that the waiting clients see the command's result.
+            attachments.end_exclusion(volume, ticket);
+        }
+        if !is_current {
+            return None;
+        }
+        // In this order, a connection that is interrupted meanwhile is counted twice instead of never.
+        let connected = self.clients(volume).max(attachments.connections(volume));
+        let mut disconnected = attachments.disconnected(volume);
+        if let ClientsAction::Release { id } = action {
+            disconnected.retain(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id));
+            disconnected.iter().for_each(|(client, _)| attachments.release(volume, client.clone()));
+            member.env.timeout(RECORD_FOR, attachments.record(true)).await;
+        }
+        Some(KnownClients { connected, disconnected: disconnected.into_iter().map(|(_, shown)| shown).collect() })
+    }
+
+    /// Sends a request to all hosts, including this one.
+    async fn ask_all(&self, volume: VolumeId, action: ClientsAction) -> Result<Responses, ClusterError> {
+        let (member, request) = (self.member(), &Clients { volume, action });
+        let view = member.view();
+        let is_other =
+            |node: &&Node| node.state != NodeState::Removed && member.own().is_some_and(|own| own != node.id);
+        let calls = view.nodes.values().filter(is_other).map(|node| async {
+            let timeout = if answers(node.state) { RESPOND_WITHIN } else { DOWN_RESPOND_WITHIN };
+            Some((node.id, member.call(node.id, request, timeout).await?))
+        });
+        let calls = futures::future::join_all(calls);
+        let (here, others) = futures::future::join(self.clients_here(request.clone()), calls).await;
+        let (mut known, mut responded) = (here.ok_or(MetaError::NoAnswer)?, BTreeSet::from_iter(member.own()));
+        for (node, KnownClients { connected, disconnected }) in others.into_iter().flatten() {
+            responded.insert(node);
+            known.connected += connected;
+            known.disconnected.extend(disconnected);
+        }
+        let view = member.view();
+        let unreported = unreported_clients(&view, volume, |node| responded.contains(&node));
+        Ok(Responses { known, unreported: unreported.map(|(client, shown)| (client.clone(), shown)).collect() })
+    }
+
+    /// Runs `operation` if a volume has no clients, and makes new ones wait until it has finished.
+    ///
+    /// # Errors
+    /// `in_use` of the number of connected clients; `Disconnected`; there is no quorum; those of `operation`.
+    pub async fn while_unused<T>(
+        &self,
+        volume: &raft_meta::Volume,
+        in_use: impl FnOnce(usize) -> ClusterError,
+        operation: impl Future<Output = Result<T, ClusterError>>,
+    ) -> Result<T, ClusterError> {
+        let (env, ticket) = (&self.member().env, self.member().env.random());
+        let exclude = || self.ask_all(volume.id, ClientsAction::Exclude { ticket });
+        let checked = async {
+            let responses = exclude().await?;
+            if responses.known.connected > 0 {
+                return Err(in_use(responses.known.connected));
+            }
+            responses.refuse_disconnected(volume.name.as_str())?;
+            operation.await
+        };
+        let renew = async {
+            loop {
+                env.sleep(EXCLUDE_FOR / 3).await;
+                let _ = exclude().await;
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = checked => outcome,
+            never = renew => never,
+        };
+        // An exclusion expires if this fails.
+        let _ = self.ask_all(volume.id, ClientsAction::Admit { ticket }).await;
+        outcome
+    }
+
+    /// Checks that no client uses a volume without a connection.
+    ///
+    /// # Errors
+    /// `Disconnected`; there is no quorum.
+    pub async fn refuse_disconnected(&self, volume: &raft_meta::Volume) -> Result<(), ClusterError> {
+        self.ask_all(volume.id, ClientsAction::List).await?.refuse_disconnected(volume.name.as_str())
+    }
+
+    /// Releases the disconnected client with this ID, or all of them, and returns those that were released.
+    ///
+    /// # Errors
+    /// There is no quorum.
+    pub async fn release_clients(
+        &self,
+        volume: VolumeId,
+        id: Option<String>,
+    ) -> Result<Vec<DisconnectedClient>, ClusterError> {
+        let Responses { known, unreported } = self.ask_all(volume, ClientsAction::Release { id: id.clone() }).await?;
+        let mut released = known.disconnected;
+        for (client, shown) in unreported.into_iter().filter(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id))
+        {
+            self.attachments.release(volume, client);
+            released.push(shown);
+        }
+        self.member().env.timeout(RELEASE_FOR, self.attachments.record(true)).await.ok_or(MetaError::NoAnswer)??;
+        Ok(released)
+    }
+}
