@@ -1,13 +1,15 @@
 //! Checks whether the guests of this host can use volumes as disks.
 
-use crate::disk;
 use crate::error::Error;
 use crate::libvirt::{Libvirt, Versions, connect};
 use crate::migration::{self, HOOK_PATH};
+use crate::{disk, selinux};
 use serde::Serialize;
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use xsan_api::client::Client;
+use xsan_env::quote;
 
 /// The user that libvirt runs QEMU as: on Debian and Ubuntu, and on Fedora and openSUSE.
 const QEMU_USERS: [&str; 2] = ["libvirt-qemu", "qemu"];
@@ -28,10 +30,11 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Whether guests cannot use volumes because of it. They can without the hook, if their migrations are prepared by hand.
+    /// Whether guests cannot use volumes because of it. They can without the hook, if their migrations are prepared by hand,
+    /// and without the SELinux label, if a local policy grants the access.
     #[must_use]
     pub fn is_blocking(&self) -> bool {
-        !self.is_ready && self.of != "hook"
+        !self.is_ready && !matches!(self.of, "hook" | "selinux")
     }
 }
 
@@ -54,6 +57,9 @@ pub async fn all(client: &Client) -> Result<Vec<Finding>, Error> {
     match disk::nbd_socket(&status) {
         Ok(socket) => {
             found.push(permissions(&socket));
+            if selinux::is_enforcing() == Some(true) {
+                found.push(selinux_label(&socket, selinux::label(&socket).as_deref()));
+            }
             // A cluster in one process has no other host that a guest could come from.
             found.extend(migration::node_directory(&socket).map(|_| hook(Path::new(HOOK_PATH))));
         }
@@ -117,21 +123,46 @@ fn permissions(socket: &Path) -> Finding {
     let Some((name, user, group)) = qemu_user() else {
         return fine("socket", format!("{path} exists; this host has no dedicated QEMU user"));
     };
-    let (mode, owner, owners) = (found.mode(), found.uid(), found.gid());
     let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
-    let may = match () {
-        () if owner == user => mode & 0o600 == 0o600,
-        () if owners == group || is_member(&groups, owners, name) => mode & 0o060 == 0o060,
-        () => mode & 0o006 == 0o006,
+    let may = |file: &Metadata, bits: u32| {
+        let shift = match () {
+            () if file.uid() == user => 6,
+            () if file.gid() == group || is_member(&groups, file.gid(), name) => 3,
+            () => 0,
+        };
+        (file.mode() >> shift) & bits == bits
     };
-    match may {
-        true => fine("socket", format!("QEMU runs as {name} and can access {path}")),
-        false => lacking(
+    if !may(&found, 0o6) {
+        let next = match migration::node_directory(socket) {
+            Some(_) => "restart the daemon of this host, or set `socket_group` in its settings".to_owned(),
+            None => format!("restart `xsan dev` with `--socket-group {}`", group_name(&groups, group).unwrap_or(name)),
+        };
+        return lacking("socket", format!("QEMU runs as {name} and cannot access {path}"), &next);
+    }
+    let names = socket.with_file_name(disk::VIRTIO_FOLDER).join(disk::NAMES_FOLDER);
+    let is_closed = |folder: &&Path| folder.metadata().is_ok_and(|found| !may(&found, 0o1));
+    match names.ancestors().filter(is_closed).last() {
+        None => fine("socket", format!("QEMU runs as {name} and can access {path} and the virtio sockets")),
+        Some(folder) => lacking(
             "socket",
-            format!("QEMU runs as {name} and cannot access {path}"),
-            "restart the daemon of this host, or set `socket_group` in its settings",
+            format!("QEMU runs as {name}, and the mode of {} does not let it reach the sockets", folder.display()),
+            &format!("run `chmod a+x {}`, or use another directory", quote::shell(folder)),
         ),
     }
+}
+
+/// The finding for a host that enforces SELinux.
+fn selinux_label(socket: &Path, label: Option<&str>) -> Finding {
+    const POLICY: &str = "see \"SELinux\" in docs/install/virtual-machines.md";
+    let path = socket.display();
+    if label.is_some_and(|label| label.ends_with(":svirt_image_t:s0")) {
+        let text =
+            format!("{path} is labelled for guests; the policy was not checked: if QEMU is denied access, {POLICY}");
+        return fine("selinux", text);
+    }
+    let text =
+        format!("SELinux is enforcing, and {path} has the label {}, not one for guests", label.unwrap_or("(none)"));
+    lacking("selinux", text, &format!("run `chcon {} {}`, and {POLICY}", selinux::LABEL, quote::shell(socket)))
 }
 
 /// The name, user ID and group ID that libvirt runs QEMU as. `None`: it runs as root, or there is no libvirt.
@@ -157,15 +188,30 @@ fn is_member(groups: &str, group: u32, user: &str) -> bool {
     members.is_some_and(|members| members.split(',').any(|member| member == user))
 }
 
+/// `groups` has the format of group(5).
+fn group_name(groups: &str, group: u32) -> Option<&str> {
+    let line = groups.lines().find(|line| line.split(':').nth(2).is_some_and(|id| id.parse() == Ok(group)));
+    line?.split(':').next()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_socket_without_the_selinux_label_for_guests_is_reported() {
+        let check = |label| selinux_label(Path::new("/a b/nbd.sock"), label);
+        assert!(check(Some(selinux::LABEL)).is_ready && !check(None).is_ready);
+        let next = check(Some("system_u:object_r:var_lib_t:s0")).next_step.unwrap();
+        assert!(next.contains("`chcon system_u:object_r:svirt_image_t:s0 '/a b/nbd.sock'`"), "{next}");
+    }
 
     #[test]
     fn members_of_a_group_are_found() {
         let groups = "kvm:x:104:\nlibvirt-qemu:x:64055:libvirt-qemu,vm\n";
         assert!(is_member(groups, 64055, "vm") && !is_member(groups, 64055, "v") && !is_member(groups, 104, "vm"));
         assert!(!is_member(groups, 7, "vm"));
+        assert_eq!((group_name(groups, 104), group_name(groups, 7)), (Some("kvm"), None));
     }
 
     #[test]

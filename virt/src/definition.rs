@@ -1,5 +1,6 @@
 //! The disks in a guest's definition (libvirt's domain XML).
 
+use crate::disk::{Socket, parse_virtio_socket};
 use crate::error::{Error, error};
 use roxmltree::{Document, Node};
 use std::path::PathBuf;
@@ -10,20 +11,24 @@ use xsan_types::ErrorKind::Invalid;
 pub(crate) struct Disk {
     /// The target device, such as `vda`.
     pub target: String,
-    /// The name of the export, if it is an NBD disk. A volume is exported under its name.
+    /// The name of the volume or NBD export. That of a vhost-user socket that is named by ID is not in the definition.
     pub export: Option<String>,
     /// The unix socket of an NBD disk.
     pub nbd_socket: Option<PathBuf>,
+    /// The server of an NBD disk over TCP.
+    pub nbd_host: Option<String>,
     /// The socket of a vhost-user disk.
     pub vhost_socket: Option<PathBuf>,
-    /// The volume that the disk was defined for, if `xsan virt` wrote its serial number.
+    /// The volume that the disk was defined for, if `xsan virt` wrote its serial number or alias.
     pub volume_id: Option<u64>,
+    /// It is a CD-ROM or a floppy disk.
+    pub is_removable: bool,
     /// The `<disk>` element.
     pub xml: String,
 }
 
 impl Disk {
-    /// Whether it is the NBD export of that volume.
+    /// Whether it names that volume.
     pub fn is_volume(&self, name: &str) -> bool {
         self.export.as_deref() == Some(name)
     }
@@ -41,17 +46,36 @@ pub(crate) fn disks(xml: &str) -> Result<Vec<Disk>, Error> {
         let nbd = child(disk, "source").filter(|source| source.attribute("protocol") == Some("nbd"));
         let vhost = child(disk, "source").filter(|_| disk.attribute("type") == Some("vhostuser"));
         let serial = child(disk, "serial").and_then(|serial| serial.text());
+        // libvirt allows no serial number for a vhost-user disk.
+        let alias = child(disk, "alias").and_then(|alias| alias.attribute("name")?.strip_prefix("ua-"));
+        let vhost_socket = vhost.and_then(|source| source.attribute("path")).map(PathBuf::from);
+        let vhost_name = match vhost_socket.as_deref().and_then(parse_virtio_socket) {
+            Some((_, Socket::Named(name))) => Some(name),
+            _ => None,
+        };
         Some(Disk {
             target: child(disk, "target")?.attribute("dev")?.to_owned(),
-            export: nbd.and_then(|source| source.attribute("name")).map(str::to_owned),
+            export: nbd.and_then(|source| source.attribute("name")).or(vhost_name).map(str::to_owned),
+            nbd_host: nbd.and_then(|source| child(source, "host")?.attribute("name")).map(str::to_owned),
             nbd_socket: nbd.and_then(|source| child(source, "host")?.attribute("socket")).map(PathBuf::from),
-            vhost_socket: vhost.and_then(|source| source.attribute("path")).map(PathBuf::from),
-            volume_id: serial.and_then(|serial| serial.strip_prefix("xsan-")?.parse().ok()),
+            vhost_socket,
+            is_removable: matches!(disk.attribute("device"), Some("cdrom" | "floppy")),
+            volume_id: serial.or(alias).and_then(|serial| serial.strip_prefix("xsan-")?.parse().ok()),
             xml: xml[disk.range()].to_owned(),
         })
     };
     let devices = child(document.root_element(), "devices").into_iter().flat_map(|devices| devices.children());
     Ok(devices.filter(|device| device.has_tag_name("disk")).filter_map(disk).collect())
+}
+
+/// Whether the guest shares its memory with other processes, which a vhost-user disk requires.
+pub(crate) fn shares_memory(xml: &str) -> bool {
+    let is_shared = |node: Node<'_, '_>| match node.tag_name().name() {
+        "access" => node.attribute("mode") == Some("shared"),
+        "cell" => node.attribute("memAccess") == Some("shared"),
+        _ => false,
+    };
+    Document::parse(xml).is_ok_and(|document| document.descendants().any(is_shared))
 }
 
 fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
@@ -63,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_nbd_disks_among_the_devices_can_be_volumes() {
+    fn disks_of_other_protocols_and_outside_the_devices_are_not_volumes() {
         let volume = r#"<disk type="network"><source protocol="nbd" name="vm1"><host socket='/a&amp;b/nbd.sock'/></source>
             <target dev='vdb'/><serial>xsan-7</serial></disk>"#;
         let xml = format!(

@@ -14,6 +14,10 @@ use xsan_types::VolumeId;
 
 /// The folder of the vhost-user sockets, in a node's directory.
 pub const VIRTIO_FOLDER: &str = "virtio";
+/// The folder in [`VIRTIO_FOLDER`] that has a link to each socket, under the name of its volume.
+pub const NAMES_FOLDER: &str = "by-name";
+/// The longest path of a unix socket, in bytes.
+const SOCKET_PATH_MAX: usize = 107;
 /// Seconds that a guest waits for its disk: QEMU tries again after 1, 3, 7, 15, 31, 47 and 63 seconds, so less would be one attempt too few
 /// for a host that is offline for a minute.
 const RECONNECT_SECONDS: u32 = 300;
@@ -78,12 +82,37 @@ pub fn virtio_socket(dir: &Path, volume: VolumeId) -> PathBuf {
     dir.join(VIRTIO_FOLDER).join(volume.to_string())
 }
 
-/// A vhost-user disk at this host's socket. The guest must share its memory.
-async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
+/// How the path of a vhost-user socket selects its volume.
+pub(crate) enum Socket<'a> {
+    Named(&'a str),
+    Numbered(VolumeId),
+}
+
+/// The node's directory and the volume, if the path has the form of XSAN's vhost-user sockets.
+pub(crate) fn parse_virtio_socket(path: &Path) -> Option<(&Path, Socket<'_>)> {
+    let (folder, name) = (path.parent()?, path.file_name()?.to_str()?);
+    let (folder, socket) = match folder.ends_with(NAMES_FOLDER) {
+        true => (folder.parent()?, Socket::Named(name)),
+        false => (folder, Socket::Numbered(VolumeId(name.strip_prefix('v')?.parse().ok()?))),
+    };
+    folder.ends_with(VIRTIO_FOLDER).then_some((folder.parent()?, socket))
+}
+
+/// Whether two paths lead to the same existing file.
+pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
+    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+}
+
+/// A vhost-user disk at this host's socket. Like an NBD disk, it selects the volume by name. The guest must share its memory.
+pub(crate) async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
     let mut dir = nbd_socket(status)?;
     dir.pop();
-    let path = virtio_socket(&dir, VolumeId(volume.id));
-    wait_for_socket(&path, &volume.name).await?;
+    let socket = virtio_socket(&dir, VolumeId(volume.id));
+    let link = dir.join(VIRTIO_FOLDER).join(NAMES_FOLDER).join(&volume.name);
+    // A daemon of an older release creates no links.
+    let has_link = link.as_os_str().len() <= SOCKET_PATH_MAX && link.parent().is_some_and(Path::is_dir);
+    let path = if has_link { &link } else { &socket };
+    wait_for_socket(path, &socket, &volume.name).await?;
     // Without `queues`, QEMU asks for one per vCPU, and does not start if the daemon offers fewer.
     Ok(format!(
         "<disk type='vhostuser' device='disk'>
@@ -92,18 +121,20 @@ async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Re
     <reconnect enabled='yes' timeout='1'/>
   </source>
   <target dev='{target}' bus='virtio'/>
+  <alias name='ua-xsan-{}'/>
 </disk>
 ",
-        attribute(&path)?
+        attribute(path)?,
+        volume.id
     ))
 }
 
 /// The daemon creates the socket shortly after the volume, unless it has reached a limit.
-async fn wait_for_socket(path: &Path, volume: &str) -> Result<(), Error> {
+async fn wait_for_socket(path: &Path, socket: &Path, volume: &str) -> Result<(), Error> {
     let text = format!("volume {volume} has no vhost-user socket at {}", path.display());
     let env = os::OsRuntime::current();
     let until = env.now().after(SOCKET_APPEARS_WITHIN);
-    while !std::fs::metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
+    while !is_same_file(path, socket) || !std::fs::metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
         if env.now() > until {
             let next = "see the daemon's log; usually its limit on open files is too low: raise LimitNOFILE and restart it, \
                         or omit --virtio to use NBD";

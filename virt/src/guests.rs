@@ -1,19 +1,24 @@
 //! The volumes of this host's guests: listing, attaching, detaching and resizing them.
 
 use crate::definition::{self, Disk};
+use crate::disk::Socket;
 use crate::error::{Error, error};
 use crate::libvirt::{Libvirt, Scope, connect};
 use crate::{disk, monitor};
 use serde::Serialize;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ChangeVolume, ClusterStatus, Done, VolumeInfo, route};
+use xsan_api::{ChangeVolume, ClusterStatus, Done, ReleaseClients, ReleasedClients, VolumeInfo, route};
+use xsan_env::process::Process;
 use xsan_env::{os, quote};
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound, Unavailable};
-use xsan_types::VolumeId;
 
 /// Time that a guest has to release a disk, or to see its new size.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a command that also works without the daemon waits for it.
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a guest is checked for a pause after its disk has reconnected.
 const PAUSE_CHECKS: u32 = 4;
@@ -37,6 +42,34 @@ pub struct Attachment {
     pub missing: bool,
     /// The volume that has the name now is not the one that was attached.
     pub replaced: bool,
+    /// It is a virtio disk (vhost-user), not an NBD disk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub virtio: bool,
+    /// The guest's definition selects the volume by its ID, so the guest keeps it when it is renamed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub by_id: bool,
+}
+
+/// A disk in a guest's definition.
+#[derive(Debug)]
+pub struct GuestDisk {
+    /// The target device, such as `vda`.
+    pub target: String,
+    /// Its volume, if it is one of this cluster.
+    pub volume: Option<VolumeInfo>,
+    /// It is a virtio disk (vhost-user).
+    pub is_virtio: bool,
+    /// It is a CD-ROM or a floppy disk.
+    pub is_removable: bool,
+}
+
+/// The settings of a disk that [`attach`] adds.
+#[derive(Debug)]
+pub struct NewDisk {
+    /// The target device; `None` selects the first free one.
+    pub target: Option<String>,
+    /// Use vhost-user instead of NBD.
+    pub virtio: bool,
 }
 
 /// The result of [`attach`].
@@ -54,18 +87,18 @@ pub struct Attached {
 
 /// The volumes of all guests, including disks whose volume no longer exists.
 pub async fn list(client: &Client) -> Result<Vec<Attachment>, Error> {
-    let volumes = client.status().await?.volumes;
-    attachments(&connect().await?, &volumes).await
+    let status = client.status().await?;
+    attachments(&connect().await?, &status).await
 }
 
-pub(crate) async fn attachments(libvirt: &impl Libvirt, volumes: &[VolumeInfo]) -> Result<Vec<Attachment>, Error> {
+pub(crate) async fn attachments(libvirt: &impl Libvirt, status: &ClusterStatus) -> Result<Vec<Attachment>, Error> {
     let mut found = Vec::new();
     for domain in libvirt.domains().await? {
         // The guest may have been removed meanwhile.
-        let Ok((current, persistent)) = disks(libvirt, &domain).await else { continue };
+        let Ok((current, persistent)) = disks(libvirt, &domain, Some(status)).await else { continue };
         let Ok(state) = libvirt.state(&domain).await else { continue };
         for disk in current.iter().chain(persistent.iter().filter(|disk| !disk.is_in(&current))) {
-            let volume = volumes.iter().find(|volume| disk.is_volume(&volume.name));
+            let volume = status.volumes.iter().find(|volume| disk.is_volume(&volume.name));
             // Guests may also have NBD disks of other servers.
             let Some(name) = disk.export.clone().filter(|_| volume.is_some() || disk.volume_id.is_some()) else {
                 continue;
@@ -79,6 +112,8 @@ pub(crate) async fn attachments(libvirt: &impl Libvirt, volumes: &[VolumeInfo]) 
                 state: state.0.clone(),
                 missing: volume.is_none(),
                 replaced: volume.zip(disk.volume_id).is_some_and(|(volume, id)| volume.id != id),
+                virtio: disk.vhost_socket.is_some(),
+                by_id: matches!(virtio_socket(disk), Some((_, Socket::Numbered(_)))),
             });
         }
     }
@@ -86,9 +121,63 @@ pub(crate) async fn attachments(libvirt: &impl Libvirt, volumes: &[VolumeInfo]) 
 }
 
 /// The guest's current disks, and those for its next start.
-async fn disks(libvirt: &impl Libvirt, domain: &str) -> Result<(Vec<Disk>, Vec<Disk>), Error> {
-    let current = definition::disks(&libvirt.definition(domain, false).await?)?;
-    Ok((current, definition::disks(&libvirt.definition(domain, true).await?)?))
+async fn disks(
+    libvirt: &impl Libvirt,
+    domain: &str,
+    status: Option<&ClusterStatus>,
+) -> Result<(Vec<Disk>, Vec<Disk>), Error> {
+    let current = named_disks(&libvirt.definition(domain, false).await?, status)?;
+    Ok((current, named_disks(&libvirt.definition(domain, true).await?, status)?))
+}
+
+/// The disks of a definition. A virtio disk that selects its volume by ID gets the volume's current name, or else its socket's.
+fn named_disks(xml: &str, status: Option<&ClusterStatus>) -> Result<Vec<Disk>, Error> {
+    let mut disks = definition::disks(xml)?;
+    for disk in &mut disks {
+        if let (Some((dir, Socket::Numbered(id))), Some(status)) = (virtio_socket(disk), status)
+            && is_own_socket(&dir.join("nbd.sock"), status)
+        {
+            let volume = status.volumes.iter().find(|volume| volume.id == id.0);
+            disk.export = Some(volume.map_or_else(|| id.to_string(), |volume| volume.name.clone()));
+            disk.volume_id = Some(id.0);
+        }
+    }
+    Ok(disks)
+}
+
+fn virtio_socket(disk: &Disk) -> Option<(&Path, Socket<'_>)> {
+    disk::parse_virtio_socket(disk.vhost_socket.as_deref()?)
+}
+
+fn is_own_socket(socket: &Path, status: &ClusterStatus) -> bool {
+    disk::nbd_socket(status).is_ok_and(|own| disk::is_same_file(socket, &own))
+}
+
+/// All disks of a guest's definition, with their volumes. An export of another server does not count as the volume of its name.
+pub fn volumes_in(xml: &str, status: &ClusterStatus) -> Result<Vec<GuestDisk>, Error> {
+    let describe = |disk: Disk| GuestDisk {
+        volume: status.volumes.iter().find(|one| disk.is_volume(&one.name) && is_served(&disk, one, status)).cloned(),
+        is_virtio: disk.vhost_socket.is_some(),
+        is_removable: disk.is_removable,
+        target: disk.target,
+    };
+    Ok(named_disks(xml, Some(status))?.into_iter().map(describe).collect())
+}
+
+/// Whether a disk connects to this cluster: at this host's sockets, at a node, or at the volume's service address.
+fn is_served(disk: &Disk, volume: &VolumeInfo, status: &ClusterStatus) -> bool {
+    let socket = disk.nbd_socket.clone().or_else(|| Some(virtio_socket(disk)?.0.join("nbd.sock")));
+    if let Some(socket) = socket {
+        return is_own_socket(&socket, status);
+    }
+    let Some(host) = &disk.nbd_host else { return false };
+    // A host name is not resolved; the serial number then identifies the volume.
+    let Ok(host) = host.parse::<IpAddr>() else { return disk.volume_id == Some(volume.id) };
+    let uris = status.nbd.iter().chain(volume.address.as_ref().map(|address| &address.uri));
+    let servers = uris.filter_map(|uri| uri.strip_prefix("nbd://")?.split('/').next());
+    let mut addresses = servers.chain(status.nodes.iter().map(|node| node.address.as_str()));
+    disk.volume_id == Some(volume.id)
+        || addresses.any(|address| address.parse::<SocketAddr>().is_ok_and(|address| address.ip() == host))
 }
 
 /// Resolves an empty scope: the persistent definition, and the guest if it is running.
@@ -96,32 +185,37 @@ fn or_both(scope: Scope, is_active: bool) -> Scope {
     if scope.live || scope.config { scope } else { Scope { live: is_active, config: true } }
 }
 
-/// Adds a volume to a guest, as the device `target` or the first free one. An empty `scope` means both.
+/// Adds a volume to a guest, as a disk. An empty `scope` means both.
 pub async fn attach(
     client: &Client,
     domain: &str,
     name: &str,
-    target: Option<String>,
+    NewDisk { target, virtio }: NewDisk,
     scope: Scope,
 ) -> Result<Attached, Error> {
     let status = client.status().await?;
     let (volume, libvirt) = (status.volume(name)?, &connect().await?);
-    let (current, persistent) = disks(libvirt, domain).await?;
-    let all = attachments(libvirt, &status.volumes).await?;
+    let (current, persistent) = disks(libvirt, domain, Some(&status)).await?;
+    let all = attachments(libvirt, &status).await?;
     if let Some(other) = all.iter().find(|other| other.volume == name && (!volume.shared || other.domain == domain)) {
-        let text = format!("volume {name} is already attached as disk {} of guest {}", other.target, other.domain);
+        let kind = if other.virtio { "virtio disk" } else { "disk" };
+        let text = format!("volume {name} is already attached as {kind} {} of guest {}", other.target, other.domain);
         let guest = quote::shell(&other.domain);
         let next = format!(
             "detach it with `xsan virt detach {guest} {name}`, or allow sharing with `xsan volume set-shared {name}`"
         );
         return Err(error(Exists, text, &next));
     }
-    refuse_virtio_duplicate(libvirt, &status, volume, domain).await?;
     let taken = current.iter().chain(&persistent).map(|disk| disk.target.as_str());
     let target = target.or_else(|| disk::free_target(taken));
     let target = target.ok_or_else(|| error(Invalid, "the guest has too many disks", ""))?;
-    let xml = disk::nbd(&status, volume, &target)?;
     let scope = or_both(scope, libvirt.state(domain).await?.is_active());
+    let xml = if virtio {
+        require_shared_memory(libvirt, domain, scope).await?;
+        disk::virtio(&status, volume, &target).await?
+    } else {
+        disk::nbd(&status, volume, &target)?
+    };
     match libvirt.attach_device(domain, &xml, scope).await {
         // QEMU does not pass the daemon's reason on.
         Err(cause) if cause.to_string().contains("Requested export not available") => Err(error(
@@ -133,33 +227,36 @@ pub async fn attach(
     }
 }
 
-/// Fails if `domain` has the volume as a vhost-user disk, or if another guest has and the volume is not shared.
-async fn refuse_virtio_duplicate(
-    libvirt: &impl Libvirt,
-    status: &ClusterStatus,
-    volume: &VolumeInfo,
-    domain: &str,
-) -> Result<(), Error> {
-    let socket = disk::virtio_socket(&disk::nbd_socket(status)?.with_file_name(""), VolumeId(volume.id));
-    let guests = if volume.shared { vec![domain.to_owned()] } else { libvirt.domains().await? };
-    for guest in guests {
-        let (current, persistent) = disks(libvirt, &guest).await.unwrap_or_default();
-        let found = current.into_iter().chain(persistent).find(|disk| disk.vhost_socket.as_ref() == Some(&socket));
-        if let Some(Disk { target, .. }) = found {
-            let text = format!("volume {} is already attached as virtio disk {target} of guest {guest}", volume.name);
-            let next =
-                format!("detach it first with `virsh detach-disk {} {target} --persistent`", quote::shell(&guest));
-            return Err(error(Exists, text, &next));
+/// libvirt would accept the disk, and the guest would then fail to start.
+async fn require_shared_memory(libvirt: &impl Libvirt, domain: &str, scope: Scope) -> Result<(), Error> {
+    for inactive in [scope.live.then_some(false), scope.config.then_some(true)].into_iter().flatten() {
+        if !definition::shares_memory(&libvirt.definition(domain, inactive).await?) {
+            let next = format!(
+                "omit --virtio, or run `virsh edit {}`, add `<memoryBacking><source type='memfd'/><access \
+                 mode='shared'/></memoryBacking>` under <domain>, and restart the guest",
+                quote::shell(domain)
+            );
+            return Err(error(
+                Invalid,
+                format!("a virtio disk needs shared memory, which guest {domain} lacks"),
+                &next,
+            ));
         }
     }
     Ok(())
 }
 
-/// Removes a volume from a guest, and waits until the guest has released it. An empty `scope` means both.
-pub async fn detach(domain: &str, volume: &str, scope: Scope) -> Result<(), Error> {
+/// Removes a volume from a guest, and waits until the guest has released it. An empty `scope` means both. It also works without the
+/// daemon, except for a virtio disk that selects its volume by ID.
+pub async fn detach(client: Option<&Client>, domain: &str, volume: &str, scope: Scope) -> Result<(), Error> {
     let libvirt = &connect().await?;
+    let status = match client {
+        Some(client) => os::OsRuntime::current().timeout(DAEMON_TIMEOUT, client.status()).await.and_then(Result::ok),
+        None => None,
+    };
+    let status = status.as_ref();
     let find = |disks: Vec<Disk>| disks.into_iter().find(|disk| disk.is_volume(volume));
-    let (current, persistent) = disks(libvirt, domain).await?;
+    let (current, persistent) = disks(libvirt, domain, status).await?;
     let is_active = libvirt.state(domain).await?.is_active();
     let scope = or_both(scope, is_active);
     let live = find(current).filter(|_| is_active && scope.live);
@@ -172,11 +269,32 @@ pub async fn detach(domain: &str, volume: &str, scope: Scope) -> Result<(), Erro
             return Err(error(Unavailable, text, &format!("run `virsh resume {}` and retry", quote::shell(domain))));
         }
         libvirt.detach_device(domain, &disk.xml, Scope { live: true, config: false }).await?;
-        wait_until_released(libvirt, domain, volume).await?;
+        wait_until_released(libvirt, domain, volume, &disk.target).await?;
+        if let Some(client) = client.filter(|_| status.is_some()) {
+            release(client, domain, volume).await?;
+        }
     }
     // Last, so that a guest that keeps the disk also has it after its next start. A transient guest has none left here.
-    if let Some(disk) = find(disks(libvirt, domain).await?.1).filter(|_| scope.config) {
+    if let Some(disk) = find(disks(libvirt, domain, status).await?.1).filter(|_| scope.config) {
         libvirt.detach_device(domain, &disk.xml, Scope { live: false, config: true }).await?;
+    }
+    Ok(())
+}
+
+/// QEMU does not reconnect in order to close a disk, so the daemon would take the running guest for a disconnected client.
+async fn release(client: &Client, domain: &str, volume: &str) -> Result<(), Error> {
+    let (status, guest) = (client.status().await?, format!("guest {domain} (pid "));
+    let Ok(found) = status.volume(volume) else { return Ok(()) };
+    // Another host may have a guest of the same name.
+    let is_local = |pid: &str| {
+        let process = pid.parse().ok().and_then(Process::with_id);
+        process.is_some_and(|process| process.arguments().iter().any(|argument| argument.starts_with("guest=")))
+    };
+    for one in &found.disconnected_clients {
+        if one.description.strip_prefix(&guest).and_then(|rest| rest.strip_suffix(')')).is_some_and(is_local) {
+            let request = ReleaseClients { client: Some(one.id.clone()) };
+            let _: ReleasedClients = client.post(&route!("/v1/volumes/{}/release", volume), &request).await?;
+        }
     }
     Ok(())
 }
@@ -186,10 +304,10 @@ fn not_attached(domain: &str, volume: &str, next_step: &str) -> Error {
 }
 
 /// The guest's operating system must agree to the removal.
-async fn wait_until_released(libvirt: &impl Libvirt, domain: &str, volume: &str) -> Result<(), Error> {
+async fn wait_until_released(libvirt: &impl Libvirt, domain: &str, volume: &str, target: &str) -> Result<(), Error> {
     let env = os::OsRuntime::current();
     let until = env.now().after(GUEST_TIMEOUT);
-    while disks(libvirt, domain).await?.0.iter().any(|disk| disk.is_volume(volume)) {
+    while disks(libvirt, domain, None).await?.0.iter().any(|disk| disk.target == target) {
         if env.now() > until {
             let text = format!("guest {domain} has not released volume {volume} yet; it may still do so");
             return Err(error(Unavailable, text, "unmount it in the guest and retry"));
@@ -202,12 +320,17 @@ async fn wait_until_released(libvirt: &impl Libvirt, domain: &str, volume: &str)
 /// Grows a guest's volume to `size` bytes, and notifies the guest if it is running.
 pub async fn resize(client: &Client, domain: &str, volume: &str, size: u64) -> Result<(), Error> {
     let (libvirt, env) = (&connect().await?, os::OsRuntime::current());
-    let Some(disk) = disks(libvirt, domain).await?.0.into_iter().find(|disk| disk.is_volume(volume)) else {
+    let (current, _) = disks(libvirt, domain, Some(&client.status().await?)).await?;
+    let Some(disk) = current.into_iter().find(|disk| disk.is_volume(volume)) else {
         return Err(not_attached(domain, volume, "use `xsan volume resize` for a volume that is not attached"));
     };
     let path = route!("/v1/volumes/{}", volume);
     let request = ChangeVolume { size: Some(size), shrink: false, name: None };
     let _: Done = client.patch(&path, &request).await?;
+    // The daemon notifies the guest of a virtio disk.
+    if disk.vhost_socket.is_some() {
+        return Ok(());
+    }
     if !libvirt.state(domain).await?.is_active() || libvirt.resize_disk(domain, &disk.target, size).await.is_ok() {
         return Ok(());
     }

@@ -15,6 +15,7 @@ pub mod libvirt;
 pub mod migration;
 mod monitor;
 pub mod resume;
+pub mod selinux;
 
 pub use error::Error;
 pub use libvirt::Scope;

@@ -82,7 +82,7 @@ async fn follow_events(client: &Client, on_resumed: impl Fn(&String), is_failing
 
 /// Resumes the guests that have a volume and are paused by an I/O error. QEMU then retries their requests.
 async fn resume_paused(client: &Client, libvirt: &impl Libvirt) -> Result<BTreeSet<String>, Error> {
-    let all = guests::attachments(libvirt, &client.status().await?.volumes).await?;
+    let all = guests::attachments(libvirt, &client.status().await?).await?;
     let mut resumed = BTreeSet::new();
     for domain in BTreeSet::from_iter(all.into_iter().filter(|one| one.now && !one.missing).map(|one| one.domain)) {
         // The guest may have stopped meanwhile.

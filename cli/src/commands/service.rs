@@ -68,4 +68,7 @@ pub(super) fn give_to_qemu(socket: &Path) {
     {
         tracing::warn!(%error, user, socket = %socket.display(), "cannot give the socket to libvirt's QEMU user");
     }
+    if let Err(error) = xsan_virt::selinux::label_for_guests(socket) {
+        tracing::warn!(%error, socket = %socket.display(), "cannot set the SELinux label of the socket");
+    }
 }

@@ -13,7 +13,7 @@ use xsan_env::quote;
 use xsan_types::format_bytes;
 use xsan_virt::check::{self, Finding};
 use xsan_virt::disk::{self, target};
-use xsan_virt::guests::{self, Attachment};
+use xsan_virt::guests::{self, Attachment, NewDisk};
 use xsan_virt::migration::{self, HOOK_PATH};
 use xsan_virt::{Scope, resume};
 
@@ -27,6 +27,9 @@ pub(super) enum VirtCommand {
         /// Target device in the guest's definition, such as vdb. Default: the first free one.
         #[arg(long, value_parser = target)]
         target: Option<String>,
+        /// Use vhost-user instead of NBD. See `xsan virt xml --help`.
+        #[arg(long)]
+        virtio: bool,
         #[command(flatten)]
         when: When,
     },
@@ -113,14 +116,14 @@ impl From<When> for Scope {
 /// Some commands need no daemon, so `client` may be an error.
 pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, output: Output) -> Result<(), Failure> {
     match command {
-        VirtCommand::Attach { which: Which { domain, volume }, target, when } => {
-            let disk = guests::attach(&client?, &domain, &volume, target, when.into()).await?;
+        VirtCommand::Attach { which: Which { domain, volume }, target, virtio, when } => {
+            let disk = guests::attach(&client?, &domain, &volume, NewDisk { target, virtio }, when.into()).await?;
             let since = if disk.live { "" } else { " from its next start" };
             let text = format!("volume {volume} is attached as disk {} of guest {domain}{since}", disk.target);
             output::done(output, &disk, &text);
         }
         VirtCommand::Detach { which: Which { domain, volume }, when } => {
-            guests::detach(&domain, &volume, when.into()).await?;
+            guests::detach(client.ok().as_ref(), &domain, &volume, when.into()).await?;
             output::done(output, &Done {}, &format!("volume {volume} detached from guest {domain}"));
         }
         VirtCommand::List => {
@@ -198,9 +201,16 @@ fn list(found: &[Attachment]) {
     };
     let row = |one: &Attachment| {
         let Attachment { domain, target, volume, state, .. } = one;
-        vec![domain.clone(), state.clone(), target.clone(), volume.clone(), when(one).to_owned()]
+        let protocol = if one.virtio { "virtio" } else { "NBD" };
+        [domain.as_str(), state, target, volume, when(one), protocol].map(str::to_owned).to_vec()
     };
-    output::table(&["guest", "state", "disk", "volume", "attached"], &[], found.iter().map(row).collect());
+    output::table(&["guest", "state", "disk", "volume", "attached", "protocol"], &[], found.iter().map(row).collect());
+    for Attachment { domain, volume, target, .. } in found.iter().filter(|one| one.by_id && !one.missing) {
+        output::remark(&format!(
+            "disk {target} of guest {domain} selects volume {volume} by its ID, and keeps it after a rename; to select it by \
+             name, replace the disk with the output of `xsan virt xml {volume} --virtio --target {target}`"
+        ));
+    }
     for Attachment { domain, volume, .. } in found.iter().filter(|one| one.missing) {
         let detach = format!("xsan virt detach {} {}", quote::shell(domain), quote::shell(volume));
         let next = format!("check `xsan volume trash` and `xsan volume list`, or run `{detach}`");

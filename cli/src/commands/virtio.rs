@@ -1,7 +1,7 @@
 //! A socket for each volume, by which QEMU has it as a virtio disk (docs/protocol/vhost-user.md).
 
 use super::service::give_to_qemu;
-use raft_meta::MetaState;
+use raft_meta::{MetaState, Name};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::io;
@@ -16,14 +16,14 @@ use xsan_gateway::server::Server;
 use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
 use xsan_host::Cluster;
 use xsan_types::VolumeId;
-use xsan_virt::disk::{VIRTIO_FOLDER, virtio_socket as socket};
+use xsan_virt::disk::{NAMES_FOLDER, VIRTIO_FOLDER, virtio_socket as socket};
 
 /// They take this part of the files that the process may open. Guests, nodes and disks need the rest.
 const FILES_DIVISOR: usize = 4;
 /// Interval between attempts to create a socket while clients use the descriptors.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Keeps one socket for each volume.
+/// Keeps one socket for each volume, and a link to it under the volume's name.
 pub(super) async fn keep(
     cluster: Arc<dyn Cluster>,
     gateway: Server,
@@ -37,6 +37,7 @@ pub(super) async fn keep(
         return;
     }
     let mut has_warned = false;
+    let mut links = BTreeMap::new();
     let mut changes = cluster.changes();
     let mut sockets: BTreeMap<VolumeId, Option<TaskHandle>> = BTreeMap::new();
     loop {
@@ -81,6 +82,7 @@ pub(super) async fn keep(
             };
             sockets.insert(id, listening);
         }
+        update_links(&folder.join(NAMES_FOLDER), &mut links, &view);
         let changed = match is_short {
             true => cluster.env().timeout(RETRY_INTERVAL, changes.changed()).await,
             false => Some(changes.changed().await),
@@ -91,11 +93,32 @@ pub(super) async fn keep(
     }
 }
 
-/// Creates the directory and removes the sockets that a killed daemon left in it, so that every socket there is served.
+/// `links` are the links that exist in `folder`.
+fn update_links(folder: &Path, links: &mut BTreeMap<Name, VolumeId>, view: &MetaState) {
+    links.retain(|name, id| {
+        let is_current = view.volume_names.get(name) == Some(id);
+        if !is_current {
+            // If this fails, so does the next link of that name, which is logged.
+            let _ = std::fs::remove_file(folder.join(name.as_str()));
+        }
+        is_current
+    });
+    for (name, id) in &view.volume_names {
+        if !links.contains_key(name) {
+            links.insert(name.clone(), *id);
+            if let Err(error) = std::os::unix::fs::symlink(format!("../{id}"), folder.join(name.as_str())) {
+                tracing::warn!(volume = %name, %error, "cannot create the link to the vhost-user socket");
+            }
+        }
+    }
+}
+
+/// Creates the directories and removes the sockets and links that an earlier daemon left there, so that none is stale.
 fn prepare(folder: &Path) -> io::Result<()> {
-    std::fs::create_dir_all(folder)?;
-    for entry in std::fs::read_dir(folder)?.flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
+    let names = folder.join(NAMES_FOLDER);
+    std::fs::create_dir_all(&names)?;
+    for entry in std::fs::read_dir(names)?.chain(std::fs::read_dir(folder)?).flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_socket() || kind.is_symlink()) {
             // If this fails, so does listening there, which is logged.
             let _ = std::fs::remove_file(entry.path());
         }
@@ -119,8 +142,9 @@ struct One {
     all: Arc<dyn Exports>,
 }
 
+/// `None` for a volume in the trash: its name may belong to another volume.
 fn name(view: &MetaState, id: VolumeId) -> Option<String> {
-    view.volume(id).map(|volume| volume.name.to_string())
+    view.volume(id).filter(|_| !view.is_trashed(id)).map(|volume| volume.name.to_string())
 }
 
 impl Exports for One {

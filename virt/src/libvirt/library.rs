@@ -1,6 +1,6 @@
 //! [`Libvirt`] through libvirt's library. Its calls block, so they run on the runtime's blocking threads.
 
-use super::{Libvirt, Scope, State, Versions, events, no_such_guest, unreachable};
+use super::{Libvirt, Scope, State, Versions, events, filesystems, no_such_guest, unreachable};
 use crate::error::{Error, error};
 use futures::stream::BoxStream;
 use std::sync::Arc;
@@ -78,6 +78,19 @@ impl Libvirt for Arc<Connection> {
     async fn definition(&self, domain: &str, inactive: bool) -> Result<String, Error> {
         let flags = if inactive { sys::VIR_DOMAIN_XML_INACTIVE } else { 0 };
         on_domain(self, domain, "", move |domain, _| domain.get_xml_desc(flags)).await
+    }
+
+    async fn full_definition(&self, domain: &str) -> Result<String, Error> {
+        let flags = sys::VIR_DOMAIN_XML_INACTIVE | sys::VIR_DOMAIN_XML_SECURE;
+        on_domain(self, domain, "", move |domain, _| domain.get_xml_desc(flags)).await
+    }
+
+    async fn freeze(&self, domain: &str) -> Result<u32, Error> {
+        on_domain(self, domain, "", |domain, _| filesystems::freeze(domain)).await
+    }
+
+    async fn thaw(&self, domain: &str) -> Result<u32, Error> {
+        on_domain(self, domain, "", |domain, _| filesystems::thaw(domain)).await
     }
 
     async fn attach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error> {

@@ -3,6 +3,8 @@
 #[cfg(feature = "libvirt")]
 mod events;
 #[cfg(feature = "libvirt")]
+mod filesystems;
+#[cfg(feature = "libvirt")]
 mod library;
 #[cfg(not(feature = "libvirt"))]
 mod virsh;
@@ -27,6 +29,12 @@ pub trait Libvirt {
     async fn state(&self, domain: &str) -> Result<State, Error>;
     /// The current domain XML or, if `inactive`, the one for the guest's next start.
     async fn definition(&self, domain: &str, inactive: bool) -> Result<String, Error>;
+    /// The domain XML for the guest's next start, including secrets such as the VNC password.
+    async fn full_definition(&self, domain: &str) -> Result<String, Error>;
+    /// Freezes the guest's file systems through its agent, and returns their number.
+    async fn freeze(&self, domain: &str) -> Result<u32, Error>;
+    /// Thaws the guest's file systems, and returns their number.
+    async fn thaw(&self, domain: &str) -> Result<u32, Error>;
     /// Adds the device that `xml` defines.
     async fn attach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error>;
     /// Removes a device. A running guest may release it only after this returns.

@@ -36,6 +36,18 @@ impl Libvirt for Virsh {
         run(&[&["dumpxml", "--domain", domain], inactive.then_some("--inactive").as_slice()].concat(), "").await
     }
 
+    async fn full_definition(&self, domain: &str) -> Result<String, Error> {
+        run(&["dumpxml", "--domain", domain, "--inactive", "--security-info"], "").await
+    }
+
+    async fn freeze(&self, domain: &str) -> Result<u32, Error> {
+        run(&["domfsfreeze", "--domain", domain], "").await.map(|output| count_in(&output))
+    }
+
+    async fn thaw(&self, domain: &str) -> Result<u32, Error> {
+        run(&["domfsthaw", "--domain", domain], "").await.map(|output| count_in(&output))
+    }
+
     async fn attach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error> {
         change_device("attach-device", domain, xml, scope).await
     }
@@ -65,6 +77,11 @@ impl Libvirt for Virsh {
         });
         Ok(events.boxed())
     }
+}
+
+/// The number in a message such as `Froze 2 filesystem(s)`.
+fn count_in(output: &str) -> u32 {
+    output.split_whitespace().find_map(|word| word.parse().ok()).unwrap_or(0)
 }
 
 async fn change_device(command: &str, domain: &str, xml: &str, scope: Scope) -> Result<(), Error> {
