@@ -2,3 +2,12 @@
 
 #[doc(hidden)]
 pub type Turn = crate::store::Permit;
+
+impl crate::index::Index {
+    /// The stored segment of which a guest reads. Reads need [`Self::locate`], which also finds the members of packs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn segment_to_read(&self, number: u64) -> Option<crate::index::SegmentRecord> {
+        self.segment(self.locate_to_read(number)?.stored.name.number)
+    }
+}

@@ -12,9 +12,9 @@ use std::time::Duration;
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{
-    BLOCK_BYTES, ChangeToken, ClosedMember, Crc32c, DeviceId, Epoch, ErrorKind, FlushRequest, Generation, Incarnation,
-    MemberRef, PgId, PoolId, Register, RegisterChange, RegisterError, RegisterView, SealedSegment, SegmentName, SetId,
-    ShardId, ShardIndex, VolumeId, crc32c,
+    BLOCK_BYTES, ChangeToken, CheckpointRef, ClosedMember, Crc32c, DeviceId, Epoch, ErrorKind, FlushRequest,
+    Generation, Incarnation, MemberRef, PgId, PoolId, Register, RegisterChange, RegisterError, RegisterView,
+    SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId, crc32c,
 };
 
 /// Result of a store call.
@@ -64,6 +64,9 @@ pub enum StoreError {
         /// What the server said, or that it said nothing.
         reason: String,
     },
+    /// The segment may have moved to a pack, and its owner's register or live list cannot be read for now (RFC 0046).
+    #[error("the current location of shared data is unknown: the metadata service or some hosts do not respond")]
+    Unlocated,
     /// A bug or a broken rule.
     #[error("internal error of the store")]
     Internal,
@@ -74,7 +77,9 @@ impl StoreError {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Unavailable { .. } | Self::TooFew { .. } | Self::Bucket { .. } => ErrorKind::Unavailable,
+            Self::Unavailable { .. } | Self::TooFew { .. } | Self::Bucket { .. } | Self::Unlocated => {
+                ErrorKind::Unavailable
+            }
             Self::Closed { .. } => ErrorKind::Fenced,
             Self::NoSpace => ErrorKind::NoSpace,
             Self::NotFound => ErrorKind::NotFound,
@@ -457,6 +462,11 @@ pub trait RowWriter: Send + Sync + 'static {
 pub trait Registers: Send + Sync + 'static {
     /// The register now.
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>>;
+
+    /// A checkpoint that is or was registered, as far as this host knows without asking others.
+    fn last_known_checkpoint(&self, _volume: VolumeId) -> Option<CheckpointRef> {
+        None
+    }
 
     /// A conditional change by a writer who knows `generation` and `version` (ignored by `Take` and `Retire`). `NoAnswer`: repeat it with the
     /// same token until there is an answer; until then neither outcome may be relied on.

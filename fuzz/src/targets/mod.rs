@@ -8,6 +8,7 @@ pub mod footer;
 pub mod identity;
 pub mod index;
 pub mod join;
+pub mod map;
 pub mod meta_commands;
 pub mod meta_log;
 pub mod meta_snapshot;
@@ -52,6 +53,7 @@ pub const ALL: &[Target] = &[
     record::TARGET,
     footer::TARGET,
     compressed::TARGET,
+    map::TARGET,
     recovery::TARGET,
     index::TARGET,
     settings::TARGET,

@@ -75,6 +75,8 @@ pub enum Upkeep {
 
 /// While a guest waits, trees go into the base only if all of them have no more than this part of what any checkpoint may rewrite.
 const QUICK_DIVISOR: u64 = 8;
+/// A snapshot waits for an early merge only if the trees are at most this multiple of what any checkpoint may rewrite.
+const PIN_MERGE_FACTOR: u64 = 16;
 /// Items between two chances for other tasks.
 const ITEMS_PER_TURN: usize = 1024;
 /// About the bytes of an entry in a tree.
@@ -244,10 +246,13 @@ impl Index {
     ) -> Result<(Built, CheckpointRef), IndexError> {
         let (frozen, roots) = self.start_build(border)?;
         let damage = self.state().damage.clone();
+        // A pin is never merged, so what its runs hide would count as needed for its lifetime.
+        let merges_early = upkeep == Upkeep::Due && self.prepares_pin(&roots, PIN_MERGE_FACTOR);
+        let upkeep = if merges_early { Upkeep::Room } else { upkeep };
         let victims = match upkeep {
             _ if !damage.is_empty() => damage.segments(),
             Upkeep::Due | Upkeep::Room | Upkeep::All => {
-                &victims(&self.policy, &roots.segments) | &self.unwanted_pages(&roots)
+                &(&victims(&self.policy, &roots.segments) | &self.unwanted_pages(&roots)) | &self.unpinned_pages(&roots)
             }
             Upkeep::Later => BTreeSet::new(),
         };
@@ -258,8 +263,10 @@ impl Index {
         let new = self.build_trees(&pages, &roots, frozen.clone(), task, &mut writer).await?;
         let blocks: u64 = new.trees.iter().map(|tree| tree.blocks).sum();
         // A segment that is alive and counted as dead would be lost.
-        let adds_up =
-            |list: &NextList| list.lines.iter().fold(0, |sum: u64, line| sum.saturating_add(line.live)) == blocks;
+        let adds_up = |list: &NextList| {
+            list.lines.iter().filter(|line| !line.is_pack()).map(|line| line.live).fold(0, u64::saturating_add)
+                == blocks
+        };
         let list = match self.next_list(border, &new.counts) {
             Ok(list) if adds_up(&list) => list,
             _ => {
@@ -276,6 +283,27 @@ impl Index {
         let next = Next { border, horizon, trees: new.trees, zeroed_blocks, list, alive: None, freed };
         let (built, at) = self.finish_build(&roots, next, &victims, writer).await?;
         Ok((Built { damage, ..built }, at))
+    }
+
+    /// Whether the checkpoint will be pinned, and the trees are no larger than `factor` times what any checkpoint may rewrite.
+    fn prepares_pin(&self, roots: &Roots, factor: u64) -> bool {
+        let state = self.state();
+        let bytes = roots.root.trees.iter().map(|tree| tree.page_bytes).sum::<u64>();
+        let is_small = bytes <= self.policy.rewrite_bytes_free.saturating_mul(factor);
+        state.expects_pin && state.can_pack && !state.reads_less && is_small
+    }
+
+    /// Index segments that a checkpoint clears before it is pinned, because a pin would keep their garbage for its lifetime.
+    /// Only in a small index: there the rewrite is cheap, and the tolerated garbage is large in comparison.
+    fn unpinned_pages(&self, roots: &Roots) -> BTreeSet<u64> {
+        if !self.prepares_pin(roots, 1) {
+            return BTreeSet::new();
+        }
+        let unpinned = roots.segments.range(self.newest_pin() + 1..);
+        unpinned
+            .filter(|(number, one)| one.live > 0 && self.origins.is_own(**number))
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// Until a root lists it, it is an orphan that somebody must delete.
@@ -310,7 +338,9 @@ impl Index {
         let (kept, dead): (Vec<_>, Vec<_>) = segments.into_values().partition(|one| is_needed(one) || one.held > 0);
         let holds = list.lines.iter().any(|line| line.held > 0);
         let has_ages = list.lines.iter().any(|line| line.touched > 0);
-        let root = Root { border, horizon, segments: kept, trees, live, holds, has_ages, origins: Vec::new() };
+        let has_packs = list.lines.iter().any(|line| line.pack > 0);
+        let root =
+            Root { border, horizon, segments: kept, trees, live, holds, has_ages, has_packs, origins: Vec::new() };
         let root = Root { origins: self.origins_of(&root, &list), ..root };
         let (root, at) = write_root(root, writer).await?;
         self.check_border(border)?;
@@ -595,6 +625,7 @@ async fn write_root(mut root: Root, mut writer: Writer<'_>) -> Result<(Root, Che
 impl Segments {
     /// Listed data segments and their counts.
     pub fn live_counts(&self) -> Vec<(u64, u64)> {
-        self.lines().iter().filter(|line| line.live > 0).map(|line| (line.number, line.live)).collect()
+        let referenced = self.all_lines().iter().filter(|line| line.live > 0 && !line.is_pack());
+        referenced.map(|line| (line.number, line.live)).collect()
     }
 }

@@ -23,16 +23,6 @@ impl Index {
         Cold { bytes, live_bytes }
     }
 
-    /// A line of the live list, of which a guest reads.
-    #[must_use]
-    pub fn segment_to_read(&self, number: u64) -> Option<SegmentRecord> {
-        let mut state = self.state();
-        if let Some(line) = state.segments.line_mut(number) {
-            line.is_read = true;
-        }
-        state.segments.get(number)
-    }
-
     /// Notes that what guests have read was touched `now`, in seconds since 1970, and so was what nothing is known of.
     /// Answers whether there was something of the latter kind. Less than `step` seconds are no news.
     pub fn note_touched(&self, now: u64, step: u64) -> bool {
@@ -58,13 +48,15 @@ impl Index {
             let is_at_home = !state.segments.is_unwanted(line.number, line.pg, true);
             is_settled && !line.is_cold && is_at_home && !skipped.contains(&line.number)
         };
-        let coolest = state.segments.lines().iter().filter(may_go).min_by_key(|line| line.touched)?;
+        let coolest = state.segments.lines().filter(may_go).min_by_key(|line| line.touched)?;
         Some((coolest.touched, state.segments.get(coolest.number)?))
     }
 
     /// The pool's bucket has a segment.
     pub fn note_cold(&self, number: u64) {
-        self.state().segments.note_cold(number);
+        let mut state = self.state();
+        state.segments.note_cold(number);
+        state.update_usage();
     }
 
     /// The name of a segment that the installed checkpoint calls cold: its shards may go.
@@ -79,7 +71,7 @@ impl Index {
     pub fn returning(&self, all: bool, skipped: &BTreeSet<u64>, bytes_max: u64) -> Vec<u64> {
         let state = self.state();
         let returns = |line: &&Line| line.is_cold && (all || line.is_read);
-        let lines = state.segments.lines().iter().filter(returns);
+        let lines = state.segments.lines().filter(returns);
         first_of(lines.filter(|line| self.origins.is_own(line.number) && !skipped.contains(&line.number)), bytes_max)
     }
 }

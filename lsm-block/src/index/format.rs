@@ -40,7 +40,7 @@ pub type LeafRow = [u64; LEAF_COLUMNS];
 /// Row of an inner page: first, number, offset / 4096, bytes, crc, blocks.
 pub type InnerRow = [u64; INNER_COLUMNS];
 /// Row of the live list: number, generation, pool, group, bytes, footer offset, footer CRC, live blocks, holes (bit per
-/// position), two columns that are not read, the last pin that needs it, and one more that is not read.
+/// position), when it was touched, whether it is cold, the last pin that needs it, and its pack.
 pub type LiveRow = [u64; LIVE_COLUMNS];
 
 /// Column of a leaf.
@@ -522,6 +522,8 @@ pub struct Root {
     pub holds: bool,
     /// …when they were touched last, and whether they are cold.
     pub has_ages: bool,
+    /// …and in which pack they are.
+    pub has_packs: bool,
 }
 
 const ROOT_COMPRESSION_AT: usize = 6;
@@ -545,6 +547,8 @@ const ROOT_CRC_AT: usize = 124;
 const FLAG_PINS: u64 = 1;
 /// Flag: the live list says when segments were touched, and which are in the pool's bucket alone. Releases without buckets refuse such a root.
 const FLAG_AGES: u64 = 2;
+/// Flag: the live list has packs. Releases before feature version 20 refuse such a root.
+const FLAG_PACKS: u64 = 4;
 /// Bytes of a root's fixed part.
 pub const ROOT_HEADER_BYTES: usize = 128;
 /// Bytes of a line of the root's tables.
@@ -603,7 +607,9 @@ impl Root {
         put(&mut out, ROOT_LIVE_AT, &(self.live.len() as u32).to_le_bytes());
         put(&mut out, ROOT_ORIGINS_AT, &(self.origins.len() as u32).to_le_bytes());
         let has_pins = self.holds || !self.origins.is_empty() || self.segments.iter().any(|one| one.held > 0);
-        let flags = (u64::from(has_pins) * FLAG_PINS) | (u64::from(self.has_ages) * FLAG_AGES);
+        let flags = (u64::from(has_pins) * FLAG_PINS)
+            | (u64::from(self.has_ages) * FLAG_AGES)
+            | (u64::from(self.has_packs) * FLAG_PACKS);
         put(&mut out, ROOT_FLAGS_AT, &flags.to_le_bytes());
         for segment in &self.segments {
             out.extend_from_slice(&segment.name.to_bytes());
@@ -654,7 +660,7 @@ impl Root {
             found => return Err(PageError::Version(found.unwrap_or(0))),
         }
         let flags = u64_of(ROOT_FLAGS_AT)?;
-        let is_known = flags & !(FLAG_PINS | FLAG_AGES) == 0;
+        let is_known = flags & !(FLAG_PINS | FLAG_AGES | FLAG_PACKS) == 0;
         let known = bytes[ROOT_COMPRESSION_AT] == 0 && bytes[ROOT_ENCRYPTION_AT] == 0 && is_known;
         let mut unused = bytes[ROOT_UNUSED_AT].iter().chain(&bytes[ROOT_RESERVED_AT]);
         if !known || unused.any(|&byte| byte != 0) {
@@ -676,8 +682,8 @@ impl Root {
             generation: Generation(u64_of(ROOT_HORIZON_AT)?),
             sequence: Sequence(u64_of(ROOT_HORIZON_AT + 8)?),
         };
-        let (holds, has_ages) = (flags & FLAG_PINS != 0, flags & FLAG_AGES != 0);
-        let mut root = Self { border: u64_of(ROOT_BORDER_AT)?, horizon, holds, has_ages, ..Self::default() };
+        let [holds, has_ages, has_packs] = [FLAG_PINS, FLAG_AGES, FLAG_PACKS].map(|flag| flags & flag != 0);
+        let mut root = Self { border: u64_of(ROOT_BORDER_AT)?, horizon, holds, has_ages, has_packs, ..Self::default() };
         let mut at_byte = ROOT_HEADER_BYTES;
         for _ in 0..segments {
             root.segments.push(index_segment_at(bytes, at_byte).ok_or(PageError::Length)?);

@@ -11,7 +11,7 @@
 //! - A segment below the border holds nothing that was first applied after the freeze. (Checked; replay would miss it.)
 //!
 //! Reading order: [`entry`], [`delta`], [`pins`], [`origins`], [`segments`], [`mod@format`], [`pages`], [`lookup`], [`overlay`],
-//! [`build`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`].
+//! [`build`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`], [`packs`], [`needed`], [`usage`].
 
 mod build;
 mod cache;
@@ -26,9 +26,11 @@ mod garbage;
 pub(crate) mod hash;
 mod lookup;
 mod missing;
+mod needed;
 mod newest;
 mod origins;
 mod overlay;
+mod packs;
 mod pages;
 mod pins;
 mod rewrite;
@@ -36,6 +38,7 @@ mod rollback;
 mod segments;
 mod sorted;
 mod unwanted;
+mod usage;
 mod writer;
 
 pub use cache::PageCache;
@@ -48,15 +51,18 @@ pub use entry::{
 };
 pub use format::{PAGE_MAGIC, ROOT_MAGIC};
 pub use garbage::PassLimits;
+pub(crate) use garbage::SEGMENT_BYTES_MIN;
 pub(crate) use missing::GroupHoles;
 pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
+pub(crate) use packs::Forward;
+pub use packs::{MapRef, SegmentLocation};
 pub use unwanted::Elsewhere;
 
 use crate::store::SegmentStore;
 use checkpoint::Built;
 use damage::Damage;
 use delta::{Delta, REGION_BLOCKS};
-use format::{LiveRow, Location, PAGE_ALIGN, PageKind, Root};
+use format::{LivePage, LiveRow, Location, PAGE_ALIGN, PageKind, Root};
 use futures::{StreamExt, TryStreamExt};
 use lookup::{InDelta, Runs, Sweep};
 use origins::Origins;
@@ -65,6 +71,7 @@ use pins::Pins;
 use segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
+use usage::{Stored, Usage};
 use xsan_types::{BlockRange, CheckpointRef, PgId, PoolId, SealedSegment, SegmentName, ShardIndex, Version, VolumeId};
 
 /// Pages of the live list read at once when a checkpoint is opened.
@@ -72,7 +79,7 @@ const LIVE_PAGES_AHEAD: usize = 16;
 /// Pieces of an allocation map worked out under one lock.
 const STATUS_PIECES: usize = 64;
 
-/// Bytes of segments that pins alone need, before redundancy.
+/// Stored bytes that pins alone need, before redundancy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     /// All of them.
@@ -89,6 +96,8 @@ pub struct Index {
     cache: Arc<PageCache>,
     policy: Policy,
     state: Mutex<State>,
+    /// Held while the live lists of pins are read.
+    counting: tokio::sync::Mutex<()>,
 }
 
 struct State {
@@ -101,8 +110,11 @@ struct State {
     segments: Segments,
     /// Whatever they need stays listed.
     pins: Pins,
-    /// See [`Index::pinned_garbage_bytes`]; counted when pins or the live list change.
-    pinned_garbage_bytes: u64,
+    usage: Usage,
+    /// Every host can read packs.
+    can_pack: bool,
+    /// The next checkpoint will be pinned.
+    expects_pin: bool,
     /// Nothing of other volumes is to be left.
     flattens: bool,
     /// Checkpoints read no more than they must.
@@ -122,7 +134,9 @@ impl State {
             roots: Arc::new(roots),
             segments,
             pins: Pins::default(),
-            pinned_garbage_bytes: 0,
+            usage: Usage::default(),
+            can_pack: false,
+            expects_pin: false,
             flattens: false,
             reads_less: false,
             damage: Damage::default(),
@@ -166,7 +180,7 @@ impl Index {
     pub fn new(volume: VolumeId, store: Arc<dyn SegmentStore>, cache: Arc<PageCache>) -> Self {
         let origins = Origins::new(volume, &[]);
         let state = Mutex::new(State::new(Segments::new(origins.clone()), Roots::new(None, Root::default())));
-        Self { volume, origins, store, cache, policy: Policy::default(), state }
+        Self { volume, origins, store, cache, policy: Policy::default(), state, counting: <_>::default() }
     }
 
     /// With another policy for its checkpoints.
@@ -187,17 +201,9 @@ impl Index {
         root: CheckpointRef,
     ) -> Result<Self, IndexError> {
         let SegmentName { number, volume: writer, .. } = root.segment;
-        let wrong = |error| IndexError::Page { number, offset: root.root_offset, error };
-        let bytes = pages::read_root(&*store, root).await?;
-        let offset = u32::try_from(root.root_offset / PAGE_ALIGN).map_err(|_| wrong(PageError::Misplaced))?;
-        let parsed = Root::parse(&bytes, Location { volume: writer, number, offset }).map_err(wrong)?;
-        if parsed.border != root.border {
-            return Err(wrong(PageError::Misplaced));
-        }
-        let roots = Roots::new(Some(root), parsed);
-        let mut origins = Origins::new(writer, &roots.root.origins);
-        let pages = Pages { origins: origins.clone(), store: Arc::clone(&store), cache: Arc::clone(&cache) };
-        let rows = read_live_list(&pages, &roots).await?;
+        let (pages, roots) = open_root(&store, &cache, root).await?;
+        let rows = read_live_pages(&pages, &roots, &roots.root.live).await?;
+        let mut origins = pages.origins;
         if writer != volume {
             let last = rows.last().map_or(0, |row| row[0]).max(number);
             origins = origins.of_clone(volume, last);
@@ -206,8 +212,20 @@ impl Index {
         if writer != volume {
             segments.drop_dead();
         }
-        let state = Mutex::new(State::new(segments, roots));
-        Ok(Self { volume, origins, store, cache, policy: Policy::default(), state })
+        let mut state = State::new(segments, roots);
+        state.update_usage();
+        let state = Mutex::new(state);
+        Ok(Self { volume, origins, store, cache, policy: Policy::default(), state, counting: <_>::default() })
+    }
+
+    /// The trees of any checkpoint of the volume, without its live list.
+    async fn open_root(&self, root: CheckpointRef) -> Result<(Pages, Arc<Roots>), IndexError> {
+        let installed = Arc::clone(&self.state().roots);
+        if installed.at == Some(root) {
+            return Ok((self.pages(), installed));
+        }
+        let (pages, roots) = open_root(&self.store, &self.cache, root).await?;
+        Ok((pages, Arc::new(roots)))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -367,7 +385,7 @@ impl Index {
         self.state().segments.sealed(&sealed, &holes);
     }
 
-    /// A line of the live list.
+    /// A listed segment that is stored under its name. See [`Index::locate`] for the members of packs.
     #[must_use]
     pub fn segment(&self, number: u64) -> Option<SegmentRecord> {
         self.state().segments.get(number)
@@ -407,7 +425,7 @@ impl Index {
         self.state().segments.len()
     }
 
-    /// The live list, in order of numbers, data segments first.
+    /// The listed segments that are stored under their names, in order of numbers, data segments first.
     #[must_use]
     pub fn segments(&self) -> Vec<SegmentRecord> {
         let state = self.state();
@@ -445,33 +463,19 @@ impl Index {
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let state = self.state();
-        state.segments.garbage_bytes(state.newer_blocks())
-    }
-
-    /// Bytes of segments that pins alone need, before redundancy.
-    #[must_use]
-    pub fn held_bytes(&self) -> u64 {
-        self.state().segments.held_bytes()
-    }
-
-    /// Dead bytes of segments that are alive in part, and that pins need.
-    #[must_use]
-    pub fn pinned_garbage_bytes(&self) -> u64 {
-        self.state().pinned_garbage_bytes
-    }
-
-    /// What pins hold, as the last checkpoint says.
-    #[must_use]
-    pub fn held(&self) -> Held {
-        let state = self.state();
-        Held { bytes: state.segments.held_bytes(), alone: state.segments.held_alone(&state.pins) }
+        state.segments.dead_bytes(state.newer_blocks()).saturating_sub(state.usage.held_bytes)
     }
 
     /// Whatever these checkpoints need stays listed from the next one on.
     pub fn set_pins(&self, pins: &[CheckpointRef]) {
-        let mut state = self.state();
-        state.pins = Pins::new(pins.iter().map(|pin| pin.segment.number));
-        state.pinned_garbage_bytes = state.segments.pinned_garbage_bytes(&state.pins);
+        let (pins, mut state) = (Pins::new(pins), self.state());
+        if state.pins != pins {
+            if !pins.all().starts_with(state.pins.all()) {
+                state.segments.forget_surveys();
+            }
+            state.pins = pins;
+            state.update_usage();
+        }
     }
 
     /// Whether segments of other volumes are listed: the index is a clone's.
@@ -492,20 +496,24 @@ impl Index {
     /// `skipped` are left alone, and so are pools of which `gains` says no.
     #[must_use]
     pub fn victims(&self, skipped: &BTreeSet<u64>, limits: PassLimits, gains: impl Fn(PoolId) -> bool) -> Vec<u64> {
-        let (mut lines, border, newest_pin) = {
+        let (mut candidates, border, newest_pin) = {
             let state = self.state();
-            let lines = state.segments.lines().iter();
-            // What is dead in a bucket costs less than reading what is alive.
-            let lines = lines.filter(|line| self.origins.is_own(line.number) && !line.is_cold);
-            (lines.copied().collect::<Vec<_>>(), state.roots.root.border, state.pins.newest())
+            let newest_pin = state.pins.newest();
+            // A segment that nothing needs goes with the next checkpoint, without a pack.
+            let is_packable = |one: &Stored| {
+                let stays = one.line.live > 0 || state.pins.last_that_needs(one.oldest, one.line.held) > 0;
+                stays && one.needed.is_some() && !one.line.fresh
+            };
+            let mut candidates = state.stored();
+            candidates
+                .retain(|one| !one.is_leaving && (!state.can_pack || one.oldest > newest_pin || is_packable(one)));
+            (candidates, state.roots.root.border, newest_pin)
         };
-        let pools: BTreeSet<PoolId> = lines.iter().map(|line| line.pg.pool).collect();
+        let pools: BTreeSet<PoolId> = candidates.iter().map(|one| one.line.pg.pool).collect();
         let losing: BTreeSet<PoolId> = pools.into_iter().filter(|pool| !gains(*pool)).collect();
-        if !losing.is_empty() {
-            lines.retain(|line| !losing.contains(&line.pg.pool));
-        }
+        candidates.retain(|one| !losing.contains(&one.line.pg.pool) && !skipped.contains(&one.line.number));
         // Look-ups need not wait while this sorts.
-        garbage::victims(&lines, border, newest_pin, skipped, limits)
+        garbage::victims(&candidates, border, newest_pin, limits)
     }
 
     /// Memory of the delta, frozen changes included; 0 when there is none.
@@ -574,7 +582,6 @@ impl Index {
             state.built.take().expect("a checkpoint is built before it is installed");
         let border = roots.root.border;
         state.segments.install(&list, roots.segments.clone());
-        state.pinned_garbage_bytes = state.segments.pinned_garbage_bytes(&state.pins);
         let mut gone = list.dropped;
         gone.extend(dead);
         // Names of builds that came to nothing can go once they are decided.
@@ -589,6 +596,7 @@ impl Index {
         state.damage.install(&damage, &roots);
         state.roots = roots;
         state.frozen = None;
+        state.update_usage();
     }
 
     /// The build failed, or the checkpoint will not be registered: the frozen delta goes back under the newer one.
@@ -631,8 +639,25 @@ fn pieces_of(range: BlockRange, found: &[Found], rest: &InDelta, pieces: &mut Ve
     }
 }
 
-async fn read_live_list(pages: &Pages, roots: &Roots) -> Result<Vec<LiveRow>, IndexError> {
-    let reads = roots.root.live.iter().map(|live| async move {
+async fn open_root(
+    store: &Arc<dyn SegmentStore>,
+    cache: &Arc<PageCache>,
+    root: CheckpointRef,
+) -> Result<(Pages, Roots), IndexError> {
+    let SegmentName { number, volume, .. } = root.segment;
+    let wrong = |error| IndexError::Page { number, offset: root.root_offset, error };
+    let bytes = pages::read_root(&**store, root).await?;
+    let offset = u32::try_from(root.root_offset / PAGE_ALIGN).map_err(|_| wrong(PageError::Misplaced))?;
+    let parsed = Root::parse(&bytes, Location { volume, number, offset }).map_err(wrong)?;
+    if parsed.border != root.border {
+        return Err(wrong(PageError::Misplaced));
+    }
+    let origins = Origins::new(volume, &parsed.origins);
+    Ok((Pages { origins, store: Arc::clone(store), cache: Arc::clone(cache) }, Roots::new(Some(root), parsed)))
+}
+
+async fn read_live_pages(pages: &Pages, roots: &Roots, wanted: &[LivePage]) -> Result<Vec<LiveRow>, IndexError> {
+    let reads = wanted.iter().map(|live| async move {
         let page = pages.read(&roots.segments, &live.page, PageKind::Live, 0).await?;
         let sound = page.rows() == live.rows as usize && page.live_row(0)[0] == live.first;
         let offset = u64::from(live.page.offset) * PAGE_ALIGN;

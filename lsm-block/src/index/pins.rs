@@ -4,27 +4,32 @@
 //! first follows from its number, and the list keeps the last.
 
 use std::ops::RangeInclusive;
+use xsan_types::CheckpointRef;
 
-/// The numbers of the segments that hold the roots of a volume's pinned checkpoints, in order.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Pins(Vec<u64>);
+/// A volume's pinned checkpoints, oldest first. Each is identified by the number of the segment that holds its root.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Pins(Vec<CheckpointRef>);
 
 impl Pins {
-    pub fn new(roots: impl Iterator<Item = u64>) -> Self {
-        let mut roots: Vec<u64> = roots.collect();
-        roots.sort_unstable();
-        Self(roots)
+    pub fn new(pins: &[CheckpointRef]) -> Self {
+        let mut pins = pins.to_vec();
+        pins.sort_unstable_by_key(|pin| pin.segment.number);
+        Self(pins)
+    }
+
+    pub fn all(&self) -> &[CheckpointRef] {
+        &self.0
     }
 
     /// 0: there is none.
     pub fn newest(&self) -> u64 {
-        self.0.last().copied().unwrap_or(0)
+        self.0.last().map_or(0, |pin| pin.segment.number)
     }
 
     /// Those with a root in a range.
-    pub fn within(&self, range: RangeInclusive<u64>) -> &[u64] {
-        let from = self.0.partition_point(|root| root < range.start());
-        let to = self.0.partition_point(|root| root <= range.end());
+    pub fn within(&self, range: RangeInclusive<u64>) -> &[CheckpointRef] {
+        let from = self.0.partition_point(|pin| pin.segment.number < *range.start());
+        let to = self.0.partition_point(|pin| pin.segment.number <= *range.end());
         self.0.get(from..to).unwrap_or_default()
     }
 

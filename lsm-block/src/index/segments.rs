@@ -2,11 +2,14 @@
 //!
 //! `live` counts entries of the trees of the last checkpoint, so newer changes never let a segment go that a restart would
 //! still need.
+//!
+//! A data segment is stored under its own name, or is a member of a pack (RFC 0046). Entries refer to members, and devices hold packs.
 
 use super::entry::{SegmentKind, SegmentRecord};
 use super::format::{IndexSegment, LiveRow, Root};
 use super::missing::{Missing, holes_of, mask_of};
 use super::origins::Origins;
+use super::packs::{Forward, MapRef, SegmentLocation};
 use super::pins::Pins;
 use super::unwanted::Elsewhere;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,10 +26,18 @@ pub(super) struct Line {
     pub number: u64,
     generation: Generation,
     pub pg: PgId,
+    /// Of a member: the plain bytes of the blocks that its pack has.
     pub bytes: u64,
-    footer_offset: u64,
+    pub footer_offset: u64,
+    /// Of a member: the checksum of the page that has its map.
     footer_crc: Crc32c,
-    /// Entries of the installed trees that lie in it.
+    /// The number of the pack that it is in, or is; else 0.
+    pub pack: u64,
+    /// Of a member: the position of that page in the pack.
+    map_position: u32,
+    /// Needed blocks that the cleaner has found since the last pin was released; else 0.
+    pub surveyed: u32,
+    /// Entries of the installed trees that lie in it, or in its members.
     pub live: u64,
     /// It has none, and is kept for pins up to this one; 0: for none.
     pub held: u64,
@@ -45,14 +56,50 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// The share of live blocks in the room that the segment has `taken`. They never take more than without compression.
-    pub fn live_share(&self, taken: u64) -> u64 {
-        let plain = self.live.saturating_mul(BLOCK_BYTES);
+    /// The share of so many blocks in the space that the segment has `taken`. They never take more than without compression.
+    pub fn share(&self, blocks: u64, taken: u64) -> u64 {
+        let plain = blocks.saturating_mul(BLOCK_BYTES);
         match self.bytes < self.footer_offset {
             true => plain.min(plain.saturating_mul(taken) / self.footer_offset),
             false => plain,
         }
     }
+
+    pub fn is_pack(&self) -> bool {
+        self.pack == self.number
+    }
+
+    pub fn is_member(&self) -> bool {
+        self.pack > self.number
+    }
+
+    /// Blocks that are stored of it.
+    pub fn blocks(&self) -> u64 {
+        (if self.is_member() { self.bytes } else { self.footer_offset }) / BLOCK_BYTES
+    }
+
+    fn forward(&mut self, to: &Forward) {
+        (self.pack, self.map_position, self.footer_crc) = (to.pack, to.map.position, to.map.crc);
+        self.bytes = u64::from(to.blocks) * BLOCK_BYTES;
+        (self.touched, self.is_cold, self.needs_shards, self.stored) = (0, false, false, false);
+    }
+}
+
+/// Gives each pack the live count of its members. Returns the last pin that holds a member, for each pack that has one.
+fn sum_members(lines: &mut [Line]) -> BTreeMap<u64, u64> {
+    let (mut live, mut held) = (BTreeMap::<u64, u64>::new(), BTreeMap::<u64, u64>::new());
+    // A pack is newer than its members.
+    for line in lines {
+        if line.is_member() {
+            let (sum, last) = (live.entry(line.pack).or_default(), held.entry(line.pack).or_default());
+            (*sum, *last) = (sum.saturating_add(line.live), line.held.max(*last));
+        } else if line.is_pack() {
+            let sum = live.remove(&line.number).unwrap_or(0);
+            line.stored &= line.live == sum;
+            line.live = sum;
+        }
+    }
+    held
 }
 
 /// What compression saves of so many plain bytes.
@@ -73,12 +120,12 @@ impl Saved {
 /// Sums over all listed segments, which may be a million.
 #[derive(Clone, Copy, Default)]
 struct Sums {
+    /// Lines that are members of packs.
+    members: usize,
     /// Entries of the installed trees.
     live: u64,
-    /// Bytes of the volume's own segments…
+    /// Bytes of the volume's own segments.
     bytes: u64,
-    /// …and of those that are kept for pins alone.
-    held_bytes: u64,
     /// Live blocks in the volume's own segments.
     own_live: u64,
     /// Of them those that are cold…
@@ -99,6 +146,8 @@ pub(super) struct Segments {
     home: Option<PoolId>,
     /// Data segments by number.
     lines: Vec<Line>,
+    /// Members of packs that no installed checkpoint forwards to yet, by number.
+    leaving: BTreeMap<u64, Forward>,
     pub index: BTreeMap<u64, IndexSegment>,
     sums: Sums,
     missing: Missing,
@@ -109,6 +158,9 @@ pub(super) struct NextList {
     pub lines: Vec<Line>,
     /// Rows as written, beside `lines`.
     pub rows: Vec<LiveRow>,
+    /// Numbers of the lines that it leaves out.
+    removed: BTreeSet<u64>,
+    /// Names that are no longer stored.
     pub dropped: Vec<SegmentName>,
 }
 
@@ -125,8 +177,8 @@ pub(super) fn first_of<'a>(lines: impl Iterator<Item = &'a Line>, bytes_max: u64
 
 impl Segments {
     pub fn new(origins: Origins) -> Self {
-        let (sums, missing) = Default::default();
-        Self { origins, home: None, lines: Vec::new(), index: BTreeMap::new(), sums, missing }
+        let (sums, missing, leaving) = Default::default();
+        Self { origins, home: None, lines: Vec::new(), leaving, index: BTreeMap::new(), sums, missing }
     }
 
     /// From the pages of a root, whose rows are in order and checked. The first release wrote other things where pins and
@@ -134,11 +186,13 @@ impl Segments {
     pub fn load(origins: Origins, root: &Root, rows: &[LiveRow]) -> Self {
         let mut segments = Self::new(origins);
         for row in rows {
-            let [number, generation, pool, group, bytes, footer_offset, crc, live, holes, touched, cold, held, _] =
+            let [number, generation, pool, group, bytes, footer_offset, crc, live, holes, touched, cold, held, pack] =
                 *row;
             let is_aged = root.has_ages && touched != UNKNOWN;
             let is_cold = is_aged && cold == COLD;
             let pg = PgId { pool: PoolId(pool as u32), index: group as u32 };
+            let pack = if root.has_packs && pack >= number { pack } else { 0 };
+            let (holes, map_position) = if pack > number { (0, holes as u32) } else { (holes, 0) };
             segments.note_missing(number, pg, holes);
             let mut line = Line {
                 number,
@@ -147,6 +201,9 @@ impl Segments {
                 bytes,
                 footer_offset,
                 footer_crc: Crc32c(crc as u32),
+                pack,
+                map_position,
+                surveyed: 0,
                 live,
                 held: if root.holds { held } else { 0 },
                 touched: if is_aged { touched } else { 0 },
@@ -173,10 +230,10 @@ impl Segments {
     fn add_up(&mut self) {
         // A damaged list may say anything.
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        let mut sums = Sums::default();
-        let index = self.index.values().map(|one| (one.name.number, one.bytes, 0, one.held, false));
-        let data = self.lines.iter().map(|line| (line.number, line.bytes, line.live, line.held, line.is_cold));
-        for (number, bytes, live, held, is_cold) in index.chain(data) {
+        let mut sums = Sums { members: self.lines.len() - self.lines().count(), ..Sums::default() };
+        let index = self.index.values().map(|one| (one.name.number, one.bytes, 0, false));
+        let data = self.lines().map(|line| (line.number, line.bytes, line.live, line.is_cold));
+        for (number, bytes, live, is_cold) in index.chain(data) {
             add(&mut sums.live, live);
             if !self.origins.is_own(number) {
                 continue;
@@ -187,11 +244,10 @@ impl Segments {
                 add(&mut sums.cold_bytes, bytes);
             } else {
                 add(&mut sums.bytes, bytes);
-                add(&mut sums.held_bytes, if held > 0 { bytes } else { 0 });
             }
         }
-        for line in self.lines.iter().filter(|line| !line.is_cold && self.origins.is_own(line.number)) {
-            add(&mut sums.saved_bytes, line.live.saturating_mul(BLOCK_BYTES) - line.live_share(line.bytes));
+        for line in self.lines().filter(|line| !line.is_cold && self.origins.is_own(line.number)) {
+            add(&mut sums.saved_bytes, line.live.saturating_mul(BLOCK_BYTES) - line.share(line.live, line.bytes));
             if line.fresh {
                 sums.fresh.add(line);
             }
@@ -202,7 +258,7 @@ impl Segments {
 
     fn count_elsewhere(&self) -> Elsewhere {
         let index = self.index.values().map(|one| (one.name.number, one.name.pg, one.live, one.live));
-        let data = self.lines.iter().map(|line| (line.number, line.pg, line.live.saturating_mul(BLOCK_BYTES), 0));
+        let data = self.lines().map(|line| (line.number, line.pg, line.live.saturating_mul(BLOCK_BYTES), 0));
         let elsewhere = index.chain(data).filter(|(number, pg, ..)| self.is_elsewhere(*number, *pg));
         elsewhere.fold(Elsewhere::default(), |sum, (_, _, live, pages)| Elsewhere {
             segments: sum.segments + 1,
@@ -225,6 +281,11 @@ impl Segments {
         self.home.is_some_and(|home| pg.pool != home) && self.origins.is_own(number)
     }
 
+    /// Whether the volume may move the blocks of a segment to a pack. Pinned data stays in a former pool (RFC 0020).
+    pub fn is_packable(&self, line: &Line) -> bool {
+        self.is_own(line.number) && self.stored_line(line).is_some_and(|it| !self.is_elsewhere(it.number, it.pg))
+    }
+
     /// See [`super::unwanted`].
     pub fn is_unwanted(&self, number: u64, pg: PgId, flattens: bool) -> bool {
         self.is_elsewhere(number, pg) || (flattens && !self.origins.is_own(number))
@@ -240,23 +301,11 @@ impl Segments {
         self.sums.bytes
     }
 
-    /// Bytes of those of them of which nothing is alive, and which pins need.
-    pub fn held_bytes(&self) -> u64 {
-        self.sums.held_bytes
-    }
-
-    /// Dead bytes of those that are alive in part, and older than a pin.
-    pub fn pinned_garbage_bytes(&self, pins: &Pins) -> u64 {
-        let older = self.lines.iter().take_while(|line| line.number <= pins.newest());
-        let shared = older.filter(|line| line.live > 0 && !line.is_cold && self.origins.is_own(line.number));
-        shared.map(|line| line.bytes.saturating_sub(line.live_share(line.bytes))).fold(0, u64::saturating_add)
-    }
-
-    /// Bytes that cleaning could give back, if so many blocks are alive that the last checkpoint has not counted.
-    pub fn garbage_bytes(&self, newer_blocks: u64) -> u64 {
-        let Sums { bytes, held_bytes, own_live, cold_live, .. } = self.sums;
+    /// Bytes that the volume itself does not need, if so many blocks are alive that the last checkpoint has not counted.
+    pub fn dead_bytes(&self, newer_blocks: u64) -> u64 {
+        let Sums { bytes, own_live, cold_live, .. } = self.sums;
         let live = own_live.saturating_sub(cold_live).saturating_add(newer_blocks).saturating_mul(BLOCK_BYTES);
-        bytes.saturating_add(self.saved_bytes(newer_blocks)).saturating_sub(held_bytes).saturating_sub(live)
+        bytes.saturating_add(self.saved_bytes(newer_blocks)).saturating_sub(live)
     }
 
     /// By so much live data takes less of [`Segments::stored_bytes`], because it is compressed.
@@ -280,19 +329,6 @@ impl Segments {
         ((self.sums.live - self.sums.own_live).saturating_mul(BLOCK_BYTES), pages.map(|one| one.live).sum())
     }
 
-    /// What goes with a pin alone from devices, by the number of its root.
-    pub fn held_alone(&self, pins: &Pins) -> BTreeMap<u64, u64> {
-        let index = self.index.values().map(|one| (one.name.number, one.bytes, one.held));
-        let data = self.lines.iter().filter(|line| !line.is_cold).map(|line| (line.number, line.bytes, line.held));
-        let mut alone = BTreeMap::new();
-        for (number, bytes, held) in index.chain(data).filter(|(number, ..)| self.origins.is_own(*number)) {
-            if let (1.., [root]) = (held, pins.within(number..=held)) {
-                *alone.entry(*root).or_default() += bytes;
-            }
-        }
-        alone
-    }
-
     /// Without what a clone does not need of its parent.
     pub fn drop_dead(&mut self) {
         self.lines.retain(|line| line.live > 0);
@@ -301,6 +337,8 @@ impl Segments {
     }
 
     fn row(&self, line: &Line) -> LiveRow {
+        let holes = if line.is_cold { 0 } else { self.missing.get(line.number) };
+        let holes = if line.is_member() { line.map_position.into() } else { holes };
         [
             line.number,
             line.generation.0,
@@ -310,11 +348,11 @@ impl Segments {
             line.footer_offset,
             line.footer_crc.0.into(),
             line.live,
-            if line.is_cold { 0 } else { self.missing.get(line.number) },
+            holes,
             if line.touched > 0 { line.touched } else { UNKNOWN },
             if line.is_cold { COLD } else { UNKNOWN },
             line.held,
-            0,
+            line.pack,
         ]
     }
 
@@ -335,14 +373,32 @@ impl Segments {
         }
     }
 
-    pub fn lines(&self) -> &[Line] {
+    pub fn is_own(&self, number: u64) -> bool {
+        self.origins.is_own(number)
+    }
+
+    /// The data segments that are stored under their names.
+    pub fn lines(&self) -> impl Iterator<Item = &Line> {
+        self.lines.iter().filter(|line| !line.is_member())
+    }
+
+    /// The same, and the members of packs.
+    pub fn all_lines(&self) -> &[Line] {
         &self.lines
     }
 
-    /// The volume's own data segments, to note what becomes of them.
+    pub fn members_of(&self, pack: u64) -> impl Iterator<Item = &Line> {
+        self.lines.iter().take_while(move |line| line.number < pack).filter(move |line| line.pack == pack)
+    }
+
+    /// The volume's own stored data segments, to note what becomes of them.
     pub fn own_lines_mut(&mut self) -> impl Iterator<Item = &mut Line> {
         let origins = &self.origins;
-        self.lines.iter_mut().filter(|line| origins.is_own(line.number))
+        self.lines.iter_mut().filter(|line| origins.is_own(line.number) && !line.is_member())
+    }
+
+    pub fn line(&self, number: u64) -> Option<&Line> {
+        Some(&self.lines[self.position(number).ok()?])
     }
 
     pub fn line_mut(&mut self, number: u64) -> Option<&mut Line> {
@@ -350,16 +406,43 @@ impl Segments {
         Some(&mut self.lines[at])
     }
 
+    /// The segment that holds the blocks of `line`.
+    pub fn stored_line<'a>(&'a self, line: &'a Line) -> Option<&'a Line> {
+        if line.is_member() { self.line(line.pack).filter(|pack| pack.is_pack()) } else { Some(line) }
+    }
+
+    pub fn locate(&self, number: u64) -> Option<SegmentLocation> {
+        let line = self.line(number)?;
+        let stored = self.stored_line(line)?;
+        let map = line.is_member().then_some(MapRef { position: line.map_position, crc: line.footer_crc });
+        Some(SegmentLocation { name: self.name(line), stored: self.sealed_of(stored), is_cold: stored.is_cold, map })
+    }
+
+    fn sealed_of(&self, line: &Line) -> SealedSegment {
+        let Line { bytes, footer_offset, footer_crc, .. } = *line;
+        SealedSegment { name: self.name(line), bytes, footer_offset, footer_crc, holes: self.missing.get(line.number) }
+    }
+
+    /// Whether the next checkpoint forwards the segment to a new pack.
+    pub fn is_leaving(&self, number: u64) -> bool {
+        self.leaving.contains_key(&number)
+    }
+
+    /// A pin was released, so surveys may have counted too much.
+    pub fn forget_surveys(&mut self) {
+        self.lines.iter_mut().for_each(|line| line.surveyed = 0);
+    }
+
     /// The pool's bucket has a segment. What devices lack of it is missing until a checkpoint says so.
     pub fn note_cold(&mut self, number: u64) {
-        if let Some(line) = self.line_mut(number) {
+        if let Some(line) = self.line_mut(number).filter(|line| !line.is_member()) {
             (line.is_cold, line.is_read, line.stored) = (true, false, false);
             self.add_up();
         }
     }
 
     pub fn len(&self) -> usize {
-        self.lines.len() + self.index.len()
+        self.lines.len() - self.sums.members + self.index.len()
     }
 
     pub fn memory(&self) -> usize {
@@ -377,6 +460,9 @@ impl Segments {
             bytes: sealed.bytes,
             footer_offset: sealed.footer_offset,
             footer_crc: sealed.footer_crc,
+            pack: 0,
+            map_position: 0,
+            surveyed: 0,
             live: 0,
             held: 0,
             touched: 0,
@@ -393,6 +479,15 @@ impl Segments {
         self.missing.set(name.number, name.pg, mask_of(holes));
     }
 
+    /// A pack is sealed. The next checkpoint forwards its members to it.
+    pub fn pack_sealed(&mut self, sealed: &SealedSegment, holes: &[ShardIndex], members: &[Forward]) {
+        self.sealed(sealed, holes);
+        if let Some(line) = self.line_mut(sealed.name.number) {
+            line.pack = line.number;
+        }
+        self.leaving.extend(members.iter().map(|member| (member.number, *member)));
+    }
+
     /// A freeze: what is listed now is known to the checkpoint that follows.
     pub fn freeze(&mut self) {
         self.lines.iter_mut().for_each(|line| line.fresh = false);
@@ -404,7 +499,7 @@ impl Segments {
             segment.holes = mask;
             segment.name.pg
         } else if let Ok(at) = self.position(number) {
-            if !self.lines[at].needs_shards {
+            if !self.lines[at].needs_shards || self.lines[at].is_member() {
                 return;
             }
             self.lines[at].stored = false;
@@ -415,6 +510,7 @@ impl Segments {
         self.note_missing(number, pg, mask);
     }
 
+    /// A segment that is stored under its name.
     pub fn get(&self, number: u64) -> Option<SegmentRecord> {
         let missing = self.missing.get(number);
         let holes = holes_of(missing);
@@ -435,14 +531,8 @@ impl Segments {
                 needs_shards: true,
             });
         }
-        let line = &self.lines[self.position(number).ok()?];
-        let sealed = SealedSegment {
-            name: self.name(line),
-            bytes: line.bytes,
-            footer_offset: line.footer_offset,
-            footer_crc: line.footer_crc,
-            holes: missing,
-        };
+        let line = self.line(number).filter(|line| !line.is_member())?;
+        let sealed = self.sealed_of(line);
         let Line { live, is_cold, needs_shards, .. } = *line;
         Some(SegmentRecord { sealed, live, holes, kind: SegmentKind::Data, is_cold, needs_shards })
     }
@@ -462,6 +552,7 @@ impl Segments {
             line.stored &= line.live == live;
             line.live = live;
         }
+        sum_members(&mut self.lines);
         self.add_up();
     }
 
@@ -470,21 +561,38 @@ impl Segments {
         let mut lines = self.lines.clone();
         for (&number, &change) in counts {
             let at = self.position(number).map_err(|_| number)?;
-            let line = &mut lines[at];
+            let line = Some(&mut lines[at]).filter(|line| !line.is_pack()).ok_or(number)?;
             line.live = line.live.checked_add_signed(change).ok_or(number)?;
             line.stored &= change == 0;
         }
+        let mut dropped = Vec::new();
+        for member in self.leaving.values() {
+            if let Ok(at) = self.position(member.number) {
+                dropped.extend((!lines[at].is_member()).then(|| self.name(&lines[at])));
+                lines[at].forward(member);
+            }
+        }
         // What is undecided, or unknown to the checkpoint, stays whatever the trees say.
         let is_needed = |line: &Line| line.live > 0 || line.fresh || line.number >= border;
-        for line in &mut lines {
-            let held = if is_needed(line) { 0 } else { pins.last_that_needs(line.number, line.held) };
+        let hold = |line: &mut Line, held: u64| {
+            let held = if is_needed(line) { 0 } else { held };
             line.stored &= line.held == held;
             line.held = held;
+        };
+        for line in lines.iter_mut().filter(|line| !line.is_pack()) {
+            hold(line, pins.last_that_needs(line.number, line.held));
         }
-        let (lines, dropped): (Vec<_>, Vec<_>) = lines.into_iter().partition(|line| is_needed(line) || line.held > 0);
+        let is_kept = |line: &Line| is_needed(line) || line.held > 0;
+        let (mut lines, mut gone): (Vec<_>, Vec<_>) =
+            lines.into_iter().partition(|line| line.is_pack() || is_kept(line));
+        let packs = sum_members(&mut lines);
+        for pack in lines.iter_mut().filter(|line| line.is_pack()) {
+            hold(pack, packs.get(&pack.number).copied().unwrap_or(0));
+        }
+        gone.extend(lines.extract_if(.., |line| !is_kept(line) && !packs.contains_key(&line.number)));
         let rows = lines.iter().map(|line| self.row(line)).collect();
-        let dropped = dropped.iter().map(|line| self.name(line)).collect();
-        Ok(NextList { lines, rows, dropped })
+        dropped.extend(gone.iter().filter(|line| !line.is_member()).map(|line| self.name(line)));
+        Ok(NextList { lines, rows, removed: gone.iter().map(|line| line.number).collect(), dropped })
     }
 
     /// The checkpoint with this list counts now.
@@ -492,14 +600,16 @@ impl Segments {
         for name in &next.dropped {
             self.missing.remove(name.number);
         }
-        let dropped: BTreeSet<u64> = next.dropped.iter().map(|name| name.number).collect();
-        self.lines.retain(|line| !dropped.contains(&line.number));
+        self.lines.retain(|line| !next.removed.contains(&line.number));
         let mut built = next.lines.iter().zip(&next.rows).peekable();
         for at in 0..self.lines.len() {
             let number = self.lines[at].number;
             while built.next_if(|(line, _)| line.number < number).is_some() {}
             if let Some((line, row)) = built.next_if(|(line, _)| line.number == number) {
                 (self.lines[at].live, self.lines[at].held) = (line.live, line.held);
+                if let Some(member) = self.leaving.get(&number).filter(|member| member.pack == line.pack) {
+                    self.lines[at].forward(member);
+                }
                 if line.is_cold {
                     self.lines[at].needs_shards = false;
                     self.missing.remove(number);
@@ -508,6 +618,9 @@ impl Segments {
                 self.lines[at].stored = self.row(&self.lines[at]) == *row;
             }
         }
+        let mut leaving = std::mem::take(&mut self.leaving);
+        leaving.retain(|number, member| self.line(*number).is_some_and(|line| line.pack != member.pack));
+        self.leaving = leaving;
         let before = std::mem::replace(&mut self.index, index);
         for (number, segment) in &mut self.index {
             // The present holes, not those at the time of the build.

@@ -26,7 +26,9 @@ impl Index {
 
     /// New segments are in this pool.
     pub fn set_home(&self, home: PoolId) {
-        self.state().segments.set_home(home);
+        let mut state = self.state();
+        state.segments.set_home(home);
+        state.update_usage();
     }
 
     /// What the volume has in other pools.
@@ -56,7 +58,7 @@ impl Index {
     pub fn unwanted(&self, skipped: &BTreeSet<u64>, bytes_max: u64) -> Vec<u64> {
         let state = self.state();
         let is_unwanted = |line: &&Line| state.segments.is_unwanted(line.number, line.pg, state.flattens);
-        let lines = state.segments.lines().iter().filter(is_unwanted);
+        let lines = state.segments.lines().filter(is_unwanted);
         first_of(lines.filter(|line| !skipped.contains(&line.number)), bytes_max)
     }
 
@@ -65,12 +67,11 @@ impl Index {
     #[must_use]
     pub fn saving(&self, skipped: &BTreeSet<u64>, bytes_max: u64, is_dearer: impl Fn(PoolId) -> bool) -> Vec<u64> {
         let state = self.state();
-        let newest_pin = state.pins.newest();
-        // What is older may be needed by snapshots, and cold data takes nothing of devices.
-        let gives_back = |line: &&Line| line.number > newest_pin && !line.is_cold && !skipped.contains(&line.number);
+        let unpinned = state.stored().into_iter().filter(|stored| stored.oldest > state.pins.newest());
+        let lines: Vec<Line> = unpinned.map(|stored| stored.line).collect();
         let is_saving =
             |line: &&Line| state.segments.is_unwanted(line.number, line.pg, false) && is_dearer(line.pg.pool);
-        first_of(state.segments.lines().iter().filter(gives_back).filter(is_saving), bytes_max)
+        first_of(lines.iter().filter(|line| !skipped.contains(&line.number)).filter(is_saving), bytes_max)
     }
 
     /// Unwanted index segments with live pages.

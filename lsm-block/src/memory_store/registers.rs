@@ -230,6 +230,10 @@ impl Registers for MemoryRegisters {
         Box::pin(async { Ok(()) })
     }
 
+    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<CheckpointRef> {
+        self.get(volume)?.checkpoint
+    }
+
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
         let state = self.state();
         let result = match state.volumes.get(&volume) {

@@ -1,10 +1,11 @@
-//! Bytes of a volume's log: journal records of open segments, footers of sealed ones, and their compression. Specified in
+//! Bytes of a volume's log: journal records of open segments, footers of sealed ones, their compression, and the maps of packs. Specified in
 //! `docs/format/segment.md`.
 
 pub mod band;
 pub mod codec;
 pub mod compressed;
 pub mod footer;
+pub mod map;
 pub mod record;
 
 pub use band::Band;

@@ -35,7 +35,7 @@ mod write;
 
 use crate::BlockCache;
 use crate::error::VolumeError;
-use crate::index::{Index, IndexError, LBA_MAX, PageCache, Policy, StatusRun, Upkeep};
+use crate::index::{Held, Index, IndexError, LBA_MAX, PageCache, Policy, StatusRun, Upkeep};
 use crate::store::{Registers, SegmentStore};
 use repair::lost_bytes;
 use request::Operation;
@@ -365,6 +365,23 @@ impl Volume {
     /// Small writes may go as bands from now on (RFC 0025). Every host that may take the volume over must know them.
     pub fn allow_bands(&self) {
         self.shared.bands.store(true, Ordering::Relaxed);
+    }
+
+    /// Garbage in pinned segments may be reclaimed from now on (RFC 0046). Every host must be able to read packs.
+    pub fn allow_packing(&self) {
+        if self.shared.index.allow_packing() && self.shared.index.newest_pin() > 0 {
+            self.shared.set_settled(false);
+            self.shared.wake_cleaner();
+        }
+    }
+
+    /// What pins hold, as of the last checkpoint. Waits until their live lists are read.
+    pub fn held(&self) -> BoxFuture<'static, Held> {
+        let index = Arc::clone(&self.shared.index);
+        Box::pin(async move {
+            index.count_pins().await;
+            index.held()
+        })
     }
 
     /// Completes when all of the volume is in its target pool, and no read needs another one.

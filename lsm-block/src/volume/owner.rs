@@ -3,8 +3,8 @@
 //!
 //! The order of the calls in this file is significant: it is part of the protocol, and the simulator's seeds depend on it.
 
+use super::checkpoint::Checkpointer;
 use super::checkpoint::reclaim::Reclaimer;
-use super::checkpoint::{Checkpointer, RECLAIM_BYTES};
 use super::clean::{self, Cleaner};
 use super::context::{Context, Event};
 use super::recover::Recovered;
@@ -31,8 +31,8 @@ enum Wakeup {
     Requests,
     /// A reader suspects a journal member.
     Suspects,
-    /// A guest has read from the cold tier.
-    ColdRead,
+    /// A guest has read from the cold tier, or packs are permitted now.
+    Cleaner,
     Stop,
 }
 
@@ -80,7 +80,7 @@ impl Owner {
                 Wakeup::Event(event) => self.handle(event),
                 Wakeup::Requests => self.writer.take_requests(),
                 Wakeup::Suspects => self.writer.check_suspects(),
-                Wakeup::ColdRead => self.wake_cleaner(),
+                Wakeup::Cleaner => self.wake_cleaner(),
             }
             self.advance();
             // Calls that fail immediately can produce events without end. Let other tasks run.
@@ -114,8 +114,8 @@ impl Owner {
             Wakeup::Event(event)
         } else if self.shared.has_suspects() {
             Wakeup::Suspects
-        } else if self.shared.take_cold_reads() {
-            Wakeup::ColdRead
+        } else if self.shared.take_cleaner_wakeup() {
+            Wakeup::Cleaner
         } else if self.writer.has_work(self.backpressure()) {
             Wakeup::Requests
         } else {
@@ -280,6 +280,7 @@ impl Owner {
             Purpose::Unpin(done) => {
                 if result.is_ok() {
                     self.checkpoints.schedule_reclaim(&self.writer.cx);
+                    self.cleaner.pin_released(&self.writer.cx);
                 }
                 done.send(result);
             }
@@ -374,6 +375,7 @@ impl Owner {
             && let Some(border) = self.writer.sealed_border()
         {
             tier::note_access_times(&self.shared);
+            self.shared.index.expect_pin(self.pins.has_next());
             self.checkpoints.build(&self.writer.cx, border, self.writer.closing.is_some());
         }
     }
@@ -417,7 +419,7 @@ impl Owner {
             self.writer.rotate_all();
             // Other volumes may need the space of dead data, and lost data may have been overwritten.
             let may_end_loss = self.shared.segments_lost() > 0 && self.shared.index.delta_bytes() > 0;
-            if self.checkpoints.bytes_since(self.writer.written_bytes()) >= RECLAIM_BYTES || may_end_loss {
+            if self.checkpoints.is_worthwhile(&self.shared, self.writer.written_bytes()) || may_end_loss {
                 self.begin_checkpoint();
             }
             self.cleaner.note_quiet(next_batch);

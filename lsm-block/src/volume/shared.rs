@@ -8,6 +8,7 @@ use super::request::{Done, Operation, Request};
 use super::segments::compression::Decompressor;
 use super::segments::memory::SegmentMemory;
 use super::segments::open::OpenSegments;
+use super::segments::reader::SegmentReader;
 use super::{AckPolicy, Outcome, Tuning, VolumeConfig};
 use crate::BlockCache;
 use crate::error::VolumeError;
@@ -166,6 +167,10 @@ counters! {
     freed_segments,
     /// Blocks copied by the cleaner.
     copied_blocks,
+    /// Blocks that the cleaner has written to packs.
+    packed_blocks,
+    /// Pinned segments that it has moved to packs.
+    packed_segments,
     /// Blocks that were written again before their segment was sealed: they were never written to it.
     replaced_blocks,
     /// Segments that were compressed, when they were sealed or by the cleaner.
@@ -191,8 +196,11 @@ pub struct VolumeStatus {
     pub saved_bytes: u64,
     /// Of them what only snapshots need.
     pub held_bytes: u64,
-    /// Garbage in segments that both snapshots and the volume need: cleaning gives nothing back there.
+    /// Garbage that cleaning cannot reclaim, because snapshots need its segments and these cannot be packed.
     pub pinned_garbage_bytes: u64,
+    /// The space figures are counted, and the cleaner has nothing to do unless guests write. A volume that was opened to be
+    /// cleaned stays open until then.
+    pub is_settled: bool,
     /// What the pool's bucket has of it, and devices have not: no part of the two before.
     pub cold: Cold,
     /// What is left while segments go to the bucket, or come back from there; 0: none do.
@@ -281,6 +289,9 @@ pub(super) struct Shared {
     /// See [`super::Volume::allow_bands`].
     pub bands: AtomicBool,
     pub decompressor: Arc<Decompressor>,
+    pub reader: Arc<SegmentReader>,
+    /// See [`VolumeStatus::is_settled`].
+    is_settled: AtomicBool,
     pub tuning: Tuning,
     pub generation: Generation,
     pub counters: Counters,
@@ -305,8 +316,8 @@ pub(super) struct Shared {
     pub keeps_warm: AtomicBool,
     /// See [`VolumeStatus::cooling_bytes`].
     pub tiering_bytes: AtomicU64,
-    /// A guest has read of a cold segment since the owner task last checked.
-    cold_read: AtomicBool,
+    /// The cleaner may have new work since the owner task last checked.
+    wakes_cleaner: AtomicBool,
     /// When it was last said that a seal waits, in nanoseconds; 0: never.
     told: AtomicU64,
     /// `None`: there has been space since.
@@ -331,7 +342,10 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(config: VolumeConfig, recovered: &Recovered) -> Arc<Self> {
         let is_empty = recovered.index.segment_count() == 0;
+        let losses = Losses::default();
         Arc::new(Self {
+            reader: SegmentReader::for_owner(&config, losses.clone()),
+            is_settled: AtomicBool::new(false),
             bands: AtomicBool::new(false),
             compresses: AtomicBool::new(false),
             decompressor: Decompressor::new(&config),
@@ -358,7 +372,7 @@ impl Shared {
             waker: AtomicWaker::new(),
             suspects: Mutex::new(Vec::new()),
             waiting_reads: Mutex::default(),
-            cold_read: AtomicBool::new(false),
+            wakes_cleaner: AtomicBool::new(false),
             keeps_warm: AtomicBool::new(false),
             tiering_bytes: AtomicU64::new(0),
             told: AtomicU64::new(0),
@@ -372,7 +386,7 @@ impl Shared {
             // Of nothing nothing is missing.
             checked_epoch: AtomicU64::new(if is_empty { config.store.map_epoch().0 } else { 0 }),
             asked: Mutex::default(),
-            losses: Losses::default(),
+            losses,
             store: config.store,
         })
     }
@@ -460,15 +474,23 @@ impl Shared {
         !self.suspects.lock().expect("suspects lock").is_empty()
     }
 
-    /// What guests read of cold segments is copied back.
-    pub(super) fn note_cold_read(&self) {
-        if !self.cold_read.swap(true, Ordering::Relaxed) {
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_settled.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_settled(&self, is_settled: bool) {
+        self.is_settled.store(is_settled, Ordering::Relaxed);
+    }
+
+    /// For tasks other than the owner's.
+    pub(super) fn wake_cleaner(&self) {
+        if !self.wakes_cleaner.swap(true, Ordering::Relaxed) {
             self.waker.wake();
         }
     }
 
-    pub(super) fn take_cold_reads(&self) -> bool {
-        self.cold_read.swap(false, Ordering::Relaxed)
+    pub(super) fn take_cleaner_wakeup(&self) -> bool {
+        self.wakes_cleaner.swap(false, Ordering::Relaxed)
     }
 
     pub(super) fn read_token(&self) -> Arc<()> {
@@ -594,6 +616,7 @@ impl Shared {
             saved_bytes: self.saved_bytes(),
             held_bytes: self.index.held_bytes(),
             pinned_garbage_bytes: self.index.pinned_garbage_bytes(),
+            is_settled: self.is_settled(),
             cold: self.index.cold(),
             cooling_bytes: self.tiering_bytes.load(Ordering::Relaxed),
             borrowed_bytes: self.index.borrowed_bytes().0,

@@ -46,9 +46,9 @@ async fn reads(rig: &Rig, volume: &std::sync::Arc<Volume>, stamps: &[u8]) {
 }
 
 #[test]
-fn garbage_is_known_to_stay_where_a_snapshot_needs_its_segment() {
+fn pinned_garbage_is_reported_while_packs_are_not_permitted() {
     in_jumping_time(async |env| {
-        let volume = rig(&env).open_tuned(tuning()).await;
+        let volume = Volume::open(rig(&env).config(tuning())).await.expect("it opens");
         fill(&volume).await;
         assert_eq!(volume.status().pinned_garbage_bytes, 0);
         volume.pin().await.expect("a snapshot");

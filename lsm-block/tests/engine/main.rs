@@ -18,6 +18,7 @@ mod lost;
 mod lost_index;
 mod memory;
 mod moving;
+mod packs;
 mod repair;
 mod rig;
 mod salvage;

@@ -181,6 +181,7 @@ impl Rig {
     pub async fn open_tuned(&self, tuning: Tuning) -> Arc<Volume> {
         let volume = Volume::open(self.config(tuning)).await.expect("the volume opens");
         volume.allow_bands();
+        volume.allow_packing();
         volume
     }
 

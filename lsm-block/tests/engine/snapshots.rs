@@ -31,7 +31,7 @@ impl Images {
     }
 }
 
-fn bytes_of(pieces: Vec<Piece>) -> Vec<u8> {
+pub fn bytes_of(pieces: Vec<Piece>) -> Vec<u8> {
     let mut image = Vec::new();
     for piece in pieces {
         match piece {

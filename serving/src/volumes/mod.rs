@@ -21,7 +21,7 @@ use lsm_block::{
     AckPolicy, BlockCache, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
     WaitReason,
 };
-use raft_meta::format::BANDS_SINCE;
+use raft_meta::format::{BANDS_SINCE, COMPACTION_SINCE};
 use raft_meta::{Consensus, MetaError, MetaState, RegisterClient};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -369,6 +369,9 @@ impl VolumeManager {
         attached.volume.set_compression(view.compresses(attached.id));
         if view.version() >= BANDS_SINCE {
             attached.volume.allow_bands();
+        }
+        if view.version() >= COMPACTION_SINCE {
+            attached.volume.allow_packing();
         }
         attached.qos.reserve(Reservation::of(view, attached.id));
         let is_open = follow_pool(&attached.store, &self.0.pools, view, attached.id);

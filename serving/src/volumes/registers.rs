@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_pool::{HomeStore, Pools};
-use xsan_types::{ChangeToken, Generation, Register, RegisterChange, RegisterError, VolumeId};
+use xsan_types::{ChangeToken, CheckpointRef, Generation, Register, RegisterChange, RegisterError, VolumeId};
 
 /// The registers of one attached volume.
 pub(super) struct MetaRegisters {
@@ -29,6 +29,10 @@ pub(super) fn follow_pool(store: &HomeStore, pools: &Pools, view: &MetaState, vo
 impl Registers for MetaRegisters {
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
         RegisterClient::new(Arc::clone(&self.meta)).read(volume)
+    }
+
+    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<CheckpointRef> {
+        self.meta.view().volume(volume)?.register().checkpoint
     }
 
     fn change(

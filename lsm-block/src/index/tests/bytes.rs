@@ -56,6 +56,7 @@ fn root() -> Root {
         origins: Vec::new(),
         holds: false,
         has_ages: false,
+        has_packs: false,
     }
 }
 
@@ -81,6 +82,7 @@ fn written() -> BTreeMap<String, Vec<u8>> {
         ("root", root().encode(AT)),
         ("root with pins", root_with_pins().encode(AT)),
         ("root with ages", root_with_ages().encode(AT)),
+        ("root with packs", Root { has_packs: true, ..root() }.encode(AT)),
     ];
     pages.into_iter().map(|(kind, bytes)| (kind.to_owned(), bytes)).collect()
 }
@@ -195,7 +197,7 @@ fn what_is_wrong_with_a_page_is_said() {
         assert_eq!(changed(4, 2), Err(PageError::Version(2)), "{kind}");
         let (compression, flags) = if kind.starts_with("root") { (6, 16) } else { (34, 36) };
         assert_eq!(changed(compression, 1), Err(PageError::Feature), "{kind}");
-        assert_eq!(changed(flags, 4), Err(PageError::Feature), "{kind}");
+        assert_eq!(changed(flags, 8), Err(PageError::Feature), "{kind}");
         if !kind.starts_with("root") {
             assert_eq!(changed(7, 5), Err(PageError::Misplaced), "{kind} of another level");
             // No rows; a column nine bytes wide.

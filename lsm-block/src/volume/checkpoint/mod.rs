@@ -27,7 +27,9 @@ const UPKEEP_AFTER: Duration = Duration::from_secs(30);
 /// Segments that cleaning has emptied, or that a pin no longer holds, are freed within this time.
 const RECLAIM_WITHIN: Duration = Duration::from_secs(5);
 /// After this many bytes were written or trimmed, a checkpoint may free enough to be worth its cost.
-pub(super) const RECLAIM_BYTES: u64 = 64 << 20;
+const RECLAIM_BYTES: u64 = 64 << 20;
+/// Changes of this fraction of a volume are noticeable in its space figures.
+const NOTICEABLE_DIVISOR: u64 = 64;
 /// Delay of that checkpoint after trims, which come in bursts: normally, and in a full pool.
 const TRIM_DELAY: Duration = Duration::from_secs(3);
 const TRIM_DELAY_WHEN_FULL: Duration = Duration::from_millis(200);
@@ -80,6 +82,20 @@ impl Checkpointer {
 
     pub(super) fn is_delta_full(&self) -> bool {
         self.is_delta_full
+    }
+
+    /// Whether a checkpoint is running or scheduled for reclaiming space.
+    pub(super) fn is_pending(&self, now: Moment) -> bool {
+        !self.is_idle() || self.due.is_some_and(|due| due.since(now) <= RECLAIM_WITHIN)
+    }
+
+    /// Whether so much has changed that an idle volume should write a checkpoint.
+    pub(super) fn is_worthwhile(&self, shared: &Shared, written_bytes: u64) -> bool {
+        let written = self.bytes_since(written_bytes);
+        // Until a checkpoint, overwritten blocks that a snapshot keeps are reported as garbage.
+        let noticeable = (shared.index.stored_bytes() / NOTICEABLE_DIVISOR).max(shared.tuning.segment_bytes / 16);
+        let is_pinned = shared.index.can_pack() && shared.index.newest_pin() > 0;
+        written >= RECLAIM_BYTES || (is_pinned && written.saturating_add(self.trimmed_bytes) >= noticeable)
     }
 
     /// Whether the last checkpoint failed.

@@ -1,12 +1,16 @@
 //! The I/O of a cleaning pass (RFC 0013): finds the live blocks of the victims, and writes them to a new segment.
 
+use super::pack::{self, Candidate, Member, SURVEYED_AT_ONCE};
 use crate::error::VolumeError;
-use crate::index::{Change, Found, Index, IndexError};
+use crate::index::{Change, Forward, Found, Index, IndexError, Place, SEGMENT_BYTES_MIN, SegmentLocation};
+use crate::segment::Footer;
 use crate::segment::compressed::Saving;
-use crate::store::{Holes, SegmentRead, StoreError, StoreResult, WantedBy};
+use crate::segment::map::{BlockMap, MEMBER_POSITIONS_MAX};
+use crate::store::{Holes, StoreError, WantedBy};
 use crate::volume::read::confirm;
 use crate::volume::segments::compression::compress;
-use crate::volume::segments::footers::{BlockRef, changes_of, describe_moved, encode_footer, read_footer};
+use crate::volume::segments::footers::{BlockRef, describe_moved, encode_footer};
+use crate::volume::segments::reader::{Blocks, Contents};
 use crate::volume::shared::Shared;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
@@ -22,59 +26,131 @@ const READ_BLOCKS: usize = 256;
 const READS_AT_ONCE: usize = 8;
 /// Look-ups between two chances for other tasks.
 const LOOKUPS_PER_TURN: usize = 256;
+/// A pinned segment is not packed for less than this fraction of its blocks.
+const GAIN_DIVISOR: u64 = 64;
 
-/// A segment that is cleaned.
+/// A logical segment that is cleaned.
 pub struct Victim {
-    sealed: SealedSegment,
-    is_cold: bool,
-    /// Of all its blocks, dead ones too.
-    crcs: Vec<Crc32c>,
+    /// Where the volume's list has it.
+    listed: SegmentLocation,
+    /// Where it was found. The segments of other volumes may have moved.
+    found: SegmentLocation,
+    map: Option<BlockMap>,
+    /// Of all stored blocks, dead ones too.
+    crcs: Arc<[Crc32c]>,
 }
 
 impl Victim {
-    pub(super) fn bytes(&self) -> u64 {
-        self.sealed.bytes
+    pub(super) fn number(&self) -> u64 {
+        self.listed.name.number
+    }
+
+    /// The segment that cleaning frees.
+    pub(super) fn stored(&self) -> SealedSegment {
+        self.listed.stored
+    }
+
+    pub(super) fn is_listed(&self, index: &Index) -> bool {
+        index.locate(self.number()).is_some_and(|location| location.stored.name == self.listed.stored.name)
+    }
+
+    /// Whether so many blocks take noticeably less space in a pack than the stored segment does.
+    pub(super) fn gains_with(&self, blocks: u64) -> bool {
+        let stored = self.stored();
+        stored.bytes < SEGMENT_BYTES_MIN || blocks < stored.blocks() - stored.blocks() / GAIN_DIVISOR
+    }
+
+    /// The position of one of its blocks in the stored segment.
+    fn position(&self, place: Place) -> u32 {
+        self.map
+            .as_ref()
+            .map_or(Some(place.position), |map| map.translate(place.position, 1))
+            .expect("a surveyed block")
     }
 }
 
 /// What a look into victims found.
 #[derive(Default)]
 pub struct Survey {
+    /// By logical number.
     pub victims: BTreeMap<u64, Victim>,
-    /// Live blocks, the oldest last.
+    /// Live blocks to copy, the oldest last.
     pub survivors: Vec<BlockRef>,
-    /// Victims that cannot be read.
+    /// Pinned segments to pack.
+    pub members: Vec<Member>,
+    /// Stored segments that cannot be read.
     pub unreadable: Vec<u64>,
     /// One of them because devices did not answer.
     pub met_unavailable: bool,
 }
 
-/// Looks what is alive in segments.
+/// Finds what is needed of stored segments.
 pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey, IndexError> {
-    let mut survey = Survey::default();
+    let (mut survey, mut pinned) = (Survey::default(), Vec::new());
     for number in numbers {
         // What is listed under this token is not deleted while it is held (R5).
         let _reading = shared.read_token();
-        let Some(record) = shared.index.segment(number) else { continue };
-        let footer = match read_footer(&shared.decompressor, &record.sealed, true).await {
-            Ok((footer, _)) => footer,
+        let Some(mut members) = shared.index.members(number) else { continue };
+        members.segments.retain(|(_, live)| members.are_packed || *live > 0);
+        let read = match read_members(shared, &members.segments).await {
+            Ok(read) => read,
             // It will be readable again.
-            Err(VolumeError::Store(away @ StoreError::Bucket { .. })) => return Err(away.into()),
+            Err(VolumeError::Store(away @ (StoreError::Bucket { .. } | StoreError::Unlocated))) => {
+                return Err(away.into());
+            }
             Err(error) => {
                 survey.met_unavailable |= error.kind() == ErrorKind::Unavailable;
-                if record.is_cold {
+                if members.segments.iter().any(|(location, _)| location.is_cold) {
                     shared.losses.lacks_footer(number);
                 }
                 survey.unreadable.push(number);
                 continue;
             }
         };
-        let blocks = changes_of(&footer).into_iter().filter_map(BlockRef::of);
-        survey.survivors.extend(alive(&shared.index, blocks.collect()).await?);
-        survey.victims.insert(number, Victim { sealed: record.sealed, is_cold: record.is_cold, crcs: footer.crcs });
+        if !members.are_packed {
+            for (victim, blocks) in read {
+                survey.survivors.extend(alive(&shared.index, blocks).await?);
+                survey.victims.insert(victim.number(), victim);
+            }
+        } else if read
+            .iter()
+            .any(|(victim, _)| victim.map.is_none() && victim.crcs.len() > MEMBER_POSITIONS_MAX as usize)
+        {
+            survey.unreadable.push(number);
+        } else {
+            pinned.push(Candidate { number, members: read });
+        }
+        if pinned.iter().map(Candidate::block_count).sum::<usize>() >= SURVEYED_AT_ONCE {
+            pack::survey(shared, std::mem::take(&mut pinned), &mut survey).await?;
+        }
+    }
+    if !pinned.is_empty() {
+        let _reading = shared.read_token();
+        pack::survey(shared, pinned, &mut survey).await?;
     }
     survey.survivors.sort_unstable_by_key(|block| std::cmp::Reverse((block.version, block.lba)));
     Ok(survey)
+}
+
+/// The logical segments of one stored segment, each with all blocks that it has.
+async fn read_members(
+    shared: &Shared,
+    members: &[(SegmentLocation, u64)],
+) -> Result<Vec<(Victim, Vec<BlockRef>)>, VolumeError> {
+    let (mut read, mut known): (Vec<(Victim, Vec<BlockRef>)>, _) = (Vec::new(), None);
+    for &(listed, _) in members {
+        let contents = shared.reader.contents(listed, known.take()).await?;
+        let blocks = contents.blocks();
+        let Contents { location: found, footer, map } = contents;
+        let crcs = match read.last().filter(|(last, _)| last.found.stored.name == found.stored.name) {
+            Some((last, _)) => Arc::clone(&last.crcs),
+            None => footer.crcs.as_slice().into(),
+        };
+        read.push((Victim { listed, found, map, crcs }, blocks));
+        known = Some(footer);
+        yield_now().await;
+    }
+    Ok(read)
 }
 
 /// Those blocks that the index finds where they are.
@@ -103,7 +179,10 @@ async fn alive(index: &Index, mut blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>
 pub struct Copy {
     pub sealed: SealedSegment,
     pub holes: Holes,
+    /// The new places of copied blocks.
     pub changes: Vec<Change>,
+    /// If it is a pack, its members.
+    pub forwards: Vec<Forward>,
 }
 
 /// Writes the survivors that are alive still into segment `name`, the oldest first. What has lived equally long will mostly
@@ -117,52 +196,59 @@ pub(super) async fn copy(
 ) -> Result<Option<Copy>, VolumeError> {
     // An owner that has a successor would write in vain.
     confirm(shared).await?;
-    let (blocks, mut body) = gather(shared, victims, survivors).await?;
+    // What the index refers to from here on is not deleted while the token is held (R5).
+    let reading = shared.read_token();
+    let mut blocks = alive(&shared.index, survivors).await?;
     if blocks.is_empty() {
         return Ok(None);
     }
+    blocks.sort_unstable_by_key(|block| (block.version, block.lba));
+    let body = read_blocks(shared, victims, &blocks).await?;
+    drop(reading);
     let (footer, changes) = describe_moved(name, &blocks);
-    let (tail, sealed) = encode_footer(shared, &footer);
+    let (sealed, holes) = seal(shared, victims, &blocks, &footer, body).await?;
+    Ok(Some(Copy { sealed, holes, changes, forwards: Vec::new() }))
+}
+
+/// Seals `body`, which has these `blocks` of the victims, with its footer.
+pub(super) async fn seal(
+    shared: &Shared,
+    victims: &BTreeMap<u64, Victim>,
+    blocks: &[BlockRef],
+    footer: &Footer,
+    mut body: Vec<Buf>,
+) -> Result<(SealedSegment, Holes), VolumeError> {
+    let (tail, sealed) = encode_footer(shared, footer);
     body.push(tail);
-    let (sealed, body) = match blocks.iter().any(|block| victims[&block.place.number].sealed.is_compressed()) {
+    let (sealed, body) = match blocks.iter().any(|block| victims[&block.place.number].found.stored.is_compressed()) {
         // What is compressed stays so: else a copy could take more space than its sources free.
         true => compress(shared, Saving::Any, sealed, body).await,
         false if shared.compresses() => compress(shared, Saving::Eighth, sealed, body).await,
         false => (sealed, body),
     };
-    let holes = shared.store.seal_if_room(name, body).await?;
-    Ok(Some(Copy { sealed, holes, changes }))
+    Ok((sealed, shared.store.seal_if_room(sealed.name, body).await?))
 }
 
-/// Live blocks and their bytes, verified, one piece a block.
-async fn gather(
+/// The verified bytes of blocks of the victims, one piece per block. The caller holds a read token.
+pub(super) async fn read_blocks(
     shared: &Shared,
     victims: &BTreeMap<u64, Victim>,
-    survivors: Vec<BlockRef>,
-) -> Result<(Vec<BlockRef>, Vec<Buf>), VolumeError> {
-    // What the index refers to from here on is not deleted while the token is held (R5).
-    let _reading = shared.read_token();
-    let mut blocks = alive(&shared.index, survivors).await?;
-    blocks.sort_unstable_by_key(|block| (block.version, block.lba));
-    let mut order: Vec<usize> = (0..blocks.len()).collect();
-    order.sort_unstable_by_key(|&at| (blocks[at].place.number, blocks[at].place.position));
-    let is_near = |a: &usize, b: &usize| {
-        let (a, b) = (blocks[*a].place, blocks[*b].place);
-        a.number == b.number && b.position - a.position <= GAP_BLOCKS
-    };
-    let runs: Vec<&[usize]> = order.chunk_by(is_near).flat_map(|run| run.chunks(READ_BLOCKS)).collect();
+    blocks: &[BlockRef],
+) -> Result<Vec<Buf>, VolumeError> {
+    // The victim, the stored position, and the index in `blocks`.
+    let locate =
+        |(at, block): (usize, &BlockRef)| (block.place.number, victims[&block.place.number].position(block.place), at);
+    let mut order: Vec<(u64, u32, usize)> = blocks.iter().enumerate().map(locate).collect();
+    order.sort_unstable();
+    let near = order.chunk_by(|a, b| a.0 == b.0 && b.1 - a.1 <= GAP_BLOCKS);
+    let runs: Vec<&[(u64, u32, usize)]> = near.flat_map(|run| run.chunks(READ_BLOCKS)).collect();
     let mut body = vec![Buf::new(); blocks.len()];
     for runs in runs.chunks(READS_AT_ONCE) {
-        let reads: Vec<StoreResult<Buf>> = runs
-            .iter()
-            .map(|run| {
-                let (first, last) = (blocks[run[0]].place, blocks[run[run.len() - 1]].place);
-                read(shared, &victims[&first.number], first.position, last.position + 1)
-            })
-            .collect();
+        let reads: Vec<_> =
+            runs.iter().map(|run| read(shared, &victims[&run[0].0], run[0].1, run[run.len() - 1].1 + 1)).collect();
         for (run, bytes) in runs.iter().zip(try_join_all(reads).await?) {
-            for &at in *run {
-                let from = (blocks[at].place.position - blocks[run[0]].place.position) as usize * BLOCK;
+            for &(_, position, at) in *run {
+                let from = (position - run[0].1) as usize * BLOCK;
                 // A copy: a piece of what was read would hold all of it.
                 body[at] = shared.buffers.copy_of(&bytes[from..from + BLOCK]);
             }
@@ -170,12 +256,21 @@ async fn gather(
             yield_now().await;
         }
     }
-    Ok((blocks, body))
+    Ok(body)
 }
 
-fn read(shared: &Shared, victim: &Victim, from: u32, to: u32) -> StoreResult<Buf> {
+/// Reads by stored positions. Damage is reported under the name that the volume lists.
+async fn read(shared: &Shared, victim: &Victim, from: u32, to: u32) -> Result<Buf, StoreError> {
     let crcs = victim.crcs[from as usize..to as usize].to_vec();
-    let read = SegmentRead::blocks(victim.sealed.name, victim.sealed.bytes, from, crcs, WantedBy::Background);
-    let read = shared.decompressor.read(SegmentRead { may_be_cold: true, ..read }, victim.sealed.is_compressed());
-    if victim.is_cold { shared.losses.watch(victim.sealed.name.number, from..to, read) } else { read }
+    let blocks = Blocks { position: from, crcs, wanted_by: WantedBy::Background, is_thorough: true };
+    let error = match shared.reader.read_stored(&victim.listed, &victim.found, blocks).await {
+        Ok(bytes) => return Ok(bytes),
+        Err(error) => error,
+    };
+    Err(match shared.reader.relocate(&victim.found, error).await {
+        // Its owner has packed it since the survey. The next pass finds it.
+        Ok(_) => StoreError::NotFound,
+        Err(StoreError::Corrupt { offset, .. }) => StoreError::Corrupt { segment: victim.stored().name, offset },
+        Err(error) => error,
+    })
 }

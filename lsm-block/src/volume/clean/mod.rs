@@ -3,9 +3,12 @@
 //! One pass runs at a time: it asks how much space the pool needs, chooses victims, surveys them, and copies the live blocks one
 //! segment at a time. No acknowledgement waits for it. No copy is written while a checkpoint is in progress, because the
 //! checkpoint would decide the name of the copy without listing it.
+//!
+//! Victims that snapshots may need are [packed](pack) instead of copied, so that shared blocks stay shared (RFC 0046).
 
 mod copy;
 mod migrate;
+mod pack;
 
 use super::Tuning;
 use super::checkpoint::Checkpointer;
@@ -13,12 +16,13 @@ use super::context::{Context, Event};
 use super::segments::footers::BlockRef;
 use super::shared::{Shared, count};
 use crate::error::VolumeError;
-use crate::index::{IndexError, PassLimits};
+use crate::index::{Index, IndexError, PassLimits};
 use crate::segment::footer::footer_bytes;
 use crate::store::{Cooling, Need, Permit, StoreError, Work};
 use copy::{Copy, Survey, Victim};
 use futures::FutureExt;
 use migrate::Migration;
+use pack::Member;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +31,8 @@ use xsan_types::{BLOCK_BYTES, SegmentName};
 
 /// The largest live fraction of a victim while guests write and the pool has space: cleaning frees more than it copies.
 const LIVE_FRACTION_BUSY: f64 = 0.25;
+/// The same for a pinned victim. Its garbage does not grow while the snapshots exist, so waiting gains little.
+const NEEDED_FRACTION_BUSY: f64 = 0.8;
 /// An idle volume is cleaned until only this fraction of it is garbage.
 const GARBAGE_FRACTION_QUIET: f64 = 0.08;
 /// The largest live fraction of a victim in an idle volume.
@@ -64,6 +70,8 @@ pub(super) enum CleanEvent {
     Timer,
     /// The pool has run out of space for new data.
     Shortage,
+    /// The live lists of the pins were read.
+    PinsCounted,
     /// A step of the pass with this number has ended.
     Step(u64, Step),
 }
@@ -101,6 +109,16 @@ pub(super) struct Cleaner {
     victims: Arc<BTreeMap<u64, Victim>>,
     /// Live blocks of the victims that are not copied yet, the oldest last.
     survivors: Vec<BlockRef>,
+    /// Pinned victims that are not packed yet.
+    members: Vec<Member>,
+    /// The newest pin when the victims were chosen.
+    newest_pin: u64,
+    /// Survivors were left in their victims, because a newer pin shares them.
+    is_partial: bool,
+    /// A pin was released, and its blocks are not reclaimed yet. An idle volume does that even if it has little garbage.
+    has_released: bool,
+    /// The live lists of pins are being read.
+    is_counting: bool,
     /// Bytes of the segments that the pass has written.
     copied_bytes: u64,
     /// Segments whose live blocks are all copied. They stay listed until the next checkpoint, or until runs are merged.
@@ -166,6 +184,10 @@ impl Cleaner {
     pub(super) fn start(&mut self, cx: &Context) {
         self.begins_at = cx.shared.env.now().after(cx.shared.tuning.clean_after);
         cx.after(cx.shared.tuning.clean_after, Event::Clean(CleanEvent::Timer));
+        let (index, plenty) = (&cx.shared.index, Need { copy_bytes: u64::MAX, ..Need::default() });
+        let limits = limits(&cx.shared, plenty, has_garbage(index));
+        cx.shared
+            .set_settled(!index.has_uncounted_pins() && index.victims(&BTreeSet::new(), limits, |_| true).is_empty());
     }
 
     /// The volume is closing. Nothing waits for a copy in progress: the next owner deletes it.
@@ -175,6 +197,27 @@ impl Cleaner {
 
     /// Begins a pass if one is worthwhile.
     pub(super) fn wake(&mut self, volume: &mut Handles) {
+        self.count_pins(volume.cx);
+        self.begin_pass(volume);
+    }
+
+    /// What only that pin needed is garbage now. The checkpoint that follows wakes the cleaner.
+    pub(super) fn pin_released(&mut self, cx: &Context) {
+        cx.shared.set_settled(false);
+        (self.begins_at, self.has_released) = (cx.shared.env.now(), true);
+        self.count_pins(cx);
+    }
+
+    fn count_pins(&mut self, cx: &Context) {
+        if !self.is_counting && cx.shared.index.has_uncounted_pins() {
+            self.is_counting = true;
+            let index = Arc::clone(&cx.shared.index);
+            let counted = || Event::Clean(CleanEvent::PinsCounted);
+            cx.spawn("volume-pin-counts", counted(), async move { index.count_pins().map(|()| counted()).await });
+        }
+    }
+
+    fn begin_pass(&mut self, volume: &mut Handles) {
         let is_time = volume.cx.shared.env.now() >= self.resumes_at;
         // While checkpoints fail, nothing can be freed.
         if is_time && !self.is_running() && !volume.checkpoints.has_failed() && !volume.is_closing {
@@ -209,6 +252,10 @@ impl Cleaner {
     pub(super) fn handle(&mut self, volume: &mut Handles, event: CleanEvent) {
         match event {
             CleanEvent::Timer => self.wake(volume),
+            CleanEvent::PinsCounted => {
+                self.is_counting = false;
+                self.begin_pass(volume);
+            }
             CleanEvent::Shortage => {
                 watch_shortages(volume.cx);
                 self.wake(volume);
@@ -244,13 +291,18 @@ impl Cleaner {
             (self.stage, self.freeing_space) = (Stage::Idle, Some(store.make_room()));
             return volume.checkpoints.schedule_for_space(cx);
         }
-        self.emptied.retain(|&number| index.segment(number).is_some());
+        self.newest_pin = index.newest_pin();
+        if is_outdated && may_pack(index) {
+            // Until then, what guests have overwritten is reported as garbage, although snapshots may keep it.
+            volume.checkpoints.schedule_reclaim(cx);
+        }
+        self.emptied.retain(|&number| index.segment(number).is_some_and(|record| record.live > 0));
         // A guest may have read an object that was restored to the bucket.
         let is_cold = |number| index.segment(number).is_some_and(|record| record.is_cold);
         self.unreadable.retain(|&number| !is_cold(number) || shared.losses.has(number));
         let skipped = self.emptied.union(&self.unreadable).copied().collect();
-        let has_garbage = index.garbage_bytes() as f64 > stored as f64 * GARBAGE_FRACTION_QUIET;
-        let limits = limits(&shared.tuning, need, has_garbage && self.is_quiet(volume.next_batch), stored);
+        let is_thorough = (has_garbage(index) || self.has_released) && self.is_quiet(volume.next_batch);
+        let limits = limits(shared, need, is_thorough);
         let is_time = self.is_urgent() || shared.env.now() >= self.begins_at;
         let migration = self.plan_migration(shared, &skipped, limits.copied_bytes_max);
         self.is_migrating = matches!(migration, Migration::Segments(_));
@@ -262,14 +314,17 @@ impl Cleaner {
                 // Retry if that fails, but not immediately: it reads the entire index.
                 return self.pause(cx, shared.tuning.clean_after);
             }
-            Migration::Nothing if is_time && self.may_copy(shared) => {
+            Migration::Nothing if (is_time || !shared.is_settled()) && self.may_copy(shared) => {
                 // In a pool with more overhead, a copy may take more space than its source.
                 let is_dearer = |pool| store.overhead(store.home().pool) > store.overhead(pool);
                 index.victims(&skipped, limits, |pool| !self.is_urgent() || !is_dearer(pool))
             }
             Migration::Nothing => Vec::new(),
         };
-        if victims.is_empty() {
+        let is_settled = victims.is_empty() && !self.is_counting && !volume.checkpoints.is_pending(shared.env.now());
+        shared.set_settled(is_settled);
+        self.has_released &= !(is_settled && is_thorough);
+        if victims.is_empty() || !(is_time || self.is_migrating) {
             tracing::debug!(volume = %shared.id, ?need, ?limits, "nothing is worth cleaning");
             return self.found_nothing(cx);
         }
@@ -309,14 +364,21 @@ impl Cleaner {
         if survey.victims.is_empty() && !survey.unreadable.is_empty() {
             return self.abort_pass(volume, "no victim can be read");
         }
-        (self.victims, self.survivors) = (Arc::new(survey.victims), survey.survivors);
+        if survey.victims.is_empty() {
+            // No checkpoint follows, and other victims may be worth a pass.
+            volume.cx.after(BACKOFF, Event::Clean(CleanEvent::Timer));
+        }
+        (self.victims, self.survivors, self.members) = (Arc::new(survey.victims), survey.survivors, survey.members);
         self.copy_next(volume);
     }
 
     /// Waits for a permit to copy, or for the checkpoint in progress.
     fn copy_next(&mut self, volume: &mut Handles) {
-        if self.survivors.is_empty() {
-            self.end_pass(volume, true);
+        if self.are_survivors_pinned(&volume.cx.shared) {
+            (self.survivors, self.is_partial) = (Vec::new(), true);
+        }
+        if self.survivors.is_empty() && self.members.is_empty() {
+            self.end_pass(volume, !self.is_partial);
         } else if volume.checkpoints.is_idle() {
             self.stage = Stage::Preparing;
             let work = if self.is_urgent() { Work::UrgentCleaning } else { Work::Cleaning };
@@ -326,18 +388,31 @@ impl Cleaner {
         }
     }
 
+    /// Whether a snapshot was taken since the victims were chosen. Copies would duplicate blocks that it shares.
+    fn are_survivors_pinned(&self, shared: &Shared) -> bool {
+        !self.survivors.is_empty() && shared.index.can_pack() && shared.index.newest_pin() > self.newest_pin
+    }
+
     fn copy(&mut self, volume: &mut Handles, permit: Permit) {
-        if !volume.checkpoints.is_idle() {
-            // It began during the wait for the permit.
+        if !volume.checkpoints.is_idle() || self.are_survivors_pinned(&volume.cx.shared) {
+            // That happened during the wait for the permit.
             return self.copy_next(volume);
         }
         let (shared, victims) = (Arc::clone(&volume.cx.shared), Arc::clone(&self.victims));
-        let left = self.survivors.len().saturating_sub(blocks_of_copy(shared.tuning.segment_bytes));
-        let (next, name) = (self.survivors.split_off(left), shared.new_name());
+        let (segment_bytes, name) = (shared.tuning.segment_bytes, shared.new_name());
+        let survivors = self.survivors.split_off(self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes)));
+        let members =
+            if survivors.is_empty() { pack::next_members(&mut self.members, segment_bytes) } else { Vec::new() };
         self.stage = Stage::Copying(name);
         let timeout = if self.is_migrating { MIGRATION_TIMEOUT } else { COPY_TIMEOUT };
         self.spawn_step(volume.cx, async move {
-            let copy = shared.env.timeout(timeout, copy::copy(&shared, &victims, next, name)).await;
+            let write = async {
+                match members.is_empty() {
+                    true => copy::copy(&shared, &victims, survivors, name).await,
+                    false => pack::pack(&shared, &victims, members, name).await,
+                }
+            };
+            let copy = shared.env.timeout(timeout, write).await;
             drop(permit);
             Step::Copied(copy.unwrap_or(Err(VolumeError::TimedOut)))
         });
@@ -348,11 +423,8 @@ impl Cleaner {
         match result {
             Ok(None) => {}
             Ok(Some(copy)) if self.is_redundant_enough(shared, &copy) => {
-                count(&shared.counters.copied_blocks, copy.changes.len() as u64);
                 self.copied_bytes += copy.sealed.bytes;
-                // Nothing may come between these two: a checkpoint would drop a listed segment that nothing refers to.
-                shared.index.segment_sealed(copy.sealed, copy.holes.0);
-                shared.index.apply(&copy.changes);
+                enter(shared, copy);
             }
             Ok(Some(_)) => return self.abort_pass(volume, "shards of a copy are missing"),
             Err(error) => {
@@ -392,6 +464,7 @@ impl Cleaner {
 
     /// Ends the running pass, if any, and delays the next one.
     pub(super) fn abort_pass(&mut self, volume: &mut Handles, why: &str) {
+        volume.cx.shared.set_settled(true);
         if !self.is_running() {
             return;
         }
@@ -413,7 +486,7 @@ impl Cleaner {
     /// `is_complete`: all live blocks of the victims were copied.
     fn end_pass(&mut self, volume: &mut Handles, is_complete: bool) {
         let (victims, copied_bytes) = (std::mem::take(&mut self.victims), std::mem::take(&mut self.copied_bytes));
-        (self.survivors, self.stage) = (Vec::new(), Stage::Idle);
+        (self.survivors, self.members, self.is_partial, self.stage) = (Vec::new(), Vec::new(), false, Stage::Idle);
         self.pass += 1;
         if victims.is_empty() {
             self.freeing_space = None;
@@ -421,8 +494,11 @@ impl Cleaner {
         }
         if is_complete {
             self.backoff = Duration::ZERO;
-            self.emptied.extend(victims.keys());
-            if victims.values().map(Victim::bytes).sum::<u64>() <= copied_bytes && !self.is_migrating {
+            let stored: BTreeMap<u64, u64> =
+                victims.values().map(Victim::stored).map(|one| (one.name.number, one.bytes)).collect();
+            self.emptied.extend(stored.keys());
+            if stored.values().sum::<u64>() <= copied_bytes && !self.is_migrating {
+                volume.cx.shared.set_settled(true);
                 // The next pass would gain as little.
                 self.pause(volume.cx, volume.cx.shared.tuning.clean_after);
             }
@@ -434,9 +510,32 @@ impl Cleaner {
     }
 }
 
+/// Lists a copy or a pack.
+fn enter(shared: &Shared, Copy { sealed, holes, changes, forwards }: Copy) {
+    if forwards.is_empty() {
+        count(&shared.counters.copied_blocks, changes.len() as u64);
+        // Nothing may come between these two: a checkpoint would drop a listed segment that nothing refers to.
+        shared.index.segment_sealed(sealed, holes.0);
+        shared.index.apply(&changes);
+    } else {
+        count(&shared.counters.packed_blocks, forwards.iter().map(|member| u64::from(member.blocks)).sum());
+        count(&shared.counters.packed_segments, forwards.len() as u64);
+        shared.index.pack_sealed(sealed, &holes.0, &forwards);
+    }
+}
+
+fn has_garbage(index: &Index) -> bool {
+    index.garbage_bytes() as f64 > index.stored_bytes() as f64 * GARBAGE_FRACTION_QUIET
+}
+
+fn may_pack(index: &Index) -> bool {
+    index.can_pack() && index.newest_pin() > 0
+}
+
 /// What a pass may cost and must gain. `is_thorough`: the volume is idle and has too much garbage.
-fn limits(tuning: &Tuning, need: Need, is_thorough: bool, stored_bytes: u64) -> PassLimits {
-    let &Tuning { segment_bytes, clean_gain_bytes, .. } = tuning;
+fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimits {
+    let Tuning { segment_bytes, clean_gain_bytes, .. } = shared.tuning;
+    let (packs, stored_bytes) = (may_pack(&shared.index), shared.index.stored_bytes());
     let without_need = if is_thorough { LIVE_FRACTION_QUIET } else { LIVE_FRACTION_BUSY };
     let with_need = LIVE_FRACTION_URGENT.0 + (LIVE_FRACTION_URGENT.1 - LIVE_FRACTION_URGENT.0) * need.part;
     let (least, most) = (PASS_SEGMENTS.0 * segment_bytes, PASS_SEGMENTS.1 * segment_bytes);
@@ -444,14 +543,24 @@ fn limits(tuning: &Tuning, need: Need, is_thorough: bool, stored_bytes: u64) -> 
     // Copy no more than is needed now: the rest may be garbage later.
     let fraction = if need.part > 0.0 { need.part.min(1.0) } else { 1.0 };
     let copied_bytes = least + ((most - least) as f64 * fraction) as u64;
+    let live_part_max = if need.part > 0.0 { with_need } else { without_need };
     PassLimits {
-        live_part_max: if need.part > 0.0 { with_need } else { without_need },
-        // When space is short, a second copy of pinned data does not help.
-        pinned_part_max: if need.part > 0.0 { 0.0 } else { LIVE_FRACTION_BUSY },
+        live_part_max,
+        pinned_part_max: match (packs, need.part > 0.0) {
+            (true, _) => live_part_max.max(NEEDED_FRACTION_BUSY),
+            // When space is short, a second copy of pinned data does not help.
+            (false, true) => 0.0,
+            (false, false) => LIVE_FRACTION_BUSY,
+        },
         // Copies need space before their sources are freed, and guests write meanwhile. At least one victim must fit.
         copied_bytes_max: copied_bytes.min((need.copy_bytes / SPACE_DIVISOR).max(segment_bytes.min(need.copy_bytes))),
-        // When space is short, any gain counts.
-        gain_bytes_min: if need.part > 0.0 { clean_gain_bytes / 64 } else { clean_gain_bytes },
+        gain_bytes_min: match (need.part > 0.0, packs) {
+            // When space is short, any gain counts.
+            (true, _) => clean_gain_bytes / 64,
+            // Deleted snapshots leave a little garbage in many segments, and no overwrite adds to it.
+            (false, true) => clean_gain_bytes / 4,
+            (false, false) => clean_gain_bytes,
+        },
     }
 }
 

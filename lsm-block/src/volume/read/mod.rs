@@ -5,17 +5,18 @@ pub mod readahead;
 mod streams;
 
 use crate::error::VolumeError;
-use crate::index::{Found, Index, Place, SegmentRecord};
-use crate::store::{SegmentRead, StoreError, StoreResult, WantedBy};
-use crate::volume::segments::compression::Decompressor;
+use crate::index::{Found, Index, Place, SegmentLocation};
+use crate::store::{StoreError, StoreResult, WantedBy};
 use crate::volume::segments::open::OpenSegment;
+use crate::volume::segments::reader::{Blocks, SegmentReader};
 use crate::volume::shared::{Piece, ServingSet, Shared, count};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version};
+use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SealedSegment, SegmentName, Version};
 
 /// Blocks of one store read at most.
 const READ_BLOCKS_MAX: usize = 1024;
@@ -36,28 +37,28 @@ pub(super) enum Run {
 
 /// Blocks that follow each other in a segment on devices, or in the bucket.
 pub(super) struct Stored {
-    pub segment: SegmentName,
-    segment_bytes: u64,
-    pub position: u32,
-    pub crcs: Vec<Crc32c>,
-    is_compressed: bool,
-    /// See [`SegmentRead`].
-    pub may_be_cold: bool,
-    /// It is known to be.
-    pub is_cold: bool,
+    pub location: SegmentLocation,
+    pub blocks: Blocks,
 }
 
 impl Stored {
-    /// One block of a plain segment on devices.
-    fn of(segment: SegmentName, segment_bytes: u64, place: &Place) -> Self {
+    /// One block of a listed segment.
+    fn of(location: SegmentLocation, place: &Place) -> Self {
         let (position, crcs) = (place.position, vec![place.crc]);
-        Self { segment, segment_bytes, position, crcs, is_compressed: false, may_be_cold: false, is_cold: false }
+        Self { location, blocks: Blocks { position, crcs, wanted_by: WantedBy::Guest, is_thorough: true } }
+    }
+
+    /// One block of an open row segment.
+    fn of_rows(name: SegmentName, bytes: u64, place: &Place) -> Self {
+        let stored = SealedSegment { name, bytes, footer_offset: bytes, footer_crc: Crc32c(0), holes: 0 };
+        let mut run = Self::of(SegmentLocation { name, stored, is_cold: false, map: None }, place);
+        run.blocks.is_thorough = false;
+        run
     }
 
     /// Begins to read them for a guest.
-    pub(super) fn read(self, decompressor: &Arc<Decompressor>) -> StoreResult<Buf> {
-        let read = SegmentRead::blocks(self.segment, self.segment_bytes, self.position, self.crcs, WantedBy::Guest);
-        decompressor.read(SegmentRead { may_be_cold: self.may_be_cold, ..read }, self.is_compressed)
+    pub(super) fn read(self, reader: &Arc<SegmentReader>) -> StoreResult<Buf> {
+        reader.read(self.location, self.blocks)
     }
 }
 
@@ -111,7 +112,7 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
     }
 }
 
-/// One try. `None`: a segment was sealed between two look-ups.
+/// One try. `None`: a segment was sealed or packed between two look-ups.
 pub(super) async fn try_range(
     shared: &Arc<Shared>,
     range: BlockRange,
@@ -120,14 +121,19 @@ pub(super) async fn try_range(
 ) -> Result<Option<Vec<Piece>>, VolumeError> {
     // Names found under this token are not deleted while it is held (R5).
     let _token = shared.read_token();
-    let moves = shared.open.moves();
+    let checkpoints = || shared.counters.checkpoints.load(Ordering::Relaxed);
+    let (moves, checkpoints_before) = (shared.open.moves(), checkpoints());
     found.clear();
     if !shared.index.try_lookup(range, found) {
         found.clear();
         shared.index.lookup(range, found).await?;
     }
     match shared.open.look(moves, |open| plan(&shared.index, open, found)).flatten() {
-        Some(runs) => fetch(runs, read).await.map(Some),
+        Some(runs) => match fetch(runs, read).await {
+            // A block was overwritten after its look-up, and the pack of its segment does not have it.
+            Err(VolumeError::Store(StoreError::NotFound)) if checkpoints() != checkpoints_before => Ok(None),
+            result => result.map(Some),
+        },
         None => Ok(None),
     }
 }
@@ -163,13 +169,9 @@ pub(super) fn plan(index: &Index, open: &BTreeMap<u64, OpenSegment>, found: &[Fo
             Some(segment @ OpenSegment::Journal { .. }) => Run::Memory(segment.block(place.position)?),
             Some(segment @ OpenSegment::Rows { name, segment_bytes, .. }) => match segment.block(place.position) {
                 Some(bytes) => Run::Memory(bytes),
-                None => Run::Stored(Stored::of(*name, *segment_bytes, place)),
+                None => Run::Stored(Stored::of_rows(*name, *segment_bytes, place)),
             },
-            None => {
-                let SegmentRecord { sealed, is_cold, .. } = index.segment_to_read(place.number)?;
-                let run = Stored::of(sealed.name, sealed.bytes, place);
-                Run::Stored(Stored { is_compressed: sealed.is_compressed(), may_be_cold: true, is_cold, ..run })
-            }
+            None => Run::Stored(Stored::of(index.locate_to_read(place.number)?, place)),
         };
         runs.push(run);
     }
@@ -179,8 +181,8 @@ pub(super) fn plan(index: &Index, open: &BTreeMap<u64, OpenSegment>, found: &[Fo
 /// Adds a block to the last run if it continues it.
 fn extend(runs: &mut [Run], place: &Place) -> bool {
     match runs.last_mut() {
-        Some(Run::Stored(Stored { segment, position, crcs, .. }))
-            if segment.number == place.number
+        Some(Run::Stored(Stored { location, blocks: Blocks { position, crcs, .. } }))
+            if location.name.number == place.number
                 && position.checked_add(crcs.len() as u32) == Some(place.position)
                 && crcs.len() < READ_BLOCKS_MAX =>
         {
@@ -193,31 +195,29 @@ fn extend(runs: &mut [Run], place: &Place) -> bool {
 
 /// Blocks of a guest's read: those that were read ahead, those of the cache if it `is_small`, else those of the store.
 fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf> {
-    let (segment, position, blocks) = (run.segment, run.position, run.crcs.len() as u64);
-    // Whether a bucket has lost a segment is known only by reading it there.
-    if run.is_cold {
+    let (segment, position, blocks) = (run.location.name, run.blocks.position, run.blocks.crcs.len() as u64);
+    if run.location.is_cold {
         return read_cold(shared, run);
     }
-    if let Some(found) = readahead::find(shared, segment, position, &run.crcs) {
-        return Box::pin(found.read(Arc::clone(&shared.decompressor), run));
+    if let Some(found) = readahead::find(shared, segment, position, &run.blocks.crcs) {
+        return Box::pin(found.read(Arc::clone(&shared.reader), run));
     }
     if !is_small {
-        return run.read(&shared.decompressor);
+        return run.read(&shared.reader);
     }
-    if let Some(bytes) = shared.blocks.get(segment, position, &run.crcs, &shared.buffers) {
+    if let Some(bytes) = shared.blocks.get(segment, position, &run.blocks.crcs, &shared.buffers) {
         count(&shared.counters.cache_hits, blocks);
         return Box::pin(std::future::ready(Ok(bytes)));
     }
     count(&shared.counters.cache_misses, blocks);
-    let (cache, read) = (Arc::clone(&shared.blocks), run.read(&shared.decompressor));
+    let (cache, read) = (Arc::clone(&shared.blocks), run.read(&shared.reader));
     Box::pin(async move { read.await.inspect(|bytes| cache.insert(segment, position, bytes)) })
 }
 
-/// Blocks of a cold segment. It is noted whether the bucket has lost them.
+/// Blocks of a cold segment, which the cleaner then recalls. No cache is asked, so that a loss in the bucket is noticed.
 pub(super) fn read_cold(shared: &Shared, run: Stored) -> StoreResult<Buf> {
-    shared.note_cold_read();
-    let wanted = run.position..run.position.saturating_add(run.crcs.len() as u32);
-    shared.losses.watch(run.segment.number, wanted, run.read(&shared.decompressor))
+    shared.wake_cleaner();
+    run.read(&shared.reader)
 }
 
 /// The bytes of runs. `read` begins to get those that are stored.

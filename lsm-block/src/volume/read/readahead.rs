@@ -5,8 +5,8 @@
 
 use super::streams::Streams;
 use super::{Run, Stored, plan};
-use crate::volume::segments::compression::Decompressor;
 use crate::volume::segments::memory::MemoryCharge;
+use crate::volume::segments::reader::SegmentReader;
 use crate::volume::shared::{Shared, count};
 use futures::FutureExt;
 use futures::future::{Shared as SharedFuture, join_all};
@@ -60,10 +60,10 @@ pub struct Found {
 
 impl Found {
     /// Its bytes, or those that the store has.
-    pub(super) async fn read(self, decompressor: Arc<Decompressor>, run: Stored) -> Result<Buf, crate::StoreError> {
+    pub(super) async fn read(self, reader: Arc<SegmentReader>, run: Stored) -> Result<Buf, crate::StoreError> {
         match self.bytes.await {
             Some(bytes) => Ok(bytes.slice(self.from..self.from + self.length)),
-            None => run.read(&decompressor).await,
+            None => run.read(&reader).await,
         }
     }
 }
@@ -152,10 +152,13 @@ async fn fetch(shared: &Arc<Shared>, range: BlockRange) -> Vec<(SegmentName, u32
     let runs = shared.open.look(moves, |open| plan(&shared.index, open, &found)).flatten().unwrap_or_default();
     let (mut chunks, mut coming) = (Vec::new(), Vec::new());
     for run in runs {
-        let Run::Stored(mut run @ Stored { is_cold: false, .. }) = run else { continue };
-        let (segment, position, crcs) = (run.segment, run.position, run.crcs.clone());
-        run.may_be_cold = false;
-        let read = run.read(&shared.decompressor);
+        let Run::Stored(mut run) = run else { continue };
+        if run.location.is_cold {
+            continue;
+        }
+        let (segment, position, crcs) = (run.location.name, run.blocks.position, run.blocks.crcs.clone());
+        run.blocks.is_thorough = false;
+        let read = run.read(&shared.reader);
         let bytes: Coming = async move { read.await.ok() }.boxed().shared();
         let mut held = MemoryCharge::new(&shared.memory);
         held.add(crcs.len() * BLOCK_BYTES as usize);

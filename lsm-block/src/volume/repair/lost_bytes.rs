@@ -48,6 +48,10 @@ pub async fn in_lost_segments(shared: &Arc<Shared>) -> Result<Vec<Range<u64>>, V
     shared.rewrite_lost_pages().await?;
     let segments = shared.losses.numbers();
     let end = if segments.is_empty() && !shared.index.has_lost_pages() { 0 } else { shared.size() / BLOCK_BYTES };
+    let is_lost = |number| {
+        let stored = shared.index.locate(number).map_or(number, |location| location.stored.name.number);
+        segments.binary_search(&stored).is_ok()
+    };
     let (mut at, mut found, mut lost) = (0, Vec::new(), Vec::new());
     while at < end {
         let range = BlockRange::between(at, end.min(at + LOOKED_AT_ONCE));
@@ -56,7 +60,7 @@ pub async fn in_lost_segments(shared: &Arc<Shared>) -> Result<Vec<Range<u64>>, V
         for (block, found) in (at..).zip(&found) {
             if let Some(gap) = gaps.next_if(|gap| gap.start == block) {
                 add(&mut lost, gap);
-            } else if matches!(found, Found::Data { place, .. } if segments.binary_search(&place.number).is_ok()) {
+            } else if matches!(found, Found::Data { place, .. } if is_lost(place.number)) {
                 add(&mut lost, block..block + 1);
             }
         }
@@ -106,7 +110,7 @@ async fn add_unreadable(
 async fn are_readable(shared: &Arc<Shared>, blocks: Range<u64>) -> Result<bool, VolumeError> {
     let (range, mut found) = (BlockRange::between(blocks.start, blocks.end), Vec::new());
     // Not from memory: what only a cache has is gone with the next start.
-    let read = |run: Stored| if run.is_cold { read_cold(shared, run) } else { run.read(&shared.decompressor) };
+    let read = |run: Stored| if run.location.is_cold { read_cold(shared, run) } else { run.read(&shared.reader) };
     loop {
         match try_range(shared, range, &mut found, &read).await {
             Ok(Some(_)) => return Ok(true),

@@ -4,22 +4,26 @@
 //! this module copies it; [`report`] is the result.
 
 mod choice;
+pub(super) mod packs;
 mod report;
 mod segments;
 mod survey;
 
 pub use report::{DoubtfulRanges, SalvageProgress, SalvageReport};
 
+use super::segments::reader::{Blocks, SegmentReader};
 use super::snapshot::with_retries;
 use super::{Volume, VolumeConfig};
 use crate::error::VolumeError;
 use crate::index::{Change, NewestChanges};
+use crate::store::WantedBy;
 use choice::{Answers, Choice, Spot, choose};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use segments::{Reader, Stored};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use survey::{Content, Survey};
 use tokio::sync::watch;
 use xsan_env::{Buf, yield_now};
@@ -61,13 +65,13 @@ impl Salvage {
     ) -> Result<SalvageReport, VolumeError> {
         let (reader, end) = (Reader::new(&self.source), target.size() / BLOCK_BYTES);
         let mut survey = Survey::take(self, &reader, end, progress).await?;
-        let mut report = SalvageReport::default();
+        let (mut report, listed) = (SalvageReport::default(), SegmentReader::for_checkpoint(&self.source));
         let weight = |versions: u64| versions.saturating_mul(BLOCK_BYTES);
         let total = weight(survey.versions.values().sum::<u64>() + end.div_ceil(CHUNK_BLOCKS));
         progress.send_replace(SalvageProgress { is_copying: true, done_bytes: 0, total_bytes: total });
         for window in windows(&survey.versions, self.versions_max, end) {
             let newest = collect(&reader, &mut survey, &window).await?;
-            let copier = Copier { reader: &reader, survey: &survey, target };
+            let copier = Copier { reader: &reader, listed: &listed, survey: &survey, target };
             for start in window.clone().step_by(CHUNK_BLOCKS as usize) {
                 let chunk = BlockRange::between(start, window.end.min(start + CHUNK_BLOCKS));
                 copier.copy_chunk(chunk, &newest, &mut report).await?;
@@ -129,6 +133,8 @@ async fn collect(reader: &Reader<'_>, survey: &mut Survey, window: &Range<u64>) 
 
 struct Copier<'a> {
     reader: &'a Reader<'a>,
+    /// Reads what checkpoints list.
+    listed: &'a Arc<SegmentReader>,
     survey: &'a Survey,
     target: &'a Volume,
 }
@@ -202,11 +208,13 @@ impl Copier<'_> {
 
     async fn read(&self, spots: &[Spot]) -> Result<Option<Buf>, VolumeError> {
         let Spot { checkpoint, place } = spots[0];
+        let (position, crcs) = (place.position, spots.iter().map(|spot| spot.place.crc).collect());
         let stored = match checkpoint {
-            Some(at) => match self.survey.checkpoints[at].index.segment(place.number) {
-                Some(record) => Stored::sealed(&record.sealed),
-                None => return Ok(None),
-            },
+            Some(at) => {
+                let Some(location) = self.survey.checkpoints[at].index.locate(place.number) else { return Ok(None) };
+                let blocks = Blocks { position, crcs, wanted_by: WantedBy::Background, is_thorough: true };
+                return self.reader.unless_lost(|| self.listed.read(location, blocks.clone())).await;
+            }
             None => match &self.survey.sources[place.number as usize].content {
                 Content::Segment(sealed) => Stored::sealed(sealed),
                 Content::Rows(stored, _) => *stored,
@@ -217,6 +225,6 @@ impl Copier<'_> {
                 }
             },
         };
-        self.reader.blocks(stored, place.position, spots.iter().map(|spot| spot.place.crc).collect()).await
+        self.reader.blocks(stored, position, crcs).await
     }
 }

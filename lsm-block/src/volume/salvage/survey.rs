@@ -62,9 +62,9 @@ impl Source {
 
 /// What is known of a sealed segment before it is read.
 #[derive(Default)]
-struct Known {
+pub(super) struct Known {
     shards: usize,
-    shard_bytes: u64,
+    pub shard_bytes: u64,
     description: Option<SealedSegment>,
     is_index: bool,
 }
@@ -410,7 +410,7 @@ async fn examine(reader: &Reader<'_>, name: SegmentName, known: &Known) -> Resul
 }
 
 /// The sealed segments on the devices, the newest generation of any shard, and how many devices failed to list theirs.
-async fn list_shards(config: &VolumeConfig) -> (Inventory, Generation, usize) {
+pub(super) async fn list_shards(config: &VolumeConfig) -> (Inventory, Generation, usize) {
     let (mut inventory, mut generation, mut silent) = (Inventory::new(), Generation(0), 0);
     for device in config.store.devices() {
         let mut after = None;

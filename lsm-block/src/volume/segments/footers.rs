@@ -8,7 +8,7 @@ use crate::store::SegmentRead;
 use crate::volume::shared::Shared;
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, BlockRange, Generation, Lba, SealedSegment, SegmentName, Version, crc32c};
+use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Generation, Lba, SealedSegment, SegmentName, Version, crc32c};
 
 /// A version of a block, and its current place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +34,15 @@ pub fn describe_moved(name: SegmentName, blocks: &[BlockRef]) -> (Footer, Vec<Ch
     blocks.iter().for_each(|block| push_block(&mut footer, block));
     let changes = changes_of(&footer);
     (footer, changes)
+}
+
+/// The footer of a pack: the blocks, and then the pages of maps with these checksums.
+pub fn describe_pack(name: SegmentName, blocks: &[BlockRef], pages: &[Crc32c]) -> Footer {
+    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(blocks.len()) };
+    blocks.iter().for_each(|block| push_block(&mut footer, block));
+    leave_unused(&mut footer, (blocks.len() + pages.len()) as u32);
+    footer.crcs[blocks.len()..].copy_from_slice(pages);
+    footer
 }
 
 /// The footer of a row segment of so many `positions`. The blocks stay where they are, and come in that order.

@@ -4,3 +4,4 @@ pub mod compression;
 pub mod footers;
 pub mod memory;
 pub mod open;
+pub mod reader;

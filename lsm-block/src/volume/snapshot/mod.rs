@@ -9,7 +9,7 @@ pub mod pins;
 use crate::error::VolumeError;
 use crate::index::{ChangedRun, Index, StatusRun};
 use crate::volume::read::{fetch, plan, trim, waits, waits_for_long};
-use crate::volume::segments::compression::Decompressor;
+use crate::volume::segments::reader::SegmentReader;
 use crate::volume::shared::Piece;
 use crate::volume::{Outcome, VolumeConfig};
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// A snapshot that is read.
 pub struct Snapshot {
     config: VolumeConfig,
-    decompressor: Arc<Decompressor>,
+    reader: Arc<SegmentReader>,
     index: Index,
     size: u64,
 }
@@ -34,9 +34,9 @@ impl Snapshot {
     /// # Errors
     /// It cannot be read: it is gone, or too few nodes answer for `io_timeout`.
     pub async fn open(config: VolumeConfig, pinned: CheckpointRef, size: u64) -> Result<Arc<Self>, VolumeError> {
-        let decompressor = Decompressor::new(&config);
+        let reader = SegmentReader::for_checkpoint(&config);
         let index = with_retries(&config, || config.open_index(pinned.segment.volume, pinned)).await?;
-        Ok(Arc::new(Self { config, decompressor, index, size }))
+        Ok(Arc::new(Self { config, reader, index, size }))
     }
 
     /// Bytes.
@@ -66,7 +66,7 @@ impl Snapshot {
         }
         // Its index lists whatever it refers to.
         let runs = plan(&self.index, &BTreeMap::new(), &found).ok_or(crate::StoreError::NotFound)?;
-        fetch(runs, &|run| run.read(&self.decompressor)).await
+        fetch(runs, &|run| run.read(&self.reader)).await
     }
 
     /// Allocation map in whole blocks, from the block of `offset`.

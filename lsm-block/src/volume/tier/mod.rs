@@ -68,6 +68,7 @@ impl Tiering {
         match result {
             // Tiering was switched off during the upload, so the object is garbage.
             Ok(()) if keeps_warm(shared) || !matches!(shared.store.cooling(), Cooling::After(_)) => {}
+            Ok(()) if shared.index.segment(number).is_none() => {}
             Ok(()) => {
                 self.backoff = Duration::ZERO;
                 shared.index.note_cold(number);
@@ -181,6 +182,10 @@ async fn upload(shared: &Arc<Shared>, sealed: &SealedSegment) -> Result<(), Volu
     confirm(shared).await?;
     // The name is not deleted meanwhile (R5).
     let _reading = shared.read_token();
+    // A checkpoint may have freed or packed it during the wait for the permit.
+    if shared.index.segment(sealed.name.number).is_none() {
+        return Ok(());
+    }
     let body = read_segment(shared, sealed).await?;
     Ok(shared.store.store_cold(sealed.name, body).await?)
 }

@@ -1,0 +1,76 @@
+//! Which blocks of old segments the volume or a pin still needs (RFC 0046). The cleaner drops the others for ever.
+
+use super::Index;
+use super::checkpoint::lookup_trees;
+use super::entry::{Found, IndexError, Place};
+use xsan_env::yield_now;
+use xsan_types::{BlockRange, CheckpointRef, Lba};
+
+/// Look-ups between two chances for other tasks.
+const LOOKUPS_PER_TURN: usize = 256;
+
+impl Index {
+    /// For each block, whether the installed checkpoint or a pinned one refers to it. No later checkpoint refers to any other.
+    ///
+    /// Changes in memory do not count: a crash may undo them. The caller keeps segments from being deleted meanwhile.
+    pub(crate) async fn needed(&self, blocks: &[(Lba, Place)]) -> Result<Vec<bool>, IndexError> {
+        let mut numbers: Vec<u64> = blocks.iter().map(|(_, place)| place.number).collect();
+        numbers.sort_unstable();
+        numbers.dedup();
+        // Under one lock: a checkpoint that was installed in between could have been pinned unnoticed.
+        let (checkpoints, border, last) = {
+            let state = self.state();
+            let checkpoints: Vec<CheckpointRef> = state.pins.all().iter().copied().chain(state.roots.at).collect();
+            let held = |number: &u64| state.segments.line(*number).map(|line| line.held).filter(|held| *held > 0);
+            (checkpoints, state.roots.root.border, numbers.iter().map(|number| held(number).unwrap_or(u64::MAX)).max())
+        };
+        // Later checkpoints may add references to segments from the border on.
+        let mut needed: Vec<bool> = blocks.iter().map(|(_, place)| place.number >= border).collect();
+        let mut open: Vec<usize> = (0..blocks.len()).collect();
+        open.sort_unstable_by_key(|&at| blocks[at].0);
+        let mut previous: Option<CheckpointRef> = None;
+        for checkpoint in checkpoints.into_iter().take_while(|it| Some(it.segment.number) <= last) {
+            // Only a rollback revives blocks, and it takes a generation of its own.
+            let ancestor =
+                previous.replace(checkpoint).filter(|it| it.segment.generation == checkpoint.segment.generation);
+            let asked = ancestor.map_or(0, |ancestor| ancestor.border)..=checkpoint.segment.number;
+            if numbers.iter().any(|number| asked.contains(number)) {
+                open.retain(|&at| !needed[at]);
+                let wanted: Vec<usize> =
+                    open.iter().copied().filter(|&at| asked.contains(&blocks[at].1.number)).collect();
+                self.mark_referenced(checkpoint, blocks, &wanted, &mut needed).await?;
+            }
+        }
+        Ok(needed)
+    }
+
+    /// `wanted` are indexes into `blocks` and `needed`, in the order of their addresses.
+    async fn mark_referenced(
+        &self,
+        checkpoint: CheckpointRef,
+        blocks: &[(Lba, Place)],
+        wanted: &[usize],
+        needed: &mut [bool],
+    ) -> Result<(), IndexError> {
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let (pages, roots) = self.open_root(checkpoint).await?;
+        let address = |at: usize| blocks[at].0.0;
+        for (turn, run) in wanted.chunk_by(|a, b| address(*b) - address(*a) <= 1).enumerate() {
+            let (start, end) = (address(run[0]), address(run[run.len() - 1]) + 1);
+            let mut found = vec![Found::Hole; (end - start) as usize];
+            lookup_trees(&pages, &roots, &[(start, end)], BlockRange::between(start, end), &mut found).await?;
+            for &at in run {
+                let entry = found[(address(at) - start) as usize];
+                let (number, position) = (blocks[at].1.number, blocks[at].1.position);
+                needed[at] =
+                    matches!(entry, Found::Data { place, .. } if (place.number, place.position) == (number, position));
+            }
+            if turn % LOOKUPS_PER_TURN == LOOKUPS_PER_TURN - 1 {
+                yield_now().await;
+            }
+        }
+        Ok(())
+    }
+}

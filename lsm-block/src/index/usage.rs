@@ -1,0 +1,221 @@
+//! How many blocks of each segment the pins need (RFC 0046). These estimates choose victims and feed reports; they free nothing.
+//!
+//! References to a segment only become fewer, so the first pin after it needs all that the later ones need. Its live list has the count.
+
+use super::entry::IndexError;
+use super::segments::Line;
+use super::{Held, Index, State, read_live_pages};
+use crate::segment::map::map_bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_types::{BLOCK_BYTES, CheckpointRef};
+
+/// The live counts of one pin for the segments from number `from` on.
+struct Counted {
+    from: u64,
+    /// By number.
+    live: Vec<(u64, u64)>,
+}
+
+/// What is known of the pins, and the sums that follow from it.
+#[derive(Default)]
+pub(super) struct Usage {
+    /// By the number of the pin's root.
+    counted: BTreeMap<u64, Counted>,
+    /// See [`Index::held_bytes`].
+    pub held_bytes: u64,
+    /// See [`Index::pinned_garbage_bytes`].
+    pub pinned_garbage_bytes: u64,
+}
+
+/// A data segment of the volume that is stored on devices, with the sums over its members.
+#[derive(Clone, Copy)]
+pub(super) struct Stored {
+    pub line: Line,
+    /// The smallest number of a member.
+    pub oldest: u64,
+    /// Blocks that the volume or a pin needs. `None`: not known, or it cannot be packed.
+    pub needed: Option<u64>,
+    /// What the maps of its members take in a pack, at most.
+    pub map_bytes: u64,
+    /// A member is in a newer pack that no checkpoint lists yet.
+    pub is_leaving: bool,
+}
+
+/// What is needed of a logical segment.
+#[derive(Clone, Copy)]
+struct Needed {
+    blocks: u64,
+    /// The root of its first pin, and the blocks that only this pin needs.
+    alone: Option<(u64, u64)>,
+}
+
+impl State {
+    /// The smallest number for which the pin at `index` is the first or the second.
+    fn counted_from(&self, index: usize) -> u64 {
+        index.checked_sub(2).map_or(0, |before| self.pins.all()[before].border)
+    }
+
+    /// Pins whose counts are missing, each with the number from which they are wanted.
+    fn uncounted(&self) -> impl Iterator<Item = (CheckpointRef, u64)> {
+        let pins = self.pins.all().iter().enumerate().filter(|_| self.can_pack);
+        let is_missing = |(pin, from): &(CheckpointRef, u64)| {
+            self.usage.counted.get(&pin.segment.number).is_none_or(|counted| counted.from > *from)
+        };
+        pins.map(|(index, pin)| (*pin, self.counted_from(index))).filter(is_missing)
+    }
+
+    fn needed_of(&self, line: &Line) -> Option<Needed> {
+        let pins = self.pins.all();
+        let count = |index: usize| {
+            let Some(pin) = pins.get(index) else { return Some(0) };
+            let Counted { live, .. } =
+                self.usage.counted.get(&pin.segment.number).filter(|it| it.from <= line.number)?;
+            Some(live.binary_search_by_key(&line.number, |(number, _)| *number).map_or(0, |at| live[at].1))
+        };
+        let index = pins.partition_point(|pin| pin.border <= line.number);
+        let (first, later) = (count(index)?.min(line.blocks()), count(index + 1)?.max(line.live));
+        let blocks = first.max(later).max(line.surveyed.into()).min(line.blocks());
+        let alone = pins.get(index).map(|pin| (pin.segment.number, first.saturating_sub(later)));
+        (self.can_pack && self.segments.is_packable(line)).then_some(Needed { blocks, alone })
+    }
+
+    /// In the order of their numbers. What is dead in a bucket costs less than reading what is alive, so cold ones are left out.
+    pub(super) fn stored(&self) -> Vec<Stored> {
+        let mut members: BTreeMap<u64, Stored> = BTreeMap::new();
+        let mut all = Vec::new();
+        for line in self.segments.all_lines().iter().filter(|line| self.segments.is_own(line.number)) {
+            let one = Stored {
+                line: *line,
+                oldest: line.number,
+                needed: self.needed_of(line).map(|needed| needed.blocks),
+                map_bytes: map_bytes(line.footer_offset / BLOCK_BYTES),
+                is_leaving: self.segments.is_leaving(line.number),
+            };
+            if line.is_member() {
+                let add = |sum: &mut Stored| {
+                    sum.needed = sum.needed.zip(one.needed).map(|(sum, more)| sum.saturating_add(more));
+                    sum.map_bytes = sum.map_bytes.saturating_add(one.map_bytes);
+                    sum.is_leaving |= one.is_leaving;
+                };
+                members.entry(line.pack).and_modify(add).or_insert(one);
+            } else if !line.is_cold {
+                // A pack is newer than its members.
+                all.push(Stored { line: *line, ..members.remove(&line.number).unwrap_or(one) });
+            }
+        }
+        all
+    }
+
+    /// Recomputes the sums, after pins, counts or the live list have changed.
+    pub(super) fn update_usage(&mut self) {
+        self.usage.counted.retain(|root, _| !self.pins.within(*root..=*root).is_empty());
+        let installed = self.uncounted().find(|(pin, _)| Some(*pin) == self.roots.at);
+        if let Some((pin, from)) = installed {
+            let lines = self.segments.all_lines().iter().filter(|line| line.number >= from);
+            let live = lines.map(|line| (line.number, line.live)).collect();
+            self.usage.counted.insert(pin.segment.number, Counted { from, live });
+        }
+        let index = self.segments.index.values().filter(|one| one.held > 0 && self.segments.is_own(one.name.number));
+        let (mut held, mut garbage) = (index.map(|one| one.bytes).fold(0, u64::saturating_add), 0_u64);
+        for Stored { line, oldest, needed, .. } in self.stored() {
+            let live = line.share(line.live, line.bytes);
+            match needed {
+                Some(needed) => held = held.saturating_add(line.share(needed, line.bytes).saturating_sub(live)),
+                None if line.held > 0 => held = held.saturating_add(line.bytes),
+                None if line.live > 0 && oldest <= self.pins.newest() => {
+                    garbage = garbage.saturating_add(line.bytes.saturating_sub(live));
+                }
+                None => {}
+            }
+        }
+        (self.usage.held_bytes, self.usage.pinned_garbage_bytes) = (held, garbage);
+    }
+
+    /// What is freed on devices with each pin, by the number of its root.
+    fn held_alone(&self) -> BTreeMap<u64, u64> {
+        let whole = |number: u64, held: u64, bytes: u64| match (held, self.pins.within(number..=held)) {
+            (1.., [pin]) => Some((pin.segment.number, bytes)),
+            _ => None,
+        };
+        let of_data = |line: &Line| {
+            let stored = self.segments.stored_line(line).filter(|stored| !stored.is_cold && !line.is_pack())?;
+            match self.needed_of(line) {
+                Some(needed) => needed.alone.map(|(root, blocks)| (root, stored.share(blocks, stored.bytes))),
+                None => whole(line.number, line.held, line.bytes),
+            }
+        };
+        let index = self.segments.index.values().filter(|one| self.segments.is_own(one.name.number));
+        let data = self.segments.all_lines().iter().filter(|line| self.segments.is_own(line.number));
+        let index = index.filter_map(|one| whole(one.name.number, one.held, one.bytes));
+        let mut alone = BTreeMap::new();
+        for (root, bytes) in index.chain(data.filter_map(of_data)).filter(|(_, bytes)| *bytes > 0) {
+            let sum: &mut u64 = alone.entry(root).or_default();
+            *sum = sum.saturating_add(bytes);
+        }
+        alone
+    }
+}
+
+impl Index {
+    /// Stored bytes of the blocks and index segments that only pins need, before redundancy.
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        self.state().usage.held_bytes
+    }
+
+    /// Garbage that cleaning cannot reclaim, because pins need other blocks of its segments and these cannot be packed.
+    #[must_use]
+    pub fn pinned_garbage_bytes(&self) -> u64 {
+        self.state().usage.pinned_garbage_bytes
+    }
+
+    /// What pins hold, as of the last checkpoint.
+    #[must_use]
+    pub fn held(&self) -> Held {
+        let state = self.state();
+        Held { bytes: state.usage.held_bytes, alone: state.held_alone() }
+    }
+
+    pub(crate) fn has_uncounted_pins(&self) -> bool {
+        self.state().uncounted().next().is_some()
+    }
+
+    /// Reads the missing counts. The segments of a pin that cannot be read count as needed in full.
+    pub(crate) async fn count_pins(&self) {
+        let _alone = self.counting.lock().await;
+        let mut tried = BTreeSet::new();
+        loop {
+            let missing: Vec<_> =
+                self.state().uncounted().filter(|(pin, from)| tried.insert((pin.segment.number, *from))).collect();
+            if missing.is_empty() {
+                break;
+            }
+            for (pin, from) in missing {
+                match self.read_counts(pin, from).await {
+                    Ok(counted) => drop(self.state().usage.counted.insert(pin.segment.number, counted)),
+                    Err(error) => tracing::debug!(volume = %self.volume, %error, "cannot read the live list of a pin"),
+                }
+            }
+            self.state().update_usage();
+        }
+    }
+
+    async fn read_counts(&self, pin: CheckpointRef, from: u64) -> Result<Counted, IndexError> {
+        let (pages, roots) = self.open_root(pin).await?;
+        let first = roots.root.live.partition_point(|page| page.first <= from).saturating_sub(1);
+        let rows = read_live_pages(&pages, &roots, &roots.root.live[first..]).await?;
+        let live = rows.iter().map(|&[number, _, _, _, _, _, _, live, ..]| (number, live));
+        Ok(Counted { from, live: live.filter(|(number, live)| *number >= from && *live > 0).collect() })
+    }
+
+    /// A survey has found so many needed blocks in a logical segment. After a rollback, that can be more than any one pin needs.
+    pub(crate) fn note_surveyed(&self, counts: &[(u64, u32)]) {
+        let mut state = self.state();
+        for &(number, blocks) in counts {
+            if let Some(line) = state.segments.line_mut(number) {
+                line.surveyed = blocks;
+            }
+        }
+        state.update_usage();
+    }
+}

@@ -1,0 +1,312 @@
+//! Reads the blocks of listed data segments, wherever they are stored: under their own name, or in a pack (RFC 0046).
+//!
+//! Only a segment's owner knows its current location. Snapshots and clones have a copy of an older live list, so after a failed
+//! read they look the segment up in the owner's registered checkpoint.
+
+use super::compression::Decompressor;
+use super::footers::{BlockRef, changes_of, read_footer};
+use crate::error::VolumeError;
+use crate::index::{Index, MapRef, Place, SegmentLocation};
+use crate::segment::Footer;
+use crate::segment::map::{BlockMap, MapError, decode_maps};
+use crate::store::{SegmentRead, StoreError, StoreResult, WantedBy};
+use crate::volume::VolumeConfig;
+use crate::volume::repair::losses::Losses;
+use crate::volume::salvage::packs::{FoundPacks, find_packs};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use xsan_env::Buf;
+use xsan_types::{BLOCK_BYTES, CheckpointRef, Crc32c, ErrorKind, RegisterError, SegmentName, VolumeId, VolumeState};
+
+/// How long one attempt waits for the register.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Consecutive blocks of a segment, and how they are read.
+#[derive(Clone)]
+pub struct Blocks {
+    pub position: u32,
+    pub crcs: Vec<Crc32c>,
+    pub wanted_by: WantedBy,
+    /// A failure is final for the caller, so the bucket and the segment's owner are asked too.
+    pub is_thorough: bool,
+}
+
+/// A logical segment with the footer and the map that describe it.
+pub struct Contents {
+    pub location: SegmentLocation,
+    /// Of the stored segment.
+    pub footer: Arc<Footer>,
+    pub map: Option<BlockMap>,
+}
+
+impl Contents {
+    /// The blocks that it still has, at their logical places and in that order.
+    pub fn blocks(&self) -> Vec<BlockRef> {
+        let stored: Vec<BlockRef> = changes_of(&self.footer).into_iter().filter_map(BlockRef::of).collect();
+        let Some(map) = &self.map else { return stored };
+        let logical = |(position, packed): (u32, u32)| {
+            let block = stored[stored.binary_search_by_key(&packed, |block| block.place.position).ok()?];
+            Some(BlockRef { place: Place { number: map.number, position, ..block.place }, ..block })
+        };
+        map.positions().filter_map(logical).collect()
+    }
+}
+
+/// What is known of the segments of another owner.
+enum List {
+    /// Its registered checkpoint.
+    Registered(Box<Index>),
+    /// That checkpoint is lost, and these packs are on the devices.
+    Found(FoundPacks),
+}
+
+impl List {
+    fn locate(&self, name: SegmentName) -> Option<SegmentLocation> {
+        match self {
+            Self::Registered(index) => index.locate(name.number).filter(|location| location.name == name),
+            Self::Found(packs) => {
+                let &(stored, map) = packs.get(&name.number)?;
+                Some(SegmentLocation { name, stored, is_cold: false, map: Some(map) })
+            }
+        }
+    }
+}
+
+/// The result of the last refresh of a list, and the last request that it answers.
+type Refreshed = (u64, Result<(), StoreError>);
+
+/// Reads segments for one volume, snapshot or salvage.
+pub struct SegmentReader {
+    config: VolumeConfig,
+    decompressor: Arc<Decompressor>,
+    /// The volume that the caller owns: the locations of its segments are current.
+    owned: Option<VolumeId>,
+    losses: Losses,
+    /// Each with the checkpoint that was registered when it was read.
+    lists: Mutex<BTreeMap<VolumeId, (CheckpointRef, List)>>,
+    /// Counts requests for a refresh. One refresh answers all that came before it began.
+    requests: AtomicU64,
+    refreshed: tokio::sync::Mutex<BTreeMap<VolumeId, Refreshed>>,
+}
+
+impl SegmentReader {
+    /// For the owner of the volume. Failed reads of cold segments are noted in `losses`.
+    pub fn for_owner(config: &VolumeConfig, losses: Losses) -> Arc<Self> {
+        Self::new(config, Some(config.id), losses)
+    }
+
+    /// For a checkpoint that may not be the registered one.
+    pub fn for_checkpoint(config: &VolumeConfig) -> Arc<Self> {
+        Self::new(config, None, Losses::default())
+    }
+
+    fn new(config: &VolumeConfig, owned: Option<VolumeId>, losses: Losses) -> Arc<Self> {
+        let (lists, requests, refreshed) = Default::default();
+        let decompressor = Decompressor::new(config);
+        Arc::new(Self { config: config.clone(), decompressor, owned, losses, lists, requests, refreshed })
+    }
+
+    /// Begins to read verified blocks. `NotFound` also means that they were dropped from a pack as unneeded.
+    pub fn read(self: &Arc<Self>, listed: SegmentLocation, blocks: Blocks) -> StoreResult<Buf> {
+        let mut location = self.newest_known(listed);
+        if self.is_current(&listed) || !blocks.is_thorough {
+            return self.read_at(&listed, location, blocks);
+        }
+        // The bucket may hang, so it is not asked for a segment that may have moved.
+        let mut is_thorough = location.is_cold;
+        let mut read = self.read_at(&listed, location, Blocks { is_thorough, ..blocks.clone() });
+        let this = Arc::clone(self);
+        Box::pin(async move {
+            loop {
+                location = match read.await {
+                    Ok(bytes) => return Ok(bytes),
+                    Err(error) if is_thorough => Box::pin(this.relocate(&location, error)).await?,
+                    Err(_) => Box::pin(this.last_known(location)).await,
+                };
+                is_thorough = true;
+                read = this.read_at(&listed, location, blocks.clone());
+            }
+        })
+    }
+
+    fn read_at(self: &Arc<Self>, listed: &SegmentLocation, at: SegmentLocation, blocks: Blocks) -> StoreResult<Buf> {
+        let Some(map) = at.map else { return self.read_stored(listed, &at, blocks) };
+        let (this, listed) = (Arc::clone(self), *listed);
+        Box::pin(async move {
+            let map = this.map(&listed, &at, map, &blocks).await?;
+            let position = map.translate(blocks.position, blocks.crcs.len() as u32).ok_or(StoreError::NotFound)?;
+            this.read_stored(&listed, &at, Blocks { position, ..blocks }).await
+        })
+    }
+
+    /// Reads by the positions of the stored segment of `at`. `listed` is what the caller's own list says.
+    pub fn read_stored(&self, listed: &SegmentLocation, at: &SegmentLocation, blocks: Blocks) -> StoreResult<Buf> {
+        let (stored, wanted) = (at.stored, blocks.position..blocks.position.saturating_add(blocks.crcs.len() as u32));
+        let read = SegmentRead::blocks(stored.name, stored.bytes, blocks.position, blocks.crcs, blocks.wanted_by);
+        let read =
+            self.decompressor.read(SegmentRead { may_be_cold: blocks.is_thorough, ..read }, stored.is_compressed());
+        // Whether a bucket has lost a segment is known only by reading it there.
+        match listed.is_cold && listed.stored.name == stored.name {
+            true => self.losses.watch(stored.name.number, wanted, read),
+            false => read,
+        }
+    }
+
+    async fn map(
+        &self,
+        listed: &SegmentLocation,
+        at: &SegmentLocation,
+        MapRef { position, crc }: MapRef,
+        &Blocks { wanted_by, is_thorough, .. }: &Blocks,
+    ) -> Result<BlockMap, StoreError> {
+        // The tables of a compressed pack have the low positions of the cache.
+        let (tables, segment, key) = (&self.config.cache.tables, at.stored.name, position | 1 << 30);
+        let page = match tables.get(segment, key, &[crc], &self.config.buffers) {
+            Some(page) => page,
+            None => {
+                let read = self.read_stored(listed, at, Blocks { position, crcs: vec![crc], wanted_by, is_thorough });
+                read.await.inspect(|page| tables.insert(segment, key, page))?
+            }
+        };
+        match decode_maps(&page, |number| number == at.name.number).map(|mut maps| maps.pop()) {
+            Ok(Some(map)) => Ok(map),
+            Err(MapError::Newer) => Err(StoreError::Internal),
+            _ => Err(StoreError::Corrupt { segment, offset: u64::from(position) * BLOCK_BYTES }),
+        }
+    }
+
+    /// Reads what describes a segment. `known` is a footer that need not be read again.
+    pub async fn contents(&self, listed: SegmentLocation, known: Option<Arc<Footer>>) -> Result<Contents, VolumeError> {
+        let mut location = self.last_known(listed).await;
+        loop {
+            match self.contents_at(&listed, location, known.clone()).await {
+                Err(VolumeError::Store(error)) => location = self.relocate(&location, error).await?,
+                result => return result,
+            }
+        }
+    }
+
+    async fn contents_at(
+        &self,
+        listed: &SegmentLocation,
+        location: SegmentLocation,
+        known: Option<Arc<Footer>>,
+    ) -> Result<Contents, VolumeError> {
+        let footer = match known.filter(|footer| footer.segment == location.stored.name) {
+            Some(footer) => footer,
+            None => Arc::new(read_footer(&self.decompressor, &location.stored, true).await?.0),
+        };
+        let how = Blocks { position: 0, crcs: Vec::new(), wanted_by: WantedBy::Background, is_thorough: true };
+        let map = match location.map {
+            Some(map) => Some(self.map(listed, &location, map, &how).await?),
+            None => None,
+        };
+        Ok(Contents { location, footer, map })
+    }
+
+    fn is_current(&self, location: &SegmentLocation) -> bool {
+        self.owned == Some(location.name.volume)
+    }
+
+    fn lists(&self) -> MutexGuard<'_, BTreeMap<VolumeId, (CheckpointRef, List)>> {
+        self.lists.lock().expect("lists lock")
+    }
+
+    fn newest_known(&self, location: SegmentLocation) -> SegmentLocation {
+        if self.is_current(&location) {
+            return location;
+        }
+        let known = self.lists().get(&location.name.volume).and_then(|(_, list)| list.locate(location.name));
+        // A segment only ever moves to a newer pack.
+        known.filter(|known| known.stored.name.number >= location.stored.name.number).unwrap_or(location)
+    }
+
+    /// The location according to this host's copy of the metadata. That needs no quorum, but may be outdated too.
+    async fn last_known(&self, location: SegmentLocation) -> SegmentLocation {
+        let volume = location.name.volume;
+        let is_newer = |checkpoint: &CheckpointRef| {
+            self.lists().get(&volume).is_none_or(|(known, _)| known.segment.number < checkpoint.segment.number)
+        };
+        if !self.is_current(&location)
+            && let Some(checkpoint) = self.config.registers.last_known_checkpoint(volume).filter(is_newer)
+        {
+            let _alone = self.refreshed.lock().await;
+            if is_newer(&checkpoint)
+                && let Ok(index) = self.config.open_index(volume, checkpoint).await
+            {
+                self.lists().insert(volume, (checkpoint, List::Registered(Box::new(index))));
+            }
+        }
+        self.newest_known(location)
+    }
+
+    /// The new location of a segment whose read has failed with `error`. If it has not moved, the error that the caller reports.
+    pub async fn relocate(&self, tried: &SegmentLocation, error: StoreError) -> Result<SegmentLocation, StoreError> {
+        let has_moved = |location: &SegmentLocation| location.stored.name != tried.stored.name;
+        if self.is_current(tried) {
+            return Err(error);
+        }
+        if let Some(location) = Some(self.last_known(*tried).await).filter(has_moved) {
+            return Ok(location);
+        }
+        if let Err(unknown) = self.refresh(tried.name.volume).await {
+            // Nothing is lost as long as it may only have moved.
+            return Err(if error.kind() == ErrorKind::Unavailable { error } else { unknown });
+        }
+        let is_released = matches!(
+            self.lists().get(&tried.name.volume),
+            Some((_, list @ List::Registered(_))) if list.locate(tried.name).is_none()
+        );
+        Some(self.newest_known(*tried)).filter(has_moved).ok_or(if is_released { StoreError::NotFound } else { error })
+    }
+
+    /// Afterwards the list of `volume` is no older than the call.
+    async fn refresh(&self, volume: VolumeId) -> Result<(), StoreError> {
+        let request = self.requests.fetch_add(1, Ordering::SeqCst) + 1;
+        let mut refreshed = self.refreshed.lock().await;
+        if let Some((_, result)) = refreshed.get(&volume).filter(|(answered, _)| *answered >= request) {
+            return result.clone();
+        }
+        let answered = self.requests.load(Ordering::SeqCst);
+        let result = self.read_list(volume).await;
+        refreshed.insert(volume, (answered, result.clone()));
+        result
+    }
+
+    async fn read_list(&self, volume: VolumeId) -> Result<(), StoreError> {
+        let mut unreadable = None;
+        while let Some(checkpoint) = self.registered(volume).await? {
+            if self.lists().get(&volume).is_some_and(|(known, _)| *known == checkpoint) {
+                break;
+            }
+            let list = if unreadable == Some(checkpoint) {
+                let config = VolumeConfig { id: volume, ..self.config.clone() };
+                List::Found(find_packs(&config).await.map_err(|_| StoreError::Unlocated)?)
+            } else {
+                match self.config.open_index(volume, checkpoint).await {
+                    Ok(index) => List::Registered(Box::new(index)),
+                    Err(error) if error.kind() == ErrorKind::Unavailable => return Err(StoreError::Unlocated),
+                    // A newer checkpoint may have replaced it.
+                    Err(_) => {
+                        unreadable = Some(checkpoint);
+                        continue;
+                    }
+                }
+            };
+            self.lists().insert(volume, (checkpoint, list));
+            break;
+        }
+        Ok(())
+    }
+
+    /// `None`: the volume is deleted.
+    async fn registered(&self, volume: VolumeId) -> Result<Option<CheckpointRef>, StoreError> {
+        match self.config.env.timeout(REGISTER_TIMEOUT, self.config.registers.read(volume)).await {
+            Some(Ok(register)) => Ok(register.checkpoint.filter(|_| register.state == VolumeState::Open)),
+            Some(Err(RegisterError::NotFound)) => Ok(None),
+            _ => Err(StoreError::Unlocated),
+        }
+    }
+}
