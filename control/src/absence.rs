@@ -297,7 +297,8 @@ mod tests {
 
     #[test]
     fn the_disks_advised_for_a_rebuild_are_large_enough() {
-        for used in [7 * GIB, 8 * GIB, 9 * GIB] {
+        for (used, ids) in [7 * GIB, 8 * GIB, 9 * GIB].into_iter().flat_map(|used| (1..8).map(move |n| (used, n * 10)))
+        {
             let mut state = cluster(4);
             down(&mut state, 2);
             let advice = seen(&state, used, &[(2, 700)]).obstacle.expect("too full");
@@ -305,7 +306,7 @@ mod tests {
             let capacity = xsan_types::parse_bytes(size).expect("a size") / 128 * 127;
             let mut all = reports(&state, used);
             for (node, report) in all.nodes.iter_mut().filter(|(node, _)| nodes.contains(&format!("n{}", node.0))) {
-                let id = device(10 + node.0);
+                let id = device(ids + node.0);
                 state.apply(&Command::AddDevice { device: id, node: *node, capacity }).expect("added");
                 report.devices.push(DeviceReport { id, capacity, ..report.devices[0].clone() });
             }

@@ -12,7 +12,7 @@ use xsan_wire::node::room_bytes;
 
 /// The smallest disk that can be formatted.
 const DISK_BYTES_MIN: u64 = 64 << 20;
-/// Disk sizes tried for the advice: up to 2,048 times the missing space.
+/// Disk sizes tried for the advice: up to about 4,000 times the missing space.
 const SIZES_TRIED: usize = 24;
 
 /// How many positions each device has, or is about to have.
@@ -203,7 +203,8 @@ impl Usage {
             let (grown, usage) = self.with_disks(view, &nodes, bytes);
             let left = usage.shortfall(&grown, out);
             if left.is_empty() {
-                return Some((bytes, nodes));
+                // The real disks get other identities, and therefore slightly different positions.
+                return Some((2 * bytes, nodes));
             }
             nodes.extend(left.into_keys());
         }
