@@ -171,7 +171,7 @@ impl fmt::Display for DisconnectedClient {
         let node = self.node.as_ref().map(|node| format!(" via node {node}")).unwrap_or_default();
         let state = match self.state {
             ClientState::Running => "is still running",
-            ClientState::NodeOffline => "may still be running (the node does not respond)",
+            ClientState::NodeOffline => "may still be connected (the node does not respond)",
             ClientState::Unknown => "may still be running",
         };
         write!(f, "{}{node} {state}", self.description)

@@ -7,6 +7,7 @@ mod hostile;
 mod interop;
 mod limits;
 mod sessions;
+mod slow_reads;
 mod support;
 mod tls;
 mod transmission;

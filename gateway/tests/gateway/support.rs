@@ -25,6 +25,7 @@ pub struct Held {
     pub multi_conn: bool,
     is_shared: AtomicBool,
     has_left: AtomicBool,
+    pub is_cold: AtomicBool,
     held: watch::Sender<bool>,
     failure: Mutex<Option<ExportError>>,
     pub started: watch::Sender<usize>,
@@ -37,6 +38,7 @@ impl Held {
             multi_conn,
             is_shared: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
+            is_cold: AtomicBool::new(false),
             held: watch::Sender::new(false),
             failure: Mutex::new(None),
             started: watch::Sender::new(0),
@@ -93,6 +95,9 @@ impl Export for Held {
     }
     fn is_shared(&self) -> bool {
         self.is_shared.load(Ordering::Relaxed)
+    }
+    fn reads_may_stall(&self) -> bool {
+        self.is_cold.load(Ordering::Relaxed)
     }
     fn client_left(&self) {
         self.has_left.store(true, Ordering::Relaxed);

@@ -30,6 +30,8 @@ use xsan_types::VolumeId;
 pub(crate) const RECORD_FOR: Duration = Duration::from_secs(1);
 /// How long the background task waits for a proposal before it repeats it.
 const PROPOSE_FOR: Duration = Duration::from_secs(10);
+/// How long a new client waits for its command line to be read.
+const DESCRIBE_FOR: Duration = Duration::from_millis(500);
 /// The delay of removals and retries. A client that reconnects within it causes no metadata write.
 const DELAY: Duration = Duration::from_secs(1);
 /// How long new clients are kept out unless the command renews its request.
@@ -153,10 +155,12 @@ impl Attachments {
         }
         let credentials = peer.strip_prefix("unix:")?;
         let pid = credentials.strip_prefix("pid=").and_then(|rest| rest.split(',').next()?.parse().ok()).unwrap_or(0);
-        let found =
-            self.member.env.blocking(move || Process::with_id(pid).map(|one| (one.to_string(), one.arguments())));
-        Some(match found.await {
-            Some((key, arguments)) => (Identity::Process(key), format!("{} (pid {pid})", program(&arguments))),
+        Some(match Process::with_id(pid) {
+            Some(process) => {
+                let (env, key) = (&self.member.env, process.to_string());
+                let arguments = env.timeout(DESCRIBE_FOR, env.blocking(move || process.arguments())).await;
+                (Identity::Process(key), format!("{} (pid {pid})", program(&arguments.unwrap_or_default())))
+            }
             None => {
                 let origin = format!("unix/{}", self.member.own().unwrap_or_default());
                 (Identity::Anonymous(origin), "client in another container".to_owned())

@@ -29,7 +29,7 @@ struct Entry {
     connections: usize,
     /// The client uses the volume even without a connection.
     is_held: bool,
-    /// The metadata has accepted it. If it is missing there later, another node has released it, so it is not added again.
+    /// The metadata has accepted it. If it is missing there later, another node has released it.
     is_recorded: bool,
     /// An insertion was proposed, and no removal has succeeded since.
     is_proposed: bool,
@@ -134,13 +134,13 @@ impl Table {
         (key, entry.is_recorded)
     }
 
-    /// An anonymous client that writes is taken for the disconnected client of its origin, and replaces it. A reader may be any
-    /// tool. Returns whether one was replaced.
+    /// A writer replaces the disconnected anonymous clients: it is one of them, or their successor. On a shared volume it replaces
+    /// only one of its own origin. A reader replaces none, because it may be any tool. Returns whether one was replaced.
     pub fn writes(&mut self, view: &MetaState, (volume, writer): &Key) -> bool {
-        let Some(from) = origin(writer) else { return false };
         let mut earlier = self.unconnected(view, *volume);
-        earlier.retain(|(client, _)| origin(client) == Some(from));
+        earlier.retain(|(client, _)| origin(client).is_some());
         if view.is_shared(*volume) {
+            earlier.retain(|(client, _)| origin(client) == origin(writer));
             earlier.truncate(1);
         }
         let has_replaced = !earlier.is_empty();
@@ -179,6 +179,15 @@ impl Table {
             let (volume, client) = key;
             if view.volume(*volume).is_none() || view.is_trashed(*volume) {
                 return entry.connections > 0;
+            }
+            // Another node cannot know that the client is connected. After a failover, however, this connection is the stale one.
+            let is_owner = view.hosts.served.get(volume).is_none_or(|served| Some(served.node) == self.own);
+            if entry.connections > 0
+                && is_owner
+                && !is_recorded(view, key)
+                && recorded(view, *volume).count() < ATTACHMENTS_MAX
+            {
+                entry.is_recorded = false;
             }
             let (is_due, attachment) = match entry.is_attached() {
                 true if entry.is_recorded => return entry.connections > 0,

@@ -1,9 +1,9 @@
 use super::program;
 use super::table::{Identity, Key, Table};
 use raft_meta::format::ATTACHMENTS_SINCE;
-use raft_meta::{AckPolicy, Attachment, Command, MetaState, NodeState};
+use raft_meta::{AckPolicy, Attachment, Command, MetaState, NodeState, Served};
 use xsan_gateway::observer::Departure::{self, Interrupted, Left};
-use xsan_types::{ClusterId, DeviceId, NodeId, PoolId, VolumeId};
+use xsan_types::{ClusterId, DeviceId, Generation, NodeId, PoolId, VolumeId};
 
 const VOLUME: VolumeId = VolumeId(1);
 
@@ -22,6 +22,10 @@ fn metadata(version: u16) -> MetaState {
         state.apply(&command).unwrap();
     }
     state
+}
+
+fn serve_at(view: &mut MetaState, node: u32) {
+    view.hosts.served.insert(VOLUME, Served { node: NodeId(node), generation: Generation(1) });
 }
 
 fn table(node: u32) -> Table {
@@ -85,11 +89,12 @@ fn reconnects_cause_no_metadata_writes() {
 }
 
 #[test]
-fn after_a_failover_only_a_writer_replaces_the_client_of_its_address() {
+fn after_a_failover_only_a_writer_replaces_an_anonymous_client() {
     let (mut view, mut old, mut new) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
     let guest = connect(&mut old, &view, remote());
     record(&mut old, &mut view);
 
+    serve_at(&mut view, 2);
     let tool = connect(&mut new, &view, remote());
     record(&mut new, &mut view);
     end(&mut new, &view, &tool, Left);
@@ -104,6 +109,17 @@ fn after_a_failover_only_a_writer_replaces_the_client_of_its_address() {
     end(&mut old, &view, &guest, Interrupted);
     assert_eq!((old.disconnected(&view, VOLUME).len(), record(&mut old, &mut view)), (0, 0));
     assert_eq!(view.attachments[&VOLUME].keys().collect::<Vec<_>>(), [&reconnected.1]);
+}
+
+#[test]
+fn a_connected_client_that_another_node_has_released_is_recorded_again() {
+    let (mut view, mut owner, mut other) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
+    serve_at(&mut view, 1);
+    let guest = connect(&mut owner, &view, remote());
+    record(&mut owner, &mut view);
+    other.release(guest);
+    assert_eq!((record(&mut other, &mut view), record(&mut owner, &mut view)), (1, 1));
+    assert_eq!(view.attachments[&VOLUME].len(), 1);
 }
 
 #[test]

@@ -12,6 +12,7 @@
 
 mod absence;
 mod addresses;
+mod attachments;
 mod backups;
 mod cache;
 mod clients;

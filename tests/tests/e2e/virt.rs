@@ -178,3 +178,41 @@ fn a_virtio_disk_limits_its_queues_and_is_not_attached_a_second_time() {
     let refused = virt(&cluster, &path_with(&programs), &["attach", "web1", "data1"]);
     assert!(refused.code == 5 && refused.stderr.contains("virtio disk vda of guest web1"), "{refused:?}");
 }
+
+#[test]
+fn virtio_disks_are_managed_like_nbd_disks_and_follow_the_name() {
+    let cluster = Cluster::started();
+    let programs = with_virsh(&cluster);
+    let path = path_with(&programs);
+    let ask = |arguments: &[&str]| virt(&cluster, &path, arguments);
+    cluster.create_volume("vm1", "64MiB");
+    let attach = ["attach", "web1", "vm1", "--virtio"];
+    let refused = ask(&attach);
+    assert!(refused.code == 2 && refused.stderr.contains("needs shared memory"), "{refused:?}");
+    let memory = "<memoryBacking><access mode='shared'/></memoryBacking>\n";
+    std::fs::write(programs.join("disks"), memory).expect("a definition");
+    assert!(ask(&attach).json()["xml"].as_str().is_some_and(|xml| xml.contains("/virtio/by-name/vm1'")));
+    let disk = ask(&["list"]).json()[0].clone();
+    assert!(disk["volume"] == "vm1" && disk["virtio"] == true && disk["replaced"] == false, "{disk}");
+    assert_eq!(ask(&["resize", "web1", "vm1", "--size", "128MiB"]).json()["size"], 128 << 20);
+
+    cluster.ok(&["volume", "rename", "vm1", "broken"]);
+    assert_eq!(ask(&["list"]).json()[0]["missing"], true);
+    cluster.create_volume("vm1", "64MiB");
+    let sockets = cluster.dir().join("virtio");
+    eventually(30, "the name leads to the new volume", || match std::fs::read_link(sockets.join("by-name/vm1")) {
+        Ok(target) if target == Path::new("../v2") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert_eq!(ask(&["list"]).json()[0]["replaced"], true);
+    assert_eq!(ask(&["detach", "web1", "vm1"]).code, 0);
+    assert_eq!(ask(&["list"]).json(), json!([]));
+
+    // As earlier releases printed it.
+    let by_id = format!("<disk type='vhostuser'><source path='{}/v1'/><target dev='vda'/></disk>\n", sockets.display());
+    std::fs::write(programs.join("disks"), by_id).expect("a definition");
+    let disk = ask(&["list"]).json()[0].clone();
+    assert!(disk["volume"] == "broken" && disk["by_id"] == true, "{disk}");
+    assert_eq!(ask(&["detach", "web1", "broken"]).code, 0);
+    assert_eq!(ask(&["list"]).json(), json!([]));
+}
