@@ -4,7 +4,7 @@ use super::usage::Stored;
 use xsan_types::BLOCK_BYTES;
 
 /// What the smallest segment takes of a pool, about.
-pub(crate) const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+const SEGMENT_BYTES_MIN: u64 = 64 << 10;
 /// The survey of a pinned segment costs as much as copying this fraction of it.
 const SURVEY_DIVISOR: u64 = 8;
 

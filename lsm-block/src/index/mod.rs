@@ -51,7 +51,6 @@ pub use entry::{
 };
 pub use format::{PAGE_MAGIC, ROOT_MAGIC};
 pub use garbage::PassLimits;
-pub(crate) use garbage::SEGMENT_BYTES_MIN;
 pub(crate) use missing::GroupHoles;
 pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
 pub(crate) use packs::Forward;

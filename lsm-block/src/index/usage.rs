@@ -212,7 +212,11 @@ impl Index {
     pub(crate) fn note_surveyed(&self, counts: &[(u64, u32)]) {
         let mut state = self.state();
         for &(number, blocks) in counts {
-            if let Some(line) = state.segments.line_mut(number) {
+            // Otherwise the estimate stays in use, because it follows later overwrites.
+            let estimate = state.segments.line(number).and_then(|line| state.needed_of(line));
+            if estimate.is_some_and(|estimate| estimate.blocks < blocks.into())
+                && let Some(line) = state.segments.line_mut(number)
+            {
                 line.surveyed = blocks;
             }
         }

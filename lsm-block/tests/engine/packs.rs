@@ -228,6 +228,25 @@ fn figures_predict_what_deleting_a_snapshot_frees() {
 }
 
 #[test]
+fn a_snapshot_that_is_deleted_during_a_checkpoint_is_reclaimed_without_further_writes() {
+    for yields in 0..6 {
+        in_jumping_time(async |env| {
+            let mut world = World::packing(&env, 4).await;
+            world.pin().await;
+            world.write(0..BLOCKS).await;
+            world.settle().await;
+            let checkpoint = world.volume.checkpoint();
+            for _ in 0..yields {
+                xsan_env::yield_now().await;
+            }
+            world.unpin(0).await;
+            checkpoint.await.expect("a checkpoint");
+            world.assert_settles_within_bound().await;
+        });
+    }
+}
+
+#[test]
 fn open_snapshots_and_clones_follow_blocks_that_move_without_a_quorum_or_the_bucket() {
     in_jumping_time(async |env| {
         let (world, pin) = World::with_pinned_garbage(&env).await;

@@ -61,6 +61,8 @@ pub(super) struct Checkpointer {
     backoff: Option<(Duration, Moment)>,
     /// The latest start of the next checkpoint, whatever guests do.
     due: Option<Moment>,
+    /// Segments became unreferenced too late for the checkpoint in progress.
+    reclaims_again: bool,
     /// How much the next checkpoint merges.
     upkeep: Upkeep,
     /// Names that will never be listed. They are deleted when a checkpoint has decided them.
@@ -134,6 +136,7 @@ impl Checkpointer {
 
     /// Schedules a checkpoint for segments that have become unreferenced.
     pub(super) fn schedule_reclaim(&mut self, cx: &Context) {
+        self.reclaims_again |= matches!(self.stage, Stage::Building | Stage::Built(_) | Stage::Registering);
         self.schedule(cx, RECLAIM_WITHIN);
     }
 
@@ -250,6 +253,9 @@ impl Checkpointer {
         let mut names = cx.shared.index.take_dead();
         names.extend(self.abandoned.extract_if(.., |name| name.number < border));
         self.due = None;
+        if std::mem::take(&mut self.reclaims_again) {
+            self.schedule_reclaim(cx);
+        }
         if !self.abandoned.is_empty() {
             self.schedule(cx, ABANDONED_WITHIN);
         }

@@ -2,7 +2,7 @@
 
 use super::pack::{self, Candidate, Member, SURVEYED_AT_ONCE};
 use crate::error::VolumeError;
-use crate::index::{Change, Forward, Found, Index, IndexError, Place, SEGMENT_BYTES_MIN, SegmentLocation};
+use crate::index::{Change, Forward, Found, Index, IndexError, Place, SegmentLocation};
 use crate::segment::Footer;
 use crate::segment::compressed::Saving;
 use crate::segment::map::{BlockMap, MEMBER_POSITIONS_MAX};
@@ -56,8 +56,9 @@ impl Victim {
 
     /// Whether so many blocks take noticeably less space in a pack than the stored segment does.
     pub(super) fn gains_with(&self, blocks: u64) -> bool {
-        let stored = self.stored();
-        stored.bytes < SEGMENT_BYTES_MIN || blocks < stored.blocks() - stored.blocks() / GAIN_DIVISOR
+        // The footer takes at least a block, which small members share.
+        let stored = self.stored().blocks() + 1;
+        stored.saturating_sub(blocks) * GAIN_DIVISOR > stored
     }
 
     /// The position of one of its blocks in the stored segment.
