@@ -49,7 +49,11 @@ impl Room {
         };
         let (usable_bytes, volumes) = (fits(true), known.pool_space(pool));
         let keeps_garbage = pool.scheme.tolerates() < 2 && !all_answer;
-        let cleaned = volumes.filter(|_| !keeps_garbage).map_or(0, |space| space.cleanable_bytes());
+        let cleanable = volumes.filter(|_| !keeps_garbage).map_or(0, |space| space.cleanable_bytes());
+        // Devices can be filled into their reserve, which cleaning must restore before new data fits.
+        let overdrawn = devices.values().map(|(capacity, used)| used.saturating_sub(room_bytes(*capacity, 0)));
+        let overdrawn = overdrawn.sum::<u64>() / pool.scheme.width() as u64 * pool.scheme.k() as u64;
+        let cleaned = cleanable.saturating_sub(overdrawn);
         Self {
             raw_bytes,
             reserved_bytes: raw_bytes - fillable,
@@ -135,8 +139,8 @@ impl Held {
 mod tests {
     use super::*;
     use crate::report::{DeviceReport, NodeReport};
-    use raft_meta::{AckPolicy, Command, NodeState};
-    use xsan_api::DeviceIo;
+    use raft_meta::{AckPolicy, Command, NodeState, Outcome};
+    use xsan_api::{DeviceIo, EngineStatus};
     use xsan_types::{ClusterId, NodeId, Scheme};
 
     const GIB: u64 = 1 << 30;
@@ -200,6 +204,25 @@ mod tests {
         let space = Space { live_bytes: 32 * GIB, stored_bytes: 42 * GIB, ..Space::default() };
         assert_eq!(space.cleanable_bytes(), 9 * GIB);
         assert_eq!(Space { pinned_garbage_bytes: 8 * GIB, ..space }.cleanable_bytes(), 2 * GIB);
+    }
+
+    #[test]
+    fn garbage_is_free_space_only_after_the_reserve_is_restored() {
+        let mut state = cluster(Scheme::rs(2, 1).expect("a scheme"), &[8, 8, 8]);
+        let pool = *state.pools.keys().next().expect("a pool");
+        let create = Command::CreateVolume { name: "v".parse().expect("a name"), pool, size: GIB, ack: None };
+        let Ok(Outcome::Volume(id)) = state.apply(&create) else { panic!("a volume") };
+        let free = |used| {
+            let mut reports: Vec<_> = (1..=3).map(|number| report(&state, number, used)).collect();
+            let space = Space { live_bytes: 13 * GIB, stored_bytes: 2 * used * GIB, ..Space::default() };
+            let volume = serde_json::json!({
+                "state": "serving", "size": GIB, "clients": 0, "space": space, "engine": EngineStatus::default(),
+            });
+            reports[0].volumes.insert(id, serde_json::from_value(volume).expect("a report"));
+            room(&state, &reports).free_bytes
+        };
+        assert_about(free(7), 2);
+        assert_about(free(8), 2);
     }
 
     #[test]

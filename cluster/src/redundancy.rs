@@ -217,11 +217,24 @@ impl<'a> Known<'a> {
         self.view.leaving.contains_key(&volume.id) && has_work()
     }
 
-    /// The same of all volumes of a pool.
+    /// Whether an idle volume has garbage that an owner would reclaim.
+    #[must_use]
+    pub fn needs_cleaning(&self, volume: &Volume) -> bool {
+        let space = self.last_word(volume).filter(|word| word.fault.is_none()).and_then(|word| word.space);
+        space.is_some_and(|space| space.needs_cleaning(self.view))
+    }
+
+    /// The space of all volumes of a pool; `None` if that of any is unknown.
     #[must_use]
     pub fn pool_space(&self, pool: &Pool) -> Option<Space> {
         let volumes = self.view.volumes.values().filter(|volume| volume.pool == pool.id && !volume.is_deleted());
-        volumes.map(|volume| self.space(volume)).sum()
+        let space = |volume| {
+            let space = self.space(volume)?;
+            // Without an owner, no garbage is reclaimed when the pool fills up.
+            let is_cleaned = self.is_served(volume) || self.needs_cleaning(volume);
+            Some(if is_cleaned { space } else { Space { pinned_garbage_bytes: space.garbage_bytes(), ..space } })
+        };
+        volumes.map(space).sum()
     }
 
     /// How a volume is.

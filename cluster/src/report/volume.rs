@@ -1,13 +1,17 @@
 //! What a process reports about the volumes that it serves.
 
 use lsm_block::{Health, VolumeStatus};
-use raft_meta::Volume;
+use raft_meta::format::COMPACTION_SINCE;
+use raft_meta::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
 use xsan_api::{EngineStatus, GuestLatency};
 use xsan_types::{BLOCK_BYTES, VolumeId};
 
-/// Cleaning leaves garbage of this part of the live data.
+/// Cleaning leaves garbage of this fraction of the needed data, in segments that are nearly full.
 const GARBAGE_LEFT: u64 = 32;
+/// Above this fraction of the stored data plus these bytes, a pass of the cleaner is certain to be worthwhile on a quiet volume.
+const MUCH_GARBAGE_DIVISOR: u64 = 4;
+const MUCH_GARBAGE_BYTES: u64 = 32 << 20;
 
 /// What a volume takes, in guests' bytes: without parity and copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +26,7 @@ pub struct Space {
     /// Of what is stored, what only snapshots need.
     #[serde(default)]
     pub held_bytes: u64,
-    /// Garbage that cleaning cannot give back before snapshots go.
+    /// Garbage that will not be reclaimed: snapshots retain it until all hosts support packs (RFC 0046).
     #[serde(default)]
     pub pinned_garbage_bytes: u64,
     /// Live data that is stored with another volume: the volume is a clone.
@@ -40,6 +44,9 @@ pub struct Space {
     /// Live data in them.
     #[serde(default)]
     pub elsewhere_bytes: u64,
+    /// There is too little to reclaim to open the volume for it. Older releases do not report it.
+    #[serde(default)]
+    pub is_settled: bool,
 }
 
 impl Space {
@@ -48,6 +55,12 @@ impl Space {
     #[must_use]
     pub fn is_held_elsewhere(&self, volume: &Volume) -> bool {
         self.elsewhere_segments > 0 && self.elsewhere_bytes == 0 && !volume.register().pins.is_empty()
+    }
+
+    /// Whether the volume should have an owner that reclaims its garbage.
+    #[must_use]
+    pub fn needs_cleaning(&self, view: &MetaState) -> bool {
+        !self.is_settled && view.version() >= COMPACTION_SINCE
     }
 
     /// What is stored, not live, and needed by no snapshot.
@@ -60,16 +73,15 @@ impl Space {
     /// What of that cleaning gives back.
     #[must_use]
     pub fn cleanable_bytes(&self) -> u64 {
-        // A little stays in segments that are nearly all alive.
-        self.garbage_bytes().saturating_sub(
-            self.pinned_garbage_bytes.max(self.live_bytes.saturating_sub(self.saved_bytes) / GARBAGE_LEFT),
-        )
+        let garbage = self.garbage_bytes();
+        let needed = self.stored_bytes.saturating_sub(garbage);
+        garbage.saturating_sub(self.pinned_garbage_bytes.max(needed / GARBAGE_LEFT))
     }
 }
 
 impl std::iter::Sum for Space {
     fn sum<I: Iterator<Item = Self>>(spaces: I) -> Self {
-        spaces.fold(Self::default(), |sum, one| Self {
+        spaces.fold(Self { is_settled: true, ..Self::default() }, |sum, one| Self {
             live_bytes: sum.live_bytes + one.live_bytes,
             stored_bytes: sum.stored_bytes + one.stored_bytes,
             saved_bytes: sum.saved_bytes + one.saved_bytes,
@@ -80,6 +92,7 @@ impl std::iter::Sum for Space {
             cold_live_bytes: sum.cold_live_bytes + one.cold_live_bytes,
             elsewhere_segments: sum.elsewhere_segments + one.elsewhere_segments,
             elsewhere_bytes: sum.elsewhere_bytes + one.elsewhere_bytes,
+            is_settled: sum.is_settled && one.is_settled,
         })
     }
 }
@@ -118,7 +131,7 @@ pub struct VolumeReport {
 #[must_use]
 pub fn space(status: &VolumeStatus) -> Space {
     let &VolumeStatus { live_bytes, stored_bytes, held_bytes, borrowed_bytes, cold, elsewhere, .. } = status;
-    Space {
+    let space = Space {
         live_bytes,
         stored_bytes,
         saved_bytes: status.saved_bytes,
@@ -129,7 +142,11 @@ pub fn space(status: &VolumeStatus) -> Space {
         cold_live_bytes: cold.live_bytes,
         elsewhere_segments: elsewhere.segments,
         elsewhere_bytes: elsewhere.live_bytes,
-    }
+        is_settled: false,
+    };
+    // The engine judges by the limits for a busy volume if it is closed right after writes.
+    let has_much_garbage = space.garbage_bytes() > stored_bytes / MUCH_GARBAGE_DIVISOR + MUCH_GARBAGE_BYTES;
+    Space { is_settled: status.is_settled && space.pinned_garbage_bytes == 0 && !has_much_garbage, ..space }
 }
 
 /// The report of a volume, as far as its engine knows it.

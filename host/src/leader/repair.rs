@@ -153,15 +153,18 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         let view = volumes.view();
         let is_held = |volume| space(&status).is_held_elsewhere(volume);
         let moves = view.leaving.contains_key(&id) && !view.volume(id).is_some_and(is_held);
-        let has_work = status.cooling_bytes > 0 || moves || wants_owner(&view, id);
+        let cleans = space(&status).needs_cleaning(&view) && status.segments_lost == 0;
+        let has_work = status.cooling_bytes > 0 || moves || cleans || wants_owner(&view, id);
         let left = status.borrowed_bytes + status.cooling_bytes + status.elsewhere.live_bytes;
         let work_left = if has_work { left } else { 0 };
         let missing = status.segments_with_holes as u64 + work_left;
         let finding = volumes.findings().of(&attached, false);
-        let patience = if finding.asked.is_some() { STALL_TIMEOUT } else { ASKED_WITHIN };
+        // The cleaner begins only when the volume has been open for about that timeout.
+        let stall_timeout = if cleans { 2 * STALL_TIMEOUT } else { STALL_TIMEOUT };
+        let patience = if finding.asked.is_some() { stall_timeout } else { ASKED_WITHIN };
         filled |= missing > 0;
         // What was copied counts only from the next checkpoint on.
-        let now_copied = status.counters.copied_blocks;
+        let now_copied = status.counters.copied_blocks + status.counters.packed_segments;
         if missing < least || now_copied > copied {
             (least, copied, since) = (missing.min(least), now_copied, env.now());
         }

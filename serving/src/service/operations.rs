@@ -45,7 +45,7 @@ impl Serving {
         handlers.on(self, |this, _, step| async move { Some(this.hold_here(step).await) });
         handlers.on(self, |this, _, read: Read| async move { standby::read(this.volumes(), read).await });
         handlers.on(self, |this, _, SnapshotSpace { volume }| async move {
-            Some(this.ownership.open_for_peer(volume).await?.volume.index().held().alone)
+            Some(this.ownership.open_for_peer(volume).await?.volume.held().await.alone)
         });
         handlers.on(self, |this, _, Lost { volume }| async move {
             KnownLoss::of(&this.member().env, &*this.ownership.open_for_peer(volume).await?).await.ok()
@@ -187,7 +187,7 @@ impl Serving {
     pub async fn snapshot_space(&self, name: &str) -> Result<BTreeMap<u64, u64>, ClusterError> {
         match self.ownership.locate(name).await? {
             (volume, Some(owner)) => self.call(owner, SnapshotSpace { volume }, SPACE_FOR).await,
-            (volume, None) => Ok(self.volumes().attach(volume).await?.volume.index().held().alone),
+            (volume, None) => Ok(self.volumes().attach(volume).await?.volume.held().await.alone),
         }
     }
 
