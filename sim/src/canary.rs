@@ -1,14 +1,15 @@
 //! Rules of the protocol that are broken on purpose, between a gateway and those it asks. The simulator must see each
 //! by the harm it does, or it proves nothing. `C` and `H` number the counterexamples of `sim/model/README.md`.
 
+use raft_meta::format::COMPACTION_SINCE;
 use raft_meta::{Command, MetaError, MetaState, Outcome, SafeguardCommand, Volume};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use xsan_env::Buf;
 use xsan_env::memory::mix;
 use xsan_types::{
-    ClosedMember, DeviceId, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName, SetId, ShardId,
-    UNIT_BYTES, VolumeId,
+    BLOCK_BYTES, ClosedMember, DeviceId, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName, SetId,
+    ShardId, UNIT_BYTES, VolumeId,
 };
 use xsan_wire::node::{NodeApi, NodeError, NodeResult, PutShard, ShardInfo};
 
@@ -60,6 +61,10 @@ pub enum Canary {
     HelperLies,
     /// P7: an owner hears nothing of pins, and keeps nothing for them.
     PinsForgotten,
+    /// RFC 0046: pinned segments are deleted, and no node has their pack.
+    PackForgotten,
+    /// RFC 0046: the feature version stays too low for packs, so snapshots retain garbage.
+    NeverPacks,
     /// P13: a segment is called cold, and the bucket does not have it any more.
     BucketForgets,
     /// P9: positions answer bands that begin within a row, and store zeroes.
@@ -90,7 +95,7 @@ pub enum Canary {
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 31] = [
+    pub const SEEN: [(Self, u64); 33] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 3),
         (Self::CopyLies, 4),
@@ -109,6 +114,8 @@ impl Canary {
         (Self::RebuiltLies, 0x6a),
         (Self::HelperLies, 1),
         (Self::PinsForgotten, 3),
+        (Self::PackForgotten, 1),
+        (Self::NeverPacks, 1),
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
         (Self::PositionsForgotten, 0xc),
@@ -173,6 +180,7 @@ impl Canary {
                 ["positions again", "sent it again"].iter().any(|sign| failure.what.contains(sign))
             }
             Self::HelperLies => failure.what.contains("not on all positions"),
+            Self::NeverPacks => failure.what.contains("the space does not settle"),
             Self::NeverTurnsBack => failure.what.contains("does not turn back"),
             Self::NeverDiverts => failure.what.contains("is not diverted"),
             Self::DamagedIsAbsent => failure.what.contains("is not mended"),
@@ -298,6 +306,11 @@ impl Liar {
         if self.canary == Canary::CopyForgotten && put.shard.index.0 == 0 && !is_index() && serves() {
             self.forgotten().insert(segment);
         }
+        // Only a pack has a page of maps (docs/format/segment.md).
+        let has_map = |bytes: &Buf| bytes.chunks(BLOCK_BYTES as usize).any(|page| page.starts_with(b"XMAP"));
+        if self.canary == Canary::PackForgotten && put.data.iter().any(has_map) {
+            self.forgotten().insert(segment);
+        }
     }
 
     pub(crate) fn notes_in_manifest(&self, segment: SegmentName) {
@@ -348,6 +361,9 @@ impl Liar {
             ) => Command::AllowBands,
             (Canary::NeverTurnsBack, Command::RaiseVersion { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
                 Command::RememberPositions
+            }
+            (Canary::NeverPacks, Command::RaiseVersion { .. }) => {
+                Command::RaiseVersion { version: COMPACTION_SINCE - 1 }
             }
             (_, command) => command,
         }

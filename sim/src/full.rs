@@ -35,7 +35,9 @@ impl Planner {
         if !self.are_served(OPEN_MAX, "though no host is away").await || !self.change_all(Change::Trim).await {
             return false;
         }
-        if self.world.shape.has_room_when_empty() && !self.change_all(Change::Write).await {
+        // Trims do not free what snapshots need.
+        let has_space = self.world.shape.has_room_when_empty() && !self.world.has_snapshots;
+        if has_space && !self.change_all(Change::Write).await {
             return false;
         }
         self.note("the volume that has most of the devices is deleted");

@@ -14,6 +14,7 @@ mod absence;
 pub mod bucket;
 pub mod budget;
 pub mod canary;
+mod clones;
 mod compression;
 pub mod daemons;
 pub mod disk;

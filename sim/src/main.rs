@@ -164,6 +164,7 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let mut told = began;
     let (mut runs, mut failures, mut writes, mut errors, mut copied) = (0_u64, 0_u64, 0_u64, 0_u64, 0_u64);
+    let mut packed = 0;
     let (first, count) = arguments.seed.map_or((arguments.from, arguments.seeds), |seed| (seed, 1));
     let limit = arguments.seconds.map(Duration::from_secs);
     let run: Run = if arguments.daemons { simulate_daemons } else { simulate };
@@ -190,6 +191,7 @@ fn main() -> ExitCode {
                 writes += report.writes;
                 errors += report.errors;
                 copied += report.copied;
+                packed += report.packed;
                 if arguments.seed.is_some() {
                     println!("{report:?}");
                 }
@@ -213,7 +215,8 @@ fn main() -> ExitCode {
     }
     let took = began.elapsed();
     println!(
-        "{runs} seeds, {failures} failed, {writes} writes, {errors} guest errors, {copied} blocks copied by cleaners, {took:.1?}"
+        "{runs} seeds, {failures} failed, {writes} writes, {errors} guest errors, {copied} blocks copied by cleaners, \
+         {packed} pinned segments packed, {took:.1?}"
     );
     if failures > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

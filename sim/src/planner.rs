@@ -26,6 +26,8 @@ const SERVED_MAX: Duration = Duration::from_secs(10);
 const FIRST_ROWS_WAIT: Duration = Duration::from_secs(2);
 /// Time after which nothing of handed over volumes may be left but their shards.
 const ACCOUNT_MAX: Duration = Duration::from_secs(20);
+/// Time after which quiet volumes must be cleaned.
+const SETTLE_MAX: Duration = Duration::from_secs(90);
 /// What the last check reads at once.
 const PIECE_BYTES: u64 = 256 << 10;
 
@@ -493,9 +495,25 @@ impl Planner {
         if !self.becomes_whole("after the last restart").await && !self.world.beyond {
             return;
         }
+        if self.world.has_snapshots {
+            self.settle_space().await;
+        }
         self.check_all().await;
         snapshots::check_all(&self.world).await;
         self.end_gateways().await;
+    }
+
+    /// Cleaners must reclaim the garbage in pinned segments, also in those from before an upgrade.
+    async fn settle_space(&mut self) {
+        self.world.upgrade().await;
+        let until = self.world.env.now().after(SETTLE_MAX);
+        while let Err(broken) = invariant::settled::holds(&self.world).await {
+            if self.world.env.now() > until {
+                return self.world.missing(format!("the space does not settle within {SETTLE_MAX:?}: {broken}"));
+            }
+            self.world.env.sleep(Duration::from_secs(2)).await;
+            self.mourn();
+        }
     }
 
     /// The serving host dies in the middle of what guests write, perhaps with others, and stays away. The volumes must
@@ -559,6 +577,7 @@ impl Planner {
     /// All volumes are handed over: from then on every byte of every device is accounted for.
     async fn end_gateways(&mut self) {
         for gateway in self.world.gateways() {
+            self.world.count_packed(&gateway);
             gateway.shut_down().await;
         }
         let until = self.world.env.now().after(ACCOUNT_MAX);

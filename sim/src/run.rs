@@ -2,6 +2,7 @@
 
 use crate::bucket;
 use crate::canary::Canary;
+use crate::clones;
 use crate::compression;
 use crate::executor::{Dice, Executor, Limits};
 use crate::homes;
@@ -36,7 +37,11 @@ impl Options {
     /// Whether snapshots are made: asked for, or what a broken rule is about.
     #[must_use]
     pub fn has_snapshots(self) -> bool {
-        self.snapshots || matches!(self.canary, Canary::PinsForgotten | Canary::BucketForgets)
+        self.snapshots
+            || matches!(
+                self.canary,
+                Canary::PinsForgotten | Canary::BucketForgets | Canary::NeverPacks | Canary::PackForgotten
+            )
     }
 }
 
@@ -75,6 +80,8 @@ pub struct Report {
     pub takeovers: u64,
     /// Blocks copied by cleaners, as far as the last owners know.
     pub copied: u64,
+    /// A lower bound of the pinned segments that cleaners have packed.
+    pub packed: u64,
     /// Bytes that compression saved when volumes were checked.
     pub saved: u64,
 }
@@ -156,6 +163,7 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         if of_snapshots.chance(500) || options.canary == Canary::BucketForgets {
             drop(world.env.spawn("bucket", bucket::run(Arc::clone(&world), of_snapshots.clone())));
         }
+        drop(world.env.spawn("clones", clones::run(Arc::clone(&world), Dice::new(of_snapshots.word()))));
         drop(world.env.spawn("snapshots", snapshots::run(Arc::clone(&world), of_snapshots)));
     }
     if options.homes {
@@ -176,6 +184,7 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         errors: of(&world.tally.errors),
         takeovers: of(&world.tally.takeovers),
         copied: of(&world.tally.copied),
+        packed: of(&world.tally.packed),
         saved: of(&world.tally.saved),
         ..Report::default()
     }

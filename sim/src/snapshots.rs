@@ -1,17 +1,15 @@
-//! Snapshots and clones beside everything else that happens: what was read of a snapshot once is read of it as long as
-//! it is there, and a clone begins with it.
+//! Snapshots among all faults: a snapshot returns what its first read returned for as long as it exists, wherever its blocks move.
 
 use crate::executor::Dice;
 use crate::gateway::Gateway;
 use crate::operations::name_of;
 use crate::volume::TestVolume;
-use crate::world::{World, read_bytes};
+use crate::world::World;
 use raft_meta::{Command, Consensus, Name, Outcome, PinId, Snapshot, SnapshotCommand};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_cluster::error::ClusterError;
-use xsan_env::Buf;
 use xsan_gateway::{ReadPiece, Transport};
 use xsan_serving::volumes::Attached;
 use xsan_types::VolumeId;
@@ -20,16 +18,17 @@ use xsan_types::VolumeId;
 const PINNED_WITHIN: Duration = Duration::from_secs(20);
 /// How long a snapshot may be unreadable when all hosts are back.
 const READ_WITHIN: Duration = Duration::from_secs(120);
-const STEP_BYTES: u64 = 4096;
+/// An operation may wait forever on a gateway that has crashed.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_BYTES: u64 = 1 << 20;
 
 /// A snapshot, and what it must hold: known when it was read once.
 #[derive(Clone)]
-struct Picture {
-    volume: VolumeId,
+pub(crate) struct Picture {
+    pub volume: VolumeId,
     of: String,
-    name: Name,
-    image: Option<Arc<Vec<u8>>>,
+    pub name: Name,
+    pub image: Option<Arc<Vec<u8>>>,
 }
 
 /// All snapshots that were made.
@@ -41,30 +40,31 @@ impl Album {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn any(&self, dice: &mut Dice) -> Option<Picture> {
+    pub(crate) fn any(&self, dice: &mut Dice) -> Option<Picture> {
         let pictures = self.pictures();
         pictures.get(dice.below(pictures.len().max(1) as u64) as usize).cloned()
     }
 }
 
-/// Makes, reads, clones and deletes snapshots until the guests end.
+/// Creates, reads and deletes snapshots until the guests end.
 pub async fn run(world: Arc<World>, mut dice: Dice) {
     while !world.quiet.load(Ordering::Relaxed) {
         world.env.sleep(Duration::from_micros(dice.skewed(1_500_000))).await;
         let Some(gateway) = world.newest_gateway() else { continue };
-        let outcome = match dice.below(10) {
-            0..=3 => take(&world, &gateway, &mut dice).await,
-            4 => delete(&world, &mut dice).await,
-            5..=7 => look(&world, &gateway, &mut dice).await,
-            _ => live_as_clone(&world, &gateway, &mut dice).await,
+        let operation = async {
+            match dice.below(10) {
+                0..=3 => take(&world, &gateway, &mut dice).await,
+                4..=5 => delete(&world, &mut dice).await,
+                _ => look(&world, &gateway, &mut dice).await,
+            }
         };
-        if let Err(error) = outcome {
+        if let Some(Err(error)) = world.env.timeout(OPERATION_TIMEOUT, operation).await {
             world.executor.note(|| format!("snapshots: {error}"));
         }
     }
 }
 
-async fn propose(world: &World, command: SnapshotCommand) -> Result<Outcome, ClusterError> {
+pub(crate) async fn propose(world: &World, command: SnapshotCommand) -> Result<Outcome, ClusterError> {
     Ok(world.meta.link().propose(Command::Snapshot(command)).await?)
 }
 
@@ -150,55 +150,11 @@ fn compare(world: &World, picture: &Picture, found: &Arc<Vec<u8>>) {
     }
 }
 
-fn same(world: &World, expected: &[u8], found: &[u8], what: &str) {
+pub(crate) fn same(world: &World, expected: &[u8], found: &[u8], what: &str) {
     if expected != found {
         let at = expected.iter().zip(found).position(|(a, b)| a != b).unwrap_or(expected.len().min(found.len()));
         world.executor.fail(format!("{what}: sector at {} has changed", at / 512 * 512));
     }
-}
-
-/// A clone is made, written to, and perhaps goes back or is flattened. It is deleted in the end, by this process or at
-/// the end of the run.
-async fn live_as_clone(world: &World, gateway: &Gateway, dice: &mut Dice) -> Result<(), ClusterError> {
-    let Some(Picture { volume, name: snapshot, image: Some(image), .. }) = world.album.any(dice) else { return Ok(()) };
-    let command = SnapshotCommand::Clone { volume, snapshot, name: name_of("clone", dice)? };
-    let Outcome::Volume(id) = propose(world, command).await? else { return Ok(()) };
-    world.executor.note(|| format!("{id} is made as a clone"));
-    let (mut image, size) = (image.to_vec(), image.len() as u64);
-    let mut attached = gateway.manager.attach(id).await?;
-    for round in 0..dice.between(1, 3) {
-        same(world, &image, &read_bytes(&attached.volume, 0, size).await?, &format!("clone {id}, round {round}"));
-        write(&attached, &mut image, dice).await?;
-        let pin = attached.pin(&gateway.env).await?;
-        let pinned = image.clone();
-        write(&attached, &mut image, dice).await?;
-        match dice.below(3) {
-            0 => {
-                let kept = attached.pin(&gateway.env).await?;
-                drop(attached);
-                gateway.manager.roll_back(id, pin, size, kept).await?;
-                world.executor.note(|| format!("{id} went back"));
-                image = pinned;
-                attached = gateway.manager.attach(id).await?;
-            }
-            1 => propose(world, SnapshotCommand::Flatten { volume: id }).await.map(drop)?,
-            _ => {}
-        }
-    }
-    same(world, &image, &read_bytes(&attached.volume, 0, size).await?, &format!("clone {id} at its end"));
-    drop(attached);
-    gateway.manager.delete(id).await
-}
-
-async fn write(attached: &Attached, image: &mut [u8], dice: &mut Dice) -> Result<(), ClusterError> {
-    for _ in 0..dice.below(20) {
-        let bytes = dice.between(1, 32).min(image.len() as u64 / STEP_BYTES) * STEP_BYTES;
-        let at = dice.below((image.len() as u64 - bytes) / STEP_BYTES + 1) * STEP_BYTES;
-        let data = vec![dice.word() as u8; bytes as usize];
-        attached.volume.write(at, Buf::copied(&data), false).await?;
-        image[at as usize..(at + bytes) as usize].copy_from_slice(&data);
-    }
-    Ok(())
 }
 
 /// Every snapshot that is left holds what it held; the run fails if not.

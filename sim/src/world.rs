@@ -144,6 +144,8 @@ pub struct Tally {
     pub faults: AtomicU64,
     /// Blocks that the last owners had copied to clean segments when their volumes were read at the end.
     pub copied: AtomicU64,
+    /// Pinned segments that were packed, by the owners that crashed and by the last ones.
+    pub packed: AtomicU64,
     /// Bytes that compression saved.
     pub saved: AtomicU64,
 }
@@ -250,8 +252,7 @@ impl World {
             executor: executor.clone(),
             meta,
             env,
-            // They take the room that a full pool must give back.
-            has_snapshots: options.has_snapshots() && shape.room.is_none() && !beyond,
+            has_snapshots: options.has_snapshots() && !beyond,
             has_helpers,
             shape,
             volumes,
@@ -647,8 +648,15 @@ impl World {
         Arc::new(Gateway::new(owner, env, buffers, manager))
     }
 
+    /// Adds the segments that a gateway has packed to the tally, before it ends.
+    pub fn count_packed(&self, gateway: &Gateway) {
+        let packed = gateway.manager.statuses().values().map(|status| status.counters.packed_segments).sum();
+        self.tally.packed.fetch_add(packed, Ordering::Relaxed);
+    }
+
     /// Ends a gateway's process.
     pub fn stop_gateway(&self, gateway: &Gateway) {
+        self.count_packed(gateway);
         lock(&self.gateways).retain(|other| other.owner != gateway.owner);
         self.executor.kill(gateway.owner);
         gateway.forget();

@@ -50,11 +50,11 @@ fn volumes_change_their_pool_whatever_happens() {
 
 #[test]
 fn snapshots_and_clones_hold_whatever_happens() {
-    for seed in 300..302 {
-        if let Err(failure) = simulate(seed, Options { snapshots: true, ..SMALL }) {
-            panic!("{failure}\nagain: cargo xtask sim --snapshots --seed {seed:#x} --faults 4 --trace");
-        }
-    }
+    let run = |seed| match simulate(seed, Options { snapshots: true, ..SMALL }) {
+        Ok(report) => report.packed,
+        Err(failure) => panic!("{failure}\nagain: cargo xtask sim --snapshots --seed {seed:#x} --faults 4 --trace"),
+    };
+    assert!((300..302).map(run).sum::<u64>() > 0, "no pinned segment was packed");
 }
 
 #[test]

@@ -7,6 +7,7 @@ pub mod homes;
 pub mod idle;
 pub mod metadata;
 pub mod redundancy;
+pub mod settled;
 pub mod space;
 
 use crate::world::World;

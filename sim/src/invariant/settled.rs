@@ -1,0 +1,55 @@
+//! RFC 0046: a quiet volume stores little more than the distinct blocks that it and its pins need. They are counted here from the
+//! indexes, without the engine's own figures.
+
+use super::Broken;
+use crate::world::World;
+use lsm_block::VolumeConfig;
+use lsm_block::index::{Found, Index, IndexError, SegmentKind};
+use raft_meta::{Consensus, Volume};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use xsan_types::{BLOCK_BYTES, BlockRange};
+
+/// The data segments of each volume take at most 1.3 times the needed blocks, plus what is not worth a pass of the cleaner.
+///
+/// # Errors
+/// Which volume takes more.
+pub async fn holds(world: &World) -> Result<(), Broken> {
+    let view = world.meta.link().view();
+    for volume in &world.volumes {
+        let (Some(gateway), Some(engine), Some(record)) =
+            (world.newest_gateway(), world.engine(volume), view.volume(volume.id))
+        else {
+            return Err(format!("{} is not served", volume.name));
+        };
+        let config = gateway.manager.config_of(record).map_err(|error| error.to_string())?;
+        // A volume is never larger than it was at first.
+        let needed = needed_bytes(&config, record, volume.shape.bytes)
+            .await
+            .map_err(|error| format!("{}: {error}", volume.name))?;
+        let segments = engine.index().segments();
+        let data = segments.iter().filter(|segment| segment.kind == SegmentKind::Data && !segment.is_cold);
+        let stored: u64 = data.map(|segment| segment.sealed.bytes).sum();
+        let pins = record.register().pins.len();
+        let seen = format!("{} stores {stored} bytes, and needs {needed} with {pins} pins", volume.name);
+        world.executor.note(|| seen.clone());
+        if stored > needed / 10 * 13 + 2 * world.shape.tuning.clean_gain_bytes {
+            return Err(seen);
+        }
+    }
+    Ok(())
+}
+
+async fn needed_bytes(config: &VolumeConfig, volume: &Volume, size: u64) -> Result<u64, IndexError> {
+    let (register, mut places) = (volume.register(), BTreeSet::new());
+    for &checkpoint in register.pins.iter().chain(&register.checkpoint) {
+        let index = Index::open(volume.id, Arc::clone(&config.store), Arc::clone(&config.cache), checkpoint).await?;
+        let mut found = Vec::new();
+        index.lookup(BlockRange::between(0, size / BLOCK_BYTES), &mut found).await?;
+        places.extend(found.into_iter().filter_map(|found| match found {
+            Found::Data { place, .. } => Some(place),
+            Found::Hole => None,
+        }));
+    }
+    Ok(places.len() as u64 * BLOCK_BYTES)
+}
