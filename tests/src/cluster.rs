@@ -226,6 +226,11 @@ impl Cluster {
         self.before = std::env::var_os("XSAN_BIN_BEFORE").map(PathBuf::from);
     }
 
+    /// From the next start on, `xsan dev` is the program under test.
+    pub fn upgrade(&mut self) {
+        self.before = None;
+    }
+
     /// The program that its processes run, without arguments.
     #[must_use]
     pub fn program_command(&self) -> Command {

@@ -52,6 +52,7 @@ mod room;
 mod s3;
 mod salvage;
 mod silent_loss;
+mod snapshot_space;
 mod snapshots;
 mod space;
 mod standby;
