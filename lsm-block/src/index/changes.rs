@@ -1,17 +1,21 @@
 //! What differs between two checkpoints of a volume, without reading what they share.
 //!
-//! A leaf that did not change is the same page of both. So only inner pages are read where nothing differs. Equal
-//! versions of a block are equal bytes (P1).
+//! A leaf that did not change is the same page in both. Only a block with an entry in another leaf can differ, so only those
+//! leaves are read, and only those blocks are looked up. Equal versions of a block are equal bytes (P1).
 
 use super::entry::{Found, IndexError, LBA_MAX};
-use super::format::{PageRef, Tree};
+use super::format::{LBA, PageRef, Tree, ZEROES};
 use super::pages::{Held, Pages, Roots};
 use super::{Index, checkpoint};
+use std::ops::Range;
 use std::sync::Arc;
+use xsan_env::yield_now;
 use xsan_types::BlockRange;
 
 /// Blocks that are looked up at once where something may differ.
 const BLOCKS_AT_ONCE: u64 = 4096;
+/// Cached pages never suspend the comparison, so it yields to other tasks this often.
+const STEPS_PER_YIELD: u64 = 64;
 
 /// A run of blocks that differ, or do not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +35,7 @@ struct Differences {
 impl Differences {
     fn add(&mut self, blocks: u64, is_changed: bool) {
         match self.runs.last_mut() {
+            _ if blocks == 0 => {}
             Some(last) if last.is_changed == is_changed => last.blocks += blocks,
             _ => self.runs.push(ChangedRun { blocks, is_changed }),
         }
@@ -62,24 +67,69 @@ impl Index {
             differences.add(end - at, false);
             at = end;
         }
+        let mut steps = 0u64;
         while at < end && !differences.is_full() {
-            let ((leaves, until), (leaves_before, until_before)) = (now.leaves(at).await?, then.leaves(at).await?);
-            let until = until.min(until_before).min(end);
-            if leaves == leaves_before {
+            steps += 1;
+            if steps.is_multiple_of(STEPS_PER_YIELD) {
+                yield_now().await;
+            }
+            let (candidates, until) = candidates(&now, &then, at..end).await?;
+            let Some(Range { start, end: until }) = candidates else {
                 differences.add(until - at, false);
                 at = until;
                 continue;
-            }
-            let until = until.min(at + BLOCKS_AT_ONCE);
-            let (blocks, blocks_before) = (now.blocks(at, until).await?, then.blocks(at, until).await?);
+            };
+            differences.add(start - at, false);
+            let (blocks, blocks_before) = (now.blocks(start, until).await?, then.blocks(start, until).await?);
             for (block, block_before) in blocks.iter().zip(&blocks_before) {
                 differences.add(1, version_of(block) != version_of(block_before));
             }
             at = until;
+            // One entry can zero any number of blocks, so holes on both sides are skipped.
+            if until - start == BLOCKS_AT_ONCE && blocks.iter().chain(&blocks_before).all(|one| *one == Found::Hole) {
+                let last = until - 1;
+                let holes =
+                    self.leading_holes(last..end).await?.min(before.leading_holes(last..end).await?).saturating_sub(1);
+                differences.add(holes, false);
+                at += holes;
+            }
         }
         differences.runs.truncate(runs_max);
         Ok(differences.runs)
     }
+
+    /// The number of holes at the start of a range.
+    async fn leading_holes(&self, range: Range<u64>) -> Result<u64, IndexError> {
+        let runs = self.status(BlockRange::between(range.start, range.end), 1).await?;
+        Ok(runs.first().filter(|run| run.hole).map_or(0, |run| run.blocks))
+    }
+}
+
+/// The first blocks that may differ, among those that the same leaves cover as the start of `range`; and where those end.
+async fn candidates(now: &Side, then: &Side, range: Range<u64>) -> Result<(Option<Range<u64>>, u64), IndexError> {
+    let ((leaves, until), (leaves_before, until_before)) =
+        (now.leaves(range.start).await?, then.leaves(range.start).await?);
+    let until = until.min(until_before).min(range.end);
+    let is_in = |leaf: &Leaf, others: &[Leaf]| others.iter().any(|other| other.page == leaf.page);
+    let shared = leaves.iter().filter(|leaf| is_in(leaf, &leaves_before)).map(|leaf| leaf.page);
+    // The order of the shared leaves decides which entry counts.
+    let is_same_order = shared.eq(leaves_before.iter().filter(|leaf| is_in(leaf, &leaves)).map(|leaf| leaf.page));
+    let mut first: Option<Range<u64>> = None;
+    for (side, own, others) in [(now, &leaves, &leaves_before), (then, &leaves_before, &leaves)] {
+        for leaf in own {
+            if !(is_same_order && is_in(leaf, others)) {
+                let entries = side.entries(&leaf.tree, range.start..until).await?;
+                first = first.into_iter().chain(entries).min_by_key(|blocks| blocks.start);
+            }
+        }
+    }
+    Ok((first, until))
+}
+
+/// A leaf, and the tree that it was found in.
+struct Leaf {
+    tree: Tree,
+    page: PageRef,
 }
 
 fn version_of(found: &Found) -> Option<xsan_types::Version> {
@@ -101,7 +151,7 @@ impl Side {
     }
 
     /// The leaves that may say something of a block, newest first, and the first block for which they are others.
-    async fn leaves(&self, lba: u64) -> Result<(Vec<PageRef>, u64), IndexError> {
+    async fn leaves(&self, lba: u64) -> Result<(Vec<Leaf>, u64), IndexError> {
         let (mut leaves, mut until) = (Vec::new(), LBA_MAX);
         let covers = |tree: &&Tree| lba < tree.end;
         for tree in self.roots.root.trees.iter().filter(covers) {
@@ -110,16 +160,34 @@ impl Side {
                 continue;
             }
             let mut held = Held::new();
-            let (leaf, end) = loop {
+            let (page, end) = loop {
                 match self.pages.leaf_of(tree, lba, &held)? {
                     Ok(found) => break found,
                     Err(missing) => self.pages.fetch(&self.roots, missing, LBA_MAX, &mut held).await?,
                 }
             };
             until = until.min(end).min(tree.end);
-            leaves.push(leaf);
+            leaves.push(Leaf { tree: *tree, page });
         }
         Ok((leaves, until))
+    }
+
+    /// The blocks from the first to the last entry of a leaf in `range`, which that leaf covers; at most [`BLOCKS_AT_ONCE`].
+    async fn entries(&self, tree: &Tree, range: Range<u64>) -> Result<Option<Range<u64>>, IndexError> {
+        let mut held = Held::new();
+        let page = loop {
+            match self.pages.leaf(tree, range.start, &held)? {
+                Ok((page, _)) => break page,
+                Err(missing) => self.pages.fetch(&self.roots, missing, range.end, &mut held).await?,
+            }
+        };
+        let end_of = |row| page.value(LBA, row).saturating_add(page.value(ZEROES, row).max(1));
+        let first = (page.last_at_most(range.start).unwrap_or(0)..page.rows()).find(|&row| end_of(row) > range.start);
+        let start = first.map(|row| page.value(LBA, row).max(range.start)).filter(|&start| start < range.end);
+        Ok(start.map(|start| {
+            let limit = range.end.min(start + BLOCKS_AT_ONCE);
+            start..page.last_at_most(limit - 1).map_or(limit, end_of).clamp(start + 1, limit)
+        }))
     }
 
     async fn blocks(&self, start: u64, end: u64) -> Result<Vec<Found>, IndexError> {

@@ -94,6 +94,37 @@ fn an_open_reads_the_root_and_the_live_list_and_a_look_up_one_path() {
 }
 
 #[test]
+fn comparing_snapshots_costs_what_changed() {
+    const FAR: u64 = 1 << 47;
+    let mut costs = Costs::new();
+    // Changes become runs above the base, as they do in a large volume.
+    let policy = crate::index::checkpoint::Policy { rewrite_bytes_free: 0, ..Default::default() };
+    costs.index = costs.index.with_policy(policy);
+    // Unlike `checkpoint`, this deletes nothing, so earlier roots stay readable.
+    let snapshot = |costs: &mut Costs| {
+        let border = costs.next_number;
+        costs.index.freeze();
+        let mut names = || {
+            costs.next_number += 1;
+            name(costs.next_number - 1)
+        };
+        let root = now(costs.index.build_checkpoint(border, Upkeep::Later, &mut names)).unwrap();
+        costs.index.install();
+        now(Index::open(VOLUME, Arc::new(costs.store.clone()), Arc::default(), root)).unwrap()
+    };
+    costs.write((0..BLOCKS).chain([FAR]));
+    let before = snapshot(&mut costs);
+    costs.write([7, FAR + 1].into_iter());
+    costs.zero(BlockRange::between(BLOCKS - 1, FAR - 1));
+    let after = snapshot(&mut costs);
+    let calls = costs.store.calls();
+    let runs = now(after.changes(&before, BlockRange::between(0, 2 * FAR), 100)).unwrap();
+    let (runs, calls): (Vec<u64>, _) = (runs.iter().map(|run| run.blocks).collect(), costs.store.calls() - calls);
+    assert_eq!(runs, [7, 1, BLOCKS - 9, 1, FAR + 1 - BLOCKS, 1, FAR - 2]);
+    assert!(calls <= 20, "{calls} pages were read for three changes");
+}
+
+#[test]
 fn a_checkpoint_writes_what_changed_and_not_what_the_volume_holds() {
     let mut costs = Costs::new();
     costs.write(0..BLOCKS);
