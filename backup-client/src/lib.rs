@@ -6,7 +6,9 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses this host's files and processes")]
 
 mod create;
-mod leftovers;
+mod definition;
+pub mod freeze;
+mod guest;
 mod lock;
 mod maps;
 mod observer;
@@ -19,6 +21,8 @@ mod store;
 mod transfer;
 
 pub use create::{CreateOptions, create};
+pub use definition::adapt_definition;
+pub use guest::{Freeze, GuestOptions, back_up_guest};
 pub use observer::Observer;
 pub use prune::{Filter, Prune, PruneOptions, Retain};
 pub use restore::Restore;

@@ -1,8 +1,8 @@
 //! Decides which backups a retention rule deletes, and deletes them.
 
-use crate::{Catalog, Error, Store, leftovers};
+use crate::{Catalog, Error, Store};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Place, Pruned};
+use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Pruned};
 
 /// A retention rule. It receives the times and IDs of a series of backups, and returns those to keep.
 pub type Retain<'a> = &'a (dyn Fn(Vec<(u64, BackupId)>) -> BTreeSet<BackupId> + Sync);
@@ -67,12 +67,7 @@ impl Prune {
         let mut pruned = store.repository.prune(&self.backups, GIVEN_UP_AFTER).await?;
         // Last, so that a prune that is refused leaves the guests' backups complete.
         store.repository.remove_guests(&self.guests).await?;
-        if let Place::Directory(path) = store.place.clone() {
-            // A mount that hangs must not occupy one of the runtime's blocking threads.
-            let (sender, freed) = tokio::sync::oneshot::channel();
-            drop(std::thread::Builder::new().spawn(move || sender.send(leftovers::remove(&path))));
-            pruned.bytes += freed.await.unwrap_or(0);
-        }
+        pruned.bytes += store.repository.remove_unfinished().await?;
         Ok(pruned)
     }
 }

@@ -117,6 +117,19 @@ impl Repository {
         Ok(pruned)
     }
 
+    /// Removes the temporary files that killed writes have left in a directory, and returns their size.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn remove_unfinished(&self) -> Result<u64, Error> {
+        let mut bytes = 0;
+        for prefix in [name::PACKS, name::INDEX, name::DRAFTS, name::BACKUPS, name::PRUNES, name::DAMAGED, name::GUESTS]
+        {
+            bytes += self.objects.remove_unfinished(prefix.into()).await?;
+        }
+        Ok(bytes)
+    }
+
     /// Does `work` and renews the mark meanwhile; answers when it last began to.
     async fn while_marked<T>(&self, mark: &str, mut marked_at: Moment, work: impl Future<Output = T>) -> (T, Moment) {
         let mut work = pin!(work);

@@ -22,6 +22,8 @@ pub enum Fault {
     Full,
     /// It is refused.
     Forbidden,
+    /// The packs of backups are in an archive storage class.
+    Archived,
     /// The server has too much to do.
     Throttled,
     /// The connection ends in the middle of the answer.
@@ -106,6 +108,11 @@ impl Plan {
     fn meet(&mut self, request: &Request) -> Option<Fault> {
         let can_hit = match self.fault? {
             Fault::Full => request.line.starts_with("PUT"),
+            Fault::Archived => {
+                request.line.starts_with("GET")
+                    && request.line.contains("/packs/")
+                    && !request.line.contains("list-type=")
+            }
             Fault::Lying => request.line.starts_with("GET") && !request.line.contains("list-type="),
             _ => true,
         };
@@ -124,6 +131,7 @@ fn serve(mut client: TcpStream, server: &Path, plan: &Mutex<Plan>) -> io::Result
         Some(Fault::Silent) => io::copy(&mut client, &mut io::sink()).map(drop),
         Some(Fault::Full) => refuse(&mut client, "507 Insufficient Storage", "StorageFull"),
         Some(Fault::Forbidden) => refuse(&mut client, "403 Forbidden", "AccessDenied"),
+        Some(Fault::Archived) => refuse(&mut client, "403 Forbidden", "InvalidObjectState"),
         Some(Fault::Throttled) => refuse(&mut client, "503 Service Unavailable", "SlowDown"),
         None => client.write_all(&ask(server, &request)?),
         Some(Fault::Cut) => {

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use xsan_backup::{Objects, Repository, UserKey};
+use xsan_backup::{BackupId, Consistency, Fault, GuestBackup, GuestDisk, Objects, Repository, UserKey};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, OsRuntime, Runtime, TaskHandle};
 
@@ -107,13 +107,18 @@ async fn from_file(mut file: &[u8]) -> Arc<dyn Objects> {
     objects
 }
 
-async fn golden(file: &str, user: Option<UserKey>) {
+/// The content of a golden file. `now` is what this release writes.
+fn stored(file: &str, now: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
-    let now = to_file(&write(user.clone()).await).await;
     if std::env::var_os("XSAN_GOLDEN").is_some_and(|wish| wish == "write") {
-        std::fs::write(&path, &now).unwrap();
+        std::fs::write(&path, now).unwrap();
     }
-    let bytes = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+async fn golden(file: &str, user: Option<UserKey>) {
+    let now = to_file(&write(user.clone()).await).await;
+    let bytes = stored(file, &now);
     let objects = from_file(&bytes).await;
     let repository = Repository::open(repeated(), objects.clone(), user).await.unwrap();
     let backups = repository.list().await.unwrap().backups;
@@ -137,4 +142,38 @@ async fn a_repository_of_version_1_is_read_and_still_written_alike() {
 #[tokio::test]
 async fn an_encrypted_repository_of_version_1_is_read_and_still_written_alike() {
     golden("repository-v1-encrypted.bin", UserKey::new(b"a key")).await;
+}
+
+#[tokio::test]
+async fn a_guest_record_and_a_label_of_version_1_are_read_and_still_written_alike() {
+    let (objects, user) = (memory(), UserKey::new(b"a key"));
+    let repository = Repository::create(repeated(), objects.clone(), user.clone()).await.unwrap().with_label("nightly");
+    let backup = back_up(&repository, &Volume(vec![1]), 0, None).await.unwrap().backup;
+    let guest = GuestBackup {
+        id: BackupId(0xfeed),
+        cluster: backup.cluster,
+        made_at: backup.made_at,
+        consistency: Consistency::Frozen,
+        name: "web1".into(),
+        definition: "<domain><name>web1</name></domain>".into(),
+        disks: vec![GuestDisk { target: "vda".into(), volume: "vm1".into(), backup: backup.id }],
+        skipped: vec!["vdb".into()],
+    };
+    repository.add_guest(&guest).await.unwrap();
+    let now = to_file(&objects).await;
+    let bytes = stored("guest-v1.bin", &now);
+    assert!(bytes == now, "the layout of version 1 has changed: make it version 2");
+    assert!(!bytes.windows(8).any(|window| window == b"<domain>"), "the definition is encrypted");
+
+    let objects = from_file(&bytes).await;
+    let repository = Repository::open(repeated(), objects.clone(), user).await.unwrap();
+    repository.prune(&[], Duration::ZERO).await.unwrap();
+    assert_eq!(repository.list().await.unwrap().backups[0].label.as_deref(), Some("nightly"));
+    assert_eq!(repository.guests().await.unwrap().backups, std::slice::from_ref(&guest));
+
+    let name = format!("guests/{}", guest.id);
+    let mut record = objects.get(name.clone(), None, u64::MAX).await.unwrap().unwrap();
+    record[40] ^= 1;
+    objects.put(name, record).await.unwrap();
+    assert_eq!(repository.guests().await.unwrap().damaged, [(guest.id, Fault::Content)]);
 }

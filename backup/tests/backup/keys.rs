@@ -25,6 +25,15 @@ async fn a_wrong_key_is_told_at_once() {
 }
 
 #[tokio::test]
+async fn a_passphrase_opens_its_repository_however_an_editor_has_saved_it() {
+    let objects = memory();
+    let utf16: Vec<u8> = "\u{feff}secret\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    Repository::create(env(), objects.clone(), UserKey::new(&utf16)).await.unwrap();
+    open(&objects, UserKey::new(&utf16)).await.unwrap();
+    open(&objects, key("secret\n")).await.unwrap();
+}
+
+#[tokio::test]
 async fn who_has_a_key_never_sends_anything_in_the_clear() {
     let objects = memory();
     Repository::create(env(), objects.clone(), None).await.unwrap();

@@ -201,7 +201,7 @@ impl Objects for Hesitant {
 /// Names of all objects, without the head.
 pub async fn names(objects: &Arc<dyn Objects>) -> Vec<String> {
     let mut names = Vec::new();
-    for prefix in ["backups/", "drafts/", "packs/", "index/", "prunes/", "damaged/"] {
+    for prefix in ["backups/", "drafts/", "packs/", "index/", "prunes/", "damaged/", "guests/"] {
         names.extend(objects.list(prefix.into()).await.unwrap().into_iter().map(|object| object.name));
     }
     names.sort();

@@ -67,6 +67,8 @@ pub(super) enum VirtCommand {
         #[arg(long)]
         virtio: bool,
     },
+    #[command(flatten)]
+    Backup(super::backup::GuestCommand),
     /// Check that libvirt and QEMU on this host can use volumes.
     Check,
     /// Resume guests that were paused because a volume was unavailable.
@@ -141,6 +143,7 @@ pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, o
             let xml = disk::element(&client?, &volume, &target, virtio).await?;
             output::done(output, &json!({ "xml": xml }), xml.trim_end());
         }
+        VirtCommand::Backup(command) => super::backup::run_guest(client, command, output).await?,
         VirtCommand::Check => {
             let found = check::all(&client?).await?;
             output::show(output, &found, || found.iter().for_each(print_finding));

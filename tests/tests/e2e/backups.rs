@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use xsan_tests::cluster::program;
+use xsan_tests::cluster::{outcome, program};
 use xsan_tests::{Cluster, Random, eventually};
 
 const MIB: usize = 1 << 20;
@@ -214,4 +214,57 @@ async fn what_cannot_fit_is_not_restored_and_nobody_else_reads_a_backup() {
     assert!(refused.code == NO_SPACE && refused.stderr.contains("of free space"), "{refused:?}");
     assert_eq!(cluster.run(&["volume", "stat", "vm2"]).code, NOT_FOUND, "it is removed again");
     assert!(free() + (8 << 20) > before, "nothing was written");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_named_snapshot_of_several_volumes_is_backed_up_incrementally_and_is_kept() {
+    let cluster = Cluster::started();
+    let (place, data) = (place(&cluster), noise(4 * MIB));
+    for volume in ["vm1", "data1"] {
+        cluster.create_volume(volume, "8MiB");
+        cluster.guest(volume).await.write(0, &data, 0).await.expect("a write");
+    }
+    let create = |what: &str| cluster.ok(&["backup", "create", what, "--with", "data1", "--to", &place]);
+    cluster.ok(&["snapshot", "create", "vm1", "--with", "data1", "--name", "frozen"]);
+    cluster.guest("data1").await.write(0, &[2; 4096], 0).await.expect("a write");
+    let newer = create("vm1");
+    assert_eq!(newer["made_at_millis"], newer["with"][0]["made_at_millis"], "one instant");
+
+    let frozen = create("vm1@frozen");
+    let of_data = &frozen["with"][0];
+    assert!(of_data["sent_bytes"].as_u64() < Some(64 << 10), "its base is the newer backup: {frozen}");
+    cluster.ok(&["backup", "restore", of_data["id"].as_str().expect("an ID"), "again", "--from", &place]);
+    assert!(content(&cluster, "again", 4 * MIB).await[..4 * MIB] == data);
+    assert_eq!(create("vm1@frozen"), frozen, "a second run returns the same backups");
+    create("vm1");
+    let snapshots = cluster.ok(&["snapshot", "list", "data1"]);
+    assert!(snapshots[0]["name"] == "frozen" && snapshots[2].is_null(), "the user's and one base: {snapshots}");
+    assert_eq!(cluster.run(&["backup", "create", "vm1@other", "--to", &place]).code, NOT_FOUND);
+
+    cluster.ok(&["volume", "rename", "vm1", "old"]);
+    cluster.create_volume("vm1", "8MiB");
+    create("vm1");
+    let mut list = Command::new(program());
+    let table = outcome(list.args(["backup", "list", &place])).stdout;
+    assert!(table.to_lowercase().contains("volume id"), "two volumes had the name vm1: {table}");
+}
+
+/// A backup whose cost followed the size would take days.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_cost_of_a_backup_does_not_depend_on_the_size_of_a_thin_volume() {
+    const SIZE: u64 = 1 << 60;
+    let cluster = Cluster::started();
+    cluster.create_volume("vm1", &SIZE.to_string());
+    let (place, mut guest) = (place(&cluster), cluster.guest("vm1").await);
+    let offsets = [0, SIZE - 4096, SIZE / 2];
+    for offset in offsets {
+        guest.write(offset, &[9; 4096], 0).await.expect("a write");
+        cluster.ok(&["backup", "create", "vm1", "--to", &place]);
+    }
+    cluster.ok(&["backup", "verify", &place, "--full"]);
+    cluster.ok(&["backup", "restore", "vm1", "vm2", "--from", &place]);
+    let mut restored = cluster.guest("vm2").await;
+    for offset in offsets {
+        assert!(restored.read(offset, 4096).await.expect("a read") == [9; 4096]);
+    }
 }

@@ -24,6 +24,7 @@ mod devices;
 mod disks;
 mod file_systems;
 mod full;
+mod guest_backups;
 mod health;
 mod homes;
 mod hosts;

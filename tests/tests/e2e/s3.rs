@@ -137,12 +137,27 @@ async fn a_second_backup_of_a_volume_to_the_same_place_is_refused_until_the_firs
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archived_packs_do_not_pass_verification() {
+    let Some(server) = S3Server::start() else { return };
+    let cluster = Cluster::started();
+    let case = Case::new(&cluster, &server, "vm1", MIB).await;
+    let verify = ["backup", "verify", &case.place];
+    case.proxy.fail(Fault::Archived, 0..u64::MAX);
+    let found = case.run(&verify);
+    assert_eq!((found.code, found.json()["archived_objects"].as_u64()), (3, Some(2)), "{found:?}");
+    let refused = case.run(&["backup", "restore", "vm1", "again", "--from", &case.place]);
+    assert!(refused.stderr.contains("from the archive"), "{refused:?}");
+    case.proxy.fail(Fault::Archived, 0..0);
+    assert_eq!(case.run(&verify).code, 0, "they were retrieved");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_that_is_refused_half_way_leaves_no_volume() {
     let Some(server) = S3Server::start() else { return };
     let cluster = Cluster::started();
     let case = Case::new(&cluster, &server, "vm1", MIB).await;
     // The list and both backups are read, then the volume is made.
-    case.proxy.fail(Fault::Forbidden, 4..u64::MAX);
+    case.proxy.fail(Fault::Forbidden, 6..u64::MAX);
     let refused = case.run(&["backup", "restore", "vm1", "again", "--from", &case.place]);
     assert!(refused.code == INVALID && refused.stderr.contains("AccessDenied"), "{refused:?}");
     let volumes = cluster.ok(&["volume", "list"]);

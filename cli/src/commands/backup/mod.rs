@@ -3,11 +3,14 @@
 //! The work is done by `xsan_backup_client`.
 
 mod create;
+mod guest;
 mod list;
 mod place;
 mod prune;
 mod restore;
 mod verify;
+
+pub(super) use guest::{GuestCommand, run_guest};
 
 use super::image::Progress;
 use super::{Failure, Output, output};
@@ -37,6 +40,11 @@ For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, or use an A
   xsan backup restore vm1 vm1-again --from /mnt/nas/xsan          # the newest backup of vm1
   xsan backup restore 3f9c2a10 vm1-monday --from /mnt/nas/xsan    # the backup with this ID")]
     Restore(restore::RestoreArgs),
+    /// Print the libvirt definition in the backup of a guest, as it was stored.
+    ///
+    /// `xsan virt restore` restores the disks too, and adapts the definition to them.
+    #[command(after_help = "Example: xsan backup definition web1 --from /mnt/nas/xsan > web1.xml")]
+    Definition(guest::DefinitionArgs),
     /// Delete old backups and the data that no remaining backup needs.
     ///
     /// Without backup IDs, `--keep`, `--daily` or `--weekly`, all backups are kept and only unreferenced data is deleted.
@@ -59,6 +67,7 @@ pub(super) async fn run(
         BackupCommand::List(args) => list::list(args, output).await,
         BackupCommand::Verify(args) => verify::verify(args, output).await,
         BackupCommand::Restore(args) => restore::restore(&client?, args, output).await,
+        BackupCommand::Definition(args) => guest::definition(args, output).await,
         BackupCommand::Prune(args) => prune::prune(args, output).await,
     }
 }

@@ -1,0 +1,183 @@
+//! Freezes a guest's file systems, and thaws them whatever happens to the backup.
+//!
+//! A separate process, the *holder*, does both. It thaws when its standard input closes, which also happens when the backup is
+//! killed, and after a time limit, in case the backup is stopped. If the holder itself dies, the backup thaws the guest.
+
+use crate::{Error, error};
+use serde::{Deserialize, Serialize};
+use std::io::{self, Write};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+use xsan_env::{Env, quote};
+use xsan_types::ErrorKind::{Internal, Unavailable};
+use xsan_virt::libvirt::{Libvirt, connect};
+
+/// How long the snapshots may take while the guest is frozen.
+pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The holder thaws the guest after this time, even if the backup has not asked it to.
+const FROZEN_MAX: Duration = Duration::from_secs(35);
+/// How long the backup waits for a report. A freeze first writes all of the guest's dirty pages.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(180);
+/// A thaw is retried for two minutes, which covers a restart of libvirt.
+const THAW_ATTEMPTS: u32 = 60;
+const THAW_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A line of the holder's output.
+#[derive(Debug, Serialize, Deserialize)]
+enum Report {
+    Frozen,
+    /// Nothing was frozen, for this reason. The holder exits.
+    NotFrozen(String),
+    /// The guest runs again. `held`: it stayed frozen until the backup asked for the thaw.
+    Thawed {
+        held: bool,
+    },
+    ThawFailed(String),
+}
+
+/// The holder: freezes a guest until standard input closes or `stop` completes, and reports on standard output.
+pub async fn hold(env: &Env, domain: &str, stop: impl Future<Output = ()>) {
+    let report = |report: Report| {
+        // The backup may be gone, and the guest must be thawed anyway.
+        let _ = writeln!(io::stdout(), "{}", serde_json::to_string(&report).unwrap_or_default());
+    };
+    let failure = match async { connect().await?.freeze(domain).await }.await {
+        Ok(0) => return report(Report::NotFrozen("its guest agent found no file system to freeze".into())),
+        Ok(_) => None,
+        Err(cause) => match refusal(&cause.to_string(), domain) {
+            Some(reason) => return report(Report::NotFrozen(reason)),
+            // Some file systems may be frozen.
+            None => Some(cause),
+        },
+    };
+    let is_requested = failure.is_none() && {
+        report(Report::Frozen);
+        let (sender, closed) = tokio::sync::oneshot::channel();
+        // Not on the runtime's threads: the process must be able to exit while this read blocks.
+        drop(std::thread::Builder::new().spawn(move || sender.send(io::copy(&mut io::stdin(), &mut io::sink()))));
+        tokio::select! {
+            biased;
+            () = stop => false,
+            () = env.sleep(FROZEN_MAX) => false,
+            closed = closed => closed.is_ok(),
+        }
+    };
+    report(match (thaw(env, domain).await, failure) {
+        (Err(cause), _) => Report::ThawFailed(cause.to_string()),
+        (Ok(_), Some(cause)) => Report::NotFrozen(format!("the freeze failed ({cause})")),
+        // Windows thaws by itself after ten seconds.
+        (Ok(thawed), None) => Report::Thawed { held: is_requested && thawed > 0 },
+    });
+}
+
+/// The reason, if libvirt's error shows that no freeze has started. The guest must not be thawed then: another program may
+/// have frozen it.
+fn refusal(message: &str, domain: &str) -> Option<String> {
+    let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
+    if has(&["agent is not configured"]) {
+        Some("it has no guest agent; add the channel org.qemu.guest_agent.0 to its definition, and install qemu-guest-agent in it".into())
+    } else if has(&["agent is not connected"]) {
+        Some("its guest agent is not running; install and start qemu-guest-agent in it".into())
+    } else if has(&["has been disabled", "frozen state", "is not allowed"]) {
+        let thaw = format!("virsh domfsthaw {}", quote::shell(domain));
+        Some(format!(
+            "it is already frozen, or its agent forbids freezing; if no other backup is running, run `{thaw}`"
+        ))
+    } else {
+        None
+    }
+}
+
+/// Returns the number of file systems that were still frozen.
+async fn thaw(env: &Env, domain: &str) -> Result<u32, Error> {
+    let mut attempts = 1;
+    loop {
+        match async { connect().await?.thaw(domain).await }.await {
+            // A guest that has stopped is not frozen.
+            Err(cause)
+                if ["domain is not running", "failed to get domain", "Domain not found"]
+                    .iter()
+                    .any(|text| cause.to_string().contains(text)) =>
+            {
+                return Ok(0);
+            }
+            Err(_) if attempts < THAW_ATTEMPTS => attempts += 1,
+            result => return result,
+        }
+        env.sleep(THAW_INTERVAL).await;
+    }
+}
+
+/// The backup's side of the holder. Dropping it thaws the guest too, but does not wait for that.
+pub struct Freezer {
+    env: Env,
+    domain: String,
+    command: Command,
+    holder: Option<(Child, Lines<BufReader<ChildStdout>>)>,
+}
+
+impl Freezer {
+    /// `command` starts a process that calls [`hold`] for `domain`.
+    #[must_use]
+    pub fn new(env: Env, domain: &str, command: std::process::Command) -> Self {
+        let mut command = Command::from(command);
+        // In its own process group, it and its `virsh` receive no signals from the terminal.
+        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        Self { env, domain: domain.to_owned(), command, holder: None }
+    }
+
+    /// Freezes the guest. Returns the reason if that is impossible. Call [`Self::thaw`] in every case.
+    pub(crate) async fn freeze(&mut self) -> Result<Option<String>, Error> {
+        let failed = |cause| error(Internal, format!("cannot start the process that freezes the guest: {cause}"), "");
+        let mut child = self.command.spawn().map_err(failed)?;
+        let stdout = child.stdout.take().ok_or_else(|| failed(io::ErrorKind::BrokenPipe.into()))?;
+        self.holder = Some((child, BufReader::new(stdout).lines()));
+        match self.next_report().await? {
+            Some(Report::Frozen) => Ok(None),
+            Some(Report::NotFrozen(reason)) => Ok(Some(reason)),
+            _ => Err(error(Unavailable, "the process that freezes the guest has died", "run the command again")),
+        }
+    }
+
+    /// Thaws the guest if it may be frozen, and waits for that. Returns whether it was frozen until now.
+    pub async fn thaw(&mut self) -> Result<bool, Error> {
+        while let Some((child, _)) = &mut self.holder {
+            drop(child.stdin.take());
+            match self.next_report().await? {
+                Some(Report::Thawed { held }) => return Ok(held),
+                Some(_) => {}
+                None => {
+                    let thawed = self.env.timeout(REPORT_TIMEOUT, thaw(&self.env, &self.domain)).await;
+                    self.holder = None;
+                    let thawed = thawed.ok_or_else(|| self.still_frozen("its guest agent does not respond"))?;
+                    return thawed.map(|count| count > 0).map_err(|cause| self.still_frozen(&cause.to_string()));
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// `None`: the holder has died. After its last report, or a timeout, it is forgotten and continues on its own.
+    async fn next_report(&mut self) -> Result<Option<Report>, Error> {
+        let Some((_, lines)) = &mut self.holder else { return Ok(None) };
+        let line = self.env.timeout(REPORT_TIMEOUT, lines.next_line()).await;
+        let report = match line {
+            Some(line) => line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok()),
+            None => Some(Report::ThawFailed("its guest agent does not respond".into())),
+        };
+        if !matches!(report, None | Some(Report::Frozen)) {
+            self.holder = None;
+        }
+        match report {
+            Some(Report::ThawFailed(cause)) => Err(self.still_frozen(&cause)),
+            report => Ok(report),
+        }
+    }
+
+    fn still_frozen(&self, cause: &str) -> Error {
+        let next = format!("thaw it with `virsh domfsthaw {}`", quote::shell(&self.domain));
+        error(Unavailable, format!("guest {} may still be frozen: {cause}", self.domain), &next)
+    }
+}

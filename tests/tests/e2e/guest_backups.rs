@@ -1,0 +1,148 @@
+//! `xsan virt backup` and `xsan virt restore`. A script replaces `virsh`; it has one running guest.
+
+use crate::backups::{content, noise};
+use serde_json::{Value, json};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use xsan_tests::cluster::{outcome, program};
+use xsan_tests::{Cluster, Outcome, eventually};
+
+const MIB: usize = 1 << 20;
+
+/// It logs each freeze and thaw with the number of snapshots. A freeze lasts while the file `hold` exists.
+const VIRSH: &str = r#"#!/bin/sh
+cd "${0%/*}" || exit
+log() { echo "$1 $("$XSAN" snapshot list | grep -c backup-)" >>log; }
+case $1 in
+  domstate) echo 'running (booted)' ;;
+  dumpxml) cat domain.xml ;;
+  domfsfreeze)
+    if [ -e no-agent ]; then echo 'error: argument unsupported: QEMU guest agent is not configured' >&2; exit 1; fi
+    log freeze
+    while [ -e hold ]; do sleep 0.05; done
+    echo 'Froze 2 filesystem(s)' ;;
+  domfsthaw) log thaw; echo 'Thawed 2 filesystem(s)' ;;
+  *) echo "error: unknown command: '$1'" >&2; exit 1 ;;
+esac
+"#;
+
+/// The guest `web1`, with the NBD disk `sys`, the virtio disk `data`, an image file and a CD-ROM.
+struct Guest {
+    cluster: Cluster,
+    dir: PathBuf,
+}
+
+impl Guest {
+    fn new() -> Self {
+        let cluster = Cluster::started();
+        let dir = cluster.dir().with_extension("guest");
+        std::fs::create_dir_all(dir.join("repository")).expect("a folder");
+        std::fs::write(dir.join("virsh"), VIRSH).expect("a program");
+        std::fs::set_permissions(dir.join("virsh"), PermissionsExt::from_mode(0o755)).expect("one that runs");
+        std::fs::write(dir.join("key"), "a passphrase\n").expect("a key");
+        let disk = |volume: &str, options: &[&str]| {
+            cluster.create_volume(volume, "8MiB");
+            cluster.ok(&[&["virt", "xml", volume], options].concat())["xml"].as_str().expect("a disk").to_owned()
+        };
+        let xml = format!(
+            "<domain><name>web1</name><devices>{}{}<disk type='file'><source file='/a.img'/><target dev='vdc'/></disk>\
+             <disk type='file' device='cdrom'><target dev='sda'/></disk></devices></domain>\n",
+            disk("sys", &[]),
+            disk("data", &["--target", "vdb", "--virtio"])
+        );
+        std::fs::write(dir.join("domain.xml"), xml).expect("a definition");
+        Self { cluster, dir }
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = self.cluster.client();
+        command.args(words.split(' ')).args(["--key-file", "key"]).current_dir(&self.dir);
+        command.env("PATH", format!("{}:{}", self.dir.display(), std::env::var("PATH").unwrap_or_default()));
+        command.env("XSAN", program()).env("XSAN_ADMIN", self.cluster.home().join("admin.sock"));
+        command
+    }
+
+    fn run(&self, words: &str) -> Outcome {
+        outcome(&mut self.command(words))
+    }
+
+    fn ok(&self, words: &str) -> Value {
+        let done = self.run(words);
+        assert_eq!(done.code, 0, "{words}: {done:?}");
+        done.json()
+    }
+
+    fn read(&self, file: &str) -> String {
+        std::fs::read_to_string(self.dir.join(file)).unwrap_or_default()
+    }
+
+    fn wait_for_log(&self, expected: &str) {
+        eventually(30, expected, || if self.read("log").contains(expected) { Ok(()) } else { Err(self.read("log")) });
+    }
+}
+
+const BACK_UP: &str = "virt backup web1 --to repository";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guest_is_frozen_for_its_snapshots_and_is_restored_with_its_definition() {
+    let guest = Guest::new();
+    let disks = [("sys", noise(MIB)), ("data", vec![7; MIB])];
+    for (volume, data) in &disks {
+        guest.cluster.guest(volume).await.write(0, data, 0).await.expect("a write");
+    }
+    let first = guest.run(BACK_UP);
+    assert!(first.stderr.contains("disk vdc of guest web1 is not a volume"), "{first:?}");
+    assert_eq!((&first.json()["consistency"], &first.json()["skipped"]), (&json!("frozen"), &json!(["vdc"])));
+    assert_eq!(guest.read("log"), "freeze 0\nthaw 2\n");
+
+    std::fs::write(guest.dir.join("no-agent"), "").expect("a file");
+    assert_eq!(guest.run(&format!("{BACK_UP} --require-freeze")).code, 7);
+    let second = guest.run(BACK_UP);
+    assert!(
+        second.stderr.contains("no guest agent") && second.json()["consistency"] == "crash-consistent",
+        "{second:?}"
+    );
+
+    guest.ok("backup create sys --to repository");
+    let pruned = guest.ok("backup prune repository --keep 1 --yes");
+    assert_eq!(pruned["deleted_guests"], json!([first.json()["id"]]), "{pruned}");
+    assert_eq!(guest.ok("backup list repository --guests"), json!([second.json()]));
+    guest.ok("backup verify repository");
+    assert_eq!(guest.ok("backup definition web1 --from repository")["xml"], guest.read("domain.xml"));
+
+    let restore = "virt restore web1 --from repository --xml new.xml";
+    assert_eq!(guest.run(restore).code, 5, "the volumes exist");
+    guest.ok(&format!("{restore} --suffix -new"));
+    for (volume, data) in &disks {
+        assert!(content(&guest.cluster, &format!("{volume}-new"), MIB).await[..MIB] == data[..]);
+    }
+    let virtio = guest.cluster.ok(&["virt", "xml", "data-new", "--virtio"]);
+    let source = virtio["xml"].as_str().and_then(|xml| xml.lines().find(|line| line.contains("<source")));
+    let xml = guest.read("new.xml");
+    assert!(xml.contains("name='sys-new'") && xml.contains(source.expect("a source")), "{xml}");
+
+    let disk = second.json()["disks"][1]["backup"].as_str().expect("an ID").to_owned();
+    std::fs::remove_file(guest.dir.join("repository/backups").join(disk)).expect("a root");
+    let found = guest.run("backup verify repository");
+    assert_eq!((found.code, &found.json()["damaged_guests"][0]["guest"]), (3, &json!("web1")), "{found:?}");
+}
+
+#[test]
+fn a_guest_is_thawed_however_its_backup_ends() {
+    let guest = Guest::new();
+    for signal in ["INT", "TERM", "HUP", "KILL"] {
+        std::fs::write(guest.dir.join("log"), "").expect("a file");
+        std::fs::write(guest.dir.join("hold"), "").expect("a file");
+        let mut backup = guest.command(BACK_UP).process_group(0).stderr(Stdio::null()).spawn().expect("it starts");
+        guest.wait_for_log("freeze");
+        // A terminal signals the whole process group.
+        let kill = format!("kill -s {signal} -- -{}", backup.id());
+        assert!(Command::new("sh").args(["-c", &kill]).status().expect("a shell").success());
+        std::fs::remove_file(guest.dir.join("hold")).expect("a file");
+        backup.wait().expect("it ends");
+        assert!(signal == "KILL" || guest.read("log").contains("thaw"), "{signal}: it waits for the thaw");
+        guest.wait_for_log("thaw");
+    }
+}
