@@ -314,6 +314,22 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/failover.md",
     },
     HealthCode {
+        code: "VOLUME_IMPORTING",
+        severities: &["info"],
+        stalls: false,
+        meaning: "An import, a restore or a salvage is writing a volume. It is not served to guests yet.",
+        action: "Wait for the command to finish.",
+        page: "use/volumes.md",
+    },
+    HealthCode {
+        code: "VOLUME_INCOMPLETE",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "An import, a restore or a salvage stopped before it finished. The volume is not served to guests.",
+        action: "Delete the volume and repeat the command. To use the partial data, run `xsan volume accept NAME`.",
+        page: "use/volumes.md",
+    },
+    HealthCode {
         code: "VOLUME_LOST",
         severities: &["error"],
         stalls: true,

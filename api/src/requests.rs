@@ -93,6 +93,8 @@ pub struct CreateVolume {
     pub quota_bytes: Option<u64>,
     /// Its policy; `None`: that of its pool.
     pub policy: Option<String>,
+    /// Marks it as incomplete from the start.
+    pub incomplete: Option<crate::MarkIncomplete>,
 }
 
 /// Limits the live data of a volume.

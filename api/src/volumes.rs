@@ -67,6 +67,8 @@ pub struct VolumeInfo {
     /// cleared.
     #[serde(default)]
     pub held: bool,
+    /// Its mark, while an import, a restore or a salvage has not finished writing it.
+    pub incomplete: Option<crate::IncompleteInfo>,
     /// The nodes on which its shards are missing.
     #[serde(default)]
     pub lacks: Vec<String>,

@@ -9,7 +9,7 @@ use xsan_api::client::Client;
 use xsan_backup::{Backup, BackupId};
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{BLOCK_BYTES, ErrorKind, Lba, format_bytes};
-use xsan_virt::image::{self, NewVolume, Piece, Target};
+use xsan_virt::image::{Destination, NewVolume, Piece};
 
 /// Pieces that wait to be written. Reading pauses when there are that many.
 const PIECES: usize = 32;
@@ -18,7 +18,7 @@ const PIECES: usize = 32;
 pub struct Restore {
     client: Client,
     backup: BackupId,
-    volume: VolumeInfo,
+    destination: Destination,
 }
 
 /// Passes the repository's blocks to the task that writes them.
@@ -37,37 +37,46 @@ impl xsan_backup::Target for Pieces {
 impl Restore {
     /// Creates the volume.
     pub async fn create(client: &Client, backup: &Backup, name: &str, new: NewVolume) -> Result<Self, Error> {
-        let if_taken = "choose another name; if an interrupted restore left this volume, it is incomplete: delete it";
-        let volume = image::create(client, name, backup.bytes, new, if_taken).await?;
-        Ok(Self { client: client.clone(), backup: backup.id, volume })
+        let destination =
+            Destination::create(client, name, backup.bytes, new, "restore", "choose another name").await?;
+        Ok(Self { client: client.clone(), backup: backup.id, destination })
     }
 
     /// Writes the data. With `skip_damaged`, damaged ranges read as zeroes.
     pub async fn fill(&mut self, store: &Store, skip_damaged: bool, observer: &Observer) -> Result<(), Error> {
         self.check_free_space(store, observer).await?;
-        let disk = image::open(&self.volume, &self.volume.name).await?;
+        self.destination.warning().iter().for_each(|warning| observer.notice(warning));
         let (sender, pieces) = mpsc::channel(PIECES);
         let reading =
             store.repository.restore(self.backup, Arc::new(Pieces(sender)), skip_damaged, observer.progress());
-        let (read, written) = tokio::join!(reading, Target::Disk(disk).write(pieces));
-        written.map_err(|cause| image::of_volume(&self.volume.name, &cause))?;
+        let (read, written) = tokio::join!(reading, self.destination.write(pieces));
+        written?;
         let restored = read.map_err(|cause| store.error(&cause))?;
         let lost: u64 = restored.lost.iter().map(|range| range.count * BLOCK_BYTES).sum();
         if lost > 0 {
-            let (lost, name) = (format_bytes(lost), &self.volume.name);
+            let (lost, name) = (format_bytes(lost), &self.destination.volume().name);
             observer.notice(&format!("warning: {lost} of damaged data was skipped and reads as zeroes in {name}"));
         }
         Ok(())
     }
 
+    /// Makes volumes that have all been filled available to guests.
+    pub async fn finish(all: &mut [Self]) -> Result<(), Error> {
+        all.iter_mut().for_each(|restore| restore.destination.keep());
+        for restore in all {
+            restore.destination.finish().await?;
+        }
+        Ok(())
+    }
+
     /// Deletes the volume, and describes the outcome.
-    pub async fn undo(self) -> String {
-        image::undo(&self.client, &self.volume, false).await
+    pub async fn undo(mut self) -> String {
+        self.destination.undo().await
     }
 
     /// Refuses a backup that cannot fit, because the guests of a full pool cannot write.
     async fn check_free_space(&self, store: &Store, observer: &Observer) -> Result<(), Error> {
-        let VolumeInfo { pool, policy, .. } = &self.volume;
+        let VolumeInfo { pool, policy, .. } = self.destination.volume();
         let data = store.repository.data_bytes(self.backup).await.map_err(|cause| store.error(&cause))?;
         let free = self.client.status().await.ok().and_then(|status| status.pool(pool).ok()?.room.free_bytes);
         let Some(free) = free.filter(|free| *free < data) else { return Ok(()) };

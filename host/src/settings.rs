@@ -111,7 +111,7 @@ impl Settings {
     /// # Errors
     /// The file cannot be read; what in it is wrong.
     pub fn read(path: &Path) -> Result<Self, ClusterError> {
-        let text = input::read_to_string(path, FILE_BYTES_MAX);
+        let text = input::read_text(path, FILE_BYTES_MAX);
         let text = text.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
         Self::parse(&text).map_err(|error| ClusterError::Invalid(format!("{}: {error}", path.display())))
     }
@@ -121,7 +121,10 @@ impl Settings {
     /// # Errors
     /// What in it is wrong.
     pub fn parse(text: &str) -> Result<Self, ClusterError> {
-        let settings: Self = toml::from_str(text).map_err(|error| syntax_error(text, &error))?;
+        // Valid text is taken as it is: a path may contain typographic characters.
+        let pasted = input::plain(text);
+        let settings = toml::from_str(text).or_else(|_| toml::from_str(&pasted));
+        let settings: Self = settings.map_err(|error| syntax_error(&pasted, &error))?;
         settings.check()?;
         Ok(settings)
     }

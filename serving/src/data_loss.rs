@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 use xsan_api::{LostRange, Unreadable};
 use xsan_env::Env;
+use xsan_types::BLOCK_BYTES;
 
 /// A volume checks its shards 5 s after it was opened, and knows of no loss until then.
 const CHECKED_WITHIN: Duration = Duration::from_secs(10);
@@ -53,11 +54,21 @@ pub(crate) async fn find_unreadable(env: &Env, attached: &Attached, from: u64) -
     let (began, size) = (env.now(), attached.volume.size());
     let mut found = Unreadable { ranges: Vec::new(), end: from.min(size), size };
     while found.end < size && env.now().since(began) < READS_FOR {
-        let end = (found.end + 1).next_multiple_of(READ_BYTES).min(size);
+        let mut end = (found.end + 1).next_multiple_of(READ_BYTES).min(size);
+        // Mapping the rest of the volume is cheap only where it begins with a hole.
+        if hole_end(attached, found.end..end).await == Some(end) {
+            end = hole_end(attached, found.end..size).await.unwrap_or(end).max(end);
+        }
         let ranges = attached.volume.unreadable(found.end, end - found.end).await.map_err(|error| error.to_string())?;
         found.append(Unreadable { ranges: ranges.into_iter().map(LostRange::from).collect(), end, size });
         // Reads of holes never wait.
         xsan_env::yield_now().await;
     }
     Ok(found)
+}
+
+/// Where the hole ends that `range` begins with. `None`: it begins with data, or the index cannot be read.
+async fn hole_end(attached: &Attached, range: Range<u64>) -> Option<u64> {
+    let runs = attached.volume.allocation(range.start, range.end - range.start, 1).await.ok()?;
+    runs.first().filter(|run| run.hole).map(|run| (range.start / BLOCK_BYTES + run.blocks) * BLOCK_BYTES)
 }

@@ -9,6 +9,7 @@
 //! | [`cold_tier`] | the buckets of pools |
 //! | [`volumes`] | attaches and detaches volumes in this process |
 //! | [`pools`] | opens pools, and keeps their maps current |
+//! | `incomplete` | keeps guests away from volumes that are being imported |
 //! | [`export`] | volumes and snapshots as the gateway sees them |
 //! | [`snapshots`] | snapshot schedules, releasing pins, flattening clones |
 //! | [`data_loss`], [`rebuild`] | finds lost ranges; rebuilds shards for other hosts |
@@ -26,6 +27,7 @@ mod compat;
 pub mod data_loss;
 pub mod export;
 pub mod group_snapshot;
+mod incomplete;
 mod ownership;
 pub mod pools;
 pub mod protocol;

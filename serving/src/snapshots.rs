@@ -29,7 +29,8 @@ pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) 
             if !roots.is_empty() {
                 release_pins(&env, &attached, roots);
             }
-            if let Some(schedule) = view.schedules.get(&attached.id).filter(|_| !attached.is_for_repair()) {
+            let is_skipped = attached.is_for_repair() || view.incomplete(attached.id).is_some();
+            if let Some(schedule) = view.schedules.get(&attached.id).filter(|_| !is_skipped) {
                 let due = run_schedule(&env, &volumes, &attached, *schedule, &meta);
                 next = next.into_iter().chain([now.after(due)]).min();
             }

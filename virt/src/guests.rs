@@ -194,6 +194,7 @@ pub async fn attach(
     scope: Scope,
 ) -> Result<Attached, Error> {
     let status = client.status().await?;
+    status.volume(name)?.check_complete()?;
     let (volume, libvirt) = (status.volume(name)?, &connect().await?);
     let (current, persistent) = disks(libvirt, domain, Some(&status)).await?;
     let all = attachments(libvirt, &status).await?;

@@ -131,7 +131,8 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
 fn tls(args: &DevArgs, env: &xsan_env::Env) -> Result<Tls, Failure> {
     let (Some(certificate), Some(key)) = (&args.tls_cert, &args.tls_key) else { return Ok(Tls::off()) };
     let read = |path: &PathBuf| {
-        input::read(path, input::SMALL_FILE_BYTES_MAX)
+        input::read_pem(path)
+            .map(String::into_bytes)
             .map_err(ClusterError::io(format!("cannot read {}", path.display())))
     };
     let (certificate, key) = (read(certificate)?, read(key)?);

@@ -431,7 +431,7 @@ fn repair_wait(wait: RepairWait) -> &'static str {
 
 /// What a volume does, and what is wrong with it.
 fn volume_state(volume: &VolumeInfo) -> String {
-    let state = volume.state.as_str();
+    let state = &*volume.incomplete.as_ref().map_or_else(|| volume.state.clone(), |mark| mark.summary());
     match volume.redundancy.as_str() {
         "lost" if state == "idle" => "lost".to_owned(),
         "lost" => format!("{state}, has lost data"),
@@ -523,6 +523,9 @@ pub(super) fn volume(volume: &VolumeInfo) {
     }
     line!("ack         {}", volume.ack);
     line!("state       {}", volume_state(volume));
+    if let Some(mark) = &volume.incomplete {
+        line!("            {}", mark.advice(&volume.name));
+    }
     if let Some(reason) = &volume.reason {
         line!("            {reason}");
     }

@@ -1,7 +1,7 @@
 //! `xsan volume salvage`.
 
 use super::arguments::{name, size};
-use super::image::{NewVolume, Progress, make, undo, unless_interrupted};
+use super::image::{NewVolume, Progress, unless_interrupted};
 use super::output::{self, line};
 use super::{Failure, Output, lost, refused};
 use clap::Args;
@@ -12,9 +12,10 @@ use xsan_api::client::Client;
 use xsan_api::{ChangeVolume, Done, Doubtful, SalvageStatus, SalvageVolume, Salvaged, route};
 use xsan_env::os::OsRuntime;
 use xsan_types::format_bytes;
+use xsan_virt::image::Destination;
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// The new volume's name ends like this until it is complete, so that a crash leaves nothing that looks finished.
+/// The new volume's name ends like this until it is complete, because clusters with older hosts cannot mark it.
 const INCOMPLETE: &str = ".incomplete";
 /// Characters of a name that leave space for that.
 const STEM_CHARS_MAX: usize = 50;
@@ -44,7 +45,9 @@ struct Report {
 
 pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> Result<(), Failure> {
     let SalvageArgs { source, new, size, settings } = args;
-    let source_size = client.volume(&source).await?.size;
+    let damaged = client.volume(&source).await?;
+    damaged.check_complete().map_err(Failure::Error)?;
+    let source_size = damaged.size;
     if size.is_some_and(|size| size < source_size) {
         let text = format!("--size is smaller than volume {source} ({})", format_bytes(source_size));
         return Err(Failure::Usage(text, Some("omit --size, or specify a larger size".into())));
@@ -56,15 +59,19 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
     let if_taken = format!(
         "if no salvage is running, an interrupted one left it behind; remove it with `xsan volume delete {incomplete} --now`"
     );
-    let target = make(client, &incomplete, size.unwrap_or(source_size), settings, &if_taken).await?;
+    let size = size.unwrap_or(source_size);
+    let mut target = Destination::create(client, &incomplete, size, settings.into(), "salvage", &if_taken).await?;
     let salvaged = match unless_interrupted(copy(client, &source, &incomplete)).await {
         Ok(salvaged) => salvaged,
         Err(error) => {
-            return Err(error.and(&format!("{}; volume {source} is unchanged", undo(client, &target, false).await)));
+            return Err(error.and(&format!("{}; volume {source} is unchanged", target.undo().await)));
         }
     };
     let rename = ChangeVolume { size: None, shrink: false, name: Some(new.clone()) };
-    let renamed: Result<Done, _> = client.patch(&route!("/v1/volumes/{}", incomplete), &rename).await;
+    let renamed: Result<Done, _> = match target.finish().await {
+        Ok(()) => client.patch(&route!("/v1/volumes/{}", incomplete), &rename).await,
+        Err(error) => Err(error),
+    };
     // The report is worth hours of work, and exists nowhere else.
     let report = Report { source, volume: if renamed.is_ok() { new } else { incomplete }, salvaged };
     output::show(output, &report, || print(&report));

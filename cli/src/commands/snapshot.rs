@@ -72,7 +72,7 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
         /// Volume name.
         #[arg(value_parser = name)]
         volume: String,
-        /// Interval between snapshots, for example 30min, 1h or 1w.
+        /// Interval between snapshots, for example 30min, 1h or daily.
         #[arg(long, value_parser = seconds, value_name = "TIME", required_unless_present = "none")]
         every: Option<u32>,
         /// Number of most recent snapshots to keep.
@@ -156,7 +156,10 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
                 every.map(|every_seconds| SetSchedule { every_seconds, keep, daily, weekly }).unwrap_or_default();
             let done: Done = client.post(&route!("/v1/volumes/{}/schedule", volume), &request).await?;
             let text = match every {
-                Some(every) => format!("volume {volume} now gets a snapshot every {}", output::duration(every.into())),
+                Some(every) => format!(
+                    "volume {volume} now gets a snapshot every {}; the latest {keep}, {daily} daily and {weekly} weekly snapshots are kept",
+                    output::duration(every.into())
+                ),
                 None => format!("volume {volume} no longer has a snapshot schedule"),
             };
             output::done(output, &done, &text);

@@ -48,13 +48,15 @@ pub(super) enum VolumeCommand {
         #[arg(long, value_name = "NAME", value_parser = name)]
         policy: Option<String>,
     },
-    /// Create a volume from a disk image (qcow2, vmdk, vhdx, raw and others).
+    /// Create a volume from a disk image (qcow2, vmdk, vhdx, raw and others), or volumes from an OVA.
     #[command(after_help = "Examples:
   xsan volume import debian-12-genericcloud-amd64.qcow2 vm1 --size 20GiB
   xsan volume import /dev/vg0/vm2 vm2 --pool fast
-  set -o pipefail; xz -dc disk.raw.xz | xsan volume import - vm3 --size 100GiB
+  xsan volume import disk.qcow2.xz vm3
+  xsan volume import appliance.ova vm4              # further disks become vm4-disk2, vm4-disk3, ...
+  ssh old-host 'zstd -c </dev/vg0/vm5' | xsan volume import - vm5
 
-Without `set -o pipefail`, the pipeline succeeds even if `xz` fails. The command always reports how many bytes it read.")]
+The volume is not served to guests until the import has finished.")]
     Import(image::ImportArgs),
     /// Export a volume or snapshot to a disk image.
     #[command(after_help = "Examples:
@@ -67,6 +69,12 @@ Without `set -o pipefail`, the pipeline succeeds even if `xz` fails. The command
     /// Show the settings, state and space usage of a volume.
     #[command(visible_alias = "show")]
     Stat {
+        /// Volume name.
+        #[arg(value_parser = name)]
+        name: String,
+    },
+    /// Serve a volume whose import, restore or salvage did not finish. Some of its data is missing.
+    Accept {
         /// Volume name.
         #[arg(value_parser = name)]
         name: String,
@@ -311,7 +319,17 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
         VolumeCommand::Create { name, size, pool, ack, address, interface, shared, quota: quota_bytes, policy } => {
             let address = address.map(|address| SetAddress { address: Some(address), interface });
             let is_default_pool = pool.is_none() && policy.is_none();
-            let request = CreateVolume { name: name.clone(), size, pool, ack, address, shared, quota_bytes, policy };
+            let request = CreateVolume {
+                name: name.clone(),
+                size,
+                pool,
+                ack,
+                address,
+                shared,
+                quota_bytes,
+                policy,
+                incomplete: None,
+            };
             let _: Done = client.post("/v1/volumes", &request).await?;
             let volume = warnings::find_and_warn(client, &name).await?;
             if is_default_pool {
@@ -321,6 +339,7 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
             let told = format!("volume {name} of {size} created in pool {pool}: {}", volume.uri);
             output::done(output, &volume, &told);
         }
+        VolumeCommand::Accept { name } => image::accept(client, &name, output).await?,
         VolumeCommand::Import(args) => image::import(client, args, output).await?,
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
         VolumeCommand::List => {

@@ -1,6 +1,7 @@
 //! The problems that `xsan health` reports: what happened, what it means for guests, and what to do.
 
 mod domains;
+mod incomplete;
 pub mod links;
 mod metadata_copy;
 mod outage;
@@ -137,6 +138,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.waiting_volumes(seen);
     found.silent_metadata(seen);
     found.0.extend(suspects::problems(seen.volumes));
+    found.0.extend(incomplete::problems(seen.volumes));
     found.lost(seen.volumes);
     found.0
 }

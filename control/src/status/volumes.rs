@@ -187,12 +187,13 @@ pub(super) fn volume_infos(
             schedule: view.schedules.get(&volume.id).map(|&Schedule { every_seconds, keep, daily, weekly }| {
                 SetSchedule { every_seconds, keep, daily, weekly }
             }),
-            snapshot_late_seconds: told.and_then(|_| {
+            snapshot_late_seconds: told.filter(|_| view.incomplete(volume.id).is_none()).and_then(|_| {
                 let snapshots: Vec<_> = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
                 late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)
             }),
             suspect: view.suspicion(volume.id).map(str::to_owned),
             held: view.is_held(volume.id),
+            incomplete: super::incomplete::incomplete_info(facts, volume.id),
             quota_bytes: view.quota(volume.id),
             policy: view.policy_of(volume.id).map(|(name, _)| name.to_string()),
             ack: volume.ack.to_string(),

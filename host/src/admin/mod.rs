@@ -4,6 +4,7 @@
 mod clients;
 mod devices;
 mod handler;
+mod incomplete;
 pub mod metrics;
 mod nodes;
 mod options;

@@ -176,7 +176,8 @@ async fn prepare(
     target: &Volume,
 ) -> Result<Salvage, ClusterError> {
     let facts = cluster.facts().await;
-    for volume in [source, target] {
+    // The only client of an incomplete target is the command that requested the salvage.
+    for volume in std::iter::once(source).chain(view.incomplete(target.id).is_none().then_some(target)) {
         super::clients::refuse_disconnected(cluster, volume).await?;
         if let Some(clients @ 1..) = facts.volume(volume.id).map(|report| report.clients) {
             let text = format!(

@@ -61,6 +61,7 @@ fn router(admin: Admin) -> Router {
         .merge(trash::routes())
         .merge(snapshots::routes::routes())
         .merge(salvage::routes())
+        .merge(super::incomplete::routes())
         .merge(policies::routes())
         .merge(options::routes())
         .layer(axum::middleware::from_fn_with_state(admin.clone(), catch_up))

@@ -60,10 +60,12 @@ async fn create_volume(admin: Admin, Json(request): Json<CreateVolume>) -> Answe
         admin.cluster.check_address(request.name.clone(), place.clone()).await?;
         refuse_taken(&admin, place)?;
     }
+    let (pool, mark) = (pool.id, super::incomplete::supported(&admin, request.incomplete).await?);
     // Older hosts do not support the command that creates a volume with its policy.
-    let create = match policy.take_if(|_| view.version() >= RESERVATIONS_SINCE) {
-        Some(policy) => PolicyCommand::CreateVolume { name, pool: pool.id, size, ack, policy }.into(),
-        None => Command::CreateVolume { name, pool: pool.id, size, ack },
+    let create = match (mark, policy.take_if(|_| view.version() >= RESERVATIONS_SINCE)) {
+        (Some(mark), policy) => raft_meta::IncompleteCommand::Create { name, pool, size, ack, policy, mark }.into(),
+        (None, Some(policy)) => PolicyCommand::CreateVolume { name, pool, size, ack, policy }.into(),
+        (None, None) => Command::CreateVolume { name, pool, size, ack },
     };
     let Outcome::Volume(volume) = admin.cluster.propose(create).await? else {
         return invalid("internal error: unexpected result from the metadata service");
@@ -191,6 +193,7 @@ async fn change_volume(admin: Admin, Path(name): Path<String>, Json(request): Js
         admin.cluster.resize(name.clone(), size).await
     };
     let Some(new) = request.name.as_ref().filter(|new| **new != name) else { return done(resize.await) };
+    super::incomplete::refuse(&view, id, &name)?;
     // After a reconnect, clients would find no disk or another one.
     let in_use = |clients| {
         let text = format!(

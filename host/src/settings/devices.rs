@@ -38,7 +38,7 @@ impl DeviceSettings for SettingsFile {
 /// Replaces the paths of disks in the settings of `dir`. It edits the text, so that comments are kept.
 pub(crate) fn rename(dir: &Path, renamed: &BTreeMap<PathBuf, PathBuf>) -> Result<(), ClusterError> {
     let file = dir.join(FILE);
-    let text = xsan_env::input::read_to_string(&file, FILE_BYTES_MAX);
+    let text = xsan_env::input::read_text(&file, FILE_BYTES_MAX);
     let text = text.map_err(ClusterError::io(format!("cannot read {}", file.display())))?;
     let text = renamed.iter().fold(text, |text, (old, new)| text.replace(&format!("{old:?}"), &format!("{new:?}")));
     xsan_storage::files::replace(&file, text.as_bytes(), FILE_MODE)

@@ -576,6 +576,8 @@ impl Exports for OneVolume {
         // Never on standby: the address is where the volume is.
         let opened = if self.name().as_deref() != Some(name) {
             Err(OpenError::NotFound)
+        } else if let Err(refusal) = crate::incomplete::check(&self.ownership.member.view(), name) {
+            Err(refusal)
         } else if !self.ownership.is_released(self.id)
             && let Some(attached) = self.ownership.claim(self.id)
         {

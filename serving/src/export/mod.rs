@@ -247,7 +247,9 @@ impl Exports for VolumeManager {
             if parts_of(&name).is_some() {
                 return manager.open_snapshot(&name, transport).await;
             }
-            let Some(id) = manager.view().volume_named(&name).map(|volume| volume.id) else {
+            crate::incomplete::check(&manager.view(), &name)?;
+            let name = crate::incomplete::without_token(&name);
+            let Some(id) = manager.view().volume_named(name).map(|volume| volume.id) else {
                 return Err(OpenError::NotFound);
             };
             match manager.attach(id).await {

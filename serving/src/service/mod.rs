@@ -151,7 +151,7 @@ impl Exports for Serving {
     }
 
     fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>> {
-        let (member, name) = (self.member().clone(), name.to_owned());
+        let (member, name) = (self.member().clone(), crate::incomplete::without_token(name).to_owned());
         Box::pin(async move {
             let info = |view: &MetaState| {
                 volume_info(view, &name, transport).or_else(|| snapshot_info(view, &name, transport))
@@ -176,7 +176,11 @@ impl Exports for Serving {
                     opened => opened,
                 };
             }
-            match ownership.open_for_client(&name).await {
+            let (export, name) = (&name, crate::incomplete::admit(&ownership.member, &name).await?);
+            let opened = ownership.open_for_client(&name).await;
+            // Opening fetches the newest metadata, in which the volume may be marked.
+            crate::incomplete::check(&ownership.member.view(), export)?;
+            match opened {
                 Ok(attached) => Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>),
                 Err(error) if error.kind() == ErrorKind::NotFound => Err(OpenError::NotFound),
                 Err(error) => {

@@ -1,7 +1,6 @@
 //! Copies the data of a disk: one end reads while the other writes. Holes are neither read nor written.
 
 use super::source::Source;
-use super::target::Target;
 use futures::TryFutureExt;
 use std::ops::Range;
 use tokio::sync::mpsc;
@@ -29,6 +28,10 @@ pub struct Piece {
 }
 
 impl Piece {
+    pub(super) fn is_zero(&self) -> bool {
+        self.bytes.chunks(BLOCK).all(|block| *block == [0; BLOCK][..block.len()])
+    }
+
     /// Its blocks that are not zero, joined where they are neighbours.
     pub(super) fn data(&self) -> Vec<(u64, &[u8])> {
         let blocks = self.bytes.chunks(BLOCK).map(|block| *block == [0; BLOCK][..block.len()]);
@@ -45,18 +48,18 @@ impl Piece {
 }
 
 /// The end that failed, and how. Files fail like connections.
-pub(super) enum Fault {
+pub(super) enum Fault<E> {
     Source(ClientError),
-    Target(ClientError),
+    Target(E),
 }
 
-/// Copies these ranges and flushes them. `on_read` receives the length of each piece.
-pub(super) async fn copy(
+/// Passes these ranges to `write`. `on_read` receives the length of each piece.
+pub(super) async fn copy<E, F: Future<Output = Result<(), E>>>(
     source: Source,
     ranges: Vec<Range<u64>>,
-    target: Target,
+    write: impl FnOnce(mpsc::Receiver<Piece>) -> F,
     on_read: impl Fn(u64),
-) -> Result<(), Fault> {
+) -> Result<(), Fault<E>> {
     let ((sender, mut read), (written, pieces)) = (mpsc::channel::<Piece>(PIECES), mpsc::channel(PIECES));
     let passing = async move {
         while let Some(piece) = read.recv().await {
@@ -68,7 +71,7 @@ pub(super) async fn copy(
         Ok(())
     };
     let reading = source.read(ranges, sender).map_err(Fault::Source);
-    let writing = target.write(pieces).map_err(Fault::Target);
+    let writing = write(pieces).map_err(Fault::Target);
     tokio::try_join!(reading, passing, writing).map(drop)
 }
 

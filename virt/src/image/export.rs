@@ -1,16 +1,17 @@
 //! Exports a volume or a snapshot to an image.
 
-use super::copy::{Disk, Fault, bytes_in, copy};
+use super::copy::{Fault, bytes_in, copy};
 use super::format::Format;
-use super::of_image;
 use super::qemu::{self, Served};
-use super::source::{Source, mapped};
+use super::source::Source;
 use super::target::Target;
 use super::volume::{of_volume, open, settled};
+use super::{of_file, of_image};
 use crate::error::{Error, error};
+use rustix::fs::OFlags;
 use serde::Serialize;
 use std::fs::{File, Permissions};
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -18,7 +19,6 @@ use std::path::{Path, PathBuf};
 use tempfile::TempPath;
 use xsan_api::VolumeInfo;
 use xsan_api::client::Client;
-use xsan_gateway::client::ClientError;
 use xsan_types::ErrorKind::{Exists, Invalid, Unavailable};
 
 /// What to export, and where to.
@@ -55,7 +55,8 @@ pub struct Exported {
 pub struct Export {
     options: ExportOptions,
     format: Format,
-    disk: Disk,
+    source: Source,
+    size: u64,
     ranges: Vec<Range<u64>>,
     /// The volume at the start, if it must not change during the export.
     before: Option<VolumeInfo>,
@@ -68,13 +69,20 @@ impl Export {
         let name = options.volume.split('@').next().unwrap_or_default();
         let must_be_idle = name == options.volume && !options.live;
         let volume = if must_be_idle { settled(client, name).await? } else { client.volume(name).await? };
+        if name == options.volume {
+            volume.check_complete()?;
+        }
         if must_be_idle && volume.clients > 0 {
             return Err(torn(format!("volume {name} is in use and could change during the export"), &options));
         }
-        let mut disk = open(&volume, &options.volume).await?;
+        if must_be_idle {
+            volume.refuse_disconnected()?;
+        }
+        let disk = open(&volume, &options.volume).await?;
+        let (size, mut source) = (disk.size(), Source::Volume(disk));
         let before = if must_be_idle { Some(client.volume(name).await?) } else { None };
-        let ranges = mapped(&mut disk).await.map_err(|cause| of_volume(&options.volume, &cause))?;
-        Ok(Self { options, format, disk, ranges, before })
+        let ranges = source.data().await.map_err(|cause| of_volume(&options.volume, &cause))?;
+        Ok(Self { options, format, source, size, ranges, before })
     }
 
     /// How many bytes will be read.
@@ -85,13 +93,12 @@ impl Export {
 
     /// Writes the image. If this fails or is dropped, no file remains. `on_read` receives the length of each piece.
     pub async fn copy(self, client: &Client, on_read: impl Fn(u64)) -> Result<Exported, Error> {
-        let Self { options, format, disk, ranges, before } = self;
-        let size = disk.size();
+        let Self { options, format, source, size, ranges, before } = self;
         let partial = if options.file == Path::new("-") { None } else { Some(PartialFile::new(&options)?) };
         let (target, served) = target(partial.as_ref(), format, size, &options.file).await?;
-        copy(Source::Disk(disk), ranges, target, on_read).await.map_err(|fault| match fault {
+        copy(source, ranges, |pieces| target.write(pieces), on_read).await.map_err(|fault| match fault {
             Fault::Source(cause) => of_volume(&options.volume, &cause),
-            Fault::Target(cause) => of_image(&options.file, &cause),
+            Fault::Target(cause) => of_image(&options.file.to_string_lossy(), &cause),
         })?;
         if let Some(served) = served {
             served.end().await?;
@@ -143,11 +150,17 @@ async fn target(
     size: u64,
     file: &Path,
 ) -> Result<(Target, Option<Served>), Error> {
-    let failed = |error| of_image(file, &ClientError::Io(error));
+    let failed = |error| of_file(&file.to_string_lossy(), error);
     match partial {
         None => {
-            let stdout = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
-            Ok((Target::Stream(File::from(stdout), size), None))
+            let mut stdout = File::from(std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
+            let appends = rustix::fs::fcntl_getfl(&stdout).is_ok_and(|flags| flags.contains(OFlags::APPEND));
+            // An empty file can have holes, so its zeroes need not be written.
+            if appends || !stdout.metadata().is_ok_and(|found| found.is_file() && found.len() == 0) {
+                return Ok((Target::Stream(stdout, size), None));
+            }
+            stdout.set_len(size).and_then(|()| stdout.seek(SeekFrom::End(0))).map_err(failed)?;
+            Ok((Target::File(stdout), None))
         }
         Some(partial) if format == Format::Raw => {
             partial.file.set_len(size).map_err(failed)?;
@@ -188,13 +201,13 @@ impl PartialFile {
         let mode = found.map_or(0o600, |found| found.mode() & 0o777 | 0o600);
         part.suffix(".part").permissions(Permissions::from_mode(mode));
         let made = part.prefix(&format!("{name}.")).tempfile_in(folder(file));
-        let (file, path) = made.map_err(|error| of_image(file, &ClientError::Io(error)))?.into_parts();
+        let (file, path) = made.map_err(|error| of_file(&file.to_string_lossy(), error))?.into_parts();
         Ok(Self { file, path })
     }
 
     /// Renames it to its final path, durably. Returns the space that it takes.
     fn finish(self, options: &ExportOptions) -> Result<u64, Error> {
-        let failed = |error| of_image(&options.file, &ClientError::Io(error));
+        let failed = |error| of_file(&options.file.to_string_lossy(), error);
         self.file.sync_all().map_err(failed)?;
         let path = self.path;
         let placed = if options.force { path.persist(&options.file) } else { path.persist_noclobber(&options.file) };

@@ -36,20 +36,11 @@ pub(super) const VPC: &[u8] = b"conectix";
 /// Where VMware's images say what they belong to.
 const VMDK_TEXT: std::ops::Range<usize> = 512..512 + 20 * 512;
 
-/// How files begin that have an image in them, and what gets it out.
-const PACKED: [(usize, &[u8], &str); 8] = [
-    (0, b"\x1f\x8b", "gzip -dc"),
-    (0, b"\xfd7zXZ\0", "xz -dc"),
-    (0, b"\x28\xb5\x2f\xfd", "zstd -dc"),
-    (0, b"\x50\x2a\x4d\x18", "zstd -dc"), // written by pzstd
-    (0, b"\x04\x22\x4d\x18", "lz4 -dc"),
-    (0, b"BZh", "bzip2 -dc"),
-    (0, b"PK\x03\x04", "unzip -p"),
-    (257, b"ustar", "tar -xOf"),
-];
+/// The extensions of compressed files.
+const COMPRESSED: [&str; 7] = [".gz", ".gzip", ".xz", ".zst", ".zstd", ".bz2", ".lz4"];
 
 /// File name extensions of archives and descriptions, which are never raw disks.
-const NOT_RAW: [&str; 10] = ["ova", "ovf", "tar", "zip", "7z", "gz", "xz", "bz2", "zst", "lz4"];
+const NOT_RAW: [&str; 9] = ["ova", "ovf", "mf", "vmx", "tar", "tgz", "zip", "7z", "rar"];
 
 impl Format {
     /// By how a file begins.
@@ -58,12 +49,13 @@ impl Format {
         match () {
             () if begins(b"QFI\xfb\0\0\0\x01") => Self::Qcow,
             () if begins(b"QFI\xfb") => Self::Qcow2,
-            () if begins(b"KDMV") || begins(b"COWD") || begins(b"# Disk DescriptorFile") => Self::Vmdk,
+            () if is_sparse_vmdk(head) || begins(b"# Disk DescriptorFile") => Self::Vmdk,
             () if begins(b"vhdxfile") => Self::Vhdx,
             () if begins(VPC) => Self::Vpc,
             () if head.get(64..68) == Some(b"\x7f\x10\xda\xbe") => Self::Vdi,
             () if begins(b"QED\0") => Self::Qed,
             () if begins(b"WithoutFreeSpace") || begins(b"WithouFreSpacExt") => Self::Parallels,
+            () if super::vmdk::descriptor(head).is_some() => Self::Vmdk,
             () => Self::Raw,
         }
     }
@@ -110,15 +102,43 @@ pub(super) fn is_differencing_vhd(footer: &[u8]) -> bool {
 /// Whether the name of a file suggests something other than a raw disk.
 pub(super) fn is_named_not_raw(file: &Path) -> bool {
     let name = file.to_string_lossy().to_ascii_lowercase();
-    let is_other = name.rsplit_once('.').is_some_and(|(_, extension)| NOT_RAW.contains(&extension));
+    let is_other = name.rsplit_once('.').is_some_and(|(_, extension)| NOT_RAW.contains(&extension))
+        || without_compression(&name).is_some();
     // VMware keeps the raw data of a disk in such a file.
     is_other || (Format::named(file).is_some_and(|format| format != Format::Raw) && !name.ends_with("-flat.vmdk"))
 }
 
-/// Whether a file is a virtual appliance: a tar archive whose first member is its description.
-pub(super) fn is_ova(head: &[u8]) -> bool {
-    let first_name = head.split(|byte| *byte == 0).next().unwrap_or_default();
-    head.get(257..262) == Some(b"ustar") && first_name.to_ascii_lowercase().ends_with(b".ovf")
+/// A file name in lower case without its last extension, if that is one of a compressed file.
+pub(super) fn without_compression(name: &str) -> Option<&str> {
+    COMPRESSED.iter().find_map(|extension| name.strip_suffix(extension))
+}
+
+pub(super) fn is_tar(head: &[u8]) -> bool {
+    head.get(257..262) == Some(b"ustar")
+}
+
+/// Whether the beginning of an archive names a file that is typical of an OVA.
+pub(super) fn mentions_appliance(head: &[u8]) -> bool {
+    [&b".ovf"[..], b".vmdk", b".mf\0"]
+        .iter()
+        .any(|name| head.windows(name.len()).any(|bytes| bytes.eq_ignore_ascii_case(name)))
+}
+
+/// Whether a file is HTML or XML, such as the error page of a failed download.
+pub(super) fn is_markup(head: &[u8]) -> bool {
+    let text = head.strip_prefix(b"\xef\xbb\xbf").unwrap_or(head).trim_ascii_start();
+    let begins = |with: &str| text.get(..with.len()).is_some_and(|start| start.eq_ignore_ascii_case(with.as_bytes()));
+    ["<!doctype", "<html", "<?xml"].into_iter().any(begins)
+}
+
+/// Whether a VMDK file holds data. The other kind is a descriptor.
+pub(super) fn is_sparse_vmdk(head: &[u8]) -> bool {
+    head.starts_with(b"KDMV") || head.starts_with(b"COWD")
+}
+
+/// The descriptor inside a sparse VMDK.
+pub(super) fn embedded_descriptor(head: &[u8]) -> &[u8] {
+    head.get(VMDK_TEXT.start..head.len().min(VMDK_TEXT.end)).filter(|_| head.starts_with(b"KDMV")).unwrap_or_default()
 }
 
 /// The name in the head of a qcow2 image.
@@ -129,10 +149,13 @@ fn backing_name(head: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(name).into_owned())
 }
 
-/// What gets an image out of a file that begins so.
+/// The command that unpacks a file, if it is an archive.
 pub(super) fn unpacked_by(head: &[u8]) -> Option<&'static str> {
-    let is_there = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
-    PACKED.into_iter().find(|(at, magic, _)| is_there(*at, magic)).map(|(_, _, tool)| tool)
+    match head {
+        [b'P', b'K', 3, 4, ..] => Some("unzip"),
+        [b'7', b'z', 0xbc, 0xaf, 0x27, 0x1c, ..] => Some("7z x"),
+        _ => is_tar(head).then_some("tar -xf"),
+    }
 }
 
 #[cfg(test)]

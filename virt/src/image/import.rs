@@ -1,20 +1,31 @@
-//! Imports an image into a new or empty volume.
+//! Imports an image, or the disks of an appliance, into new or empty volumes.
 
-use super::copy::{Disk, Fault, bytes_in, copy};
+use super::appliance::{Appliance, ApplianceDisk};
+use super::copy::{Fault, bytes_in, copy};
+use super::destination::{Destination, name_taken};
 use super::format::Format;
-use super::input::Image;
-use super::of_image;
-use super::source::{Source, mapped};
-use super::target::Target;
-use super::volume::{self, NewVolume, of_volume, open};
+use super::input::{self, Content, Opened};
+use super::part::Part;
+use super::qemu::{self, Served};
+use super::source::Source;
+use super::volume::NewVolume;
+use super::{COPY_AGAIN, of_file, of_image};
 use crate::error::{Error, error};
+use futures::future::join_all;
 use std::ops::Range;
 use std::path::PathBuf;
-use xsan_api::VolumeInfo;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use xsan_api::client::Client;
-use xsan_gateway::nbd::proto::command;
-use xsan_types::ErrorKind::Invalid;
+use xsan_api::text::counted;
+use xsan_api::{Name, VolumeInfo};
+use xsan_gateway::client::ClientError;
+use xsan_types::ErrorKind::{Corrupt, Internal, Invalid};
 use xsan_types::format_bytes;
+
+/// The size of a volume whose image has an unknown size, until the data needs more.
+const INITIAL_BYTES: u64 = 64 << 20;
+const IF_TAKEN: &str = "choose another name, or pass --existing to import into that volume if it is empty";
 
 /// What to import, and where to.
 #[derive(Debug)]
@@ -25,96 +36,260 @@ pub struct ImportOptions {
     pub format: Option<Format>,
     /// Whether the image may refer to other files.
     pub trusted: bool,
-    /// The name of the volume.
+    /// The name of the volume. Further disks of an appliance go to `NAME-disk2` and so on.
     pub volume: String,
     /// The size of a new volume. `None`: that of the image.
     pub size: Option<u64>,
     /// `None`: the volume exists and is empty.
     pub new: Option<NewVolume>,
+    /// The only disk of an appliance to import, counted from 1.
+    pub disk: Option<usize>,
+    /// Whether to ignore the manifest of an appliance.
+    pub skip_checksums: bool,
+    /// Where temporary files go. `None`: `$TMPDIR`, or `/var/tmp`.
+    pub temp_dir: Option<PathBuf>,
 }
 
-/// An import whose image is open and whose volume exists. Unless [`Self::copy`] succeeds, call [`volume::undo`].
+/// What an import reports while it runs.
+#[derive(Debug)]
+pub enum Event {
+    /// A line for the user.
+    Note(String),
+    /// The progress of the current step. Each step starts at 0.
+    Progress {
+        /// The bytes that were read.
+        done: u64,
+        /// The bytes to read, or 0 if that is unknown.
+        total: u64,
+    },
+}
+
+/// Receives the events of an import, on any thread.
+pub type Observer = Arc<dyn Fn(Event) + Send + Sync>;
+
+/// An import. Unless [`Self::run`] succeeds, call [`Self::undo`].
 pub struct Import {
-    /// The volume that receives the image.
-    pub volume: VolumeInfo,
-    path: PathBuf,
-    image: Image,
-    ranges: Vec<Range<u64>>,
-    /// The connection that keeps other writers away from an existing volume.
-    disk: Option<Disk>,
+    job: Job,
+    /// The volumes of the disks that have been copied.
+    copied: Vec<Destination>,
+    /// The volume of the disk that is being copied.
+    current: Option<Destination>,
+}
+
+struct Job {
+    client: Client,
+    options: Arc<ImportOptions>,
+    observer: Observer,
+}
+
+/// A disk that is ready to be copied.
+struct Readable {
+    /// `None`: it is blank.
+    source: Option<Source>,
+    /// `None`: unknown until it has been read.
+    size: Option<u64>,
+    is_pipe: bool,
+    /// Keeps QEMU and its file alive.
+    _served: Option<(Served, Part)>,
 }
 
 impl Import {
-    /// Checks the image, and creates or checks the volume.
-    pub async fn prepare(client: &Client, options: ImportOptions) -> Result<Self, Error> {
-        let mut image = Image::open(&options).await?;
-        let ranges = image.source.data().await.map_err(|cause| of_image(&options.image, &cause))?;
-        let if_taken = "choose another name, or pass --existing to import into that volume if it is empty";
-        let (volume, disk) = match options.new {
-            None => claim(client, &options.volume, image.size).await?,
-            Some(new) => {
-                let size = volume_size(options.size, image.size)?;
-                (volume::create(client, &options.volume, size, new, if_taken).await?, None)
-            }
-        };
-        Ok(Self { volume, path: options.image, image, ranges, disk })
-    }
-
-    /// How many bytes will be read. `None`: the image comes from a pipe.
+    /// Does nothing yet.
     #[must_use]
-    pub fn data_bytes(&self) -> Option<u64> {
-        self.image.size.map(|_| bytes_in(&self.ranges))
+    pub fn new(client: &Client, options: ImportOptions, observer: Observer) -> Self {
+        Self {
+            job: Job { client: client.clone(), options: Arc::new(options), observer },
+            copied: Vec::new(),
+            current: None,
+        }
     }
 
-    /// Copies the data and flushes it. `on_read` receives the length of each piece.
-    pub async fn copy(self, on_read: impl Fn(u64)) -> Result<(), Error> {
-        let volume = &self.volume;
-        let disk = match self.disk {
-            Some(disk) => disk,
-            None => open(volume, &volume.name).await?,
-        };
-        let source = match self.image.source {
-            Source::Stream(stream, _) => Source::Stream(stream, volume.size),
-            source => source,
-        };
-        copy(source, self.ranges, Target::Disk(disk), on_read).await.map_err(|fault| match fault {
-            Fault::Source(cause) => of_image(&self.path, &cause),
-            Fault::Target(cause) => of_volume(&volume.name, &cause),
-        })
+    /// Copies all disks, and returns the names of their volumes. `before_copy` receives each volume and an upper bound of its
+    /// data, which is 0 if that is unknown.
+    pub async fn run(&mut self, before_copy: impl AsyncFn(&VolumeInfo, u64)) -> Result<Vec<String>, Error> {
+        let Self { job, copied, current } = self;
+        // Unpacking can take long, so a mistake in the name is reported first.
+        job.check_name(&job.options.volume).await?;
+        match job.blocking(input::open).await? {
+            Opened::Image(_) if job.options.disk.is_some() => {
+                return Err(error(Invalid, "--disk applies only to an appliance (OVA or OVF)", "omit --disk"));
+            }
+            Opened::Image(content) => {
+                let image = input::name_of(&job.options.image);
+                job.copy(&image, content, &job.options.volume, current, &before_copy).await?;
+                copied.extend(current.take());
+            }
+            Opened::Appliance(appliance) => {
+                for (disk, name) in job.plan(appliance).await? {
+                    let copying = async {
+                        let (image, content) =
+                            job.blocking(|options, observer| input::open_disk(options, observer, disk)).await?;
+                        job.copy(&image, content, &name, current, &before_copy).await
+                    };
+                    tokio::select! {
+                        biased;
+                        done = copying => done?,
+                        never = Destination::stay_connected(copied) => match never {},
+                    }
+                    copied.extend(current.take());
+                }
+            }
+        }
+        copied.iter_mut().for_each(Destination::keep);
+        for destination in &mut *copied {
+            destination.finish().await?;
+        }
+        Ok(copied.iter().map(|destination| destination.volume().name.clone()).collect())
+    }
+
+    /// Cleans up after a failure, and describes the outcome for each volume.
+    pub async fn undo(&mut self) -> Vec<String> {
+        join_all(self.copied.iter_mut().chain(&mut self.current).map(Destination::undo)).await
     }
 }
 
-fn volume_size(requested: Option<u64>, image: Option<u64>) -> Result<u64, Error> {
-    match (requested, image) {
+impl Job {
+    /// The disks to import with the names of their volumes, after their checksums were verified.
+    async fn plan(&self, appliance: Appliance) -> Result<Vec<(ApplianceDisk, String)>, Error> {
+        let (volume, disks) = (&self.options.volume, self.select(appliance.disks()?)?);
+        let further: Vec<String> = (2..=disks.len()).map(|number| format!("{volume}-disk{number}")).collect();
+        for name in &further {
+            self.check_name(name).await?;
+        }
+        let verify = move |options: &ImportOptions, observer: &Observer| match options.skip_checksums {
+            true => Ok(disks),
+            false => appliance.verify(&disks, observer).map(|()| disks),
+        };
+        Ok(self.blocking(verify).await?.into_iter().zip(std::iter::once(volume.clone()).chain(further)).collect())
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&ImportOptions, &Observer) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (options, observer) = (Arc::clone(&self.options), Arc::clone(&self.observer));
+        let done = tokio::task::spawn_blocking(move || work(&options, &observer)).await;
+        done.map_err(|cause| error(Internal, format!("cannot read the image: {cause}"), ""))?
+    }
+
+    async fn check_name(&self, name: &str) -> Result<(), Error> {
+        name.parse::<Name>().map_err(|why| error(Invalid, format!("volume {name}: {why}"), "choose a shorter name"))?;
+        match (self.client.status().await?.volume(name), &self.options.new) {
+            (Ok(volume), Some(_)) => Err(name_taken(volume, IF_TAKEN)),
+            (Err(missing), None) => Err(missing.into()),
+            _ => Ok(()),
+        }
+    }
+
+    fn select(&self, mut disks: Vec<ApplianceDisk>) -> Result<Vec<ApplianceDisk>, Error> {
+        let (options, count) = (&self.options, disks.len());
+        let has = format!("the appliance has {}", counted(count, "disk"));
+        let next = format!("select one with --disk N, where N is 1 to {count}");
+        match options.disk {
+            Some(number) if (1..=count).contains(&number) => Ok(vec![disks.swap_remove(number - 1)]),
+            Some(_) => Err(error(Invalid, has, &next)),
+            None if count > 1 && (options.size.is_some() || options.new.is_none()) => {
+                Err(error(Invalid, format!("{has}, but --size and --existing apply to one"), &next))
+            }
+            None => Ok(disks),
+        }
+    }
+
+    /// Copies one disk into a volume, which stays incomplete and is left in `current`.
+    async fn copy(
+        &self,
+        image: &str,
+        content: Content,
+        name: &str,
+        current: &mut Option<Destination>,
+        before_copy: &impl AsyncFn(&VolumeInfo, u64),
+    ) -> Result<(), Error> {
+        let Readable { mut source, size, is_pipe, _served } = readable(image, content).await?;
+        let ranges: Vec<Range<u64>> = match &mut source {
+            Some(source) => source.data().await.map_err(|cause| of_source(image, &cause))?,
+            None => Vec::new(),
+        };
+        let options = &*self.options;
+        let fixed = volume_size(options, size, is_pipe)?;
+        let destination = current.insert(match options.new.clone() {
+            None => Destination::claim(&self.client, name, size.unwrap_or(0), "import").await?,
+            Some(new) => {
+                Destination::create(&self.client, name, fixed.unwrap_or(INITIAL_BYTES), new, "import", IF_TAKEN).await?
+            }
+        });
+        let observer = &self.observer;
+        destination.warning().into_iter().for_each(|warning| observer(Event::Note(warning)));
+        let (total, grows) = (bytes_in(&ranges), fixed.is_none() && options.new.is_some());
+        before_copy(destination.volume(), total).await;
+        let (source, is_stream) = match source {
+            None => return Ok(()),
+            Some(Source::Stream(stream, _)) => {
+                (Source::Stream(stream, if grows { u64::MAX } else { destination.volume().size }), true)
+            }
+            Some(source) => (source, false),
+        };
+        let read = AtomicU64::new(0);
+        let on_read = |bytes| {
+            let done = read.fetch_add(bytes, Ordering::Relaxed) + bytes;
+            // A stream reports the progress in its compressed bytes, whose total is known.
+            if !is_stream {
+                observer(Event::Progress { done, total });
+            }
+        };
+        copy(source, ranges, |pieces| destination.write(pieces), on_read).await.map_err(|fault| match fault {
+            Fault::Source(cause) => of_source(image, &cause),
+            Fault::Target(error) => error,
+        })?;
+        let read = read.into_inner();
+        if is_pipe {
+            // This may be the only sign that the previous command in the pipeline has failed.
+            observer(Event::Note(format!("read {read} bytes from {image}")));
+        }
+        if grows { destination.resize(read).await } else { Ok(()) }
+    }
+}
+
+async fn readable(name: &str, content: Content) -> Result<Readable, Error> {
+    let of = |source, size| Readable { source, size, is_pipe: false, _served: None };
+    Ok(match content {
+        Content::Blank(size) => of(None, Some(size)),
+        Content::File(part) => {
+            let file = part.file.try_clone().map_err(|cause| of_file(name, cause))?;
+            of(Some(Source::File(file, part.length)), Some(part.length))
+        }
+        Content::Stream { reader, size, is_pipe } => Readable { is_pipe, ..of(Some(Source::Stream(reader, 0)), size) },
+        Content::Qemu(image, part) => {
+            let (served, disk) = qemu::open(&image).await?;
+            let size = disk.size();
+            Readable { _served: Some((served, part)), ..of(Some(Source::Image(disk)), Some(size)) }
+        }
+    })
+}
+
+fn of_source(image: &str, cause: &ClientError) -> Error {
+    match cause {
+        // This is how QEMU reports a compressed cluster that is damaged or cut short.
+        ClientError::Failed { errno: 5 | 22, .. } => error(
+            Corrupt,
+            format!("image {image} is corrupt or truncated: QEMU cannot read some of its data"),
+            COPY_AGAIN,
+        ),
+        cause => of_image(image, cause),
+    }
+}
+
+/// The size of a new volume. `None`: it is known only at the end of the image.
+fn volume_size(options: &ImportOptions, image: Option<u64>, is_pipe: bool) -> Result<Option<u64>, Error> {
+    match (options.size, image) {
         (Some(asked), Some(size)) if asked < size => {
             let text = format!("the image ({}) is larger than --size ({})", format_bytes(size), format_bytes(asked));
             Err(error(Invalid, text, "omit --size, or specify a larger size"))
         }
-        (Some(size), _) | (None, Some(size)) => Ok(size),
-        (None, None) => {
-            Err(error(Invalid, "the size of an image from a pipe is unknown", "specify it, for example --size 100GiB"))
-        }
-    }
-}
-
-/// Opens an existing volume, if it is unused, empty and large enough. No other client can write while the connection lasts.
-async fn claim(client: &Client, name: &str, image_size: Option<u64>) -> Result<(VolumeInfo, Option<Disk>), Error> {
-    let volume = volume::settled(client, name).await?;
-    if volume.clients > 0 {
-        let next = format!("detach it from its guest first: `xsan virt detach GUEST {name}`");
-        return Err(error(Invalid, format!("volume {name} is in use"), &next));
-    }
-    if let Some(size) = image_size.filter(|size| *size > volume.size) {
-        let text =
-            format!("the image ({}) is larger than volume {name} ({})", format_bytes(size), format_bytes(volume.size));
-        return Err(error(Invalid, text, &format!("xsan volume resize {name} --size {size}")));
-    }
-    let mut disk = open(&volume, name).await?;
-    let failed = |cause| of_volume(name, &cause);
-    // Trimming less than a block changes nothing, but makes this client the only writer.
-    disk.command(command::TRIM, 0, 1, 0).await.map_err(failed)?;
-    match mapped(&mut disk).await.map_err(failed)?.is_empty() {
-        true => Ok((volume, Some(disk))),
-        false => Err(error(Invalid, format!("volume {name} is not empty"), "import the image as a new volume")),
+        (None, None) if is_pipe && options.new.is_some() => Err(error(
+            Invalid,
+            "the size of a raw image from a pipe is unknown",
+            "specify it, for example --size 100GiB",
+        )),
+        (asked, size) => Ok(asked.or(size)),
     }
 }

@@ -1,125 +1,391 @@
-//! Opens an image for an import: detects its format, and refuses images that are unsafe or incomplete.
+//! Finds out what an import reads: unpacks it, detects its format, and refuses what is unsafe or incomplete.
+//!
+//! Everything here blocks.
 
-use super::format::{Format, HEAD_BYTES, VPC, is_differencing_vhd, is_named_not_raw, is_ova, unpacked_by};
-use super::import::ImportOptions;
-use super::qemu::{self, Served};
-use super::source::Source;
-use super::{IN_USE, of_image};
+use super::appliance::{Appliance, ApplianceDisk};
+use super::compression::Compression;
+use super::format::{self, Format, HEAD_BYTES, VPC, is_differencing_vhd, is_named_not_raw};
+use super::import::{Event, ImportOptions, Observer};
+use super::part::{Joined, Part, in_memory};
+use super::{COPY_AGAIN, IN_USE, of_file, partitions, qemu, vmdk};
 use crate::error::{Error, error};
 use std::fs::File;
-use std::io::{Cursor, IsTerminal, Read, Seek, SeekFrom};
+use std::io::{self, Cursor, IsTerminal, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
-use xsan_gateway::client::ClientError;
-use xsan_types::ErrorKind::{Invalid, Unavailable};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use xsan_env::input::SMALL_FILE_BYTES_MAX;
+use xsan_types::ErrorKind::{Corrupt, Invalid, Unavailable};
 
-/// An image that is open.
-pub(super) struct Image {
-    pub source: Source,
-    /// `None`: it comes from a pipe.
-    pub size: Option<u64>,
-    /// Serves it, if it is not raw.
-    _served: Option<Served>,
+/// A compressed file can contain itself.
+const COMPRESSION_LAYERS_MAX: usize = 3;
+const STANDARD_INPUT: &str = "standard input";
+
+/// The content of one disk.
+pub(super) enum Content {
+    /// An empty disk of this many bytes.
+    Blank(u64),
+    /// A raw image that is a file of its own.
+    File(Part),
+    /// A raw image that can only be read in order. Reading it reports the progress.
+    Stream {
+        reader: Box<dyn Read + Send>,
+        size: Option<u64>,
+        /// Whether it is an uncompressed pipe, whose end does not prove that it is complete.
+        is_pipe: bool,
+    },
+    /// An image that QEMU reads, and the file that must stay open for that.
+    Qemu(qemu::Image, Part),
 }
 
-impl Image {
-    pub async fn open(options: &ImportOptions) -> Result<Self, Error> {
-        let path = &options.image;
-        let failed = |error| of_image(path, &ClientError::Io(error));
-        let is_stdin = path == Path::new("-");
-        if is_stdin && std::io::stdin().is_terminal() {
+/// What the user has named.
+pub(super) enum Opened {
+    Image(Content),
+    Appliance(Appliance),
+}
+
+/// Bytes of unknown format.
+enum Bytes {
+    Part(Part),
+    /// With the length of what it is read from, or 0.
+    Stream(Box<dyn Read + Send>, u64),
+}
+
+/// An image on its way from the user's file to its content.
+struct Input<'a> {
+    options: &'a ImportOptions,
+    observer: &'a Observer,
+    /// Its name in messages.
+    name: String,
+    /// Its file name in lower case, without the extensions of compressions that were undone.
+    hint: String,
+    /// Its path, while it is a file as the user has named it.
+    path: Option<&'a Path>,
+    /// Whether it comes from an appliance. `--format` and `--trusted` do not apply then.
+    is_member: bool,
+    is_decompressed: bool,
+    head: Vec<u8>,
+}
+
+/// Opens the image or appliance of `options`.
+pub(super) fn open(options: &ImportOptions, observer: &Observer) -> Result<Opened, Error> {
+    let (name, path) = (name_of(&options.image), options.image.as_path());
+    let bytes = open_file(path, &name, observer)?;
+    let mut input = Input::new(options, observer, name, &path.to_string_lossy());
+    input.path = matches!(bytes, Bytes::Part(_)).then_some(path);
+    let mut bytes = input.decompress(bytes)?;
+    if options.format != Some(Format::Raw) {
+        if let (Some(path), Bytes::Part(part)) = (input.path, &bytes)
+            && input.hint.ends_with(".ovf")
+        {
+            return Ok(Opened::Appliance(Appliance::beside(path, part.clone())));
+        }
+        let may_be_ova =
+            input.path.is_some() || input.hint.ends_with(".ova") || format::mentions_appliance(&input.head);
+        if format::is_tar(&input.head) && may_be_ova {
+            let archive = input.seekable(bytes)?;
+            if let Some(appliance) = Appliance::in_archive(&input.name, &archive)? {
+                return Ok(Opened::Appliance(appliance));
+            }
+            bytes = Bytes::Part(archive);
+        }
+    }
+    input.content(bytes).map(Opened::Image)
+}
+
+/// Opens a disk of the appliance of `options`, and returns it with its name in messages.
+pub(super) fn open_disk(
+    options: &ImportOptions,
+    observer: &Observer,
+    disk: ApplianceDisk,
+) -> Result<(String, Content), Error> {
+    let (file, mut chunks) = match disk {
+        ApplianceDisk::Blank(size) => return Ok((name_of(&options.image), Content::Blank(size))),
+        ApplianceDisk::File(file, chunks) => (file, chunks),
+    };
+    let length = chunks.iter().map(|(_, part)| part.length).sum();
+    let bytes = match chunks.len() {
+        1 => Bytes::Part(chunks.remove(0).1),
+        _ => {
+            Bytes::Stream(counted(Joined(chunks.into_iter().map(|(_, part)| part).collect()), length, observer), length)
+        }
+    };
+    let name = format!("{file:?} in {}", name_of(&options.image));
+    let mut input = Input { is_member: true, ..Input::new(options, observer, name.clone(), &file) };
+    let bytes = input.decompress(bytes)?;
+    Ok((name, input.content(bytes)?))
+}
+
+/// The name of an image in messages.
+pub(super) fn name_of(path: &Path) -> String {
+    if path == Path::new("-") { STANDARD_INPUT.to_owned() } else { path.display().to_string() }
+}
+
+fn open_file(path: &Path, name: &str, observer: &Observer) -> Result<Bytes, Error> {
+    let failed = |cause| of_file(name, cause);
+    if path == Path::new("-") {
+        if io::stdin().is_terminal() {
             let next = "specify a file, or pipe the image to standard input";
             return Err(error(Invalid, "cannot read an image from a terminal", next));
         }
-        let file =
-            if is_stdin { std::io::stdin().as_fd().try_clone_to_owned().map(File::from) } else { File::open(path) };
-        let mut file = file.map_err(failed)?;
-        if file.metadata().map_err(failed)?.is_dir() {
-            return Err(error(Invalid, format!("{} is a directory", path.display()), ""));
+        let stdin = File::from(io::stdin().as_fd().try_clone_to_owned().map_err(failed)?);
+        return Ok(Bytes::Stream(counted(stdin, 0, observer), 0));
+    }
+    let mut file = File::open(path).map_err(failed)?;
+    if file.metadata().map_err(failed)?.is_dir() {
+        return Err(error(
+            Invalid,
+            format!("{name} is a directory"),
+            "specify an image, or the .ovf file of an appliance",
+        ));
+    }
+    if has_writer(&file) {
+        return Err(error(Unavailable, format!("image {name} is in use by a guest"), IN_USE));
+    }
+    Ok(match file.seek(SeekFrom::End(0)) {
+        Ok(length) => Bytes::Part(Part::whole(file, length)),
+        Err(_) => Bytes::Stream(counted(file, 0, observer), 0),
+    })
+}
+
+impl<'a> Input<'a> {
+    fn new(options: &'a ImportOptions, observer: &'a Observer, name: String, file_name: &str) -> Self {
+        let hint = file_name.to_ascii_lowercase();
+        Self { options, observer, name, hint, path: None, is_member: false, is_decompressed: false, head: Vec::new() }
+    }
+
+    fn failed(&self, cause: io::Error) -> Error {
+        of_file(&self.name, cause)
+    }
+
+    fn stated_format(&self) -> Option<Format> {
+        self.options.format.filter(|_| !self.is_member)
+    }
+
+    /// Undoes all compression, and reads the head of the result.
+    fn decompress(&mut self, mut bytes: Bytes) -> Result<Bytes, Error> {
+        for _ in 0..=COMPRESSION_LAYERS_MAX {
+            bytes = self.read_head(bytes)?;
+            let Some(compression) = Compression::of(&self.head) else { return Ok(bytes) };
+            let inner = format::without_compression(&self.hint);
+            // A guest can write anything to its disk, so a raw image is decompressed only if its name says so.
+            if self.stated_format() == Some(Format::Raw) && inner.is_none() {
+                return Ok(bytes);
+            }
+            self.hint = inner.unwrap_or(&self.hint).to_owned();
+            let (reader, length) = self.stream(bytes);
+            bytes = Bytes::Stream(Box::new(compression.decompress(&self.name, reader)?), length);
+            (self.path, self.is_decompressed) = (None, true);
         }
-        // A pipe cannot seek.
-        let size = if is_stdin {
-            None
-        } else {
-            file.seek(SeekFrom::End(0)).and_then(|size| file.rewind().map(|()| size)).ok()
-        };
+        Err(error(Invalid, format!("{} is compressed more than {COMPRESSION_LAYERS_MAX} times", self.name), ""))
+    }
+
+    fn read_head(&mut self, bytes: Bytes) -> Result<Bytes, Error> {
         let mut head = Vec::new();
-        (&file).take(HEAD_BYTES).read_to_end(&mut head).map_err(failed)?;
-        let format = format(options, &head, &file, size)?;
-        let Some(size) = size else {
-            if head.is_empty() {
-                let text = "standard input is empty: the previous command in the pipeline probably failed";
-                return Err(error(Invalid, text, "check its error message, then try again"));
+        let bytes = match bytes {
+            Bytes::Part(part) => part.clone().take(HEAD_BYTES).read_to_end(&mut head).map(|_| Bytes::Part(part)),
+            Bytes::Stream(mut reader, length) => {
+                let read = reader.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
+                read.map(|_| Bytes::Stream(Box::new(Cursor::new(head.clone()).chain(reader)), length))
             }
-            let stream = Box::new(Cursor::new(head).chain(file));
-            return Ok(Self { source: Source::Stream(stream, 0), size: None, _served: None });
         };
-        if has_writer(&file) {
-            return Err(error(Unavailable, format!("image {} is in use by a guest", path.display()), IN_USE));
+        let bytes = bytes.map_err(|cause| self.failed(cause))?;
+        if head.is_empty() {
+            let next = match self.name.as_str() {
+                STANDARD_INPUT => "the previous command in the pipeline probably failed; check its error message",
+                _ => COPY_AGAIN,
+            };
+            return Err(error(Invalid, format!("{} is empty", self.name), next));
         }
+        self.head = head;
+        Ok(bytes)
+    }
+
+    fn stream(&self, bytes: Bytes) -> (Box<dyn Read + Send>, u64) {
+        match bytes {
+            Bytes::Part(part) => (counted(part.clone(), part.length, self.observer), part.length),
+            Bytes::Stream(reader, length) => (reader, length),
+        }
+    }
+
+    /// Makes the bytes readable in any order, through a temporary file if necessary.
+    fn seekable(&self, bytes: Bytes) -> Result<Part, Error> {
+        let (reader, length) = match bytes {
+            Bytes::Part(part) => return Ok(part),
+            Bytes::Stream(reader, length) => (reader, length),
+        };
+        // Not /tmp, which is often in memory.
+        let from_environment = || std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let dir = self.options.temp_dir.clone().or_else(from_environment).unwrap_or_else(|| "/var/tmp".into());
+        let (name, shown) = (&self.name, dir.display());
+        (self.observer)(Event::Note(format!(
+            "unpacking {name} to a temporary file in {shown}, which is removed afterwards"
+        )));
+        Part::temporary(name, reader, &dir, length)
+    }
+
+    /// Decides how the decompressed bytes are read.
+    fn content(&self, bytes: Bytes) -> Result<Content, Error> {
+        let format = self.stated_format().unwrap_or_else(|| Format::of(&self.head));
+        // A fixed VHD is a raw image with a footer.
+        let may_be_vhd = self.stated_format().is_none() && Format::named(Path::new(&self.hint)) == Some(Format::Vpc);
+        if format == Format::Raw && !may_be_vhd && matches!(bytes, Bytes::Stream(..)) {
+            return self.raw(bytes);
+        }
+        self.check_self_contained(format)?;
+        let part = self.seekable(bytes)?;
+        let footer = part.length.checked_sub(512).and_then(|offset| part.slice(offset, 512));
+        let footer =
+            footer.map(|footer| footer.head(512)).transpose().map_err(|cause| self.failed(cause))?.unwrap_or_default();
+        let format = if self.stated_format().is_none() && footer.starts_with(VPC) { Format::Vpc } else { format };
         if format == Format::Raw {
-            return Ok(Self { source: Source::File(file, size), size: Some(size), _served: None });
+            return self.raw(Bytes::Part(part));
         }
-        let path = std::path::absolute(path).map_err(failed)?;
-        qemu::check(&path, format).await?;
-        let (served, disk) = Served::start(&path, format, false).await?;
-        Ok(Self { size: Some(disk.size()), source: Source::Disk(disk), _served: Some(served) })
-    }
-}
-
-/// The format of an image, if it may be imported in that format.
-fn format(options: &ImportOptions, head: &[u8], file: &File, size: Option<u64>) -> Result<Format, Error> {
-    let path = options.image.display();
-    let mut end = [0; 512];
-    let is_vpc = size.and_then(|size| file.read_exact_at(&mut end, size.checked_sub(512)?).ok()).is_some()
-        && end.starts_with(VPC);
-    let found = if is_vpc { Format::Vpc } else { Format::of(head) };
-    let format = options.format.unwrap_or(found);
-    if size.is_none() && format != Format::Raw {
-        let text = format!("a {} image cannot be read from a pipe", format.name());
-        return Err(error(Invalid, text, "save the image to a file, and import the file"));
-    }
-    if options.format.is_none() && found == Format::Raw {
-        check_raw(options, head)?;
-    }
-    if format == Format::Vpc && (is_differencing_vhd(head) || is_differencing_vhd(&end)) {
-        let text = format!("image {path} is a differencing VHD: it contains only the changes to its parent");
-        return Err(error(Invalid, text, "merge it with its parent first, for example with Convert-VHD in Hyper-V"));
-    }
-    match format.elsewhere(head).filter(|_| !options.trusted) {
-        None => Ok(format),
-        Some(other) => {
-            let text = format!("image {path} is not self-contained: it refers to {other}");
-            let next = "an image can refer to any file on this host and expose it to the guest; if you trust the image, pass --trusted";
-            Err(error(Invalid, text, next))
+        if format == Format::Vpc && (is_differencing_vhd(&self.head) || is_differencing_vhd(&footer)) {
+            let text = format!("image {} is a differencing VHD: it contains only the changes to its parent", self.name);
+            return Err(error(
+                Invalid,
+                text,
+                "merge it with its parent first, for example with Convert-VHD in Hyper-V",
+            ));
         }
-    }
-}
-
-/// Any bytes are a valid raw image, so this refuses what is probably something else.
-fn check_raw(options: &ImportOptions, head: &[u8]) -> Result<(), Error> {
-    let ImportOptions { image, volume, .. } = options;
-    let (path, quoted) = (image.display(), xsan_env::quote::shell(image));
-    let (text, next) = if is_ova(head) {
-        let next = format!("unpack it with `tar -xf {quoted}`, and import each of its .vmdk files");
-        (format!("{path} is a virtual appliance (OVA), not a disk image"), next)
-    } else if let Some(tool) = unpacked_by(head) {
-        let next = match image.file_stem().filter(|inner| is_named_not_raw(Path::new(inner))) {
-            // Only raw images can be read from a pipe.
-            Some(inner) => {
-                format!("{tool} {quoted} >{0} && xsan volume import {0} {volume}", xsan_env::quote::shell(inner))
-            }
-            None => format!("{tool} {quoted} | xsan volume import - {volume} --size SIZE"),
+        let (name, length) = (self.name.clone(), Some(part.length));
+        let Some(path) = self.path else {
+            return Ok(Content::Qemu(qemu::Image { name, source: part.qemu_name(), format, length, size: None }, part));
         };
-        (format!("image {path} is compressed or in an archive"), next)
-    } else if is_named_not_raw(image) {
-        let text = format!("{path} has no known image format, and its name is not that of a raw image");
-        (text, "it may be truncated, or not a disk image; if it is a raw image, pass --format raw".to_owned())
-    } else {
-        return Ok(());
-    };
-    Err(error(Invalid, text, &next))
+        let source = std::path::absolute(path).map_err(|cause| self.failed(cause))?;
+        let image = qemu::Image { name, source, format, length: None, size: None };
+        // A descriptor names other files, so only a trusted one gets here.
+        let is_descriptor = format == Format::Vmdk && !format::is_sparse_vmdk(&self.head);
+        if is_descriptor { self.vmdk(image, part) } else { Ok(Content::Qemu(image, part)) }
+    }
+
+    /// Gives QEMU a normalized copy of a descriptor.
+    fn vmdk(&self, image: qemu::Image, part: Part) -> Result<Content, Error> {
+        let failed = |cause| self.failed(cause);
+        let Some(text) = vmdk::descriptor(&part.head(SMALL_FILE_BYTES_MAX).map_err(failed)?) else {
+            return Ok(Content::Qemu(image, part));
+        };
+        let dir = image.source.parent().unwrap_or(&image.source);
+        let (normal, size) = vmdk::normalize(&text, dir)
+            .map_err(|why| error(Invalid, format!("descriptor {}: {why}", self.name), "correct the descriptor"))?;
+        let image = qemu::Image { size: Some(size), ..image.clone() };
+        // A descriptor cannot express every path.
+        if dir.to_str().is_none_or(|dir| dir.contains(['"', '\n', '\r'])) {
+            return Ok(Content::Qemu(image, part));
+        }
+        let mut file = in_memory().map_err(failed)?;
+        file.write_all(normal.as_bytes()).map_err(failed)?;
+        let part = Part::whole(file, normal.len() as u64);
+        Ok(Content::Qemu(qemu::Image { source: part.qemu_name(), ..image }, part))
+    }
+
+    fn check_self_contained(&self, format: Format) -> Result<(), Error> {
+        let name = &self.name;
+        if format == Format::Vmdk && vmdk::lacks_parent(format::embedded_descriptor(&self.head)) {
+            let text = format!("image {name} is a snapshot whose parent is unknown: it contains only the changes");
+            return Err(error(Invalid, text, "consolidate the guest's snapshots in VMware first"));
+        }
+        let Some(other) = format.elsewhere(&self.head) else { return Ok(()) };
+        let next = match self.path {
+            Some(_) if self.options.trusted => return Ok(()),
+            Some(_) => "if you trust the image, pass --trusted",
+            None => "if you trust the image, unpack it next to the files that it needs, and import it with --trusted",
+        };
+        let text = format!("image {name} is not self-contained: it refers to {}", other.escape_debug());
+        Err(error(
+            Invalid,
+            text,
+            &format!("an image can refer to any file on this host and expose it to the guest; {next}"),
+        ))
+    }
+
+    fn raw(&self, bytes: Bytes) -> Result<Content, Error> {
+        let is_detected = self.stated_format().is_none();
+        if is_detected {
+            self.check_raw()?;
+        }
+        let needed = partitions::end(&self.head).filter(|_| is_detected).unwrap_or(0);
+        match bytes {
+            Bytes::Part(part) if part.length < needed => {
+                Err(error(Corrupt, format!("image {}: {}", self.name, truncated(part.length, needed)), COPY_AGAIN))
+            }
+            Bytes::Part(part) if part.is_at_start() => Ok(Content::File(part)),
+            bytes => {
+                let (reader, length) = self.stream(bytes);
+                let size = Some(length).filter(|length| *length > 0 && !self.is_decompressed);
+                let reader = Box::new(AtLeast { reader, read: 0, needed });
+                Ok(Content::Stream { reader, size, is_pipe: size.is_none() && !self.is_decompressed })
+            }
+        }
+    }
+
+    /// Any bytes are a valid raw image, so this refuses what is probably something else.
+    fn check_raw(&self) -> Result<(), Error> {
+        let name = &self.name;
+        let or_raw = if self.is_member { "" } else { "; if it is a raw image, pass --format raw" };
+        let (text, next) = if let Some(command) = format::unpacked_by(&self.head) {
+            let is_file = name != STANDARD_INPUT && !self.is_member;
+            let file =
+                if is_file { xsan_env::quote::shell(&self.options.image).to_string() } else { "FILE".to_owned() };
+            let next = format!("unpack it with `{command} {file}`, and import the disk image that it contains");
+            (format!("{name} is an archive, not a disk image or an OVA"), next)
+        } else if format::is_markup(&self.head) {
+            (format!("{name} is a web page or an XML document, not a disk image"), format!("{COPY_AGAIN}{or_raw}"))
+        } else if is_named_not_raw(Path::new(&self.hint)) {
+            let text = format!("{name} has no known image format, and its name is not that of a raw image");
+            (text, format!("it may be truncated, or not a disk image{or_raw}"))
+        } else {
+            return Ok(());
+        };
+        Err(error(Invalid, text, &next))
+    }
+}
+
+fn truncated(length: u64, needed: u64) -> String {
+    format!(
+        "it is truncated: it has {length} bytes, but its last partition ends at {needed} (--format raw skips this check)"
+    )
+}
+
+/// Fails if a raw image ends before its last partition does.
+struct AtLeast {
+    reader: Box<dyn Read + Send>,
+    read: u64,
+    needed: u64,
+}
+
+impl Read for AtLeast {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.reader.read(buffer)?;
+        self.read += count as u64;
+        if count == 0 && !buffer.is_empty() && self.read < self.needed {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, truncated(self.read, self.needed)));
+        }
+        Ok(count)
+    }
+}
+
+/// Reports the progress of reading `total` bytes; 0 if that is unknown.
+pub(super) fn counted(reader: impl Read + Send + 'static, total: u64, observer: &Observer) -> Box<dyn Read + Send> {
+    Box::new(Counted { reader, done: 0, total, observer: Arc::clone(observer) })
+}
+
+struct Counted<R> {
+    reader: R,
+    done: u64,
+    total: u64,
+    observer: Observer,
+}
+
+impl<R: Read> Read for Counted<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.reader.read(buffer)?;
+        self.done += count as u64;
+        (self.observer)(Event::Progress { done: self.done, total: self.total });
+        Ok(count)
+    }
 }
 
 /// Whether QEMU has the file open for writing. It then holds a lock on one byte.

@@ -2,38 +2,54 @@
 //!
 //! One copy loop serves all formats. A raw image is a file, and `qemu-nbd` serves any other image like a volume.
 
+mod appliance;
+mod compression;
 mod copy;
+mod destination;
 mod export;
 mod format;
 mod import;
 mod input;
+mod ovf;
+mod part;
+mod partitions;
 mod qemu;
 mod source;
 mod target;
+mod vmdk;
 mod volume;
 
 pub use self::copy::{Disk, Piece};
+pub use self::destination::{Destination, accept};
 pub use self::export::{Export, ExportOptions, Exported};
 pub use self::format::Format;
-pub use self::import::{Import, ImportOptions};
-pub use self::target::Target;
-pub use self::volume::{NewVolume, connect, create, of_volume, open, undo};
+pub use self::import::{Event, Import, ImportOptions, Observer};
+pub use self::volume::{NewVolume, connect, of_volume, open};
 
 use crate::error::{Error, error};
 use std::io;
-use std::path::Path;
 use xsan_gateway::client::ClientError;
 use xsan_types::ErrorKind;
 
 /// The advice for an image that another process writes to.
 const IN_USE: &str = "shut down the guest that uses it, and try again";
+/// The advice for a damaged image.
+const COPY_AGAIN: &str = "copy or download it again";
 /// The advice for a full file system.
 const NO_SPACE: &str = "free some space on that file system, or choose another destination";
 
 /// The error for an image that cannot be read or written.
-fn of_image(path: &Path, cause: &ClientError) -> Error {
-    let next = if cause.kind() == ErrorKind::NoSpace { NO_SPACE } else { "" };
-    error(cause.kind(), format!("image {}: {}", path.display(), reason(cause)), next)
+fn of_image(name: &str, cause: &ClientError) -> Error {
+    let (kind, next) = match cause {
+        ClientError::Io(cause) if cause.kind() == io::ErrorKind::InvalidData => (ErrorKind::Corrupt, COPY_AGAIN),
+        _ if cause.kind() == ErrorKind::NoSpace => (ErrorKind::NoSpace, NO_SPACE),
+        _ => (cause.kind(), ""),
+    };
+    error(kind, format!("image {name}: {}", reason(cause)), next)
+}
+
+fn of_file(name: &str, cause: io::Error) -> Error {
+    of_image(name, &ClientError::Io(cause))
 }
 
 fn reason(error: &ClientError) -> String {

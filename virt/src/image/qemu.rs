@@ -1,5 +1,6 @@
 //! Images in other formats than raw: `qemu-nbd` serves them, so that they are read and written like volumes.
 
+use super::COPY_AGAIN;
 use super::copy::Disk;
 use super::format::Format;
 use crate::error::{Error, error};
@@ -8,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -21,8 +22,40 @@ use xsan_gateway::nbd::proto::Style;
 use xsan_types::ErrorKind::{Corrupt, Internal, Invalid, NoSpace, NotFound, Unavailable};
 
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// The advice for a damaged image.
-const COPY_AGAIN: &str = "copy or download it again";
+
+/// An image to read.
+#[derive(Clone)]
+pub(super) struct Image {
+    /// Its name in messages.
+    pub name: String,
+    /// What QEMU opens.
+    pub source: PathBuf,
+    pub format: Format,
+    /// The length of its only file, if that was unpacked or is part of an archive.
+    pub length: Option<u64>,
+    /// The size of its disk, if a descriptor states it.
+    pub size: Option<u64>,
+}
+
+/// Checks an image, and opens it for reading.
+pub(super) async fn open(image: &Image) -> Result<(Served, Disk), Error> {
+    let opened = async {
+        check(image).await?;
+        Served::start(&image.source, image.format, false).await
+    };
+    let (served, disk) = opened.await.map_err(|error| match error {
+        Error::Refused(mut refusal) => {
+            refusal.message = refusal.message.replace(&*image.source.to_string_lossy(), &image.name);
+            refusal.into()
+        }
+        other => other,
+    })?;
+    if image.size.is_some_and(|size| size != disk.size()) {
+        let text = format!("the extents of image {} do not add up to the size that its descriptor states", image.name);
+        return Err(error(Corrupt, text, "check the types and sizes of the extents in the descriptor"));
+    }
+    Ok((served, disk))
+}
 
 /// A `qemu-nbd` process that serves an image. It is killed when this value is dropped.
 pub(super) struct Served {
@@ -90,9 +123,12 @@ pub(super) async fn create(image: &Path, format: Format, size: u64) -> Result<()
 }
 
 /// Refuses a damaged or truncated image. QEMU would serve it, with zeroes for the missing data.
-pub(super) async fn check(image: &Path, format: Format) -> Result<(), Error> {
-    check_lengths(image, format).await?;
-    let done = qemu_img(&["check", "-q"], image, format).output().await.map_err(|error| missing("qemu-img", &error))?;
+async fn check(image: &Image) -> Result<(), Error> {
+    check_lengths(image).await?;
+    let done = qemu_img(&["check", "-q"], &image.source, image.format)
+        .output()
+        .await
+        .map_err(|error| missing("qemu-img", &error))?;
     let said = String::from_utf8_lossy(&done.stderr);
     // A check of a vmdk gives up at the first damage, which has the code of all other failures.
     let has_given_up = said.contains("Check failed");
@@ -101,15 +137,19 @@ pub(super) async fn check(image: &Path, format: Format) -> Result<(), Error> {
         Some(0 | 3 | 63) => Ok(()),
         code if code == Some(2) || has_given_up => Err(error(
             Corrupt,
-            format!("image {} is corrupt or truncated: some of its data would be missing", image.display()),
-            &format!("{COPY_AGAIN}; `qemu-img check {}` shows the details", quote::shell(image)),
+            format!("image {} is corrupt or truncated: some of its data would be missing", image.name),
+            &match image.length {
+                None => format!("{COPY_AGAIN}; `qemu-img check {}` shows the details", quote::shell(&image.name)),
+                Some(_) => COPY_AGAIN.to_owned(),
+            },
         )),
         _ => Err(refusal(&said)),
     }
 }
 
 /// Checks that all data lies within the image's files. `qemu-img check` does not, or allows a last cluster to be incomplete.
-async fn check_lengths(image: &Path, format: Format) -> Result<(), Error> {
+async fn check_lengths(Image { name, source: image, format, length, .. }: &Image) -> Result<(), Error> {
+    let format = *format;
     let not_started = |error| missing("qemu-img", &error);
     let info = qemu_img(&["info", "--output=json", "--backing-chain"], image, format).output().await;
     let info = info.map_err(not_started)?;
@@ -129,7 +169,10 @@ async fn check_lengths(image: &Path, format: Format) -> Result<(), Error> {
         }
     }
     for (file, end) in needed {
-        let length = File::open(file).and_then(|mut file| file.seek(SeekFrom::End(0)));
+        let (file, length) = match length {
+            Some(length) => (name.as_str(), Ok(*length)),
+            None => (file, File::open(file).and_then(|mut file| file.seek(SeekFrom::End(0)))),
+        };
         // QEMU pads a raw backing file to a full sector.
         if let Some(length) = length.ok().filter(|length| length.next_multiple_of(512) < end) {
             let text = format!("{file} is truncated: it has {length} bytes, but the image needs at least {end}");
@@ -185,7 +228,12 @@ fn refusal(said: &str) -> Error {
     let lines = said.lines().map(|line| line.trim_start_matches("qemu-nbd: ").trim_start_matches("qemu-img: ").trim());
     let said = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
     let (kind, next) = match &said {
-        said if said.contains("been truncated") || said.contains("File truncated") => (Corrupt, COPY_AGAIN),
+        said if said.contains("been truncated")
+            || said.contains("File truncated")
+            || said.contains("Invalid footer") =>
+        {
+            (Corrupt, COPY_AGAIN)
+        }
         said if said.contains("\" lock") || said.contains("Failed to lock") => (Unavailable, super::IN_USE),
         said if said.contains("No such file") => (NotFound, "provide the missing file"),
         said if said.contains("No space left") => (NoSpace, super::NO_SPACE),

@@ -12,17 +12,20 @@ use tokio::sync::mpsc::Sender;
 use xsan_gateway::client::{ClientError, Request};
 use xsan_gateway::nbd::proto::command;
 
-/// Asked for at once, of an allocation map.
-const MAP_BYTES: u64 = 1 << 30;
+/// The range of one request for a volume's allocation map. The reply ends early if it would have too many extents.
+pub(super) const WHOLE_DISK: u64 = u64::MAX;
+/// The same for an image. Older versions of QEMU accept only 32-bit lengths.
+const IMAGE_MAP_BYTES: u64 = 1 << 30;
 /// In the state of an extent: it reads as zeroes.
 const ZERO: u64 = 2;
 
 pub(super) enum Source {
-    /// A volume, or an image that QEMU serves.
-    Disk(Disk),
+    Volume(Disk),
+    /// An image that QEMU serves.
+    Image(Disk),
     /// A raw image of so many bytes.
     File(File, u64),
-    /// A raw image from a pipe, which must fit into this many bytes.
+    /// A raw image that is read in order, which must fit into this many bytes.
     Stream(Box<dyn Read + Send>, u64),
 }
 
@@ -30,7 +33,8 @@ impl Source {
     /// The ranges that hold data, in order. They are unknown for a stream.
     pub async fn data(&mut self) -> Result<Vec<Range<u64>>, ClientError> {
         match self {
-            Self::Disk(disk) => mapped(disk).await,
+            Self::Volume(disk) => mapped(disk, WHOLE_DISK).await,
+            Self::Image(disk) => mapped(disk, IMAGE_MAP_BYTES).await,
             Self::File(file, size) => Ok(allocated(file, *size)?),
             Self::Stream(..) => Ok(Vec::new()),
         }
@@ -39,19 +43,19 @@ impl Source {
     /// Reads these ranges, until the receiver is dropped.
     pub async fn read(self, ranges: Vec<Range<u64>>, out: Sender<Piece>) -> Result<(), ClientError> {
         match self {
-            Self::Disk(disk) => read_disk(disk, ranges, out).await,
+            Self::Volume(disk) | Self::Image(disk) => read_disk(disk, ranges, out).await,
             Self::File(file, _) => blocking(move || read_file(&file, ranges, &out)).await,
             Self::Stream(stream, size) => blocking(move || read_stream(stream, size, &out)).await,
         }
     }
 }
 
-/// Where a disk has data, by its allocation map.
-pub(super) async fn mapped(disk: &mut Disk) -> Result<Vec<Range<u64>>, ClientError> {
+/// Where a disk has data, by its allocation map. One request covers at most `step` bytes.
+pub(super) async fn mapped(disk: &mut Disk, step: u64) -> Result<Vec<Range<u64>>, ClientError> {
     let (size, mut at) = (disk.size(), 0);
     let mut data: Vec<Range<u64>> = Vec::new();
     while at < size {
-        for (length, state) in disk.block_status(at, MAP_BYTES.min(size - at), 0).await? {
+        for (length, state) in disk.block_status(at, step.min(size - at), 0).await? {
             let end = size.min(at.saturating_add(length));
             match data.last_mut() {
                 _ if state & ZERO != 0 => {}

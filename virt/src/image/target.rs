@@ -1,4 +1,4 @@
-//! Writes the data of a disk to a destination that is empty.
+//! Writes the data of a volume to an empty image.
 
 use super::copy::{Disk, PIECE_BYTES, Piece, REQUESTS, blocking, cut};
 use std::fs::File;
@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt;
 use tokio::sync::mpsc::Receiver;
 use xsan_gateway::client::ClientError;
 
-/// The destination of a copy.
-pub enum Target {
-    /// A volume, or an image that QEMU serves.
+/// The destination of an export.
+pub(super) enum Target {
+    /// An image that QEMU serves.
     Disk(Disk),
     /// A raw image.
     File(File),

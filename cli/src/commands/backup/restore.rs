@@ -63,7 +63,7 @@ pub(super) async fn restore_all(
             for restore in &mut restores {
                 restore.fill(store, from.skip_damaged, &observer).await?;
             }
-            Ok(())
+            Ok(Restore::finish(&mut restores).await?)
         }))
         .await
     }

@@ -5,31 +5,33 @@ mod hangup;
 mod progress;
 
 pub(super) use self::progress::Progress;
-pub(super) use xsan_virt::image::{Disk, of_volume, open, undo};
+pub(super) use xsan_virt::image::{Disk, of_volume, open};
 
-use super::arguments::{name, size, snapshot_name};
+use super::arguments::{count, name, size, snapshot_name};
 use super::serve::Signals;
 use super::{Failure, Output, output, refused, warnings};
 use clap::Args;
+use serde::Serialize;
 use std::path::PathBuf;
-use xsan_api::VolumeInfo;
+use std::sync::Arc;
 use xsan_api::client::Client;
+use xsan_api::{Done, VolumeInfo};
 use xsan_types::format_bytes;
-use xsan_virt::image::{self, Export, ExportOptions, Format, Import, ImportOptions};
+use xsan_virt::image::{self, Event, Export, ExportOptions, Format, Import, ImportOptions};
 
 #[derive(Debug, Args)]
 pub(super) struct ImportArgs {
-    /// Image file or block device, or `-` to read a raw image from standard input.
+    /// Image, block device, OVA or OVF file, or `-` for standard input. It may be compressed with gzip, xz, zstd, bzip2 or lz4.
     image: PathBuf,
-    /// Name of the volume to create.
+    /// Name of the volume to create. Further disks of an appliance go to VOLUME-disk2, VOLUME-disk3 and so on.
     #[arg(value_parser = name)]
     volume: String,
-    /// Volume size, for example 100GiB. Default: the size of the image. Required if the image comes from a pipe.
+    /// Volume size, for example 100GiB. Default: the size of the image. Required for an uncompressed raw image from a pipe.
     #[arg(long, value_parser = size)]
     size: Option<u64>,
     #[command(flatten)]
     new: NewVolume,
-    /// Import into an existing, empty volume, for example one created with a quota or a service address.
+    /// Import into an existing, empty volume, for example one created with a quota or a service address. A volume that an interrupted import has left incomplete is emptied first.
     #[arg(long, conflicts_with_all = ["size", "pool", "policy"])]
     existing: bool,
     /// Image format. Default: detected from the content.
@@ -39,6 +41,15 @@ pub(super) struct ImportArgs {
     /// to any file on this host.
     #[arg(long)]
     trusted: bool,
+    /// Import only this disk of an appliance. The first disk is 1.
+    #[arg(long, value_name = "NUMBER", value_parser = count::<usize>)]
+    disk: Option<usize>,
+    /// Do not verify the checksums in the manifest of an appliance.
+    #[arg(long)]
+    skip_checksums: bool,
+    /// Directory for a temporary copy, which a compressed or piped image needs unless it is raw. Default: $TMPDIR or /var/tmp.
+    #[arg(long, value_name = "DIR")]
+    temp_dir: Option<PathBuf>,
 }
 
 /// The settings of a volume that is created for a copy.
@@ -81,34 +92,60 @@ fn volume_or_snapshot(text: &str) -> Result<String, String> {
     if text.contains('@') { snapshot_name(text).map(|name| name.to_string()) } else { name(text) }
 }
 
+/// The first volume of an import, and those for the further disks of an appliance.
+#[derive(Serialize)]
+struct Imported<'a> {
+    #[serde(flatten)]
+    first: &'a VolumeInfo,
+    other_volumes: &'a [VolumeInfo],
+}
+
 pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) -> Result<(), Failure> {
-    let ImportArgs { image, volume, size, new, existing, format, trusted } = args;
-    let options = ImportOptions { image, format, trusted, volume, size, new: (!existing).then(|| new.into()) };
-    let import = Import::prepare(client, options).await?;
-    let volume = import.volume.clone();
-    if let Err(error) = unless_interrupted(fill(client, import)).await {
-        return Err(error.and(&undo(client, &volume, existing).await));
+    let ImportArgs { image, volume, size, new, existing, format, trusted, disk, skip_checksums, temp_dir } = args;
+    let new = (!existing).then(|| new.into());
+    let options = ImportOptions { image, format, trusted, volume, size, new, disk, skip_checksums, temp_dir };
+    let progress = Arc::new(Progress::new(0));
+    let shown = Arc::clone(&progress);
+    let observer = move |event| match event {
+        Event::Note(text) => Progress::remark(&text),
+        Event::Progress { done, total } => shown.set(done, total),
+    };
+    let mut import = Import::new(client, options, Arc::new(observer));
+    let running = async { Ok(import.run(async |volume, data| warn_if_too_large(client, volume, data).await).await?) };
+    let names = match unless_interrupted(progress.during(running)).await {
+        Ok(names) => names,
+        Err(error) => return Err(import.undo().await.iter().fold(error, |error, outcome| error.and(outcome))),
+    };
+    let (mut volumes, mut lines) = (Vec::new(), Vec::new());
+    for name in names {
+        let volume = warnings::find_and_warn(client, &name).await?;
+        let (size, pool) = (format_bytes(volume.size), &volume.pool);
+        lines.push(format!("image imported into volume {name} ({size}, pool {pool}): {}", volume.uri));
+        volumes.push(volume);
     }
-    let volume = warnings::find_and_warn(client, &volume.name).await?;
-    let (size, pool) = (format_bytes(volume.size), &volume.pool);
-    let text = format!("image imported into volume {} ({size}, pool {pool}): {}", volume.name, volume.uri);
-    output::done(output, &volume, &text);
+    if let [first, other_volumes @ ..] = &volumes[..] {
+        output::done(output, &Imported { first, other_volumes }, &lines.join("\n"));
+    }
     Ok(())
 }
 
-async fn fill(client: &Client, import: Import) -> Result<(), Failure> {
-    let (is_pipe, data) = (import.data_bytes().is_none(), import.data_bytes().unwrap_or(0));
-    if let Some(free) = too_little_room(client, &import.volume, data).await {
-        let (data, free, pool) = (format_bytes(data), format_bytes(free), &import.volume.pool);
+async fn warn_if_too_large(client: &Client, volume: &VolumeInfo, data: u64) {
+    if let Some(free) = too_little_room(client, volume, data).await {
+        let (data, free, pool) = (format_bytes(data), format_bytes(free), &volume.pool);
         let text = format!("the image contains up to {data} of data, but pool {pool} has only {free} free");
-        warn_of_full_pool(client, &import.volume, &text).await;
+        warn_of_full_pool(client, volume, &text).await;
     }
-    let progress = Progress::new(data);
-    progress.during(import.copy(|bytes| progress.add(bytes))).await?;
-    if is_pipe {
-        // This is the only sign that the previous command in the pipeline has failed.
-        output::remark(&format!("read {} bytes from standard input", progress.done()));
-    }
+}
+
+/// `xsan volume accept`.
+pub(super) async fn accept(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
+    let volume = client.volume(name).await?;
+    image::accept(client, &volume).await?;
+    let text = match volume.incomplete {
+        Some(_) => format!("volume {name} is served as it is; ranges that were not written read as zeroes"),
+        None => format!("volume {name} is not marked as incomplete"),
+    };
+    output::done(output, &Done {}, &text);
     Ok(())
 }
 
@@ -131,24 +168,13 @@ pub(super) async fn export(client: &Client, args: ExportArgs, output: Output) ->
     Ok(())
 }
 
-/// Creates a volume to copy data into. `if_taken` is the advice if the name is in use.
-pub(super) async fn make(
-    client: &Client,
-    name: &str,
-    size: u64,
-    new: NewVolume,
-    if_taken: &str,
-) -> Result<VolumeInfo, Failure> {
-    Ok(image::create(client, name, size, new.into(), if_taken).await?)
-}
-
 /// The free space of a volume's pool, if it is known to be less than `data` bytes.
 pub(super) async fn too_little_room(client: &Client, volume: &VolumeInfo, data: u64) -> Option<u64> {
     client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < data)
 }
 
 /// Warns that a copy may fill the pool. `lack` states the data size and the free space.
-pub(super) async fn warn_of_full_pool(client: &Client, volume: &VolumeInfo, lack: &str) {
+async fn warn_of_full_pool(client: &Client, volume: &VolumeInfo, lack: &str) {
     let hope = if warnings::compresses(client, volume).await { "; it fits only if it compresses well" } else { "" };
     output::remark(&format!("warning: {lack}{hope}; if the pool fills up, none of its guests can write"));
 }

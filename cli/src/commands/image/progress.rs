@@ -25,15 +25,18 @@ impl Progress {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So many bytes are read.
-    pub fn done(&self) -> u64 {
-        self.done.load(Ordering::Relaxed)
-    }
-
     /// So many bytes are done, of so many.
     pub fn set(&self, done: u64, total: u64) {
         self.done.store(done, Ordering::Relaxed);
         self.total.store(total, Ordering::Relaxed);
+    }
+
+    /// Prints a line on standard error, in place of the progress.
+    pub fn remark(text: &str) {
+        if std::io::stderr().is_terminal() {
+            drop(Line);
+        }
+        crate::commands::output::remark(text);
     }
 
     /// Tells it while the work lasts.
@@ -50,11 +53,16 @@ impl Progress {
             return std::future::pending().await;
         }
         let env = os::OsRuntime::current();
-        let began = env.now();
+        let (mut began, mut last) = (env.now(), 0);
         let _line = Line;
         loop {
             env.sleep(TELL_EVERY).await;
             let (done, total) = (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed));
+            if done < std::mem::replace(&mut last, done) {
+                // A new step has a rate of its own.
+                began = env.now();
+                continue;
+            }
             let told = sentence(done, total, env.now().since(began));
             let _ = write!(std::io::stderr().lock(), "\r\x1b[K{told}");
         }

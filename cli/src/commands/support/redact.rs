@@ -33,9 +33,9 @@ pub(super) struct Redactor {
 impl Redactor {
     /// Remembers the S3 credentials among `NAME=VALUE` entries, which are separated by newlines or NUL bytes.
     pub(super) fn add_environment(&mut self, entries: &str) {
-        for (name, value) in entries.split(['\n', '\0']).filter_map(|entry| entry.split_once('=')) {
-            if VARIABLES.iter().any(|variable| name.trim_end().ends_with(variable)) {
-                self.add(value.trim().trim_matches(['"', '\'']));
+        for (name, value) in xsan_env::input::variables(&entries.replace(['\0', '\r'], "\n").replace("\n#", "\n")) {
+            if VARIABLES.iter().any(|variable| name.ends_with(variable)) {
+                self.add(&value);
             }
         }
     }

@@ -71,6 +71,8 @@ pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -
     .parse()?;
     for volume in &known {
         let id = find_volume(&view, volume)?.id;
+        // The metadata checks only when the snapshot is named, which may be after the import has finished.
+        super::incomplete::refuse(&view, id, volume)?;
         if view.snapshot_named(id, name.as_str()).is_some() {
             return Err(ClusterError::SnapshotExists { volume: (*volume).clone(), snapshot: name.to_string() });
         }

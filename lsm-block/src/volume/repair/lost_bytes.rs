@@ -79,12 +79,22 @@ pub async fn unreadable(shared: Arc<Shared>, blocks: Range<u64>) -> Result<Vec<R
     }
     shared.rewrite_lost_pages().await?;
     let (mut at, mut lost) = (blocks.start, Vec::new());
-    for gap in shared.index.lookup_with_gaps(range, &mut Vec::new()).await? {
-        add_unreadable(&shared, at..gap.start, &mut lost).await?;
-        at = gap.end;
-        add(&mut lost, gap);
+    while at < blocks.end {
+        // A look-up costs by the block, even in a hole.
+        let map = shared.index.status(BlockRange::between(at, blocks.end), 1).await;
+        if let Some(hole) = map.iter().flatten().next().filter(|run| run.hole && run.blocks > 0) {
+            at += hole.blocks;
+            continue;
+        }
+        let end = blocks.end.min(at + 256);
+        for gap in shared.index.lookup_with_gaps(BlockRange::between(at, end), &mut Vec::new()).await? {
+            add_unreadable(&shared, at..gap.start, &mut lost).await?;
+            at = gap.end;
+            add(&mut lost, gap);
+        }
+        add_unreadable(&shared, at..end, &mut lost).await?;
+        at = end;
     }
-    add_unreadable(&shared, at..blocks.end, &mut lost).await?;
     // What a newer owner has freed is not lost (P8).
     confirm(&shared).await?;
     Ok(lost)

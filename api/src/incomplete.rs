@@ -1,0 +1,90 @@
+//! Volumes that an import, a restore or a salvage has not finished writing (RFC 0049).
+
+use crate::{ApiError, VolumeInfo};
+use serde::{Deserialize, Serialize};
+use xsan_types::ErrorKind;
+
+/// Separates the volume's name from the token in the export name that the writer opens.
+pub const TOKEN_SEPARATOR: char = '#';
+
+/// The operation of a mark while an import checks that an existing volume is empty. Such a volume may hold a guest's data.
+pub const PREPARATION: &str = "preparation";
+
+/// The status of an incomplete volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IncompleteInfo {
+    /// Identifies the writer. It is not a secret.
+    pub token: u64,
+    /// `import`, `restore`, `salvage`, or [`PREPARATION`].
+    pub operation: String,
+    /// Whether the writer is connected; `None`: the node that serves the volume does not respond.
+    pub running: Option<bool>,
+}
+
+impl IncompleteInfo {
+    /// A few words for a table.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        match self.running {
+            Some(true) => format!("incomplete ({} running)", self.operation),
+            Some(false) => format!("incomplete ({} abandoned)", self.operation),
+            None => "incomplete".to_owned(),
+        }
+    }
+
+    /// A sentence about volume `name`.
+    #[must_use]
+    pub fn describe(&self, name: &str) -> String {
+        let state = match self.running {
+            Some(true) => "is still running",
+            Some(false) => "stopped before it finished",
+            None => "may still be running, on a node that does not respond",
+        };
+        format!("volume {name} is incomplete and is not served to guests: its {} {state}", self.operation)
+    }
+
+    /// What the administrator can do about volume `name`.
+    #[must_use]
+    pub fn advice(&self, name: &str) -> String {
+        let operation = &self.operation;
+        let delete = format!("delete the volume with `xsan volume delete {name} --yes --now`");
+        let accept = format!("to use the partial data, run `xsan volume accept {name}`");
+        match operation.as_str() {
+            _ if self.running == Some(true) => format!("wait for the {operation} to finish"),
+            _ if self.running.is_none() => "wait until that node responds or is marked down".to_owned(),
+            PREPARATION => format!("the import has written nothing; run `xsan volume accept {name}`"),
+            "import" => format!("repeat the import with --existing, or {delete}; {accept}"),
+            _ => format!("{delete} and repeat the {operation}; {accept}"),
+        }
+    }
+}
+
+impl VolumeInfo {
+    /// Refuses an incomplete volume.
+    ///
+    /// # Errors
+    /// Its state, with advice.
+    pub fn check_complete(&self) -> Result<(), ApiError> {
+        let Some(mark) = &self.incomplete else { return Ok(()) };
+        let kind = if mark.running == Some(false) { ErrorKind::Invalid } else { ErrorKind::Unavailable };
+        Err(ApiError::new(kind, mark.describe(&self.name), &mark.advice(&self.name)))
+    }
+}
+
+/// Marks a volume as incomplete. It has no effect while some hosts do not support the mark.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MarkIncomplete {
+    /// A random number that identifies the writer.
+    pub token: u64,
+    /// What the writer does, for example `import`.
+    pub operation: String,
+    /// The token of the mark that it replaces, if any.
+    pub replaces: Option<u64>,
+}
+
+/// Removes the mark of an incomplete volume.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct MarkComplete {
+    /// The token of the mark.
+    pub token: u64,
+}

@@ -1,0 +1,18 @@
+//! Whether the writer of an incomplete volume is still running (RFC 0049).
+
+use xsan_api::IncompleteInfo;
+use xsan_cluster::maps::answers;
+use xsan_cluster::report::Facts;
+use xsan_types::VolumeId;
+
+/// `None`: the volume is complete.
+pub(super) fn incomplete_info(facts: &Facts, volume: VolumeId) -> Option<IncompleteInfo> {
+    let (view, mark) = (&facts.view, facts.view.incomplete(volume)?);
+    let owner = view.hosts.served.get(&volume).and_then(|served| view.node(served.node));
+    let reports = |owner| facts.nodes.iter().any(|node| node.id == owner && node.told().is_some());
+    let is_silent = owner.is_some_and(|owner| answers(owner.state) && !reports(owner.id));
+    // Only the writer can connect.
+    let is_connected = facts.volume(volume).is_some_and(|report| report.clients > 0);
+    let running = (is_connected || !is_silent).then_some(is_connected);
+    Some(IncompleteInfo { token: mark.token, operation: mark.operation.clone(), running })
+}

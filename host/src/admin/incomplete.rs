@@ -1,0 +1,45 @@
+//! The mark of incomplete volumes (RFC 0049).
+
+use super::handler::{Answer, done, find_volume, invalid};
+use super::server::Admin;
+use axum::extract::Path;
+use axum::routing::post;
+use axum::{Json, Router};
+use raft_meta::format::INCOMPLETE_SINCE;
+use raft_meta::{Incomplete, IncompleteCommand, MetaState};
+use xsan_api::{Done, MarkComplete, MarkIncomplete};
+use xsan_cluster::error::ClusterError;
+use xsan_types::VolumeId;
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new().route("/v1/volumes/{name}/incomplete", post(mark).delete(clear))
+}
+
+/// The requested mark; `None` if some host may not support it. Imports must keep working during an upgrade.
+pub(super) async fn supported(
+    admin: &Admin,
+    asked: Option<MarkIncomplete>,
+) -> Result<Option<Incomplete>, ClusterError> {
+    let Some(MarkIncomplete { token, operation, .. }) = asked else { return Ok(None) };
+    match admin.cluster.check_all_know(INCOMPLETE_SINCE).await {
+        Err(ClusterError::OlderHosts(_) | ClusterError::SilentHosts(_)) => Ok(None),
+        checked => checked.map(|()| Some(Incomplete { token, operation })),
+    }
+}
+
+async fn mark(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkIncomplete>) -> Answer<Done> {
+    let (volume, replaces) = (find_volume(&admin.cluster.view(), &name)?.id, request.replaces);
+    let Some(mark) = supported(&admin, Some(request)).await? else { return Ok(Json(Done {})) };
+    done(admin.cluster.propose(IncompleteCommand::Mark { volume, mark, replaces }.into()).await)
+}
+
+async fn clear(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkComplete>) -> Answer<Done> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    done(admin.cluster.propose(IncompleteCommand::Clear { volume, token: request.token }.into()).await)
+}
+
+/// Refuses an operation on an incomplete volume.
+pub(super) fn refuse(view: &MetaState, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
+    let Some(Incomplete { operation, .. }) = view.incomplete(volume) else { return Ok(()) };
+    invalid(format!("volume {name} is incomplete: its {operation} has not finished; see `xsan volume stat {name}`"))
+}
