@@ -153,7 +153,164 @@ fn raw_images_need_no_other_program_and_pass_through_pipes() {
     std::fs::write(&qcow2, b"QFI\xfb\0\0\0\x03").expect("written");
     assert_refused(&cluster, &run(&["import", &name(&qcow2), "new"]), NOT_FOUND, "qemu-utils");
     assert_refused(&cluster, &run(&["export", "vm1", &name(&beside(&cluster, "new.qcow2"))]), NOT_FOUND, "qemu-utils");
+    std::fs::write(&qcow2, b"\xfd7zXZ\0").expect("written");
+    assert_refused(&cluster, &run(&["import", &name(&qcow2), "new"]), NOT_FOUND, "apt install xz-utils");
     assert_eq!(files(&cluster.dir().with_extension("images")), ["back.img", "disk.raw", "x.qcow2"]);
+}
+
+/// Runs a shell script in the directory of the images.
+fn shell(cluster: &Cluster, script: &str) {
+    let outcome = outcome(tool("sh").args(["-ec", script]).current_dir(beside(cluster, "")));
+    assert_eq!(outcome.code, 0, "{script}: {outcome:?}");
+}
+
+/// The volume has the size and the content of a raw image.
+fn assert_content(cluster: &Cluster, volume: &str, raw: &str) {
+    let back = beside(cluster, "back.raw");
+    cluster.ok(&["volume", "export", volume, &name(&back), "--force"]);
+    assert!(
+        std::fs::read(back).expect("read") == std::fs::read(beside(cluster, raw)).expect("read"),
+        "{volume} is not {raw}"
+    );
+}
+
+#[test]
+fn a_compressed_image_is_imported_without_a_size_and_a_truncated_one_is_refused() {
+    if !installed(&["qemu-img", "qemu-nbd", "gzip", "xz", "zstd", "pzstd", "bzip2", "lz4"]) {
+        return;
+    }
+    let cluster = Cluster::started();
+    shell(
+        &cluster,
+        "seq 50000 >a.raw; truncate -s 1M a.raw; gzip -k a.raw; xz -0k a.raw; pzstd -q a.raw; bzip2 -k a.raw; lz4 -q a.raw a.raw.lz4
+         qemu-img convert -O qcow2 a.raw a.qcow2; xz -0 a.qcow2
+         cp a.raw big.raw; truncate -s 70M big.raw; echo end >>big.raw; truncate -s 71M big.raw; zstd -q big.raw",
+    );
+    for file in ["a.raw.gz", "a.raw.xz", "a.raw.zst", "a.raw.bz2", "a.raw.lz4", "a.qcow2.xz"] {
+        cluster.ok(&["volume", "import", &name(&beside(&cluster, file)), file]);
+        assert_content(&cluster, file, "a.raw");
+        shell(&cluster, &format!("head -c -3 {file} >cut.{file}"));
+        let cut = cluster.run(&["volume", "import", &name(&beside(&cluster, &format!("cut.{file}"))), "new"]);
+        assert_refused(&cluster, &cut, CORRUPT, "truncated");
+    }
+    for (file, raw) in [("big.raw.zst", "big.raw"), ("a.qcow2.xz", "a.raw")] {
+        let cat = tool("cat").arg(beside(&cluster, file)).stdout(Stdio::piped()).spawn().expect("a process");
+        let imported = outcome_of_pipe(cat, &mut volume(&cluster, &["import", "-", raw]));
+        assert_eq!(imported.code, 0, "{imported:?}");
+        assert_content(&cluster, raw, raw);
+    }
+}
+
+#[test]
+fn all_disks_of_an_ova_are_imported_or_none() {
+    if !installed(&["qemu-img", "qemu-nbd", "gzip", "tar"]) {
+        return;
+    }
+    let cluster = Cluster::started();
+    let ovf = r#"<?xml version="1.0"?><Envelope xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"><References>
+        <File ovf:id="a" ovf:href="a.vmdk"/><File ovf:id="b" ovf:href="b.vmdk.gz" ovf:compression="gzip" ovf:chunkSize="20000"/>
+        </References><DiskSection><Disk ovf:fileRef="a"/><Disk ovf:fileRef="b"/>
+        <Disk ovf:capacity="2" ovf:capacityAllocationUnits="byte * 2^20"/></DiskSection></Envelope>"#;
+    std::fs::write(beside(&cluster, "vm.ovf"), ovf).expect("written");
+    shell(
+        &cluster,
+        "seq 50000 >a.raw; seq 7 60000 >b.raw; truncate -s 2M a.raw b.raw blank.raw
+         for d in a b; do qemu-img convert -O vmdk -o subformat=streamOptimized $d.raw $d.vmdk; done
+         gzip b.vmdk; split -b 20000 -d -a 9 b.vmdk.gz b.vmdk.gz.
+         pack() { sha256sum --tag vm.ovf a.vmdk b.vmdk.gz.* >vm.mf; eval $2; tar -cf $1 vm.ovf vm.mf a.vmdk b.vmdk.gz.*; }
+         pack vm.ova; head -c 30000 vm.ova >cut.ova
+         pack changed.ova 'echo >>a.vmdk'
+         qemu-img create -q -f qcow2 -b $PWD/a.raw -F raw b.vmdk.gz.000000000; rm b.vmdk.gz.00000000[1-9]; pack backing.ova
+         rm a.vmdk; ln -s $PWD/a.raw a.vmdk; pack link.ova",
+    );
+    let import =
+        |file: &str, volume| cluster.run(&["volume", "import", &name(&beside(&cluster, file)), volume, "--trusted"]);
+    assert_eq!(import("vm.ova", "vm").json()["other_volumes"][1]["name"], "vm-disk3");
+    for (volume, raw) in [("vm", "a.raw"), ("vm-disk2", "b.raw"), ("vm-disk3", "blank.raw")] {
+        assert_content(&cluster, volume, raw);
+    }
+    for (file, code, words) in [
+        ("cut.ova", CORRUPT, "truncated"),
+        ("changed.ova", CORRUPT, "does not match the checksum"),
+        ("backing.ova", INVALID, "not self-contained"),
+        ("link.ova", CORRUPT, "has no file"),
+        ("vm.ovf", INVALID, "not a regular file"),
+    ] {
+        assert_refused(&cluster, &import(file, "new"), code, words);
+    }
+}
+
+/// Starts an import from a pipe, and waits until it has written its first MiB.
+fn begin_import(cluster: &Cluster, name: &str, data: &[u8]) -> Child {
+    let mut importing =
+        volume(cluster, &["import", "-", name, "--size", "4MiB"]).stdin(Stdio::piped()).spawn().expect("a process");
+    importing.stdin.as_mut().expect("its input").write_all(&data[..MIB]).expect("written");
+    eventually(20, "the volume is being filled", || match cluster.run(&["volume", "stat", name]) {
+        stat if stat.code == 0 && stat.json()["engine"]["writes"].as_u64() > Some(0) => Ok(()),
+        stat => Err(format!("{stat:?}")),
+    });
+    importing
+}
+
+#[tokio::test]
+async fn a_killed_import_leaves_a_volume_that_nobody_can_use_by_accident() {
+    let cluster = Cluster::started();
+    let raw = raw_image(&cluster, 4 * MIB);
+    let data = std::fs::read(&raw).expect("read");
+    for volume in ["vm1", "vm2"] {
+        let mut importing = begin_import(&cluster, volume, &data);
+        assert_eq!(cluster.run(&["volume", "accept", volume]).code, UNAVAILABLE, "it is still running");
+        importing.kill().and_then(|()| importing.wait()).expect("it ends");
+        eventually(20, "it is abandoned", || match &cluster.ok(&["volume", "stat", volume])["incomplete"] {
+            mark if mark["running"] == false => Ok(()),
+            mark => Err(mark.to_string()),
+        });
+    }
+    assert!(cluster.status()["problems"].to_string().contains("VOLUME_INCOMPLETE"));
+    let refusal = cluster.connect("vm1").await.err().expect("refused");
+    assert!(refusal.to_string().contains("incomplete"), "{refusal}");
+    let (image, repository) = (name(&beside(&cluster, "vm1.raw")), name(&beside(&cluster, "")));
+    for command in [
+        &["snapshot", "create", "vm1"][..],
+        &["volume", "export", "vm1", &image, "--live"],
+        &["volume", "rename", "vm1", "other"],
+        &["backup", "create", "vm1", "--to", &repository],
+        &["virt", "attach", "guest", "vm1"],
+    ] {
+        let refused = cluster.run(command);
+        assert!(refused.code == INVALID && refused.stderr.contains("incomplete"), "{command:?}: {refused:?}");
+    }
+
+    shell(&cluster, "truncate -s 4M other.raw; echo end >>other.raw; tail -c 4M other.raw >late.raw");
+    cluster.ok(&["volume", "import", &name(&beside(&cluster, "late.raw")), "vm1", "--existing"]);
+    assert_content(&cluster, "vm1", "late.raw");
+    cluster.ok(&["volume", "accept", "vm2"]);
+    assert!(cluster.guest("vm2").await.read(0, 4096).await.expect("a read") == data[..4096]);
+}
+
+#[test]
+fn an_import_survives_a_crash_of_the_daemon() {
+    let mut cluster = Cluster::started();
+    let data = std::fs::read(raw_image(&cluster, 4 * MIB)).expect("read");
+    let mut importing = begin_import(&cluster, "vm1", &data);
+    cluster.kill();
+    cluster.start();
+    importing.stdin.take().expect("its input").write_all(&data[MIB..]).expect("written");
+    let imported = end(importing);
+    assert!(imported.code == 0 && imported.json()["incomplete"].is_null(), "{imported:?}");
+    assert_content(&cluster, "vm1", "disk.raw");
+}
+
+#[test]
+fn a_thin_volume_is_exported_and_checked_without_reading_its_holes() {
+    let cluster = Cluster::started();
+    // Reading the holes would take days.
+    cluster.ok(&["volume", "import", &name(&raw_image(&cluster, MIB)), "vm1", "--size", "1PiB"]);
+    assert_eq!(cluster.ok(&["volume", "lost", "vm1", "--read"])["unreadable"], serde_json::json!([]));
+    if installed(&["qemu-img", "qemu-nbd"]) {
+        let exported = cluster.ok(&["volume", "export", "vm1", &name(&beside(&cluster, "vm1.qcow2"))]);
+        assert_eq!(exported["size"], 1u64 << 50);
+    }
 }
 
 fn outcome_of_pipe(mut from: Child, to: &mut Command) -> Outcome {
@@ -350,16 +507,16 @@ fn what_is_no_image_or_no_volume_is_told_in_words() {
         std::fs::write(&path, [begin, &[0; 4096]].concat()).expect("written");
         path.to_str().expect("text").to_owned()
     };
-    let (packed, raw) = (file("disk.raw.xz", b"\xfd7zXZ\0"), file("disk.raw", b""));
+    let raw = file("disk.raw", b"");
     let (missing, other) = (name(&beside(&cluster, "no.raw")), name(&beside(&cluster, "new.raw")));
     let folder = name(&cluster.dir());
     let (page, footless) = (file("page.qcow2", b"<html>"), file("fixed.vhd", b""));
-    let ova = file("a.ova", &[&b"a.ovf"[..], &[0; 252], b"ustar"].concat());
+    let partitioned = [&[0; 450][..], &[0x83, 0, 0, 0, 1, 0, 0, 0, 99], &[0; 51], b"\x55\xaa"].concat();
     let table: &[(&[&str], i32, &str)] = &[
-        (&["import", &packed, "new"], INVALID, "xz -dc"),
-        (&["import", &file("a.qcow2.lz4", b"\x04\x22\x4d\x18"), "new"], INVALID, "&& xsan volume import a.qcow2 new"),
-        (&["import", &ova, "new"], INVALID, "import each of its .vmdk files"),
-        (&["import", &file("a.ovf", b"<?xml"), "new"], INVALID, "--format raw"),
+        (&["import", &file("a.zip", b"PK\x03\x04"), "new"], INVALID, "`unzip "),
+        (&["import", &file("a.ovf", b"<?xml"), "new"], INVALID, "not valid XML"),
+        (&["import", &file("page.img", b"<!DOCTYPE html>"), "new"], INVALID, "web page"),
+        (&["import", &file("cut.img", &partitioned), "new"], CORRUPT, "its last partition ends at"),
         (&["import", &page, "new"], INVALID, "--format raw"),
         (&["import", &footless, "new"], INVALID, "--format raw"),
         (&["import", &missing, "new"], NOT_FOUND, "no.raw"),

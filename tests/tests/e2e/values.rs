@@ -20,6 +20,8 @@ fn values_are_accepted_as_typed_and_ambiguous_ones_are_refused_with_an_example()
     assert_eq!(ok("snapshot create vm1@first")["name"], "first");
     ok("snapshot schedule vm1 --every 1w");
     assert_eq!(ok("volume stat vm1")["schedule"]["every_seconds"], 7 * 86_400);
+    ok("snapshot schedule vm1 --every daily");
+    assert_eq!(ok("volume stat vm1")["schedule"]["every_seconds"], 86_400);
     ok("pool set default --rebuild-after 30min");
     assert_eq!(ok("pool stat default")["rebuild_after_seconds"], 1800);
 
