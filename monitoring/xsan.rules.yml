@@ -44,6 +44,14 @@ groups:
         annotations:
           summary: "A pool is more than 80 % full. `xsan health` names the pool and estimates when it will be full."
 
+      - alert: XsanBackupFailing
+        expr: sum by (code) (xsan_health_problems{code=~"BACKUP_FAILED|BACKUP_LATE|BACKUP_VOLUME_SKIPPED"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A scheduled backup has failed, is late, or skips a volume. `xsan health` names the schedule and the cause."
+
       - alert: XsanDiskFailed
         # Without the leader's metrics, the hosts' own reports of failed disks are used.
         expr: >

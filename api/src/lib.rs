@@ -4,6 +4,7 @@
 //! releases do not send it.
 #![forbid(unsafe_code)]
 
+mod backup_schedules;
 pub mod client;
 mod compat;
 mod counters;
@@ -25,6 +26,7 @@ mod trash;
 mod volumes;
 mod what_if;
 
+pub use backup_schedules::*;
 pub use counters::*;
 pub use error::*;
 pub use events::*;

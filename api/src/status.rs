@@ -40,6 +40,9 @@ pub struct ClusterStatus {
     /// All background jobs, including those moves.
     #[serde(default)]
     pub jobs: Vec<JobStatus>,
+    /// Backup schedules.
+    #[serde(default)]
+    pub backup_schedules: Vec<crate::BackupScheduleInfo>,
     /// The I/O counters of the process.
     pub counters: ProcessCounters,
 }
@@ -100,7 +103,7 @@ pub struct MoveStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobStatus {
-    /// `move`, `rebuild` (of offline devices), `check` (for missing shards), `repair` or `scrub`.
+    /// `move`, `rebuild` (of offline devices), `check` (for missing shards), `repair`, `scrub` or `backup`.
     pub job: String,
     /// What it works on.
     pub subject: String,

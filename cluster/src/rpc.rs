@@ -34,6 +34,7 @@ pub enum Operation {
     Pressure = 16,
     FindUnreadable = 17,
     Rebuild = 18,
+    CheckBackup = 19,
     CopyBarrier = 24,
     Rejoin = 25,
     Clients = 30,

@@ -127,6 +127,7 @@ pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
     pools(before, now, &mut told);
     volumes(before, now, &mut told);
     clones(before, now, &mut told);
+    crate::backups::status::events(before, now, &mut told);
     told
 }
 

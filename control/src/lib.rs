@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod absence;
+pub mod backups;
 pub mod events;
 pub mod headroom;
 pub mod health;

@@ -45,6 +45,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn serving(&self) -> Option<&Serving> {
         None
     }
+    /// What runs backup schedules in this process; `None` in a test double.
+    fn scheduler(&self) -> Option<&xsan_scheduler::Scheduler> {
+        None
+    }
     /// The attached volumes of this process.
     fn volume_manager(&self) -> Option<&VolumeManager> {
         self.serving().map(Serving::volumes)

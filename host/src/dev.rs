@@ -22,6 +22,7 @@ use xsan_env::{BufPool, Directory, Env, Registry};
 use xsan_gateway::server::Server as Gateway;
 use xsan_node::format::DEVICE_BYTES_MIN;
 use xsan_node::{DeviceIdentity, Node, NodeOpenError};
+use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
 use xsan_serving::cold_tier::system_opener;
 use xsan_serving::pools::Pools;
@@ -137,6 +138,7 @@ pub struct DevCluster {
     nodes: Vec<DevNode>,
     handles: Arc<Handles>,
     serving: Arc<Serving>,
+    scheduler: Scheduler,
     memory: LeaderState,
     tasks: Mutex<Vec<TaskHandle>>,
     /// Serialises stops, starts and map changes.
@@ -161,8 +163,10 @@ impl DevCluster {
         let volumes =
             VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&member.consensus), options.tuning);
         let pools = Pools::new(env, &registry, &buffers, &member.peers, &volumes, system_opener(env));
+        let serving = Serving::new(&member, volumes, pools, AddressSettings::default(), &options.dir);
         let mut cluster = Self {
-            serving: Serving::new(&member, volumes, pools, AddressSettings::default(), &options.dir),
+            scheduler: Scheduler::new(&serving),
+            serving,
             options,
             registry,
             events: Arc::default(),
@@ -350,6 +354,7 @@ impl DevCluster {
         let first = reports.nodes.values_mut().next();
         let report = first.unwrap_or(&mut serving);
         self.serving.add_to(report);
+        report.backups = self.scheduler.progress();
         report.away = self.memory.away(self.member.env.now());
         if reports.nodes.is_empty() {
             reports.others.push(serving);
@@ -530,6 +535,9 @@ impl Leader for DevCluster {
 }
 
 impl Cluster for DevCluster {
+    fn scheduler(&self) -> Option<&Scheduler> {
+        Some(&self.scheduler)
+    }
     fn serving(&self) -> Option<&Serving> {
         Some(&self.serving)
     }

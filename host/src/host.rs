@@ -31,6 +31,7 @@ use xsan_cluster::{ClusterError, Done, Member};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
 use xsan_node::Node;
+use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
 use xsan_serving::pools::Pools;
 use xsan_serving::protocol::Reply;
@@ -67,6 +68,7 @@ pub struct Host {
     admitter: Admitter,
     follower: Follower,
     memory: LeaderState,
+    scheduler: Scheduler,
     scrubber: Arc<Scrubber>,
     server: Server,
     tasks: Mutex<Vec<TaskHandle>>,
@@ -124,6 +126,7 @@ impl Host {
             admitter: admitter(me, &member, &devices),
             follower: Follower::start(env, membership.identity.node, &node, &consensus, &peers),
             memory: LeaderState::default(),
+            scheduler: Scheduler::new(&serving),
             scrubber: Arc::new(Scrubber::new(env, &node, serving.volumes(), Some(&dir), publisher(&member, &events))),
             server: Server::new(&endpoint, services(me, &membership, &serving, &devices, &prober, own)),
             member,
@@ -333,6 +336,7 @@ impl Host {
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
         report.system_disk = crate::system_disk::examine(&self.member, &self.dir).await;
+        report.backups = self.scheduler.progress();
         report.stale_copies = self.copies.stale();
         report.links = self.links().monitor().report(self.member.env.now());
         report.away = self.memory.away(self.member.env.now());
@@ -416,6 +420,9 @@ impl Leader for Host {
 }
 
 impl Cluster for Host {
+    fn scheduler(&self) -> Option<&Scheduler> {
+        Some(&self.scheduler)
+    }
     fn serving(&self) -> Option<&Serving> {
         Some(&self.serving)
     }
@@ -481,6 +488,7 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on(&host, |host, _, CopyBarrier(position)| async move {
         Some(host.upgrade()?.copies.any_holds(position).await)
     });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.serve(request).await });
     handlers.on(&host, |host, _, Scrub| async move {
         host.upgrade()?.scrubber.hurry();
         Some(Reply::Done)

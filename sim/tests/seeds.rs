@@ -80,6 +80,13 @@ fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
 }
 
 #[test]
+fn a_backup_schedule_survives_the_faults_of_daemons() {
+    if let Err(failure) = simulate_daemons(3, Options { snapshots: true, ..SMALL }) {
+        panic!("{failure}\nagain: cargo xtask sim --daemons --snapshots --seed 3 --faults 4 --trace");
+    }
+}
+
+#[test]
 fn open_rows_on_a_failed_disk_do_not_block_its_drain() {
     if let Err(failure) = simulate_failed_disk(1) {
         panic!("{failure}");

@@ -30,6 +30,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-control", &WITH_CLUSTER),
     ("xsan-serving", &WITH_CLUSTER),
     ("xsan-storage", &WITH_CLUSTER),
+    ("xsan-scheduler", &COMPONENTS),
     ("xsan-host", &DAEMON),
     ("xsan-cli", &WITH_HOST),
     ("xsan-sim", &WITH_HOST),
@@ -58,9 +59,11 @@ const COMPOSED: &[&str] = &[
 ];
 const WITH_API: [&str; 14] = with(COMPOSED, &["xsan-api"]);
 const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
-const DAEMON: [&str; 19] = with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
-const WITH_HOST: [&str; 21] = with(&DAEMON, &["xsan-host", "xsan-virt"]);
-const WITH_SIM: [&str; 23] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
+const COMPONENTS: [&str; 19] =
+    with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
+const DAEMON: [&str; 20] = with(&COMPONENTS, &["xsan-scheduler"]);
+const WITH_HOST: [&str; 22] = with(&DAEMON, &["xsan-host", "xsan-virt"]);
+const WITH_SIM: [&str; 24] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];

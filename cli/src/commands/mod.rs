@@ -2,6 +2,7 @@
 
 mod arguments;
 mod backup;
+mod backup_schedule;
 mod compliance;
 mod consent;
 mod debug;

@@ -16,6 +16,7 @@ use xsan_gateway::uri;
 use xsan_host::Cluster;
 use xsan_host::admin::metrics;
 use xsan_host::admin::server::{Admin, serve};
+use xsan_scheduler::SystemRunner;
 
 /// How long clients have to finish at shutdown.
 const GRACE: Duration = Duration::from_secs(10);
@@ -39,6 +40,8 @@ pub(super) struct Serving {
     /// The admin API and the metrics endpoint.
     http: Vec<TaskHandle>,
     _listening: Vec<TaskHandle>,
+    /// The tasks of backup schedules, which use the other sockets.
+    backups: Vec<TaskHandle>,
     admin_socket: PathBuf,
     nbd: Vec<String>,
 }
@@ -77,9 +80,11 @@ impl Sockets {
         let owner_only = UnixOptions { mode: 0o600, group: None };
         let what = format!("cannot listen on {}", admin_socket.display());
         let listener = Listener::unix(&admin_socket, &owner_only).await.map_err(ClusterError::io(what))?;
+        let runner = Arc::new(SystemRunner::new(env, cluster.view().cluster, admin_socket.clone()));
+        let backups = cluster.scheduler().map_or_else(Vec::new, |scheduler| scheduler.start(runner).into());
         let admin = Admin { cluster, nbd: Arc::new(nbd.clone()) };
         http.push(env.spawn("admin", serve(admin, listener)));
-        Ok(Serving { http, _listening: listening, admin_socket, nbd })
+        Ok(Serving { http, _listening: listening, backups, admin_socket, nbd })
     }
 }
 
@@ -94,6 +99,7 @@ impl Serving {
 
     /// Lets clients finish what they began.
     pub(super) async fn end(self, gateway: &Server) {
+        self.backups.iter().for_each(TaskHandle::abort);
         gateway.shutdown(GRACE).await;
         self.http.iter().for_each(TaskHandle::abort);
     }

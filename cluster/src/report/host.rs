@@ -1,4 +1,4 @@
-//! What a host reports about its network links and its system disk.
+//! What a host reports about its network links, its system disk and its backups.
 
 use raft_meta::raft::Condition;
 use serde::{Deserialize, Serialize};
@@ -44,4 +44,19 @@ pub struct SystemDiskReport {
     pub low_space: Option<(u64, u64)>,
     /// The state of its metadata replica.
     pub replica: Condition,
+}
+
+/// The progress of a scheduled backup that a host runs (RFC 0048).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupProgress {
+    /// The schedule's ID.
+    pub schedule: u32,
+    /// The attempt's number.
+    pub attempt: u64,
+    /// Bytes processed.
+    pub done_bytes: u64,
+    /// Bytes to process, as far as known.
+    pub total_bytes: u64,
+    /// The time since the transfer began.
+    pub millis: u64,
 }

@@ -133,6 +133,9 @@ pub struct NodeReport {
     /// The paths of its devices.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub paths: BTreeMap<DeviceId, String>,
+    /// The scheduled backups that it runs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backups: Vec<BackupProgress>,
     /// Its devices on which the metadata copy cannot be written.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale_copies: Vec<DeviceId>,

@@ -126,6 +126,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.reservations(seen.volumes, seen.reservable);
     found.tiers(seen.tiers);
     found.late_snapshots(seen.volumes);
+    found.0.extend(crate::backups::status::problems(&seen.facts.view, seen.now_millis));
     found.addresses(seen.volumes);
     found.redundancy(seen);
     found.0.extend(domains::shared_domains(&seen.facts.view));

@@ -12,6 +12,7 @@ mod volumes;
 
 pub use volumes::doubts;
 
+use crate::backups;
 use crate::health::{self, Filling, Seen};
 use crate::survival::{Scenario, assess_with};
 use moves::move_statuses;
@@ -86,6 +87,9 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
         (.., false) => "settling",
         (.., true) => "ok",
     };
+    let backup_schedules = backups::status::infos(view, now_millis);
+    let mut jobs = jobs::all(&moves, &nodes, &volumes, &tiers, |job| view.is_paused(job));
+    jobs.extend(backups::status::jobs(facts, &backup_schedules, now_millis));
     ClusterStatus {
         health: health.to_owned(),
         reasons,
@@ -97,7 +101,8 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         nbd: nbd.to_vec(),
         counters: counters(facts),
-        jobs: jobs::all(&moves, &nodes, &volumes, &tiers, |job| view.is_paused(job)),
+        jobs,
+        backup_schedules,
         moves,
         nodes,
         pools,

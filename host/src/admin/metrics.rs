@@ -21,7 +21,7 @@ use xsan_env::metrics::{Sample, Value, labelled, render};
 use xsan_types::{NodeId, VolumeId};
 
 /// Kinds of jobs.
-const JOBS: [&str; 8] = ["move", "rebuild", "change-pool", "flatten", "recall", "check", "repair", "scrub"];
+const JOBS: [&str; 9] = ["move", "rebuild", "change-pool", "flatten", "recall", "check", "repair", "scrub", "backup"];
 
 /// `/metrics`, and nothing else.
 pub(super) fn route<S>(cluster: Arc<dyn Cluster>) -> Router<S> {
@@ -59,6 +59,7 @@ async fn text(cluster: &dyn Cluster) -> String {
         if leads {
             told.room(&status);
             told.jobs(&status.jobs);
+            status.backup_schedules.iter().for_each(|schedule| told.backups(schedule));
             told.gauge("xsan_reservable_iops", &[], "IOPS that policies can reserve in total.", view.reservable_iops);
             told.gauge("xsan_reserved_iops", &[], "IOPS that policies currently reserve.", view.reserved_iops());
         }
@@ -188,6 +189,16 @@ impl Told {
             let help = "Failure domains that the pool can currently lose.";
             gauge("xsan_pool_survivable_failures", help, pool.survives.map(|count| count as u64));
         }
+    }
+
+    fn backups(&mut self, schedule: &xsan_api::BackupScheduleInfo) {
+        let mut gauge = |family, help, value| self.gauge(family, &[("schedule", &schedule.name)], help, value);
+        let started = schedule.last_success.as_ref().map_or(0, |run| run.started_millis / 1000);
+        let help = "Start of the schedule's last successful backup, in seconds since 1970; 0 if there is none.";
+        gauge("xsan_backup_last_success_timestamp_seconds", help, started);
+        let help = "Time since a late backup was due; 0 if it is not late.";
+        gauge("xsan_backup_late_seconds", help, schedule.late_seconds.unwrap_or(0));
+        gauge("xsan_backup_failures", "Consecutive failed attempts of the schedule.", schedule.failures.into());
     }
 
     fn jobs(&mut self, jobs: &[JobStatus]) {

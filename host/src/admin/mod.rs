@@ -1,6 +1,7 @@
 //! The admin API: HTTP + JSON on a unix socket, versioned under `/v1` (docs/protocol/admin.md). The command line uses it and
 //! nothing else.
 
+mod backup_schedules;
 mod clients;
 mod devices;
 mod handler;

@@ -57,6 +57,7 @@ fn router(admin: Admin) -> Router {
         .merge(devices::routes())
         .merge(pools::routes())
         .merge(tiers::routes())
+        .merge(super::backup_schedules::routes())
         .merge(volumes::routes())
         .merge(trash::routes())
         .merge(snapshots::routes::routes())

@@ -1,5 +1,6 @@
 //! All hosts of a cluster, and its volumes.
 
+use super::backups::{self, Share};
 use super::guest::Seat;
 use super::machine::{Daemon, Machine};
 use super::network::Cables;
@@ -36,6 +37,8 @@ pub(super) struct Fleet {
     shape: Shape,
     /// Its pool was made by a release that knew less commands.
     pub is_upgraded: bool,
+    /// The directory for backups, if the daemons run schedules.
+    pub share: Option<Arc<Share>>,
     machines: Mutex<Vec<Arc<Machine>>>,
     seats: Mutex<Vec<Arc<Seat>>>,
     next_owner: AtomicU64,
@@ -57,6 +60,7 @@ impl Fleet {
             tally: Tally::default(),
             shape: Shape { room: None, ..shape },
             is_upgraded: dice.chance(150) && !options.beyond,
+            share: options.snapshots.then(Arc::default),
             machines: Mutex::default(),
             seats: Mutex::default(),
             next_owner: AtomicU64::new(10),
@@ -187,6 +191,9 @@ impl Fleet {
         match started {
             Ok(()) => self.executor.note(|| format!("the daemon of {} runs", machine.name())),
             Err(error) => self.executor.fail(error),
+        }
+        if let Some((daemon, share)) = machine.daemon().zip(self.share.as_ref()) {
+            backups::start(&daemon, share);
         }
     }
 

@@ -5,6 +5,7 @@
 //! Only at the end more is lost than the pool survives. With `beyond` that happens from the start.
 
 mod admin;
+mod backups;
 mod beyond;
 mod fleet;
 mod guest;
@@ -32,7 +33,7 @@ const FAULTS_PER_LOSS: u64 = 6;
 /// Beyond what the pool tolerates, one disaster counts as so many faults.
 const FAULTS_PER_DISASTER: u64 = 4;
 
-/// Runs one seed; of `options` only the number of faults, `beyond`, the canary and whether the story is told.
+/// Runs one seed; of `options` only the number of faults, `beyond`, `snapshots` (a backup schedule runs), the canary and whether the story is told.
 ///
 /// # Errors
 /// A promise was broken, a task panicked, or the run does not end.
@@ -64,7 +65,13 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         Canary::NeverProbes => _ = Healing::begin(story).await.disk_dies_in_a_quiet_pool().await,
         Canary::GivenUpIsAway => Healing::begin(story).await.too_many_disks_are_lost().await,
         _ => {
+            if fleet.share.is_some() {
+                backups::schedule(&fleet).await;
+            }
             story.tell(options.faults).await;
+            if let Some(share) = &fleet.share {
+                backups::check(&fleet, share).await;
+            }
             Healing::begin(story).await.tell(1 + options.faults / FAULTS_PER_LOSS).await;
         }
     }

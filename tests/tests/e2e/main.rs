@@ -13,6 +13,7 @@
 mod absence;
 mod addresses;
 mod attachments;
+mod backup_schedules;
 mod backups;
 mod cache;
 mod clients;

@@ -40,7 +40,7 @@ same quantity, so sums over all hosts are correct. A metric whose value is unkno
 /// The sections of the metrics page: heading, the host that reports the metrics, and whether a metric belongs to the section.
 /// The first section that matches counts.
 type Section = (&'static str, &'static str, fn(&str, &str) -> bool);
-const SECTIONS: [Section; 9] = [
+const SECTIONS: [Section; 10] = [
     ("Health", "The metadata leader reports this metric. Without quorum, every host reports it.", |name, _| {
         name.starts_with("xsan_health_")
     }),
@@ -67,6 +67,7 @@ const SECTIONS: [Section; 9] = [
         "The metadata leader reports these metrics. `exported_job` has the same value as `kind`, for existing queries.",
         |name, _| name.starts_with("xsan_job"),
     ),
+    ("Backup schedules", "The metadata leader reports these metrics.", |name, _| name.starts_with("xsan_backup_")),
     ("Pool I/O", "Each host reports its own I/O to a pool.", |name, _| name.starts_with("xsan_pool_")),
     ("Cold tier", "Each host reports its own requests to a pool's bucket.", |name, _| name.starts_with("xsan_tier_")),
 ];
@@ -170,13 +171,16 @@ fn scrape(cluster: &Cluster) -> BTreeMap<String, Metric> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_of_metrics_is_current() {
-    // A quota, a bucket, a guest and a health problem make the daemon report all of its metrics.
+    // A quota, a bucket, a backup schedule, a guest and a health problem make the daemon report all of its metrics.
     let mut cluster = Cluster::new(&["--device-size", "1GiB", "--nodes", "1"]);
     cluster.start();
     let bucket = cluster.dir().with_file_name("bucket");
     std::fs::create_dir(&bucket).expect("a directory");
     cluster.ok(&["pool", "set", "default", "--tier", &bucket.display().to_string()]);
     cluster.ok(&["volume", "create", "vm1", "--size", "64MiB", "--quota", "32MiB"]);
+    let backups = bucket.with_file_name("backups");
+    std::fs::create_dir(&backups).expect("a directory");
+    cluster.ok(&["backup", "schedule", "set", "s", "vm1", "--every", "1d", "--to", &backups.display().to_string()]);
     cluster.ok(&["job", "pause", "moves"]);
     let mut guest = cluster.guest("vm1").await;
     guest.write(0, &[1; 4096], 0).await.expect("a write");

@@ -54,6 +54,9 @@ For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, or use an A
 
 The newest backup of each volume and guest is kept unless you specify its ID.")]
     Prune(prune::PruneArgs),
+    /// Manage the backups that the cluster runs on a schedule.
+    #[command(subcommand)]
+    Schedule(super::backup_schedule::ScheduleCommand),
 }
 
 /// `client`: of the cluster. Not all commands need one.
@@ -69,6 +72,7 @@ pub(super) async fn run(
         BackupCommand::Restore(args) => restore::restore(&client?, args, output).await,
         BackupCommand::Definition(args) => guest::definition(args, output).await,
         BackupCommand::Prune(args) => prune::prune(args, output).await,
+        BackupCommand::Schedule(command) => super::backup_schedule::run(&client?, command, output).await,
     }
 }
 

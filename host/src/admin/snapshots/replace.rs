@@ -75,6 +75,7 @@ fn move_settings(view: &MetaState, old: VolumeId, new: VolumeId) -> Vec<Command>
     if let Some(schedule) = view.schedules.get(&old) {
         commands.push(Command::Snapshot(SnapshotCommand::SetSchedule { volume: new, schedule: Some(*schedule) }));
     }
+    commands.extend(xsan_control::backups::settings::replace_volume(view, old, new));
     // Two volumes can share neither a reservation nor an address.
     if let Some(policy) = view.policies.of_volumes.get(&old) {
         commands.push(PolicyCommand::OfVolume { volume: old, policy: None }.into());

@@ -1,0 +1,110 @@
+//! Backup schedules (RFC 0048).
+
+use serde::{Deserialize, Serialize};
+
+/// Creates or changes a backup schedule. Omitted fields keep their values; a new schedule needs the first three.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SetBackupSchedule {
+    /// Names of the volumes, which are backed up from one instant.
+    pub volumes: Option<Vec<String>>,
+    /// The repository: an absolute directory or `s3://BUCKET/PREFIX`. It is created if it does not exist.
+    pub place: Option<String>,
+    /// The interval.
+    pub every_seconds: Option<u32>,
+    /// The time of day of a run, in seconds after midnight UTC. Without it, a new schedule starts at once.
+    pub at_seconds: Option<u32>,
+    /// Keep this many of the newest backups. If this, `daily` and `weekly` are all 0, every backup is kept.
+    pub keep: Option<u32>,
+    /// Also keep the last backup of this many days.
+    pub daily: Option<u32>,
+    /// Also keep the last backup of this many weeks.
+    pub weekly: Option<u32>,
+    /// Absolute path of the key file on each host; empty for no encryption.
+    pub key_file: Option<String>,
+    /// Names of the nodes that may run it; empty for all.
+    pub nodes: Option<Vec<String>>,
+}
+
+/// The response to [`SetBackupSchedule`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupScheduleSet {
+    /// The schedule.
+    pub schedule: BackupScheduleInfo,
+    /// Nodes whose access to the repository was not checked, because they are offline.
+    pub unchecked_nodes: Vec<String>,
+}
+
+/// The response to a request to run a schedule now.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupRequested {
+    /// The request is fulfilled when an attempt with at least this number succeeds.
+    pub attempt: u64,
+}
+
+/// A backup schedule and the state of its runs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupScheduleInfo {
+    /// Its name.
+    pub name: String,
+    /// The start of the labels of its backups; `#` and the number of the attempt follow.
+    pub label: String,
+    /// The volumes that it backs up.
+    pub volumes: Vec<String>,
+    /// The volumes that it should back up and cannot.
+    pub skipped: Vec<SkippedVolume>,
+    /// The repository.
+    pub place: String,
+    /// Path of the key file on each host.
+    pub key_file: Option<String>,
+    /// The interval.
+    pub every_seconds: u32,
+    /// See [`SetBackupSchedule::keep`].
+    pub keep: u32,
+    /// See [`SetBackupSchedule::daily`].
+    pub daily: u32,
+    /// See [`SetBackupSchedule::weekly`].
+    pub weekly: u32,
+    /// The nodes that may run it; empty for all.
+    pub nodes: Vec<String>,
+    /// When the next attempt is due, in milliseconds since 1970; absent while one runs or if all volumes are skipped.
+    pub next_millis: Option<u64>,
+    /// Why an attempt that is due cannot start.
+    pub waits_for: Option<String>,
+    /// If it is late, the seconds since the backup was due.
+    pub late_seconds: Option<u64>,
+    /// The attempt in progress.
+    pub running: Option<BackupRun>,
+    /// The newest attempt that stored a backup.
+    pub last_success: Option<BackupRun>,
+    /// The newest attempt that ended, if it reported an error.
+    pub last_failure: Option<BackupRun>,
+    /// Consecutive attempts that reported an error.
+    pub failures: u32,
+}
+
+/// A volume of a schedule that is not backed up.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SkippedVolume {
+    /// Its last name.
+    pub name: String,
+    /// `deleted`, `in the trash` or `incomplete`.
+    pub reason: String,
+}
+
+/// One attempt to run a schedule.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct BackupRun {
+    /// Its number.
+    pub attempt: u64,
+    /// The node that runs it.
+    pub node: String,
+    /// When it started, in milliseconds since 1970.
+    pub started_millis: u64,
+    /// How long it took, if it has ended.
+    pub seconds: Option<u32>,
+    /// Bytes sent, if it stored a backup.
+    pub sent_bytes: Option<u64>,
+    /// What failed.
+    pub error: Option<String>,
+}

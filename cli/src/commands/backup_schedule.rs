@@ -1,0 +1,237 @@
+//! `xsan backup schedule`: backups that the cluster runs (docs/use/backup-schedules.md).
+
+use super::arguments::{count, name, seconds};
+use super::output::{self, line};
+use super::{Failure, Output, refused};
+use clap::{Args, Subcommand};
+use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::text::{in_words, time_of};
+use xsan_api::{BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, SetBackupSchedule, route};
+use xsan_env::os;
+use xsan_types::format_bytes;
+
+/// The interval of `run --wait`.
+const POLL_EVERY: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ScheduleCommand {
+    /// Create or change a schedule. Options that you omit keep their values.
+    ///
+    /// Every node that may run the schedule must reach the repository and have the key file; this command checks that.
+    /// For S3, the daemons use the credentials in /etc/xsan/s3.env.
+    #[command(after_help = "Examples:
+  xsan backup schedule set nightly vm1 --to /mnt/nas/xsan --every 1d --at 02:00 --daily 7 --weekly 8
+  xsan backup schedule set db db-data db-log --to s3://bucket/xsan --every 1h --keep 48 --key-file /etc/xsan/backup.key
+  xsan backup schedule set nightly --weekly 12")]
+    Set(SetArgs),
+    /// List schedules.
+    List,
+    /// Show a schedule and the results of its last runs.
+    Show {
+        /// Schedule name.
+        #[arg(value_parser = name)]
+        name: String,
+    },
+    /// Run a schedule now.
+    Run {
+        /// Schedule name.
+        #[arg(value_parser = name)]
+        name: String,
+        /// Wait for the backup, and fail if it does.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Remove a schedule and its snapshots. Its backups are kept.
+    Remove {
+        /// Schedule name.
+        #[arg(value_parser = name)]
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct SetArgs {
+    /// Schedule name.
+    #[arg(value_parser = name)]
+    name: String,
+    /// The volumes, which are backed up from one instant. They replace the previous list.
+    #[arg(value_parser = name, value_name = "VOLUME")]
+    volumes: Vec<String>,
+    /// The repository: `s3://BUCKET/PREFIX`, or a directory that the nodes share.
+    #[arg(long = "to", value_parser = place, value_name = "PLACE")]
+    place: Option<String>,
+    /// Interval between backups, for example 1h, 1d or 1w.
+    #[arg(long, value_parser = seconds, value_name = "TIME")]
+    every: Option<u32>,
+    /// Time of day of a backup, in UTC. Without it, a new schedule starts at once.
+    #[arg(long, value_parser = time_of_day, value_name = "HH:MM")]
+    at: Option<u32>,
+    /// Keep this many of the newest backups. Without any retention option, all are kept.
+    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
+    keep: Option<u32>,
+    /// Also keep the last backup of each day, for this many days.
+    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
+    daily: Option<u32>,
+    /// Also keep the last backup of each week, for this many weeks.
+    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
+    weekly: Option<u32>,
+    /// Stop deleting old backups.
+    #[arg(long, conflicts_with_all = ["keep", "daily", "weekly"])]
+    keep_all: bool,
+    /// File with the encryption key, at the same path on every node.
+    #[arg(long, value_parser = absolute, value_name = "FILE")]
+    key_file: Option<String>,
+    /// Stop using a key file, for a new repository without encryption.
+    #[arg(long, conflicts_with = "key_file")]
+    no_key_file: bool,
+    /// Run backups only on these nodes. Repeat the option, or separate the names with commas.
+    #[arg(long = "node", value_parser = name, value_delimiter = ',', value_name = "NODE")]
+    nodes: Vec<String>,
+    /// Run backups on any node. This is the default.
+    #[arg(long, conflicts_with = "nodes")]
+    all_nodes: bool,
+}
+
+fn absolute(text: &str) -> Result<String, String> {
+    std::path::absolute(text).map(|path| path.display().to_string()).map_err(|error| error.to_string())
+}
+
+/// The daemon parses URLs, and explains mistakes such as `nas:/backups`.
+fn place(text: &str) -> Result<String, String> {
+    if text.split('/').next().is_some_and(|first| first.contains(':')) { Ok(text.to_owned()) } else { absolute(text) }
+}
+
+fn time_of_day(text: &str) -> Result<u32, String> {
+    let number = |text: &str, limit| text.parse::<u32>().ok().filter(|number| *number < limit);
+    let time = text.trim().split_once(':').and_then(|(hour, minute)| number(hour, 24).zip(number(minute, 60)));
+    time.map(|(hour, minute)| hour * 3600 + minute * 60).ok_or_else(|| "expected a time from 00:00 to 23:59".to_owned())
+}
+
+pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        ScheduleCommand::Set(args) => set(client, args, output).await?,
+        ScheduleCommand::List => {
+            let header = ["schedule", "volumes", "repository", "every", "last backup", "state"];
+            output::list(output, &list(client).await?, "no backup schedules", &header, &[], |info| {
+                let last = info.last_success.as_ref().map_or_else(|| "never".into(), |it| time_of(it.started_millis));
+                let every = output::duration(info.every_seconds.into());
+                vec![info.name.clone(), info.volumes.join(", "), info.place.clone(), every, last, state(info)]
+            });
+        }
+        ScheduleCommand::Show { name } => {
+            let info = find(client, &name).await?;
+            output::show(output, &info, || show(&info));
+        }
+        ScheduleCommand::Run { name, wait } => {
+            let requested: BackupRequested =
+                client.post(&route!("/v1/backup-schedules/{}/run", name), &Done {}).await?;
+            if wait {
+                let run = wait_for(client, &name, requested.attempt).await?;
+                output::done(output, &run, &format!("schedule {name} stored a backup: {}", summary(&run)));
+            } else {
+                output::done(
+                    output,
+                    &requested,
+                    &format!("schedule {name} will run now; follow it with `xsan job watch`"),
+                );
+            }
+        }
+        ScheduleCommand::Remove { name } => {
+            let done: Done = client.delete(&route!("/v1/backup-schedules/{}", name), &Done {}).await?;
+            output::done(output, &done, &format!("backup schedule {name} removed; its backups stay in the repository"));
+        }
+    }
+    Ok(())
+}
+
+async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failure> {
+    let reset = args.keep_all.then_some(0);
+    let request = SetBackupSchedule {
+        volumes: Some(args.volumes).filter(|volumes| !volumes.is_empty()),
+        place: args.place,
+        every_seconds: args.every,
+        at_seconds: args.at,
+        // As in `backup prune`, the newest backup is always kept.
+        keep: args.keep.map(|keep| keep.max(1)).or(reset),
+        daily: args.daily.or(reset),
+        weekly: args.weekly.or(reset),
+        key_file: args.key_file.or(args.no_key_file.then(String::new)),
+        nodes: Some(args.nodes).filter(|nodes| args.all_nodes || !nodes.is_empty()),
+    };
+    let set: BackupScheduleSet = client.post(&route!("/v1/backup-schedules/{}", args.name), &request).await?;
+    output::show(output, &set, || show(&set.schedule));
+    if !set.unchecked_nodes.is_empty() {
+        let (nodes, name) = (set.unchecked_nodes.join(", "), args.name);
+        output::remark(&format!(
+            "warning: offline nodes were not checked ({nodes}); when they are back, run `xsan backup schedule set {name}`"
+        ));
+    }
+    Ok(())
+}
+
+async fn list(client: &Client) -> Result<Vec<BackupScheduleInfo>, Failure> {
+    Ok(client.get("/v1/backup-schedules").await?)
+}
+
+async fn find(client: &Client, name: &str) -> Result<BackupScheduleInfo, Failure> {
+    let found = list(client).await?.into_iter().find(|info| info.name == name);
+    Ok(found.ok_or_else(|| xsan_api::ApiError::not_found("backup schedule", name))?)
+}
+
+/// Waits until an attempt with at least this number has ended.
+async fn wait_for(client: &Client, name: &str, attempt: u64) -> Result<BackupRun, Failure> {
+    let mut announced = None;
+    loop {
+        let info = find(client, name).await?;
+        let advice = format!("the cluster will try again; see `xsan backup schedule show {name}`");
+        if let Some(BackupRun { node, error: Some(error), .. }) = info.last_failure.filter(|it| it.attempt >= attempt) {
+            return Err(refused("unavailable", format!("schedule {name} failed on node {node}: {error}"), &advice));
+        }
+        if let Some(success) = info.last_success.filter(|it| it.attempt >= attempt) {
+            return Ok(success);
+        }
+        if info.volumes.is_empty() {
+            return Err(refused("unavailable", format!("schedule {name} has no volume left"), "see `xsan health`"));
+        }
+        if let Some(reason) = info.waits_for.as_ref().filter(|_| announced != info.waits_for) {
+            output::remark(&format!("waiting: {reason}"));
+        }
+        announced = info.waits_for;
+        os::OsRuntime::current().sleep(POLL_EVERY).await;
+    }
+}
+
+fn state(info: &BackupScheduleInfo) -> String {
+    let activity = match (&info.running, &info.waits_for, info.next_millis) {
+        (Some(run), ..) => format!("running on {}", run.node),
+        (_, Some(reason), _) => format!("waiting: {reason}"),
+        (.., Some(next)) => format!("next at {}", time_of(next)),
+        _ => "no volume to back up".to_owned(),
+    };
+    let late = info.late_seconds.map_or_else(String::new, |late| format!("{} late; ", in_words(late)));
+    format!("{late}{}{activity}", if info.last_failure.is_some() { "failed; " } else { "" })
+}
+
+fn summary(run: &BackupRun) -> String {
+    let result = run.error.clone().or(run.sent_bytes.map(|sent| format!("{} sent", format_bytes(sent))));
+    let took = in_words(run.seconds.unwrap_or(0).into());
+    format!("{} on {}, took {took}, {}", time_of(run.started_millis), run.node, result.unwrap_or_default())
+}
+
+fn show(info: &BackupScheduleInfo) {
+    line!("schedule      {}", info.name);
+    line!("volumes       {}", info.volumes.join(", "));
+    info.skipped.iter().for_each(|volume| line!("skipped       {} ({})", volume.name, volume.reason));
+    line!("repository    {} (labels {}#…)", info.place, info.label);
+    line!("key file      {}", info.key_file.as_deref().unwrap_or("none; backups are not encrypted"));
+    line!("every         {}", output::duration(info.every_seconds.into()));
+    match info.keep {
+        0 => line!("retention     all backups are kept"),
+        keep => line!("retention     {keep} newest, {} daily, {} weekly", info.daily, info.weekly),
+    }
+    line!("nodes         {}", if info.nodes.is_empty() { "all".to_owned() } else { info.nodes.join(", ") });
+    line!("state         {}", state(info));
+    line!("last backup   {}", info.last_success.as_ref().map_or_else(|| "never".to_owned(), summary));
+    info.last_failure.iter().for_each(|failure| line!("last failure  {}", summary(failure)));
+}

@@ -1,0 +1,139 @@
+//! Backup schedules (RFC 0048): when a run is due, which node runs it, and which snapshots it uses and deletes.
+
+pub mod retention;
+pub mod settings;
+pub mod snapshots;
+pub mod status;
+#[cfg(test)]
+mod tests;
+
+use raft_meta::{BackupAttempt, BackupCommand, BackupSchedule, MetaState, NodeState, Volume};
+use std::time::Duration;
+use xsan_cluster::maps::answers;
+use xsan_types::{NodeId, VolumeId};
+
+/// Most attempts that one node runs at a time. They all use different locations.
+const ATTEMPTS_PER_NODE: usize = 4;
+/// A recorded time that is further in the future came from a wrong clock.
+const SKEW_MILLIS: u64 = 300_000;
+/// The delay after the first failure. It doubles with each further one.
+const RETRY_SECONDS: u64 = 10;
+const RETRY_SECONDS_MAX: u64 = 3600;
+/// A run is late after this time plus a quarter of its interval.
+const LATE_SECONDS: u64 = 120;
+/// The longest sleep while a schedule exists, because the wall clock may jump.
+const WAKE_MILLIS: u64 = 60_000;
+
+/// Why a volume cannot be backed up.
+fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
+    match view.volume(volume) {
+        None => Some("deleted"),
+        Some(_) if view.is_trashed(volume) => Some("in the trash"),
+        Some(_) => view.incomplete(volume).map(|_| "incomplete"),
+    }
+}
+
+/// The volumes of a schedule that can be backed up.
+#[must_use]
+pub fn volumes<'a>(view: &'a MetaState, schedule: &BackupSchedule) -> Vec<&'a Volume> {
+    let usable = schedule.settings.volumes.iter().filter(|id| skip_reason(view, **id).is_none());
+    usable.filter_map(|id| view.volume(*id)).collect()
+}
+
+/// The first scheduled time that no successful attempt covers.
+fn due_millis(schedule: &BackupSchedule, now_millis: u64) -> u64 {
+    // The offset of a schedule that starts at once is the second of its creation.
+    let covered = schedule.success.map_or(schedule.since_millis.saturating_sub(1000), |it| it.attempt.started_millis);
+    if covered > now_millis.saturating_add(SKEW_MILLIS) {
+        return now_millis;
+    }
+    let every = u64::from(schedule.settings.rule.every_seconds.max(1)) * 1000;
+    let phase = u64::from(schedule.settings.offset_seconds) * 1000 % every;
+    covered.saturating_add(every - (covered % every + every - phase) % every)
+}
+
+/// When the next attempt should start, considering requests and the backoff.
+fn start_millis(schedule: &BackupSchedule, now_millis: u64) -> u64 {
+    if schedule.requested > schedule.attempts {
+        return now_millis;
+    }
+    let is_requested = schedule.requested > schedule.success.map_or(0, |success| success.attempt.number);
+    let due = if is_requested { now_millis } else { due_millis(schedule, now_millis) };
+    let retry = schedule.failure.as_ref().and_then(|failure| {
+        let limit = RETRY_SECONDS_MAX.min(schedule.settings.rule.every_seconds.into());
+        let delay = (RETRY_SECONDS << failure.count.saturating_sub(1).min(16)).min(limit);
+        let ended = failure.attempt.started_millis.saturating_add(u64::from(failure.seconds) * 1000);
+        (ended <= now_millis.saturating_add(SKEW_MILLIS)).then(|| ended.saturating_add(delay * 1000))
+    });
+    due.max(retry.unwrap_or(0))
+}
+
+/// The seconds since a late backup was due; `None` if it is not late.
+fn late_seconds(schedule: &BackupSchedule, now_millis: u64) -> Option<u64> {
+    let overdue = now_millis.saturating_sub(due_millis(schedule, now_millis)) / 1000;
+    (overdue > LATE_SECONDS + u64::from(schedule.settings.rule.every_seconds) / 4).then_some(overdue)
+}
+
+/// The attempt in progress, unless its node is down or removed.
+fn live_attempt(view: &MetaState, schedule: &BackupSchedule) -> Option<BackupAttempt> {
+    schedule.running.filter(|attempt| view.node(attempt.node).is_some_and(|node| answers(node.state)))
+}
+
+/// The node for the next attempt, or why there is none. With `one_process`, all nodes share the limits of one.
+fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -> Result<NodeId, &'static str> {
+    let allowed = &schedule.settings.nodes;
+    let online = view.nodes.values().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
+    let mut nodes: Vec<NodeId> =
+        online.map(|node| node.id).filter(|node| allowed.is_empty() || allowed.contains(node)).collect();
+    let turn = u64::from(schedule.id).wrapping_add(schedule.attempts).checked_rem(nodes.len() as u64);
+    nodes.rotate_left(turn.and_then(|turn| usize::try_from(turn).ok()).ok_or("none of its nodes is online")?);
+    let load = |node: NodeId| {
+        let is_here =
+            |other: &&BackupSchedule| live_attempt(view, other).is_some_and(|it| one_process || it.node == node);
+        let places: Vec<_> = view.backup_schedules.values().filter(is_here).map(|it| &it.settings.place).collect();
+        (places.len() < ATTEMPTS_PER_NODE && !places.contains(&&schedule.settings.place)).then_some(places.len())
+    };
+    let failed = schedule.failure.as_ref().map(|failure| failure.attempt.node);
+    let free = nodes.into_iter().filter_map(|node| Some((node, load(node)?)));
+    let best = free.min_by_key(|(node, load)| (Some(*node) == failed, *load));
+    best.map(|(node, _)| node).ok_or("its nodes are busy with other backups")
+}
+
+/// The leader's next step.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Propose this command, then decide again.
+    Propose(BackupCommand),
+    /// Decide again when the metadata changes, or after this time.
+    Wait(Option<Duration>),
+}
+
+/// Decides the leader's next step. `one_process` is true in `xsan dev`.
+#[must_use]
+pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
+    // This counts as a failure: if the backup has crashed its node, it must not crash all others in quick succession.
+    let lost = view.backup_schedules.values().filter(|it| live_attempt(view, it).is_none());
+    if let Some((id, attempt)) = lost.filter_map(|it| Some((it.id, it.running?))).next() {
+        let seconds = u32::try_from(now_millis.saturating_sub(attempt.started_millis) / 1000).unwrap_or(u32::MAX);
+        let error = Some("the node went down during the backup".to_owned());
+        return Step::Propose(BackupCommand::Finish { id, number: attempt.number, seconds, sent_bytes: None, error });
+    }
+    let is_idle = |it: &&BackupSchedule| it.running.is_none() && !volumes(view, it).is_empty();
+    let mut idle: Vec<&BackupSchedule> = view.backup_schedules.values().filter(is_idle).collect();
+    // The longest since its last attempt goes first, so schedules that fail or run often cannot starve the others.
+    idle.sort_by_key(|it| {
+        it.failure.as_ref().map(|it| it.attempt).or(it.success.map(|it| it.attempt)).map(|it| it.started_millis)
+    });
+    let mut wait = None;
+    for schedule in idle {
+        let start = start_millis(schedule, now_millis);
+        if start > now_millis {
+            wait = Some(wait.unwrap_or(WAKE_MILLIS).min(start - now_millis));
+        } else if let Ok(node) = choose_node(view, schedule, one_process) {
+            let number = schedule.attempts.saturating_add(1);
+            let attempt = BackupAttempt { number, node, started_millis: now_millis };
+            return Step::Propose(BackupCommand::Start { id: schedule.id, attempt });
+        }
+    }
+    Step::Wait(wait.map(Duration::from_millis))
+}

@@ -1,0 +1,124 @@
+//! Which of a schedule's backups its retention deletes. They are ordered by attempt, because the hosts' clocks may be wrong.
+
+use raft_meta::{BackupSchedule, Name, Schedule};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_cluster::schedule::kept;
+use xsan_types::VolumeId;
+
+/// The label that a schedule's backups start with. It includes the ID, so a later schedule of the same name does not prune them.
+#[must_use]
+pub fn series(name: &Name, schedule: &BackupSchedule) -> String {
+    format!("{name}-{:08x}", schedule.id)
+}
+
+/// The label of the backups of one attempt's snapshots.
+#[must_use]
+pub fn label(series: &str, number: u64) -> String {
+    format!("{series}#{number}")
+}
+
+/// A backup of this cluster in the repository.
+#[derive(Clone, Debug)]
+pub struct Stored {
+    /// Its ID.
+    pub id: u128,
+    /// Its volume.
+    pub volume: VolumeId,
+    /// Its label.
+    pub label: Option<String>,
+    /// The time of its snapshot, in milliseconds since 1970.
+    pub made_at: u64,
+    /// Whether no damage is known.
+    pub is_intact: bool,
+}
+
+/// The retention that an attempt applies.
+#[derive(Clone, Debug)]
+pub struct Retention {
+    /// See [`series`].
+    pub series: String,
+    /// The numbers of backups to keep; `keep` is at least 1.
+    pub rule: Schedule,
+    /// The volumes that the schedule backs up now. The backups of others are kept.
+    pub volumes: BTreeSet<VolumeId>,
+    /// The number of the last earlier attempt that succeeded.
+    pub previous: Option<u64>,
+    /// The number of this attempt. Newer backups are kept.
+    pub current: u64,
+    /// Whether this attempt has stored all its volumes.
+    pub is_complete: bool,
+}
+
+impl Retention {
+    /// The IDs of the backups to delete.
+    #[must_use]
+    pub fn outdated(&self, backups: &[Stored]) -> Vec<u128> {
+        let mut volumes: BTreeMap<VolumeId, Vec<(u64, &Stored)>> = BTreeMap::new();
+        for backup in backups.iter().filter(|backup| self.volumes.contains(&backup.volume)) {
+            let number = backup
+                .label
+                .as_ref()
+                .and_then(|label| label.strip_prefix(&self.series)?.strip_prefix('#')?.parse().ok());
+            if let Some(number) = number.filter(|number| *number <= self.current) {
+                volumes.entry(backup.volume).or_default().push((number, backup));
+            }
+        }
+        volumes.into_values().flat_map(|backups| self.of_volume(backups)).collect()
+    }
+
+    fn of_volume(&self, mut backups: Vec<(u64, &Stored)>) -> Vec<u128> {
+        backups.sort_by_key(|(number, backup)| std::cmp::Reverse((*number, backup.made_at, backup.id)));
+        // What a failed attempt has stored does not count: it would displace older runs, and may lack the other volumes.
+        let has_failed = |number: u64| match number == self.current {
+            true => !self.is_complete,
+            false => self.previous.is_some_and(|previous| number > previous),
+        };
+        let newest = backups.iter().find(|(_, backup)| backup.is_intact);
+        let mut keep: BTreeSet<u128> = newest.map(|(_, backup)| backup.id).into_iter().collect();
+        // The second pass prevents damaged backups from displacing intact ones.
+        for only_intact in [false, true] {
+            let counted = backups.iter().filter(|(number, it)| !has_failed(*number) && (it.is_intact || !only_intact));
+            let made: Vec<(u64, u128)> = counted.map(|(_, backup)| (backup.made_at, backup.id)).collect();
+            keep.extend(made.iter().take(self.rule.keep as usize).map(|(_, id)| *id));
+            keep.extend(kept(&Schedule { keep: 0, ..self.rule }, made));
+        }
+        backups.iter().map(|(_, backup)| backup.id).filter(|id| !keep.contains(id)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The ID is the attempt's number. The clocks run backwards.
+    fn backup(number: u64) -> Stored {
+        let label = Some(label("s", number));
+        Stored { id: number.into(), volume: VolumeId(1), label, made_at: 100 - number, is_intact: true }
+    }
+
+    fn outdated(previous: u64, current: u64, is_complete: bool, backups: &[Stored]) -> Vec<u128> {
+        let (rule, volumes) = (Schedule { every_seconds: 60, keep: 2, daily: 0, weekly: 0 }, [VolumeId(1)].into());
+        Retention { series: "s".into(), rule, volumes, previous: Some(previous), current, is_complete }
+            .outdated(backups)
+    }
+
+    #[test]
+    fn failed_attempts_and_damaged_backups_displace_no_good_backup() {
+        let mut backups = [1, 2, 3, 4, 5].map(backup);
+        assert_eq!(outdated(4, 5, true, &backups), [3, 2, 1]);
+        assert_eq!(outdated(2, 5, true, &backups), [4, 3, 1]);
+        assert_eq!(outdated(2, 6, false, &backups), [4, 3]);
+        backups[2..].iter_mut().for_each(|backup| backup.is_intact = false);
+        assert_eq!(outdated(5, 6, false, &backups), [3]);
+    }
+
+    #[test]
+    fn only_the_schedules_own_older_backups_of_its_volumes_are_deleted() {
+        let others = [
+            Stored { label: None, ..backup(1) },
+            Stored { label: Some(label("s2", 2)), ..backup(2) },
+            Stored { volume: VolumeId(2), ..backup(3) },
+        ];
+        assert_eq!(outdated(5, 6, true, &[&others[..], &[4, 5, 6, 7, 8].map(backup)].concat()), [4]);
+    }
+}

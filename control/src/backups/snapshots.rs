@@ -1,0 +1,87 @@
+//! The snapshots of backup schedules. A name holds the schedule's ID and the number of the attempt that created it.
+
+use raft_meta::{BackupSchedule, Command, MetaState, Name, Snapshot, SnapshotCommand, Volume};
+use xsan_types::VolumeId;
+
+const PREFIX: &str = "backup-schedule-";
+
+/// The name of the snapshots that an attempt creates.
+#[must_use]
+pub fn name(id: u32, number: u64) -> String {
+    format!("{PREFIX}{id:08x}-{number}")
+}
+
+/// The inverse of [`name`].
+fn parse(text: &Name) -> Option<(u32, u64)> {
+    let (id, number) = text.as_str().strip_prefix(PREFIX)?.split_once('-')?;
+    let (id, number) = (u32::from_str_radix(id, 16).ok()?, number.parse().ok()?);
+    (name(id, number) == text.as_str()).then_some((id, number))
+}
+
+/// The snapshots that schedules have created of a volume, each with the schedule's ID and the attempt's number.
+fn of_volume(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = (u32, u64, &Snapshot)> {
+    view.snapshots_of(volume)
+        .filter_map(|(.., snapshot)| parse(&snapshot.name).map(|(id, number)| (id, number, snapshot)))
+}
+
+fn delete(volume: VolumeId, snapshot: &Snapshot, now_millis: u64) -> Option<Command> {
+    let command = || Command::Snapshot(SnapshotCommand::Delete { volume, name: snapshot.name.clone(), now_millis });
+    (snapshot.locked_until_millis <= now_millis).then(command)
+}
+
+/// The newest attempt before `current` that left snapshots and did not succeed. Completing it reuses the data that it sent.
+#[must_use]
+pub fn interrupted(view: &MetaState, schedule: &BackupSchedule, current: u64) -> Option<u64> {
+    let succeeded = schedule.success.map_or(0, |success| success.attempt.number);
+    let snapshots = super::volumes(view, schedule).into_iter().flat_map(|volume| of_volume(view, volume.id));
+    let own = snapshots.filter(|(id, ..)| *id == schedule.id).map(|(_, number, _)| number);
+    own.filter(|number| succeeded < *number && *number < current).max()
+}
+
+/// The usable volumes of a schedule that have the snapshot of an attempt.
+#[must_use]
+pub fn volumes_with<'a>(view: &'a MetaState, schedule: &BackupSchedule, number: u64) -> Vec<&'a Volume> {
+    let name = name(schedule.id, number);
+    super::volumes(view, schedule)
+        .into_iter()
+        .filter(|volume| view.snapshot_named(volume.id, &name).is_some())
+        .collect()
+}
+
+/// Deletes the snapshots that are older than those of attempt `stored`, which are the next base.
+#[must_use]
+pub fn superseded(view: &MetaState, schedule: &BackupSchedule, stored: u64, now_millis: u64) -> Vec<Command> {
+    delete_where(view, schedule, stored, now_millis, |number| number < stored)
+}
+
+/// Deletes the snapshots of one attempt.
+#[must_use]
+pub fn of_attempt(view: &MetaState, schedule: &BackupSchedule, number: u64, now_millis: u64) -> Vec<Command> {
+    delete_where(view, schedule, number, now_millis, |other| other == number)
+}
+
+/// Deletes the snapshots whose numbers pass `test`, of the volumes that have the snapshot of attempt `number`.
+fn delete_where(
+    view: &MetaState,
+    schedule: &BackupSchedule,
+    number: u64,
+    now_millis: u64,
+    test: impl Fn(u64) -> bool,
+) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for volume in volumes_with(view, schedule, number) {
+        let own = of_volume(view, volume.id).filter(|(id, number, _)| *id == schedule.id && test(*number));
+        commands.extend(own.filter_map(|(.., snapshot)| delete(volume.id, snapshot, now_millis)));
+    }
+    commands
+}
+
+/// Deletes one snapshot whose schedule was removed or no longer includes its volume.
+#[must_use]
+pub fn orphan(view: &MetaState, now_millis: u64) -> Option<Command> {
+    view.volume_names.values().chain(view.trash.keys()).find_map(|volume| {
+        let is_used = |id| view.backup_schedules.values().any(|it| it.id == id && it.settings.volumes.contains(volume));
+        let mut unused = of_volume(view, *volume).filter(|(id, ..)| !is_used(*id));
+        unused.find_map(|(.., snapshot)| delete(*volume, snapshot, now_millis))
+    })
+}

@@ -1,0 +1,187 @@
+//! What users see of backup schedules: their status, jobs, health problems and events.
+
+use super::{choose_node, late_seconds, live_attempt, retention, skip_reason, start_millis, volumes};
+use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Name};
+use xsan_api::text::{in_words, time_of};
+use xsan_api::{BackupRun, BackupScheduleInfo, JobStatus, Problem, SkippedVolume};
+use xsan_cluster::report::Facts;
+use xsan_types::{NodeId, format_bytes};
+
+fn node_name(view: &MetaState, node: NodeId) -> String {
+    view.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
+}
+
+fn run(view: &MetaState, attempt: BackupAttempt) -> BackupRun {
+    let BackupAttempt { number, node, started_millis } = attempt;
+    BackupRun { attempt: number, node: node_name(view, node), started_millis, ..BackupRun::default() }
+}
+
+/// The status of one schedule.
+#[must_use]
+pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis: u64) -> BackupScheduleInfo {
+    let settings = &schedule.settings;
+    let volumes: Vec<String> = volumes(view, schedule).iter().map(|volume| volume.name.to_string()).collect();
+    let skipped = settings.volumes.iter().filter_map(|id| {
+        let reason = skip_reason(view, *id)?.to_owned();
+        Some(SkippedVolume { name: view.volumes.get(id)?.name.to_string(), reason })
+    });
+    let running = live_attempt(view, schedule);
+    let next_millis = (running.is_none() && !volumes.is_empty()).then(|| start_millis(schedule, now_millis));
+    let due = next_millis.filter(|next| *next <= now_millis);
+    BackupScheduleInfo {
+        name: name.to_string(),
+        label: retention::series(name, schedule),
+        skipped: skipped.collect(),
+        place: settings.place.clone(),
+        key_file: settings.key_file.clone(),
+        every_seconds: settings.rule.every_seconds,
+        keep: settings.rule.keep,
+        daily: settings.rule.daily,
+        weekly: settings.rule.weekly,
+        nodes: settings.nodes.iter().map(|node| node_name(view, *node)).collect(),
+        next_millis,
+        waits_for: due.and_then(|_| choose_node(view, schedule, false).err()).map(str::to_owned),
+        late_seconds: late_seconds(schedule, now_millis).filter(|_| !volumes.is_empty()),
+        running: running.map(|attempt| run(view, attempt)),
+        last_success: schedule.success.map(|it| BackupRun {
+            seconds: Some(it.seconds),
+            sent_bytes: Some(it.sent_bytes),
+            ..run(view, it.attempt)
+        }),
+        last_failure: schedule.failure.as_ref().map(|it| BackupRun {
+            seconds: Some(it.seconds),
+            error: Some(it.message.clone()),
+            ..run(view, it.attempt)
+        }),
+        failures: schedule.failure.as_ref().map_or(0, |failure| failure.count),
+        volumes,
+    }
+}
+
+/// The status of all schedules.
+#[must_use]
+pub fn infos(view: &MetaState, now_millis: u64) -> Vec<BackupScheduleInfo> {
+    view.backup_schedules.iter().map(|(name, schedule)| info(view, name, schedule, now_millis)).collect()
+}
+
+/// A job for each schedule that runs or is due. One that waits for a retry is a health problem instead.
+pub fn jobs<'a>(facts: &'a Facts, infos: &'a [BackupScheduleInfo], now_millis: u64) -> impl Iterator<Item = JobStatus> {
+    infos.iter().filter_map(move |info| {
+        let job =
+            JobStatus { job: "backup".into(), subject: format!("schedule {}", info.name), ..JobStatus::default() };
+        let Some(running) = &info.running else {
+            let reason = Some(info.waits_for.clone().unwrap_or_else(|| "about to start".to_owned()));
+            return (info.next_millis? <= now_millis).then(|| JobStatus { state: "waits".into(), reason, ..job });
+        };
+        let id = facts.view.backup_schedules.get(info.name.as_str())?.id;
+        let mut reported = facts.reports().flat_map(|report| &report.backups);
+        let progress = reported.find(|it| (it.schedule, it.attempt) == (id, running.attempt) && it.total_bytes > 0);
+        let rate =
+            progress.and_then(|it| it.done_bytes.saturating_mul(1000).checked_div(it.millis)).filter(|it| *it > 0);
+        Some(JobStatus {
+            state: "runs".into(),
+            reason: Some(format!("on node {}", running.node)),
+            done_bytes: progress.map(|it| it.done_bytes),
+            total_bytes: progress.map(|it| it.total_bytes),
+            rate,
+            eta_seconds: progress.zip(rate).map(|(it, rate)| it.total_bytes.saturating_sub(it.done_bytes) / rate),
+            ..job
+        })
+    })
+}
+
+/// The health problems of all schedules.
+#[must_use]
+pub fn problems(view: &MetaState, now_millis: u64) -> Vec<Problem> {
+    let infos = infos(view, now_millis);
+    infos.iter().flat_map(|info| [skipped(view, info), failed(info), late(info, now_millis)]).flatten().collect()
+}
+
+fn skipped(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
+    let name = &info.name;
+    let reasons: Vec<_> = info.skipped.iter().map(|it| format!("volume {} is {}", it.name, it.reason)).collect();
+    let message = format!("backup schedule {name} skips volumes: {}", reasons.join(", "));
+    // A volume that has taken over the name is probably the replacement.
+    let successors = info.skipped.iter().filter_map(|it| view.volume_named(&it.name));
+    let successors = successors.filter(|volume| view.incomplete(volume.id).is_none()).map(|it| it.name.as_str());
+    let wanted: Vec<&str> = info.volumes.iter().map(String::as_str).chain(successors).collect();
+    let command = match wanted.as_slice() {
+        [] => format!("remove the schedule with `xsan backup schedule remove {name}`"),
+        _ => format!("run `xsan backup schedule set {name} {}`", wanted.join(" ")),
+    };
+    let advice = format!("restore or complete those volumes, or {command}; their existing backups are kept");
+    (!reasons.is_empty()).then(|| Problem::new("BACKUP_VOLUME_SKIPPED", "warning", name, message, advice))
+}
+
+fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
+    let (name, failure) = (&info.name, info.last_failure.as_ref()?);
+    let repeated = if info.failures > 1 { format!(" ({} failures in a row)", info.failures) } else { String::new() };
+    let message =
+        format!("backup schedule {name} failed on node {}{repeated}: {}", failure.node, failure.error.as_ref()?);
+    let next = info.next_millis.map_or_else(String::new, |next| format!("; the next attempt is at {}", time_of(next)));
+    let others = match info.volumes.len() {
+        ..2 => String::new(),
+        _ => format!(
+            "; if one volume is the cause, list only the others with `xsan backup schedule set {name} VOLUME...`"
+        ),
+    };
+    let advice = match &info.running {
+        Some(running) => format!("another attempt is running on node {}: see `xsan job list`", running.node),
+        None => format!("correct the cause, then run `xsan backup schedule run {name} --wait`{others}{next}"),
+    };
+    Some(Problem::new("BACKUP_FAILED", "warning", name, message, advice))
+}
+
+fn late(info: &BackupScheduleInfo, now_millis: u64) -> Option<Problem> {
+    let (name, late) = (&info.name, in_words(info.late_seconds?));
+    let newest = info.last_success.as_ref().map_or_else(
+        || "it has no backup yet".to_owned(),
+        |it| format!("its newest backup is {} old", in_words(now_millis.saturating_sub(it.started_millis) / 1000)),
+    );
+    let advice = match (&info.running, &info.waits_for) {
+        (Some(BackupRun { node, .. }), _) => {
+            format!("it is running on node {node}; if `xsan job list` shows no progress, check {} there", info.place)
+        }
+        (None, Some(reason)) => format!(
+            "it cannot start because {reason}: see `xsan node list` and `xsan job list`{}",
+            match info.nodes.is_empty() {
+                true => String::new(),
+                false => format!(", or allow other nodes with `xsan backup schedule set {name} --all-nodes`"),
+            }
+        ),
+        (None, None) => format!("see `xsan backup schedule show {name}` for the last error"),
+    };
+    let message = format!("backup schedule {name} is {late} late; {newest}");
+    Some(Problem::new("BACKUP_LATE", "warning", name, message, advice))
+}
+
+/// Adds the events between two states: kind, subject and text.
+pub(crate) fn events(before: &MetaState, now: &MetaState, events: &mut Vec<(&'static str, String, String)>) {
+    let mut add = |kind, name: &Name, text: String| {
+        events.push((kind, name.to_string(), format!("backup schedule {name} {text}")));
+    };
+    for name in before.backup_schedules.keys().filter(|name| !now.backup_schedules.contains_key(*name)) {
+        add("backup_schedule_removed", name, "was removed".to_owned());
+    }
+    for (name, new) in &now.backup_schedules {
+        let old = before.backup_schedules.get(name);
+        if old.is_none_or(|old| old.settings != new.settings) {
+            add("backup_schedule_set", name, format!("was set, with the repository {}", new.settings.place));
+        }
+        if let Some(success) = new.success.filter(|_| old.is_none_or(|old| old.success != new.success)) {
+            let (node, sent) = (node_name(now, success.attempt.node), format_bytes(success.sent_bytes));
+            add("backup_finished", name, format!("stored a backup on node {node}: {sent} sent"));
+        }
+        if let Some(failure) = new.failure.as_ref().filter(|_| old.is_none_or(|old| old.failure != new.failure)) {
+            let node = node_name(now, failure.attempt.node);
+            add("backup_failed", name, format!("failed on node {node}: {}", failure.message));
+        }
+        if let Some(attempt) = new.running.filter(|_| old.is_none_or(|old| old.running != new.running)) {
+            add(
+                "backup_started",
+                name,
+                format!("started attempt {} on node {}", attempt.number, node_name(now, attempt.node)),
+            );
+        }
+    }
+}

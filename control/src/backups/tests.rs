@@ -1,0 +1,143 @@
+use super::*;
+use raft_meta::{AckPolicy, Command, Name, TrashCommand};
+use xsan_api::SetBackupSchedule;
+use xsan_types::{ClusterId, DeviceId, PoolId, Scheme};
+
+const HOUR: u64 = 3_600_000;
+/// Half past noon.
+const NOON: u64 = 20_000 * 24 * HOUR + 12 * HOUR + HOUR / 2 + 123;
+
+struct World(MetaState);
+
+impl World {
+    /// Three nodes and a volume.
+    fn new() -> Self {
+        let mut world = Self(MetaState::new(ClusterId(1), false));
+        for number in 1..=3 {
+            let (name, node): (Name, _) = (format!("n{number}").parse().unwrap(), NodeId(number));
+            world.apply(Command::AddNode { host: name.clone(), name, rack: None, zone: None });
+            world.apply(Command::AddDevice { device: DeviceId(number.into()), node, capacity: 1 << 30 });
+            world.apply(Command::SetNodeState { node, state: NodeState::Up });
+        }
+        let (name, scheme, ack) = ("vm1".parse::<Name>().unwrap(), Scheme::rs(2, 1).unwrap(), AckPolicy::Replicated);
+        world.apply(Command::CreatePool { name: name.clone(), scheme, failure_domain: None, pg_count: Some(1), ack });
+        world.apply(Command::CreateVolume { name, pool: PoolId(1), size: 4096, ack: None });
+        world
+    }
+
+    fn apply(&mut self, command: impl Into<Command>) {
+        self.0.apply(&command.into()).unwrap();
+    }
+
+    fn daily(&mut self, id: u32, place: &str, at_seconds: Option<u32>) {
+        let (volumes, place) = (Some(vec!["vm1".into()]), Some(place.into()));
+        let request =
+            SetBackupSchedule { volumes, place, every_seconds: Some(86_400), at_seconds, ..Default::default() };
+        let mut settings = settings::merge(&self.0, None, request, NOON).unwrap();
+        settings.repository = "r".into();
+        self.apply(BackupCommand::Set { name: format!("s{id}").parse().unwrap(), id, settings, now_millis: NOON });
+    }
+
+    /// Starts the next attempt, if one is due.
+    fn start(&mut self, now_millis: u64) -> Option<(u32, NodeId)> {
+        let Step::Propose(command @ BackupCommand::Start { id, attempt }) = next_step(&self.0, now_millis, false)
+        else {
+            return None;
+        };
+        self.apply(command);
+        Some((id, attempt.node))
+    }
+
+    fn finish(&mut self, is_ok: bool) {
+        let (number, error) = (self.0.backup_schedules["s1"].attempts, (!is_ok).then(|| "no".to_owned()));
+        self.apply(BackupCommand::Finish { id: 1, number, seconds: 0, sent_bytes: is_ok.then_some(1), error });
+    }
+
+    fn codes(&self, now_millis: u64) -> Vec<String> {
+        status::problems(&self.0, now_millis).into_iter().map(|problem| problem.code).collect()
+    }
+}
+
+#[test]
+fn a_schedule_runs_at_its_time_of_day_and_once_after_an_outage() {
+    let mut world = World::new();
+    assert_eq!(next_step(&world.0, NOON, false), Step::Wait(None), "nothing polls without a schedule");
+    world.daily(1, "/nas", Some(2 * 3600));
+    let two = NOON - 123 + 13 * HOUR + HOUR / 2;
+    assert_eq!(next_step(&world.0, two - 5, false), Step::Wait(Some(Duration::from_millis(5))));
+    for now in [two, two + 24 * HOUR, two + 241 * HOUR] {
+        assert!(world.start(now).is_some());
+        world.finish(true);
+        assert_eq!(world.start(now + 22 * HOUR), None);
+    }
+    assert!(world.start(two + 264 * HOUR).is_some(), "a late run does not shift the later ones");
+}
+
+#[test]
+fn a_clock_that_was_far_ahead_does_not_stop_backups() {
+    let mut world = World::new();
+    world.daily(1, "/nas", None);
+    for is_ok in [true, false] {
+        assert!(world.start(NOON + 9000 * HOUR).is_some());
+        world.finish(is_ok);
+        assert!(world.start(NOON + 48 * HOUR * u64::from(!is_ok)).is_some());
+        world.finish(true);
+    }
+}
+
+#[test]
+fn a_failure_is_reported_and_retried_on_another_node_after_a_growing_delay() {
+    let mut world = World::new();
+    world.daily(1, "/nas", None);
+    let (mut now, mut node) = (NOON, world.start(NOON).unwrap().1);
+    for seconds in [10, 20, 40, 80, 160, 320, 640, 1280, 2560, 3600, 3600] {
+        world.finish(false);
+        now += seconds * 1000;
+        assert_eq!(world.start(now - 1), None);
+        let next = world.start(now).unwrap().1;
+        assert_ne!(std::mem::replace(&mut node, next), next);
+    }
+    assert_eq!(world.codes(now), ["BACKUP_FAILED"]);
+    world.finish(false);
+    world.apply(BackupCommand::Request { name: "s1".parse().unwrap() });
+    assert!(world.start(now).is_some(), "a request does not wait");
+    world.finish(true);
+    assert!(world.codes(now).is_empty() && world.start(now + HOUR).is_none());
+}
+
+#[test]
+fn an_attempt_on_a_failed_node_is_replaced_and_one_that_hangs_becomes_late() {
+    let mut world = World::new();
+    world.daily(1, "/nas", None);
+    let (_, node) = world.start(NOON).unwrap();
+    assert_eq!(world.start(NOON), None);
+    world.apply(Command::SetNodeState { node, state: NodeState::Down });
+    let Step::Propose(failure) = next_step(&world.0, NOON, false) else { panic!("the attempt continues") };
+    world.apply(failure);
+    assert_eq!(world.start(NOON), None, "the backup may have crashed the node");
+    assert_ne!(world.start(NOON + 10_000).unwrap().1, node);
+    assert_eq!(world.codes(NOON + 6 * HOUR), ["BACKUP_FAILED"]);
+    assert_eq!(world.codes(NOON + 7 * HOUR), ["BACKUP_FAILED", "BACKUP_LATE"]);
+}
+
+#[test]
+fn a_location_that_hangs_takes_one_slot_of_each_node() {
+    let mut world = World::new();
+    (1..=20).for_each(|id| world.daily(id, "/hung", None));
+    let mut nodes: Vec<_> = std::iter::from_fn(|| world.start(NOON)).map(|(_, node)| node.0).collect();
+    nodes.sort_unstable();
+    assert_eq!(nodes, [1, 2, 3]);
+    (21..=40).for_each(|id| world.daily(id, &format!("/nas{id}"), None));
+    assert_eq!(std::iter::from_fn(|| world.start(NOON)).count(), 3 * (ATTEMPTS_PER_NODE - 1));
+}
+
+#[test]
+fn a_volume_in_the_trash_is_skipped_and_reported() {
+    let mut world = World::new();
+    world.daily(1, "/nas", None);
+    world.apply(TrashCommand::Put { volume: VolumeId(1), now_millis: NOON, seconds: 1 });
+    assert_eq!(next_step(&world.0, NOON, false), Step::Wait(None));
+    assert_eq!(world.codes(NOON + 99 * HOUR), ["BACKUP_VOLUME_SKIPPED"]);
+    world.apply(Command::CreateVolume { name: "vm1".parse().unwrap(), pool: PoolId(1), size: 4096, ack: None });
+    assert!(status::problems(&world.0, NOON)[0].advice.contains("`xsan backup schedule set s1 vm1`"));
+}

@@ -1,0 +1,134 @@
+//! Checks that all hosts of a schedule reach one and the same repository.
+
+use crate::runner::{Destination, Runner};
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use xsan_api::ApiError;
+use xsan_cluster::{ClusterError, Member};
+use xsan_env::Env;
+use xsan_types::{ErrorKind, NodeId};
+
+/// How long a host may take for one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(70);
+
+/// Asks a host to perform one step of the check. The response to its last step is the repository's identity.
+#[derive(Serialize, Deserialize)]
+pub struct CheckBackup {
+    destination: Destination,
+    step: Step,
+}
+xsan_cluster::request!(CheckBackup -> Result<String, ApiError>);
+
+/// The numbers identify probe objects.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Step {
+    Write(u64),
+    /// Reads the probe, and writes and deletes one of its own.
+    Read(u64),
+    Delete(u64),
+    Open {
+        may_create: bool,
+    },
+}
+
+impl CheckBackup {
+    /// Performs the step on this host.
+    pub(crate) async fn perform(&self, env: &Env, runner: &dyn Runner) -> Result<String, ApiError> {
+        env.timeout(STEP_TIMEOUT, self.perform_unlimited(env, runner)).await.unwrap_or_else(|| {
+            let text = format!("{} did not respond within {} s", self.destination.place, STEP_TIMEOUT.as_secs());
+            Err(ApiError::new(ErrorKind::Unavailable, text, "check the mount or the network on that node"))
+        })
+    }
+
+    async fn perform_unlimited(&self, env: &Env, runner: &dyn Runner) -> Result<String, ApiError> {
+        let (destination, place) = (&self.destination, &self.destination.place);
+        let name = |probe: u64| format!("probes/{probe:016x}");
+        let failed = |error: xsan_backup::StoreError| {
+            let advice = "the daemon needs read and write access; under systemd, /etc and /usr are read-only for it";
+            let advice = if place.starts_with('/') { advice } else { crate::system::CREDENTIALS_ADVICE };
+            ApiError::new(error.kind, format!("{place}: {error}"), advice)
+        };
+        match self.step {
+            Step::Open { may_create } => return Ok(runner.open(destination, may_create).await?.id()),
+            Step::Write(probe) => runner.objects(destination).await?.put(name(probe), vec![1]).await.map_err(failed)?,
+            Step::Delete(probe) => {
+                runner.objects(destination).await?.delete(vec![name(probe)]).await.map_err(failed)?
+            }
+            Step::Read(probe) => {
+                let (objects, own) = (runner.objects(destination).await?, name(env.random()));
+                if objects.get(name(probe), None, 1).await.map_err(failed)?.is_none() {
+                    return Err(not_shared(place));
+                }
+                objects.put(own.clone(), vec![1]).await.map_err(failed)?;
+                objects.delete(vec![own]).await.map_err(failed)?;
+            }
+        }
+        Ok(String::new())
+    }
+}
+
+fn not_shared(place: &str) -> ApiError {
+    let text = format!("{place} is not the same storage as on the other nodes");
+    ApiError::new(ErrorKind::Invalid, text, "mount the same share, or configure the same S3 server, on every node")
+}
+
+/// One check of a destination.
+pub(crate) struct Check<'a> {
+    pub member: &'a Member,
+    pub runner: &'a dyn Runner,
+    pub destination: Destination,
+}
+
+impl Check<'_> {
+    /// Returns the identity of the repository. It is created only after all nodes have seen the same storage.
+    pub(crate) async fn run(&self, first: NodeId, others: &[NodeId], may_create: bool) -> Result<String, ClusterError> {
+        let probe = self.member.env.random();
+        self.on_all(&[first], Step::Write(probe)).await?;
+        let shared = self.on_all(others, Step::Read(probe)).await;
+        let deleted = self.on_all(&[first], Step::Delete(probe)).await;
+        shared.and(deleted)?;
+        let id = self.on_all(&[first], Step::Open { may_create }).await?.concat();
+        let ids = self.on_all(others, Step::Open { may_create: false }).await?;
+        match others.iter().zip(ids).find(|(_, other)| *other != id) {
+            Some((node, _)) => Err(self.refusal(&[*node], not_shared(&self.destination.place))),
+            None => Ok(id),
+        }
+    }
+
+    /// An error names all nodes that fail like the first.
+    async fn on_all(&self, nodes: &[NodeId], step: Step) -> Result<Vec<String>, ClusterError> {
+        let results = join_all(nodes.iter().map(|node| self.on(*node, step))).await;
+        let Some(error) = results.iter().find_map(|result| result.as_ref().err()) else {
+            return Ok(results.into_iter().flatten().collect());
+        };
+        let alike = nodes.iter().zip(&results).filter(|(_, result)| result.as_ref().err() == Some(error));
+        Err(self.refusal(&alike.map(|(node, _)| *node).collect::<Vec<_>>(), error.clone()))
+    }
+
+    async fn on(&self, node: NodeId, step: Step) -> Result<String, ApiError> {
+        let request = CheckBackup { destination: self.destination.clone(), step };
+        if self.member.own().is_none_or(|own| own == node) {
+            return request.perform(&self.member.env, self.runner).await;
+        }
+        let silent = || ApiError::new(ErrorKind::Unavailable, "the daemon did not respond", "try again");
+        self.member.call(node, &request, CALL_TIMEOUT).await.unwrap_or_else(|| Err(silent()))
+    }
+
+    fn refusal(&self, nodes: &[NodeId], error: ApiError) -> ClusterError {
+        let view = self.member.view();
+        let names: Vec<&str> = nodes.iter().filter_map(|node| view.node(*node)).map(|it| it.name.as_str()).collect();
+        let kinds = [ErrorKind::Invalid, ErrorKind::NotFound, ErrorKind::NoSpace, ErrorKind::Corrupt];
+        let kind = kinds.into_iter().find(|kind| xsan_api::kind_name(*kind) == error.kind);
+        let (message, next_step) = match self.member.own() {
+            None => (error.message, error.next_step.unwrap_or_default()),
+            Some(_) => (
+                format!("cannot run backups on {}: {}", names.join(", "), error.message),
+                error.next_step.map_or_else(String::new, |advice| format!("{advice}; or "))
+                    + "list the nodes that may run the schedule with --node",
+            ),
+        };
+        ClusterError::Refused { kind: kind.unwrap_or(ErrorKind::Unavailable), message, next_step }
+    }
+}

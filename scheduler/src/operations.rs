@@ -1,0 +1,148 @@
+//! The scheduler of a process, and the operations that the admin API offers.
+
+use crate::check::{Check, CheckBackup};
+use crate::leader;
+use crate::runner::{Destination, Runner};
+use crate::worker::Worker;
+use raft_meta::format::BACKUP_SCHEDULES_SINCE;
+use raft_meta::{BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, Node};
+use std::sync::{Arc, OnceLock};
+use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule};
+use xsan_cluster::maps::answers;
+use xsan_cluster::report::BackupProgress;
+use xsan_cluster::{ClusterError, Member};
+use xsan_control::backups::{settings, status};
+use xsan_env::runtime::TaskHandle;
+use xsan_serving::Serving;
+use xsan_types::{ErrorKind, NodeId};
+
+/// The backup scheduler of a process.
+pub struct Scheduler {
+    member: Member,
+    worker: Arc<Worker>,
+    runner: OnceLock<Arc<dyn Runner>>,
+}
+
+fn find<'a>(view: &'a MetaState, name: &str) -> Result<(&'a Name, &'a BackupSchedule), ClusterError> {
+    view.backup_schedules.get_key_value(name).ok_or_else(|| ClusterError::Refused {
+        kind: ErrorKind::NotFound,
+        message: format!("backup schedule {name:?} does not exist"),
+        next_step: "see `xsan backup schedule list`".into(),
+    })
+}
+
+fn unavailable(message: &str, next_step: &str) -> ClusterError {
+    ClusterError::Refused { kind: ErrorKind::Unavailable, message: message.into(), next_step: next_step.into() }
+}
+
+impl Scheduler {
+    /// Creates a scheduler that does nothing until it is started.
+    #[must_use]
+    pub fn new(serving: &Arc<Serving>) -> Self {
+        Self { member: serving.member().clone(), worker: Worker::new(serving), runner: OnceLock::new() }
+    }
+
+    /// Starts its tasks. Aborting them cancels the attempts of this process.
+    pub fn start(&self, runner: Arc<dyn Runner>) -> [TaskHandle; 2] {
+        let (env, runner) = (&self.member.env, Arc::clone(self.runner.get_or_init(|| runner)));
+        [
+            env.spawn("backup schedules", leader::run(self.member.clone())),
+            env.spawn("backups", Arc::clone(&self.worker).run(runner)),
+        ]
+    }
+
+    /// Serves another host's request; `None` if the scheduler has not started.
+    pub async fn serve(&self, request: CheckBackup) -> Option<Result<String, ApiError>> {
+        Some(request.perform(&self.member.env, &**self.runner.get()?).await)
+    }
+
+    /// The progress of the attempts that this process runs.
+    #[must_use]
+    pub fn progress(&self) -> Vec<BackupProgress> {
+        self.worker.progress()
+    }
+
+    /// Creates or changes a schedule, after checking its repository on every online node that may run it.
+    ///
+    /// # Errors
+    /// The request is invalid, or a node cannot use the repository.
+    pub async fn set(&self, name: &str, mut request: SetBackupSchedule) -> Result<BackupScheduleSet, ClusterError> {
+        let (name, env): (Name, _) = (name.parse()?, &self.member.env);
+        self.member.check_all_know(BACKUP_SCHEDULES_SINCE).await?;
+        let view = self.member.newest_view().await?;
+        let old = view.backup_schedules.get(&name);
+        // Otherwise an unmounted share would be replaced by an empty repository.
+        let may_create = request.place.is_some();
+        request.place = request.place.as_deref().map(crate::system::normalize).transpose()?;
+        let now_millis = env.wall_millis();
+        let mut settings = settings::merge(&view, old.map(|old| &old.settings), request, now_millis)?;
+        let (repository, unchecked_nodes) = self.check(&view, &settings, may_create).await?;
+        let is_moved = old.is_some_and(|old| old.settings.repository != repository);
+        if is_moved && !may_create {
+            let message = format!("{} contains a different repository than this schedule has used", settings.place);
+            return Err(unavailable(&message, "check the mount; to use this repository, specify it with --to"));
+        }
+        settings.repository = repository;
+        // A command that changes nothing must not cancel a running attempt.
+        if old.is_none_or(|old| old.settings != settings || old.running.is_none()) {
+            let id = old.map_or_else(|| u32::try_from(env.random() >> 32).unwrap_or(0), |old| old.id);
+            self.member.propose(BackupCommand::Set { name: name.clone(), id, settings, now_millis }.into()).await?;
+        }
+        if is_moved {
+            self.request_run(name.as_str()).await?;
+        }
+        let view = self.member.view();
+        let schedule = status::info(&view, &name, find(&view, name.as_str())?.1, env.wall_millis());
+        Ok(BackupScheduleSet { schedule, unchecked_nodes })
+    }
+
+    /// Returns the repository's identity, and the names of the nodes that are offline.
+    async fn check(
+        &self,
+        view: &MetaState,
+        settings: &BackupSettings,
+        may_create: bool,
+    ) -> Result<(String, Vec<String>), ClusterError> {
+        let runner = self.runner.get().ok_or_else(|| unavailable("the daemon is still starting", "try again"))?;
+        let allowed = view.nodes.keys().filter(|node| settings.nodes.is_empty() || settings.nodes.contains(node));
+        let (online, offline): (Vec<&Node>, Vec<&Node>) =
+            allowed.filter_map(|node| view.node(*node)).partition(|node| answers(node.state));
+        let mut online: Vec<NodeId> = online.iter().map(|node| node.id).collect();
+        // The operator has probably prepared this host, so errors are reported against it.
+        online.sort_by_key(|node| !self.member.is(*node));
+        let Some((first, others)) = online.split_first() else {
+            return Err(unavailable(
+                "none of the schedule's nodes is online",
+                "start one, or choose others with --node",
+            ));
+        };
+        let check = Check { member: &self.member, runner: &**runner, destination: Destination::of(settings) };
+        if self.member.own().is_none() {
+            return Ok((check.run(*first, &[], may_create).await?, Vec::new()));
+        }
+        Ok((check.run(*first, others, may_create).await?, offline.iter().map(|node| node.name.to_string()).collect()))
+    }
+
+    /// Requests a run that starts after this call.
+    ///
+    /// # Errors
+    /// The schedule does not exist or has no usable volume.
+    pub async fn request_run(&self, name: &str) -> Result<BackupRequested, ClusterError> {
+        let view = self.member.view();
+        let (known, schedule) = find(&view, name)?;
+        if xsan_control::backups::volumes(&view, schedule).is_empty() {
+            return Err(unavailable("all volumes of the schedule are deleted or incomplete", "see `xsan health`"));
+        }
+        self.member.propose(BackupCommand::Request { name: known.clone() }.into()).await?;
+        Ok(BackupRequested { attempt: find(&self.member.view(), name)?.1.requested })
+    }
+
+    /// Removes a schedule. The leader deletes its snapshots; its backups stay.
+    ///
+    /// # Errors
+    /// The schedule does not exist.
+    pub async fn remove(&self, name: &str) -> Result<(), ClusterError> {
+        let name = find(&self.member.view(), name)?.0.clone();
+        self.member.propose(BackupCommand::Remove { name }.into()).await.map(drop)
+    }
+}

@@ -1,0 +1,59 @@
+//! The interface between the scheduler and backup repositories.
+
+use raft_meta::BackupSettings;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use xsan_api::ApiError;
+use xsan_backup::Objects;
+use xsan_control::backups::retention::Retention;
+use xsan_env::runtime::BoxFuture;
+
+/// An operation on a repository. Dropping it cancels the operation.
+pub type Pending<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
+
+/// Receives the bytes that are done, and the total.
+pub type OnProgress = Arc<dyn Fn(u64, u64) + Send + Sync>;
+
+/// How a host reaches a repository.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Destination {
+    /// The location.
+    pub place: String,
+    /// Path of the key file.
+    pub key_file: Option<String>,
+}
+
+impl Destination {
+    pub(crate) fn of(settings: &BackupSettings) -> Self {
+        Self { place: settings.place.clone(), key_file: settings.key_file.clone() }
+    }
+}
+
+/// Snapshots of one instant.
+#[derive(Clone, Debug)]
+pub struct Snapshots {
+    /// The name that they share.
+    pub name: String,
+    /// The names of their volumes.
+    pub volumes: Vec<String>,
+    /// The label of their backups.
+    pub label: String,
+}
+
+/// Gives this host access to repositories.
+pub trait Runner: Send + Sync + 'static {
+    /// The objects at a destination, with or without a repository. It fails if the key file cannot be read.
+    fn objects<'a>(&'a self, destination: &'a Destination) -> Pending<'a, Arc<dyn Objects>>;
+    /// Opens the repository. If there is none, it is created only if `may_create`.
+    fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>>;
+}
+
+/// An open repository.
+pub trait Repository: Send + Sync {
+    /// Its identity.
+    fn id(&self) -> String;
+    /// Backs up the snapshots, and returns the bytes sent. It neither creates nor deletes a snapshot.
+    fn store<'a>(&'a self, snapshots: &'a Snapshots, on_progress: OnProgress) -> Pending<'a, u64>;
+    /// Deletes the backups that are outdated. Returns false if another prune is running.
+    fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool>;
+}

@@ -1,0 +1,162 @@
+//! Runs backups with this host's mounts, credentials and key files. It reads snapshots through the daemon's own sockets.
+
+use crate::runner::{Destination, OnProgress, Pending, Repository, Runner, Snapshots};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::Semaphore;
+use xsan_api::client::{Client, ClientError};
+use xsan_api::{ApiError, SnapshotInfo};
+use xsan_backup::{BackupId, Objects, Place, Progress};
+use xsan_backup_client::{Location, Observer, Prune, PruneOptions, Store, back_up_snapshots, parse_place, read_key};
+use xsan_cluster::ClusterError;
+use xsan_control::backups::retention::{Retention, Stored};
+use xsan_env::{Env, quote};
+use xsan_types::{ClusterId, ErrorKind};
+
+/// Most threads that read key files. A read from a hung mount keeps its thread, and guests need the others.
+const KEY_READS_MAX: usize = 4;
+
+pub(crate) const CREDENTIALS_ADVICE: &str =
+    "check the bucket, and the S3 settings in /etc/xsan/s3.env on each node; the daemon reads that file when it starts";
+
+/// The canonical form of a location.
+pub(crate) fn normalize(place: &str) -> Result<String, ClusterError> {
+    if matches!(place.parse(), Ok(Place::Directory(path)) if path.is_relative()) {
+        return Err(ClusterError::Invalid("the directory of the repository must be an absolute path".into()));
+    }
+    parse_place(place).map(|place| place.to_string()).map_err(ClusterError::Invalid)
+}
+
+fn convert(error: ClientError) -> ApiError {
+    match error {
+        ClientError::Refused(error) => error,
+        other => ApiError::new(ErrorKind::Unavailable, other.to_string(), ""),
+    }
+}
+
+fn with_advice(error: ClientError, advice: &str) -> ApiError {
+    ApiError { next_step: Some(advice.to_owned()), ..convert(error) }
+}
+
+/// The [`Runner`] of a daemon.
+pub struct SystemRunner {
+    env: Env,
+    client: Client,
+    cluster: ClusterId,
+    key_reads: Arc<Semaphore>,
+}
+
+impl SystemRunner {
+    /// `admin_socket` is that of this process.
+    #[must_use]
+    pub fn new(env: &Env, cluster: ClusterId, admin_socket: PathBuf) -> Self {
+        let key_reads = Arc::new(Semaphore::new(KEY_READS_MAX));
+        Self { env: env.clone(), client: Client::new(env.clone(), admin_socket), cluster, key_reads }
+    }
+
+    async fn connect(&self, destination: &Destination) -> Result<Location, ApiError> {
+        let place = parse_place(&destination.place).map_err(|text| ApiError::new(ErrorKind::Invalid, text, ""))?;
+        let key = match destination.key_file.clone() {
+            Some(path) => {
+                let permit = Arc::clone(&self.key_reads).acquire_owned().await;
+                let (key, _permit) = self.env.blocking(move || (read_key(path.as_ref()), permit)).await;
+                Some(key.map_err(|error| with_advice(error, "every node needs the same key file at this path"))?)
+            }
+            None => None,
+        };
+        // The client's advice is for a user's shell, not for the daemon's environment.
+        let is_bucket = matches!(place, Place::S3 { .. });
+        let failed = |error| if is_bucket { with_advice(error, CREDENTIALS_ADVICE) } else { convert(error) };
+        Location::connect(self.env.clone(), place, key).await.map_err(failed)
+    }
+}
+
+impl Runner for SystemRunner {
+    fn objects<'a>(&'a self, destination: &'a Destination) -> Pending<'a, Arc<dyn Objects>> {
+        Box::pin(async move { Ok(Arc::clone(self.connect(destination).await?.objects())) })
+    }
+
+    fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>> {
+        Box::pin(async move {
+            let location = self.connect(destination).await?;
+            let store = match location.find().await.map_err(convert)? {
+                Some(store) => store,
+                None if may_create => location.create().await.map_err(convert)?,
+                None => {
+                    let text = format!("there is no repository at {}", destination.place);
+                    let place = quote::shell(&destination.place);
+                    let advice =
+                        format!("check that it is mounted; if it is lost, set the schedule again with `--to {place}`");
+                    return Err(ApiError::new(ErrorKind::NotFound, text, &advice));
+                }
+            };
+            Ok(Box::new(Open { client: self.client.clone(), cluster: self.cluster, store }) as Box<dyn Repository>)
+        })
+    }
+}
+
+struct Open {
+    client: Client,
+    cluster: ClusterId,
+    store: Store,
+}
+
+impl Open {
+    async fn store_one(&self, snapshots: &Snapshots, volume: &str, observer: &Observer) -> Result<u64, ClientError> {
+        let mut found: Vec<SnapshotInfo> = self.client.get("/v1/snapshots").await?;
+        found.retain(|snapshot| snapshot.name == snapshots.name && snapshot.volume == volume);
+        if found.is_empty() {
+            return Err(ApiError::new(ErrorKind::NotFound, "it was renamed or deleted during the backup", "").into());
+        }
+        let store = self.store.clone().with_label(&snapshots.label);
+        Ok(back_up_snapshots(&self.client, &store, &found, observer).await?.iter().map(|it| it.sent_bytes).sum())
+    }
+}
+
+impl Repository for Open {
+    fn id(&self) -> String {
+        self.store.repository.id()
+    }
+
+    fn store<'a>(&'a self, snapshots: &'a Snapshots, on_progress: OnProgress) -> Pending<'a, u64> {
+        Box::pin(async move {
+            let (mut sent_bytes, done_bytes) = (0, Arc::new(AtomicU64::new(0)));
+            for volume in &snapshots.volumes {
+                let (earlier, done_bytes) = (done_bytes.load(Ordering::Relaxed), Arc::clone(&done_bytes));
+                let on_progress = Arc::clone(&on_progress);
+                on_progress(earlier, earlier);
+                let observer = Observer::new(|notice| tracing::info!(notice, "notice from a scheduled backup"));
+                let observer = observer.with_progress(Arc::new(move |Progress { done, total }| {
+                    done_bytes.store(earlier.saturating_add(done), Ordering::Relaxed);
+                    on_progress(earlier.saturating_add(done), earlier.saturating_add(total));
+                }));
+                sent_bytes += self.store_one(snapshots, volume, &observer).await.map_err(|error| {
+                    let error = convert(error);
+                    ApiError { message: format!("volume {volume}: {}", error.message), ..error }
+                })?;
+            }
+            Ok(sent_bytes)
+        })
+    }
+
+    fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool> {
+        Box::pin(async move {
+            let mut prune = Prune::plan(&self.store, &PruneOptions::default()).await.map_err(convert)?;
+            let list = &prune.catalog.list;
+            let own = list.backups.iter().filter(|backup| backup.cluster == self.cluster).map(|backup| Stored {
+                id: backup.id.0,
+                volume: backup.volume,
+                label: backup.label.clone(),
+                made_at: backup.made_at,
+                is_intact: !list.marked.contains_key(&backup.id),
+            });
+            prune.backups = retention.outdated(&own.collect::<Vec<_>>()).into_iter().map(BackupId).collect();
+            match prune.run(&self.store).await {
+                Ok(_) => Ok(true),
+                Err(xsan_backup::Error::PruneRuns) => Ok(false),
+                Err(error) => Err(convert(self.store.error(&error))),
+            }
+        })
+    }
+}

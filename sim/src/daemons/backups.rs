@@ -1,0 +1,205 @@
+//! A backup schedule runs while hosts fail (RFC 0048). The repository only records which backups it has.
+
+use super::fleet::Fleet;
+use super::machine::Daemon;
+use raft_meta::MetaState;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use xsan_api::{ApiError, BackupScheduleSet, Done, SetBackupSchedule};
+use xsan_control::backups::retention::{Retention, Stored};
+use xsan_control::backups::snapshots;
+use xsan_env::runtime::BoxFuture;
+use xsan_host::Cluster;
+use xsan_objects::{Listed, Objects, StoreError};
+use xsan_scheduler::{Destination, OnProgress, Pending, Repository, Runner, Snapshots};
+use xsan_types::ErrorKind;
+
+const SHARED: &str = "/nas";
+const KEEP: u32 = 2;
+/// Per volume. It is long enough that most faults meet a running backup.
+const TRANSFER: Duration = Duration::from_secs(15);
+const WITHIN: Duration = Duration::from_secs(400);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// The contents of a directory.
+#[derive(Default)]
+struct Contents {
+    probes: BTreeMap<String, Vec<u8>>,
+    has_repository: bool,
+    backups: Vec<Stored>,
+    hangs: bool,
+}
+
+/// A directory; all hosts share the one at [`SHARED`].
+#[derive(Default)]
+pub(super) struct Share(Mutex<Contents>);
+
+impl Share {
+    fn contents(&self) -> MutexGuard<'_, Contents> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn ready<T: Send + 'static>(value: T) -> BoxFuture<'static, Result<T, StoreError>> {
+    Box::pin(std::future::ready(Ok(value)))
+}
+
+impl Objects for Share {
+    fn put(&self, name: String, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.contents().probes.insert(name, bytes);
+        ready(())
+    }
+    fn create(&self, _: String, _: Vec<u8>) -> BoxFuture<'_, Result<bool, StoreError>> {
+        unreachable!("probes are written with `put`")
+    }
+    fn get(&self, name: String, _: Option<Range<u64>>, _: u64) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
+        ready(self.contents().probes.get(&name).cloned())
+    }
+    fn list(&self, _: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+        unreachable!("probes are not listed")
+    }
+    fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.contents().probes.retain(|name, _| !names.contains(name));
+        ready(())
+    }
+}
+
+#[derive(Clone)]
+struct Mounts {
+    daemon: Daemon,
+    shared: Arc<Share>,
+    local: Arc<Share>,
+}
+
+/// Starts the scheduler of a daemon.
+pub(super) fn start(daemon: &Daemon, shared: &Arc<Share>) {
+    let mounts = Mounts { daemon: daemon.clone(), shared: Arc::clone(shared), local: Arc::default() };
+    drop(daemon.host.scheduler().expect("a host has one").start(Arc::new(mounts)));
+}
+
+impl Runner for Mounts {
+    fn objects<'a>(&'a self, destination: &'a Destination) -> Pending<'a, Arc<dyn Objects>> {
+        let share = Arc::clone(if destination.place == SHARED { &self.shared } else { &self.local });
+        Box::pin(async { Ok(share as Arc<dyn Objects>) })
+    }
+
+    fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>> {
+        Box::pin(async move {
+            assert_eq!(destination.place, SHARED, "a repository is opened in a directory that is not shared");
+            while self.shared.contents().hangs {
+                self.daemon.env.sleep(LOOK_EVERY).await;
+            }
+            let mut contents = self.shared.contents();
+            contents.has_repository |= may_create;
+            assert!(contents.has_repository, "nobody has created the repository");
+            Ok(Box::new(self.clone()) as Box<dyn Repository>)
+        })
+    }
+}
+
+/// The name of the snapshots of the running attempt.
+fn current_snapshot(view: &MetaState) -> Option<String> {
+    let schedule = view.backup_schedules.values().next()?;
+    Some(snapshots::name(schedule.id, schedule.running?.number))
+}
+
+impl Repository for Mounts {
+    fn id(&self) -> String {
+        SHARED.into()
+    }
+
+    fn store<'a>(&'a self, group: &'a Snapshots, on_progress: OnProgress) -> Pending<'a, u64> {
+        Box::pin(async move {
+            let (Daemon { env, host, .. }, before) = (&self.daemon, self.daemon.host.view());
+            let gone = || ApiError::new(ErrorKind::NotFound, "the snapshot is gone", "");
+            for (done, name) in (1..).zip(&group.volumes) {
+                let volume = before.volume_named(name).ok_or_else(gone)?.id;
+                env.sleep(TRANSFER).await;
+                let view = host.view();
+                let Some((.., snapshot)) = view.snapshots_of(volume).find(|(.., it)| it.name.as_str() == group.name)
+                else {
+                    assert_ne!(
+                        current_snapshot(&view).as_ref(),
+                        Some(&group.name),
+                        "a running backup lost its snapshot"
+                    );
+                    return Err(gone());
+                };
+                let (label, made_at) = (Some(group.label.clone()), snapshot.created_millis);
+                let backups = &mut self.shared.contents().backups;
+                if !backups.iter().any(|backup| (backup.volume, &backup.label) == (volume, &label)) {
+                    backups.push(Stored { id: env.random_u128(), volume, label, made_at, is_intact: true });
+                }
+                on_progress(done, group.volumes.len() as u64);
+            }
+            Ok(0)
+        })
+    }
+
+    fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool> {
+        Box::pin(async move {
+            let outdated = retention.outdated(&self.shared.contents().backups);
+            // Another attempt may start meanwhile.
+            self.daemon.env.sleep(LOOK_EVERY).await;
+            let backups = &mut self.shared.contents().backups;
+            for backup in backups.extract_if(.., |backup| outdated.contains(&backup.id)).collect::<Vec<_>>() {
+                assert!(backups.iter().any(|other| other.volume == backup.volume), "the last backup was deleted");
+            }
+            Ok(true)
+        })
+    }
+}
+
+async fn until<F: Future<Output = bool>>(fleet: &Fleet, otherwise: &str, holds: impl Fn() -> F) {
+    let waiting = async {
+        while !holds().await {
+            fleet.env.sleep(LOOK_EVERY).await;
+        }
+    };
+    if fleet.env.timeout(WITHIN, waiting).await.is_none() {
+        fleet.executor.fail(format!("{otherwise}: {:?}", fleet.view().backup_schedules));
+    }
+}
+
+async fn next_success(fleet: &Fleet, otherwise: &str) {
+    let started = fleet.view().backup_schedules["all"].attempts;
+    let succeeded = || fleet.view().backup_schedules["all"].success.map_or(0, |success| success.attempt.number);
+    until(fleet, otherwise, || std::future::ready(succeeded() > started)).await;
+}
+
+async fn is_late_and_failed(fleet: &Fleet) -> bool {
+    let problems = fleet.status().await.problems;
+    ["BACKUP_LATE", "BACKUP_FAILED"].iter().all(|code| problems.iter().any(|problem| problem.code == *code))
+}
+
+/// Sets a schedule for all volumes.
+pub(super) async fn schedule(fleet: &Fleet) {
+    let daemon = fleet.any().expect("a daemon runs");
+    let volumes = Some(fleet.seats().iter().map(|seat| seat.volume.name.clone()).collect());
+    let request = SetBackupSchedule { volumes, every_seconds: Some(60), keep: Some(KEEP), ..Default::default() };
+    for place in ["/local", SHARED] {
+        let request = SetBackupSchedule { place: Some(place.into()), ..request.clone() };
+        let set: Result<BackupScheduleSet, _> = daemon.call("POST /v1/backup-schedules/all", &request).await;
+        assert_eq!(set.is_ok(), place == SHARED, "{place}: {set:?}");
+    }
+}
+
+/// After the faults: backups go on, a hung repository is reported, and nothing is left behind.
+pub(super) async fn check(fleet: &Fleet, share: &Share) {
+    let most_snapshots = || {
+        let view = fleet.view();
+        view.volumes.keys().map(|volume| view.snapshots_of(*volume).count()).max().unwrap_or(0)
+    };
+    next_success(fleet, "backups do not go on after the faults").await;
+    share.contents().hangs = true;
+    until(fleet, "a hung repository is not reported", || is_late_and_failed(fleet)).await;
+    assert_eq!(most_snapshots(), 1, "snapshots besides the base are left");
+    assert!(share.contents().backups.len() <= KEEP as usize * fleet.seats().len(), "the retention was not applied");
+    share.contents().hangs = false;
+    next_success(fleet, "backups do not resume with the repository").await;
+    let removed = fleet.any().expect("a daemon runs").call("DELETE /v1/backup-schedules/all", &Done {}).await;
+    let Done {} = removed.expect("the schedule is removed");
+    until(fleet, "snapshots of a removed schedule are left", || std::future::ready(most_snapshots() == 0)).await;
+}

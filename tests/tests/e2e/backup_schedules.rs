@@ -1,0 +1,94 @@
+//! The cluster runs backup schedules (RFC 0048).
+
+use crate::backups::noise;
+use serde_json::Value;
+use xsan_tests::{Cluster, Hosts, eventually};
+
+const MIB: usize = 1 << 20;
+
+fn expect(holds: bool, seen: &Value) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(seen.to_string()) }
+}
+
+fn arguments(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_host_completes_the_backup_of_a_host_that_was_killed() {
+    let mut hosts = Hosts::started(3);
+    let place = hosts.dir(1).with_file_name("nas");
+    std::fs::create_dir(&place).expect("a directory");
+    let (drafts, place) = (place.join("drafts"), place.display().to_string());
+    hosts.ok(1, &arguments("volume create vm1 --size 64MiB"));
+    let show = |hosts: &Hosts, at| hosts.ok(at, &arguments("backup schedule show nightly"));
+    // A backup may finish before its host is frozen; then the test tries again.
+    let (victim, other, content) = loop {
+        let (mut guest, content) = (hosts.connect(1, "vm1").await.expect("a connection"), noise(8 * MIB));
+        guest.write(0, &content, 0).await.expect("a write");
+        drop(guest);
+        let _ = hosts.run(1, &arguments("backup schedule remove nightly"));
+        hosts.ok(1, &["backup", "schedule", "set", "nightly", "vm1", "--every", "1d", "--keep", "1", "--to", &place]);
+        let mut seen = Value::Null;
+        eventually(60, "the backup sends data", || {
+            let has_draft = std::fs::read_dir(&drafts).is_ok_and(|mut drafts| drafts.next().is_some());
+            seen = show(&hosts, 1);
+            expect(has_draft || !seen["last_success"].is_null(), &seen)
+        });
+        let Some(node) = seen["running"]["node"].as_str() else { continue };
+        let victim: usize = node[1..].parse().expect("a number");
+        hosts.signal(victim, "STOP");
+        if show(&hosts, victim % 3 + 1)["last_success"].is_null() {
+            break (victim, victim % 3 + 1, content);
+        }
+        hosts.signal(victim, "CONT");
+    };
+    hosts.kill(victim);
+    eventually(120, "another host stores the backup", || {
+        let seen = show(&hosts, other);
+        expect(!seen["last_success"].is_null(), &seen)
+    });
+    assert_eq!(
+        hosts.ok(other, &arguments("snapshot list vm1")).as_array().map(Vec::len),
+        Some(1),
+        "only the base stays"
+    );
+    hosts.ok(other, &["backup", "restore", "vm1", "restored", "--from", &place]);
+    let mut guest = hosts.connect(other, "restored").await.expect("a connection");
+    assert!(guest.read(0, 8 << 20).await.expect("a read") == content);
+}
+
+#[test]
+fn a_schedule_prunes_only_its_own_backups_and_reports_a_missing_repository() {
+    let cluster = Cluster::started();
+    let place = cluster.dir().with_extension("nas").display().to_string();
+    std::fs::create_dir(&place).expect("a directory");
+    ["vm1", "vm2"].iter().for_each(|name| cluster.create_volume(name, "16MiB"));
+    let manual = cluster.ok(&["backup", "create", "vm1", "--to", &place]);
+    let set = [arguments("backup schedule set db vm1 vm2 --every 1d --keep 1 --to"), vec![&place]].concat();
+    assert_ne!(cluster.run(&[&set[..], &["--key-file", "/nonexistent"]].concat()).code, 0);
+    cluster.ok(&set);
+    let run = arguments("backup schedule run db --wait");
+    cluster.ok(&run);
+    cluster.ok(&arguments("volume rename vm2 log"));
+    cluster.ok(&run);
+    let listed = cluster.ok(&["backup", "list", &place]);
+    let backups = listed.as_array().expect("a list");
+    assert!(backups.len() == 3 && backups.iter().any(|backup| backup["id"] == manual["id"]), "{listed}");
+
+    // As if the share were not mounted.
+    std::fs::rename(&place, format!("{place}.unmounted")).expect("a rename");
+    std::fs::create_dir(&place).expect("a directory");
+    assert_ne!(cluster.run(&run).code, 0);
+    assert!(cluster.run(&["health"]).stdout.contains("BACKUP_FAILED"));
+    std::fs::remove_dir(&place).expect("nothing was written to the mount point");
+    std::fs::rename(format!("{place}.unmounted"), &place).expect("a rename");
+    cluster.ok(&run);
+    assert!(!cluster.run(&["health"]).stdout.contains("BACKUP_"));
+
+    cluster.ok(&arguments("backup schedule remove db"));
+    eventually(30, "its snapshots are deleted", || {
+        let snapshots = cluster.ok(&arguments("snapshot list log"));
+        expect(snapshots.as_array().is_some_and(Vec::is_empty), &snapshots)
+    });
+}
