@@ -235,7 +235,7 @@ impl Exports for VolumeManager {
     }
 
     fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>> {
-        let view = self.view();
+        let (view, name) = (self.view(), crate::incomplete::without_token(name));
         let found = volume_info(&view, name, transport).or_else(|| snapshot_info(&view, name, transport));
         Box::pin(async move { found })
     }

@@ -208,19 +208,19 @@ fn all_disks_of_an_ova_are_imported_or_none() {
     }
     let cluster = Cluster::started();
     let ovf = r#"<?xml version="1.0"?><Envelope xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"><References>
-        <File ovf:id="a" ovf:href="a.vmdk"/><File ovf:id="b" ovf:href="b.vmdk.gz" ovf:compression="gzip" ovf:chunkSize="20000"/>
+        <File ovf:id="a" ovf:href="a.vmdk"/><File ovf:id="b" ovf:href="b.vmdk.gz" ovf:compression="gzip" ovf:chunkSize="2000"/>
         </References><DiskSection><Disk ovf:fileRef="a"/><Disk ovf:fileRef="b"/>
         <Disk ovf:capacity="2" ovf:capacityAllocationUnits="byte * 2^20"/></DiskSection></Envelope>"#;
     std::fs::write(beside(&cluster, "vm.ovf"), ovf).expect("written");
     shell(
         &cluster,
-        "seq 50000 >a.raw; seq 7 60000 >b.raw; truncate -s 2M a.raw b.raw blank.raw
+        "seq 50000 >a.raw; seq 7 9000 >b.raw; truncate -s 2M a.raw b.raw blank.raw
          for d in a b; do qemu-img convert -O vmdk -o subformat=streamOptimized $d.raw $d.vmdk; done
-         gzip b.vmdk; split -b 20000 -d -a 9 b.vmdk.gz b.vmdk.gz.
+         gzip b.vmdk; split -b 2000 -d -a 9 b.vmdk.gz b.vmdk.gz.
          pack() { sha256sum --tag vm.ovf a.vmdk b.vmdk.gz.* >vm.mf; eval $2; tar -cf $1 vm.ovf vm.mf a.vmdk b.vmdk.gz.*; }
          pack vm.ova; head -c 30000 vm.ova >cut.ova
          pack changed.ova 'echo >>a.vmdk'
-         qemu-img create -q -f qcow2 -b $PWD/a.raw -F raw b.vmdk.gz.000000000; rm b.vmdk.gz.00000000[1-9]; pack backing.ova
+         rm b.vmdk.gz.*; qemu-img create -q -f qcow2 -b $PWD/a.raw -F raw b.vmdk.gz.000000000; pack backing.ova
          rm a.vmdk; ln -s $PWD/a.raw a.vmdk; pack link.ova",
     );
     let import =
