@@ -604,6 +604,9 @@ impl SegmentStore for MemoryStore {
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
         assert!(read.offset.is_multiple_of(BLOCK_BYTES), "reads start at a block");
         assert!(read.length > 0, "reads have a length");
+        if self.state().bucket.hangs(&read) {
+            return Box::pin(std::future::pending());
+        }
         self.call(None, move |state| {
             let data = state.read(&read)?;
             if let Check::Blocks(crcs) = &read.check {

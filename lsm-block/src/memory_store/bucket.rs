@@ -2,7 +2,7 @@
 
 use super::MemoryStore;
 use super::devices::State;
-use crate::store::{Cooling, SegmentRead, StoreError};
+use crate::store::{Check, Cooling, SegmentRead, StoreError};
 use std::collections::BTreeMap;
 use xsan_env::Buf;
 use xsan_types::SegmentName;
@@ -12,9 +12,14 @@ pub(super) struct Bucket {
     pub(super) cooling: Cooling,
     objects: BTreeMap<SegmentName, Buf>,
     is_away: bool,
+    is_hung: bool,
 }
 
 impl Bucket {
+    pub(super) fn hangs(&self, read: &SegmentRead) -> bool {
+        self.is_hung && matches!(read.check, Check::Blocks(_)) && self.objects.contains_key(&read.segment)
+    }
+
     fn answers(&self) -> Result<(), StoreError> {
         if self.is_away { Err(StoreError::Bucket { reason: "nobody answers".to_owned() }) } else { Ok(()) }
     }
@@ -74,6 +79,11 @@ impl MemoryStore {
     /// The bucket's server does not answer, or does so again.
     pub fn set_bucket_away(&self, is_away: bool) {
         self.state().bucket.is_away = is_away;
+    }
+
+    /// From now on, reads of blocks that the bucket has never end. Footers are still read, as if from a cache.
+    pub fn hang_bucket(&self) {
+        self.state().bucket.is_hung = true;
     }
 
     /// Segments that the bucket has.

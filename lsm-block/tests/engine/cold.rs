@@ -134,6 +134,19 @@ fn a_bucket_that_is_given_up_is_needed_by_nobody_in_the_end() {
 }
 
 #[test]
+fn a_snapshot_does_not_wait_for_a_recall_that_hangs() {
+    in_jumping_time(async |env| {
+        let (rig, volume, _) = cold_volume(&env).await;
+        rig.store.hang_bucket();
+        rig.store.set_cooling(Cooling::Back);
+        env.sleep(Duration::from_secs(1)).await;
+        volume.write(0, Buf::copied(&[7; BLOCK_BYTES as usize]), false).await.expect("a write");
+        env.timeout(Duration::from_secs(1), volume.pin()).await.expect("it does not wait").expect("a pin");
+        env.timeout(Duration::from_secs(1), volume.close()).await.expect("nor does this").expect("a hand-over");
+    });
+}
+
+#[test]
 fn a_new_setting_for_cold_segments_raises_no_doubt_of_what_devices_hold() {
     in_jumping_time(async |env| {
         let (rig, volume, _) = cold_volume(&env).await;

@@ -6,7 +6,7 @@ use crate::index::{Change, Forward, Found, Index, IndexError, Place, SegmentLoca
 use crate::segment::Footer;
 use crate::segment::compressed::Saving;
 use crate::segment::map::{BlockMap, MEMBER_POSITIONS_MAX};
-use crate::store::{Holes, StoreError, WantedBy};
+use crate::store::{Holes, Permit, StoreError, WantedBy, Work};
 use crate::volume::read::confirm;
 use crate::volume::segments::compression::compress;
 use crate::volume::segments::footers::{BlockRef, describe_moved, encode_footer};
@@ -14,7 +14,7 @@ use crate::volume::segments::reader::{Blocks, Contents};
 use crate::volume::shared::Shared;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use xsan_env::{Buf, yield_now};
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, ErrorKind, SealedSegment, SegmentName};
 
@@ -38,9 +38,19 @@ pub struct Victim {
     map: Option<BlockMap>,
     /// Of all stored blocks, dead ones too.
     crcs: Arc<[Crc32c]>,
+    /// Verified blocks for the next copy, by their logical position.
+    prefetched: Mutex<BTreeMap<u32, Buf>>,
 }
 
 impl Victim {
+    pub(super) fn is_cold(&self) -> bool {
+        self.found.is_cold
+    }
+
+    fn prefetched(&self) -> MutexGuard<'_, BTreeMap<u32, Buf>> {
+        self.prefetched.lock().expect("prefetch lock")
+    }
+
     pub(super) fn number(&self) -> u64 {
         self.listed.name.number
     }
@@ -147,7 +157,7 @@ async fn read_members(
             Some((last, _)) => Arc::clone(&last.crcs),
             None => footer.crcs.as_slice().into(),
         };
-        read.push((Victim { listed, found, map, crcs }, blocks));
+        read.push((Victim { listed, found, map, crcs, prefetched: Mutex::default() }, blocks));
         known = Some(footer);
         yield_now().await;
     }
@@ -230,6 +240,27 @@ pub(super) async fn seal(
     Ok((sealed, shared.store.seal_if_room(sealed.name, body).await?))
 }
 
+/// Reads cold blocks into their victims, where [`read_blocks`] finds them. Returns the permit under which they were read.
+pub(super) async fn prefetch(
+    shared: &Arc<Shared>,
+    victims: &BTreeMap<u64, Victim>,
+    mut blocks: Vec<BlockRef>,
+) -> Result<Permit, VolumeError> {
+    // These were overwritten before the last copy.
+    victims.values().for_each(|victim| victim.prefetched().clear());
+    let permit = shared.store.turn(Work::Cooling).await;
+    confirm(shared).await?;
+    // What is listed from here on is not deleted while the token is held (R5).
+    let _reading = shared.read_token();
+    let listed: Vec<u64> =
+        victims.values().filter(|victim| victim.is_listed(&shared.index)).map(Victim::number).collect();
+    blocks.retain(|block| listed.binary_search(&block.place.number).is_ok());
+    for (block, bytes) in blocks.iter().zip(read_blocks(shared, victims, &blocks).await?) {
+        victims[&block.place.number].prefetched().insert(block.place.position, bytes);
+    }
+    Ok(permit)
+}
+
 /// The verified bytes of blocks of the victims, one piece per block. The caller holds a read token.
 pub(super) async fn read_blocks(
     shared: &Shared,
@@ -239,11 +270,16 @@ pub(super) async fn read_blocks(
     // The victim, the stored position, and the index in `blocks`.
     let locate =
         |(at, block): (usize, &BlockRef)| (block.place.number, victims[&block.place.number].position(block.place), at);
-    let mut order: Vec<(u64, u32, usize)> = blocks.iter().enumerate().map(locate).collect();
+    let (mut order, mut body) = (Vec::new(), vec![Buf::new(); blocks.len()]);
+    for (at, block) in blocks.iter().enumerate() {
+        match victims[&block.place.number].prefetched().remove(&block.place.position) {
+            Some(bytes) => body[at] = bytes,
+            None => order.push(locate((at, block))),
+        }
+    }
     order.sort_unstable();
     let near = order.chunk_by(|a, b| a.0 == b.0 && b.1 - a.1 <= GAP_BLOCKS);
     let runs: Vec<&[(u64, u32, usize)]> = near.flat_map(|run| run.chunks(READ_BLOCKS)).collect();
-    let mut body = vec![Buf::new(); blocks.len()];
     for runs in runs.chunks(READS_AT_ONCE) {
         let reads: Vec<_> =
             runs.iter().map(|run| read(shared, &victims[&run[0].0], run[0].1, run[run.len() - 1].1 + 1)).collect();

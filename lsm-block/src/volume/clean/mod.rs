@@ -49,7 +49,7 @@ const CHECK_SEGMENTS: u64 = 4;
 const SPACE_DIVISOR: u64 = 3;
 /// A copy that takes longer is aborted, because a checkpoint may be waiting for it.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for a migration, which may read from a bucket.
+/// The same for a migration.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failed pass. It doubles with each further failure, unless space is short.
 const BACKOFF: Duration = Duration::from_secs(2);
@@ -80,6 +80,8 @@ pub(super) enum CleanEvent {
 pub(super) enum Step {
     Need(Need),
     Surveyed(Result<Survey, IndexError>),
+    /// The cold blocks of the next copy are in memory.
+    Prefetched(Result<Permit, VolumeError>),
     Permit(Permit),
     /// `None`: guests have overwritten all of the blocks meanwhile.
     Copied(Result<Option<Copy>, VolumeError>),
@@ -111,6 +113,8 @@ pub(super) struct Cleaner {
     survivors: Vec<BlockRef>,
     /// Pinned victims that are not packed yet.
     members: Vec<Member>,
+    /// Held from the prefetch of cold blocks until their copy begins, which bounds the memory of all volumes.
+    prefetched: Option<Permit>,
     /// The newest pin when the victims were chosen.
     newest_pin: u64,
     /// Survivors were left in their victims, because a newer pin shares them.
@@ -192,7 +196,7 @@ impl Cleaner {
 
     /// The volume is closing. Nothing waits for a copy in progress: the next owner deletes it.
     pub(super) fn stop(&mut self) {
-        (self.freeing_space, self.stage) = (None, Stage::Idle);
+        (self.freeing_space, self.prefetched, self.stage) = (None, None, Stage::Idle);
     }
 
     /// Begins a pass if one is worthwhile.
@@ -264,6 +268,11 @@ impl Cleaner {
             CleanEvent::Step(_, Step::Need(need)) => self.choose_victims(volume, need),
             CleanEvent::Step(_, Step::Surveyed(Ok(survey))) => self.surveyed(volume, survey),
             CleanEvent::Step(_, Step::Surveyed(Err(error))) => self.abort_pass(volume, &error.to_string()),
+            CleanEvent::Step(_, Step::Prefetched(Ok(permit))) => {
+                self.prefetched = Some(permit);
+                self.copy_next(volume);
+            }
+            CleanEvent::Step(_, Step::Prefetched(Err(error))) => self.copied(volume, Err(error)),
             CleanEvent::Step(_, Step::Permit(permit)) => self.copy(volume, permit),
             CleanEvent::Step(_, Step::Copied(result)) => self.copied(volume, result),
         }
@@ -375,10 +384,18 @@ impl Cleaner {
     /// Waits for a permit to copy, or for the checkpoint in progress.
     fn copy_next(&mut self, volume: &mut Handles) {
         if self.are_survivors_pinned(&volume.cx.shared) {
-            (self.survivors, self.is_partial) = (Vec::new(), true);
+            (self.survivors, self.prefetched, self.is_partial) = (Vec::new(), None, true);
         }
         if self.survivors.is_empty() && self.members.is_empty() {
             self.end_pass(volume, !self.is_partial);
+        } else if let Some(blocks) = self.blocks_to_prefetch(volume.cx.shared.tuning.segment_bytes) {
+            // Checkpoints wait for a copy, so a copy must not wait for a bucket.
+            self.stage = Stage::Preparing;
+            let (shared, victims) = (Arc::clone(&volume.cx.shared), Arc::clone(&self.victims));
+            self.spawn_step(
+                volume.cx,
+                async move { Step::Prefetched(copy::prefetch(&shared, &victims, blocks).await) },
+            );
         } else if volume.checkpoints.is_idle() {
             self.stage = Stage::Preparing;
             let work = if self.is_urgent() { Work::UrgentCleaning } else { Work::Cleaning };
@@ -386,6 +403,19 @@ impl Cleaner {
         } else {
             self.stage = Stage::Waiting;
         }
+    }
+
+    /// The cold blocks of the next copy or pack, unless it has none or they are in memory.
+    fn blocks_to_prefetch(&self, segment_bytes: u64) -> Option<Vec<BlockRef>> {
+        if self.prefetched.is_some() || !self.victims.values().any(Victim::is_cold) {
+            return None;
+        }
+        let mut blocks = match self.survivors.is_empty() {
+            true => pack::next_blocks(&self.members, segment_bytes),
+            false => self.survivors[self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes))..].to_vec(),
+        };
+        blocks.retain(|block| self.victims[&block.place.number].is_cold());
+        Some(blocks).filter(|blocks| !blocks.is_empty())
     }
 
     /// Whether a snapshot was taken since the victims were chosen. Copies would duplicate blocks that it shares.
@@ -403,7 +433,7 @@ impl Cleaner {
         let survivors = self.survivors.split_off(self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes)));
         let members =
             if survivors.is_empty() { pack::next_members(&mut self.members, segment_bytes) } else { Vec::new() };
-        self.stage = Stage::Copying(name);
+        (self.stage, self.prefetched) = (Stage::Copying(name), None);
         let timeout = if self.is_migrating { MIGRATION_TIMEOUT } else { COPY_TIMEOUT };
         self.spawn_step(volume.cx, async move {
             let write = async {
@@ -487,6 +517,7 @@ impl Cleaner {
     fn end_pass(&mut self, volume: &mut Handles, is_complete: bool) {
         let (victims, copied_bytes) = (std::mem::take(&mut self.victims), std::mem::take(&mut self.copied_bytes));
         (self.survivors, self.members, self.is_partial, self.stage) = (Vec::new(), Vec::new(), false, Stage::Idle);
+        self.prefetched = None;
         self.pass += 1;
         if victims.is_empty() {
             self.freeing_space = None;

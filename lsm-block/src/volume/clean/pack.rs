@@ -67,6 +67,15 @@ pub(super) async fn survey(shared: &Shared, candidates: Vec<Candidate>, survey: 
 
 /// Removes as many members as fit into one pack, and at least one.
 pub(super) fn next_members(members: &mut Vec<Member>, segment_bytes: u64) -> Vec<Member> {
+    members.drain(..next_count(members, segment_bytes)).collect()
+}
+
+/// The blocks of the members that [`next_members`] would remove.
+pub(super) fn next_blocks(members: &[Member], segment_bytes: u64) -> Vec<BlockRef> {
+    members[..next_count(members, segment_bytes)].iter().flat_map(|member| &member.blocks).copied().collect()
+}
+
+fn next_count(members: &[Member], segment_bytes: u64) -> usize {
     let (mut blocks, mut maps) = (0, 0);
     let fits = |member: &&Member| {
         blocks += member.blocks.len();
@@ -75,8 +84,7 @@ pub(super) fn next_members(members: &mut Vec<Member>, segment_bytes: u64) -> Vec
         let positions = blocks + (2 * maps).div_ceil(BLOCK_BYTES) as usize;
         positions as u64 * BLOCK_BYTES + footer_bytes(positions, positions) as u64 <= segment_bytes
     };
-    let count = members.iter().take_while(fits).count();
-    members.drain(..count.max(1)).collect()
+    members.iter().take_while(fits).count().max(1)
 }
 
 /// Writes the pack `name`. `None`: all of its members were dropped meanwhile.
