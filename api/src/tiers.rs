@@ -28,6 +28,12 @@ pub struct TierInfo {
     pub live_bytes: u64,
     /// The volumes whose usage of the tier is not known yet.
     pub unknown: Vec<String>,
+    /// The number of snapshots of the volumes that have data in the tier.
+    #[serde(default)]
+    pub snapshots: usize,
+    /// The clones of those volumes.
+    #[serde(default)]
+    pub clones: Vec<String>,
     /// The read requests that a full recall needs.
     pub recall_reads: u64,
     /// The requests of all hosts since they started, or since the tier was set.

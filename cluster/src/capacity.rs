@@ -119,8 +119,9 @@ impl Held {
         for volume in own.filter(|volume| volume.register().checkpoint.is_some()) {
             match known.space(volume) {
                 Some(space) => {
-                    held.bytes += space.cold_bytes;
-                    held.live_bytes += space.cold_live_bytes;
+                    let (bytes, live_bytes) = space.cold_in(pool.id);
+                    held.bytes += bytes;
+                    held.live_bytes += live_bytes;
                 }
                 None => held.unknown.push(volume.name.to_string()),
             }

@@ -45,7 +45,7 @@ fn in_text(tier: &TierInfo) -> String {
     };
     lines.push(format!("  stored:    {} ({} live){unknown}", format_bytes(tier.bytes), format_bytes(tier.live_bytes)));
     if tier.bytes > 0 && tier.live_bytes == 0 {
-        lines.push("  in use:    by snapshots only, until they are deleted".to_owned());
+        lines.push(format!("  in use:    {}", users(tier)));
     } else if tier.bytes > 0 {
         let (live, reads) = (format_bytes(tier.live_bytes), tier.recall_reads);
         lines.push(format!("  recall:    {live} in {reads} read requests; needs as much free space in the pool"));
@@ -70,6 +70,14 @@ fn in_text(tier: &TierInfo) -> String {
         ));
     }
     lines.join("\n")
+}
+
+/// What keeps data in a tier that has no live data.
+fn users(tier: &TierInfo) -> String {
+    let snapshots = (tier.snapshots > 0).then(|| format!("by {} (until deleted)", counted(tier.snapshots, "snapshot")));
+    let clones = tier.clones.iter().map(|clone| format!("by clone {clone} (until flattened or deleted)"));
+    let users: Vec<String> = snapshots.into_iter().chain(clones).collect();
+    if users.is_empty() { "by no volume's current data".to_owned() } else { format!("only {}", users.join(", ")) }
 }
 
 /// Gives a pool a bucket, or takes it away. Answers what was done, in words.

@@ -5,7 +5,7 @@ use raft_meta::format::COMPACTION_SINCE;
 use raft_meta::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
 use xsan_api::{EngineStatus, GuestLatency};
-use xsan_types::{BLOCK_BYTES, VolumeId};
+use xsan_types::{BLOCK_BYTES, PoolId, VolumeId};
 
 /// Cleaning leaves garbage of this fraction of the needed data, in segments that are nearly full.
 const GARBAGE_LEFT: u64 = 32;
@@ -38,6 +38,9 @@ pub struct Space {
     /// Live data in them.
     #[serde(default)]
     pub cold_live_bytes: u64,
+    /// The pool of the newest cold segment, with its part of those two. Older releases do not report it.
+    #[serde(default)]
+    pub newest_cold_pool: Option<(PoolId, u64, u64)>,
     /// Segments in pools that are not its own any more.
     #[serde(default)]
     pub elsewhere_segments: u64,
@@ -50,6 +53,19 @@ pub struct Space {
 }
 
 impl Space {
+    /// The bytes and live bytes in the bucket of one of the volume's pools. Never too few: data that is not known to be in
+    /// another pool's bucket counts.
+    #[must_use]
+    pub fn cold_in(&self, pool: PoolId) -> (u64, u64) {
+        match self.newest_cold_pool {
+            Some((newest, bytes, live)) if newest == pool => (bytes, live),
+            Some((_, bytes, live)) => {
+                (self.cold_bytes.saturating_sub(bytes), self.cold_live_bytes.saturating_sub(live))
+            }
+            None => (self.cold_bytes, self.cold_live_bytes),
+        }
+    }
+
     /// Whether there is nothing to do about what the volume has elsewhere: its snapshots need it.
     /// Without snapshots the next checkpoint drops it.
     #[must_use]
@@ -90,6 +106,7 @@ impl std::iter::Sum for Space {
             borrowed_bytes: sum.borrowed_bytes + one.borrowed_bytes,
             cold_bytes: sum.cold_bytes + one.cold_bytes,
             cold_live_bytes: sum.cold_live_bytes + one.cold_live_bytes,
+            newest_cold_pool: None,
             elsewhere_segments: sum.elsewhere_segments + one.elsewhere_segments,
             elsewhere_bytes: sum.elsewhere_bytes + one.elsewhere_bytes,
             is_settled: sum.is_settled && one.is_settled,
@@ -140,6 +157,7 @@ pub fn space(status: &VolumeStatus) -> Space {
         borrowed_bytes,
         cold_bytes: cold.bytes,
         cold_live_bytes: cold.live_bytes,
+        newest_cold_pool: cold.newest_pool,
         elsewhere_segments: elsewhere.segments,
         elsewhere_bytes: elsewhere.live_bytes,
         is_settled: false,

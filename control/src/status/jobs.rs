@@ -167,6 +167,8 @@ mod tests {
                 bytes: live_bytes,
                 live_bytes,
                 unknown: Vec::new(),
+                snapshots: 0,
+                clones: Vec::new(),
                 recall_reads: 0,
                 requests: xsan_tier::Requests::default(),
                 troubles: Vec::new(),

@@ -1,5 +1,7 @@
 //! The status of cold tiers (RFC 0018).
 
+use raft_meta::Volume;
+use std::collections::BTreeSet;
 use xsan_api::{TierInfo, TierTrouble};
 use xsan_cluster::capacity::Held;
 use xsan_cluster::redundancy::Known;
@@ -13,6 +15,9 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
         let Held { bytes, live_bytes, unknown } = Held::of(&facts.view, &known, pool);
         // Compressed data comes back compressed.
         let live_bytes = live_bytes.min(bytes);
+        let has_cold = |volume: &&Volume| known.space(volume).is_some_and(|space| space.cold_in(pool.id).0 > 0);
+        let cold = || facts.view.volumes_in(pool.id).filter(has_cold);
+        let clones: BTreeSet<_> = cold().flat_map(|volume| facts.view.readers_of(volume.id)).collect();
         let told: Vec<&TierReport> = facts.reports().filter_map(|report| report.tiers.get(&pool.id)).collect();
         Some(TierInfo {
             pool: pool.name.to_string(),
@@ -21,6 +26,8 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
             bytes,
             live_bytes,
             unknown,
+            snapshots: cold().map(|volume| facts.view.snapshots_of(volume.id).count()).sum(),
+            clones: clones.into_iter().filter_map(|id| Some(facts.view.volume(id)?.name.to_string())).collect(),
             recall_reads: live_bytes.div_ceil(xsan_tier::PIECE_BYTES),
             requests: told.iter().map(|report| report.requests).sum(),
             troubles: troubles(facts, pool.id),

@@ -4,7 +4,7 @@ use super::Index;
 use super::entry::SegmentRecord;
 use super::segments::{Line, first_of};
 use std::collections::BTreeSet;
-use xsan_types::SegmentName;
+use xsan_types::{BLOCK_BYTES, PoolId, SegmentName};
 
 /// Bytes of segments in the pool's bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -13,14 +13,27 @@ pub struct Cold {
     pub bytes: u64,
     /// Live data in them.
     pub live_bytes: u64,
+    /// The pool of the newest of them, with its part of `bytes` and `live_bytes`. The rest is in the buckets of earlier pools.
+    pub newest_pool: Option<(PoolId, u64, u64)>,
 }
 
 impl Index {
     /// What the pool's bucket has of the volume.
     #[must_use]
     pub fn cold(&self) -> Cold {
-        let (bytes, live_bytes) = self.state().segments.cold_bytes();
-        Cold { bytes, live_bytes }
+        let state = self.state();
+        let (bytes, live_bytes) = state.segments.cold_bytes();
+        if bytes == 0 {
+            return Cold::default();
+        }
+        let lines = || state.segments.lines().filter(|line| line.is_cold && self.origins.is_own(line.number));
+        let newest_pool = lines().max_by_key(|line| line.number).map(|newest| {
+            let in_pool = lines().filter(|line| line.pg.pool == newest.pg.pool);
+            in_pool.fold((newest.pg.pool, 0_u64, 0_u64), |(pool, bytes, live), line| {
+                (pool, bytes.saturating_add(line.bytes), live.saturating_add(line.live.saturating_mul(BLOCK_BYTES)))
+            })
+        });
+        Cold { bytes, live_bytes, newest_pool }
     }
 
     /// Notes that what guests have read was touched `now`, in seconds since 1970, and so was what nothing is known of.

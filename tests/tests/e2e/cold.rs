@@ -133,9 +133,8 @@ fn entries(directory: &Path) -> Vec<PathBuf> {
     std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path()).collect()
 }
 
-/// Opening a FIFO blocks in the kernel, as on an NFS mount whose server is down.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_tier_is_private_and_when_it_hangs_only_its_reads_wait() {
+/// A cluster whose volume `vm1` is entirely in a directory tier, that directory, and the volume's data.
+async fn cold_volume() -> (Cluster, PathBuf, Vec<u8>) {
     let mut cluster = Cluster::new(&["--device-size", "1GiB", "--nodes", "1"]);
     cluster.start();
     cluster.create_volume("vm1", "32MiB");
@@ -149,6 +148,13 @@ async fn a_directory_tier_is_private_and_when_it_hangs_only_its_reads_wait() {
         used => Err(format!("{used} bytes; {}", cluster.ok(&["tier", "status"]))),
     });
     cluster.ok(&["pool", "set", "default", "--cold-after", "30d"]);
+    (cluster, bucket, content)
+}
+
+/// Opening a FIFO blocks in the kernel, as on an NFS mount whose server is down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_tier_is_private_and_when_it_hangs_only_its_reads_wait() {
+    let (mut cluster, bucket, content) = cold_volume().await;
     cluster.stop();
 
     let mode = |path: &Path| std::fs::metadata(path).expect("it exists").permissions().mode() & 0o777;
@@ -184,4 +190,24 @@ async fn a_directory_tier_is_private_and_when_it_hangs_only_its_reads_wait() {
     objects.iter().for_each(|object| std::fs::rename(object.with_extension("saved"), object).expect("moved"));
     cluster.start();
     assert!(cluster.guest("vm1").await.read(0, 12 * MIB).await.expect("a read") == content);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_counts_cold_data_in_its_own_bucket_and_names_what_needs_it() {
+    let (cluster, bucket, _) = cold_volume().await;
+    let other = bucket.with_extension("other");
+    std::fs::create_dir(&other).expect("a directory");
+    cluster.ok(&["pool", "create", "second", "--replicas", "1"]);
+    cluster.ok(&["pool", "set", "second", "--tier", &other.display().to_string()]);
+    cluster.ok(&["snapshot", "create", "vm1", "--name", "s"]);
+    cluster.ok(&["volume", "clone", "vm1@s", "vm2"]);
+    cluster.ok(&["snapshot", "delete", "vm1@s", "--yes"]);
+    cluster.guest("vm1").await.write(0, &vec![1; 12 * MIB as usize], 0).await.expect("a write");
+    cluster.ok(&["volume", "set", "vm1", "--pool", "second"]);
+    eventually(60, "only the clone needs the first bucket", || {
+        let text = cluster.run(&["tier", "status"]).stdout;
+        if text.contains("only by clone vm2") { Ok(()) } else { Err(text) }
+    });
+    let tiers = cluster.ok(&["tier", "status"]);
+    assert!(tiers[0]["bytes"].as_u64() >= Some(12 * MIB) && tiers[1]["bytes"] == 0, "{tiers}");
 }
