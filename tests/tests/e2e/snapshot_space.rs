@@ -26,6 +26,8 @@ struct History {
     noise: Vec<u8>,
     /// Half of each block is zeroes, and the volume's policy compresses it.
     is_compressed: bool,
+    /// The cleaner of an older release may have copied shared blocks, and snapshots then need their own copies.
+    may_have_copies: bool,
     pages: Vec<u32>,
     snapshots: Vec<(String, Vec<u32>)>,
 }
@@ -40,7 +42,7 @@ impl History {
         }
         let mut random = Random::of_test();
         let (noise, pages) = (random.bytes((NOISE_BYTES + PAGE) as usize), vec![0; (bytes / PAGE) as usize]);
-        let mut history = Self { random, noise, is_compressed, pages, snapshots: Vec::new() };
+        let mut history = Self { random, noise, is_compressed, may_have_copies: false, pages, snapshots: Vec::new() };
         let mut guest = cluster.guest("vm1").await;
         history.write(&mut guest, &(0..bytes / PAGE).collect::<Vec<_>>()).await;
         (history, guest)
@@ -111,7 +113,8 @@ impl History {
             let (stored, pool) = (stored(cluster), pool(cluster));
             let [snapshots, garbage] = ["snapshot_bytes", "garbage_bytes"].map(|field| figure(&pool, field));
             let seen = format!("needed {needed}, stored {stored}, snapshots {snapshots}, garbage {garbage}");
-            let is_counted = is_close(snapshots, needed - live) && is_close(live + snapshots + garbage, stored);
+            let is_exact = is_close(snapshots, needed - live) || (self.may_have_copies && snapshots > needed - live);
+            let is_counted = is_exact && is_close(live + snapshots + garbage, stored);
             if stored > needed / 10 * 13 || !is_counted {
                 return Err(seen);
             }
@@ -196,10 +199,10 @@ fn started(device_size: &str) -> Cluster {
 async fn snapshots_cost_the_blocks_that_they_need_and_the_figures_say_so() {
     let cluster = started("96MiB");
     let (mut history, mut guest) = History::new(&cluster, 64 * MIB, false).await;
-    history.rounds(&cluster, &mut guest, 5, Pattern::Skewed, 48 * MIB).await;
-    history.rounds(&cluster, &mut guest, 1, Pattern::Even, 32 * MIB).await;
+    history.rounds(&cluster, &mut guest, 5, Pattern::Skewed, 40 * MIB).await;
+    history.rounds(&cluster, &mut guest, 2, Pattern::Even, 32 * MIB).await;
     history.settles(&cluster);
-    history.delete(&cluster, 5);
+    history.delete(&cluster, 6);
     history.verify(&cluster).await;
 }
 
@@ -262,6 +265,7 @@ mod soak {
         println!("before: needed {}, stored {}", history.needed(), super::stored(&cluster));
         cluster.stop();
         cluster.upgrade();
+        history.may_have_copies = true;
         cluster.start();
         history.settles(&cluster);
         history.verify(&cluster).await;
