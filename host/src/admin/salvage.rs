@@ -176,9 +176,15 @@ async fn prepare(
     target: &Volume,
 ) -> Result<Salvage, ClusterError> {
     let facts = cluster.facts().await;
+    // A client that reconnects could change the source, unless that cannot be opened.
+    let mut findings = facts.reports().flat_map(|report| &report.findings).filter(|found| found.volume == source.id);
+    let is_lost = findings.any(|found| found.fault.as_ref().is_some_and(|fault| fault.is_lost));
+    let is_closed = view.is_held(source.id) || is_lost && facts.volume(source.id).is_none();
     // The only client of an incomplete target is the command that requested the salvage.
     for volume in std::iter::once(source).chain(view.incomplete(target.id).is_none().then_some(target)) {
-        super::clients::refuse_disconnected(cluster, volume).await?;
+        if volume.id != source.id || !is_closed {
+            super::clients::refuse_disconnected(cluster, volume).await?;
+        }
         if let Some(clients @ 1..) = facts.volume(volume.id).map(|report| report.clients) {
             let text = format!(
                 "volume {} is in use by {}: disconnect all clients before the salvage",

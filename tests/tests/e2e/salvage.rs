@@ -112,6 +112,8 @@ async fn a_volume_whose_index_is_gone_is_salvaged_and_rolled_back() {
     assert!(read(&hosts, "saved").await == image);
     assert!(hosts.run(1, &["health"]).stdout.contains("salvaged from volume v"), "it is not suspect");
 
+    // The hosts were killed before they could record that the last client had left.
+    hosts.ok(1, &["volume", "release", "v"]);
     let rolled_back = hosts.ok(1, &["snapshot", "rollback", "v@healthy", "--yes"]);
     assert_eq!(rolled_back["kept_volume"], "v-before-rollback-1");
     assert_eq!(hosts.ok(1, &["volume", "stat", "v"])["quota_bytes"], 1 << 30);
