@@ -135,7 +135,7 @@ fn permissions(socket: &Path) -> Finding {
     if !may(&found, 0o6) {
         let next = match migration::node_directory(socket) {
             Some(_) => "restart the daemon of this host, or set `socket_group` in its settings".to_owned(),
-            None => format!("restart `xsan dev` with `--socket-group {}`", group_name(&groups, group).unwrap_or(name)),
+            None => format!("restart `xsan dev` with `--socket-group {}`", socket_group(&groups, name, group)),
         };
         return lacking("socket", format!("QEMU runs as {name} and cannot access {path}"), &next);
     }
@@ -188,10 +188,11 @@ fn is_member(groups: &str, group: u32, user: &str) -> bool {
     members.is_some_and(|members| members.split(',').any(|member| member == user))
 }
 
-/// `groups` has the format of group(5).
-fn group_name(groups: &str, group: u32) -> Option<&str> {
-    let line = groups.lines().find(|line| line.split(':').nth(2).is_some_and(|id| id.parse() == Ok(group)));
-    line?.split(':').next()
+/// The group to give a socket to: the user's own if there is one, because its primary group may have other members.
+fn socket_group<'a>(groups: &'a str, user: &'a str, primary: u32) -> &'a str {
+    let all = groups.lines().filter_map(|line| Some((line.split(':').next()?, line.split(':').nth(2)?.parse().ok()?)));
+    let own = all.clone().find(|&(name, id)| name == user && is_member(groups, id, user));
+    own.or_else(|| all.clone().find(|&(_, id)| id == primary)).map_or(user, |(name, _)| name)
 }
 
 #[cfg(test)]
@@ -211,7 +212,7 @@ mod tests {
         let groups = "kvm:x:104:\nlibvirt-qemu:x:64055:libvirt-qemu,vm\n";
         assert!(is_member(groups, 64055, "vm") && !is_member(groups, 64055, "v") && !is_member(groups, 104, "vm"));
         assert!(!is_member(groups, 7, "vm"));
-        assert_eq!((group_name(groups, 104), group_name(groups, 7)), (Some("kvm"), None));
+        assert_eq!(["libvirt-qemu", "qemu"].map(|user| socket_group(groups, user, 104)), ["libvirt-qemu", "kvm"]);
     }
 
     #[test]

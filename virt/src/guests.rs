@@ -185,7 +185,7 @@ fn or_both(scope: Scope, is_active: bool) -> Scope {
     if scope.live || scope.config { scope } else { Scope { live: is_active, config: true } }
 }
 
-/// Adds a volume to a guest, as a disk. An empty `scope` means both.
+/// Adds a volume to a guest, as a disk. An empty `scope` means both for NBD, and the next start for vhost-user.
 pub async fn attach(
     client: &Client,
     domain: &str,
@@ -210,7 +210,8 @@ pub async fn attach(
     let taken = current.iter().chain(&persistent).map(|disk| disk.target.as_str());
     let target = target.or_else(|| disk::free_target(taken));
     let target = target.ok_or_else(|| error(Invalid, "the guest has too many disks", ""))?;
-    let scope = or_both(scope, libvirt.state(domain).await?.is_active());
+    // libvirt 9.0 drops `<reconnect>` from a vhost-user disk that it hot-plugs, so that happens only on request.
+    let scope = or_both(scope, !virtio && libvirt.state(domain).await?.is_active());
     let xml = if virtio {
         require_shared_memory(libvirt, domain, scope).await?;
         disk::virtio(&status, volume, &target).await?

@@ -27,7 +27,8 @@ pub(super) enum VirtCommand {
         /// Target device in the guest's definition, such as vdb. Default: the first free one.
         #[arg(long, value_parser = target)]
         target: Option<String>,
-        /// Use vhost-user instead of NBD. See `xsan virt xml --help`.
+        /// Use vhost-user instead of NBD (see `xsan virt xml --help`). The guest gets the disk at its next start, unless
+        /// you pass --live.
         #[arg(long)]
         virtio: bool,
         #[command(flatten)]
@@ -123,6 +124,12 @@ pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, o
             let since = if disk.live { "" } else { " from its next start" };
             let text = format!("volume {volume} is attached as disk {} of guest {domain}{since}", disk.target);
             output::done(output, &disk, &text);
+            if virtio && disk.live {
+                output::remark(
+                    "libvirt may not reconnect a hot-plugged virtio disk (9.0 does not), which then hangs after a restart of \
+                     the daemon; shut the guest down and start it again before that",
+                );
+            }
         }
         VirtCommand::Detach { which: Which { domain, volume }, when } => {
             guests::detach(client.ok().as_ref(), &domain, &volume, when.into()).await?;
