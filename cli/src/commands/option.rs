@@ -44,6 +44,9 @@ pub(super) struct Object {
 
 fn assignment(text: &str) -> Result<(String, Value), &'static str> {
     let (option, value) = text.split_once('=').ok_or("expected OPTION=VALUE, for example quota=50GiB")?;
+    if value.contains(',') {
+        return Err("a comma is ambiguous; write a decimal point, as in 1.5T, and separate options with spaces");
+    }
     Ok((option.to_owned(), value.into()))
 }
 

@@ -119,6 +119,10 @@ fn an_incomplete_image_is_refused() {
         refused(&image, CORRUPT, "truncated");
     }
 
+    // Only reading finds a compressed cluster that is cut short.
+    shell(&cluster, "seq 99999 >text.raw; qemu-img convert -c -O qcow2 text.raw c.qcow2; truncate -s -3000 c.qcow2");
+    refused(&beside(&cluster, "c.qcow2"), CORRUPT, "truncated");
+
     let child = beside(&cluster, "child.vhd");
     succeed("qemu-img", &["create", "-q", "-f", "vpc", &name(&child), "1M"]);
     std::os::unix::fs::FileExt::write_all_at(&open(&child), &[4], 63).expect("the disk type");

@@ -29,6 +29,7 @@ fn values_are_accepted_as_typed_and_ambiguous_ones_are_refused_with_an_example()
         ("volume resize vm1 --size -1G", "--shrink"),
         ("volume resize vm1 --size +10", "10GiB"),
         ("volume resize vm1 --size 1,5T", "1.5GiB"),
+        ("option set volume vm1 quota=1,5T", "comma"),
         ("volume resize vm1 --size 16E", "100GiB"),
         ("snapshot create vm1 --lock 1M", "30d"),
         ("policy set gold --max-bandwidth 100Mbps", "100MB/s"),

@@ -267,14 +267,18 @@ async fn readable(name: &str, content: Content) -> Result<Readable, Error> {
 }
 
 fn of_source(image: &str, cause: &ClientError) -> Error {
-    match cause {
-        // This is how QEMU reports a compressed cluster that is damaged or cut short.
-        ClientError::Failed { errno: 5 | 22, .. } => error(
+    // QEMU fails the read of a compressed cluster that is damaged or cut short, or closes the connection.
+    let is_damaged = match cause {
+        ClientError::Io(cause) => cause.kind() == std::io::ErrorKind::UnexpectedEof,
+        cause => matches!(cause.errno(), Some(5 | 22)),
+    };
+    match is_damaged {
+        true => error(
             Corrupt,
-            format!("image {image} is corrupt or truncated: QEMU cannot read some of its data"),
+            format!("image {image} is corrupt or truncated: some of its data cannot be read"),
             COPY_AGAIN,
         ),
-        cause => of_image(image, cause),
+        false => of_image(image, cause),
     }
 }
 
