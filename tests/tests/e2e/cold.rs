@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use xsan_tests::cluster::Guest;
+use xsan_tests::cluster::{Guest, outcome, program};
 use xsan_tests::{Cluster, Fault, Hosts, Random, S3Server, eventually, within};
 
 const MIB: u64 = 1 << 20;
@@ -205,7 +205,9 @@ async fn the_status_counts_cold_data_in_its_own_bucket_and_names_what_needs_it()
     cluster.guest("vm1").await.write(0, &vec![1; 12 * MIB as usize], 0).await.expect("a write");
     cluster.ok(&["volume", "set", "vm1", "--pool", "second"]);
     eventually(60, "only the clone needs the first bucket", || {
-        let text = cluster.run(&["tier", "status"]).stdout;
+        let mut command = std::process::Command::new(program());
+        let text =
+            outcome(command.arg("--admin").arg(cluster.home().join("admin.sock")).args(["tier", "status"])).stdout;
         if text.contains("only by clone vm2") { Ok(()) } else { Err(text) }
     });
     let tiers = cluster.ok(&["tier", "status"]);
