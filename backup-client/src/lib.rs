@@ -26,7 +26,7 @@ pub use guest::{Freeze, GuestOptions, back_up_guest};
 pub use observer::Observer;
 pub use prune::{Filter, Prune, PruneOptions, Retain};
 pub use restore::Restore;
-pub use select::{Catalog, short_id};
+pub use select::{Catalog, series, short_id};
 pub use store::{Location, Store, parse_place, quoted, read_key};
 pub use transfer::back_up_snapshots;
 pub use xsan_backup::{Backup, BackupId, Place, Progress, UserKey};

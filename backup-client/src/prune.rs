@@ -1,6 +1,6 @@
 //! Decides which backups a retention rule deletes, and deletes them.
 
-use crate::{Catalog, Error, Store};
+use crate::{Catalog, Error, Store, series};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Pruned};
 
@@ -12,7 +12,7 @@ pub type Filter<'a> = &'a (dyn Fn(&Backup) -> bool + Sync);
 /// What to delete. By default, only data that no backup needs.
 #[derive(Clone, Copy, Default)]
 pub struct PruneOptions<'a> {
-    /// Applied to the backups of each volume and label, and to those of each guest. A backup stays if either keeps it.
+    /// Applied to the backups of each volume and series, and to those of each guest. A backup stays if either keeps it.
     pub retain: Option<Retain<'a>>,
     /// The backups that the rule may delete; `None`: all.
     pub filter: Option<Filter<'a>>,
@@ -81,7 +81,7 @@ fn outdated(catalog: &Catalog, rule: Retain<'_>, filter: Option<Filter<'_>>) -> 
     let backups = || catalog.list.backups.iter().filter(|backup| filter.is_none_or(|filter| filter(backup)));
     let of_volumes = backups().map(|backup| {
         let is_intact = !catalog.list.marked.contains_key(&backup.id);
-        ((backup.cluster, backup.volume, &backup.label), backup.made_at, backup.id, is_intact)
+        ((backup.cluster, backup.volume, series(backup)), backup.made_at, backup.id, is_intact)
     });
     let guests = &catalog.guests.backups;
     let of_guests =
@@ -131,11 +131,23 @@ mod tests {
         (numbers(prune.backups), numbers(prune.guests))
     }
 
+    fn newest(made: Vec<(u64, BackupId)>) -> BTreeSet<BackupId> {
+        made.into_iter().max().map(|(_, id)| id).into_iter().collect()
+    }
+
     #[test]
     fn retention_keeps_all_disks_of_the_guest_backups_that_it_keeps() {
-        let newest = |made: Vec<(u64, BackupId)>| made.into_iter().max().map(|(_, id)| id).into_iter().collect();
         assert_eq!(plan(&PruneOptions { retain: Some(&newest), ..PruneOptions::default() }), (vec![1, 2], vec![11]));
         assert_eq!(plan(&PruneOptions::default()), (vec![], vec![]));
+    }
+
+    #[test]
+    fn retention_counts_all_runs_of_a_schedule_together() {
+        let labels = [(1, None), (2, Some("night#1")), (3, Some("night#2"))];
+        let backups =
+            labels.map(|(id, label)| Backup { label: label.map(Into::into), ..backup(id, "vm", 1, id as u64) });
+        let prune = Prune::of(catalog(backups.to_vec()), &PruneOptions { retain: Some(&newest), ..Default::default() });
+        assert_eq!(prune.unwrap().backups, [BackupId(2 << 96)]);
     }
 
     #[test]

@@ -11,6 +11,12 @@ pub fn short_id(id: BackupId) -> String {
     id.to_string()[..8].to_owned()
 }
 
+/// The schedule that has created a backup. Its labels have the form `SERIES#ATTEMPT`.
+#[must_use]
+pub fn series(backup: &Backup) -> Option<&str> {
+    backup.label.as_deref()?.split('#').next()
+}
+
 /// All backups in a repository.
 #[derive(Debug)]
 pub struct Catalog {

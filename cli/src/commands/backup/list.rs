@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use xsan_api::text::time_of;
 use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List};
-use xsan_backup_client::{Catalog, Place, parse_place, quoted, short_id};
+use xsan_backup_client::{Catalog, Place, parse_place, quoted, series, short_id};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
@@ -182,7 +182,7 @@ pub(super) fn table<'a>(list: &List, backups: impl IntoIterator<Item = &'a Backu
             backup.cluster.to_string()[..8].to_owned()
         }),
         ("schedule", list.backups.iter().any(|backup| backup.label.is_some()), |_, backup| {
-            backup.label.clone().unwrap_or_default()
+            series(backup).unwrap_or_default().to_owned()
         }),
         ("created", true, |_, backup| time_of(backup.made_at)),
         ("size", true, |_, backup| format_bytes(backup.bytes)),
