@@ -229,21 +229,22 @@ fn figures_predict_what_deleting_a_snapshot_frees() {
 
 #[test]
 fn a_snapshot_that_is_deleted_during_a_checkpoint_is_reclaimed_without_further_writes() {
-    for yields in 0..6 {
-        in_jumping_time(async |env| {
-            let mut world = World::packing(&env, 4).await;
-            world.pin().await;
-            world.write(0..BLOCKS).await;
-            world.settle().await;
-            let checkpoint = world.volume.checkpoint();
-            for _ in 0..yields {
-                xsan_env::yield_now().await;
-            }
-            world.unpin(0).await;
-            checkpoint.await.expect("a checkpoint");
-            world.assert_settles_within_bound().await;
-        });
-    }
+    in_jumping_time(async |env| {
+        let mut world = World::packing(&env, 4).await;
+        let pin = world.pin().await;
+        world.write(0..BLOCKS).await;
+        world.settle().await;
+        // The release is answered only after the checkpoint is built.
+        world.rig.registers.set_down(true);
+        let released = world.volume.unpin(vec![pin.segment.number]);
+        env.sleep(Duration::from_secs(1)).await;
+        let checkpoint = world.volume.checkpoint();
+        env.sleep(Duration::from_secs(1)).await;
+        world.rig.registers.set_down(false);
+        released.await.and(checkpoint.await).expect("both succeed");
+        world.pins.clear();
+        world.assert_settles_within_bound().await;
+    });
 }
 
 #[test]
