@@ -3,6 +3,7 @@
 use super::Index;
 use super::checkpoint::lookup_trees;
 use super::entry::{Found, IndexError, Place};
+use std::collections::BTreeMap;
 use xsan_env::yield_now;
 use xsan_types::{BlockRange, CheckpointRef, Lba};
 
@@ -12,36 +13,49 @@ const LOOKUPS_PER_TURN: usize = 256;
 impl Index {
     /// For each block, whether the installed checkpoint or a pinned one refers to it. No later checkpoint refers to any other.
     ///
-    /// Changes in memory do not count: a crash may undo them. The caller keeps segments from being deleted meanwhile.
-    pub(crate) async fn needed(&self, blocks: &[(Lba, Place)]) -> Result<Vec<bool>, IndexError> {
-        let mut numbers: Vec<u64> = blocks.iter().map(|(_, place)| place.number).collect();
-        numbers.sort_unstable();
-        numbers.dedup();
+    /// Changes in memory do not count: a crash may undo them. `protect` returns a guard that keeps listed segments from being deleted.
+    /// `None`: a pin was released before it was asked.
+    pub(crate) async fn needed<Guard>(
+        &self,
+        blocks: &[(Lba, Place)],
+        protect: impl Fn() -> Guard,
+    ) -> Result<Option<Vec<bool>>, IndexError> {
+        // For each segment, the newest root that may refer to it.
+        let mut last: BTreeMap<u64, u64> = blocks.iter().map(|(_, place)| (place.number, u64::MAX)).collect();
+        let mut guard = Some(protect());
         // Under one lock: a checkpoint that was installed in between could have been pinned unnoticed.
-        let (checkpoints, border, last) = {
+        let (checkpoints, border) = {
             let state = self.state();
-            let checkpoints: Vec<CheckpointRef> = state.pins.all().iter().copied().chain(state.roots.at).collect();
-            let held = |number: &u64| state.segments.line(*number).map(|line| line.held).filter(|held| *held > 0);
-            (checkpoints, state.roots.root.border, numbers.iter().map(|number| held(number).unwrap_or(u64::MAX)).max())
+            for (number, last) in &mut last {
+                *last = state.segments.line(*number).map(|line| line.held).filter(|held| *held > 0).unwrap_or(u64::MAX);
+            }
+            (state.pins.all().iter().copied().chain(state.roots.at).collect::<Vec<_>>(), state.roots.root.border)
         };
         // Later checkpoints may add references to segments from the border on.
         let mut needed: Vec<bool> = blocks.iter().map(|(_, place)| place.number >= border).collect();
         let mut open: Vec<usize> = (0..blocks.len()).collect();
         open.sort_unstable_by_key(|&at| blocks[at].0);
-        let mut previous: Option<CheckpointRef> = None;
-        for checkpoint in checkpoints.into_iter().take_while(|it| Some(it.segment.number) <= last) {
+        // The installed checkpoint comes first, because only the first guard protects it.
+        for (index, &checkpoint) in checkpoints.iter().enumerate().rev() {
+            let (root, first_guard) = (checkpoint.segment.number, guard.take());
             // Only a rollback revives blocks, and it takes a generation of its own.
             let ancestor =
-                previous.replace(checkpoint).filter(|it| it.segment.generation == checkpoint.segment.generation);
-            let asked = ancestor.map_or(0, |ancestor| ancestor.border)..=checkpoint.segment.number;
-            if numbers.iter().any(|number| asked.contains(number)) {
-                open.retain(|&at| !needed[at]);
-                let wanted: Vec<usize> =
-                    open.iter().copied().filter(|&at| asked.contains(&blocks[at].1.number)).collect();
-                self.mark_referenced(checkpoint, blocks, &wanted, &mut needed).await?;
+                checkpoints[..index].last().filter(|it| it.segment.generation == checkpoint.segment.generation);
+            let from = ancestor.map_or(0, |ancestor| ancestor.border);
+            let is_asked = |number: u64| (from..=root).contains(&number) && root <= last[&number];
+            if !last.keys().any(|number| is_asked(*number)) {
+                continue;
             }
+            // One guard for all pins would delay deletions for as long as the whole survey takes.
+            let _guard = protect();
+            if first_guard.is_none() && self.state().pins.within(root..=root).is_empty() {
+                return Ok(None);
+            }
+            open.retain(|&at| !needed[at]);
+            let wanted: Vec<usize> = open.iter().copied().filter(|&at| is_asked(blocks[at].1.number)).collect();
+            self.mark_referenced(checkpoint, blocks, &wanted, &mut needed).await?;
         }
-        Ok(needed)
+        Ok(Some(needed))
     }
 
     /// `wanted` are indexes into `blocks` and `needed`, in the order of their addresses.

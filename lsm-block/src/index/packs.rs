@@ -1,8 +1,12 @@
 //! Packs (RFC 0046): where a logical segment is stored, and how the cleaner forwards segments to a pack.
 
 use super::Index;
-use super::segments::Line;
+use super::segments::{Line, first_of};
+use std::collections::BTreeSet;
 use xsan_types::{Crc32c, SealedSegment, SegmentName, ShardIndex};
+
+/// So many sparse members are tolerated, besides one per stored segment.
+const SPARSE_MEMBERS_FREE: usize = 128;
 
 /// The page of a pack that has the map of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,20 +82,43 @@ impl Index {
         Some(location)
     }
 
-    /// The logical segments in a stored data segment. `None`: it is not listed.
+    /// The logical segments in a stored data segment, or a single member, which is then copied. `None`: it is not listed.
     pub(crate) fn members(&self, number: u64) -> Option<Members> {
         let state = self.state();
-        let stored = state.segments.line(number).filter(|line| !line.is_member())?;
+        let stored = state.segments.line(number)?;
         let lines: Vec<&Line> = match stored.is_pack() {
             true => state.segments.members_of(number).collect(),
             false => vec![stored],
         };
         let is_pinned = lines.first().is_some_and(|oldest| oldest.number <= state.pins.newest());
-        let is_settled = number < state.roots.root.border && !stored.fresh;
+        let is_settled = !stored.is_member() && number < state.roots.root.border && !stored.fresh;
         let are_packed =
             state.can_pack && is_pinned && is_settled && !stored.is_cold && state.segments.is_packable(stored);
         let located = lines.iter().filter_map(|line| Some((state.segments.locate(line.number)?, line.live)));
         Some(Members { segments: located.collect(), are_packed })
+    }
+
+    /// Whether the installed checkpoint refers to a data segment, or to a member of it.
+    pub(crate) fn has_live_blocks(&self, number: u64) -> bool {
+        self.state().segments.line(number).is_some_and(|line| line.live > 0)
+    }
+
+    /// Members with at most `blocks_max` live blocks, if there are too many: the oldest half, with up to about `bytes_max`.
+    ///
+    /// Under a snapshot schedule every segment is pinned for as long as it has a live block, so the live list would grow with the
+    /// bytes ever written. Once these blocks are copied, the lines go with the pins that exist now.
+    pub(crate) fn sparse_members(&self, skipped: &BTreeSet<u64>, blocks_max: u64, bytes_max: u64) -> Vec<u64> {
+        let segments = &self.state().segments;
+        let is_sparse = |line: &&Line| {
+            line.is_member()
+                && (1..=blocks_max).contains(&line.live)
+                && segments.is_packable(line)
+                && segments.stored_line(line).is_some_and(|pack| !pack.is_cold)
+                && [line.number, line.pack].iter().all(|number| !skipped.contains(number))
+        };
+        let sparse: Vec<&Line> = segments.all_lines().iter().filter(is_sparse).collect();
+        let count = if sparse.len() > SPARSE_MEMBERS_FREE + segments.len() { sparse.len() / 2 } else { 0 };
+        first_of(sparse.into_iter().take(count), bytes_max)
     }
 
     /// Lists a pack. The next checkpoint forwards its members to it, and until then they are read where they are.

@@ -6,8 +6,12 @@ use super::entry::IndexError;
 use super::segments::Line;
 use super::{Held, Index, State, read_live_pages};
 use crate::segment::map::map_bytes;
+use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::{BLOCK_BYTES, CheckpointRef};
+
+/// Pins whose live lists are read at the same time.
+const PINS_AT_ONCE: usize = 16;
 
 /// The live counts of one pin for the segments from number `from` on.
 struct Counted {
@@ -190,10 +194,15 @@ impl Index {
             if missing.is_empty() {
                 break;
             }
-            for (pin, from) in missing {
-                match self.read_counts(pin, from).await {
-                    Ok(counted) => drop(self.state().usage.counted.insert(pin.segment.number, counted)),
-                    Err(error) => tracing::debug!(volume = %self.volume, %error, "cannot read the live list of a pin"),
+            for pins in missing.chunks(PINS_AT_ONCE) {
+                let reads: Vec<_> = pins.iter().map(|&(pin, from)| self.read_counts(pin, from)).collect();
+                for ((pin, _), counted) in pins.iter().zip(join_all(reads).await) {
+                    match counted {
+                        Ok(counted) => drop(self.state().usage.counted.insert(pin.segment.number, counted)),
+                        Err(error) => {
+                            tracing::debug!(volume = %self.volume, %error, "cannot read the live list of a pin")
+                        }
+                    }
                 }
             }
             self.state().update_usage();

@@ -6,6 +6,7 @@ use crate::snapshots::bytes_of;
 use futures::future::try_join_all;
 use lsm_block::index::{Policy, SegmentKind};
 use lsm_block::store::Cooling;
+use lsm_block::volume::salvage::Salvage;
 use lsm_block::{AckPolicy, Snapshot, Tuning, Volume, VolumeConfig};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -280,6 +281,45 @@ fn a_snapshot_is_read_from_packs_after_the_live_list_is_lost() {
         world.rig.store.lose_segment(root.segment);
         let pieces = world.snapshot(pin).await.read(0, SIZE).await.expect("a read");
         assert_holds(&bytes_of(pieces), &world.image, "the snapshot");
+    });
+}
+
+#[test]
+fn a_packed_volume_is_salvaged_exactly() {
+    in_jumping_time(async |env| {
+        let (world, _) = World::with_pinned_garbage(&env).await;
+        world.pack().await;
+        world.volume.close().await.expect("a hand-over");
+        let (source, id) = (world.rig.config(world.tuning), VolumeId(2));
+        world.rig.registers.create(id, SIZE);
+        let target = Volume::open(VolumeConfig { id, ..source.clone() }).await.expect("the target opens");
+        let salvage = Salvage { source, origin: None, is_checkpointed: true, is_suspect: false, versions_max: 1 << 20 };
+        let report = salvage.run(&target, &<_>::default()).await.expect("a salvage");
+        assert!(report.is_exact() && report.notes.is_empty(), "{:?}", report.notes);
+        assert_holds(&world.rig.read_all(&target).await, &world.image, "the copy");
+    });
+}
+
+#[test]
+fn the_live_list_does_not_grow_with_the_bytes_written_under_a_snapshot_schedule() {
+    in_jumping_time(async |env| {
+        let mut world = World::packing(&env, 5).await;
+        let first = world.volume.index().largest_number();
+        for round in 0..400 {
+            // One block of each segment is never overwritten.
+            world.write((0..7).chain([100 + round])).await;
+            world.pin().await;
+            if round >= 2 {
+                world.unpin(0).await;
+            }
+            if round % 25 == 24 {
+                world.settle().await;
+            }
+        }
+        let index = world.volume.index();
+        let lines = (first..=index.largest_number()).filter(|number| index.locate(*number).is_some()).count();
+        assert!(lines < 300, "{lines} segments are listed");
+        world.check().await;
     });
 }
 

@@ -10,7 +10,7 @@ use crate::store::{Holes, Permit, StoreError, WantedBy, Work};
 use crate::volume::read::confirm;
 use crate::volume::segments::compression::compress;
 use crate::volume::segments::footers::{BlockRef, describe_moved, encode_footer};
-use crate::volume::segments::reader::{Blocks, Contents};
+use crate::volume::segments::reader::{Blocks, Contents, Description};
 use crate::volume::shared::Shared;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
@@ -31,6 +31,8 @@ const GAIN_DIVISOR: u64 = 64;
 
 /// A logical segment that is cleaned.
 pub struct Victim {
+    /// If its live blocks are copied, the number by which it was chosen: its own, or its pack's.
+    pub(super) emptied: Option<u64>,
     /// Where the volume's list has it.
     listed: SegmentLocation,
     /// Where it was found. The segments of other volumes may have moved.
@@ -67,7 +69,7 @@ impl Victim {
     /// Whether so many blocks take noticeably less space in a pack than the stored segment does.
     pub(super) fn gains_with(&self, blocks: u64) -> bool {
         // The footer takes at least a block, which small members share.
-        let stored = self.stored().blocks() + 1;
+        let stored = (self.stored().blocks() + 1).max(self.stored().bytes / BLOCK_BYTES);
         stored.saturating_sub(blocks) * GAIN_DIVISOR > stored
     }
 
@@ -97,27 +99,29 @@ pub struct Survey {
 
 /// Finds what is needed of stored segments.
 pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey, IndexError> {
-    let (mut survey, mut pinned) = (Survey::default(), Vec::new());
+    let (mut survey, mut pinned, mut known) = (Survey::default(), Vec::new(), None);
     for number in numbers {
         // What is listed under this token is not deleted while it is held (R5).
-        let _reading = shared.read_token();
+        let reading = shared.read_token();
         let Some(mut members) = shared.index.members(number) else { continue };
         members.segments.retain(|(_, live)| members.are_packed || *live > 0);
-        let read = match read_members(shared, &members.segments).await {
-            Ok(read) => read,
-            // It will be readable again.
-            Err(VolumeError::Store(away @ (StoreError::Bucket { .. } | StoreError::Unlocated))) => {
-                return Err(away.into());
-            }
-            Err(error) => {
-                survey.met_unavailable |= error.kind() == ErrorKind::Unavailable;
-                if members.segments.iter().any(|(location, _)| location.is_cold) {
-                    shared.losses.lacks_footer(number);
+        let read =
+            match read_members(shared, (!members.are_packed).then_some(number), &members.segments, &mut known).await {
+                Ok(read) => read,
+                // It will be readable again.
+                Err(VolumeError::Store(away @ (StoreError::Bucket { .. } | StoreError::Unlocated))) => {
+                    return Err(away.into());
                 }
-                survey.unreadable.push(number);
-                continue;
-            }
-        };
+                Err(error) => {
+                    survey.met_unavailable |= error.kind() == ErrorKind::Unavailable;
+                    if members.segments.iter().any(|(location, _)| location.is_cold) {
+                        shared.losses.lacks_footer(number);
+                    }
+                    survey.unreadable.push(number);
+                    continue;
+                }
+            };
+        drop(reading);
         if !members.are_packed {
             for (victim, blocks) in read {
                 survey.survivors.extend(alive(&shared.index, blocks).await?);
@@ -136,29 +140,29 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey,
         }
     }
     if !pinned.is_empty() {
-        let _reading = shared.read_token();
         pack::survey(shared, pinned, &mut survey).await?;
     }
     survey.survivors.sort_unstable_by_key(|block| std::cmp::Reverse((block.version, block.lba)));
     Ok(survey)
 }
 
-/// The logical segments of one stored segment, each with all blocks that it has.
+/// Logical segments, each with all blocks that it has. `known` keeps the footer that was read last.
 async fn read_members(
     shared: &Shared,
+    emptied: Option<u64>,
     members: &[(SegmentLocation, u64)],
+    known: &mut Option<Arc<Description>>,
 ) -> Result<Vec<(Victim, Vec<BlockRef>)>, VolumeError> {
-    let (mut read, mut known): (Vec<(Victim, Vec<BlockRef>)>, _) = (Vec::new(), None);
+    let mut read = Vec::new();
     for &(listed, _) in members {
         let contents = shared.reader.contents(listed, known.take()).await?;
         let blocks = contents.blocks();
-        let Contents { location: found, footer, map } = contents;
-        let crcs = match read.last().filter(|(last, _)| last.found.stored.name == found.stored.name) {
-            Some((last, _)) => Arc::clone(&last.crcs),
-            None => footer.crcs.as_slice().into(),
-        };
-        read.push((Victim { listed, found, map, crcs, prefetched: Mutex::default() }, blocks));
-        known = Some(footer);
+        let Contents { location: found, stored, map } = contents;
+        read.push((
+            Victim { emptied, listed, found, map, crcs: Arc::clone(&stored.crcs), prefetched: Mutex::default() },
+            blocks,
+        ));
+        *known = Some(stored);
         yield_now().await;
     }
     Ok(read)
@@ -267,22 +271,22 @@ pub(super) async fn read_blocks(
     victims: &BTreeMap<u64, Victim>,
     blocks: &[BlockRef],
 ) -> Result<Vec<Buf>, VolumeError> {
-    // The victim, the stored position, and the index in `blocks`.
-    let locate =
-        |(at, block): (usize, &BlockRef)| (block.place.number, victims[&block.place.number].position(block.place), at);
+    // The stored segment, the position in it, and the index in `blocks`. Members of one pack are read together.
+    let victim = |at: usize| &victims[&blocks[at].place.number];
+    let locate = |at: usize| (victim(at).found.stored.name, victim(at).position(blocks[at].place), at);
     let (mut order, mut body) = (Vec::new(), vec![Buf::new(); blocks.len()]);
     for (at, block) in blocks.iter().enumerate() {
-        match victims[&block.place.number].prefetched().remove(&block.place.position) {
+        match victim(at).prefetched().remove(&block.place.position) {
             Some(bytes) => body[at] = bytes,
-            None => order.push(locate((at, block))),
+            None => order.push(locate(at)),
         }
     }
     order.sort_unstable();
     let near = order.chunk_by(|a, b| a.0 == b.0 && b.1 - a.1 <= GAP_BLOCKS);
-    let runs: Vec<&[(u64, u32, usize)]> = near.flat_map(|run| run.chunks(READ_BLOCKS)).collect();
+    let runs: Vec<&[(SegmentName, u32, usize)]> = near.flat_map(|run| run.chunks(READ_BLOCKS)).collect();
     for runs in runs.chunks(READS_AT_ONCE) {
         let reads: Vec<_> =
-            runs.iter().map(|run| read(shared, &victims[&run[0].0], run[0].1, run[run.len() - 1].1 + 1)).collect();
+            runs.iter().map(|run| read(shared, victim(run[0].2), run[0].1, run[run.len() - 1].1 + 1)).collect();
         for (run, bytes) in runs.iter().zip(try_join_all(reads).await?) {
             for &(_, position, at) in *run {
                 let from = (position - run[0].1) as usize * BLOCK;

@@ -1,13 +1,17 @@
 //! Chooses the segments that the cleaner copies because they are in the wrong place, and not to free space: those in other pools
-//! (RFC 0020), those of other volumes (RFC 0016), and those in the bucket (RFC 0018).
+//! (RFC 0020), those of other volumes (RFC 0016), those in the bucket (RFC 0018), and sparse members of packs (RFC 0046).
 
 use super::Cleaner;
 use crate::store::Cooling;
 use crate::volume::shared::Shared;
 use std::collections::BTreeSet;
+use xsan_types::BLOCK_BYTES;
 
 /// Above this usage of the pool, cold data that guests read stays in the bucket, so that it displaces no other data.
 const RECALL_BELOW: f64 = 0.65;
+
+/// A member of a pack is sparse if its live blocks are at most this fraction of a segment.
+const SPARSE_DIVISOR: u64 = 32;
 
 /// What the next pass migrates.
 pub(super) enum Migration {
@@ -50,6 +54,11 @@ impl Cleaner {
             (true, true) => {
                 index.saving(skipped, bytes_max, |pool| store.overhead(store.home().pool) < store.overhead(pool))
             }
+        };
+        let sparse_blocks = shared.tuning.segment_bytes / BLOCK_BYTES / SPARSE_DIVISOR;
+        let segments = match segments.is_empty() && !self.is_urgent() && index.newest_pin() > 0 {
+            true => index.sparse_members(skipped, sparse_blocks, bytes_max),
+            false => segments,
         };
         if !segments.is_empty() {
             Migration::Segments(segments)

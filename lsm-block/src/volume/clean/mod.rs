@@ -305,7 +305,7 @@ impl Cleaner {
             // Until then, what guests have overwritten is reported as garbage, although snapshots may keep it.
             volume.checkpoints.schedule_reclaim(cx);
         }
-        self.emptied.retain(|&number| index.segment(number).is_some_and(|record| record.live > 0));
+        self.emptied.retain(|&number| index.has_live_blocks(number));
         // A guest may have read an object that was restored to the bucket.
         let is_cold = |number| index.segment(number).is_some_and(|record| record.is_cold);
         self.unreadable.retain(|&number| !is_cold(number) || shared.losses.has(number));
@@ -433,6 +433,10 @@ impl Cleaner {
         let survivors = self.survivors.split_off(self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes)));
         let members =
             if survivors.is_empty() { pack::next_members(&mut self.members, segment_bytes) } else { Vec::new() };
+        if members.iter().any(|member| victims[&member.number].stored().name.pg.pool != name.pg.pool) {
+            // Pinned data stays in its pool (RFC 0020).
+            return self.abort_pass(volume, "the volume has changed its pool");
+        }
         (self.stage, self.prefetched) = (Stage::Copying(name), None);
         let timeout = if self.is_migrating { MIGRATION_TIMEOUT } else { COPY_TIMEOUT };
         self.spawn_step(volume.cx, async move {
@@ -527,7 +531,7 @@ impl Cleaner {
             self.backoff = Duration::ZERO;
             let stored: BTreeMap<u64, u64> =
                 victims.values().map(Victim::stored).map(|one| (one.name.number, one.bytes)).collect();
-            self.emptied.extend(stored.keys());
+            self.emptied.extend(victims.values().filter_map(|victim| victim.emptied));
             if stored.values().sum::<u64>() <= copied_bytes && !self.is_migrating {
                 volume.cx.shared.set_settled(true);
                 // The next pass would gain as little.

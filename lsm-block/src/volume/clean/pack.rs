@@ -17,7 +17,7 @@ pub(super) const SURVEYED_AT_ONCE: usize = 1 << 16;
 
 /// A logical segment that goes into a pack.
 pub struct Member {
-    number: u64,
+    pub number: u64,
     /// In the order of their positions.
     blocks: Vec<BlockRef>,
 }
@@ -34,13 +34,15 @@ impl Candidate {
     }
 }
 
-/// Adds the needed blocks of `candidates` to the survey. The caller holds a read token.
+/// Adds the needed blocks of `candidates` to the survey.
 /// Candidates that turn out to have no garbage are left out.
 pub(super) async fn survey(shared: &Shared, candidates: Vec<Candidate>, survey: &mut Survey) -> Result<(), IndexError> {
     let all = candidates.iter().flat_map(|candidate| &candidate.members).flat_map(|(_, blocks)| blocks);
     let places: Vec<_> = all.map(|block| (block.lba, block.place)).collect();
-    let mut needed = match shared.index.needed(&places).await {
-        Ok(needed) => needed.into_iter(),
+    let mut needed = match shared.index.needed(&places, || shared.read_token()).await {
+        Ok(Some(needed)) => needed.into_iter(),
+        // A later pass chooses them again.
+        Ok(None) => return Ok(()),
         Err(error) if error.kind() == ErrorKind::Corrupt => {
             survey.unreadable.extend(candidates.iter().map(|candidate| candidate.number));
             return Ok(());

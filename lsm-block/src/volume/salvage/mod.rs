@@ -65,7 +65,7 @@ impl Salvage {
     ) -> Result<SalvageReport, VolumeError> {
         let (reader, end) = (Reader::new(&self.source), target.size() / BLOCK_BYTES);
         let mut survey = Survey::take(self, &reader, end, progress).await?;
-        let (mut report, listed) = (SalvageReport::default(), SegmentReader::for_checkpoint(&self.source));
+        let (mut report, listed) = (SalvageReport::default(), SegmentReader::for_salvage(&self.source));
         let weight = |versions: u64| versions.saturating_mul(BLOCK_BYTES);
         let total = weight(survey.versions.values().sum::<u64>() + end.div_ceil(CHUNK_BLOCKS));
         progress.send_replace(SalvageProgress { is_copying: true, done_bytes: 0, total_bytes: total });

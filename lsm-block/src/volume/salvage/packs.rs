@@ -7,6 +7,7 @@ use crate::error::VolumeError;
 use crate::index::MapRef;
 use crate::segment::map::decode_maps;
 use crate::segment::{EntryKind, Footer};
+use crate::store::StoreError;
 use crate::volume::VolumeConfig;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
@@ -18,7 +19,10 @@ pub type FoundPacks = BTreeMap<u64, (SealedSegment, MapRef)>;
 /// Any pack that has a member has all of its needed blocks. The newest one is taken, because older ones may be partly deleted.
 pub async fn find_packs(config: &VolumeConfig) -> Result<FoundPacks, VolumeError> {
     let reader = Reader::new(config);
-    let (inventory, ..) = list_shards(config).await;
+    let (inventory, _, silent) = list_shards(config).await;
+    if silent > 0 {
+        return Err(StoreError::Unlocated.into());
+    }
     let segments: Vec<(SegmentName, u64)> = inventory.iter().map(|(name, known)| (*name, known.shard_bytes)).collect();
     let mut found = FoundPacks::new();
     for some in segments.chunks(FOOTERS_AT_ONCE) {

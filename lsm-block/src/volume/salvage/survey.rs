@@ -67,6 +67,8 @@ pub(super) struct Known {
     pub shard_bytes: u64,
     description: Option<SealedSegment>,
     is_index: bool,
+    /// Only a pin lists it, so it may have been packed and deleted (RFC 0046).
+    may_be_packed: bool,
 }
 
 type Inventory = BTreeMap<SegmentName, Known>;
@@ -135,7 +137,7 @@ impl Survey {
         if !salvage.is_checkpointed {
             survey.read_journal(reader, &mut inventory).await?;
         }
-        survey.look_for_cold(config, &inventory).await;
+        survey.look_for_cold(config, &mut inventory).await;
         survey.read_footers(reader, inventory, progress).await?;
         if !survey.is_current && survey.data_end > end {
             let size = survey.data_end * BLOCK_BYTES;
@@ -214,7 +216,10 @@ impl Survey {
         for record in index.segments().into_iter().filter(|record| record.sealed.name.volume == config.id) {
             let known = inventory.entry(record.sealed.name).or_default();
             match record.kind {
-                SegmentKind::Data => known.description = Some(record.sealed),
+                SegmentKind::Data => {
+                    known.may_be_packed |= known.description.is_none() && Some(root) != self.register.checkpoint;
+                    known.description = Some(record.sealed);
+                }
                 SegmentKind::Index => known.is_index = true,
             }
         }
@@ -320,8 +325,11 @@ impl Survey {
     }
 
     /// The bucket's list gives no lengths, so the footer of a segment that is only there cannot be found.
-    async fn look_for_cold(&mut self, config: &VolumeConfig, inventory: &Inventory) {
-        let Ok(mut names) = config.store.list_cold(config.id).await else {
+    async fn look_for_cold(&mut self, config: &VolumeConfig, inventory: &mut Inventory) {
+        let listed = config.store.list_cold(config.id).await;
+        let cold: BTreeSet<SegmentName> = listed.iter().flatten().copied().collect();
+        inventory.retain(|name, known| !known.may_be_packed || known.shards > 0 || cold.contains(name));
+        let Ok(mut names) = listed else {
             return self.notes.push("the pool's bucket does not list its segments".into());
         };
         names.retain(|name| !inventory.contains_key(name));

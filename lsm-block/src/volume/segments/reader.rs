@@ -7,13 +7,12 @@ use super::compression::Decompressor;
 use super::footers::{BlockRef, changes_of, read_footer};
 use crate::error::VolumeError;
 use crate::index::{Index, MapRef, Place, SegmentLocation};
-use crate::segment::Footer;
 use crate::segment::map::{BlockMap, MapError, decode_maps};
 use crate::store::{SegmentRead, StoreError, StoreResult, WantedBy};
 use crate::volume::VolumeConfig;
 use crate::volume::repair::losses::Losses;
 use crate::volume::salvage::packs::{FoundPacks, find_packs};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -33,19 +32,26 @@ pub struct Blocks {
     pub is_thorough: bool,
 }
 
+/// What the footer of a stored segment says.
+pub struct Description {
+    name: SegmentName,
+    /// Of all positions.
+    pub crcs: Arc<[Crc32c]>,
+    blocks: Vec<BlockRef>,
+}
+
 /// A logical segment with the footer and the map that describe it.
 pub struct Contents {
     pub location: SegmentLocation,
-    /// Of the stored segment.
-    pub footer: Arc<Footer>,
+    pub stored: Arc<Description>,
     pub map: Option<BlockMap>,
 }
 
 impl Contents {
     /// The blocks that it still has, at their logical places and in that order.
     pub fn blocks(&self) -> Vec<BlockRef> {
-        let stored: Vec<BlockRef> = changes_of(&self.footer).into_iter().filter_map(BlockRef::of).collect();
-        let Some(map) = &self.map else { return stored };
+        let stored = &self.stored.blocks;
+        let Some(map) = &self.map else { return stored.clone() };
         let logical = |(position, packed): (u32, u32)| {
             let block = stored[stored.binary_search_by_key(&packed, |block| block.place.position).ok()?];
             Some(BlockRef { place: Place { number: map.number, position, ..block.place }, ..block })
@@ -58,15 +64,15 @@ impl Contents {
 enum List {
     /// Its registered checkpoint.
     Registered(Box<Index>),
-    /// That checkpoint is lost, and these packs are on the devices.
-    Found(FoundPacks),
+    /// That checkpoint is lost, and these packs were on the online devices at this count of node changes.
+    Found(FoundPacks, u64),
 }
 
 impl List {
     fn locate(&self, name: SegmentName) -> Option<SegmentLocation> {
         match self {
             Self::Registered(index) => index.locate(name.number).filter(|location| location.name == name),
-            Self::Found(packs) => {
+            Self::Found(packs, _) => {
                 let &(stored, map) = packs.get(&name.number)?;
                 Some(SegmentLocation { name, stored, is_cold: false, map: Some(map) })
             }
@@ -86,6 +92,8 @@ pub struct SegmentReader {
     losses: Losses,
     /// Each with the checkpoint that was registered when it was read.
     lists: Mutex<BTreeMap<VolumeId, (CheckpointRef, List)>>,
+    /// Stored segments that failed although the register confirmed their location. Only kept for a salvage.
+    confirmed: Option<Mutex<BTreeSet<SegmentName>>>,
     /// Counts requests for a refresh. One refresh answers all that came before it began.
     requests: AtomicU64,
     refreshed: tokio::sync::Mutex<BTreeMap<VolumeId, Refreshed>>,
@@ -94,18 +102,23 @@ pub struct SegmentReader {
 impl SegmentReader {
     /// For the owner of the volume. Failed reads of cold segments are noted in `losses`.
     pub fn for_owner(config: &VolumeConfig, losses: Losses) -> Arc<Self> {
-        Self::new(config, Some(config.id), losses)
+        Arc::new(Self::new(config, Some(config.id), losses))
     }
 
     /// For a checkpoint that may not be the registered one.
     pub fn for_checkpoint(config: &VolumeConfig) -> Arc<Self> {
-        Self::new(config, None, Losses::default())
+        Arc::new(Self::new(config, None, Losses::default()))
     }
 
-    fn new(config: &VolumeConfig, owned: Option<VolumeId>, losses: Losses) -> Arc<Self> {
+    /// The same, but the register is asked once per damaged segment, and not for each of its blocks.
+    pub fn for_salvage(config: &VolumeConfig) -> Arc<Self> {
+        Arc::new(Self { confirmed: Some(Mutex::default()), ..Self::new(config, None, Losses::default()) })
+    }
+
+    fn new(config: &VolumeConfig, owned: Option<VolumeId>, losses: Losses) -> Self {
         let (lists, requests, refreshed) = Default::default();
         let decompressor = Decompressor::new(config);
-        Arc::new(Self { config: config.clone(), decompressor, owned, losses, lists, requests, refreshed })
+        Self { config: config.clone(), decompressor, owned, losses, lists, confirmed: None, requests, refreshed }
     }
 
     /// Begins to read verified blocks. `NotFound` also means that they were dropped from a pack as unneeded.
@@ -178,7 +191,11 @@ impl SegmentReader {
     }
 
     /// Reads what describes a segment. `known` is a footer that need not be read again.
-    pub async fn contents(&self, listed: SegmentLocation, known: Option<Arc<Footer>>) -> Result<Contents, VolumeError> {
+    pub async fn contents(
+        &self,
+        listed: SegmentLocation,
+        known: Option<Arc<Description>>,
+    ) -> Result<Contents, VolumeError> {
         let mut location = self.last_known(listed).await;
         loop {
             match self.contents_at(&listed, location, known.clone()).await {
@@ -192,18 +209,22 @@ impl SegmentReader {
         &self,
         listed: &SegmentLocation,
         location: SegmentLocation,
-        known: Option<Arc<Footer>>,
+        known: Option<Arc<Description>>,
     ) -> Result<Contents, VolumeError> {
-        let footer = match known.filter(|footer| footer.segment == location.stored.name) {
-            Some(footer) => footer,
-            None => Arc::new(read_footer(&self.decompressor, &location.stored, true).await?.0),
+        let stored = match known.filter(|known| known.name == location.stored.name) {
+            Some(known) => known,
+            None => {
+                let (footer, _) = read_footer(&self.decompressor, &location.stored, true).await?;
+                let blocks = changes_of(&footer).into_iter().filter_map(BlockRef::of).collect();
+                Arc::new(Description { name: footer.segment, crcs: footer.crcs.into(), blocks })
+            }
         };
         let how = Blocks { position: 0, crcs: Vec::new(), wanted_by: WantedBy::Background, is_thorough: true };
         let map = match location.map {
             Some(map) => Some(self.map(listed, &location, map, &how).await?),
             None => None,
         };
-        Ok(Contents { location, footer, map })
+        Ok(Contents { location, stored, map })
     }
 
     fn is_current(&self, location: &SegmentLocation) -> bool {
@@ -251,15 +272,25 @@ impl SegmentReader {
         if let Some(location) = Some(self.last_known(*tried).await).filter(has_moved) {
             return Ok(location);
         }
+        let confirmed = || self.confirmed.as_ref().map(|names| names.lock().expect("confirmed lock"));
+        if confirmed().is_some_and(|names| names.contains(&tried.stored.name)) {
+            return Err(error);
+        }
         if let Err(unknown) = self.refresh(tried.name.volume).await {
             // Nothing is lost as long as it may only have moved.
             return Err(if error.kind() == ErrorKind::Unavailable { error } else { unknown });
+        }
+        if let Some(location) = Some(self.newest_known(*tried)).filter(has_moved) {
+            return Ok(location);
+        }
+        if let Some(mut names) = confirmed().filter(|_| error.kind() != ErrorKind::Unavailable) {
+            names.insert(tried.stored.name);
         }
         let is_released = matches!(
             self.lists().get(&tried.name.volume),
             Some((_, list @ List::Registered(_))) if list.locate(tried.name).is_none()
         );
-        Some(self.newest_known(*tried)).filter(has_moved).ok_or(if is_released { StoreError::NotFound } else { error })
+        Err(if is_released { StoreError::NotFound } else { error })
     }
 
     /// Afterwards the list of `volume` is no older than the call.
@@ -278,12 +309,14 @@ impl SegmentReader {
     async fn read_list(&self, volume: VolumeId) -> Result<(), StoreError> {
         let mut unreadable = None;
         while let Some(checkpoint) = self.registered(volume).await? {
-            if self.lists().get(&volume).is_some_and(|(known, _)| *known == checkpoint) {
+            let changes = *self.config.store.changes().borrow();
+            let is_outdated = |list: &List| matches!(list, List::Found(_, searched) if *searched != changes);
+            if self.lists().get(&volume).is_some_and(|(known, list)| *known == checkpoint && !is_outdated(list)) {
                 break;
             }
             let list = if unreadable == Some(checkpoint) {
                 let config = VolumeConfig { id: volume, ..self.config.clone() };
-                List::Found(find_packs(&config).await.map_err(|_| StoreError::Unlocated)?)
+                List::Found(find_packs(&config).await.map_err(|_| StoreError::Unlocated)?, changes)
             } else {
                 match self.config.open_index(volume, checkpoint).await {
                     Ok(index) => List::Registered(Box::new(index)),
