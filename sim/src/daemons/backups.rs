@@ -2,7 +2,7 @@
 
 use super::fleet::Fleet;
 use super::machine::Daemon;
-use raft_meta::MetaState;
+use raft_meta::{BackupSchedule, MetaState};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,9 +19,9 @@ use xsan_types::ErrorKind;
 const SHARED: &str = "/nas";
 const KEEP: u32 = 2;
 /// Per volume. It is long enough that most faults meet a running backup.
-const TRANSFER: Duration = Duration::from_secs(15);
+const TRANSFER: Duration = Duration::from_secs(10);
 const WITHIN: Duration = Duration::from_secs(400);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const LOOK_EVERY: Duration = Duration::from_secs(3);
 
 /// The contents of a directory.
 #[derive(Default)]
@@ -163,9 +163,16 @@ async fn until<F: Future<Output = bool>>(fleet: &Fleet, otherwise: &str, holds: 
     }
 }
 
+/// The schedule as the daemons that are not cut off know it.
+fn newest(fleet: &Fleet) -> BackupSchedule {
+    let daemons = fleet.machines().into_iter().filter_map(|machine| machine.daemon());
+    let known = daemons.map(|daemon| daemon.host.view().backup_schedules["all"].clone());
+    known.max_by_key(|schedule| (schedule.attempts, schedule.running.is_none())).expect("a daemon runs")
+}
+
 async fn next_success(fleet: &Fleet, otherwise: &str) {
-    let started = fleet.view().backup_schedules["all"].attempts;
-    let succeeded = || fleet.view().backup_schedules["all"].success.map_or(0, |success| success.attempt.number);
+    let started = newest(fleet).attempts;
+    let succeeded = || newest(fleet).success.map_or(0, |success| success.attempt.number);
     until(fleet, otherwise, || std::future::ready(succeeded() > started)).await;
 }
 
@@ -186,13 +193,23 @@ pub(super) async fn schedule(fleet: &Fleet) {
     }
 }
 
-/// After the faults: backups go on, a hung repository is reported, and nothing is left behind.
-pub(super) async fn check(fleet: &Fleet, share: &Share) {
+/// After the faults: backups survive a partition of their host, a hung repository is reported, and nothing is left behind.
+pub(super) async fn check(fleet: &Fleet) {
+    let share = fleet.share.as_ref().expect("the daemons run schedules");
+    // The rest takes minutes, in which guests would only cost CPU time.
+    for seat in fleet.seats() {
+        seat.pause().await;
+    }
     let most_snapshots = || {
         let view = fleet.view();
         view.volumes.keys().map(|volume| view.snapshots_of(*volume).count()).max().unwrap_or(0)
     };
-    next_success(fleet, "backups do not go on after the faults").await;
+    until(fleet, "no backup starts after the faults", || std::future::ready(newest(fleet).running.is_some())).await;
+    let node = newest(fleet).running.and_then(|attempt| Some(fleet.view().node(attempt.node)?.name.to_string()));
+    let machine = fleet.machines().into_iter().find(|machine| Some(machine.name()) == node);
+    fleet.cables.cut(&machine.expect("a host runs the backup").address());
+    next_success(fleet, "no other host takes the backup over").await;
+    fleet.cables.mend();
     share.contents().hangs = true;
     until(fleet, "a hung repository is not reported", || is_late_and_failed(fleet)).await;
     assert_eq!(most_snapshots(), 1, "snapshots besides the base are left");

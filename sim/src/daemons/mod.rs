@@ -64,14 +64,13 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         Canary::WritesNeverAge => _ = story.disk_hangs().await,
         Canary::NeverProbes => _ = Healing::begin(story).await.disk_dies_in_a_quiet_pool().await,
         Canary::GivenUpIsAway => Healing::begin(story).await.too_many_disks_are_lost().await,
-        _ => {
-            if fleet.share.is_some() {
-                backups::schedule(&fleet).await;
-            }
+        _ if options.snapshots => {
+            backups::schedule(&fleet).await;
             story.tell(options.faults).await;
-            if let Some(share) = &fleet.share {
-                backups::check(&fleet, share).await;
-            }
+            backups::check(&fleet).await;
+        }
+        _ => {
+            story.tell(options.faults).await;
             Healing::begin(story).await.tell(1 + options.faults / FAULTS_PER_LOSS).await;
         }
     }
