@@ -114,7 +114,7 @@ impl Canary {
         (Self::RebuiltLies, 0x6a),
         (Self::HelperLies, 1),
         (Self::PinsForgotten, 3),
-        (Self::PackForgotten, 1),
+        (Self::PackForgotten, 3),
         (Self::NeverPacks, 1),
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
