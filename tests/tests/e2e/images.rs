@@ -119,9 +119,11 @@ fn an_incomplete_image_is_refused() {
         refused(&image, CORRUPT, "truncated");
     }
 
-    // Only reading finds a compressed cluster that is cut short.
-    shell(&cluster, "seq 99999 >text.raw; qemu-img convert -c -O qcow2 text.raw c.qcow2; truncate -s -3000 c.qcow2");
-    refused(&beside(&cluster, "c.qcow2"), CORRUPT, "truncated");
+    // QEMU reads wrong bytes from a compressed cluster that is cut short.
+    shell(&cluster, "seq 99999 >text.raw; truncate -s 576K text.raw; qemu-img convert -c -O qcow2 text.raw c.qcow2");
+    cluster.ok(&["volume", "import", &name(&beside(&cluster, "c.qcow2")), "intact"]);
+    shell(&cluster, "truncate -s -3000 c.qcow2");
+    refused(&beside(&cluster, "c.qcow2"), CORRUPT, "the image needs at least");
 
     let child = beside(&cluster, "child.vhd");
     succeed("qemu-img", &["create", "-q", "-f", "vpc", &name(&child), "1M"]);

@@ -7,7 +7,7 @@ use super::compression::Compression;
 use super::format::{self, Format, HEAD_BYTES, VPC, is_differencing_vhd, is_named_not_raw};
 use super::import::{Event, ImportOptions, Observer};
 use super::part::{Joined, Part, in_memory};
-use super::{COPY_AGAIN, IN_USE, of_file, partitions, qemu, vmdk};
+use super::{COPY_AGAIN, IN_USE, of_file, partitions, qcow, qemu, vmdk};
 use crate::error::{Error, error};
 use std::fs::File;
 use std::io::{self, Cursor, IsTerminal, Read, Seek, SeekFrom, Write};
@@ -249,6 +249,11 @@ impl<'a> Input<'a> {
                 text,
                 "merge it with its parent first, for example with Convert-VHD in Hyper-V",
             ));
+        }
+        if let Some(end) = qcow::compressed_end(&part, format).filter(|end| *end > part.length) {
+            let text =
+                format!("{} is truncated: it has {} bytes, but the image needs at least {end}", self.name, part.length);
+            return Err(error(Corrupt, text, COPY_AGAIN));
         }
         let (name, length) = (self.name.clone(), Some(part.length));
         let Some(path) = self.path else {

@@ -13,6 +13,7 @@ mod input;
 mod ovf;
 mod part;
 mod partitions;
+mod qcow;
 mod qemu;
 mod source;
 mod target;
