@@ -12,6 +12,7 @@ use xsan_control::backups::retention::{Retention, Stored};
 use xsan_control::backups::snapshots;
 use xsan_env::runtime::BoxFuture;
 use xsan_host::Cluster;
+use xsan_host::admin::status::cluster_status;
 use xsan_objects::{Listed, Objects, StoreError};
 use xsan_scheduler::{Destination, OnProgress, Pending, Repository, Runner, Snapshots};
 use xsan_types::ErrorKind;
@@ -176,8 +177,11 @@ async fn next_success(fleet: &Fleet, otherwise: &str) {
     until(fleet, otherwise, || std::future::ready(succeeded() > started)).await;
 }
 
+/// Asks the leader: the simulated clocks differ by days, and its clock has dated the attempts.
 async fn is_late_and_failed(fleet: &Fleet) -> bool {
-    let problems = fleet.status().await.problems;
+    let leader = fleet.machines().iter().filter_map(|machine| machine.daemon()).find(|it| it.host.member().leads());
+    let Some(leader) = leader else { return false };
+    let problems = cluster_status(&*leader.host, &[]).await.problems;
     ["BACKUP_LATE", "BACKUP_FAILED"].iter().all(|code| problems.iter().any(|problem| problem.code == *code))
 }
 
