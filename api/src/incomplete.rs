@@ -1,8 +1,6 @@
 //! Volumes that an import, a restore or a salvage has not finished writing (RFC 0049).
 
-use crate::{ApiError, VolumeInfo};
 use serde::{Deserialize, Serialize};
-use xsan_types::ErrorKind;
 
 /// Separates the volume's name from the token in the export name that the writer opens.
 pub const TOKEN_SEPARATOR: char = '#';
@@ -56,18 +54,6 @@ impl IncompleteInfo {
             "import" => format!("repeat the import with --existing, or {delete}; {accept}"),
             _ => format!("{delete} and repeat the {operation}; {accept}"),
         }
-    }
-}
-
-impl VolumeInfo {
-    /// Refuses an incomplete volume.
-    ///
-    /// # Errors
-    /// Its state, with advice.
-    pub fn check_complete(&self) -> Result<(), ApiError> {
-        let Some(mark) = &self.incomplete else { return Ok(()) };
-        let kind = if mark.running == Some(false) { ErrorKind::Invalid } else { ErrorKind::Unavailable };
-        Err(ApiError::new(kind, mark.describe(&self.name), &mark.advice(&self.name)))
     }
 }
 

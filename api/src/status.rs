@@ -5,6 +5,7 @@ use raft_meta::{OnFull, UnprotectedWrites};
 use serde::{Deserialize, Serialize};
 use xsan_placement::FailureDomain;
 use xsan_types::Scheme;
+use xsan_types::format_bytes;
 
 /// The status of the cluster, computed for each request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -238,4 +239,20 @@ pub struct PoolRoom {
     pub volume_bytes: Option<u64>,
     /// That size as a percentage of the usable space. Above 100, the pool is overcommitted.
     pub committed_percent: Option<u64>,
+}
+
+/// A pool is reported if it cannot use this much of its devices, in percent.
+const UNUSABLE_PERCENT: u64 = 20;
+
+/// A warning if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
+#[must_use]
+pub fn unusable_capacity(pool: &PoolStatus) -> Option<String> {
+    let (raw, unusable) = (pool.room.raw_bytes?, pool.room.unusable_bytes?);
+    (unusable > raw / 100 * UNUSABLE_PERCENT).then(|| {
+        let (name, width, domain) = (&pool.name, pool.scheme.width(), pool.failure_domain);
+        let (raw, unusable) = (format_bytes(raw), format_bytes(unusable));
+        format!(
+            "pool {name} cannot use {unusable} of its {raw}: every segment needs {width} different {domain}s, and the smaller ones fill first"
+        )
+    })
 }

@@ -1,9 +1,7 @@
 //! Formatting of lists, counts and durations in messages.
 
-use crate::PoolStatus;
 use std::fmt::Display;
 use time::OffsetDateTime;
-use xsan_types::format_bytes;
 
 /// How many names a list shows.
 const NAMED: usize = 3;
@@ -54,20 +52,4 @@ pub fn time_of(millis: u64) -> String {
 #[must_use]
 pub fn name_of_time(millis: u64) -> String {
     time_of(millis).replace(' ', "T").replace(':', ".")
-}
-
-/// A pool is reported if it cannot use this much of its devices, in percent.
-const UNUSABLE_PERCENT: u64 = 20;
-
-/// A warning if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
-#[must_use]
-pub fn unusable_capacity(pool: &PoolStatus) -> Option<String> {
-    let (raw, unusable) = (pool.room.raw_bytes?, pool.room.unusable_bytes?);
-    (unusable > raw / 100 * UNUSABLE_PERCENT).then(|| {
-        let (name, width, domain) = (&pool.name, pool.scheme.width(), pool.failure_domain);
-        let (raw, unusable) = (format_bytes(raw), format_bytes(unusable));
-        format!(
-            "pool {name} cannot use {unusable} of its {raw}: every segment needs {width} different {domain}s, and the smaller ones fill first"
-        )
-    })
 }

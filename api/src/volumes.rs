@@ -289,3 +289,15 @@ pub struct PoolMove {
 
 /// The NBD port of service addresses, if the settings name none.
 pub const NBD_PORT: u16 = 10809;
+
+impl VolumeInfo {
+    /// Refuses an incomplete volume.
+    ///
+    /// # Errors
+    /// Its state, with advice.
+    pub fn check_complete(&self) -> Result<(), ApiError> {
+        let Some(mark) = &self.incomplete else { return Ok(()) };
+        let kind = if mark.running == Some(false) { ErrorKind::Invalid } else { ErrorKind::Unavailable };
+        Err(ApiError::new(kind, mark.describe(&self.name), &mark.advice(&self.name)))
+    }
+}

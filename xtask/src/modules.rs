@@ -29,6 +29,7 @@ const LOCAL_MODULES: &[&str] = &[
     "backup",
     "image",
     "reservable",
+    "salvage",
     "virt",
 ];
 /// Bounds the resolution of re-exports that refer to each other.

@@ -25,8 +25,15 @@ struct Banned {
     instead: String,
 }
 
-/// Crates that may contain `unsafe`: kernels, system calls, libvirt's event callbacks, and the C libraries that benches compare with.
-const UNSAFE_IN: &[&str] = &["erasure/", "env/", "virt/src/lib.rs", "virt/src/libvirt/events.rs", "benches/"];
+/// Crates that may contain `unsafe`: kernels, system calls, libvirt's calls that lack bindings, and the C libraries that benches compare with.
+const UNSAFE_IN: &[&str] = &[
+    "erasure/",
+    "env/",
+    "virt/src/lib.rs",
+    "virt/src/libvirt/events.rs",
+    "virt/src/libvirt/filesystems.rs",
+    "benches/",
+];
 /// Crates that may use the banned calls of clippy.toml, beside tests and examples: see the reasons there.
 const BANNED_CALLS_IN: &[&str] = &[
     "env/",
@@ -40,6 +47,7 @@ const BANNED_CALLS_IN: &[&str] = &[
     "storage/",
     "api/src/socket_alias.rs",
     "objects/src/os/",
+    "backup-client/src/os",
     "serving/src/volumes/findings.rs",
     "sim/src/main.rs",
     "sim/model/src/main.rs",

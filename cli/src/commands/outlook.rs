@@ -3,7 +3,8 @@
 use super::{Failure, Output, output};
 use serde::Serialize;
 use xsan_api::client::Client;
-use xsan_api::text::{counted, unusable_capacity};
+use xsan_api::text::counted;
+use xsan_api::unusable_capacity;
 use xsan_api::{ClusterStatus, CreatedPool, PoolStatus, VolumeInfo};
 
 /// Prints what a new pool survives.

@@ -5,7 +5,8 @@ use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table, TableComponent};
 use serde::Serialize;
 use std::io::{ErrorKind, Write};
-use xsan_api::text::{counted, time_of, unusable_capacity};
+use xsan_api::text::{counted, time_of};
+use xsan_api::unusable_capacity;
 use xsan_api::{
     ApiError, ClusterStatus, DeviceInfo, Event, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem, RepairWait,
     SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,

@@ -8,7 +8,7 @@ use crate::survival::offline::names_of_away;
 use crate::survival::{AtRisk, Verdict, data_loss};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::in_words;
-use xsan_api::text::unusable_capacity;
+use xsan_api::unusable_capacity;
 use xsan_api::{Fate, NodeStatus, Rebuild, VolumeInfo};
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
