@@ -35,4 +35,4 @@ pub use repository::{List, Repository};
 pub use restore::Restored;
 pub use verify::{DamagedBackup, DamagedObject, Depth, Report};
 pub use volume::{OnProgress, Progress, Source, Target};
-pub use xsan_objects::{Listed, Objects, Place, PlaceError, Remote, S3Settings, StoreError};
+pub use xsan_objects::{Background, Listed, Objects, Place, PlaceError, Remote, S3Settings, StoreError};

@@ -12,6 +12,7 @@ mod remote;
 mod s3;
 
 pub use compat::{Connector, S3Settings};
+pub use os::Background;
 pub use place::{Place, PlaceError};
 pub use remote::Remote;
 

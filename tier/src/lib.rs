@@ -214,8 +214,9 @@ impl Bucket for Tier {
     fn put(&self, segment: SegmentName, body: Vec<Buf>) -> Answer<()> {
         let inner = Arc::clone(&self.0);
         Box::pin(async move {
-            let mut bytes = Vec::with_capacity(body.iter().map(|piece| piece.len()).sum());
-            body.iter().for_each(|piece| bytes.extend_from_slice(piece));
+            // Guests would wait for the copy of a whole segment.
+            let join = move || body.iter().map(|piece| &**piece).collect::<Vec<&[u8]>>().concat();
+            let bytes = inner.env.blocking(join).await;
             // Below a directory that is not mounted there is room as well.
             inner.check_mark().await?;
             inner.counters.puts.inc();
@@ -229,7 +230,8 @@ impl Bucket for Tier {
         Box::pin(async move {
             if is_fresh {
                 inner.pieces.forget(segment);
-                let found = inner.get(segment, range).await?.map(|bytes| Buf::copied(&bytes));
+                let found = inner.get(segment, range).await?;
+                let found = inner.env.blocking(move || found.map(|bytes| Buf::copied(&bytes))).await;
                 inner.check_mark().await?;
                 return Ok(found);
             }

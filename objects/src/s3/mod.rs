@@ -1,5 +1,6 @@
 //! Access to S3: settings as the AWS tools read them, credentials, and the HTTP client.
 
+mod bucket;
 mod client;
 mod credentials;
 mod profile;
@@ -10,12 +11,16 @@ pub(crate) use client::Client;
 pub(crate) use refusal::Refusal;
 pub(crate) use settings::{Settings, Variables};
 
-use crate::{Place, PlaceError, Remote};
+use self::bucket::Bucket;
+use crate::{Background, Place, PlaceError, Remote};
 use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, RetryConfig};
 use std::sync::Arc;
 use xsan_env::Env;
+
+/// Runs the requests to all buckets.
+static REQUESTS: Background = Background::new("xsan-s3");
 
 /// Sends no request, but blocks while it reads certificates.
 pub(crate) fn open(
@@ -24,7 +29,8 @@ pub(crate) fn open(
     prefix: &str,
     settings: Settings,
     retries: u32,
-) -> Result<Remote, PlaceError> {
+) -> Result<Bucket, PlaceError> {
+    let env = &REQUESTS.env(env);
     let place = || Place::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() };
     let (endpoint, is_virtual) = settings.endpoint_of(bucket)?;
     let client =
@@ -45,7 +51,8 @@ pub(crate) fn open(
     };
     // Buckets with Object Lock reject a PUT that has no checksum.
     let store = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
-    Ok(Remote::new(store, env.clone(), retries).on_s3(client, build(builder)?))
+    let remote = Remote::new(store, env.clone(), retries).on_s3(client, build(builder)?);
+    Ok(Bucket { env: env.clone(), remote: Arc::new(remote) })
 }
 
 #[cfg(test)]

@@ -130,3 +130,17 @@ async fn a_server_that_rejects_checksums_gets_none_and_a_refused_delete_is_not_r
     assert!(error.kind == ErrorKind::Invalid && error.to_string().ends_with("AccessDenied: locked"), "{error}");
     assert!(objects.get("one".into(), None, 1).await.unwrap_err().is_archived());
 }
+
+#[tokio::test]
+async fn an_upload_does_not_run_on_the_callers_task() {
+    let server = Server::start(|_| (200, ""), None).await;
+    let objects = server.open("http", &[]).await;
+    let mut put = objects.put("one".into(), vec![1]);
+    let _ = futures::poll!(&mut put);
+    let received = async {
+        while server.heads().is_empty() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), received).await.expect("it is sent without another poll");
+}
