@@ -40,6 +40,9 @@ pub struct BackupScheduleSet {
 pub struct BackupRequested {
     /// The request is fulfilled when an attempt with at least this number succeeds.
     pub attempt: u64,
+    /// That attempt had started before the request, so no other one was requested.
+    #[serde(default)]
+    pub already_running: bool,
 }
 
 /// A backup schedule and the state of its runs.
@@ -69,7 +72,7 @@ pub struct BackupScheduleInfo {
     pub nodes: Vec<String>,
     /// When the next attempt is due, in milliseconds since 1970; absent while one runs or if all volumes are skipped.
     pub next_millis: Option<u64>,
-    /// Why an attempt that is due cannot start.
+    /// Why the next attempt cannot start.
     pub waits_for: Option<String>,
     /// If it is late, the seconds since the backup was due.
     pub late_seconds: Option<u64>,

@@ -15,7 +15,7 @@ pub struct IncompleteInfo {
     pub token: u64,
     /// `import`, `restore`, `salvage`, or [`PREPARATION`].
     pub operation: String,
-    /// Whether the writer is connected; `None`: the node that serves the volume does not respond.
+    /// Whether the writer is connected or reconnecting; `None`: that cannot be checked.
     pub running: Option<bool>,
 }
 
@@ -36,7 +36,7 @@ impl IncompleteInfo {
         let state = match self.running {
             Some(true) => "is still running",
             Some(false) => "stopped before it finished",
-            None => "may still be running, on a node that does not respond",
+            None => "may still be running, on a node that does not respond or in another container",
         };
         format!("volume {name} is incomplete and is not served to guests: its {} {state}", self.operation)
     }
@@ -49,7 +49,9 @@ impl IncompleteInfo {
         let accept = format!("to use the partial data, run `xsan volume accept {name}`");
         match operation.as_str() {
             _ if self.running == Some(true) => format!("wait for the {operation} to finish"),
-            _ if self.running.is_none() => "wait until that node responds or is marked down".to_owned(),
+            _ if self.running.is_none() => {
+                format!("wait two minutes for it to reconnect; if it has ended, run `xsan volume release {name}`")
+            }
             PREPARATION => format!("the import has written nothing; run `xsan volume accept {name}`"),
             "import" => format!("repeat the import with --existing, or {delete}; {accept}"),
             _ => format!("{delete} and repeat the {operation}; {accept}"),

@@ -44,5 +44,6 @@ pub use volumes::*;
 pub use what_if::*;
 
 // Types of other crates that occur in requests and responses.
+pub use raft_meta::register::PINS_MAX;
 pub use raft_meta::{Job, Name, OnFull, UnprotectedWrites};
 pub use xsan_placement::FailureDomain;

@@ -1,12 +1,12 @@
 //! A backup on request: it locks the volumes, completes interrupted backups, and manages its own snapshots.
 
-use crate::lock::BackupLock;
+use crate::os::BackupLock;
 use crate::transfer::{Transfer, cluster_id};
 use crate::{Error, Location, Observer, Store, error, short_id, snapshots};
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, SnapshotInfo};
+use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, PINS_MAX, SnapshotInfo};
 use xsan_backup::Backup;
-use xsan_types::ErrorKind::NotFound;
+use xsan_types::ErrorKind::{Invalid, NotFound};
 
 /// What to back up.
 #[derive(Clone, Debug, Default)]
@@ -28,6 +28,7 @@ pub async fn create(
 ) -> Result<Vec<Backup>, Error> {
     let (status, volumes) = (client.status().await?, &options.volumes);
     let Some(name) = &options.snapshot else {
+        check_can_snapshot(client, &status, volumes).await?;
         let mut run = Run::begin(client, location, status, volumes, observer).await?;
         run.complete_interrupted().await?;
         let name = run.snapshot().await?;
@@ -37,6 +38,23 @@ pub async fn create(
     // A misspelled name must not create a repository.
     named(client, volumes, name).await?;
     Run::begin(client, location, status, volumes, observer).await?.back_up(name, options.whole).await
+}
+
+/// Call this before [`Run::begin`]: a refused backup must not create a repository, and thereby decide on its encryption.
+pub(crate) async fn check_can_snapshot(
+    client: &Client,
+    status: &ClusterStatus,
+    volumes: &[String],
+) -> Result<(), Error> {
+    let all = snapshots::list(client).await?;
+    for volume in volumes {
+        status.volume(volume)?.check_complete()?;
+        if all.iter().filter(|snapshot| snapshot.volume == *volume).count() >= PINS_MAX {
+            let text = format!("volume {volume} has reached the limit of {PINS_MAX} snapshots");
+            return Err(error(Invalid, text, &format!("delete some; see `xsan snapshot list {volume}`")));
+        }
+    }
+    Ok(())
 }
 
 async fn named(client: &Client, volumes: &[String], name: &str) -> Result<Vec<SnapshotInfo>, Error> {
@@ -125,7 +143,8 @@ async fn open(location: &Location, earlier: Option<&SnapshotInfo>, observer: &Ob
         (Some(store), _) => Ok(store),
         (None, None) => {
             let store = location.create().await?;
-            observer.notice(&format!("this is the first backup at {place}"));
+            let encryption = if location.has_key() { "encrypted" } else { "not encrypted" };
+            observer.notice(&format!("this is the first backup at {place}; the repository is {encryption}"));
             Ok(store)
         }
         (None, Some(SnapshotInfo { volume, name, .. })) => {

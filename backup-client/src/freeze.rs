@@ -3,7 +3,7 @@
 //! A separate process, the *holder*, does both. It thaws when its standard input closes, which also happens when the backup is
 //! killed, and after a time limit, in case the backup is stopped. If the holder itself dies, the backup thaws the guest.
 
-use crate::{Error, error};
+use crate::{Error, error, os};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
 use std::process::Stdio;
@@ -54,14 +54,11 @@ pub async fn hold(env: &Env, domain: &str, stop: impl Future<Output = ()>) {
     };
     let is_requested = failure.is_none() && {
         report(Report::Frozen);
-        let (sender, closed) = tokio::sync::oneshot::channel();
-        // Not on the runtime's threads: the process must be able to exit while this read blocks.
-        drop(std::thread::Builder::new().spawn(move || sender.send(io::copy(&mut io::stdin(), &mut io::sink()))));
         tokio::select! {
             biased;
             () = stop => false,
             () = env.sleep(FROZEN_MAX) => false,
-            closed = closed => closed.is_ok(),
+            is_closed = os::input_closed() => is_closed,
         }
     };
     report(match (thaw(env, domain).await, failure) {

@@ -1,6 +1,6 @@
 //! Backs up a libvirt guest: all its volumes from one instant, and its definition.
 
-use crate::create::Run;
+use crate::create::{Run, check_can_snapshot};
 use crate::freeze::{Freezer, SNAPSHOT_TIMEOUT};
 use crate::{Error, Location, Observer, definition, error};
 use xsan_api::client::Client;
@@ -60,6 +60,10 @@ pub async fn back_up_guest(
         ));
     }
     let names: Vec<String> = volumes.iter().map(|(_, volume)| volume.clone()).collect();
+    check_can_snapshot(client, &status, &names).await?;
+    if options.freeze == Freeze::Required && libvirt.state(domain).await?.is_paused() {
+        return Err(freeze_required(format!("guest {domain} was not frozen: it is paused")));
+    }
     let mut run = Run::begin(client, location, status, &names, observer).await?;
     run.complete_interrupted().await?;
 
@@ -89,6 +93,10 @@ pub async fn back_up_guest(
     Ok((guest, backups))
 }
 
+fn freeze_required(text: String) -> Error {
+    error(Unavailable, text, "correct that, or omit --require-freeze for a crash-consistent backup")
+}
+
 /// Snapshots the volumes, with the guest frozen if possible. Returns the name of the snapshots.
 async fn snapshot(
     run: &Run<'_>,
@@ -104,11 +112,7 @@ async fn snapshot(
     let not_frozen = |reason: &str| {
         let text = format!("guest {} was not frozen: {reason}", options.domain);
         if options.freeze == Freeze::Required {
-            return Err(error(
-                Unavailable,
-                text,
-                "correct that, or omit --require-freeze for a crash-consistent backup",
-            ));
+            return Err(freeze_required(text));
         }
         run.transfer
             .observer

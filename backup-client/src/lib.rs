@@ -3,15 +3,15 @@
 //! `xsan-backup` implements the repository. This crate connects it to a daemon, through the admin API and NBD, and prints
 //! nothing. Dropping any of its futures is safe: the next backup resumes an interrupted one.
 #![forbid(unsafe_code)]
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses this host's files and processes")]
 
+mod commands;
 mod create;
 mod definition;
 pub mod freeze;
 mod guest;
-mod lock;
 mod maps;
 mod observer;
+mod os;
 mod prune;
 mod restore;
 mod select;
@@ -20,14 +20,15 @@ mod source;
 mod store;
 mod transfer;
 
+pub use commands::Commands;
 pub use create::{CreateOptions, create};
 pub use definition::adapt_definition;
 pub use guest::{Freeze, GuestOptions, back_up_guest};
 pub use observer::Observer;
 pub use prune::{Filter, Prune, PruneOptions, Retain};
 pub use restore::Restore;
-pub use select::{Catalog, series, short_id};
-pub use store::{Location, Store, parse_place, quoted, read_key};
+pub use select::{Catalog, schedule_name, series, short_id};
+pub use store::{Location, Store, parse_place, read_key};
 pub use transfer::back_up_snapshots;
 pub use xsan_backup::{Backup, BackupId, Place, Progress, UserKey};
 

@@ -91,6 +91,8 @@ fn change(bytes: Range<u64>, has_data: bool) -> Change {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::disallowed_methods, reason = "a test makes its own runtime")]
+
     use super::*;
 
     const END: u64 = 1 << 48;

@@ -1,6 +1,6 @@
 //! Finds the backups that a user names.
 
-use crate::{Error, Store, error, quoted};
+use crate::{Commands, Error, Store, error};
 use std::collections::BTreeSet;
 use xsan_backup::{Backup, BackupId, GuestBackup, GuestDisk, Guests, List, Place};
 use xsan_types::ErrorKind::{Invalid, NotFound};
@@ -17,6 +17,12 @@ pub fn series(backup: &Backup) -> Option<&str> {
     backup.label.as_deref()?.split('#').next()
 }
 
+/// The name of that schedule. A series has the form `NAME-ID`.
+#[must_use]
+pub fn schedule_name(backup: &Backup) -> Option<&str> {
+    Some(series(backup)?.rsplit_once('-')?.0)
+}
+
 /// All backups in a repository.
 #[derive(Debug)]
 pub struct Catalog {
@@ -25,6 +31,7 @@ pub struct Catalog {
     /// Those of guests.
     pub guests: Guests,
     pub(crate) place: Place,
+    commands: Commands,
 }
 
 impl Catalog {
@@ -32,7 +39,7 @@ impl Catalog {
     pub async fn read(store: &Store) -> Result<Self, Error> {
         // A guest record is written after its disks, so it must be read before them.
         let guests = store.repository.guests().await.map_err(|cause| store.error(&cause))?;
-        Ok(Self { list: store.list().await?, guests, place: store.place.clone() })
+        Ok(Self { list: store.list().await?, guests, place: store.place.clone(), commands: store.commands.clone() })
     }
 
     /// The newest backup of the volume with this name, or the backup of a volume whose ID starts with it.
@@ -45,8 +52,7 @@ impl Catalog {
         let found = self.by_id("backup", named, self.list.backups.iter().map(|backup| (backup.id, backup)));
         found.map_err(|cause| match self.guest(named) {
             Ok(guest) => {
-                let (id, place) = (short_id(guest.id), quoted(&self.place));
-                let next = format!("restore it with `xsan virt restore {id} --from {place} --xml guest.xml`");
+                let next = format!("restore it with `{}`", self.commands.restore_guest(&short_id(guest.id)));
                 error(NotFound, format!("{named:?} is a backup of a guest, not of a volume"), &next)
             }
             Err(_) => cause,
@@ -106,7 +112,7 @@ impl Catalog {
     }
 
     fn advice(&self) -> String {
-        format!("run `xsan backup list {}` and specify the backup by its ID", quoted(&self.place))
+        format!("run `{}` and specify the backup by its ID", self.commands.list())
     }
 }
 
@@ -135,7 +141,14 @@ pub(crate) mod tests {
             list: List { backups, ..List::default() },
             guests: Guests::default(),
             place: Place::Directory("/x".into()),
+            commands: Commands::new(&"/x", None),
         }
+    }
+
+    #[test]
+    fn a_label_names_its_schedule() {
+        let scheduled = Backup { label: Some("db-hourly-0000002a#7".into()), ..backup(1, "vm1", 1, 0) };
+        assert_eq!((schedule_name(&scheduled), schedule_name(&backup(2, "vm1", 1, 0))), (Some("db-hourly"), None));
     }
 
     #[test]

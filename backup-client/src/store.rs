@@ -1,6 +1,6 @@
 //! Opens a repository, and adds advice to its errors.
 
-use crate::{Error, error};
+use crate::{Commands, Error, error};
 use std::path::Path;
 use std::sync::Arc;
 use xsan_backup::Error as RepositoryError;
@@ -11,12 +11,6 @@ use xsan_types::ErrorKind;
 /// Any file can serve as a key, so this is larger than the limit for other small files.
 const KEY_FILE_BYTES_MAX: u64 = 64 << 20;
 const CREATE_KEY: &str = "create a key: head -c 32 /dev/urandom | base64 >";
-
-/// A location as an argument of a suggested command.
-#[must_use]
-pub fn quoted(place: &Place) -> String {
-    quote::shell(place.to_string())
-}
 
 /// Parses a location. A directory becomes absolute, so that it has the same name wherever the command runs.
 pub fn parse_place(text: &str) -> Result<Place, String> {
@@ -43,6 +37,7 @@ pub struct Location {
     pub(crate) place: Place,
     objects: Arc<dyn Objects>,
     key: Option<UserKey>,
+    commands: Commands,
 }
 
 /// An open repository.
@@ -52,14 +47,27 @@ pub struct Store {
     pub place: Place,
     /// Its operations. [`Store::error`] converts their errors.
     pub repository: Repository,
+    /// The commands that messages about it suggest.
+    pub commands: Commands,
     pub(crate) env: Env,
 }
 
 impl Location {
     /// Prepares access to a place. Credentials come from the environment.
     pub async fn connect(env: Env, place: Place, key: Option<UserKey>) -> Result<Self, Error> {
-        let objects = place.open(&env).await.map_err(|cause| describe(&place, &cause.into()))?;
-        Ok(Self { env, place, objects, key })
+        let commands = Commands::new(&place, None);
+        let objects = place.open(&env).await.map_err(|cause| describe(&place, &commands, &cause.into()))?;
+        Ok(Self { env, place, objects, key, commands })
+    }
+
+    /// Sets the path that the key was read from, for the commands that messages suggest.
+    #[must_use]
+    pub fn with_key_file(self, path: Option<&Path>) -> Self {
+        Self { commands: Commands::new(&self.place, path), ..self }
+    }
+
+    pub(crate) fn has_key(&self) -> bool {
+        self.key.is_some()
     }
 
     /// The objects at the place.
@@ -70,7 +78,7 @@ impl Location {
 
     /// Opens the repository, which must exist.
     pub async fn open(&self) -> Result<Store, Error> {
-        self.find().await?.ok_or_else(|| describe(&self.place, &RepositoryError::NoRepository))
+        self.find().await?.ok_or_else(|| describe(&self.place, &self.commands, &RepositoryError::NoRepository))
     }
 
     /// Opens the repository if it exists.
@@ -91,8 +99,8 @@ impl Location {
     }
 
     fn store(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {
-        let repository = opened.map_err(|cause| describe(&self.place, &cause))?;
-        Ok(Store { place: self.place.clone(), repository, env: self.env.clone() })
+        let repository = opened.map_err(|cause| describe(&self.place, &self.commands, &cause))?;
+        Ok(Store { place: self.place.clone(), repository, commands: self.commands.clone(), env: self.env.clone() })
     }
 }
 
@@ -111,33 +119,35 @@ impl Store {
     /// Adds the location and advice to an error of the repository.
     #[must_use]
     pub fn error(&self, cause: &RepositoryError) -> Error {
-        describe(&self.place, cause)
+        describe(&self.place, &self.commands, cause)
     }
 }
 
-fn describe(place: &Place, cause: &RepositoryError) -> Error {
+fn describe(place: &Place, commands: &Commands, cause: &RepositoryError) -> Error {
     let text = match cause {
         RepositoryError::Place(_) => cause.to_string(),
         _ => format!("{place}: {cause}"),
     };
-    error(cause.kind(), text, &next_step(place, cause))
+    error(cause.kind(), text, &next_step(place, commands, cause))
 }
 
-fn next_step(place: &Place, cause: &RepositoryError) -> String {
+fn next_step(place: &Place, commands: &Commands, cause: &RepositoryError) -> String {
     use RepositoryError as E;
     match cause {
         E::Place(cause) => cause.advice().unwrap_or_default(),
         E::NoRepository => {
-            "check the location and that it is mounted; `xsan backup create VOLUME --to PLACE` creates a repository"
-                .into()
+            format!("check the location and that it is mounted; `{}` creates a repository", commands.create("VOLUME"))
         }
         E::KeyNeeded => "specify the key with --key-file FILE".into(),
         E::KeyWrong => {
             "specify the key file that was used for the first backup; the backups cannot be read without it".into()
         }
-        E::KeyUnused => "omit --key-file, or choose another location for encrypted backups".into(),
-        E::Unknown(_) => format!("list the backups with `xsan backup list {}`", quoted(place)),
-        E::Damaged { .. } => format!("`xsan backup verify {} --full` shows which backups are affected", quoted(place)),
+        E::KeyUnused => {
+            "for encrypted backups, choose another, empty location; the existing backups can be read without a key"
+                .into()
+        }
+        E::Unknown(_) => format!("list the backups with `{}`", commands.list()),
+        E::Damaged { .. } => format!("`{}` shows which backups are affected", commands.verify()),
         E::Source(_) | E::Target(_) => "check the cluster with `xsan health`".into(),
         E::GivenUp(_) => "run the command again".into(),
         _ if cause.is_archived() => {

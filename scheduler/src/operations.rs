@@ -123,18 +123,21 @@ impl Scheduler {
         Ok((check.run(*first, others, may_create).await?, offline.iter().map(|node| node.name.to_string()).collect()))
     }
 
-    /// Requests a run that starts after this call.
+    /// Requests a run, unless one is in progress: a second backup right after it would only displace an older one.
     ///
     /// # Errors
     /// The schedule does not exist or has no usable volume.
     pub async fn request_run(&self, name: &str) -> Result<BackupRequested, ClusterError> {
-        let view = self.member.view();
+        let view = self.member.newest_view().await?;
         let (known, schedule) = find(&view, name)?;
+        if let Some(running) = xsan_control::backups::live_attempt(&view, schedule) {
+            return Ok(BackupRequested { attempt: running.number, already_running: true });
+        }
         if xsan_control::backups::volumes(&view, schedule).is_empty() {
             return Err(unavailable("all volumes of the schedule are deleted or incomplete", "see `xsan health`"));
         }
         self.member.propose(BackupCommand::Request { name: known.clone() }.into()).await?;
-        Ok(BackupRequested { attempt: find(&self.member.view(), name)?.1.requested })
+        Ok(BackupRequested { attempt: find(&self.member.view(), name)?.1.requested, already_running: false })
     }
 
     /// Removes a schedule. The leader deletes its snapshots; its backups stay.

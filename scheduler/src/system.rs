@@ -7,15 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Semaphore;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{ApiError, SnapshotInfo};
-use xsan_backup::{BackupId, Objects, Place, Progress};
+use xsan_backup::{Background, BackupId, Objects, Place, Progress};
 use xsan_backup_client::{Location, Observer, Prune, PruneOptions, Store, back_up_snapshots, parse_place, read_key};
 use xsan_cluster::ClusterError;
 use xsan_control::backups::retention::{Retention, Stored};
 use xsan_env::{Env, quote};
 use xsan_types::{ClusterId, ErrorKind};
 
-/// Most threads that read key files. A read from a hung mount keeps its thread, and guests need the others.
+/// Most threads that read key files. A read from a hung mount keeps its thread.
 const KEY_READS_MAX: usize = 4;
+
+/// Runs the transfers and prunes, which copy, hash and decrypt too much for the worker that serves guests.
+static BACKUPS: Background = Background::new("xsan-backup");
 
 pub(crate) const CREDENTIALS_ADVICE: &str =
     "check the bucket, and the S3 settings in /etc/xsan/s3.env on each node; the daemon reads that file when it starts";
@@ -42,7 +45,7 @@ fn with_advice(error: ClientError, advice: &str) -> ApiError {
 /// The [`Runner`] of a daemon.
 pub struct SystemRunner {
     env: Env,
-    client: Client,
+    admin_socket: PathBuf,
     cluster: ClusterId,
     key_reads: Arc<Semaphore>,
 }
@@ -52,15 +55,16 @@ impl SystemRunner {
     #[must_use]
     pub fn new(env: &Env, cluster: ClusterId, admin_socket: PathBuf) -> Self {
         let key_reads = Arc::new(Semaphore::new(KEY_READS_MAX));
-        Self { env: env.clone(), client: Client::new(env.clone(), admin_socket), cluster, key_reads }
+        Self { env: env.clone(), admin_socket, cluster, key_reads }
     }
 
     async fn connect(&self, destination: &Destination) -> Result<Location, ApiError> {
         let place = parse_place(&destination.place).map_err(|text| ApiError::new(ErrorKind::Invalid, text, ""))?;
+        let env = BACKUPS.env(&self.env);
         let key = match destination.key_file.clone() {
             Some(path) => {
                 let permit = Arc::clone(&self.key_reads).acquire_owned().await;
-                let (key, _permit) = self.env.blocking(move || (read_key(path.as_ref()), permit)).await;
+                let (key, _permit) = env.blocking(move || (read_key(path.as_ref()), permit)).await;
                 Some(key.map_err(|error| with_advice(error, "every node needs the same key file at this path"))?)
             }
             None => None,
@@ -68,7 +72,8 @@ impl SystemRunner {
         // The client's advice is for a user's shell, not for the daemon's environment.
         let is_bucket = matches!(place, Place::S3 { .. });
         let failed = |error| if is_bucket { with_advice(error, CREDENTIALS_ADVICE) } else { convert(error) };
-        Location::connect(self.env.clone(), place, key).await.map_err(failed)
+        let location = Location::connect(env, place, key).await.map_err(failed)?;
+        Ok(location.with_key_file(destination.key_file.as_ref().map(AsRef::as_ref)))
     }
 }
 
@@ -91,12 +96,16 @@ impl Runner for SystemRunner {
                     return Err(ApiError::new(ErrorKind::NotFound, text, &advice));
                 }
             };
-            Ok(Box::new(Open { client: self.client.clone(), cluster: self.cluster, store }) as Box<dyn Repository>)
+            let env = BACKUPS.env(&self.env);
+            let client = Client::new(env.clone(), self.admin_socket.clone());
+            Ok(Box::new(Open { env, client, cluster: self.cluster, store }) as Box<dyn Repository>)
         })
     }
 }
 
+#[derive(Clone)]
 struct Open {
+    env: Env,
     client: Client,
     cluster: ClusterId,
     store: Store,
@@ -120,7 +129,8 @@ impl Repository for Open {
     }
 
     fn store<'a>(&'a self, snapshots: &'a Snapshots, on_progress: OnProgress) -> Pending<'a, u64> {
-        Box::pin(async move {
+        let (this, snapshots) = (self.clone(), snapshots.clone());
+        Box::pin(Background::run(&self.env, async move {
             let (mut sent_bytes, done_bytes) = (0, Arc::new(AtomicU64::new(0)));
             for volume in &snapshots.volumes {
                 let (earlier, done_bytes) = (done_bytes.load(Ordering::Relaxed), Arc::clone(&done_bytes));
@@ -131,20 +141,21 @@ impl Repository for Open {
                     done_bytes.store(earlier.saturating_add(done), Ordering::Relaxed);
                     on_progress(earlier.saturating_add(done), earlier.saturating_add(total));
                 }));
-                sent_bytes += self.store_one(snapshots, volume, &observer).await.map_err(|error| {
+                sent_bytes += this.store_one(&snapshots, volume, &observer).await.map_err(|error| {
                     let error = convert(error);
                     ApiError { message: format!("volume {volume}: {}", error.message), ..error }
                 })?;
             }
             Ok(sent_bytes)
-        })
+        }))
     }
 
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool> {
-        Box::pin(async move {
-            let mut prune = Prune::plan(&self.store, &PruneOptions::default()).await.map_err(convert)?;
+        let (this, retention) = (self.clone(), retention.clone());
+        Box::pin(Background::run(&self.env, async move {
+            let mut prune = Prune::plan(&this.store, &PruneOptions::default()).await.map_err(convert)?;
             let list = &prune.catalog.list;
-            let own = list.backups.iter().filter(|backup| backup.cluster == self.cluster).map(|backup| Stored {
+            let own = list.backups.iter().filter(|backup| backup.cluster == this.cluster).map(|backup| Stored {
                 id: backup.id.0,
                 volume: backup.volume,
                 label: backup.label.clone(),
@@ -152,11 +163,11 @@ impl Repository for Open {
                 is_intact: !list.marked.contains_key(&backup.id),
             });
             prune.backups = retention.outdated(&own.collect::<Vec<_>>()).into_iter().map(BackupId).collect();
-            match prune.run(&self.store).await {
+            match prune.run(&this.store).await {
                 Ok(_) => Ok(true),
                 Err(xsan_backup::Error::PruneRuns) => Ok(false),
-                Err(error) => Err(convert(self.store.error(&error))),
+                Err(error) => Err(convert(this.store.error(&error))),
             }
-        })
+        }))
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
 use xsan_api::{BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, SetBackupSchedule, route};
+use xsan_backup_client::Commands;
 use xsan_env::os;
 use xsan_types::format_bytes;
 
@@ -33,7 +34,7 @@ pub(super) enum ScheduleCommand {
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Run a schedule now.
+    /// Run a schedule now, unless it is already running.
     Run {
         /// Schedule name.
         #[arg(value_parser = name)]
@@ -112,7 +113,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
     match command {
         ScheduleCommand::Set(args) => set(client, args, output).await?,
         ScheduleCommand::List => {
-            let header = ["schedule", "volumes", "repository", "every", "last backup", "state"];
+            let header = ["schedule", "volumes", "repository", "every", "last backup started", "state"];
             output::list(output, &list(client).await?, "no backup schedules", &header, &[], |info| {
                 let last = info.last_success.as_ref().map_or_else(|| "never".into(), |it| time_of(it.started_millis));
                 let every = output::duration(info.every_seconds.into());
@@ -126,15 +127,17 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
         ScheduleCommand::Run { name, wait } => {
             let requested: BackupRequested =
                 client.post(&route!("/v1/backup-schedules/{}/run", name), &Done {}).await?;
+            if requested.already_running {
+                output::remark(&format!(
+                    "schedule {name} is already running, so no second backup is started; for the latest writes, run it again afterwards"
+                ));
+            }
             if wait {
                 let run = wait_for(client, &name, requested.attempt).await?;
                 output::done(output, &run, &format!("schedule {name} stored a backup: {}", summary(&run)));
             } else {
-                output::done(
-                    output,
-                    &requested,
-                    &format!("schedule {name} will run now; follow it with `xsan job watch`"),
-                );
+                let state = if requested.already_running { "is running" } else { "will run now" };
+                output::done(output, &requested, &format!("schedule {name} {state}; follow it with `xsan job watch`"));
             }
         }
         ScheduleCommand::Remove { name } => {
@@ -214,9 +217,10 @@ fn state(info: &BackupScheduleInfo) -> String {
 }
 
 fn summary(run: &BackupRun) -> String {
-    let result = run.error.clone().or(run.sent_bytes.map(|sent| format!("{} sent", format_bytes(sent))));
+    let sent = |bytes| if bytes == 0 { "no new data to send".into() } else { format!("{} sent", format_bytes(bytes)) };
+    let result = run.error.clone().or(run.sent_bytes.map(sent));
     let took = in_words(run.seconds.unwrap_or(0).into());
-    format!("{} on {}, took {took}, {}", time_of(run.started_millis), run.node, result.unwrap_or_default())
+    format!("started {} on {}, took {took}, {}", time_of(run.started_millis), run.node, result.unwrap_or_default())
 }
 
 fn show(info: &BackupScheduleInfo) {
@@ -233,5 +237,10 @@ fn show(info: &BackupScheduleInfo) {
     line!("nodes         {}", if info.nodes.is_empty() { "all".to_owned() } else { info.nodes.join(", ") });
     line!("state         {}", state(info));
     line!("last backup   {}", info.last_success.as_ref().map_or_else(|| "never".to_owned(), summary));
+    if info.last_success.is_some() {
+        let commands = Commands::new(&info.place, info.key_file.as_ref().map(AsRef::as_ref));
+        line!("              `xsan backup list` shows the time of its snapshot, which follows the start");
+        line!("integrity     not checked by the schedule; run `{}`", commands.verify());
+    }
     info.last_failure.iter().for_each(|failure| line!("last failure  {}", summary(failure)));
 }

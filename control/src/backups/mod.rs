@@ -24,6 +24,8 @@ const LATE_SECONDS: u64 = 120;
 /// The longest sleep while a schedule exists, because the wall clock may jump.
 const WAKE_MILLIS: u64 = 60_000;
 
+const NO_NODE_ONLINE: &str = "none of its nodes is online";
+
 /// Why a volume cannot be backed up.
 fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
     match view.volume(volume) {
@@ -75,7 +77,8 @@ fn late_seconds(schedule: &BackupSchedule, now_millis: u64) -> Option<u64> {
 }
 
 /// The attempt in progress, unless its node is down or removed.
-fn live_attempt(view: &MetaState, schedule: &BackupSchedule) -> Option<BackupAttempt> {
+#[must_use]
+pub fn live_attempt(view: &MetaState, schedule: &BackupSchedule) -> Option<BackupAttempt> {
     schedule.running.filter(|attempt| view.node(attempt.node).is_some_and(|node| answers(node.state)))
 }
 
@@ -86,7 +89,7 @@ fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -
     let mut nodes: Vec<NodeId> =
         online.map(|node| node.id).filter(|node| allowed.is_empty() || allowed.contains(node)).collect();
     let turn = u64::from(schedule.id).wrapping_add(schedule.attempts).checked_rem(nodes.len() as u64);
-    nodes.rotate_left(turn.and_then(|turn| usize::try_from(turn).ok()).ok_or("none of its nodes is online")?);
+    nodes.rotate_left(turn.and_then(|turn| usize::try_from(turn).ok()).ok_or(NO_NODE_ONLINE)?);
     let load = |node: NodeId| {
         let is_here =
             |other: &&BackupSchedule| live_attempt(view, other).is_some_and(|it| one_process || it.node == node);

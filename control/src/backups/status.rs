@@ -1,6 +1,6 @@
 //! What users see of backup schedules: their status, jobs, health problems and events.
 
-use super::{choose_node, late_seconds, live_attempt, retention, skip_reason, start_millis, volumes};
+use super::{NO_NODE_ONLINE, choose_node, late_seconds, live_attempt, retention, skip_reason, start_millis, volumes};
 use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Name};
 use xsan_api::text::{in_words, time_of};
 use xsan_api::{BackupRun, BackupScheduleInfo, JobStatus, Problem, SkippedVolume};
@@ -27,7 +27,10 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
     });
     let running = live_attempt(view, schedule);
     let next_millis = (running.is_none() && !volumes.is_empty()).then(|| start_millis(schedule, now_millis));
-    let due = next_millis.filter(|next| *next <= now_millis);
+    // Busy nodes may be free by the time it is due.
+    let waits_for = next_millis.and_then(|next| {
+        choose_node(view, schedule, false).err().filter(|reason| next <= now_millis || *reason == NO_NODE_ONLINE)
+    });
     BackupScheduleInfo {
         name: name.to_string(),
         label: retention::series(name, schedule),
@@ -40,7 +43,7 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         weekly: settings.rule.weekly,
         nodes: settings.nodes.iter().map(|node| node_name(view, *node)).collect(),
         next_millis,
-        waits_for: due.and_then(|_| choose_node(view, schedule, false).err()).map(str::to_owned),
+        waits_for: waits_for.map(str::to_owned),
         late_seconds: late_seconds(schedule, now_millis).filter(|_| !volumes.is_empty()),
         running: running.map(|attempt| run(view, attempt)),
         last_success: schedule.success.map(|it| BackupRun {
@@ -125,11 +128,20 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
             "; if one volume is the cause, list only the others with `xsan backup schedule set {name} VOLUME...`"
         ),
     };
-    let advice = match &info.running {
-        Some(running) => format!("another attempt is running on node {}: see `xsan job list`", running.node),
-        None => format!("correct the cause, then run `xsan backup schedule run {name} --wait`{others}{next}"),
+    let advice = match (&info.running, &info.waits_for) {
+        (Some(running), _) => format!("another attempt is running on node {}: see `xsan job list`", running.node),
+        (None, Some(reason)) => waiting_advice(info, reason),
+        (None, None) => format!("correct the cause, then run `xsan backup schedule run {name} --wait`{others}{next}"),
     };
     Some(Problem::new("BACKUP_FAILED", "warning", name, message, advice))
+}
+
+fn waiting_advice(info: &BackupScheduleInfo, reason: &str) -> String {
+    let others = match info.nodes.is_empty() {
+        true => String::new(),
+        false => format!(", or allow other nodes with `xsan backup schedule set {} --all-nodes`", info.name),
+    };
+    format!("the next attempt cannot start because {reason}: see `xsan node list` and `xsan job list`{others}")
 }
 
 fn late(info: &BackupScheduleInfo, now_millis: u64) -> Option<Problem> {
@@ -142,13 +154,7 @@ fn late(info: &BackupScheduleInfo, now_millis: u64) -> Option<Problem> {
         (Some(BackupRun { node, .. }), _) => {
             format!("it is running on node {node}; if `xsan job list` shows no progress, check {} there", info.place)
         }
-        (None, Some(reason)) => format!(
-            "it cannot start because {reason}: see `xsan node list` and `xsan job list`{}",
-            match info.nodes.is_empty() {
-                true => String::new(),
-                false => format!(", or allow other nodes with `xsan backup schedule set {name} --all-nodes`"),
-            }
-        ),
+        (None, Some(reason)) => waiting_advice(info, reason),
         (None, None) => format!("see `xsan backup schedule show {name}` for the last error"),
     };
     let message = format!("backup schedule {name} is {late} late; {newest}");

@@ -141,3 +141,15 @@ fn a_volume_in_the_trash_is_skipped_and_reported() {
     world.apply(Command::CreateVolume { name: "vm1".parse().unwrap(), pool: PoolId(1), size: 4096, ack: None });
     assert!(status::problems(&world.0, NOON)[0].advice.contains("`xsan backup schedule set s1 vm1`"));
 }
+
+#[test]
+fn no_attempt_is_announced_while_all_nodes_of_a_schedule_are_offline() {
+    let mut world = World::new();
+    world.daily(1, "/nas", None);
+    world.start(NOON).unwrap();
+    world.finish(false);
+    (1..=3).for_each(|node| world.apply(Command::SetNodeState { node: NodeId(node), state: NodeState::Down }));
+    for now in [NOON, NOON + HOUR] {
+        assert!(status::problems(&world.0, now)[0].advice.contains(NO_NODE_ONLINE));
+    }
+}

@@ -1,6 +1,6 @@
 //! Whether the writer of an incomplete volume is still running (RFC 0049).
 
-use xsan_api::IncompleteInfo;
+use xsan_api::{ClientState, IncompleteInfo};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::Facts;
 use xsan_types::VolumeId;
@@ -13,6 +13,9 @@ pub(super) fn incomplete_info(facts: &Facts, volume: VolumeId) -> Option<Incompl
     let is_silent = owner.is_some_and(|owner| answers(owner.state) && !reports(owner.id));
     // Only the writer can connect.
     let is_connected = facts.volume(volume).is_some_and(|report| report.clients > 0);
-    let running = (is_connected || !is_silent).then_some(is_connected);
+    // A writer that has lost its connection stays attached until its process is known to have exited (RFC 0047).
+    let disconnected = facts.disconnected_clients(volume);
+    let is_running = is_connected || disconnected.iter().any(|client| client.state == ClientState::Running);
+    let running = (is_running || (!is_silent && disconnected.is_empty())).then_some(is_running);
     Some(IncompleteInfo { token: mark.token, operation: mark.operation.clone(), running })
 }

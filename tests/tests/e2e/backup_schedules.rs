@@ -39,6 +39,10 @@ async fn another_host_completes_the_backup_of_a_host_that_was_killed() {
         let victim: usize = node[1..].parse().expect("a number");
         hosts.signal(victim, "STOP");
         if show(&hosts, victim % 3 + 1)["last_success"].is_null() {
+            let requested = hosts.ok(victim % 3 + 1, &arguments("backup schedule run nightly"));
+            // The host may have been marked down meanwhile.
+            let is_replaced = !show(&hosts, victim % 3 + 1)["last_failure"].is_null();
+            assert!(requested["already_running"] == true || is_replaced, "no second backup: {requested}");
             break (victim, victim % 3 + 1, content);
         }
         hosts.signal(victim, "CONT");

@@ -140,6 +140,7 @@ async fn damage_is_found_and_a_wrong_key_is_refused() {
     let restore = ["backup", "restore", "vm1", "vm2", "--from", &place];
     let refused = with(&restore, &right);
     assert!(refused.code == CORRUPT && refused.stderr.contains("--full"), "what is altered needs it: {refused:?}");
+    assert!(refused.stderr.contains(&right.join(" ")), "the suggested command needs the key: {refused:?}");
     assert_eq!(cluster.run(&["volume", "stat", "vm2"]).code, NOT_FOUND, "it is removed again");
     assert_eq!(with(&[&restore[..], &["--skip-damaged"]].concat(), &right).code, 0);
     assert_eq!(with(&[&create[..], &["--whole"]].concat(), &right).code, 0);

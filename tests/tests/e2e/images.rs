@@ -287,6 +287,8 @@ async fn a_killed_import_leaves_a_volume_that_nobody_can_use_by_accident() {
         assert!(refused.code == INVALID && refused.stderr.contains("incomplete"), "{command:?}: {refused:?}");
     }
 
+    assert!(cluster.run(&["backup", "list", &repository]).stderr.contains("creates a repository"), "none exists yet");
+
     shell(&cluster, "truncate -s 4M other.raw; echo end >>other.raw; tail -c 4M other.raw >late.raw");
     cluster.ok(&["volume", "import", &name(&beside(&cluster, "late.raw")), "vm1", "--existing"]);
     assert_content(&cluster, "vm1", "late.raw");
@@ -299,8 +301,12 @@ fn an_import_survives_a_crash_of_the_daemon() {
     let mut cluster = Cluster::started();
     let data = std::fs::read(raw_image(&cluster, 4 * MIB)).expect("read");
     let mut importing = begin_import(&cluster, "vm1", &data);
+    interrupt(&importing, "-STOP");
     cluster.kill();
     cluster.start();
+    let stat = cluster.run(&["volume", "stat", "vm1"]);
+    interrupt(&importing, "-CONT");
+    assert_ne!(stat.json()["incomplete"]["running"], false, "it has not reconnected yet, but is not abandoned");
     importing.stdin.take().expect("its input").write_all(&data[MIB..]).expect("written");
     let imported = end(importing);
     assert!(imported.code == 0 && imported.json()["incomplete"].is_null(), "{imported:?}");

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_backup_client::freeze::{self, Freezer};
-use xsan_backup_client::{Freeze, GuestOptions, Place, adapt_definition, back_up_guest, parse_place, quoted, short_id};
+use xsan_backup_client::{Freeze, GuestOptions, Place, adapt_definition, back_up_guest, parse_place, short_id};
 use xsan_env::{os, quote};
 
 #[derive(Debug, Subcommand)]
@@ -131,9 +131,8 @@ async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(
         }
         let Some(backup) = catalog.disk(disk) else {
             let text = format!("backup {id} is incomplete: the backup of disk {} is missing", disk.target);
-            let list = format!("xsan backup list {}", quoted(&store.place));
-            let next =
-                format!("choose another backup from `{list}`, or restore the other disks with `xsan backup restore`");
+            let (list, restore) = (store.commands.list(), store.commands.restore("ID"));
+            let next = format!("choose another backup from `{list}`, or restore the other disks with `{restore}`");
             return Err(refused("not_found", text, &next));
         };
         disks.push((disk.target.as_str(), volume.clone()));
@@ -151,7 +150,8 @@ async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(
         written.map_err(Failure::io(format!("cannot write {}", args.xml.display())))
     };
     written.await.map_err(|error| {
-        error.and("the volumes are restored, and `xsan backup definition` prints the stored definition")
+        let definition = store.commands.definition(&id);
+        error.and(&format!("the volumes are restored, and `{definition}` prints the stored definition"))
     })?;
     for target in &guest.skipped {
         output::remark(&format!(

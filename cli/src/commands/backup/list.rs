@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use xsan_api::text::time_of;
 use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List};
-use xsan_backup_client::{Catalog, Place, parse_place, quoted, series, short_id};
+use xsan_backup_client::{Catalog, Commands, Place, parse_place, series, short_id};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
@@ -105,7 +105,7 @@ pub(super) fn consistency(guest: &GuestBackup) -> &'static str {
 }
 
 pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> {
-    let catalog = read(&args.place, &args.key).await?.1;
+    let (store, catalog) = read(&args.place, &args.key).await?;
     let has_guests = !catalog.guests.backups.is_empty() || !catalog.guests.damaged.is_empty();
     if args.guests {
         let text = || if has_guests { print_guests(&catalog) } else { output::put("no backups of guests") };
@@ -113,7 +113,7 @@ pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> 
         return Ok(());
     }
     output::show(output, &infos(&catalog.list), || {
-        print(&catalog.list, &args.place);
+        print(&catalog.list, &store.commands);
         if has_guests {
             output::put("");
             print_guests(&catalog);
@@ -122,13 +122,13 @@ pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> 
     Ok(())
 }
 
-fn print(list: &List, place: &Place) {
+fn print(list: &List, commands: &Commands) {
     if list.backups.is_empty() && list.damaged.is_empty() {
         return output::put("no backups");
     }
     table(list, &list.backups);
     if !list.marked.is_empty() {
-        output::put(&format!("`xsan backup verify {} --full` shows what is damaged and what to do", quoted(place)));
+        output::put(&format!("`{}` shows what is damaged and what to do", commands.verify()));
     }
     for (id, fault) in &list.damaged {
         output::put(&format!("backup {id} is damaged and its volume is unknown: {fault}"));

@@ -15,8 +15,8 @@ pub(super) struct KeyArgs {
 }
 
 pub(super) async fn locate(place: &Place, key: &KeyArgs) -> Result<Location, Failure> {
-    let key = key.key_file.as_deref().map(read_key).transpose()?;
-    Ok(Location::connect(os::OsRuntime::current(), place.clone(), key).await?)
+    let secret = key.key_file.as_deref().map(read_key).transpose()?;
+    Ok(Location::connect(os::OsRuntime::current(), place.clone(), secret).await?.with_key_file(key.key_file.as_deref()))
 }
 
 /// Opens a repository and lists its backups.

@@ -11,9 +11,8 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use xsan_api::text::counted;
 use xsan_backup::{Backup, BackupId, List, Place, Pruned};
-use xsan_backup_client::{Prune, PruneOptions, Retain, parse_place, quoted};
+use xsan_backup_client::{Commands, Prune, PruneOptions, Retain, parse_place};
 use xsan_cluster::schedule::kept;
-use xsan_env::quote;
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
@@ -69,7 +68,7 @@ pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure
     let list = &prune.catalog.list;
     if let Some(name) = args.volume.as_ref().filter(|_| !list.backups.iter().any(filter)) {
         let text = format!("there is no backup of volume {name} at {}", args.place);
-        let next = format!("list the backups with `xsan backup list {}`", quoted(&args.place));
+        let next = format!("list the backups with `{}`", store.commands.list());
         return Err(refused("not_found", text, &next));
     }
     if !prune.backups.is_empty() || !prune.guests.is_empty() {
@@ -85,7 +84,7 @@ pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure
     }
     let pruned = prune.run(&store).await.map_err(|error| store.error(&error))?;
     let staying: Vec<_> = list.backups.iter().filter(|one| filter(one) && !prune.backups.contains(&one.id)).collect();
-    print(&prune, pruned, store.repository.keeps_deleted(), warn_of_damage(&staying, list, &args.place), output);
+    print(&prune, pruned, store.repository.keeps_deleted(), warn_of_damage(&staying, list, &store.commands), output);
     Ok(())
 }
 
@@ -111,19 +110,18 @@ fn rule(args: &PruneArgs) -> Option<Schedule> {
 }
 
 /// Says which of the backups that stay are damaged, and of which volumes there is no sound one; answers the ids.
-fn warn_of_damage(staying: &[&Backup], list: &List, place: &Place) -> Vec<String> {
-    let place = quoted(place);
+fn warn_of_damage(staying: &[&Backup], list: &List, commands: &Commands) -> Vec<String> {
     let (damaged, sound): (Vec<&Backup>, Vec<&Backup>) =
         staying.iter().partition(|backup| list.marked.contains_key(&backup.id));
     if !damaged.is_empty() {
         let text = format!("{} of the remaining backups are damaged and do not count towards retention", damaged.len());
-        output::remark(&format!("warning: {text}; `xsan backup verify {place} --full` shows details"));
+        output::remark(&format!("warning: {text}; `{}` shows details", commands.verify()));
     }
     let volume = |backup: &&Backup| (backup.cluster, backup.volume);
     let sound: BTreeSet<_> = sound.iter().map(volume).collect();
     let lost = damaged.iter().filter(|backup| !sound.contains(&volume(backup)));
     for name in lost.map(|backup| &backup.name).collect::<BTreeSet<_>>() {
-        let create = format!("xsan backup create {} --to {place}", quote::shell(name));
+        let create = commands.create(name);
         output::remark(&format!("warning: volume {name} has no intact backup; run `{create}`"));
     }
     damaged.iter().map(|backup| backup.id.to_string()).collect()

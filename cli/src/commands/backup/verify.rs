@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use xsan_api::text::counted;
 use xsan_backup::{BackupId, DamagedBackup, Depth, Fault, GuestBackup, List, Place, Report};
-use xsan_backup_client::{Catalog, parse_place, quoted};
+use xsan_backup_client::{Catalog, Commands, parse_place, schedule_name};
 use xsan_env::quote;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
@@ -46,6 +46,8 @@ struct Found {
 struct Damaged {
     id: String,
     volume: Option<String>,
+    /// The schedule that created it.
+    schedule: Option<String>,
     lost_bytes: u64,
     /// Offset and length, in bytes.
     lost: Vec<(u64, u64)>,
@@ -90,7 +92,7 @@ pub(super) async fn verify(args: VerifyArgs, output: Output) -> Result<(), Failu
     }
     let mut found = found(&report, &catalog.list, depth);
     found.damaged_guests = damaged_guests(&catalog, &report, |id| is_all || guests.contains(&id));
-    output::show(output, &found, || print(&found, &args));
+    output::show(output, &found, || print(&found, &store.commands, args.full));
     if found.is_nothing() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
@@ -104,9 +106,11 @@ impl Found {
 }
 
 fn found(report: &Report, list: &List, depth: Depth) -> Found {
+    let backup = |id| list.backups.iter().find(|backup| backup.id == id);
     let damaged = |one: &DamagedBackup| Damaged {
         id: one.id.to_string(),
-        volume: list.backups.iter().find(|backup| backup.id == one.id).map(|backup| backup.name.clone()),
+        volume: backup(one.id).map(|backup| backup.name.clone()),
+        schedule: backup(one.id).and_then(schedule_name).map(str::to_owned),
         lost_bytes: one.blocks * BLOCK_BYTES,
         lost: one.ranges.iter().map(|range| (range.start.0 * BLOCK_BYTES, range.count * BLOCK_BYTES)).collect(),
     };
@@ -136,37 +140,41 @@ fn damaged_guests(catalog: &Catalog, report: &Report, is_wanted: impl Fn(BackupI
     catalog.guests.backups.iter().filter(|guest| is_wanted(guest.id)).filter_map(incomplete).chain(unreadable).collect()
 }
 
-fn print(found: &Found, args: &VerifyArgs) {
+fn print(found: &Found, commands: &Commands, is_full: bool) {
     for object in &found.objects {
         line!("{}: {}", object.name, object.fault);
     }
-    let place = quoted(&args.place);
-    for Damaged { id, volume, lost_bytes, .. } in &found.damaged {
+    for Damaged { id, volume, schedule, lost_bytes, .. } in &found.damaged {
         let id = &id[..8];
         let Some(volume) = volume else {
             line!("backup {id} is lost and its volume is unknown");
-            line!("  remove it: xsan backup prune {place}");
+            line!("  remove it: {}", commands.prune());
             continue;
         };
         line!("backup {id} of volume {volume} is damaged: {} cannot be read", format_bytes(*lost_bytes));
         if found.archived_objects == found.objects.len() {
             continue;
         }
-        let volume = quote::shell(volume);
-        line!("  create a new full backup: xsan backup create {volume} --to {place} --whole");
-        line!("  restore the intact data: xsan backup restore {id} NEW-VOLUME --from {place} --skip-damaged");
+        if let Some(schedule) = schedule {
+            line!(
+                "  its schedule does not report this; run it now: xsan backup schedule run {} --wait",
+                quote::shell(schedule)
+            );
+        }
+        line!("  create a new full backup: {} --whole", commands.create(volume));
+        line!("  restore the intact data: {} --skip-damaged", commands.restore(id));
     }
     for id in &found.damaged_before {
         let id = &id[..8];
         line!("backup {id} was found damaged by an earlier full verification");
-        line!("  check it again: xsan backup verify {place} {id} --full");
+        line!("  check it again: {} {id}", commands.verify());
     }
     for DamagedGuest { id, guest, damage } in &found.damaged_guests {
         let (id, of) =
             (&id[..8], guest.as_ref().map_or_else(|| "an unknown guest".into(), |name| format!("guest {name}")));
         line!("backup {id} of {of} cannot be restored completely: {damage}");
         if found.archived_objects == 0 {
-            line!("  when you no longer need it, delete it: xsan backup prune {place} {id}");
+            line!("  when you no longer need it, delete it: {} {id}", commands.prune());
         }
     }
     if found.archived_objects > 0 {
@@ -174,7 +182,7 @@ fn print(found: &Found, args: &VerifyArgs) {
         line!("  retrieve them from the archive, exclude the repository from the lifecycle rule, and verify again");
     }
     if found.is_nothing() {
-        let how = if args.full { "every byte was read" } else { "all objects are present; --full reads every byte" };
+        let how = if is_full { "every byte was read" } else { "all objects are present; --full reads every byte" };
         line!("{} intact: {how}", counted(found.backups, "backup"));
     }
 }

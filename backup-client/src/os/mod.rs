@@ -1,0 +1,16 @@
+//! Calls to the operating system that `env` does not offer. Only commands use them; the daemon and the simulator do not.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "see the module's description")]
+
+mod lock;
+
+pub(crate) use lock::BackupLock;
+
+use std::io;
+
+/// Waits until standard input closes. Returns false if it cannot be watched.
+pub(crate) async fn input_closed() -> bool {
+    let (sender, closed) = tokio::sync::oneshot::channel();
+    // Not on the runtime's threads: the process must be able to exit while this read blocks.
+    drop(std::thread::Builder::new().spawn(move || sender.send(io::copy(&mut io::stdin(), &mut io::sink()))));
+    closed.await.is_ok()
+}
