@@ -332,9 +332,10 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "TWO_WRITERS",
         severities: &["warning"],
         stalls: false,
-        meaning: "A second client is trying to write to a volume that is not shared. Its writes are blocked.",
-        action: "Let the live migration finish, or stop the second guest. For a cluster file system, run `xsan \
-             volume set-shared NAME`.",
+        meaning: "A second client is trying to write to a volume that is not shared, and its writes are blocked. \
+             Or it has written while a running guest was disconnected.",
+        action: "Let the live migration finish, or stop the second guest. Power off a guest whose disk was changed. \
+             For a cluster file system, run `xsan volume set-shared NAME`.",
         page: "use/failover.md",
     },
     HealthCode {

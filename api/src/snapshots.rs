@@ -81,4 +81,8 @@ pub struct RolledBack {
     pub before: String,
     /// Its index was lost, so a clone has replaced it. The damaged volume and all its snapshots have this name now.
     pub kept_volume: Option<String>,
+    /// The volume's size before the rollback, in bytes; `None`: unknown.
+    pub previous_size: Option<u64>,
+    /// Its size now, which is that of the snapshot; `None`: unknown.
+    pub size: Option<u64>,
 }

@@ -24,6 +24,8 @@ pub struct DeletedVolume {
     pub is_short_of_room: bool,
     /// It was deleted permanently because these hosts run an older release, which has no trash.
     pub older_hosts: Option<String>,
+    /// The descriptions of the clients that used it when it was deleted with `force`.
+    pub clients: Vec<String>,
 }
 
 /// A volume in the trash.

@@ -4,8 +4,8 @@ use lsm_block::{StoreError, VolumeError};
 use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
-use xsan_api::DisconnectedClient;
 use xsan_api::text::counted;
+use xsan_api::{DeleteVolume, DisconnectedClient};
 use xsan_env::quote::shell;
 use xsan_pool::PoolError;
 use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
@@ -433,6 +433,38 @@ impl ClusterError {
         }
     }
 
+    /// The advice for a refused deletion, if it suggests another one. That keeps the flags that were `given`.
+    #[must_use]
+    pub fn deletion_advice(&self, given: DeleteVolume, is_in_trash: bool) -> Option<String> {
+        let (name, advice, DeleteVolume { force, with_snapshots, now }) = match self {
+            Self::NoTrashYet { name, .. } => {
+                let advice = "bring the hosts back and try again, or delete the volume permanently:";
+                (name, advice.to_owned(), DeleteVolume { now: true, ..given })
+            }
+            Self::HasSnapshots { name, .. } => {
+                (name, "to delete the snapshots too, run".to_owned(), DeleteVolume { with_snapshots: true, ..given })
+            }
+            Self::HasClones { name, clones } => {
+                let clone = clones.first().map_or("NAME", String::as_str);
+                let flatten = format!("flatten the clones first (`xsan volume flatten {clone}`)");
+                if is_in_trash {
+                    return Some(flatten);
+                }
+                let advice =
+                    format!("{flatten}, or move the volume to the trash, where it stays until no clone needs it:");
+                (name, advice, DeleteVolume { with_snapshots: true, now: false, ..given })
+            }
+            Self::InUse { name, .. } => {
+                let advice = "disconnect the clients (for a guest, use `xsan virt detach`), or force the deletion with";
+                (name, advice.to_owned(), DeleteVolume { force: true, ..given })
+            }
+            _ => return None,
+        };
+        let flags = [(force, " --force"), (with_snapshots, " --with-snapshots"), (now, " --now")];
+        let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
+        Some(format!("{advice} `xsan volume delete {name}{flags}`"))
+    }
+
     /// What to do about it, for people.
     #[must_use]
     pub fn next_step(&self) -> Option<String> {
@@ -442,9 +474,8 @@ impl ClusterError {
             Self::RestoreExists { name, .. } => {
                 format!("restore it under another name: `xsan volume restore {name} --as NEW`")
             }
-            Self::NoTrashYet { name, .. } => {
-                format!("bring the hosts back and try again, or delete the volume permanently: `xsan volume delete \
-                     {name} --now`")
+            Self::NoTrashYet { .. } | Self::HasSnapshots { .. } | Self::HasClones { .. } | Self::InUse { .. } => {
+                return self.deletion_advice(DeleteVolume::default(), false);
             }
             Self::HasTrashedClones { clones, .. } => {
                 format!("delete the clones permanently first: `xsan volume delete {} --now`", clones.first().map_or("NAME", String::as_str))
@@ -458,14 +489,6 @@ impl ClusterError {
             Self::VolumeExists(_) | Self::SnapshotExists { .. } => "choose another name".into(),
             Self::NoSnapshot { volume, .. } => format!("see `xsan snapshot list {volume}`"),
             Self::SnapshotLocked { .. } => "wait until the lock expires; it cannot be removed earlier".into(),
-            Self::HasSnapshots { name, .. } => {
-                format!("to delete the snapshots too, run `xsan volume delete {name} --with-snapshots`")
-            }
-            Self::HasClones { name, clones } => format!(
-                "flatten the clones first (`xsan volume flatten {}`), or move the volume to the trash, where it \
-                 stays until no clone needs it: `xsan volume delete {name} --with-snapshots`",
-                clones.first().map_or("NAME", String::as_str)
-            ),
             Self::RollbackInUse { .. } => "shut down the guest first; nothing was changed".into(),
             Self::OlderHosts(_) => "upgrade those hosts one at a time, then try again".into(),
             Self::SilentHosts(_) => {
@@ -494,10 +517,6 @@ impl ClusterError {
             Self::PoolIsLeft { .. } => "see `xsan job list` for the progress of the migration".into(),
             Self::Shrinks { .. } => "if you do not need that data, repeat the command with `--shrink`".into(),
             Self::Disconnected { name, .. } => DisconnectedClient::advice(name),
-            Self::InUse { name, .. } => {
-                format!("disconnect the clients (for a guest, use `xsan virt detach`), or force the deletion with `xsan \
-                     volume delete {name} --force`")
-            }
             Self::ServedElsewhere { name, .. } => format!("connect to that node, or move the volume here with `xsan volume attach {name}`"),
             Self::Lost { name, .. } => format!(
                 "if a host or disk that held the data still exists and is not marked lost, bring it back; \

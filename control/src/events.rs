@@ -34,6 +34,8 @@ pub struct Watch {
     refused: BTreeSet<VolumeId>,
     /// Volumes that have lost data.
     lost: BTreeSet<VolumeId>,
+    /// The messages of the write conflicts.
+    conflicts: BTreeSet<String>,
 }
 
 impl Watch {
@@ -63,6 +65,12 @@ impl Watch {
         }
         self.look_for_losses(view, known, &mut news);
         self.look_for_refusals(view, reports, &mut news);
+        let before = std::mem::take(&mut self.conflicts);
+        for problem in crate::health::writers::problems(view, &reports.all().collect::<Vec<_>>()) {
+            if self.conflicts.insert(problem.message.clone()) && !before.contains(&problem.message) {
+                news.push(("volume_write_conflict".into(), problem.subject, problem.message));
+            }
+        }
         for device in reports.all().flat_map(|report| &report.devices) {
             let node = view.devices.get(&device.id).and_then(|record| view.node(record.node));
             let node = node.map_or_else(String::new, |node| node.name.to_string());

@@ -6,6 +6,8 @@ use xsan_env::runtime::BoxFuture;
 
 /// Learns of every connection before it is served.
 pub trait Observer: Send + Sync + 'static {
+    /// Why a client may not open the export with this name, for people; `None` if it may.
+    fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>>;
     /// A client has opened the export with this key. `None`: the export may have changed while the client waited, so the gateway
     /// opens it again.
     fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>>;

@@ -558,6 +558,20 @@ impl Guard {
         .await
     }
 
+    /// Opens an export, unless the observer refuses this client.
+    pub(crate) async fn open(
+        &self,
+        exports: &dyn crate::Exports,
+        name: &str,
+    ) -> Result<Arc<dyn Export>, crate::OpenError> {
+        if let Some(observer) = self.sessions.observer.get().cloned()
+            && let Some(why) = observer.refusal(name, self.peer()).await
+        {
+            return Err(crate::OpenError::Unavailable(why));
+        }
+        exports.open(name, self.peer().transport).await
+    }
+
     /// Reports to the observer that the connection has opened an export. Returns false if it must open the export again.
     ///
     /// # Errors

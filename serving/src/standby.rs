@@ -76,6 +76,12 @@ impl Standby {
         let (standby, here, ended) = (Arc::clone(self), OnceCell::new(), AtomicBool::new(false));
         Some(Arc::new(StandbyExport(Arc::new(Session { standby, volume, info, transport, grant, here, ended }))))
     }
+
+    /// Whether a live migration of the volume to this node is expected.
+    pub fn is_granted(&self, volume: VolumeId) -> bool {
+        let now = self.ownership.member.env.now();
+        lock(&self.grants).get(&volume).is_some_and(|grant| now.since(grant.since) < OPEN_WITHIN)
+    }
 }
 
 /// Handles [`Read`]. Returns `None` if the volume is not served here, or the read fails.

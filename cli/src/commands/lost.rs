@@ -72,7 +72,8 @@ fn print_known(name: &str, known: &LostData) {
     }
     if *unsure_segments > 0 {
         line!(
-            "{unsure_segments} segments of volume {name} have missing shards; whether their data is lost is unknown until all hosts are online and have been checked"
+            "volume {name} has {} with missing shards; whether that data is lost is unknown until all hosts are online and have been checked",
+            xsan_api::text::counted(*unsure_segments, "segment")
         );
     }
     if *is_index_lost && !ranges.is_empty() {

@@ -53,7 +53,8 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
     },
     /// Roll a volume back to a snapshot.
     ///
-    /// The volume's current content is kept as a new snapshot. Shut down its guest first.
+    /// The volume's current content is kept as a new snapshot. The volume also returns to the size that it had at the
+    /// snapshot. Shut down its guest first.
     Rollback {
         /// Snapshot to roll back to.
         #[arg(value_parser = snapshot_name, value_name = "VOLUME@SNAPSHOT")]
@@ -106,6 +107,20 @@ fn path(name: &SnapshotName, action: &str) -> String {
     route!("/v1/volumes/{}/snapshots/{}", name.volume, name.snapshot) + action
 }
 
+/// `from OLD to NEW`, if both sizes are known and differ.
+fn size_change(old: Option<u64>, new: Option<u64>) -> Option<String> {
+    let (old, new) = old.zip(new).filter(|(old, new)| old != new)?;
+    let (from, to) = (format_bytes(old), format_bytes(new));
+    Some(if from == to { format!("from {old} to {new} bytes") } else { format!("from {from} to {to}") })
+}
+
+/// How a rollback would change the size of the volume.
+async fn planned_resize(client: &Client, which: &SnapshotName) -> Result<Option<String>, Failure> {
+    let snapshots: Vec<SnapshotInfo> = client.get("/v1/snapshots").await?;
+    let found = snapshots.iter().find(|one| one.volume == which.volume && one.name == which.snapshot);
+    Ok(size_change(Some(client.volume(&which.volume).await?.size), found.map(|snapshot| snapshot.size)))
+}
+
 pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Output) -> Result<(), Failure> {
     match command {
         SnapshotCommand::Create { volume, others, name, lock } => {
@@ -137,7 +152,9 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
         SnapshotCommand::Rollback { which, yes } => {
             let SnapshotName { volume, snapshot } = &which;
             let kept = "Its current content is kept as a new snapshot.";
-            confirm(yes, &format!("Roll volume {volume} back to snapshot {snapshot}? {kept}"))?;
+            let resize = if yes { None } else { planned_resize(client, &which).await? };
+            let resize = resize.map(|change| format!(" Its size changes {change}.")).unwrap_or_default();
+            confirm(yes, &format!("Roll volume {volume} back to snapshot {snapshot}? {kept}{resize}"))?;
             let done: RolledBack = client.post(&path(&which, "/rollback"), &Done {}).await?;
             let before = &done.before;
             let text = match &done.kept_volume {
@@ -149,7 +166,9 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
                      all its snapshots are now {kept}; `xsan volume salvage {kept} {volume}-salvaged` copies its newer data"
                 ),
             };
-            output::done(output, &done, &text);
+            let resized =
+                size_change(done.previous_size, done.size).map(|change| format!("\nits size changed {change}"));
+            output::done(output, &done, &(text + &resized.unwrap_or_default()));
         }
         SnapshotCommand::Schedule { volume, every, keep, daily, weekly, none: _ } => {
             let request =

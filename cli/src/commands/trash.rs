@@ -3,7 +3,7 @@
 use super::{Failure, Output, consent, output, warnings};
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume, route};
+use xsan_api::{ApiError, DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume, route};
 use xsan_types::format_bytes;
 
 /// `xsan volume delete`.
@@ -20,9 +20,26 @@ pub(super) async fn delete(
         let prompt = format!("Delete volume {name} ({size}) and all its data?{permanent} Type its name to confirm: ");
         consent::ask(&prompt, name, "deleting a volume requires confirmation", "deleted")?;
     }
-    let deleted: DeletedVolume = client.delete(&route!("/v1/volumes/{}", name), &request).await?;
+    let deleted = client.delete(&route!("/v1/volumes/{}", name), &request).await.map_err(Failure::from);
+    let deleted: DeletedVolume = deleted.map_err(|failure| if yes { with_yes(failure, name) } else { failure })?;
     output::done(output, &deleted, &describe(name, &deleted));
+    if !deleted.clients.is_empty() {
+        output::remark(&format!(
+            "warning: volume {name} was in use by {}. A client that is still running can reconnect to any volume named \
+             {name} and overwrite its data: stop it or detach its disk before you reuse the name",
+            deleted.clients.join(", ")
+        ));
+    }
     Ok(())
+}
+
+/// Adds `--yes`, which the daemon does not see, to a deletion of the same volume that it suggests.
+fn with_yes(mut failure: Failure, name: &str) -> Failure {
+    if let Failure::Error(ApiError { next_step: Some(advice), .. }) = &mut failure {
+        let command = format!("`xsan volume delete {name} ");
+        *advice = advice.replace(&command, &format!("{command}--yes "));
+    }
+    failure
 }
 
 /// Describes the result of a deletion, and how to undo it.

@@ -250,7 +250,8 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
-        /// Delete the volume even if it has clients, and disconnect them.
+        /// Delete the volume even if it has clients, and disconnect them. They can reconnect to a new volume of the
+        /// same name.
         #[arg(long)]
         force: bool,
         /// Also delete the volume's snapshots.

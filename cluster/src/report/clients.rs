@@ -5,6 +5,19 @@ use raft_meta::{Attachment, ClientId, MetaState};
 use xsan_api::{ClientState, DisconnectedClient};
 use xsan_types::{NodeId, VolumeId, crc32c};
 
+/// A client has written to a volume while another client's process was disconnected from it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct WriteConflict {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The client that was disconnected.
+    pub client: DisconnectedClient,
+    /// The node that it was connected to.
+    pub node: Option<NodeId>,
+    /// The description of the writer.
+    pub writer: String,
+}
+
 /// An attachment as the admin API shows it.
 #[must_use]
 pub fn disconnected_client(

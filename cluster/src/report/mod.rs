@@ -97,6 +97,9 @@ pub struct NodeReport {
     /// Its clients that use a volume without a connection (RFC 0047).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub disconnected: BTreeMap<VolumeId, Vec<DisconnectedClient>>,
+    /// Disconnected processes whose volume one of its clients has written to. They may have exited.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub write_conflicts: Vec<WriteConflict>,
     /// Clients that may not write, because others do.
     #[serde(default)]
     pub kept_out: Vec<KeptOut>,

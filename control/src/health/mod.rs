@@ -8,6 +8,7 @@ mod outage;
 pub mod suspects;
 mod system_disk;
 mod unprotected;
+pub(crate) mod writers;
 
 use crate::survival::Survival;
 use lsm_block::StoreError;
@@ -133,6 +134,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.moves(seen);
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);
+    found.0.extend(writers::problems(&seen.facts.view, &seen.facts.reports().collect::<Vec<_>>()));
     found.unserved(seen);
     found.stalled_pools(seen);
     found.unavailable_volumes(seen);

@@ -219,7 +219,7 @@ impl Haggling<'_> {
         let Some(name) = self.resolve(name).await else { return Ok(Err(Absent::Unknown)) };
         let began = self.shared.env.now();
         let opened = loop {
-            let opened = self.shared.exports.open(&name, self.guard.peer().transport);
+            let opened = self.guard.open(&*self.shared.exports, &name);
             match self.unless_ended(opened).await? {
                 Ok(export) => {
                     if self.guard.announce(&export.key()).await.map_err(|_| Closed)? {

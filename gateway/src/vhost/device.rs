@@ -127,7 +127,7 @@ struct Device {
 pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>) {
     let name = shared.exports.list().await.into_iter().next().map(|(name, _)| name).unwrap_or_default();
     let export = loop {
-        let opened = shared.exports.open(&name, guard.peer().transport);
+        let opened = guard.open(&*shared.exports, &name);
         let export = match guard.unless_ended(opened).await {
             Ok(Ok(export)) => export,
             Ok(Err(OpenError::NotFound)) | Err(_) => return,

@@ -6,8 +6,10 @@ use crate::Cluster;
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::Volume;
-use xsan_api::{ReleaseClients, ReleasedClients};
+use xsan_api::text::counted;
+use xsan_api::{ClientState, ReleaseClients, ReleasedClients};
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::report::disconnected_client;
 
 /// See [`Serving::while_unused`](xsan_serving::Serving::while_unused).
 pub(super) async fn while_unused<T>(
@@ -24,6 +26,25 @@ pub(super) async fn while_unused<T>(
 pub(super) async fn refuse_disconnected(cluster: &dyn Cluster, volume: &Volume) -> Result<(), ClusterError> {
     let Some(serving) = cluster.serving() else { return Ok(()) };
     serving.refuse_disconnected(volume).await
+}
+
+/// Describes the connected and disconnected clients of a volume.
+pub(super) async fn describe(cluster: &dyn Cluster, name: &str) -> Vec<String> {
+    let facts = cluster.facts().await;
+    let Some(volume) = facts.view.volume_named(name).map(|volume| volume.id) else { return Vec::new() };
+    let (disconnected, connections) =
+        (facts.disconnected_clients(volume), facts.volume(volume).map_or(0, |served| served.clients));
+    let recorded = facts.view.attachments.get(&volume).into_iter().flatten();
+    let mut clients: Vec<String> = recorded
+        .map(|(client, attachment)| disconnected_client(&facts.view, client, attachment, ClientState::Unknown))
+        .filter(|client| connections > 0 && disconnected.iter().all(|other| other.id != client.id))
+        .map(|client| client.description)
+        .collect();
+    if connections > 0 && clients.is_empty() {
+        clients.push(counted(connections, "connected client"));
+    }
+    clients.extend(disconnected.into_iter().map(|client| client.description));
+    clients
 }
 
 pub(super) async fn release(

@@ -1,6 +1,6 @@
 //! Deleting volumes, and restoring them from the trash.
 
-use super::clients::while_unused;
+use super::clients::{describe, while_unused};
 use super::handler::{Answer, detached};
 use super::server::Admin;
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
@@ -28,14 +28,21 @@ pub(super) async fn delete_volume(
 ) -> Answer<DeletedVolume> {
     let DeleteVolume { force, with_snapshots, now } = request;
     detached(admin.clone(), async move {
-        let deleted = delete(&*admin.cluster, &name, Deletion { force, with_snapshots, now }).await?;
+        let clients = if force { describe(&*admin.cluster, &name).await } else { Vec::new() };
+        let deleted = delete(&*admin.cluster, &name, Deletion { force, with_snapshots, now }).await;
+        let deleted = deleted.map_err(|error| {
+            match error.deletion_advice(request, admin.cluster.view().volume_named(&name).is_none()) {
+                Some(next_step) => ClusterError::Refused { kind: error.kind(), message: error.to_string(), next_step },
+                None => error,
+            }
+        })?;
         let (kept_seconds, older_hosts) = match deleted {
             Deleted::ForNow(seconds) => (Some(seconds), None),
             Deleted::ForGood => (None, None),
             Deleted::OlderHosts(hosts) => (None, Some(hosts)),
         };
         let is_short_of_room = kept_seconds.is_some() && is_short_of_room(&admin, &name).await;
-        Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, older_hosts }))
+        Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, older_hosts, clients }))
     })
     .await
 }

@@ -197,7 +197,8 @@ async fn change_volume(admin: Admin, Path(name): Path<String>, Json(request): Js
     // After a reconnect, clients would find no disk or another one.
     let in_use = |clients| {
         let text = format!(
-            "volume {name} has {clients} connected clients that use this name; disconnect them before you rename it"
+            "volume {name} is in use under this name by {}; disconnect all clients before you rename it",
+            xsan_api::text::counted(clients, "connected client")
         );
         ClusterError::Invalid(text)
     };

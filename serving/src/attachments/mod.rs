@@ -6,7 +6,6 @@ mod table;
 mod tests;
 
 use self::table::{Identity, Key, Table};
-use crate::export::volume_of_key;
 use crate::lock;
 use raft_meta::{Attachment, ClientId, Command, Consensus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +16,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_api::{ClientState, DisconnectedClient};
-use xsan_cluster::report::disconnected_client;
+use xsan_cluster::report::{WriteConflict, disconnected_client};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
 use xsan_env::process::Process;
-use xsan_env::runtime::BoxFuture;
-use xsan_gateway::Peer;
-use xsan_gateway::observer::{Connection, Departure, Observer};
+use xsan_gateway::observer::{Connection, Departure};
 use xsan_types::VolumeId;
 
 /// How long a new client, or a shutdown, waits for the metadata.
@@ -36,6 +33,8 @@ const DESCRIBE_FOR: Duration = Duration::from_millis(500);
 const DELAY: Duration = Duration::from_secs(1);
 /// How long new clients are kept out unless the command renews its request.
 pub(crate) const EXCLUDE_FOR: Duration = Duration::from_secs(15);
+/// How long the source of a live migration may run after the destination's first write, before that is reported as a conflict.
+const SOURCE_EXITS_WITHIN: Duration = Duration::from_secs(60);
 /// The longest name of a guest or program in a description, in bytes.
 const NAME_BYTES_MAX: usize = 120;
 
@@ -43,6 +42,8 @@ struct State {
     table: Table,
     /// Until when each command, identified by its ticket, keeps new clients out of a volume.
     exclusions: BTreeMap<(VolumeId, u64), Moment>,
+    /// The processes that were disconnected when a client of this node wrote, and from when that is reported.
+    conflicts: BTreeMap<Key, (WriteConflict, Moment)>,
 }
 
 /// The attachments of this process's clients.
@@ -57,7 +58,11 @@ pub(crate) struct Attachments {
 
 impl Attachments {
     pub fn new(member: &Member) -> Arc<Self> {
-        let state = Mutex::new(State { table: Table::new(member.own()), exclusions: BTreeMap::new() });
+        let state = Mutex::new(State {
+            table: Table::new(member.own()),
+            exclusions: BTreeMap::new(),
+            conflicts: BTreeMap::new(),
+        });
         let (proposing, changed, exclusion_ended) = Default::default();
         Arc::new(Self { member: member.clone(), state, proposing, changed, exclusion_ended })
     }
@@ -92,6 +97,28 @@ impl Attachments {
         let volumes: BTreeSet<VolumeId> = lock(&self.state).table.volumes(&self.member.view()).collect();
         let of = |volume| (volume, self.disconnected(volume).into_iter().map(|(_, shown)| shown).collect::<Vec<_>>());
         volumes.into_iter().map(of).filter(|(_, clients)| !clients.is_empty()).collect()
+    }
+
+    /// The conflicts whose client is still attached, for the report.
+    pub fn write_conflicts(&self) -> Vec<WriteConflict> {
+        let (mut state, now) = (lock(&self.state), self.member.env.now());
+        let (State { table, conflicts, .. }, view) = (&mut *state, self.member.view());
+        conflicts.retain(|key, _| table.is_attached(&view, key));
+        conflicts.values().filter(|(_, from)| *from <= now).map(|(conflict, _)| conflict.clone()).collect()
+    }
+
+    /// Handles the first write of a connection. Returns whether it has replaced a disconnected client.
+    fn first_write(&self, key: &Key, is_migrating: bool) -> bool {
+        let mut state = lock(&self.state);
+        let (view, volume) = (self.member.view(), key.0);
+        let from = self.member.env.now().after(if is_migrating { SOURCE_EXITS_WITHIN } else { Duration::ZERO });
+        for (client, attachment) in state.table.overwritten_by(&view, key) {
+            let shown = disconnected_client(&view, &client, &attachment, ClientState::Unknown);
+            let conflict =
+                WriteConflict { volume, client: shown, node: client.node, writer: state.table.describe(key) };
+            state.conflicts.entry((volume, client)).or_insert((conflict, from));
+        }
+        state.table.writes(&view, key)
     }
 
     /// Ends an attachment, unless its client is connected here.
@@ -153,10 +180,9 @@ impl Attachments {
             let host = host.unwrap_or_else(|_| "an unknown address".to_owned());
             return Some((Identity::Anonymous(format!("tcp/{host}")), format!("NBD client at {host}")));
         }
-        let credentials = peer.strip_prefix("unix:")?;
-        let pid = credentials.strip_prefix("pid=").and_then(|rest| rest.split(',').next()?.parse().ok()).unwrap_or(0);
-        Some(match Process::with_id(pid) {
-            Some(process) => {
+        peer.strip_prefix("unix:")?;
+        Some(match process_of(peer).zip(pid_of(peer)) {
+            Some((process, pid)) => {
                 let (env, key) = (&self.member.env, process.to_string());
                 let arguments = env.timeout(DESCRIBE_FOR, env.blocking(move || process.arguments())).await;
                 (Identity::Process(key), format!("{} (pid {pid})", program(&arguments.unwrap_or_default())))
@@ -169,8 +195,15 @@ impl Attachments {
     }
 
     /// Returns `None` after it has waited for the end of an exclusion.
-    async fn admit(self: Arc<Self>, volume: VolumeId, peer: &str) -> Option<Arc<dyn Connection>> {
-        let Some((identity, description)) = self.identify(peer).await else { return Some(Arc::new(Untracked)) };
+    pub async fn admit(
+        self: Arc<Self>,
+        volume: Option<VolumeId>,
+        peer: String,
+        is_migrating: bool,
+    ) -> Option<Arc<dyn Connection>> {
+        // Snapshots do not change.
+        let Some(volume) = volume else { return Some(Arc::new(Untracked)) };
+        let Some((identity, description)) = self.identify(&peer).await else { return Some(Arc::new(Untracked)) };
         let env = &self.member.env;
         let mut ended = pin!(self.exclusion_ended.notified());
         ended.as_mut().enable();
@@ -193,7 +226,12 @@ impl Attachments {
                 return None;
             }
         };
-        let connection = Arc::new(Tracked { attachments: Arc::clone(&self), key, has_written: AtomicBool::new(false) });
+        let connection = Arc::new(Tracked {
+            attachments: Arc::clone(&self),
+            key,
+            is_migrating,
+            has_written: AtomicBool::new(false),
+        });
         self.changed.notify_one();
         // Clients do not depend on a quorum. The background task records them when it returns.
         if !is_recorded && self.member.group.status().borrow().leader.is_some() {
@@ -215,17 +253,13 @@ fn program(arguments: &[String]) -> String {
     printable.char_indices().take_while(|(at, _)| *at < NAME_BYTES_MAX).map(|(_, letter)| letter).collect()
 }
 
-impl Observer for Attachments {
-    fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        let (volume, peer) = (volume_of_key(key), peer.address.clone());
-        Box::pin(async move {
-            match volume {
-                Some(volume) => self.admit(volume, &peer).await,
-                // Snapshots do not change.
-                None => Some(Arc::new(Untracked) as Arc<dyn Connection>),
-            }
-        })
-    }
+/// The process at a unix socket, if it is in this PID namespace.
+pub(crate) fn process_of(peer: &str) -> Option<Process> {
+    Process::with_id(pid_of(peer)?)
+}
+
+fn pid_of(peer: &str) -> Option<i32> {
+    peer.strip_prefix("unix:pid=")?.split(',').next()?.parse().ok()
 }
 
 struct Untracked;
@@ -238,15 +272,14 @@ impl Connection for Untracked {
 struct Tracked {
     attachments: Arc<Attachments>,
     key: Key,
+    is_migrating: bool,
     has_written: AtomicBool,
 }
 
 impl Connection for Tracked {
     fn writes(&self) {
         let this = Arc::clone(&self.attachments);
-        if self.has_written.swap(true, Ordering::Relaxed)
-            || !lock(&this.state).table.writes(&this.member.view(), &self.key)
-        {
+        if self.has_written.swap(true, Ordering::Relaxed) || !this.first_write(&self.key, self.is_migrating) {
             return;
         }
         // The node that the replaced client was connected to reports it until the metadata changes.

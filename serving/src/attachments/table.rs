@@ -29,6 +29,8 @@ struct Entry {
     connections: usize,
     /// The client uses the volume even without a connection.
     is_held: bool,
+    /// The connection has continued the attachment of a disconnected anonymous client, but may be another client's.
+    is_unconfirmed: bool,
     /// The metadata has accepted it. If it is missing there later, another node has released it.
     is_recorded: bool,
     /// An insertion was proposed, and no removal has succeeded since.
@@ -72,6 +74,17 @@ impl Table {
         from.take_while(move |(key, _)| key.0 == volume).map(|((_, client), entry)| (client, entry))
     }
 
+    /// Whether a client uses a volume, with or without a connection.
+    pub fn is_attached(&self, view: &MetaState, key: &Key) -> bool {
+        self.entries.get(key).map_or(is_recorded(view, key), Entry::is_attached)
+    }
+
+    /// The description of a connected client.
+    pub fn describe(&self, key: &Key) -> String {
+        let attachment = self.entries.get(key).and_then(|entry| entry.attachment.as_ref());
+        attachment.map(|attachment| attachment.description.clone()).unwrap_or_default()
+    }
+
     /// The number of connections to a volume.
     pub fn connections(&self, volume: VolumeId) -> usize {
         self.of(volume).map(|(_, entry)| entry.connections).sum()
@@ -108,9 +121,9 @@ impl Table {
         view: &MetaState,
         volume: VolumeId,
         identity: Identity,
-        attachment: Attachment,
+        mut attachment: Attachment,
     ) -> (Key, bool) {
-        let node = self.own;
+        let (node, mut is_unconfirmed) = (self.own, false);
         let key = match identity {
             Identity::Process(key) => {
                 // Several nodes can run on one machine.
@@ -118,31 +131,70 @@ impl Table {
                 moved.for_each(|(client, _)| self.release((volume, client.clone())));
                 (volume, ClientId { node, key })
             }
-            Identity::Anonymous(origin) => {
-                // The lowest free number, so that a client that reconnects at once finds its record still there.
-                let numbered = |n: u64| (volume, ClientId { node, key: format!("{origin}{NUMBER_SEPARATOR}{n}") });
-                let is_taken = |key: &Key| self.entries.get(key).map_or(is_recorded(view, key), Entry::is_attached);
-                (0..).map(numbered).find(|key| !is_taken(key)).expect("there are more numbers than clients")
+            Identity::Anonymous(from) => {
+                // It continues an attachment of its origin, so that a client that only reads does not leave one record per restart.
+                let is_owner = view.hosts.served.get(&volume).is_none_or(|served| Some(served.node) == node);
+                let earlier = self.unconnected(view, volume).into_iter();
+                let earlier = earlier
+                    .filter(|(client, _)| origin(client) == Some(&from) && (client.node == node || is_owner))
+                    .min_by_key(|(client, _)| client.node != node);
+                is_unconfirmed = earlier.is_some();
+                match earlier {
+                    Some((client, earlier)) if client.node == node => {
+                        attachment = earlier;
+                        (volume, client)
+                    }
+                    moved => {
+                        if let Some((client, earlier)) = moved {
+                            attachment.since_millis = earlier.since_millis;
+                            self.release((volume, client));
+                        }
+                        self.free_key(view, volume, &from, &mut attachment)
+                    }
+                }
             }
         };
         let is_known = is_recorded(view, &key);
         let inherited = || Entry { is_held: is_known, is_recorded: is_known, ..Entry::default() };
         let entry = self.entries.entry(key.clone()).or_insert_with(inherited);
         entry.connections += 1;
+        entry.is_unconfirmed = is_unconfirmed;
+        entry.is_held |= is_unconfirmed;
         entry.is_recorded &= is_known;
         entry.attachment.get_or_insert(attachment);
         (key, entry.is_recorded)
     }
 
-    /// A writer replaces the disconnected anonymous clients: it is one of them, or their successor. On a shared volume it replaces
-    /// only one of its own origin. A reader replaces none, because it may be any tool. Returns whether one was replaced.
-    pub fn writes(&mut self, view: &MetaState, (volume, writer): &Key) -> bool {
-        let mut earlier = self.unconnected(view, *volume);
-        earlier.retain(|(client, _)| origin(client).is_some());
-        if view.is_shared(*volume) {
-            earlier.retain(|(client, _)| origin(client) == origin(writer));
-            earlier.truncate(1);
+    /// The key with the lowest free number, so that a client that reconnects at once finds its record still there. Adds the number to
+    /// the description of all but the first.
+    fn free_key(&self, view: &MetaState, volume: VolumeId, origin: &str, attachment: &mut Attachment) -> Key {
+        let numbered = |n: u64| (volume, ClientId { node: self.own, key: format!("{origin}{NUMBER_SEPARATOR}{n}") });
+        let number =
+            (0..).find(|n| !self.is_attached(view, &numbered(*n))).expect("there are more numbers than clients");
+        if number > 0 {
+            attachment.description = format!("{} (connection {})", attachment.description, number + 1);
         }
+        numbered(number)
+    }
+
+    /// The disconnected processes whose cached data a writer invalidates.
+    pub fn overwritten_by(&self, view: &MetaState, (volume, writer): &Key) -> Vec<(ClientId, Attachment)> {
+        let mut others = self.unconnected(view, *volume);
+        others.retain(|(client, _)| origin(client).is_none() && client.key != writer.key && !view.is_shared(*volume));
+        others
+    }
+
+    /// A writer replaces the disconnected anonymous clients: it is one of them, or their successor. On a shared volume it replaces
+    /// only the one that it has continued. A reader replaces none, because it may be any tool. Returns whether a record must be removed.
+    pub fn writes(&mut self, view: &MetaState, (volume, writer): &Key) -> bool {
+        let is_shared = view.is_shared(*volume);
+        for ((of, client), entry) in &mut self.entries {
+            if of == volume && entry.connections > 0 && entry.is_unconfirmed && (!is_shared || client == writer) {
+                (entry.is_unconfirmed, entry.is_held) = (false, false);
+            }
+        }
+        let mut earlier = self.unconnected(view, *volume);
+        earlier.retain(|(client, _)| origin(client).is_some() && !is_shared);
         let has_replaced = !earlier.is_empty();
         earlier.into_iter().for_each(|(client, _)| self.release((*volume, client)));
         has_replaced
@@ -154,7 +206,7 @@ impl Table {
         let can_hold = view.version() >= ATTACHMENTS_SINCE || origin(&key.1).is_none();
         let is_held =
             departure == Departure::Interrupted && can_hold && self.unconnected(view, key.0).len() < ATTACHMENTS_MAX;
-        self.entries.entry(key.clone()).and_modify(|entry| entry.is_held = is_held);
+        self.entries.entry(key.clone()).and_modify(|entry| entry.is_held = is_held || entry.is_unconfirmed);
     }
 
     /// Removes a connection.

@@ -1,5 +1,6 @@
 //! [`Serving`], which connects the components of this crate, and the exports that it offers to the gateway.
 
+mod admission;
 mod clients;
 mod operations;
 
@@ -109,7 +110,11 @@ impl Serving {
 
     /// Sets the gateway whose clients are counted and disconnected. Only the first call has an effect.
     pub fn set_gateway(&self, gateway: Server) {
-        gateway.observe(Arc::<Attachments>::clone(&self.attachments));
+        gateway.observe(Arc::new(admission::Admission {
+            attachments: Arc::clone(&self.attachments),
+            ownership: Arc::downgrade(&self.ownership),
+            standby: Arc::downgrade(&self.standby),
+        }));
         let _ = self.ownership.gateway.set(gateway);
         self.addresses.reconcile_soon();
     }
@@ -129,6 +134,7 @@ impl Serving {
     pub fn add_to(&self, report: &mut NodeReport) {
         report.add_volumes(self.volumes(), |volume| self.clients(volume));
         report.disconnected = self.attachments.all_disconnected();
+        report.write_conflicts = self.attachments.write_conflicts();
         report.taking.extend(self.ownership.takeovers());
         report.tiers = self.pools.tier_reports();
         report.kept_out =

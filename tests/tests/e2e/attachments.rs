@@ -27,6 +27,10 @@ fn idle_qemu(cluster: &Cluster) -> Child {
     qemu
 }
 
+fn qemu_writes(uri: &str) -> std::process::Output {
+    tool("qemu-io").args(["-f", "raw", "-c", "write 0 4k", uri]).output().expect("qemu-io")
+}
+
 fn with_snapshot(cluster: Cluster) -> Cluster {
     cluster.create_volume("vm1", "16MiB");
     cluster.ok(&["snapshot", "create", "vm1", "--name", "old"]);
@@ -70,8 +74,15 @@ fn a_guest_that_has_not_reconnected_keeps_its_volume_until_it_exits() {
     ] {
         assert_refused(&cluster.run(command));
     }
+    let socket = format!("nbd+unix:///vm1?socket={}", cluster.dir().join("nbd.sock").display());
+    assert!(qemu_writes(&socket).status.success());
+    let has_conflict = || cluster.status()["problems"].to_string().contains("TWO_WRITERS");
+    assert!(has_conflict(), "a second writer at the guest's node is reported");
     qemu.kill().and_then(|()| qemu.wait()).expect("it has exited");
-    cluster.ok(&ROLLBACK);
+    assert!(!has_conflict());
+    cluster.ok(&["volume", "resize", "vm1", "--size", "20MiB"]);
+    let rolled_back = cluster.run(&ROLLBACK);
+    assert!(rolled_back.stdout.contains("its size changed from 20"), "{rolled_back:?}");
 }
 
 #[tokio::test]
@@ -99,7 +110,10 @@ async fn virtio_and_tcp_clients_survive_a_clean_restart_and_can_be_released() {
             }
         });
     };
-    connect().await.read(0, 512).await.expect("a tool reads from the guest's address");
+    let mut reader = connect().await;
+    reader.read(0, 512).await.expect("a client reads from the guest's address");
+    assert_eq!(disconnected(&cluster.ok(&["volume", "stat", "vm1"])).len(), 1, "it may be the guest");
+    drop(reader);
     until_disconnected(2);
     connect().await.write(0, &[1; 512], 0).await.expect("the guest has reconnected, writes and ends");
     until_disconnected(1);
@@ -108,6 +122,15 @@ async fn virtio_and_tcp_clients_survive_a_clean_restart_and_can_be_released() {
     assert_eq!(cluster.run(&["volume", "release", "vm1", "--client", "unknown"]).code, 4);
     assert_eq!(cluster.ok(&["volume", "release", "vm1"])["released"][0]["state"], "running");
     cluster.ok(&ROLLBACK);
+
+    let _guest = connect().await;
+    let mut outcome = cluster.run(&["volume", "delete", "vm1", "--yes", "--now"]);
+    for _missing_flag in 0..2 {
+        let advice = outcome.stderr.rsplit('`').nth(1).expect("a command").to_owned();
+        outcome = cluster.run(&advice.split(' ').skip(1).collect::<Vec<_>>());
+    }
+    assert!(outcome.stdout.contains("deleted permanently"), "the advice works as typed: {outcome:?}");
+    assert!(outcome.stderr.contains("was in use by NBD client at 127.0.0.1"), "{outcome:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,6 +141,17 @@ async fn a_client_stays_attached_after_a_handover_and_the_loss_of_its_node() {
     hosts.ok(2, &["volume", "attach", "vm1"]);
     let delete = ["volume", "delete", "vm1", "--yes"];
     assert_refused(&hosts.run(3, &delete));
+    if installed(&["qemu-io"]) {
+        let write_at = |node| qemu_writes(&format!("nbd+unix:///vm1?socket={}/nbd.sock", hosts.dir(node).display()));
+        let refused = write_at(3);
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("via node n1 is still running"), "{refused:?}");
+        assert!(write_at(2).status.success(), "the operator has moved the volume there");
+        assert!(hosts.run(3, &["health"]).stdout.contains("TWO_WRITERS"));
+        eventually(60, "the conflict is an event", || {
+            let events = hosts.run(3, &["events"]).stdout;
+            if events.contains("was disconnected from node n1") { Ok(()) } else { Err(events) }
+        });
+    }
 
     hosts.kill(1);
     eventually(60, "the other nodes have a quorum", || {
@@ -126,6 +160,7 @@ async fn a_client_stays_attached_after_a_handover_and_the_loss_of_its_node() {
         if outcome.stderr.contains("via node n1 may still be connected") { Ok(()) } else { Err(outcome.stderr) }
     });
     assert_eq!(disconnected(&hosts.ok(2, &["volume", "stat", "vm1"]))[0]["state"], "node_offline");
+    assert!(!hosts.run(3, &["health"]).stdout.contains("TWO_WRITERS"), "the guest is not known to be running");
     hosts.ok(2, &["volume", "release", "vm1"]);
     hosts.ok(3, &delete);
 }

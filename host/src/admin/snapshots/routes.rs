@@ -90,10 +90,15 @@ async fn lock(admin: Admin, Path(which): Path<Which>, Json(request): Json<LockSn
 
 async fn roll_back(admin: Admin, Path(which): Path<Which>) -> Answer<RolledBack> {
     detached(admin.clone(), async move {
-        Ok(Json(match snapshots::roll_back_or_replace(&*admin.cluster, &which).await? {
-            Kept::Snapshot(before) => RolledBack { before, kept_volume: None },
-            Kept::Volume(kept) => RolledBack { before: String::new(), kept_volume: Some(kept) },
-        }))
+        let view = admin.cluster.view();
+        let volume = view.volume_named(&which.volume);
+        let previous_size = volume.map(|volume| volume.register().size);
+        let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
+        let (before, kept_volume) = match snapshots::roll_back_or_replace(&*admin.cluster, &which).await? {
+            Kept::Snapshot(before) => (before, None),
+            Kept::Volume(kept) => (String::new(), Some(kept)),
+        };
+        Ok(Json(RolledBack { before, kept_volume, previous_size, size }))
     })
     .await
 }

@@ -1,0 +1,70 @@
+//! Keeps a volume at the node of its disconnected guest, as a connected guest does (RFC 0047).
+
+use crate::attachments::{Attachments, process_of};
+use crate::export::volume_of_key;
+use crate::ownership::Ownership;
+use crate::protocol::{Clients, ClientsAction};
+use crate::standby::Standby;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use xsan_api::{ClientState, DisconnectedClient};
+use xsan_cluster::maps::answers;
+use xsan_env::process::Process;
+use xsan_env::runtime::BoxFuture;
+use xsan_gateway::Peer;
+use xsan_gateway::observer::{Connection, Observer};
+
+/// How long a client waits for another node to confirm its guest. This delays a failover.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
+
+/// Observes the gateway. The references are weak because `Ownership` holds the gateway.
+pub(super) struct Admission {
+    pub attachments: Arc<Attachments>,
+    pub ownership: Weak<Ownership>,
+    pub standby: Weak<Standby>,
+}
+
+impl Admission {
+    /// The disconnected clients that other nodes confirm to be running, unless this client may open the volume regardless.
+    async fn running_elsewhere(&self, name: &str, peer: &str) -> Option<Vec<DisconnectedClient>> {
+        let (ownership, standby) = (self.ownership.upgrade()?, self.standby.upgrade()?);
+        let (member, view) = (&ownership.member, ownership.member.view());
+        let volume = view.volume_named(name)?.id;
+        let recorded = view.attachments.get(&volume)?;
+        let key = process_of(peer).map(|process| process.to_string());
+        // A client that may be reconnecting is never refused.
+        let may_be_attached =
+            recorded.keys().any(|client| client.node == member.own() || Some(&client.key) == key.as_ref());
+        let is_served_here = ownership.volumes.serving(volume).is_some_and(|attached| !attached.is_for_repair());
+        if may_be_attached || is_served_here || view.is_shared(volume) || standby.is_granted(volume) {
+            return None;
+        }
+        let processes = recorded.keys().filter(|client| Process::parse(&client.key).is_some());
+        let mut nodes: BTreeSet<_> = processes.filter_map(|client| client.node).collect();
+        nodes.retain(|node| view.node(*node).is_some_and(|node| answers(node.state)));
+        let request = Clients { volume, action: ClientsAction::List };
+        let calls = nodes.into_iter().map(|node| member.call(node, &request, CONFIRM_WITHIN));
+        let responses = futures::future::join_all(calls).await;
+        let disconnected = responses.into_iter().flatten().flat_map(|known| known.disconnected);
+        Some(disconnected.filter(|client| client.state == ClientState::Running).collect())
+    }
+}
+
+impl Observer for Admission {
+    fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>> {
+        let (name, peer) = (name.to_owned(), peer.address.clone());
+        Box::pin(async move {
+            let running = self.running_elsewhere(&name, &peer).await.filter(|running| !running.is_empty())?;
+            let (message, advice) = (DisconnectedClient::refusal(&name, &running), DisconnectedClient::advice(&name));
+            tracing::warn!(volume = name, peer, message, "refused a client");
+            Some(format!("{message}; {advice}"))
+        })
+    }
+
+    fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        let (volume, peer) = (volume_of_key(key), peer.address.clone());
+        let is_migrating = volume.zip(self.standby.upgrade()).is_some_and(|(id, standby)| standby.is_granted(id));
+        Box::pin(Arc::clone(&self.attachments).admit(volume, peer, is_migrating))
+    }
+}
