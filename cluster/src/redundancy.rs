@@ -152,7 +152,7 @@ impl<'a> Known<'a> {
         faulty.find(|origin| self.is_lost(origin) && self.view.readers_of(origin.id).contains(&clone.id))
     }
 
-    /// Devices with damaged parts of a volume that a scrub could not mend.
+    /// Devices with damaged shards of a volume that could not be repaired. A read, a rebuild or a scrub has found them.
     #[must_use]
     pub fn damaged(&self, volume: &Volume) -> BTreeSet<DeviceId> {
         self.damaged.get(&volume.id).cloned().unwrap_or_default()
@@ -516,7 +516,8 @@ mod tests {
             (known.space(&state.volumes[&id]), known.pool_space(&state.pools[&state.volumes[&id].pool]))
         };
         let told = Some(Space { live_bytes: 4096, stored_bytes: 8192, ..Space::default() });
-        assert_eq!(space(&state, &reports), (told, told));
+        // No owner reclaims its garbage, so the pool cannot count on that space.
+        assert_eq!(space(&state, &reports), (told, told.map(|it| Space { pinned_garbage_bytes: 4096, ..it })));
         assert_eq!(space(&state, &[]), (None, None), "its host is away: that is not nothing");
         change(&mut state, id, RegisterChange::Take);
         change(&mut state, id, RegisterChange::Take);

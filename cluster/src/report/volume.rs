@@ -1,6 +1,6 @@
 //! What a process reports about the volumes that it serves.
 
-use lsm_block::{Health, VolumeStatus};
+use lsm_block::{Health, Volume as Engine, VolumeStatus};
 use raft_meta::format::COMPACTION_SINCE;
 use raft_meta::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,10 @@ pub struct Space {
     pub live_bytes: u64,
     /// What is stored of it, dead blocks and the index included.
     pub stored_bytes: u64,
+    /// Writes since the last checkpoint that `live_bytes` omits, because it is limited to the volume's size. They have replaced other
+    /// blocks, but only a checkpoint finds out whether those are garbage, or belong to a snapshot, an origin or a bucket.
+    #[serde(default)]
+    pub unclassified_bytes: u64,
     /// By so much live data takes less of it, because it is compressed.
     #[serde(default)]
     pub saved_bytes: u64,
@@ -53,6 +57,13 @@ pub struct Space {
 }
 
 impl Space {
+    /// Adds [`Space::unclassified_bytes`], which the engine's status does not include.
+    #[must_use]
+    pub fn with_unclassified(self, engine: &Engine, size: u64) -> Self {
+        let counted = engine.index().live_blocks().saturating_mul(BLOCK_BYTES);
+        Self { unclassified_bytes: counted.saturating_sub(size), ..self }
+    }
+
     /// The bytes and live bytes in the bucket of one of the volume's pools. Never too few: data that is not known to be in
     /// another pool's bucket counts.
     #[must_use]
@@ -79,11 +90,11 @@ impl Space {
         !self.is_settled && view.version() >= COMPACTION_SINCE
     }
 
-    /// What is stored, not live, and needed by no snapshot.
+    /// What is stored, known not to be live, and needed by no snapshot.
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let stored = self.stored_bytes + self.saved_bytes + self.borrowed_bytes + self.cold_live_bytes;
-        stored.saturating_sub(self.live_bytes).saturating_sub(self.held_bytes)
+        stored.saturating_sub(self.live_bytes).saturating_sub(self.unclassified_bytes).saturating_sub(self.held_bytes)
     }
 
     /// What of that cleaning gives back.
@@ -100,6 +111,7 @@ impl std::iter::Sum for Space {
         spaces.fold(Self { is_settled: true, ..Self::default() }, |sum, one| Self {
             live_bytes: sum.live_bytes + one.live_bytes,
             stored_bytes: sum.stored_bytes + one.stored_bytes,
+            unclassified_bytes: sum.unclassified_bytes + one.unclassified_bytes,
             saved_bytes: sum.saved_bytes + one.saved_bytes,
             held_bytes: sum.held_bytes + one.held_bytes,
             pinned_garbage_bytes: sum.pinned_garbage_bytes + one.pinned_garbage_bytes,
@@ -151,6 +163,7 @@ pub fn space(status: &VolumeStatus) -> Space {
     let space = Space {
         live_bytes,
         stored_bytes,
+        unclassified_bytes: 0,
         saved_bytes: status.saved_bytes,
         held_bytes,
         pinned_garbage_bytes: status.pinned_garbage_bytes,

@@ -113,7 +113,7 @@ impl Findings {
             silent: (!devices.is_empty()).then_some(Silent { epoch, devices }),
             noted_millis: None,
             is_last,
-            space: Some(space(&status)),
+            space: Some(space(&status).with_unclassified(&attached.volume, status.size)),
             fault: lost,
             has_filled_all: !status.unchecked && status.segments_with_holes <= status.segments_lost,
             gaps: self.gaps(attached),

@@ -13,8 +13,11 @@ impl ServedVolumes for VolumeManager {
             let in_care = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
             let latency_us = attached.as_ref().map(|one| one.latency.report(&one.qos)).unwrap_or_default();
             let reservation_missed = attached.as_ref().is_some_and(|attached| attached.qos.is_missed());
+            let mut base = volume_report(&status, clients(id));
+            if let Some(attached) = &attached {
+                base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
+            }
             let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
-            let base = volume_report(&status, clients(id));
             report.volumes.insert(id, VolumeReport { in_care, latency_us, reservation_missed, home_move, ..base });
         }
         report.take_overs_waiting = self.take_overs_waiting();

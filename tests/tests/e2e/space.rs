@@ -125,3 +125,21 @@ async fn a_node_that_missed_a_delete_frees_it_when_it_returns() {
         if used <= before + LEFT_OVER { Ok(()) } else { Err(format!("{used} bytes in use, {before} at first")) }
     });
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_to_the_clone_of_a_full_volume_are_not_counted_as_garbage() {
+    const BYTES: u64 = 8 << 20;
+    let hosts = xsan_tests::Hosts::with_devices_of(3, "256MiB");
+    let fill = async |name: &str, filling: u8| {
+        let mut guest = hosts.connect(1, name).await.expect("served");
+        guest.write(0, &vec![filling; BYTES as usize], 0).await.expect("a write");
+        guest.flush().await.expect("a flush");
+    };
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "8MiB"]);
+    fill("vm1", 1).await;
+    hosts.ok(1, &["snapshot", "create", "vm1", "--name", "s1"]);
+    hosts.ok(1, &["volume", "clone", "vm1@s1", "copy"]);
+    fill("copy", 2).await;
+    let pool = hosts.ok(1, &["pool", "stat", "default"]);
+    assert!(pool["garbage_bytes"].as_u64().expect("a number") < BYTES / 4, "{pool}");
+}
