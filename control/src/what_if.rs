@@ -2,7 +2,7 @@
 
 use crate::headroom::check_without;
 use crate::survival;
-use crate::survival::offline::names_of_away;
+use crate::survival::offline::{names_of_away, names_of_nodes};
 use crate::survival::{Scenario, Survival, Verdict};
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::BTreeSet;
@@ -48,6 +48,10 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
             costs.push(format!("pool {}: would tolerate no further failure during the outage", pool.name));
         }
         fatal.extend(ends);
+        if !verdict.damaged.is_empty() {
+            let nodes = names_of_nodes(facts, &verdict.damaged).join(", ");
+            costs.push(format!("pool {}: disks of {nodes} have damaged shards and count as offline", pool.name));
+        }
         if pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) {
             // RFC 0013: no copy may take the place of what has more redundancy.
             costs.push(format!(

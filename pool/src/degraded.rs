@@ -5,7 +5,7 @@
 //! (R6). Bounds: sources of one range at a time, [`SETS_MAX`] sets.
 
 use crate::read::{BLOCK, Reading, ShardRead, Unit, UnitCheck};
-use crate::repair;
+use crate::{repair, suspects};
 use futures::stream::{FuturesUnordered, StreamExt};
 use lsm_block::store::{SegmentRead, StoreError};
 use std::collections::VecDeque;
@@ -161,9 +161,14 @@ impl<'a> Sources<'a> {
         codec.reconstruct(&present, &mut [(ShardIndex(index as u8), into)]).map_err(|_| StoreError::Internal)
     }
 
-    /// The error for a range that could not be had.
+    /// The error for a range that could not be had. Damage that contributed to it is reported.
     fn error(&self, own: &Own) -> StoreError {
         let needed = self.reading.shared.scheme().k();
+        // With enough sources, only wrong bytes make a read fail.
+        let has_bad_source = self.found.len() >= needed || !self.lost.unreadable.is_empty();
+        if has_bad_source || matches!(own, Own::Wrong(_) | Own::Unreadable) {
+            suspects::verify(self.reading);
+        }
         let own_away = usize::from(matches!(own, Own::Away | Own::Missing | Own::Pending));
         let own_missing = usize::from(matches!(own, Own::Missing));
         let missing = self.lost.missing + own_missing;

@@ -37,6 +37,7 @@ mod salvage;
 mod seal;
 mod stand_ins;
 mod stats;
+mod suspects;
 mod task;
 mod view;
 

@@ -11,6 +11,7 @@ use crate::room::{Full, MakingRoom};
 use crate::salvage::Salvages;
 use crate::stand_ins::{self, Ledger, StandIns};
 use crate::stats::{PoolStats, Stats};
+use crate::suspects::Suspects;
 use crate::view::{PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
 use lsm_block::segment::Band;
@@ -62,6 +63,7 @@ pub(crate) struct Shared {
     encode_budget: Semaphore,
     pub(crate) repairs: Arc<Semaphore>,
     pub(crate) salvages: Salvages,
+    pub(crate) suspects: Suspects,
     pub(crate) full: Full,
     pub(crate) background: Background,
     pub(crate) cold: Cold,
@@ -87,6 +89,7 @@ impl Pool {
                 encode_budget: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
                 repairs: Arc::new(Semaphore::new(REPAIRS_MAX)),
                 salvages: Salvages::new(),
+                suspects: Suspects::default(),
                 full: Full::default(),
                 background: Background::default(),
                 cold: Cold::default(),

@@ -298,7 +298,9 @@ fn survives(pool: &PoolStatus) -> String {
 
 pub(super) fn outlook(lost: &str, outlook: &Outlook) {
     match outlook.survives {
-        Some(true) => line!("without {lost}, all volumes stay available and no data is lost"),
+        Some(true) => line!(
+            "without {lost}, all volumes stay available, unless other disks have damage that no read or scrub has found"
+        ),
         Some(false) => line!("without {lost}, the cluster is not fully available:"),
         None => line!("without {lost}, the result is not known yet"),
     }

@@ -686,16 +686,21 @@ impl Found {
 
     /// Volumes whose server has ended without handing them over.
     fn unserved(&mut self, seen: &Seen<'_>) {
-        let mut groups: BTreeMap<&str, Vec<&VolumeInfo>> = BTreeMap::new();
+        let mut groups: BTreeMap<(&str, bool), Vec<&VolumeInfo>> = BTreeMap::new();
         for volume in seen.volumes.iter().filter(|volume| volume.state == "idle" && volume.redundancy == "unchecked") {
             if let Some(reason) = &volume.reason {
-                groups.entry(reason).or_default().push(volume);
+                groups.entry((reason, !volume.disconnected_clients.is_empty())).or_default().push(volume);
             }
         }
-        for (reason, group) in groups {
+        for ((reason, has_guests), group) in groups {
             let text = format!("no node is serving {}: {reason}", these(&group));
             let advice = match seen.metadata_answers {
-                true => "any host serves guests that reconnect; restart the guests of a failed host on another host",
+                true if has_guests => {
+                    "any host serves guests that reconnect; if their own host has failed, restart them on another host"
+                }
+                true => {
+                    "no guest is known to be attached; failover is automatic when a client connects, or within two minutes"
+                }
                 false => "bring the offline nodes back; new connections are blocked until the metadata has quorum",
             };
             self.warn("VOLUME_UNSERVED", subject(&group), text, advice);

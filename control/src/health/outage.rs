@@ -15,6 +15,15 @@ use xsan_types::{DeviceId, NodeId, VolumeId};
 /// A node flaps if it went down so often within the time for which the detector remembers that.
 const FLAPS_MIN: usize = 3;
 
+/// The detector's reason for marking a node down. Its timeout is omitted, because it would contradict the downtime.
+fn without_timeout(reason: &str) -> &str {
+    match reason.split_once(" for ") {
+        Some(("nothing heard", _)) => "it stopped responding",
+        Some(("its disk has not answered", _)) => "its disk stopped responding",
+        _ => reason,
+    }
+}
+
 impl Seen<'_> {
     fn devices_of(&self, node: &NodeStatus) -> BTreeSet<DeviceId> {
         self.facts.view.devices_of(NodeId(node.id)).map(|device| device.id).collect()
@@ -56,12 +65,13 @@ impl Seen<'_> {
         let since = self.now_millis.saturating_sub(detector.flaps_within.as_millis() as u64);
         let recent = self.events.iter().filter(|event| event.at_millis >= since && event.subject == node.name);
         let downs = recent.filter(|event| event.kind == "node_state" && event.message.contains(" and is down")).count();
+        let reason = without_timeout(&node.reason);
         if downs < FLAPS_MIN {
-            return (node.reason.clone(), None);
+            return (reason.to_owned(), None);
         }
         let flaps = format!("it is flapping: down {downs} times in {}", in_words(detector.flaps_within.as_secs()));
         if !self.facts.nodes.iter().any(|facts| facts.id.0 == node.id && facts.while_down.is_some()) {
-            return (format!("{}; {flaps}", node.reason), None);
+            return (format!("{reason}; {flaps}"), None);
         }
         let advice = format!(
             "check the node's log and network; XSAN marks it up after it has been stable for up to {}",

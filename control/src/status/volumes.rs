@@ -117,14 +117,13 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
     }
     let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
     // The metadata names a taker before it serves.
-    let is_taking = |node: NodeId| {
-        let report = facts.nodes.iter().find(|one| one.id == node).and_then(NodeFacts::told);
-        report.is_some_and(|report| report.taking.contains(&volume.id))
-    };
+    let report = |node: NodeId| facts.nodes.iter().find(|one| one.id == node).and_then(NodeFacts::told);
+    let is_taking = |node: NodeId| report(node).is_some_and(|report| report.taking.contains(&volume.id));
     known.lost_its_server(volume).then(|| match server {
         Some(server) if is_taking(server.id) => format!("failover to {} is in progress", server.name),
-        Some(server) => format!("the daemon on {}, which served it, has stopped", server.name),
-        None => "the process that served it has stopped".to_owned(),
+        Some(server) if report(server.id).is_none() => format!("the serving host {} is not responding", server.name),
+        Some(server) => format!("{} stopped serving without a handover", server.name),
+        None => "the serving process stopped without a handover".to_owned(),
     })
 }
 

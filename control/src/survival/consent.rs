@@ -1,6 +1,6 @@
 //! Which volumes lose data if the contents of devices are discarded. Commands that discard them ask here first.
 
-use super::offline::names_of_away;
+use super::offline::{names_of_away, names_of_nodes};
 use super::{Scenario, assess_with};
 use std::collections::BTreeSet;
 pub use xsan_api::AtRisk;
@@ -21,6 +21,7 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
     let at_risk = affected.filter_map(|(&id, verdict)| {
         let volume = view.volume(id)?;
         let others = names_of_away(facts, &verdict.waits_for).join(", ");
+        let damaged = names_of_nodes(facts, &(&verdict.damaged - &destroyed)).join(", ");
         let is_short = verdict.lacks_journal
             || view.pools.get(&volume.pool).is_some_and(|pool| verdict.missing > pool.scheme.tolerates());
         let (why, is_certain, is_pending) = match (known.condition(volume), verdict.fate) {
@@ -29,9 +30,11 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
                 ("the newest writes are on no other disk".to_owned(), true, false)
             }
             (_, Fate::Lost) => ("too few shards are on other disks".to_owned(), true, false),
+            _ if !damaged.is_empty() => (format!("shards on {damaged} are damaged and could not be repaired"), false, false),
             (_, Fate::Waits) if is_short && !others.is_empty() => {
                 (format!("the online disks hold too few shards; also offline: {others}"), false, false)
             }
+            _ if verdict.has_blocked_reads => ("reads are waiting for offline disks".to_owned(), false, false),
             // It has no owner that could check it, so waiting does not help.
             _ if view.is_held(id) => (
                 "kept closed after a cluster recovery, so it cannot be checked; salvage it first, or afterwards if the salvage \

@@ -9,6 +9,7 @@ mod groups;
 pub mod links;
 pub(crate) mod offline;
 mod quorum;
+mod reads;
 #[cfg(test)]
 mod tests;
 
@@ -55,9 +56,22 @@ pub struct Verdict {
     pub lacks_journal: bool,
     /// Too few failure domains are left to form a journal set, which every request needs (P3).
     pub lacks_domains: bool,
+    /// Devices with damaged shards that could not be repaired.
+    pub damaged: BTreeSet<DeviceId>,
+    /// Reads are waiting for offline devices now.
+    pub has_blocked_reads: bool,
 }
 
 impl Verdict {
+    /// Records that some data needs one of `devices`.
+    fn wait_for(&mut self, devices: BTreeSet<DeviceId>) {
+        self.fate = self.fate.max(Fate::Waits);
+        self.spare = Some(0);
+        self.needed_back = self.needed_back.max(devices.len().min(1));
+        self.relies_on.extend(&devices);
+        self.waits_for.extend(devices);
+    }
+
     /// The worse of both in every respect.
     fn and(mut self, other: &Self) -> Self {
         self.fate = self.fate.max(other.fate);
@@ -71,6 +85,8 @@ impl Verdict {
         self.relies_on.extend(&other.relies_on);
         self.lacks_journal |= other.lacks_journal;
         self.lacks_domains |= other.lacks_domains;
+        self.damaged.extend(&other.damaged);
+        self.has_blocked_reads |= other.has_blocked_reads;
         self
     }
 }
@@ -124,7 +140,9 @@ fn assess_over(facts: &Facts, known: &Known<'_>, scenario: &Scenario, links: &Li
     let quorum = Quorum::of(facts, &running, links);
     let mut assessor = Assessor::new(facts, known, scenario, &running, links, &quorum);
     let all = || view.volumes.values().filter(|volume| !volume.is_deleted());
-    let mut volumes: BTreeMap<VolumeId, Verdict> = all().map(|volume| (volume.id, assessor.volume(volume))).collect();
+    let judge =
+        |volume: &Volume| (volume.id, reads::with_blocked_reads(facts, scenario, volume, assessor.volume(volume)));
+    let mut volumes: BTreeMap<VolumeId, Verdict> = all().map(judge).collect();
     let mut pools = BTreeMap::new();
     for pool in view.pools.values() {
         let mut verdict = assessor.best(|assessor, host| assessor.pool(pool, host, &Gaps::default(), &BTreeSet::new()));
@@ -273,7 +291,17 @@ impl<'a> Assessor<'a> {
             let node = view.node(device.node)?;
             Some((device.id, domain(node, device.id, pool.failure_domain)))
         });
-        let verdict = groups::judge(pool, &domains.collect(), &self.seen_from(host, damaged), gaps);
+        let (domains, mut devices) = (domains.collect(), self.seen_from(host, damaged));
+        let mut verdict = Verdict { damaged: damaged.clone(), ..groups::judge(pool, &domains, &devices, gaps) };
+        if verdict.fate < Fate::Waits && !devices.unreliable.is_empty() {
+            // The damaged blocks can be read only with the offline devices of their placement groups.
+            let offline = devices.offline.clone();
+            devices.offline.append(&mut devices.unreliable);
+            let needed = &groups::judge(pool, &domains, &devices, gaps).waits_for & &offline;
+            if !needed.is_empty() {
+                verdict.wait_for(needed);
+            }
+        }
         self.counted.insert(key, verdict.clone());
         verdict
     }

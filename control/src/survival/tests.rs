@@ -255,3 +255,17 @@ fn a_device_that_data_is_moving_to_is_missed_when_it_is_offline() {
     state.apply(&Command::PlanMove { pool, holes_allowed: false }).expect("planned");
     assert_eq!(missing(&state), (1, 1), "new segments have shards there");
 }
+
+#[test]
+fn a_host_that_reads_are_waiting_for_is_not_discarded_without_consent() {
+    let cluster = Cluster { down: vec![3], ..Cluster::new(3, "2+1") };
+    assert_eq!(cluster.loss(&[3]), []);
+    let mut facts = cluster.facts();
+    let served = facts.nodes[0].report.as_mut().and_then(|report| report.volumes.get_mut(&cluster.volume));
+    let error = lsm_block::store::StoreError::TooFew { found: 1, needed: 2 };
+    served.expect("served").reason = Some(format!("1 reads wait: {error}"));
+    assert_eq!(assess(&facts, &Scenario::default()).volumes[&cluster.volume].waits_for, devices(&[3]));
+    assert_eq!(outlook(&facts, &[NodeId(3)].into()).survives, Some(false));
+    let refusal = check_consent(&facts, &devices(&[3]), false).expect_err("refused");
+    assert!(refusal.to_string().contains("reads are waiting"), "{refusal}");
+}

@@ -1,8 +1,8 @@
 //! Scrubbing: reads every shard of this node's devices periodically, so that damage is repaired before the shard is needed. A
 //! corrupt shard is reconstructed from the others, and written only if the result has the hash recorded when it was stored.
 //!
-//! A pass is spread over days. It is throttled when guest latency rises, and resumes after a restart. Damage that a rebuild
-//! has found is repaired at once, and a failed repair is retried (`retries`).
+//! A pass is spread over days. It is throttled when guest latency rises, and resumes after a restart. Damage that a read or a
+//! rebuild has found is repaired at once, even while scrubbing is paused, and a failed repair is retried (`retries`).
 
 mod retries;
 
@@ -203,6 +203,9 @@ impl Scrubber {
                 let Some(end) = page.last() else { break };
                 last = Some(end.shard);
                 for info in page.iter().filter(|info| !info.open) {
+                    while self.pools.view().is_paused(Job::Scrub) {
+                        self.env.sleep(LOOK_AGAIN).await;
+                    }
                     if self.read_shard(device, info).await.is_err() {
                         self.report_mut().unread += 1;
                     }
@@ -215,9 +218,6 @@ impl Scrubber {
 
     /// Checks a shard, and repairs it if necessary. An error means that it could not be checked.
     async fn read_shard(&self, device: DeviceId, info: &ShardInfo) -> Result<(), NodeError> {
-        while self.pools.view().is_paused(Job::Scrub) {
-            self.env.sleep(LOOK_AGAIN).await;
-        }
         let Some(pool) = self.pools.pool(info.shard.segment.pg.pool) else { return Ok(()) };
         let permit = pool.turn(Work::Scrub).await;
         let read = self.node.check_shard(device, info.shard).await;

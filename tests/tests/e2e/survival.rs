@@ -3,8 +3,9 @@
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::time::Duration;
+use xsan_tests::damage::Damage;
 use xsan_tests::tools::skipped;
-use xsan_tests::{Guest, Hosts, eventually, within};
+use xsan_tests::{Guest, Hosts, Random, eventually, within};
 
 const MIB: u64 = 1 << 20;
 const DEVICE_BYTES: u64 = 256 * MIB;
@@ -138,6 +139,7 @@ async fn the_advice_for_a_lost_host_works_as_printed() {
     hosts.kill(3);
     std::fs::remove_dir_all(hosts.dir(3)).expect("lost");
     let down = problem(&hosts, "NODE_DOWN", |_, advice| advice.contains("or blank disks"));
+    assert!(!down["message"].to_string().contains("nothing heard"), "only one duration: {down}");
     assert!(!down["advice"].to_string().contains("drain"), "2+1 does not fit on two hosts: {down}");
     let token = hosts.ok(1, &words(&advised(&down, "xsan cluster token", &[])))["token"].clone();
     let (blank, dir) = (blank_disk(&hosts, 3, DEVICE_BYTES), hosts.dir(3).to_string_lossy().into_owned());
@@ -149,6 +151,41 @@ async fn the_advice_for_a_lost_host_works_as_printed() {
     hosts.wait_until_whole(1, 90);
     hosts.kill(2);
     compare(hosts.connect(1, "vm1").await.expect("served"), 8).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_that_a_read_cannot_repair_is_reported_and_the_offline_host_is_not_discarded() {
+    let mut hosts = Hosts::with_devices_of(3, "128MiB");
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
+    // Only the read may find the damage.
+    hosts.ok(1, &["job", "pause", "scrub"]);
+    write(&hosts, 0..16).await;
+    // The handover seals everything and empties the cache.
+    hosts.ok(2, &["volume", "attach", "vm1"]);
+    hosts.wait_until_whole(1, 60);
+    let listen = hosts.setting(3, "listen");
+    hosts.kill(3);
+    problem(&hosts, "NODE_DOWN", |_, advice| advice.contains("or blank disks"));
+    let area = 128 * MIB - hosts.ok(1, &["node", "show", "n1"])["capacity"].as_u64().expect("a number");
+    Damage::flip(&hosts.dir(1).join("device.img"), area..u64::MAX, 600, &mut Random::of_test());
+    let reader = tokio::spawn(compare(hosts.connect(2, "vm1").await.expect("served"), 16));
+    problem(&hosts, "DATA_DAMAGED", |message, _| message.contains("of n1"));
+    reader.abort();
+
+    problem(&hosts, "NODE_DOWN", |message, advice| {
+        message.contains("needed by volume vm1") && advice.contains("Do not use blank disks")
+    });
+    assert_eq!(hosts.run(1, &["what-if", "--lose", "n3"]).code, 3);
+    let (token, peer) = (hosts.ok(1, &["cluster", "token"])["token"].clone(), hosts.setting(1, "listen"));
+    let (blank, dir) = (blank_disk(&hosts, 3, DEVICE_BYTES), hosts.dir(3).with_extension("new"));
+    let host = hosts.ok(1, &["node", "show", "n3"])["host"].clone();
+    let join = ["node", "join", token.as_str().expect("a token"), "--peer", &peer, "--replace", "--name", "n3"];
+    let place = ["--dir", &dir.to_string_lossy(), "--listen", &listen, "--address", &listen, "--no-start"];
+    let disk = ["--host", host.as_str().expect("a name"), "--device", &blank];
+    let refused = hosts.run(1, &[&join[..], &place, &disk].concat());
+    assert!(refused.code == 2 && refused.stderr.contains("shards on n1 are damaged"), "{refused:?}");
+    hosts.restart(3);
+    compare(hosts.connect(2, "vm1").await.expect("served"), 16).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

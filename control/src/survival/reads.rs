@@ -1,0 +1,32 @@
+//! Reads that are blocked now. They prove that a volume needs an offline device, even if counting shards does not show why.
+
+use super::offline::offline_devices;
+use super::{Scenario, Verdict};
+use raft_meta::Volume;
+use std::collections::BTreeSet;
+use xsan_api::Fate;
+use xsan_cluster::report::Facts;
+use xsan_types::DeviceId;
+
+/// The end of the reason that an owner reports for such reads. Every release uses it.
+const TOO_FEW_SHARDS: &str = "required shards are reachable";
+
+/// Adds the blocked reads of a volume to its verdict.
+pub(super) fn with_blocked_reads(facts: &Facts, scenario: &Scenario, volume: &Volume, mut verdict: Verdict) -> Verdict {
+    let view = &facts.view;
+    let reason = facts.volume(volume.id).and_then(|report| report.reason.as_deref());
+    if !reason.is_some_and(|reason| reason.ends_with(TOO_FEW_SHARDS)) {
+        return verdict;
+    }
+    let pools = view.pools_of(volume).chain(view.pools_read_by(volume)).filter_map(|pool| view.pools.get(&pool));
+    let offline = pools.flat_map(|pool| offline_devices(facts, pool));
+    let offline: BTreeSet<DeviceId> = offline.filter(|device| !view.is_given_up(*device)).collect();
+    if offline.is_empty() {
+        return verdict;
+    }
+    if verdict.fate < Fate::Waits {
+        verdict.wait_for(&offline - &scenario.destroyed);
+    }
+    verdict.relies_on.extend(offline);
+    Verdict { has_blocked_reads: true, ..verdict }
+}
