@@ -11,6 +11,7 @@ use std::sync::Arc;
 use xsan_types::{BLOCK_BYTES, BlockRange};
 
 /// The data segments of each volume take at most 1.3 times the needed blocks, plus what is not worth a pass of the cleaner.
+/// Overwritten blocks that the unmerged runs of a large index hide count as needed, because the cleaner does not know of them.
 ///
 /// # Errors
 /// Which volume takes more.
@@ -41,15 +42,17 @@ pub async fn holds(world: &World) -> Result<(), Broken> {
 }
 
 async fn needed_bytes(config: &VolumeConfig, volume: &Volume, size: u64) -> Result<u64, IndexError> {
-    let (register, mut places) = (volume.register(), BTreeSet::new());
+    let (register, mut places, mut hidden) = (volume.register(), BTreeSet::new(), 0);
     for &checkpoint in register.pins.iter().chain(&register.checkpoint) {
         let index = Index::open(volume.id, Arc::clone(&config.store), Arc::clone(&config.cache), checkpoint).await?;
         let mut found = Vec::new();
         index.lookup(BlockRange::between(0, size / BLOCK_BYTES), &mut found).await?;
+        let data = found.iter().filter(|found| matches!(found, Found::Data { .. })).count() as u64;
+        hidden += index.live_blocks().saturating_sub(data) * BLOCK_BYTES;
         places.extend(found.into_iter().filter_map(|found| match found {
             Found::Data { place, .. } => Some(place),
             Found::Hole => None,
         }));
     }
-    Ok(places.len() as u64 * BLOCK_BYTES)
+    Ok(places.len() as u64 * BLOCK_BYTES + hidden)
 }
