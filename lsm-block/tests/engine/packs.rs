@@ -189,6 +189,35 @@ fn twenty_four_snapshots_cost_at_most_1_3_times_their_blocks() {
 }
 
 #[test]
+fn the_runs_of_a_large_index_hide_little_of_what_snapshots_no_longer_need() {
+    // Runs reach the base only when they are large, as in a volume of terabytes.
+    let large = Policy { rewrite_bytes_free: 0, rewrite_factor: 0, ..Policy::default() };
+    for (writes, hot_percent) in [(32, 90), (16, 0)] {
+        in_jumping_time(async |env| {
+            let mut world = World::new(&env, 1, large).await;
+            world.volume.allow_packing();
+            for round in 0..30 {
+                for _ in 0..4 {
+                    world.overwrite(writes, hot_percent).await;
+                    world.volume.checkpoint().await.expect("a checkpoint");
+                }
+                world.pin().await;
+                if round >= 24 {
+                    world.unpin(0).await;
+                }
+            }
+            world.settle().await;
+            // Index segments have a minimum size, which matters only in so small a volume.
+            let segments = world.volume.index().segments();
+            let stored: u64 =
+                segments.iter().filter(|one| one.kind == SegmentKind::Data).map(|one| one.sealed.bytes).sum();
+            let needed = world.needed_bytes();
+            assert!(stored * 10 <= needed * 13, "{stored} bytes are stored for {needed}");
+        });
+    }
+}
+
+#[test]
 fn writes_succeed_while_needed_blocks_fill_three_quarters_of_the_pool() {
     in_jumping_time(async |env| {
         let mut world = World::packing(&env, 2).await;
