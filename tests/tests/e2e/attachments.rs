@@ -81,8 +81,8 @@ fn a_guest_that_has_not_reconnected_keeps_its_volume_until_it_exits() {
     qemu.kill().and_then(|()| qemu.wait()).expect("it has exited");
     assert!(!has_conflict());
     cluster.ok(&["volume", "resize", "vm1", "--size", "20MiB"]);
-    let rolled_back = cluster.run(&ROLLBACK);
-    assert!(rolled_back.stdout.contains("its size changed from 20"), "{rolled_back:?}");
+    let rolled_back = cluster.ok(&ROLLBACK);
+    assert!(rolled_back["previous_size"] == 20 << 20 && rolled_back["size"] == 16 << 20, "{rolled_back}");
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn virtio_and_tcp_clients_survive_a_clean_restart_and_can_be_released() {
         let advice = outcome.stderr.rsplit('`').nth(1).expect("a command").to_owned();
         outcome = cluster.run(&advice.split(' ').skip(1).collect::<Vec<_>>());
     }
-    assert!(outcome.stdout.contains("deleted permanently"), "the advice works as typed: {outcome:?}");
+    assert!(outcome.code == 0 && outcome.json()["kept_seconds"].is_null(), "the advice works as typed: {outcome:?}");
     assert!(outcome.stderr.contains("was in use by NBD client at 127.0.0.1"), "{outcome:?}");
 }
 
