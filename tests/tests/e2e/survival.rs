@@ -157,13 +157,13 @@ async fn the_advice_for_a_lost_host_works_as_printed() {
 async fn damage_that_a_read_cannot_repair_is_reported_and_the_offline_host_is_not_discarded() {
     let mut hosts = Hosts::with_devices_of(3, "128MiB");
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
-    // Only the read may find the damage.
-    hosts.ok(1, &["job", "pause", "scrub"]);
     write(&hosts, 0..16).await;
     // The handover seals everything and empties the cache.
     hosts.ok(2, &["volume", "attach", "vm1"]);
     hosts.wait_until_whole(1, 60);
     let listen = hosts.setting(3, "listen");
+    // Only the read may find the damage.
+    hosts.ok(1, &["job", "pause", "scrub"]);
     hosts.kill(3);
     problem(&hosts, "NODE_DOWN", |_, advice| advice.contains("or blank disks"));
     let area = 128 * MIB - hosts.ok(1, &["node", "show", "n1"])["capacity"].as_u64().expect("a number");
