@@ -65,7 +65,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "DATA_DAMAGED",
         severities: &["error"],
         stalls: true,
-        meaning: "A scrub found a damaged shard and could not repair it.",
+        meaning: "A scrub or a read found a damaged shard and could not repair it.",
         action: "Bring offline hosts and disks back, then run `xsan scrub start`. If the damage remains, run \
              `xsan volume lost NAME --read`.",
         page: "operate/scrub.md",
@@ -385,8 +385,8 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "VOLUME_UNSERVED",
         severities: &["warning"],
         stalls: false,
-        meaning: "The daemon that served a volume has stopped, and no other node has taken the volume over yet.",
-        action: "Let the guests reconnect. Restart the guests of a failed host on another host.",
+        meaning: "The host that served a volume is not responding, and no other node has taken the volume over yet.",
+        action: "Let the guests reconnect. If a failed host had guests, restart them on another host.",
         page: "use/failover.md",
     },
     HealthCode {
