@@ -169,7 +169,7 @@ async fn whoever_uses_a_server_that_goes_on_failing_is_told_what_to_do() {
     let Some(server) = S3Server::start() else { return };
     let cluster = Cluster::started();
     let faults = [
-        (Fault::Forbidden, INVALID, "AccessDenied", "AWS_ACCESS_KEY_ID"),
+        (Fault::Forbidden, INVALID, "AccessDenied", "credentials"),
         (Fault::Throttled, UNAVAILABLE, "SlowDown", "when the repository is reachable"),
         (Fault::Silent, UNAVAILABLE, "did not respond", "when the repository is reachable"),
         (Fault::Cut, UNAVAILABLE, "the connection closed", "when the repository is reachable"),

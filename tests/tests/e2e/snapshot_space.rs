@@ -127,10 +127,16 @@ impl History {
     fn delete(&mut self, cluster: &Cluster, at: usize) {
         let needed = self.needed();
         let (name, _) = self.snapshots.remove(at);
-        let listed = cluster.ok(&["snapshot", "list", "vm1"]);
-        let row = listed.as_array().and_then(|rows| rows.iter().find(|row| row["name"] == name.as_str()));
-        let (promised, unneeded) = (figure(row.expect("it is listed"), "frees_bytes"), needed - self.needed());
-        assert!(is_close(promised, unneeded), "{name} frees {promised} bytes, and only it needs {unneeded}");
+        let unneeded = needed - self.needed();
+        // The figure includes the latest overwrites only after the checkpoint that an idle volume writes.
+        let promised = eventually(120, "the list shows what only the snapshot needs", || {
+            let listed = cluster.ok(&["snapshot", "list", "vm1"]);
+            let row = listed.as_array().and_then(|rows| rows.iter().find(|row| row["name"] == name.as_str()));
+            match figure(row.expect("it is listed"), "frees_bytes") {
+                promised if is_close(promised, unneeded) => Ok(promised),
+                promised => Err(format!("{name} frees {promised} bytes, and only it needs {unneeded}")),
+            }
+        });
         let free = figure(&pool(cluster), "free_bytes");
         cluster.ok(&["snapshot", "delete", &format!("vm1@{name}"), "--yes"]);
         eventually(120, "its space is free", || match figure(&pool(cluster), "free_bytes").saturating_sub(free) {
