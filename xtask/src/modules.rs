@@ -27,6 +27,7 @@ const LOCAL_MODULES: &[&str] = &[
     "support",
     // They connect to volumes over NBD, or to libvirt.
     "backup",
+    "backup_schedule",
     "image",
     "reservable",
     "salvage",

@@ -129,12 +129,14 @@ impl History {
         let (name, _) = self.snapshots.remove(at);
         let unneeded = needed - self.needed();
         // The figure includes the latest overwrites only after the checkpoint that an idle volume writes.
-        let promised = eventually(120, "the list shows what only the snapshot needs", || {
+        let mut promised = 0;
+        eventually(120, "the list shows what only the snapshot needs", || {
             let listed = cluster.ok(&["snapshot", "list", "vm1"]);
             let row = listed.as_array().and_then(|rows| rows.iter().find(|row| row["name"] == name.as_str()));
-            match figure(row.expect("it is listed"), "frees_bytes") {
-                promised if is_close(promised, unneeded) => Ok(promised),
-                promised => Err(format!("{name} frees {promised} bytes, and only it needs {unneeded}")),
+            promised = figure(row.expect("it is listed"), "frees_bytes");
+            match is_close(promised, unneeded) {
+                true => Ok(()),
+                false => Err(format!("{name} frees {promised} bytes, and only it needs {unneeded}")),
             }
         });
         let free = figure(&pool(cluster), "free_bytes");
