@@ -30,9 +30,15 @@ pub async fn holds(world: &World) -> Result<(), Broken> {
             .map_err(|error| format!("{}: {error}", volume.name))?;
         let segments = engine.index().segments();
         let data = segments.iter().filter(|segment| segment.kind == SegmentKind::Data && !segment.is_cold);
-        let stored: u64 = data.map(|segment| segment.sealed.bytes).sum();
+        // What pins keep in a former pool is not packed.
+        let (own, former): (Vec<_>, Vec<_>) =
+            data.map(|one| one.sealed).partition(|one| one.name.pg.pool == record.pool);
+        let [stored, former] = [own, former].map(|segments| segments.iter().map(|one| one.bytes).sum::<u64>());
         let pins = record.register().pins.len();
-        let seen = format!("{} stores {stored} bytes, and needs {needed} with {pins} pins", volume.name);
+        let seen = format!(
+            "{} stores {stored} bytes ({former} more in former pools), and needs {needed} with {pins} pins",
+            volume.name
+        );
         world.executor.note(|| seen.clone());
         if stored > needed / 10 * 13 + 2 * world.shape.tuning.clean_gain_bytes {
             return Err(seen);
