@@ -25,7 +25,7 @@ pub async fn holds(world: &World) -> Result<(), Broken> {
         };
         let config = gateway.manager.config_of(record).map_err(|error| error.to_string())?;
         // A volume is never larger than it was at first.
-        let needed = needed_bytes(&config, record, volume.shape.bytes)
+        let (needed, has_runs) = needed_bytes(&config, record, volume.shape.bytes)
             .await
             .map_err(|error| format!("{}: {error}", volume.name))?;
         let segments = engine.index().segments();
@@ -40,25 +40,29 @@ pub async fn holds(world: &World) -> Result<(), Broken> {
             volume.name
         );
         world.executor.note(|| seen.clone());
-        if stored > needed / 10 * 13 + 2 * world.shape.tuning.clean_gain_bytes {
+        // Segments that the cleaner has emptied stay listed until the runs that hide their entries are merged.
+        if !has_runs && stored > needed / 10 * 13 + 2 * world.shape.tuning.clean_gain_bytes {
             return Err(seen);
         }
     }
     Ok(())
 }
 
-async fn needed_bytes(config: &VolumeConfig, volume: &Volume, size: u64) -> Result<u64, IndexError> {
+/// Also returns whether runs hide entries in the current checkpoint.
+async fn needed_bytes(config: &VolumeConfig, volume: &Volume, size: u64) -> Result<(u64, bool), IndexError> {
     let (register, mut places, mut hidden) = (volume.register(), BTreeSet::new(), 0);
+    let mut has_runs = false;
     for &checkpoint in register.pins.iter().chain(&register.checkpoint) {
         let index = Index::open(volume.id, Arc::clone(&config.store), Arc::clone(&config.cache), checkpoint).await?;
         let mut found = Vec::new();
         index.lookup(BlockRange::between(0, size / BLOCK_BYTES), &mut found).await?;
         let data = found.iter().filter(|found| matches!(found, Found::Data { .. })).count() as u64;
+        has_runs = index.live_blocks() > data;
         hidden += index.live_blocks().saturating_sub(data) * BLOCK_BYTES;
         places.extend(found.into_iter().filter_map(|found| match found {
             Found::Data { place, .. } => Some(place),
             Found::Hole => None,
         }));
     }
-    Ok(places.len() as u64 * BLOCK_BYTES + hidden)
+    Ok((places.len() as u64 * BLOCK_BYTES + hidden, has_runs))
 }
