@@ -8,12 +8,18 @@ pub const TOKEN_SEPARATOR: char = '#';
 /// The operation of a mark while an import checks that an existing volume is empty. Such a volume may hold a guest's data.
 pub const PREPARATION: &str = "preparation";
 
+/// The operation of a temporary volume of `xsan bench`. Once that is no longer running, the volume may be deleted.
+pub const BENCHMARK: &str = "benchmark";
+
+/// The operation of such a volume until the benchmark has connected to it.
+pub const BENCHMARK_SETUP: &str = "benchmark setup";
+
 /// The status of an incomplete volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IncompleteInfo {
     /// Identifies the writer. It is not a secret.
     pub token: u64,
-    /// `import`, `restore`, `salvage`, or [`PREPARATION`].
+    /// `import`, `restore`, `salvage`, [`PREPARATION`], [`BENCHMARK`] or [`BENCHMARK_SETUP`].
     pub operation: String,
     /// Whether the writer is connected or reconnecting; `None`: that cannot be checked.
     pub running: Option<bool>,
@@ -53,6 +59,8 @@ impl IncompleteInfo {
                 format!("wait two minutes for it to reconnect; if it has ended, run `xsan volume release {name}`")
             }
             PREPARATION => format!("the import has written nothing; run `xsan volume accept {name}`"),
+            BENCHMARK => "delete it with `xsan bench --clean`".to_owned(),
+            BENCHMARK_SETUP => format!("if this persists, {delete}"),
             "import" => format!("repeat the import with --existing, or {delete}; {accept}"),
             _ => format!("{delete} and repeat the {operation}; {accept}"),
         }

@@ -25,6 +25,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-api", &["xsan-types", "xsan-env", "xsan-placement", "raft-meta", "xsan-tier"]),
     ("xsan-virt", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     ("xsan-backup-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-backup", "xsan-api", "xsan-virt"]),
+    ("xsan-bench-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     ("xsan-cluster", &WITH_API),
     // These three do not know each other.
     ("xsan-control", &WITH_CLUSTER),
@@ -62,8 +63,8 @@ const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
 const COMPONENTS: [&str; 19] =
     with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
 const DAEMON: [&str; 20] = with(&COMPONENTS, &["xsan-scheduler"]);
-const WITH_HOST: [&str; 22] = with(&DAEMON, &["xsan-host", "xsan-virt"]);
-const WITH_SIM: [&str; 24] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
+const WITH_HOST: [&str; 23] = with(&DAEMON, &["xsan-host", "xsan-virt", "xsan-bench-client"]);
+const WITH_SIM: [&str; 25] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];

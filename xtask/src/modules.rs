@@ -5,8 +5,19 @@ use crate::tree::File;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The directories of the crates that these rules apply to.
-const CRATES: &[&str] =
-    &["api", "cluster", "control", "serving", "storage", "virt", "backup-client", "scheduler", "host", "cli"];
+const CRATES: &[&str] = &[
+    "api",
+    "cluster",
+    "control",
+    "serving",
+    "storage",
+    "virt",
+    "backup-client",
+    "bench-client",
+    "scheduler",
+    "host",
+    "cli",
+];
 /// The most lines under `src`, including comments and unit tests.
 const CRATE_LINES_MAX: usize = 10_000;
 /// The XSAN crates that a module of `cli` may use, unless it is in [`LOCAL_MODULES`].
@@ -28,6 +39,7 @@ const LOCAL_MODULES: &[&str] = &[
     // They connect to volumes over NBD, or to libvirt.
     "backup",
     "backup_schedule",
+    "bench",
     "image",
     "reservable",
     "salvage",

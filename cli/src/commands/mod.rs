@@ -3,6 +3,7 @@
 mod arguments;
 mod backup;
 mod backup_schedule;
+mod bench;
 mod compliance;
 mod consent;
 mod debug;
@@ -125,6 +126,11 @@ enum Command {
     #[command(after_help = "Example:
   xsan explain vm1 --for 1m")]
     Explain(explain::ExplainArgs),
+    /// Measure the IOPS, throughput and latency of a pool.
+    ///
+    /// Runs workloads from this host on temporary volumes, and deletes them afterwards. Existing volumes are not
+    /// touched, but their guests are slower meanwhile. The benchmark always leaves 20 % of the pool free.
+    Bench(bench::BenchArgs),
     /// Predict the effect of losing nodes, without changing anything.
     ///
     /// Shows whether all volumes would stay available, and whether the remaining nodes could rebuild the data. Exits
@@ -272,6 +278,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Status => status::status(&client()?, cli.output).await,
         Command::Health => status::health(&client()?, cli.output).await,
         Command::Explain(args) => explain::run(&client()?, args, cli.output).await,
+        Command::Bench(args) => bench::run(&client()?, args, cli.output).await,
         Command::Compliance => compliance::run(&client()?, cli.output).await,
         Command::Top(args) => top::run(&client()?, args, cli.output).await,
         Command::WhatIf { lose } => status::what_if(&client()?, lose, cli.output).await,

@@ -15,6 +15,7 @@ mod addresses;
 mod attachments;
 mod backup_schedules;
 mod backups;
+mod bench;
 mod cache;
 mod clients;
 mod cold;

@@ -1,0 +1,31 @@
+//! `xsan bench`: named workloads on temporary volumes (docs/operate/benchmark.md).
+//!
+//! This crate is a client of the daemon: it uses the admin API and NBD. It writes notes and progress to standard error, and returns
+//! the results.
+#![forbid(unsafe_code)]
+
+mod latency;
+mod load;
+mod progress;
+mod report;
+mod run;
+mod space;
+mod volumes;
+mod workload;
+
+pub use latency::Percentiles;
+pub use report::{Measurement, Report, WorkloadResult};
+pub use run::{Bench, Options};
+pub use volumes::{Cleaned, remove_leftovers};
+pub use workload::Workload;
+
+use xsan_api::ApiError;
+use xsan_types::ErrorKind;
+
+/// Failures are reported in the same form as the daemon's refusals (docs/errors.md).
+pub type Error = xsan_api::client::ClientError;
+
+/// `next_step` is empty if there is no advice.
+fn error(kind: ErrorKind, message: impl Into<String>, next_step: &str) -> Error {
+    ApiError::new(kind, message, next_step).into()
+}

@@ -1,0 +1,167 @@
+//! Creates and deletes the temporary volumes.
+//!
+//! They have the mark of incomplete volumes (RFC 0049). It keeps guests, snapshots and backups away, distinguishes them from users'
+//! volumes, and shows whether their run is still connected. A volume gets the operation [`BENCHMARK`] only once it is connected:
+//! before that, a concurrent run could not tell it from a leftover.
+
+use crate::load::Disk;
+use crate::{Error, error, progress};
+use futures::future::BoxFuture;
+use serde::Serialize;
+use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::text::counted;
+use xsan_api::{
+    BENCHMARK, BENCHMARK_SETUP, ClusterStatus, CreateVolume, DeleteVolume, Done, MarkIncomplete, TOKEN_SEPARATOR,
+    VolumeInfo, route,
+};
+use xsan_env::Env;
+use xsan_types::ErrorKind::Unavailable;
+
+/// Limits each step of the cleanup, which would wait for offline hosts.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The volumes of one run.
+pub(crate) struct Volumes {
+    client: Client,
+    env: Env,
+    token: u64,
+    next_number: u32,
+    /// The volumes that may exist.
+    names: Vec<String>,
+    /// The request for the last of them. It outlives an interruption, because the volume may still appear.
+    creating: Option<BoxFuture<'static, Result<Done, Error>>>,
+    has_warned: bool,
+}
+
+impl Volumes {
+    pub fn new(client: &Client, env: &Env) -> Self {
+        // 53 bits survive every JSON parser.
+        let (client, token, env) = (client.clone(), env.random() >> 11, env.clone());
+        Self { client, env, token, next_number: 1, names: Vec::new(), creating: None, has_warned: false }
+    }
+
+    /// What the names of all its volumes begin with.
+    pub fn prefix(&self) -> String {
+        format!("bench-{:08x}-", self.token as u32)
+    }
+
+    /// Creates a volume with the size, pool and policy of `template`, and connects to it.
+    pub async fn create(&mut self, template: &CreateVolume) -> Result<Disk, Error> {
+        let (name, token) = (format!("{}{}", self.prefix(), self.next_number), self.token);
+        let mark = |operation: &str| MarkIncomplete { token, operation: operation.to_owned(), replaces: None };
+        let request = CreateVolume { name: name.clone(), incomplete: Some(mark(BENCHMARK_SETUP)), ..template.clone() };
+        let client = self.client.clone();
+        self.next_number += 1;
+        self.names.push(name.clone());
+        self.creating = Some(Box::pin(async move { client.post("/v1/volumes", &request).await }));
+        self.finish_creating().await?;
+        let volume = self.client.volume(&name).await?;
+        if volume.incomplete.is_none() {
+            if !std::mem::replace(&mut self.has_warned, true) {
+                progress::note(&format!(
+                    "warning: the volumes cannot be marked as temporary until all hosts are upgraded; if this command is killed, \
+                     delete the volumes {}* yourself",
+                    self.prefix()
+                ));
+            }
+            return Disk::connect(&volume.uri, &name, &name).await;
+        }
+        let disk = Disk::connect(&volume.uri, &name, &format!("{name}{TOKEN_SEPARATOR}{token}")).await?;
+        let Done {} = self.client.post(&route!("/v1/volumes/{}/incomplete", name), &mark(BENCHMARK)).await?;
+        Ok(disk)
+    }
+
+    async fn finish_creating(&mut self) -> Result<(), Error> {
+        let Some(request) = &mut self.creating else { return Ok(()) };
+        let created = request.await;
+        self.creating = None;
+        // Either the name belongs to somebody else, or the request was not sent.
+        if is_refusal(&created, "exists") || matches!(created, Err(Error::Connect { .. })) {
+            self.names.pop();
+        }
+        created.map(drop)
+    }
+
+    /// Deletes all its volumes. It stops at the first failure, and can be repeated.
+    pub async fn delete_all(&mut self) -> Result<(), Error> {
+        let env = self.env.clone();
+        let timed_out = || error(Unavailable, "the daemon did not respond in time", "");
+        // After a failed request, the deletion finds out whether the volume exists.
+        let _ = env.timeout(CLEANUP_TIMEOUT, self.finish_creating()).await.ok_or_else(timed_out)?;
+        while let Some(name) = self.names.last() {
+            progress::show(&format!("deleting {}", counted(self.names.len(), "volume")));
+            // Forced, because the daemon may not have noticed yet that the connection is closed.
+            env.timeout(CLEANUP_TIMEOUT, delete(&self.client, name, true)).await.ok_or_else(timed_out)??;
+            self.names.pop();
+        }
+        Ok(())
+    }
+
+    /// Describes the volumes that are left, and how to delete them.
+    pub fn remainder(&self) -> Option<String> {
+        let (count, prefix) = (counted(self.names.len(), "temporary volume"), self.prefix());
+        let advice = match self.has_warned {
+            true => "delete each with `xsan volume delete NAME --yes --now`",
+            false => "run `xsan bench --clean`",
+        };
+        (!self.names.is_empty()).then(|| format!("{count} named {prefix}* may be left; {advice}"))
+    }
+}
+
+fn is_refusal(result: &Result<Done, Error>, kind: &str) -> bool {
+    matches!(result, Err(Error::Refused(refusal)) if refusal.kind == kind)
+}
+
+/// Bypasses the trash, where the volume would keep its space. Succeeds if the volume is gone.
+async fn delete(client: &Client, name: &str, force: bool) -> Result<(), Error> {
+    let request = DeleteVolume { force, with_snapshots: false, now: true };
+    let deleted = client.delete(&route!("/v1/volumes/{}", name), &request).await;
+    if is_refusal(&deleted, "not_found") { Ok(()) } else { deleted.map(drop) }
+}
+
+/// The result of [`remove_leftovers`].
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Cleaned {
+    /// The volumes that were deleted.
+    pub deleted: Vec<String>,
+    /// The benchmark volumes that were kept, because their run may not have ended.
+    pub kept: Vec<String>,
+}
+
+impl Cleaned {
+    /// A sentence for users.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        match self.deleted.len() {
+            0 => "no volumes of killed benchmarks were deleted".to_owned(),
+            count => format!("deleted {} that a killed benchmark had left", counted(count, "volume")),
+        }
+    }
+}
+
+/// Deletes the volumes of benchmarks that are known to have ended. For any others that are not connected, it prints a command.
+pub async fn remove_leftovers(client: &Client, status: &ClusterStatus) -> Result<Cleaned, Error> {
+    let (mut cleaned, mut running) = (Cleaned::default(), 0_usize);
+    for VolumeInfo { name, incomplete, .. } in &status.volumes {
+        let Some(mark) = incomplete else { continue };
+        match (mark.operation.as_str(), mark.running) {
+            (BENCHMARK, Some(false)) => {
+                delete(client, name, false).await?;
+                cleaned.deleted.push(name.clone());
+                continue;
+            }
+            (BENCHMARK | BENCHMARK_SETUP, Some(true)) => running += 1,
+            (BENCHMARK | BENCHMARK_SETUP, _) => progress::note(&format!(
+                "volume {name} belongs to a benchmark that may still be running; if it has ended, run `xsan volume delete \
+                 {name} --yes --force --now`"
+            )),
+            _ => continue,
+        }
+        cleaned.kept.push(name.clone());
+    }
+    if running > 0 {
+        progress::note(&format!("another benchmark is running on {}", counted(running, "volume")));
+    }
+    Ok(cleaned)
+}

@@ -1,0 +1,72 @@
+//! `xsan bench`.
+
+use std::process::{Child, Stdio};
+use xsan_tests::tools::succeed;
+use xsan_tests::{Cluster, eventually};
+
+const NO_SPACE: i32 = 6;
+const CLOSED: i32 = 10;
+
+/// A run that lasts until it is stopped: its policy keeps it from using up its space.
+struct Running(Child);
+
+impl Running {
+    fn start(cluster: &Cluster) -> Self {
+        let arguments = ["bench", "database", "--size", "1MiB", "--for", "5m", "--policy", "slow"];
+        Self(cluster.client().args(arguments).stderr(Stdio::null()).spawn().expect("it starts"))
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
+
+/// Waits until the cluster has exactly these volumes: the name of a user's, and whether a benchmark's is in use.
+fn wait_for_volumes(cluster: &Cluster, expected: &[&str]) {
+    eventually(60, "the expected volumes exist", || {
+        let status = cluster.status();
+        let volumes = status["volumes"].as_array().expect("volumes").iter();
+        let mut found: Vec<&str> = volumes
+            .map(|volume| match &volume["incomplete"] {
+                mark if mark["operation"] != "benchmark" => volume["name"].as_str().expect("a name"),
+                mark if mark["running"] == false => "left",
+                _ => "running",
+            })
+            .collect();
+        found.sort_unstable();
+        if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+}
+
+#[test]
+fn a_benchmark_reports_its_results_and_deletes_only_its_own_and_abandoned_volumes() {
+    const USERS: &str = "bench-0123abcd-1";
+    let cluster = Cluster::started();
+    cluster.create_volume(USERS, "1GiB");
+    let refused = cluster.run(&["bench", "streaming", "--size", "4GiB"]);
+    assert!(refused.code == NO_SPACE && refused.stderr.contains("needs 8 GiB"), "{refused:?}");
+
+    cluster.ok(&["policy", "create", "slow", "--max-iops", "20"]);
+    let (killed, mut concurrent) = (Running::start(&cluster), Running::start(&cluster));
+    wait_for_volumes(&cluster, &[USERS, "running", "running"]);
+    drop(killed);
+    wait_for_volumes(&cluster, &[USERS, "left", "running"]);
+
+    let report = cluster.ok(&["bench", "guests", "--volumes", "3", "--size", "4MiB", "--for", "1s"]);
+    let result = &report["workloads"][0];
+    assert!(report["pool"] == "default" && result["workload"] == "guests" && result["volumes"] == 3, "{report}");
+    let operations = result["operations"].as_array().expect("operations");
+    assert!(!operations.is_empty(), "{report}");
+    for measured in operations {
+        let [p50, p99] = ["p50", "p99"].map(|name| measured["latency_us"][name].as_u64().expect("a latency"));
+        assert!(measured["iops"].as_f64() > Some(0.0) && 0 < p50 && p50 <= p99, "{measured}");
+    }
+    wait_for_volumes(&cluster, &[USERS, "running"]);
+
+    succeed("kill", &["-INT", &concurrent.0.id().to_string()]);
+    assert_eq!(concurrent.0.wait().expect("it ends").code(), Some(CLOSED));
+    wait_for_volumes(&cluster, &[USERS]);
+    assert_eq!(cluster.ok(&["volume", "trash"]), serde_json::json!([]));
+}
