@@ -5,7 +5,10 @@
     reason = "a measurement reads the real clock and the real disk"
 )]
 
+pub mod cluster;
+pub mod fio;
 pub mod load;
+pub mod process;
 
 use lsm_block::memory_store::{MemoryRegisters, MemoryStore};
 use lsm_block::{AckPolicy, Tuning, VolumeConfig};
@@ -32,13 +35,26 @@ pub fn volume_in_memory(store: &MemoryStore, blocks: u64) -> VolumeConfig {
     }
 }
 
-/// User and system time of a process so far; 0 if it is gone.
+/// User and system time of a process so far, including threads that have ended; 0 if it is gone.
 #[must_use]
+#[allow(unsafe_code, reason = "the ticks of /proc are too coarse for an idle daemon")]
 pub fn cpu_seconds(pid: u32) -> f64 {
-    const TICKS_PER_SECOND: f64 = 100.0;
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // Behind the name, which may have spaces.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<f64>().ok()).unwrap_or_default();
-    (ticks(11) + ticks(12)) / TICKS_PER_SECOND
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: both calls write only to the variable that they are given.
+    let exists = unsafe {
+        libc::clock_getcpuclockid(pid.cast_signed(), &raw mut clock) == 0
+            && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    if exists { time.tv_sec as f64 + time.tv_nsec as f64 / 1e9 } else { 0.0 }
+}
+
+/// The middle value, or the mean of the two in the middle.
+///
+/// # Panics
+/// There are no values.
+#[must_use]
+pub fn median(values: &[f64]) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2])
 }

@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use xsan_benches::cpu_seconds;
+use xsan_benches::{cpu_seconds, median};
 use xsan_env::Stream;
 use xsan_gateway::client::{Client, Connect, Request};
 use xsan_gateway::nbd::proto::command;
@@ -85,11 +85,6 @@ async fn run(target: &mut Target, size: u64, depth: u16, is_write: bool) -> (f64
     (count as f64 / took, (cpu_seconds(target.pid) - cpu) * 1e6 / count as f64)
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -116,7 +111,7 @@ async fn main() {
                     rates.push(rate);
                     costs.push(cost);
                 }
-                let (rate, cost) = (median(rates), median(costs));
+                let (rate, cost) = (median(&rates), median(&costs));
                 println!("| {what} | {} | {rate:.0} | {:.0} | {cost:.1} |", target.name, 1e6 * f64::from(depth) / rate);
             }
         }

@@ -1,0 +1,230 @@
+//! The measurements behind the rows. Each one gets a new cluster, so that it pays for no work of another.
+
+use crate::Options;
+use crate::devices::{Device, Kind};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+use xsan_benches::cluster::{Cluster, items, number};
+use xsan_benches::cpu_seconds;
+use xsan_benches::fio::{Done, fio};
+use xsan_benches::process::{Background, Result, Scratch, pause, retry, run};
+
+const DAEMONS: usize = 6;
+const MANY_VOLUMES: usize = 64;
+const VOLUME_BYTES: u64 = 256 << 20;
+/// The time after which a volume seals its open segment without further writes, and a margin.
+const IDLE_SEAL_AFTER: Duration = Duration::from_secs(11);
+const FILL: &str = "--rw=write --bs=1m --iodepth=8 --end_fsync=1";
+
+/// The fio options of a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Load(pub &'static str);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Job {
+    /// A load on one volume.
+    Xsan(Load),
+    /// The same on qemu-nbd.
+    Raw(Load),
+    /// Writes to 64 volumes, which are then left idle.
+    Many,
+    /// Sequential reads before and after random overwrites.
+    Fragmented,
+    /// The load of the program `workers`, with so many workers.
+    Workers(usize),
+    /// Random reads of a large volume. It only counts, so it runs once.
+    Large,
+}
+
+/// The named figures of one run of a job.
+pub type Sample = BTreeMap<&'static str, f64>;
+
+pub struct Bench<'a> {
+    options: &'a Options,
+    devices: Vec<Device>,
+    raw: Device,
+    dir: Scratch,
+}
+
+impl<'a> Bench<'a> {
+    pub fn new(options: &'a Options) -> Result<Self> {
+        let dir = Scratch::create(&options.dir, "xsan-targets")?;
+        let bytes = (1 << 30) + options.seconds.min(16) * (128 << 20);
+        let devices = (0..DAEMONS).map(|node| Device::create(options.devices, &dir, &format!("{node}.img"), bytes));
+        let devices = devices.collect::<Result<_>>()?;
+        let raw_kind = if options.devices == Kind::Sparse { Kind::Prewritten } else { options.devices };
+        let raw = Device::create(raw_kind, &dir, "raw.img", VOLUME_BYTES)?;
+        Ok(Self { options, devices, raw, dir })
+    }
+
+    pub fn run(&self, job: Job) -> Result<Sample> {
+        match job {
+            Job::Xsan(load) => self.xsan(load),
+            Job::Raw(load) => self.raw(load),
+            Job::Many => self.many(),
+            Job::Fragmented => self.fragmented(),
+            Job::Workers(count) => self.workers(count),
+            Job::Large => self.large(),
+        }
+    }
+
+    /// A new cluster with these volumes, and their URIs.
+    fn cluster(&self, volumes: usize) -> Result<(Cluster, Vec<String>)> {
+        self.devices.iter().try_for_each(Device::reset)?;
+        let paths: Vec<PathBuf> = self.devices.iter().map(|device| device.path.clone()).collect();
+        let cluster = Cluster::start(&self.options.program, self.dir.path(), &paths, "--ec 4+2")?;
+        let mut uris = Vec::new();
+        for number in 0..volumes {
+            cluster.xsan(0, &format!("volume create v{number} --size {VOLUME_BYTES}"))?;
+            uris.push(cluster.uri(0, &format!("v{number}")));
+        }
+        // Opening a volume is not part of a measurement.
+        fio(&uris, "--rw=write --bs=4k --size=4k")?;
+        Ok((cluster, uris))
+    }
+
+    /// The final flush of a load that writes is part of the measured time.
+    fn timed(&self, uris: &[String], options: &str) -> Result<Done> {
+        let seconds = self.options.seconds;
+        fio(
+            uris,
+            &format!("{options} --size={VOLUME_BYTES} --norandommap --end_fsync=1 --time_based --runtime={seconds}"),
+        )
+    }
+
+    fn xsan(&self, Load(load): Load) -> Result<Sample> {
+        let (cluster, uris) = self.cluster(1)?;
+        let (pids, is_read) = (cluster.pids(), load.contains("read"));
+        if is_read {
+            fio(&uris, &format!("{FILL} --size={VOLUME_BYTES}"))?;
+        }
+        let before = counters(&cluster)?;
+        let cpu = settled_cpu(&pids)?;
+        let done = self.timed(&uris, load)?;
+        if !is_read {
+            // A snapshot forces the deferred work: it seals the open segment and writes a checkpoint.
+            cluster.xsan(0, "snapshot create v0")?;
+        }
+        let mut sample = sample(done, settled_cpu(&pids)? - cpu);
+        sample.extend(per_request(&before, &counters(&cluster)?, done)?);
+        Ok(sample)
+    }
+
+    fn raw(&self, Load(load): Load) -> Result<Sample> {
+        self.raw.reset()?;
+        let socket = self.dir.path().join("raw.sock");
+        let mut command = Command::new("qemu-nbd");
+        command.args([
+            "--persistent",
+            "--format=raw",
+            "--export-name=v0",
+            "--cache=none",
+            "--aio=io_uring",
+            "--socket",
+        ]);
+        let mut server = Background::start(command.arg(&socket).arg(&self.raw.path), &self.dir.path().join("raw.log"))?;
+        let uris = [xsan_gateway::uri::unix("v0", &socket)];
+        retry(10, || fio(&uris, &format!("{FILL} --size={VOLUME_BYTES}")))?;
+        let cpu = settled_cpu(&[server.pid()])?;
+        let done = self.timed(&uris, load)?;
+        let sample = sample(done, settled_cpu(&[server.pid()])? - cpu);
+        server.stop(libc::SIGTERM)?;
+        Ok(sample)
+    }
+
+    fn many(&self) -> Result<Sample> {
+        let (cluster, uris) = self.cluster(MANY_VOLUMES)?;
+        let (pids, before) = (cluster.pids(), counters(&cluster)?);
+        let cpu = settled_cpu(&pids)?;
+        let done = self.timed(&uris, "--rw=randwrite --bs=4k --iodepth=2")?;
+        // The volumes seal their segments by themselves. Snapshots would add 64 checkpoints to the device writes.
+        pause(IDLE_SEAL_AFTER)?;
+        let mut sample = sample(done, settled_cpu(&pids)? - cpu);
+        let (began, cpu) = (Instant::now(), total_cpu(&pids));
+        pause(Duration::from_secs(self.options.seconds))?;
+        sample.insert("idle_cpu_percent", (total_cpu(&pids) - cpu) * 100.0 / began.elapsed().as_secs_f64());
+        sample.extend(per_request(&before, &counters(&cluster)?, done)?);
+        Ok(sample)
+    }
+
+    fn fragmented(&self) -> Result<Sample> {
+        let (cluster, uris) = self.cluster(1)?;
+        let read_after = |writes: &str| {
+            fio(&uris, &format!("{writes} --size={VOLUME_BYTES}"))?;
+            settled_cpu(&cluster.pids())?;
+            self.timed(&uris, "--rw=read --bs=1m --iodepth=8")
+        };
+        let before = read_after(FILL)?;
+        let overwrites = format!("--rw=randwrite --bs=4k --iodepth=32 --norandommap --io_size={}", VOLUME_BYTES / 2);
+        Ok(Sample::from([("iops_before", before.iops), ("iops", read_after(&overwrites)?.iops)]))
+    }
+
+    fn workers(&self, count: usize) -> Result<Sample> {
+        let mut command = Command::new(self.options.workers_program());
+        let output = run(command.args([count.to_string(), self.options.seconds.to_string()]))?;
+        let result: Value = serde_json::from_str(output.lines().last().unwrap_or_default())?;
+        Ok(Sample::from([("iops", number(&result, "iops")?)]))
+    }
+
+    /// One daemon, one copy and compressible data on a device in memory: none of that changes the index.
+    fn large(&self) -> Result<Sample> {
+        let (gib, dir) = (self.options.large_gib, Scratch::create(Path::new("/dev/shm"), "xsan-targets-large")?);
+        let device = dir.sparse_file("device.img", (2 << 30) + (gib << 26))?;
+        let cluster = Cluster::start(&self.options.program, self.dir.path(), &[device], "--replicas 1")?;
+        cluster.xsan(0, "policy create compressed --compress")?;
+        cluster.xsan(0, &format!("volume create v0 --size {gib}GiB --policy compressed"))?;
+        let uris = [cluster.uri(0, "v0")];
+        fio(&uris, &format!("{FILL} --size={gib}g --buffer_pattern=0x5a"))?;
+        cluster.xsan(0, "snapshot create v0")?;
+        let read = |count: u64| {
+            fio(&uris, &format!("--rw=randread --bs=4k --iodepth=32 --norandommap --size={gib}g --number_ios={count}"))
+        };
+        // One read for each 32 blocks touches nearly every page of the index.
+        read(gib << 13)?;
+        let before = counters(&cluster)?;
+        let cpu = settled_cpu(&cluster.pids())?;
+        let done = read(50_000)?;
+        let mut sample = sample(done, total_cpu(&cluster.pids()) - cpu);
+        sample.extend(per_request(&before, &counters(&cluster)?, done)?);
+        Ok(sample)
+    }
+}
+
+fn sample(done: Done, cpu_seconds: f64) -> Sample {
+    Sample::from([("iops", done.iops), ("p99_ms", done.p99_ms), ("cpu_us", cpu_seconds * 1e6 / done.requests)])
+}
+
+/// XSAN's own device counters, summed over all daemons.
+fn counters(cluster: &Cluster) -> Result<Value> {
+    let mut status = cluster.xsan(0, "status")?;
+    if items(&status["nodes"]).iter().any(|node| node["answers"] != true) {
+        return Err(format!("a daemon does not respond: {}", status["reasons"]).into());
+    }
+    Ok(status["counters"].take())
+}
+
+fn per_request(before: &Value, after: &Value, done: Done) -> Result<Sample> {
+    let difference = |name| Ok((name, (number(after, name)? - number(before, name)?) / done.requests));
+    ["device_reads", "device_writes", "device_flushes", "device_write_bytes"].into_iter().map(difference).collect()
+}
+
+fn total_cpu(pids: &[u32]) -> f64 {
+    pids.iter().copied().map(cpu_seconds).sum()
+}
+
+/// The CPU time of the processes once they use less than a fifth of a core, or after five seconds.
+fn settled_cpu(pids: &[u32]) -> Result<f64> {
+    const INTERVAL: Duration = Duration::from_millis(200);
+    let mut cpu = total_cpu(pids);
+    for _ in 0..25 {
+        pause(INTERVAL)?;
+        let before = std::mem::replace(&mut cpu, total_cpu(pids));
+        if cpu - before < INTERVAL.as_secs_f64() / 5.0 {
+            break;
+        }
+    }
+    Ok(cpu)
+}

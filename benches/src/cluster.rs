@@ -1,0 +1,157 @@
+//! A cluster of daemons on this machine, which communicate over loopback with TLS. It is driven only through the command line, so
+//! that any release can be measured.
+
+use crate::process::{Background, Result, Scratch, retry, run};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
+
+/// How long a daemon may take to start, also under Valgrind.
+const START_SECONDS: u64 = 120;
+
+/// How the daemons are run.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Program {
+    /// The xsan program.
+    #[arg(long = "program", default_value = "target/release/xsan", value_name = "FILE")]
+    pub path: PathBuf,
+    /// A line for each daemon's xsan.toml, for example workers=1. Can be repeated.
+    #[arg(long = "setting", value_name = "KEY=VALUE")]
+    pub settings: Vec<String>,
+    /// A command that the first daemon runs under.
+    #[arg(skip)]
+    pub wrapper: Vec<String>,
+}
+
+/// The daemons are numbered from 0. They are killed when it is dropped.
+pub struct Cluster {
+    program: Program,
+    daemons: Vec<Background>,
+    dir: Scratch,
+}
+
+impl Cluster {
+    /// Starts one daemon for each blank device, in a new directory in `parent`, and creates a pool with the flags `scheme`.
+    pub fn start(program: &Program, parent: &Path, devices: &[PathBuf], scheme: &str) -> Result<Self> {
+        let mut cluster =
+            Self { program: program.clone(), daemons: Vec::new(), dir: Scratch::create(parent, "nodes")? };
+        let mut setup = vec!["cluster".to_owned(), "init".to_owned()];
+        for (node, device) in devices.iter().enumerate() {
+            let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+            let (name, mut command) = (format!("n{node}"), Command::new(&program.path));
+            command.args(&setup).args(["--output", "json", "--no-start", "--skip-network-checks"]);
+            command.args(["--name", &name, "--host", &name, "--listen", &address, "--address", &address]);
+            let created: Value =
+                serde_json::from_str(&run(command.arg("--dir").arg(cluster.dir(node)).arg("--device").arg(device))?)?;
+            cluster.apply_settings(node)?;
+            cluster.daemons.push(cluster.spawn(node)?);
+            if let Some(token) = created["token"].as_str() {
+                setup = ["node", "join", token, "--peer", &address].map(str::to_owned).to_vec();
+                cluster.wait_until_up()?;
+            }
+        }
+        cluster.wait_until_up()?;
+        cluster.xsan(0, &format!("pool create default {scheme}"))?;
+        Ok(cluster)
+    }
+
+    fn apply_settings(&self, node: usize) -> Result<()> {
+        let key = |line: &str| line.split('=').next().unwrap_or_default().trim().to_owned();
+        let (file, settings) = (self.dir(node).join("xsan.toml"), &self.program.settings);
+        let text = std::fs::read_to_string(&file)?;
+        let kept = text.lines().filter(|line| settings.iter().all(|setting| key(setting) != key(line)));
+        let lines: Vec<&str> = kept.chain(settings.iter().map(String::as_str)).collect();
+        Ok(std::fs::write(file, lines.join("\n") + "\n")?)
+    }
+
+    fn spawn(&self, node: usize) -> Result<Background> {
+        let mut command = Command::new(&self.program.path);
+        if let (0, [wrapper, arguments @ ..]) = (node, &self.program.wrapper[..]) {
+            command = Command::new(wrapper);
+            command.args(arguments).arg(&self.program.path);
+        }
+        command.args(["node", "run", "--until-stdin-ends", "--config"]).arg(self.dir(node).join("xsan.toml"));
+        Background::start(&mut command, &self.dir(node).join("xsan.log"))
+    }
+
+    fn wait_until_up(&mut self) -> Result<()> {
+        retry(START_SECONDS, || {
+            if let Err(ended) = self.check_running() {
+                return Ok(Err(ended));
+            }
+            let nodes = self.xsan(0, "node list")?;
+            let up = items(&nodes).iter().filter(|node| node["state"] == "up" && node["answers"] == true);
+            if up.count() == self.daemons.len() {
+                Ok(Ok(()))
+            } else {
+                Err(format!("not all nodes are up: {nodes}").into())
+            }
+        })?
+    }
+
+    /// Fails with the end of its log if a daemon has ended.
+    pub fn check_running(&mut self) -> Result<()> {
+        for node in 0..self.daemons.len() {
+            if let Some(status) = self.daemons[node].ended()? {
+                return Err(format!("daemon n{node} has ended ({status}):\n{}", self.log_tail(node)).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// The last lines of a daemon's log.
+    #[must_use]
+    pub fn log_tail(&self, node: usize) -> String {
+        let log = std::fs::read_to_string(self.dir(node).join("xsan.log")).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(20)..].join("\n")
+    }
+
+    /// Stops a daemon with a signal.
+    pub fn stop(&mut self, node: usize, signal: libc::c_int) -> Result<ExitStatus> {
+        self.daemons[node].stop(signal)
+    }
+
+    /// Stops a daemon with a signal, and starts it again.
+    pub fn restart(&mut self, node: usize, signal: libc::c_int) -> Result<()> {
+        self.stop(node, signal)?;
+        self.daemons[node] = self.spawn(node)?;
+        self.wait_until_up()
+    }
+
+    /// The directory of a daemon.
+    #[must_use]
+    pub fn dir(&self, node: usize) -> PathBuf {
+        self.dir.path().join(format!("n{node}"))
+    }
+
+    /// The process IDs of the daemons.
+    #[must_use]
+    pub fn pids(&self) -> Vec<u32> {
+        self.daemons.iter().map(Background::pid).collect()
+    }
+
+    /// The URI of a volume at a daemon.
+    #[must_use]
+    pub fn uri(&self, node: usize, volume: &str) -> String {
+        xsan_gateway::uri::unix(volume, &self.dir(node).join("nbd.sock"))
+    }
+
+    /// Runs a command, whose words are separated by spaces, at a daemon. Returns its JSON.
+    pub fn xsan(&self, node: usize, words: &str) -> Result<Value> {
+        let mut command = Command::new(&self.program.path);
+        command.arg("--admin").arg(self.dir(node).join("admin.sock")).args(["--output", "json"]);
+        Ok(serde_json::from_str(&run(command.args(words.split_whitespace()))?)?)
+    }
+}
+
+/// The elements of a JSON array.
+#[must_use]
+pub fn items(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// A JSON number that must exist.
+pub fn number(object: &Value, field: &str) -> Result<f64> {
+    object[field].as_f64().ok_or_else(|| format!("the JSON has no number `{field}`").into())
+}
