@@ -12,12 +12,14 @@
 
 pub mod addresses;
 pub mod buf;
+pub mod coalesce;
 pub mod descriptors;
 pub mod disk;
 pub mod error;
 #[cfg(any(test, feature = "faults"))]
 pub mod faults;
 pub mod file;
+pub mod inflight;
 pub mod input;
 pub mod memory;
 pub mod metrics;

@@ -15,18 +15,20 @@ use xsan_types::{
 pub enum WireVersion {
     /// The first: all calls of `NodeApi`, opaque services.
     V1 = 1,
+    /// The same messages. Under TLS, payloads have no CRC.
+    V2 = 2,
 }
 
 impl WireVersion {
     /// The oldest version this build speaks.
     pub const OLDEST: Self = Self::V1;
     /// The newest.
-    pub const NEWEST: Self = Self::V1;
+    pub const NEWEST: Self = Self::V2;
 
     /// The version of that number, if this build speaks it.
     #[must_use]
     pub fn from_number(number: u16) -> Option<Self> {
-        (number == 1).then_some(Self::V1)
+        [Self::V1, Self::V2].into_iter().find(|version| version.number() == number)
     }
 
     /// Its number.

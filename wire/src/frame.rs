@@ -157,19 +157,25 @@ struct UnverifiedHeader {
 
 const CRC_AT: usize = 36;
 
-/// Appends header and fixed part; `meta` writes the latter.
-pub(crate) fn put_head(out: &mut Vec<u8>, header: &Header, payload: &Payload, meta: impl FnOnce(&mut Vec<u8>)) {
-    put_head_with(out, header, payload.bytes(), payload.crc(), meta);
+/// Whether the payloads of a connection have a CRC.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PayloadCheck {
+    /// They do.
+    #[default]
+    Crc,
+    /// TLS protects them, and the field is 0.
+    Tls,
 }
 
-/// The same for a payload whose length and checksum are known.
-pub(crate) fn put_head_with(
-    out: &mut Vec<u8>,
-    header: &Header,
-    payload_bytes: usize,
-    payload_crc: Crc32c,
-    meta: impl FnOnce(&mut Vec<u8>),
-) {
+impl PayloadCheck {
+    /// The value of the header's field.
+    fn of(self, payload: &Payload) -> Crc32c {
+        if self == Self::Tls || payload.pieces().is_empty() { Crc32c(0) } else { payload.crc() }
+    }
+}
+
+/// Appends header and fixed part, without checksums; `meta` writes the fixed part.
+pub(crate) fn put_head(out: &mut Vec<u8>, header: &Header, payload_bytes: usize, meta: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);
     meta(out);
@@ -187,6 +193,10 @@ pub(crate) fn put_head_with(
     head[16..24].copy_from_slice(&header.id.to_le_bytes());
     head[24..28].copy_from_slice(&meta_bytes.to_le_bytes());
     head[28..32].copy_from_slice(&payload_bytes.to_le_bytes());
+}
+
+/// Completes what [`put_head`] wrote.
+fn put_checksums(head: &mut [u8], payload_crc: Crc32c) {
     head[32..36].copy_from_slice(&payload_crc.0.to_le_bytes());
     let crc = head_crc(&head[..CRC_AT], &head[HEADER_BYTES..]);
     head[CRC_AT..HEADER_BYTES].copy_from_slice(&crc.0.to_le_bytes());

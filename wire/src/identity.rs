@@ -297,10 +297,21 @@ pub(crate) fn server_name(cluster: ClusterId, node: NodeId) -> Option<ServerName
 }
 
 /// AES-128 first: as safe here as AES-256, with ten rounds instead of fourteen for bytes that every guest write pays for.
+/// Without AES instructions, ChaCha20 is several times faster. The client's order decides.
 fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
-    let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
+    let mut cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384];
+    cipher_suites.insert(if has_aes_instructions() { 2 } else { 0 }, TLS13_CHACHA20_POLY1305_SHA256);
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+}
+
+fn has_aes_instructions() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return std::arch::is_x86_feature_detected!("aes");
+    #[cfg(target_arch = "aarch64")]
+    return std::arch::is_aarch64_feature_detected!("aes");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    false
 }
 
 fn server_config(

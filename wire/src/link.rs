@@ -18,8 +18,8 @@ use crate::service::ServiceId;
 use crate::timer::Timer;
 use crate::transport::{Connect, Transport};
 use futures::task::AtomicWaker;
-pub(crate) use outbox::Waiting;
 use outbox::{Outbox, Request};
+pub(crate) use outbox::{SMALL_BYTES_MAX, Waiting};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -131,6 +131,16 @@ impl Link {
         }
     }
 
+    /// See [`Outbox::large_bytes`].
+    pub(crate) fn large_bytes(&self) -> u64 {
+        self.0.state().outbox.large_bytes()
+    }
+
+    /// Whether calls fail at once because the last attempt to connect failed.
+    pub(crate) fn is_backing_off(&self) -> bool {
+        matches!(self.0.state().link, LinkState::Down { until, .. } if until > self.0.endpoint.env.now())
+    }
+
     /// Whether calls that came after the first release would be sent in vain.
     pub(crate) fn is_older(&self) -> bool {
         self.0.state().is_older
@@ -152,8 +162,6 @@ impl Link {
             deadline_ms: u32::try_from(call.patience.as_millis()).unwrap_or(u32::MAX),
             id: 0,
         };
-        // The checksum of the payload before the lock.
-        let payload_crc = call.payload.crc();
         let mut state = shared.state();
         if let LinkState::Down { until, .. } = &state.link
             && *until > now
@@ -162,7 +170,7 @@ impl Link {
         }
         let request =
             Request { waiting: call.waiting, deadline: now.after(call.patience), answer_bytes: call.answer_bytes };
-        state.outbox.push(header, call.payload, payload_crc, request, meta)?;
+        state.outbox.push(header, call.payload, request, meta)?;
         let start = !std::mem::replace(&mut state.running, true);
         drop(state);
         if start {

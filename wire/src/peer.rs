@@ -16,12 +16,17 @@ use tokio::sync::oneshot;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::NodeId;
 
+/// Small reads bypass this many bytes of large calls: 0.1 ms at 10 Gbit/s.
+const BYPASS_FROM_BYTES: u64 = 128 << 10;
+
 /// A peer. Connections are made by the first call of their class, and again by the first call after a loss. Dropping it
 /// closes them; what is unanswered fails.
 pub struct Peer {
     pub(crate) endpoint: Endpoint,
     node: NodeId,
     links: [Link; 3],
+    /// A second guest link, on which small reads bypass large calls.
+    bypass: Link,
     is_isolated: AtomicBool,
 }
 
@@ -36,7 +41,8 @@ impl Peer {
     #[must_use]
     pub fn new(endpoint: &Endpoint, node: NodeId, connect: &Arc<dyn Connect>) -> Arc<Self> {
         let links = Class::ALL.map(|class| Link::new(endpoint, node, class, connect));
-        Arc::new(Self { endpoint: endpoint.clone(), node, links, is_isolated: AtomicBool::new(false) })
+        let bypass = Link::new(endpoint, node, Class::Guest, connect);
+        Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated: AtomicBool::new(false) })
     }
 
     /// Which node it is.
@@ -52,6 +58,12 @@ impl Peer {
             Class::Control => 2,
         };
         &self.links[index]
+    }
+
+    /// The link for a guest's small read. It shares messages with other small calls unless it would wait behind large ones.
+    pub(crate) fn link_for_small_read(&self) -> &Link {
+        let guest = self.link(Class::Guest);
+        if guest.large_bytes() >= BYPASS_FROM_BYTES && !self.bypass.is_backing_off() { &self.bypass } else { guest }
     }
 
     /// How the connection of a class fares.
@@ -73,7 +85,7 @@ impl Peer {
 
     /// The peer is known to run: the next call connects at once, however many attempts have failed.
     pub fn end_backoff(&self) {
-        self.links.iter().for_each(Link::end_backoff);
+        self.links.iter().chain([&self.bypass]).for_each(Link::end_backoff);
     }
 
     /// Asks a service. Sent at once, in the order of the calls of that class; the future only waits. The outcome is

@@ -3,7 +3,7 @@
 use crate::codec::{WireVersion, Writer};
 use crate::error::CallError;
 use crate::handshake::Class;
-use crate::link::{Call, Waiting};
+use crate::link::{Call, SMALL_BYTES_MAX, Waiting};
 use crate::message::{NodeAnswer, NodeRequest};
 use crate::node::{
     CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, PutShard, Room, ShardInfo,
@@ -20,8 +20,8 @@ use xsan_types::{
 };
 
 /// A [`NodeApi`] over the wire. A call is sent when it is made, not when its future is polled, and calls of one class begin
-/// at the node in the order in which they were made. No answer (connection lost, deadline passed, node away) is
-/// [`NodeError::Unavailable`]: it may have been done or not, and is safe to repeat.
+/// at the node in the order in which they were made, except that a small shard read may overtake earlier calls. No answer
+/// (connection lost, deadline passed, node offline) is [`NodeError::Unavailable`]: it may have been done or not, and is safe to repeat.
 #[derive(Clone, Debug)]
 pub struct RemoteNode {
     peer: Arc<Peer>,
@@ -57,12 +57,17 @@ impl RemoteNode {
             return Box::pin(ready(Err(NodeError::Unavailable)));
         }
         let class = self.class.unwrap_or_else(|| class_of(&request));
-        let link = self.peer.link(class);
+        let link = match request {
+            NodeRequest::ReadShard { length: ..=SMALL_BYTES_MAX, .. } if class == Class::Guest => {
+                self.peer.link_for_small_read()
+            }
+            _ => self.peer.link(class),
+        };
         let mut older = request.older();
-        if link.is_older() {
+        if older.is_some() && link.is_older() {
             request = older.take().unwrap_or(request);
         }
-        let older = older.map(|older| (self.clone(), older));
+        let older = older.map(|older| Box::new((self.clone(), older)));
         let (sender, receiver) = oneshot::channel();
         let operation = request.operation();
         let call = Call {
@@ -74,13 +79,15 @@ impl RemoteNode {
             patience: self.peer.endpoint.limits.call_for(class),
             waiting: Some(Waiting::Node { operation, sender }),
         };
-        // The only version there is. A second one needs the version of the connection here, which a call may precede: then
-        // requests are laid out in the oldest form, or when they are sent.
+        // All versions lay out requests alike. The connection's version is not known yet: a call may precede it.
         let put = |out: &mut Vec<u8>| request.put(&mut Writer::new(out, WireVersion::V1));
         match link.call(call, put) {
             Ok(()) => Box::pin(async move {
                 let answer = match (receiver.await.unwrap_or(Err(NodeError::Unavailable)), older) {
-                    (Err(NodeError::NotOffered), Some((node, older))) => node.call(older, Some).await?,
+                    (Err(NodeError::NotOffered), Some(older)) => {
+                        let (node, older) = *older;
+                        node.call(older, Some).await?
+                    }
                     (Err(NodeError::NotOffered), None) => return Err(NodeError::Unavailable),
                     (answer, _) => answer?,
                 };

@@ -434,8 +434,9 @@ impl Shared {
             poll_fn(|context| transport.poll_shutdown(context)).await?;
             // Until it has hung up: bytes of its that were not read would make the system throw the refusal away.
             let mut waste = Input::new(self.endpoint.pool.clone(), Bounds::HANDSHAKE, false);
-            while poll_fn(|context| transport.poll_receive(context, &mut waste)).await? > 0 {
+            while transport.receive(&mut waste).await? > 0 {
                 waste.forget();
+                xsan_env::yield_now().await;
             }
             Ok::<(), std::io::Error>(())
         };

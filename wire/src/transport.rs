@@ -1,8 +1,9 @@
 //! The byte stream under a connection: plain, or TLS over it. Made here on both sides, up to and including the first frame.
 
+use crate::codec::WireVersion;
 use crate::config::Endpoint;
 use crate::error::ConnectError;
-use crate::frame::{Frame, Input, Output};
+use crate::frame::{Frame, Input, Output, PayloadCheck};
 use crate::join::JOIN_ALPN;
 use rustls::server::Acceptor;
 use std::future::poll_fn;
@@ -12,8 +13,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
-use xsan_env::Stream;
+use xsan_env::coalesce::Coalescer;
 use xsan_env::runtime::BoxFuture;
+use xsan_env::{BufMut, BufPool, Stream};
 use xsan_types::NodeId;
 
 /// Makes connections to one peer. Closures do, too.
@@ -31,20 +33,39 @@ where
     }
 }
 
-/// Vectored writes take so many slices at a time.
-const SLICES_MAX: usize = 64;
+/// Vectored writes take so many slices at a time: a head and a payload for each 4 KiB call of a turn.
+const SLICES_MAX: usize = 128;
 /// Read ahead under TLS: rustls asks for 4 KiB at a time, which would be a system call each.
-const AHEAD_BYTES: usize = 64 << 10;
+const AHEAD_BYTES: usize = 256 << 10;
 
-/// Bytes that a connection moves before others have their turn: 0.1 to 0.2 ms with TLS. A peer as quick as this process would keep it for
-/// as long as a shard lasts.
-const TURN_BYTES: usize = 256 << 10;
+/// Bytes that a connection moves in each direction before other tasks run: 0.1 to 0.2 ms with TLS. A fast peer would otherwise
+/// occupy the worker for a whole shard. A payload of 256 KiB fits together with its head.
+const TURN_BYTES: usize = 260 << 10;
 
 /// A stream as the frames see it.
 pub(crate) struct Transport {
     pipe: Pipe,
-    /// Bytes that it may still move in this turn.
-    turn: usize,
+    turn: Turn,
+    coalescer: Coalescer,
+    /// Bytes may remain in TLS after they left the output.
+    unflushed: bool,
+}
+
+/// What is left of one poll of the connection's task.
+struct Turn {
+    send_bytes: usize,
+    receive_bytes: usize,
+    /// The stream had nothing more to read, and wakes the task when it has.
+    is_drained: bool,
+}
+
+impl Turn {
+    const FULL: Self = Self { send_bytes: TURN_BYTES, receive_bytes: TURN_BYTES, is_drained: false };
+}
+
+/// Whether a turn with `bytes_left` is over. The task is then woken after the others have run.
+fn is_over(context: &mut Context<'_>, bytes_left: usize) -> bool {
+    bytes_left == 0 && pin!(xsan_env::yield_now()).poll(context).is_pending()
 }
 
 enum Pipe {
@@ -66,8 +87,8 @@ impl Transport {
         let Some(tls) = &endpoint.tls else { return Ok(Self::new(Pipe::Plain(stream))) };
         let name = tls.name_of(target).ok_or_else(|| ConnectError::Tls(io::ErrorKind::InvalidInput.into()))?;
         let connector = TlsConnector::from(Arc::clone(&tls.client));
-        let stream = connector.connect(name, ReadAhead::new(stream)).await.map_err(ConnectError::Tls)?;
-        Ok(Self::new(Pipe::Tls(Box::new(stream.into()))))
+        let stream = connector.connect(name, ReadAhead::new(stream, endpoint)).await.map_err(ConnectError::Tls)?;
+        Ok(Self::tls(stream.into()))
     }
 
     /// The server's side: who comes says in the first message of TLS whether it wants to join.
@@ -75,7 +96,7 @@ impl Transport {
         let Some(tls) = &endpoint.tls else {
             return Ok(Arrival::Peer(Self::new(Pipe::Plain(stream)), None));
         };
-        let hello = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream));
+        let hello = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream, endpoint));
         let start = hello.await.map_err(ConnectError::Tls)?;
         let joins = start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == JOIN_ALPN));
         let config = if joins { &tls.join } else { &tls.server };
@@ -86,21 +107,25 @@ impl Transport {
         let node = tls
             .node_of(stream.get_ref().1.peer_certificates())
             .map_err(|error| ConnectError::Tls(io::Error::new(io::ErrorKind::InvalidData, error)))?;
-        Ok(Arrival::Peer(Self::new(Pipe::Tls(Box::new(stream.into()))), Some(node)))
+        Ok(Arrival::Peer(Self::tls(stream.into()), Some(node)))
     }
 
     fn new(pipe: Pipe) -> Self {
-        Self { pipe, turn: TURN_BYTES }
+        Self { pipe, turn: Turn::FULL, coalescer: Coalescer::default(), unflushed: false }
     }
 
-    /// The owner's task runs again: it may move as much as any other.
+    fn tls(mut stream: TlsStream<ReadAhead>) -> Self {
+        // One system call for a turn; the default is one for every 64 KiB.
+        match &mut stream {
+            TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(TURN_BYTES)),
+            TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(TURN_BYTES)),
+        }
+        Self::new(Pipe::Tls(Box::new(stream)))
+    }
+
+    /// Must be called in each poll of the owner's task, before anything is sent or received.
     pub(crate) fn begin_turn(&mut self) {
-        self.turn = TURN_BYTES;
-    }
-
-    /// Whether this turn is over; then the task is woken when others have had theirs.
-    fn is_over(&self, context: &mut Context<'_>) -> bool {
-        self.turn == 0 && pin!(xsan_env::yield_now()).poll(context).is_pending()
+        self.turn = Turn::FULL;
     }
 
     /// Whether reads are cheap, so that reading exactly what is wanted costs nothing.
@@ -108,36 +133,56 @@ impl Transport {
         matches!(self.pipe, Pipe::Tls(_))
     }
 
-    /// Sends what `output` holds, as far as the stream takes it. `Ready(true)`: some of it; `Ready(false)`: there was nothing.
-    /// `unflushed` is kept between calls: bytes may stand in TLS after they left `output`.
-    pub(crate) fn poll_send(
+    /// How payloads are checked once `version` is negotiated.
+    pub(crate) fn payload_check(&self, version: WireVersion) -> PayloadCheck {
+        match self.pipe {
+            Pipe::Tls(_) if version >= WireVersion::V2 => PayloadCheck::Tls,
+            _ => PayloadCheck::Crc,
+        }
+    }
+
+    /// Whether TLS has passed all its bytes to the stream.
+    pub(crate) fn is_flushed(&self) -> bool {
+        !self.unflushed
+    }
+
+    /// Whether output waits for more frames. The task is then woken without any other event.
+    pub(crate) fn is_coalescing(&self) -> bool {
+        self.coalescer.is_waiting()
+    }
+
+    /// Sends what `output` holds, as far as the stream takes it, and returns whether it took any. If the caller
+    /// `expects_more`, other tasks may first add their frames.
+    pub(crate) fn send(
         &mut self,
         context: &mut Context<'_>,
         output: &mut Output,
-        unflushed: &mut bool,
-    ) -> Poll<io::Result<bool>> {
+        expects_more: bool,
+    ) -> io::Result<bool> {
         let mut progress = false;
         while !output.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let count = output.slices(&mut slices, self.turn);
-            if self.is_over(context) {
-                return if progress { Poll::Ready(Ok(true)) } else { Poll::Pending };
+            if self.coalescer.poll_ready(context, output.bytes(), expects_more).is_pending()
+                || is_over(context, self.turn.send_bytes)
+            {
+                return Ok(progress);
             }
+            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+            let count = output.slices(&mut slices, self.turn.send_bytes);
             match self.poll_write_slices(context, &slices[..count])? {
-                Poll::Pending if progress => return Poll::Ready(Ok(true)),
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                Poll::Pending => return Ok(progress),
+                Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(sent) => {
                     output.advance(sent);
-                    self.turn = self.turn.saturating_sub(sent);
-                    (*unflushed, progress) = (true, true);
+                    self.turn.send_bytes = self.turn.send_bytes.saturating_sub(sent);
+                    (self.unflushed, progress) = (true, true);
                 }
             }
         }
-        if *unflushed && self.poll_flush_all(context)?.is_ready() {
-            *unflushed = false;
+        self.coalescer.reset();
+        if self.unflushed && self.poll_flush_all(context)?.is_ready() {
+            self.unflushed = false;
         }
-        Poll::Ready(Ok(progress))
+        Ok(progress)
     }
 
     fn poll_write_slices(&mut self, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
@@ -156,40 +201,45 @@ impl Transport {
 
     /// Reads once into `input`: bytes read, 0 at the end.
     pub(crate) fn poll_receive(&mut self, context: &mut Context<'_>, input: &mut Input) -> Poll<io::Result<usize>> {
-        if self.is_over(context) {
+        if self.turn.is_drained || is_over(context, self.turn.receive_bytes) {
             return Poll::Pending;
         }
         let mut room = ReadBuf::new(input.room());
-        match &mut self.pipe {
-            Pipe::Plain(stream) => ready!(Pin::new(stream).poll_read(context, &mut room))?,
-            Pipe::Tls(stream) => ready!(Pin::new(&mut **stream).poll_read(context, &mut room))?,
-        }
+        let read = match &mut self.pipe {
+            Pipe::Plain(stream) => Pin::new(stream).poll_read(context, &mut room),
+            Pipe::Tls(stream) => Pin::new(&mut **stream).poll_read(context, &mut room),
+        };
+        self.turn.is_drained = read.is_pending();
+        ready!(read)?;
         let count = room.filled().len();
         input.filled(count);
-        self.turn = self.turn.saturating_sub(count);
+        self.turn.receive_bytes = self.turn.receive_bytes.saturating_sub(count);
         Poll::Ready(Ok(count))
     }
 
     /// Sends everything. For the handshake; connections at work interleave it with reading.
     pub(crate) async fn send_all(&mut self, output: &mut Output) -> io::Result<()> {
-        let mut unflushed = false;
-        while !output.is_empty() || unflushed {
+        poll_fn(|context| {
             self.begin_turn();
-            poll_fn(|context| self.poll_send(context, output, &mut unflushed)).await?;
-            if unflushed && output.is_empty() {
-                poll_fn(|context| self.poll_flush_all(context)).await?;
-                unflushed = false;
-            }
-        }
-        Ok(())
+            self.send(context, output, false)?;
+            if output.is_empty() && self.is_flushed() { Poll::Ready(Ok(())) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    /// Waits for bytes and reads them into `input`; 0 at the end. For the handshake.
+    pub(crate) async fn receive(&mut self, input: &mut Input) -> io::Result<usize> {
+        poll_fn(|context| {
+            self.begin_turn();
+            self.poll_receive(context, input)
+        })
+        .await
     }
 
     /// Waits for the next frame. For the handshake.
     pub(crate) async fn receive_frame<'a>(&mut self, input: &'a mut Input) -> Result<Frame<'a>, ConnectError> {
         while !input.has_head()? {
-            self.begin_turn();
-            let count = poll_fn(|context| self.poll_receive(context, input)).await.map_err(ConnectError::Io)?;
-            if count == 0 {
+            if self.receive(input).await.map_err(ConnectError::Io)? == 0 {
                 return Err(ConnectError::Ended);
             }
         }
@@ -205,31 +255,35 @@ impl Transport {
     }
 }
 
-/// A stream with a buffer for reading.
+/// A stream with a buffer for reading. The buffer returns to the pool whenever the stream has nothing to read, so a
+/// worker's connections share one that stays in the CPU cache.
 pub(crate) struct ReadAhead {
     stream: Stream,
-    buffer: Vec<u8>,
+    pool: BufPool,
+    buffer: Option<BufMut>,
     start: usize,
     end: usize,
 }
 
 impl ReadAhead {
-    fn new(stream: Stream) -> Self {
-        Self { stream, buffer: vec![0; AHEAD_BYTES], start: 0, end: 0 }
+    fn new(stream: Stream, endpoint: &Endpoint) -> Self {
+        Self { stream, pool: endpoint.pool.clone(), buffer: None, start: 0, end: 0 }
     }
 }
 
 impl AsyncRead for ReadAhead {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        let mut buffer = this.buffer.take().unwrap_or_else(|| this.pool.get(AHEAD_BYTES));
         if this.start == this.end {
-            let mut room = ReadBuf::new(&mut this.buffer);
+            let mut room = ReadBuf::new(&mut buffer);
             ready!(Pin::new(&mut this.stream).poll_read(context, &mut room))?;
             (this.start, this.end) = (0, room.filled().len());
         }
         let count = into.remaining().min(this.end - this.start);
-        into.put_slice(&this.buffer[this.start..this.start + count]);
+        into.put_slice(&buffer[this.start..this.start + count]);
         this.start += count;
+        this.buffer = Some(buffer);
         Poll::Ready(Ok(()))
     }
 }
@@ -272,20 +326,20 @@ mod tests {
     fn a_connection_that_could_go_on_for_long_lets_others_have_their_turn() {
         let (ours, theirs) = Stream::memory_pair(8 * TURN_BYTES);
         let (mut sender, mut receiver) = (Transport::new(Pipe::Plain(ours)), Transport::new(Pipe::Plain(theirs)));
-        let (mut output, mut unflushed) = (Output::default(), false);
+        let mut output = Output::default();
         for _ in 0..4 {
             assert!(output.push(&Header::of(Kind::Answer), Payload::One(Buf::copied(&vec![7; TURN_BYTES])), |_| {}));
         }
         let (waker, whole) = (noop_waker(), output.bytes());
         let context = &mut Context::from_waker(&waker);
-        assert!(matches!(sender.poll_send(context, &mut output, &mut unflushed), Poll::Ready(Ok(true))));
+        assert!(matches!(sender.send(context, &mut output, false), Ok(true)));
         assert!(output.bytes() > 0, "all of it in one turn");
-        assert!(sender.poll_send(context, &mut output, &mut unflushed).is_pending());
+        assert!(matches!(sender.send(context, &mut output, false), Ok(false)));
         while !output.is_empty() {
             sender.begin_turn();
-            assert!(matches!(sender.poll_send(context, &mut output, &mut unflushed), Poll::Ready(Ok(true))));
+            assert!(matches!(sender.send(context, &mut output, false), Ok(true)));
         }
-        let (mut input, mut taken) = (Input::new(xsan_env::BufPool::new(0, 1 << 20), Bounds::PEERS, false), 0);
+        let (mut input, mut taken) = (Input::new(BufPool::new(0, 1 << 20), Bounds::PEERS, false), 0);
         while let Poll::Ready(Ok(count)) = receiver.poll_receive(context, &mut input) {
             taken += count;
             while input.next_frame().expect("frames").is_some() {}

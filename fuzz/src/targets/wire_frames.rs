@@ -9,7 +9,7 @@ use xsan_env::BufPool;
 use xsan_types::crc32c;
 use xsan_wire::Refusal;
 use xsan_wire::codec::{Reader, WireVersion, Writer};
-use xsan_wire::frame::{Bounds, Frame, HEADER_BYTES, Header, Input, Kind, MAGIC, Output};
+use xsan_wire::frame::{Bounds, Frame, HEADER_BYTES, Header, Input, Kind, MAGIC, Output, PayloadCheck};
 use xsan_wire::handshake::{Hello, Welcome};
 use xsan_wire::message::{NodeAnswer, NodeRequest, get_error, put_error};
 use xsan_wire::payload::Payload;
@@ -33,17 +33,28 @@ pub fn some(dice: &mut Dice, beginning: &str) -> Vec<Vec<u8>> {
 
 fn sample(dice: &mut Dice) -> Vec<u8> {
     let cuts = (dice.word() as u16).to_le_bytes().to_vec();
-    [cuts, some(dice, "").concat()].concat()
+    let mut bytes = [cuts, some(dice, "").concat()].concat();
+    repair(&mut bytes);
+    bytes
 }
 
 fn repair(bytes: &mut Vec<u8>) {
-    let start = cuts_of(bytes).1.len();
-    let start = bytes.len() - start;
-    repair_frames(&mut bytes[start..]);
+    let (mut cuts, frames) = cuts_of(bytes);
+    let start = bytes.len() - frames.len();
+    repair_frames_for(check_of(&mut cuts), &mut bytes[start..]);
 }
 
 /// Lengths that fit and checksums that hold, frame by frame.
 pub fn repair_frames(bytes: &mut [u8]) {
+    repair_frames_for(PayloadCheck::Crc, bytes);
+}
+
+/// A quarter of the inputs come from a connection of version 2 under TLS.
+fn check_of(cuts: &mut Dice) -> PayloadCheck {
+    if cuts.roll(4) == 0 { PayloadCheck::Tls } else { PayloadCheck::Crc }
+}
+
+fn repair_frames_for(check: PayloadCheck, bytes: &mut [u8]) {
     let mut at = 0;
     while at + HEADER_BYTES <= bytes.len() {
         if !bytes[at..].starts_with(&MAGIC) {
@@ -56,7 +67,8 @@ pub fn repair_frames(bytes: &mut [u8]) {
         let (head, rest) = bytes[at..].split_at_mut(HEADER_BYTES + meta);
         head[24..28].copy_from_slice(&(meta as u32).to_le_bytes());
         head[28..32].copy_from_slice(&(payload as u32).to_le_bytes());
-        head[32..36].copy_from_slice(&crc32c(&rest[..payload]).0.to_le_bytes());
+        let payload_crc = if check == PayloadCheck::Crc { crc32c(&rest[..payload]).0 } else { 0 };
+        head[32..36].copy_from_slice(&payload_crc.to_le_bytes());
         // The header's own CRC leaves itself out, and does not count as zeroes.
         let sum = crc32c(&[&head[..36], &head[HEADER_BYTES..]].concat());
         head[36..HEADER_BYTES].copy_from_slice(&sum.0.to_le_bytes());
@@ -67,7 +79,9 @@ pub fn repair_frames(bytes: &mut [u8]) {
 fn run(bytes: &[u8]) -> Outcome {
     let (mut cuts, bytes) = cuts_of(bytes);
     let pool = BufPool::new(0, 0);
+    let check = check_of(&mut cuts);
     let mut input = Input::new(pool.clone(), Bounds::PEERS, cuts.roll(2) == 0);
+    input.set_check(check);
     let (mut rest, mut at, mut seen) = (bytes, 0, 0u64);
     while !rest.is_empty() {
         let room = input.room();
@@ -79,7 +93,7 @@ fn run(bytes: &[u8]) -> Outcome {
             match input.next_frame() {
                 Ok(None) => break,
                 Ok(Some(frame)) => {
-                    let again = laid_out(&frame.header, frame.payload.clone(), frame.meta);
+                    let again = laid_out(check, &frame.header, frame.payload.clone(), frame.meta);
                     assert!(bytes[at..].starts_with(&again), "a frame has one spelling: {:?}", frame.header);
                     at += again.len();
                     seen = seen.rotate_left(5) ^ said(frame, &pool);
@@ -91,8 +105,8 @@ fn run(bytes: &[u8]) -> Outcome {
     Outcome { accepted: input.is_between_frames(), shape: seen }
 }
 
-fn laid_out(header: &Header, payload: Payload, meta: &[u8]) -> Vec<u8> {
-    let mut output = Output::default();
+fn laid_out(check: PayloadCheck, header: &Header, payload: Payload, meta: &[u8]) -> Vec<u8> {
+    let mut output = Output::new(check);
     assert!(output.push(header, payload, |out| out.extend_from_slice(meta)), "what came in may go out");
     let mut bytes = Vec::new();
     while !output.is_empty() {

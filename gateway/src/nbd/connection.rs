@@ -16,13 +16,15 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use xsan_env::Moment;
 
 /// Option data that is looked at; longer is thrown away and answered with TOO_BIG.
 const OPTION_BYTES_MAX: u32 = 64 << 10;
 /// Option data that is thrown away; longer is an attack.
 const OPTION_BYTES_SKIPPED: u32 = 4 << 20;
+/// Read ahead under TLS: rustls asks for 4 KiB at a time, which would be a system call each.
+const TLS_AHEAD_BYTES: usize = 64 << 10;
 /// How long the goodbye of a finished connection may take.
 const GOODBYE_FOR: Duration = Duration::from_secs(2);
 /// Pause between two attempts to open an export that cannot be served yet.
@@ -56,6 +58,7 @@ where
         Ok(Agreed::StartTls) => {
             let Some(acceptor) = &tls.acceptor else { return };
             let left = haggling.deadline.since(shared.env.now());
+            let stream = BufReader::with_capacity(TLS_AHEAD_BYTES, stream);
             let Some(Ok(mut stream)) = shared.env.timeout(left, acceptor.accept(stream)).await else {
                 tracing::info!(peer = guard.peer().address, "TLS handshake failed");
                 return;

@@ -6,9 +6,10 @@
 
 pub mod connection;
 pub mod handshake;
-pub mod inflight;
 pub mod proto;
 pub(crate) mod refusal;
 pub mod reply;
 pub mod request;
 pub mod transmission;
+
+pub use xsan_env::inflight;

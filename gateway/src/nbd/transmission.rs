@@ -1,12 +1,11 @@
 //! The transmission phase: one task per connection takes requests, runs them and sends replies.
 //!
 //! No task, no channel and no queue per request: the futures of the export are polled in this task ([`InFlight`]), what
-//! completes in one poll leaves in one vectored write, what arrives in one read is decoded together. Each round does
+//! completes while the worker is busy leaves in one vectored write, what arrives in one read is decoded together. Each round does
 //! replies first, then one read of the socket, so that neither starves the other. Bounds: requests and bytes per
 //! connection ([`crate::Limits`]) and the gateway's budget ([`crate::admission`]); when one is reached the socket is
 //! not read until replies have left.
 
-use super::inflight::InFlight;
 use super::proto::{Errno, UnverifiedRequest};
 use super::reply::{self, Echo, Map, Output, SLICES_MAX};
 use super::request::{
@@ -24,6 +23,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use xsan_env::coalesce::Coalescer;
+use xsan_env::inflight::InFlight;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
 
@@ -143,6 +144,7 @@ pub(crate) struct Transmission<'a, S> {
     turn: Turn,
     ops: InFlight<Note, Work>,
     output: Output,
+    coalescer: Coalescer,
     unflushed: bool,
     /// Of the operations that are not answered yet.
     load: Load,
@@ -182,6 +184,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             turn: Turn::default(),
             ops: InFlight::default(),
             output: Output::default(),
+            coalescer: Coalescer::default(),
             unflushed: false,
             load: Load::default(),
             closing: false,
@@ -239,7 +242,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             return Poll::Ready(End::Done);
         }
         self.account.settle(self.used());
-        self.poll_stall(context)
+        if self.coalescer.is_waiting() { Poll::Pending } else { self.poll_stall(context) }
     }
 
     /// The changes that are still in flight. Nobody waits for their answers, so reads are dropped.
@@ -269,10 +272,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         progress
     }
 
-    /// Sends what is queued, as far as the socket takes it.
+    /// Sends what is queued, as far as the socket takes it. While requests are running, other tasks may first complete more.
     fn send(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         let mut progress = false;
         while !self.output.is_empty() {
+            if self.coalescer.poll_ready(context, self.output.len(), !self.ops.is_empty()).is_pending() {
+                return Ok(progress);
+            }
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
             let count = self.output.slices(&mut slices);
             match Pin::new(&mut *self.io).poll_write_vectored(context, &slices[..count]) {
@@ -287,6 +293,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                 Poll::Ready(Err(error)) => return Err(self.lost(&error)),
             }
         }
+        self.coalescer.reset();
         if self.unflushed {
             match Pin::new(&mut *self.io).poll_flush(context) {
                 Poll::Pending => {}

@@ -15,7 +15,6 @@ use super::tracking::{Kept, Tracked};
 use crate::admission::Account;
 use crate::export::{Export, ExportError, OpenError, ReadPiece};
 use crate::load::{Abandoned, Charge, Load};
-use crate::nbd::inflight::InFlight;
 use crate::nbd::transmission::{Outcome, Work};
 use crate::server::Shared;
 use crate::sessions::{Guard, Order};
@@ -26,6 +25,7 @@ use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use xsan_env::Stream;
+use xsan_env::inflight::InFlight;
 use xsan_env::shared::{Event, SharedFile, Signal};
 
 /// The number of request queues that a virtio disk offers.

@@ -26,6 +26,9 @@ pub struct Held {
     is_shared: AtomicBool,
     has_left: AtomicBool,
     pub is_cold: AtomicBool,
+    /// Requests complete one at a time, each after another task has run.
+    pub is_serial: AtomicBool,
+    serial: Arc<tokio::sync::Mutex<()>>,
     held: watch::Sender<bool>,
     failure: Mutex<Option<ExportError>>,
     pub started: watch::Sender<usize>,
@@ -39,6 +42,8 @@ impl Held {
             is_shared: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             is_cold: AtomicBool::new(false),
+            is_serial: AtomicBool::new(false),
+            serial: Arc::default(),
             held: watch::Sender::new(false),
             failure: Mutex::new(None),
             started: watch::Sender::new(0),
@@ -79,8 +84,13 @@ impl Held {
         let failure = *self.failure.lock().expect("test lock");
         let work = work(&self.inner);
         let mut held = self.held.subscribe();
+        let serial = self.is_serial.load(Ordering::Relaxed).then(|| Arc::clone(&self.serial));
         Box::pin(async move {
             held.wait_for(|held| !held).await.expect("the export lives");
+            if let Some(serial) = serial {
+                let _guard = serial.lock().await;
+                OsRuntime::current().spawn("other", async {}).join().await;
+            }
             match failure {
                 Some(error) => Err(error),
                 None => work.await,

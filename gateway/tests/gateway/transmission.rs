@@ -2,6 +2,7 @@ use crate::support::{NAME, SIZE, STYLES, World, is_closed, pattern};
 use futures::FutureExt;
 use std::sync::atomic::Ordering;
 use tokio::io::AsyncWriteExt;
+use xsan_env::Stream;
 use xsan_gateway::client::{Client, Connect, Request};
 use xsan_gateway::nbd::proto::{Style, command, command_flag as flag};
 use xsan_gateway::{ExportError, Limits};
@@ -503,4 +504,20 @@ async fn counters_tell_what_a_client_did() {
     assert_eq!(clients.len(), 1);
     let stats = clients[0].stats;
     assert_eq!((stats.requests, stats.read_bytes, stats.written_bytes), (3, 4096, 8192));
+}
+
+#[tokio::test]
+async fn replies_that_complete_while_the_worker_is_busy_share_a_write() {
+    let world = World::new();
+    let mut client = world.connect(Style::Simple).await;
+    world.export.is_serial.store(true, Ordering::Relaxed);
+    world.export.hold();
+    for _ in 0..8 {
+        client.send(request(command::FLUSH, 0, 0, 0)).await.expect("sent");
+    }
+    world.export.wait_started(8).await;
+    // In a task, which runs right after the first write.
+    let received = tokio::spawn(async move { Stream::read(client.stream(), &mut [0; 4096]).await });
+    world.export.release();
+    assert_eq!(received.await.expect("no panic").expect("replies"), 8 * 16);
 }

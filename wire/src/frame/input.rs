@@ -1,6 +1,8 @@
 //! From bytes to frames.
 
-use super::{Bounds, FLAG_PIECES, Frame, FrameError, HEADER_BYTES, UnverifiedHeader, check_beginning, head_crc};
+use super::{
+    Bounds, FLAG_PIECES, Frame, FrameError, HEADER_BYTES, PayloadCheck, UnverifiedHeader, check_beginning, head_crc,
+};
 use crate::payload::{Incoming, Payload};
 use xsan_env::BufPool;
 
@@ -17,6 +19,7 @@ const STRAIGHT_MIN: usize = 8 << 10;
 pub struct Input {
     pool: BufPool,
     bounds: Bounds,
+    check: PayloadCheck,
     /// Payloads are always read straight: reads are cheap because TLS has the bytes in memory already.
     exact: bool,
     buffer: Vec<u8>,
@@ -35,12 +38,17 @@ impl Input {
     #[must_use]
     pub fn new(pool: BufPool, bounds: Bounds, exact: bool) -> Self {
         let buffer = vec![0; if exact { 4096 } else { AHEAD_BYTES }];
-        Self { pool, bounds, exact, buffer, start: 0, end: 0, given: 0, taking: None }
+        Self { pool, bounds, check: PayloadCheck::Crc, exact, buffer, start: 0, end: 0, given: 0, taking: None }
     }
 
     /// From now on other bounds hold.
     pub fn set_bounds(&mut self, bounds: Bounds) {
         self.bounds = bounds;
+    }
+
+    /// Sets how the following payloads are checked. Initially they must have a CRC.
+    pub fn set_check(&mut self, check: PayloadCheck) {
+        self.check = check;
     }
 
     /// Whether it stands between two frames: a stream that ends here ends in order.
@@ -163,7 +171,7 @@ impl Input {
 
     /// Hands out the frame at the start of the buffer; `behind` bytes of its payload lie behind its head.
     fn give(&mut self, head: UnverifiedHeader, payload: Payload, behind: usize) -> Result<Frame<'_>, FrameError> {
-        if payload.crc() != head.payload_crc {
+        if self.check.of(&payload) != head.payload_crc {
             return Err(FrameError::PayloadDamaged);
         }
         let meta_bytes = head.meta_bytes as usize;

@@ -1,6 +1,6 @@
 //! From frames to vectored writes.
 
-use super::{Header, META_BYTES_MAX, PAYLOAD_BYTES_MAX, put_head};
+use super::{Header, META_BYTES_MAX, PAYLOAD_BYTES_MAX, PayloadCheck, put_checksums, put_head};
 use crate::payload::Payload;
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -20,6 +20,7 @@ pub struct Output {
     /// Sent part of the first in the queue.
     first_sent: usize,
     bytes: usize,
+    check: PayloadCheck,
 }
 
 enum Part {
@@ -38,6 +39,12 @@ impl Part {
 }
 
 impl Output {
+    /// An empty output. The default one gives payloads a CRC.
+    #[must_use]
+    pub fn new(check: PayloadCheck) -> Self {
+        Self { check, ..Self::default() }
+    }
+
     /// Whether everything is sent.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -53,7 +60,7 @@ impl Output {
     /// Queues a frame; `meta` writes its fixed part. `false`: it is longer than a frame may be, and nothing was queued.
     pub fn push(&mut self, header: &Header, payload: Payload, meta: impl FnOnce(&mut Vec<u8>)) -> bool {
         let start = self.heads.len();
-        put_head(&mut self.heads, header, &payload, meta);
+        put_head(&mut self.heads, header, payload.bytes(), meta);
         let bytes = self.heads.len() - start;
         if !fits(bytes - super::HEADER_BYTES, payload.bytes()) {
             self.heads.truncate(start);
@@ -63,13 +70,15 @@ impl Output {
         true
     }
 
-    /// Queues a frame whose head is laid out already.
+    /// Queues a frame whose head is laid out already, except for its checksums.
     pub(crate) fn push_laid_out(&mut self, head: &[u8], payload: Payload) {
         self.heads.extend_from_slice(head);
         self.queue_parts(head.len(), payload);
     }
 
     fn queue_parts(&mut self, head: usize, payload: Payload) {
+        let start = self.heads.len() - head;
+        put_checksums(&mut self.heads[start..], self.check.of(&payload));
         self.bytes += head + payload.bytes();
         match self.queue.back_mut() {
             // Small messages behind each other are one run of bytes.

@@ -1,11 +1,11 @@
 //! The client's side of a connection at work. Owner: the link's task.
 
-use super::outbox::{Waiting, Window};
+use super::outbox::{Moved, Waiting, Window};
 use super::{Shared, State};
 use crate::codec::{Reader, WireVersion};
 use crate::error::{CallError, ConnectError};
 use crate::frame::{Frame, FrameError, Header, Input, Kind, Output};
-use crate::handshake::Welcome;
+use crate::handshake::{Class, Welcome};
 use crate::message::{NodeAnswer, get_error, operation};
 use crate::node::NodeError;
 use crate::payload::Payload;
@@ -17,8 +17,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use xsan_env::{BufPool, Moment};
 
-/// Reads before writes get their turn again.
-const READS_MAX: usize = 64;
 /// How long the goodbye of a closed link may take.
 const GOODBYE_FOR: Duration = Duration::from_secs(1);
 
@@ -26,20 +24,23 @@ const GOODBYE_FOR: Duration = Duration::from_secs(1);
 pub(super) async fn run(
     shared: &Shared,
     transport: Transport,
-    input: Input,
+    mut input: Input,
     welcome: &Welcome,
 ) -> Option<ConnectError> {
+    let version = WireVersion::from_number(welcome.version).unwrap_or(WireVersion::OLDEST);
+    let check = transport.payload_check(version);
+    input.set_check(check);
     let mut connection = Connection {
         shared,
         transport,
         input,
-        output: Output::default(),
-        unflushed: false,
-        version: WireVersion::from_number(welcome.version).unwrap_or(WireVersion::OLDEST),
+        output: Output::new(check),
+        version,
         window: Window { requests: welcome.requests_max.max(1), bytes: welcome.bytes_max },
         leaving: false,
         silence: None,
         unproved: false,
+        pinged_at: shared.endpoint.env.now(),
         idle: true,
         timer: Timer::new(&shared.endpoint.env),
     };
@@ -65,17 +66,16 @@ struct Connection<'a> {
     transport: Transport,
     input: Input,
     output: Output,
-    /// Bytes may stand in TLS.
-    unflushed: bool,
     version: WireVersion,
     window: Window,
     /// The server said goodbye: nothing new is sent here.
     leaving: bool,
     /// `None` when nothing was unanswered for a while: an idle connection costs nothing.
     silence: Option<Silence>,
-    /// One-way messages were sent since the last sign of life was looked for: nobody else would notice that they go
-    /// nowhere.
+    /// Nothing was heard since a ping followed a one-way message.
     unproved: bool,
+    /// When that ping was sent, or the connection was made.
+    pinged_at: Moment,
     /// There was nothing to listen for at the last look.
     idle: bool,
     timer: Timer,
@@ -87,43 +87,60 @@ impl Connection<'_> {
         self.shared.task.register(context.waker());
         self.transport.begin_turn();
         loop {
-            let mut progress = false;
-            let unanswered = {
+            let (moved, unanswered) = {
                 let mut state = self.shared.state();
                 if state.closed {
                     return Poll::Ready(Ok(()));
                 }
-                if !self.leaving {
-                    let moved = state.outbox.take(self.window, &mut self.output);
-                    progress |= moved.any;
-                    self.unproved |= moved.one_way;
-                }
-                state.outbox.unanswered()
+                let moved =
+                    if self.leaving { Moved::default() } else { state.outbox.take(self.window, &mut self.output) };
+                (moved, state.outbox.unanswered())
             };
             if self.leaving && unanswered == 0 {
                 return Poll::Ready(Ok(()));
             }
-            match self.transport.poll_send(context, &mut self.output, &mut self.unflushed) {
-                Poll::Pending => {}
-                Poll::Ready(Ok(sent)) => progress |= sent,
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(ConnectError::Io(error))),
+            if moved.one_way {
+                self.ping_if_due();
             }
-            progress |= self.receive(context)?;
-            if !progress && !self.look(context)? {
+            let expects_more = self.shared.class == Class::Guest && unanswered > 1;
+            let sent = self.transport.send(context, &mut self.output, expects_more).map_err(ConnectError::Io)?;
+            let received = self.receive(context)?;
+            if moved.any || sent || received {
+                continue;
+            }
+            if self.transport.is_coalescing() {
+                // The task runs again soon in any case, so further calls need not wake it.
+                drop(self.shared.task.take());
+                return Poll::Pending;
+            }
+            if !self.look(context)? {
                 return Poll::Pending;
             }
         }
     }
 
-    /// Reads what is there. `true`: there was any.
+    /// Nobody would notice that one-way messages are lost. A ping in the same write does not wake the peer again, and its
+    /// pong arrives before a timer fires.
+    fn ping_if_due(&mut self) {
+        let endpoint = &self.shared.endpoint;
+        let now = endpoint.env.now();
+        if now.since(self.pinged_at) >= endpoint.limits.silence_for(self.shared.class).saturating_mul(2) {
+            self.output.push(&Header::of(Kind::Ping), Payload::None, |_| {});
+            (self.pinged_at, self.unproved) = (now, true);
+        }
+    }
+
+    /// Reads what is there, until the turn is over. `true`: there was any.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, ConnectError> {
-        for reads in 0..READS_MAX {
+        let mut progress = false;
+        loop {
             match self.transport.poll_receive(context, &mut self.input) {
-                Poll::Pending => return Ok(reads > 0),
+                Poll::Pending => return Ok(progress),
                 Poll::Ready(Ok(0)) => return Err(ConnectError::Ended),
-                Poll::Ready(Ok(_)) => {}
+                Poll::Ready(Ok(_)) => progress = true,
                 Poll::Ready(Err(error)) => return Err(ConnectError::Io(error)),
             }
+            self.unproved = false;
             if let Some(silence) = &mut self.silence {
                 silence.heard = true;
             }
@@ -136,7 +153,6 @@ impl Connection<'_> {
                 }
             }
         }
-        Ok(true)
     }
 
     /// Looks at deadlines and silence. `true`: something changed.
@@ -149,6 +165,8 @@ impl Connection<'_> {
         let half = self.shared.endpoint.limits.silence_for(self.shared.class) / 2;
         let listens = unanswered > 0 || self.unproved || !self.output.is_empty();
         match &mut self.silence {
+            // Guest calls follow each other closely. For others, a timer that is left to fire would wake an idle host.
+            Some(_) if !listens && self.shared.class != Class::Guest => self.silence = None,
             // What was asked a moment ago has a whole period yet. The timer is not touched: it is one for many requests.
             Some(silence) if self.idle && listens => (silence.heard, silence.asked) = (true, false),
             None if listens => {
@@ -178,7 +196,6 @@ impl Connection<'_> {
             if !silence.heard && silence.asked {
                 return Err(ConnectError::Silent);
             }
-            self.unproved &= !silence.heard;
             silence.asked = !silence.heard;
             silence.heard = false;
             silence.look_at = now.after(half);

@@ -3,17 +3,18 @@
 
 use crate::config::Limits;
 use crate::error::CallError;
-use crate::frame::{HEADER_BYTES, Header, Output, fits, put_head_with};
+use crate::frame::{HEADER_BYTES, Header, Output, fits, put_head};
 use crate::message::NodeAnswer;
 use crate::node::NodeError;
 use crate::payload::Payload;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 use xsan_env::Moment;
-use xsan_types::Crc32c;
 
 /// Memory for laid-out heads that is kept while nothing is queued.
 const KEPT_BYTES: usize = 256 << 10;
+/// A request is large if its payload or that of its answer exceeds this.
+pub(crate) const SMALL_BYTES_MAX: u32 = 32 << 10;
 
 /// Who waits for an answer. Dropped, it means that there will be none.
 pub(crate) enum Waiting {
@@ -45,6 +46,7 @@ struct Slot {
     waiting: Option<Waiting>,
     deadline: Moment,
     cost: u64,
+    is_large: bool,
     used: bool,
     sent: bool,
 }
@@ -74,6 +76,8 @@ pub(crate) struct Outbox {
     free: Vec<u32>,
     sent: u32,
     sent_bytes: u64,
+    /// Cost of the large requests, sent or not.
+    large_bytes: u64,
     /// Not later than the earliest deadline.
     earliest: Option<Moment>,
     requests_max: usize,
@@ -91,6 +95,7 @@ impl Outbox {
             free: Vec::new(),
             sent: 0,
             sent_bytes: 0,
+            large_bytes: 0,
             earliest: None,
             requests_max: limits.queue_requests_max,
             bytes_max: limits.queue_bytes_max,
@@ -106,6 +111,11 @@ impl Outbox {
         self.sent
     }
 
+    /// Bytes of the large requests that are queued or unanswered, including their answers.
+    pub(crate) fn large_bytes(&self) -> u64 {
+        self.large_bytes
+    }
+
     /// When [`Outbox::expire`] may have something to do.
     pub(crate) fn earliest(&self) -> Option<Moment> {
         self.earliest
@@ -116,7 +126,6 @@ impl Outbox {
         &mut self,
         header: Header,
         payload: Payload,
-        payload_crc: Crc32c,
         request: Request,
         meta: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), CallError> {
@@ -130,7 +139,7 @@ impl Outbox {
         };
         let start = self.heads.len();
         let header = Header { id: slot.map_or(0, u64::from), ..header };
-        put_head_with(&mut self.heads, &header, bytes, payload_crc, meta);
+        put_head(&mut self.heads, &header, bytes, meta);
         let head = self.heads.len() - start;
         if !fits(head - HEADER_BYTES, bytes) {
             self.heads.truncate(start);
@@ -138,16 +147,18 @@ impl Outbox {
         }
         let cost = head as u64 + bytes as u64 + u64::from(request.answer_bytes);
         if let Some(index) = slot {
-            self.take_slot(index, request, cost);
+            let is_large = bytes > SMALL_BYTES_MAX as usize || request.answer_bytes > SMALL_BYTES_MAX;
+            self.take_slot(index, request, cost, is_large);
         }
         self.queued_bytes += cost;
         self.queue.push_back(Queued { slot, head, payload, cost });
         Ok(())
     }
 
-    fn take_slot(&mut self, index: u32, request: Request, cost: u64) {
+    fn take_slot(&mut self, index: u32, request: Request, cost: u64, is_large: bool) {
+        self.large_bytes += if is_large { cost } else { 0 };
         let deadline = request.deadline;
-        let slot = Slot { waiting: request.waiting, deadline, cost, used: true, sent: false };
+        let slot = Slot { waiting: request.waiting, deadline, cost, is_large, used: true, sent: false };
         if self.free.pop().is_some() {
             self.slots[index as usize] = slot;
         } else {
@@ -176,7 +187,7 @@ impl Outbox {
             self.heads_taken += head;
             match slot.map(|index| (index, &mut self.slots[index as usize])) {
                 // Its caller gave up before it was sent.
-                Some((index, slot)) if slot.waiting.is_none() => self.give_back(index),
+                Some((index, slot)) if slot.waiting.is_none() => drop(self.give_back(index)),
                 sending => {
                     if let Some((_, slot)) = sending {
                         slot.sent = true;
@@ -204,23 +215,23 @@ impl Outbox {
         }
     }
 
-    fn give_back(&mut self, index: u32) {
-        self.slots[index as usize] = Slot::default();
+    fn give_back(&mut self, index: u32) -> Slot {
+        let slot = std::mem::take(&mut self.slots[index as usize]);
+        self.large_bytes -= if slot.is_large { slot.cost } else { 0 };
         self.free.push(index);
         if self.free.len() == self.slots.len() {
             self.earliest = None;
         }
+        slot
     }
 
     /// The answer to `id` has come. `Err`: nothing of that id was asked. `Ok(None)`: nobody waits for it any more.
     pub(crate) fn answered(&mut self, id: u64) -> Result<Option<Waiting>, ()> {
         let index = u32::try_from(id).map_err(|_| ())?;
-        let slot = self.slots.get_mut(index as usize).filter(|slot| slot.used && slot.sent).ok_or(())?;
-        let waiting = slot.waiting.take();
+        let slot = self.slots.get(index as usize).filter(|slot| slot.used && slot.sent).ok_or(())?;
         self.sent -= 1;
         self.sent_bytes -= slot.cost;
-        self.give_back(index);
-        Ok(waiting)
+        Ok(self.give_back(index).waiting)
     }
 
     /// Takes out those whose deadline has passed. A request that was sent keeps its place in the window until its answer
@@ -247,7 +258,7 @@ impl Outbox {
         self.queued_bytes = 0;
         self.tidy_heads();
         self.free.clear();
-        (self.sent, self.sent_bytes, self.earliest) = (0, 0, None);
+        (self.sent, self.sent_bytes, self.large_bytes, self.earliest) = (0, 0, 0, None);
         Failed { _slots: std::mem::take(&mut self.slots) }
     }
 
@@ -257,8 +268,7 @@ impl Outbox {
         let mut failed = Vec::new();
         for index in 0..self.slots.len() {
             if self.slots[index].sent {
-                failed.push(std::mem::take(&mut self.slots[index]));
-                self.free.push(u32::try_from(index).unwrap_or(u32::MAX));
+                failed.push(self.give_back(u32::try_from(index).unwrap_or(u32::MAX)));
             }
         }
         (self.sent, self.sent_bytes) = (0, 0);

@@ -7,20 +7,18 @@ use super::dispatch::{self, Outcome, Running};
 use super::{Entry, Order, Shared};
 use crate::error::ConnectError;
 use crate::frame::{FrameError, Header, Input, Kind, Output};
+use crate::handshake::Class;
 use crate::payload::Payload;
 use crate::service::{PeerInfo, Status};
 use crate::timer::Timer;
 use crate::transport::Transport;
-use futures::stream::{FuturesUnordered, Stream as _, StreamExt};
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use xsan_env::Moment;
+use xsan_env::inflight::InFlight;
 
-/// Reads before answers get their turn again.
-const READS_MAX: usize = 64;
 /// How long the end of the stream may take to be sent.
 const SHUTDOWN_FOR: Duration = Duration::from_secs(1);
 
@@ -30,23 +28,6 @@ struct Job {
     service: u8,
     /// Bytes it holds until its answer is queued.
     bytes: u64,
-    running: Running,
-}
-
-struct Finished {
-    id: u64,
-    service: u8,
-    bytes: u64,
-    outcome: Outcome,
-}
-
-impl Future for Job {
-    type Output = Finished;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Finished> {
-        let Self { id, service, bytes, .. } = *self;
-        Pin::new(&mut self.running).poll(context).map(|outcome| Finished { id, service, bytes, outcome })
-    }
 }
 
 struct Session<'a> {
@@ -56,8 +37,9 @@ struct Session<'a> {
     transport: Transport,
     input: Input,
     output: Output,
-    unflushed: bool,
-    jobs: FuturesUnordered<Job>,
+    /// Not polled yet. The node gets all requests that arrived together first, so that it can merge them.
+    arrived: Vec<(Job, Running)>,
+    jobs: InFlight<Job, Running>,
     job_bytes: u64,
     /// The client will send no more.
     ended: bool,
@@ -74,18 +56,20 @@ pub(super) async fn run(
     shared: &Arc<Shared>,
     entry: &Entry,
     transport: Transport,
-    input: Input,
+    mut input: Input,
     peer: PeerInfo,
 ) -> Result<(), ConnectError> {
+    let check = transport.payload_check(peer.version);
+    input.set_check(check);
     let mut session = Session {
         shared,
         entry,
         peer,
         transport,
         input,
-        output: Output::default(),
-        unflushed: false,
-        jobs: FuturesUnordered::new(),
+        output: Output::new(check),
+        arrived: Vec::new(),
+        jobs: InFlight::default(),
         job_bytes: 0,
         ended: false,
         said_goodbye: false,
@@ -95,6 +79,7 @@ pub(super) async fn run(
     };
     let end = poll_fn(|context| session.poll_run(context)).await;
     shared.is_quiet(entry);
+    session.start_arrived();
     let Session { mut jobs, mut transport, .. } = session;
     if end.is_ok() {
         let shutdown = poll_fn(|context| transport.poll_shutdown(context));
@@ -102,7 +87,9 @@ pub(super) async fn run(
         let _: Option<std::io::Result<()>> = shared.endpoint.env.timeout(SHUTDOWN_FOR, shutdown).await;
     }
     drop(transport);
-    while jobs.next().await.is_some() {}
+    while !jobs.is_empty() {
+        poll_fn(|context| jobs.poll_next(context)).await;
+    }
     end
 }
 
@@ -118,39 +105,52 @@ impl Session<'_> {
             if order == Order::Drain && !std::mem::replace(&mut self.said_goodbye, true) {
                 self.output.push(&Header::of(Kind::Goodbye), Payload::None, |_| {});
             }
-            let mut progress = self.collect(context);
-            match self.transport.poll_send(context, &mut self.output, &mut self.unflushed) {
-                Poll::Pending => {}
-                Poll::Ready(Ok(sent)) => {
-                    self.sends += u64::from(sent);
-                    progress |= sent;
-                }
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(ConnectError::Io(error))),
-            }
-            if !self.ended && self.has_room() {
-                progress |= self.receive(context)?;
-            }
-            if progress {
+            let mut progress = !self.ended && self.has_room() && self.receive(context)?;
+            progress |= self.collect(context);
+            let expects_more = self.peer.class == Class::Guest && !self.jobs.is_empty();
+            let sent = self.transport.send(context, &mut self.output, expects_more).map_err(ConnectError::Io)?;
+            self.sends += u64::from(sent);
+            if progress || sent {
                 continue;
             }
-            let is_quiet = self.jobs.is_empty() && self.output.is_empty() && !self.unflushed;
-            if is_quiet && (self.ended || self.said_goodbye) {
+            if self.transport.is_coalescing() {
+                return Poll::Pending;
+            }
+            if self.jobs.is_empty() && self.has_sent_all() && (self.ended || self.said_goodbye) {
                 return Poll::Ready(Ok(()));
             }
             return if self.is_stalled(context) { Poll::Ready(Err(ConnectError::Silent)) } else { Poll::Pending };
         }
     }
 
-    /// Queues the answers of calls that have ended.
+    fn has_sent_all(&self) -> bool {
+        self.output.is_empty() && self.transport.is_flushed()
+    }
+
+    /// Polls the calls that have arrived, and queues the answers of those that have ended.
     fn collect(&mut self, context: &mut Context<'_>) -> bool {
+        self.start_arrived();
         let mut progress = false;
-        while let Poll::Ready(Some(finished)) = Pin::new(&mut self.jobs).poll_next(context) {
-            let Finished { id, service, bytes, outcome } = finished;
-            self.job_bytes -= bytes;
-            dispatch::answer(&mut self.output, self.peer.version, service, id, outcome);
+        while let Poll::Ready((job, outcome)) = self.jobs.poll_next(context) {
+            self.answer(&job, outcome);
             progress = true;
         }
         progress
+    }
+
+    fn start_arrived(&mut self) {
+        let mut arrived = std::mem::take(&mut self.arrived);
+        for (job, running) in arrived.drain(..) {
+            if let Some((job, outcome)) = self.jobs.start(job, running) {
+                self.answer(&job, outcome);
+            }
+        }
+        self.arrived = arrived;
+    }
+
+    fn answer(&mut self, job: &Job, outcome: Outcome) {
+        self.job_bytes -= job.bytes;
+        dispatch::answer(&mut self.output, self.peer.version, job.service, job.id, outcome);
     }
 
     /// Whether another request may be read. Clients keep to half of this; one that does not is not read from, which
@@ -158,14 +158,14 @@ impl Session<'_> {
     fn has_room(&self) -> bool {
         let limits = &self.shared.endpoint.limits;
         let bytes = self.job_bytes + self.output.bytes() as u64;
-        self.jobs.len() < 2 * limits.requests_max as usize && bytes < 2 * limits.bytes_max
+        self.jobs.len() + self.arrived.len() < 2 * limits.requests_max as usize && bytes < 2 * limits.bytes_max
     }
 
     /// Reads what is there and begins what it asks. `true`: there was any.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, ConnectError> {
         // Also without reading: frames may have waited for room, and what begins now must be polled.
         let mut progress = false;
-        for _ in 0..READS_MAX {
+        loop {
             progress |= self.take_frames()?;
             if !self.has_room() {
                 return Ok(progress);
@@ -181,8 +181,6 @@ impl Session<'_> {
                 Poll::Ready(Err(error)) => return Err(ConnectError::Io(error)),
             }
         }
-        self.take_frames()?;
-        Ok(true)
     }
 
     /// Begins what has come, as far as there is room. `true`: there was any.
@@ -204,7 +202,7 @@ impl Session<'_> {
                     match begun {
                         Ok(running) => {
                             self.job_bytes += bytes;
-                            self.jobs.push(Job { id, service, bytes, running });
+                            self.arrived.push((Job { id, service, bytes }, running));
                         }
                         Err(status) => {
                             let refused = Outcome::Refused(status);
@@ -226,7 +224,7 @@ impl Session<'_> {
     fn is_stalled(&mut self, context: &mut Context<'_>) -> bool {
         let env = &self.shared.endpoint.env;
         let limit = self.shared.endpoint.limits.stall_for;
-        if self.output.is_empty() && !self.unflushed {
+        if self.has_sent_all() {
             self.stalled = None;
         } else if self.stalled.is_none() {
             self.stalled = Some((self.sends, env.now().after(limit)));

@@ -10,7 +10,7 @@ use xsan_types::{
     VolumeId,
 };
 use xsan_wire::codec::{Reader, WireVersion, Writer};
-use xsan_wire::frame::{Bounds, FLAG_PIECES, Header, Input, Kind, Output};
+use xsan_wire::frame::{Bounds, FLAG_PIECES, Header, Input, Kind, Output, PayloadCheck};
 use xsan_wire::handshake::{Hello, Welcome};
 use xsan_wire::message::{NodeAnswer, NodeRequest, get_error, operation, put_error};
 use xsan_wire::node::{CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeError, PutShard, Room, ShardInfo};
@@ -197,8 +197,8 @@ fn goldens() -> Vec<Golden> {
     all
 }
 
-fn frame_bytes(golden: &Golden) -> Vec<u8> {
-    let mut output = Output::default();
+fn frame_bytes(golden: &Golden, check: PayloadCheck) -> Vec<u8> {
+    let mut output = Output::new(check);
     assert!(output.push(&golden.header, golden.payload.clone(), |out| out.extend_from_slice(&golden.meta)));
     let mut slices = [IoSlice::new(&[]); 4];
     let count = output.slices(&mut slices, usize::MAX);
@@ -225,10 +225,21 @@ fn frozen() -> Vec<(&'static str, Vec<u8>)> {
 
 #[test]
 fn version_1_is_written_as_frozen() {
-    let written: String =
-        goldens().iter().map(|golden| format!("{} {}\n", golden.name, hex(&frame_bytes(golden)))).collect();
+    let written: String = goldens()
+        .iter()
+        .map(|golden| format!("{} {}\n", golden.name, hex(&frame_bytes(golden, PayloadCheck::Crc))))
+        .collect();
     let expected: String = frozen().iter().map(|(name, bytes)| format!("{name} {}\n", hex(bytes))).collect();
     assert_eq!(written, expected, "the bytes of version 1 have changed; what is written now stands on the left");
+}
+
+#[test]
+fn version_2_under_tls_is_written_as_frozen() {
+    let frames = goldens().into_iter().map(|golden| (frame_bytes(&golden, PayloadCheck::Tls), golden.name));
+    let changed = frames.zip(frozen()).filter(|((bytes, _), (_, version_1))| bytes != version_1);
+    let written: String = changed.map(|((bytes, name), _)| format!("{name} {}\n", hex(&bytes))).collect();
+    let expected = include_str!("../golden/v2-tls.txt").split_inclusive('\n').filter(|line| !line.starts_with('#'));
+    assert_eq!(written, expected.collect::<String>());
 }
 
 #[test]

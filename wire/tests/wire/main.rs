@@ -5,6 +5,7 @@
     reason = "tests make their own runtime and read their own files"
 )]
 
+mod batching;
 mod calls;
 mod golden;
 mod join;

@@ -1,21 +1,27 @@
 //! Nodes of different releases work together.
 
 use crate::support::*;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::sync::{Arc, Mutex};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Env, Stream};
-use xsan_types::{DeviceId, Epoch, Incarnation};
-use xsan_wire::frame::{Bounds, Header, Input, Kind};
-use xsan_wire::handshake::Welcome;
-use xsan_wire::message::operation;
+use xsan_types::{DeviceId, Epoch, Incarnation, NodeId};
+use xsan_wire::codec::{WireVersion, Writer};
+use xsan_wire::frame::{Bounds, Header, Input, Kind, PayloadCheck};
+use xsan_wire::handshake::{Hello, Welcome};
+use xsan_wire::message::{NodeRequest, operation};
 use xsan_wire::node::{NodeApi, PutShard, Room};
-use xsan_wire::{Connect, Peer, RemoteNode};
+use xsan_wire::{Ca, Class, Connect, NodeKey, Peer, RemoteNode};
 
 /// What a server was asked, by numbers.
 type Asked = Arc<Mutex<Vec<u16>>>;
 
 /// Speaks as the first release does: it looks for bulk bytes before it looks whether it knows the call.
-async fn first_release(stream: Stream, asked: Asked) {
+async fn first_release(mut stream: impl AsyncRead + AsyncWrite + Unpin, asked: Asked) {
     let mut input = Input::new(BufPool::new(0, 0), Bounds::PEERS, false);
     while let Ok(count @ 1..) = stream.read(input.room()).await {
         input.filled(count);
@@ -67,5 +73,71 @@ fn a_node_of_the_first_release_gets_the_calls_that_it_knows() {
         }
         // Each connection learns it once: bytes are not sent twice for ever.
         assert_eq!(*lock(&asked), [21, 3, 18, 23, 11, 3, 18, 11]);
+    });
+}
+
+fn credentials(ca: &Ca, node: NodeId) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+    let key = NodeKey::new().expect("a key");
+    let certificate = ca.issue(node, key.public()).expect("a certificate");
+    let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).expect("PEM");
+    (vec![certificate], PrivateKeyDer::from_pem_slice(key.pem().as_bytes()).expect("PEM"))
+}
+
+#[test]
+fn a_server_of_version_1_gets_payload_crcs_under_tls() {
+    run(|env| async move {
+        let ca = Ca::new(CLUSTER).expect("a CA");
+        let (chain, key) = credentials(&ca, SERVER);
+        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).expect("usable");
+        let (acceptor, spawner) = (TlsAcceptor::from(Arc::new(config)), env.clone());
+        let connect: Arc<dyn Connect> = Arc::new(move || -> BoxFuture<'static, std::io::Result<Stream>> {
+            let (ours, theirs) = Stream::memory_pair(1 << 20);
+            let accepted = acceptor.accept(theirs);
+            let served = async move { first_release(accepted.await.expect("TLS"), Asked::default()).await };
+            drop(spawner.spawn("first release", served));
+            Box::pin(async move { Ok(ours) })
+        });
+        let client = endpoint(&env, CLIENT).with_tls(tls(&env, &ca, CLIENT));
+        let remote = RemoteNode::new(Peer::new(&client, SERVER, &connect));
+        assert_eq!(remote.append(member(), segment(1), 0, pattern(4096), Room::Free).await, Ok(4096));
+    });
+}
+
+#[test]
+fn answers_under_tls_have_a_payload_crc_only_in_version_1() {
+    run(|env| async move {
+        let ca = Ca::new(CLUSTER).expect("a CA");
+        let far = pair_of(&endpoint(&env, CLIENT), &endpoint(&env, SERVER).with_tls(tls(&env, &ca, SERVER)));
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).expect("PEM")).expect("a CA");
+        let (chain, key) = credentials(&ca, CLIENT);
+        let config = ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key);
+        let connector = TlsConnector::from(Arc::new(config.expect("usable")));
+        let name = ServerName::try_from(format!("n{}.{CLUSTER}.xsan.internal", SERVER.0)).expect("a name");
+        for (newest, check) in [(1, PayloadCheck::Crc), (2, PayloadCheck::Tls)] {
+            let (ours, theirs) = Stream::memory_pair(1 << 20);
+            far.server.accept(theirs);
+            let mut stream = connector.connect(name.clone(), ours).await.expect("TLS");
+            let (versions, class) = ((1, newest), Class::Guest);
+            let hello = Hello { versions, cluster: CLUSTER, node: CLIENT, instance: 1, target: SERVER, class, link: 8 };
+            let read = NodeRequest::ReadShard { device: DeviceId(1), shard: shard(1), offset: 0, length: 4096 };
+            let header = Header { service: 1, code: read.operation(), ..Header::of(Kind::Request) };
+            let (mut meta, mut body) = (Vec::new(), Vec::new());
+            hello.put(&mut meta);
+            read.put(&mut Writer::new(&mut body, WireVersion::V1));
+            let frames = [frame(&Header::of(Kind::Hello), &meta), frame(&header, &body)];
+            stream.write_all(&frames.concat()).await.expect("the server listens");
+            let mut input = Input::new(BufPool::new(0, 0), Bounds::PEERS, false);
+            input.set_check(check);
+            let mut payloads = Vec::new();
+            while payloads.len() < 2 {
+                let count = stream.read(input.room()).await.expect("an answer");
+                input.filled(count);
+                while let Some(frame) = input.next_frame().expect("checksums as negotiated") {
+                    payloads.push(frame.payload.bytes());
+                }
+            }
+            assert_eq!(payloads, [0, 4096]);
+        }
     });
 }

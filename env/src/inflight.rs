@@ -139,12 +139,11 @@ impl<M, F: Future + Unpin> InFlight<M, F> {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "tests make their own runtime")]
 mod tests {
     use super::*;
+    use crate::runtime::BoxFuture;
     use futures::channel::oneshot;
     use std::future::poll_fn;
-    use xsan_env::runtime::BoxFuture;
 
     #[tokio::test]
     async fn futures_finish_in_the_order_of_their_wake_ups_and_slots_are_used_again() {
@@ -175,7 +174,7 @@ mod tests {
         assert!(set.is_empty());
         let (sender, receiver) = oneshot::channel();
         assert!(set.start((), Box::pin(async { receiver.await.unwrap_or(0) })).is_none());
-        let env = xsan_env::OsRuntime::current();
+        let env = crate::OsRuntime::current();
         let work = env.spawn("elsewhere", async move { sender.send(5).expect("received") });
         assert_eq!(poll_fn(|context| set.poll_next(context)).await, ((), 5));
         work.join().await;
