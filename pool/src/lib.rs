@@ -20,6 +20,7 @@ mod config;
 mod degraded;
 mod encode;
 mod error;
+mod hasher;
 mod helper;
 mod holes;
 mod home;

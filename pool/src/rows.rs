@@ -8,6 +8,7 @@
 //! Bounds: what callers wait for, plus at most [`HASH_BYTES_MAX`] of written rows whose hash is not up to date.
 
 use crate::encode::{Body, encode_row};
+use crate::hasher::ShardHasher;
 use crate::pool::Shared;
 use crate::room::insist;
 use crate::task::Pacer;
@@ -78,7 +79,7 @@ struct Work {
     /// Per position.
     contiguous: Vec<u64>,
     /// One per position; copies share one.
-    hashers: Vec<blake3::Hasher>,
+    hashers: Vec<ShardHasher>,
     /// In order for every shard.
     to_hash: VecDeque<(usize, Buf)>,
     to_hash_bytes: usize,
@@ -134,7 +135,7 @@ impl Work {
         Self {
             running: FuturesUnordered::new(),
             contiguous: vec![0; width],
-            hashers: vec![blake3::Hasher::new(); if scheme.is_replica() { 1 } else { width }],
+            hashers: (0..if scheme.is_replica() { 1 } else { width }).map(|_| ShardHasher::default()).collect(),
             to_hash: VecDeque::new(),
             to_hash_bytes: 0,
             waiting: VecDeque::new(),
@@ -284,7 +285,10 @@ async fn step(
     if work.to_hash_bytes < HASH_BYTES_MAX {
         let job = inner.state().queue.pop_front();
         if let Some(job) = job {
-            return start_job(inner, work, job, pacer).await;
+            start_job(inner, work, job, pacer).await?;
+            // Other tasks send the appends. They must not wait for the hashes.
+            xsan_env::yield_now().await;
+            return Ok(());
         }
     }
     if !work.running.is_empty()
@@ -295,7 +299,7 @@ async fn step(
     if let Some((index, piece)) = work.to_hash.pop_front() {
         work.to_hash_bytes -= piece.len();
         if let Some(hasher) = work.hashers.get_mut(index) {
-            hasher.update(&piece);
+            hasher.update(&piece, &inner.shared.bufs);
         }
         pacer.spend(piece.len()).await;
         return Ok(());
@@ -441,7 +445,7 @@ async fn settle(inner: &Arc<Inner>, work: &mut Work, changes: &mut watch::Receiv
         .enumerate()
         .map(|(index, (position, hasher))| {
             let link = &position.link;
-            let hash = hasher.finalize().into();
+            let hash = hasher.finalize();
             let answer = link.node.finish_shard(link.device, position.incarnation, inner.shard(index), bytes, hash);
             answer.map(move |answer| (index, answer))
         })
