@@ -117,7 +117,7 @@ pub enum Check {
     Blocks(Vec<Crc32c>),
     /// One CRC-32C over the whole range.
     Whole(Crc32c),
-    /// None. Only for a hint at where to read with one of the other checks: these bytes never reach a guest or a disk.
+    /// None, and nothing is repaired. The caller verifies these bytes before any of them reaches a guest or a disk.
     Unverified,
 }
 

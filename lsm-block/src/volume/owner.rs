@@ -77,6 +77,10 @@ impl Owner {
         loop {
             match std::future::poll_fn(|context| self.poll(context)).await {
                 Wakeup::Stop => break,
+                Wakeup::Event(Event::Write(event)) if self.writer.is_early_answer(&event) => {
+                    self.writer.handle(event);
+                    continue;
+                }
                 Wakeup::Event(event) => self.handle(event),
                 Wakeup::Requests => self.writer.take_requests(),
                 Wakeup::Suspects => self.writer.check_suspects(),

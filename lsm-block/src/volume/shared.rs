@@ -1,5 +1,6 @@
 //! State that the owner task of a volume and its readers share. Every lock is held briefly, and never across an await.
 
+use super::read::fragments::Fragments;
 use super::read::readahead::Readahead;
 use super::recover::Recovered;
 use super::repair::RepairRate;
@@ -300,6 +301,7 @@ pub(super) struct Shared {
     pub set: watch::Sender<Arc<ServingSet>>,
     pub open: OpenSegments,
     pub readahead: Readahead,
+    pub fragments: Fragments,
     /// Held by running reads; a name is deleted only when every read that may know it has dropped its token (R5).
     read_token: Mutex<Arc<()>>,
     size: AtomicU64,
@@ -364,6 +366,7 @@ impl Shared {
             set: watch::Sender::new(Arc::clone(&recovered.set)),
             open: OpenSegments::default(),
             readahead: Readahead::default(),
+            fragments: Fragments::default(),
             read_token: Mutex::new(Arc::new(())),
             size: AtomicU64::new(recovered.register.size),
             next_number: AtomicU64::new(recovered.next_number),

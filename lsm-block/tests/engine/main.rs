@@ -7,12 +7,14 @@
 
 mod ahead;
 mod bands;
+mod batches;
 mod cache;
 mod clean;
 mod clock;
 mod cold;
 mod compression;
 mod contradictions;
+mod fragments;
 mod full;
 mod lost;
 mod lost_index;

@@ -168,7 +168,7 @@ async fn read_members(
     Ok(read)
 }
 
-/// Those blocks that the index finds where they are.
+/// Those blocks that the index finds where they are, in the order of their addresses.
 async fn alive(index: &Index, mut blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, IndexError> {
     // A block that was written twice lies there twice: only the newer one can be alive.
     blocks.sort_unstable_by_key(|block| (block.lba, std::cmp::Reverse(block.version)));
@@ -200,8 +200,8 @@ pub struct Copy {
     pub forwards: Vec<Forward>,
 }
 
-/// Writes the survivors that are alive still into segment `name`, the oldest first. What has lived equally long will mostly
-/// die together.
+/// Writes the survivors that are still alive into segment `name`, in the order of their addresses. They are of similar age, and will
+/// mostly die together.
 /// `None`: all of them were changed meanwhile.
 pub(super) async fn copy(
     shared: &Arc<Shared>,
@@ -213,11 +213,10 @@ pub(super) async fn copy(
     confirm(shared).await?;
     // What the index refers to from here on is not deleted while the token is held (R5).
     let reading = shared.read_token();
-    let mut blocks = alive(&shared.index, survivors).await?;
+    let blocks = alive(&shared.index, survivors).await?;
     if blocks.is_empty() {
         return Ok(None);
     }
-    blocks.sort_unstable_by_key(|block| (block.version, block.lba));
     let body = read_blocks(shared, victims, &blocks).await?;
     drop(reading);
     let (footer, changes) = describe_moved(name, &blocks);
@@ -231,11 +230,22 @@ pub(super) async fn seal(
     victims: &BTreeMap<u64, Victim>,
     blocks: &[BlockRef],
     footer: &Footer,
+    body: Vec<Buf>,
+) -> Result<(SealedSegment, Holes), VolumeError> {
+    let is_compressed = blocks.iter().any(|block| victims[&block.place.number].found.stored.is_compressed());
+    seal_body(shared, is_compressed, footer, body).await
+}
+
+/// Seals the blocks of a copy with their footer. `is_compressed`: one of its sources is.
+pub(super) async fn seal_body(
+    shared: &Shared,
+    is_compressed: bool,
+    footer: &Footer,
     mut body: Vec<Buf>,
 ) -> Result<(SealedSegment, Holes), VolumeError> {
     let (tail, sealed) = encode_footer(shared, footer);
     body.push(tail);
-    let (sealed, body) = match blocks.iter().any(|block| victims[&block.place.number].found.stored.is_compressed()) {
+    let (sealed, body) = match is_compressed {
         // What is compressed stays so: else a copy could take more space than its sources free.
         true => compress(shared, Saving::Any, sealed, body).await,
         false if shared.compresses() => compress(shared, Saving::Eighth, sealed, body).await,

@@ -5,8 +5,10 @@
 //! checkpoint would decide the name of the copy without listing it.
 //!
 //! Victims that snapshots may need are [packed](pack) instead of copied, so that shared blocks stay shared (RFC 0046).
+//! A pass that finds no victims may [`defragment`] regions that guests read.
 
 mod copy;
+mod defragment;
 mod migrate;
 mod pack;
 
@@ -113,6 +115,10 @@ pub(super) struct Cleaner {
     survivors: Vec<BlockRef>,
     /// Pinned victims that are not packed yet.
     members: Vec<Member>,
+    /// Fragmented regions that are not rewritten yet, the first one last.
+    regions: Vec<u64>,
+    /// A checkpoint was scheduled for the next rewrite.
+    awaits_checkpoint: bool,
     /// Held from the prefetch of cold blocks until their copy begins, which bounds the memory of all volumes.
     prefetched: Option<Permit>,
     /// The newest pin when the victims were chosen.
@@ -333,6 +339,12 @@ impl Cleaner {
         let is_settled = victims.is_empty() && !self.is_counting && !volume.checkpoints.is_pending(shared.env.now());
         shared.set_settled(is_settled);
         self.has_released &= !(is_settled && is_thorough);
+        if victims.is_empty() && is_time {
+            self.regions = self.plan_rewrite(volume, limits.copied_bytes_max);
+            if !self.regions.is_empty() {
+                return self.copy_next(volume);
+            }
+        }
         if victims.is_empty() || !(is_time || self.is_migrating) {
             tracing::debug!(volume = %shared.id, ?need, ?limits, "nothing is worth cleaning");
             return self.found_nothing(cx);
@@ -386,7 +398,10 @@ impl Cleaner {
         if self.are_survivors_pinned(&volume.cx.shared) {
             (self.survivors, self.prefetched, self.is_partial) = (Vec::new(), None, true);
         }
-        if self.survivors.is_empty() && self.members.is_empty() {
+        if volume.cx.shared.index.newest_pin() > 0 {
+            self.regions.clear();
+        }
+        if self.survivors.is_empty() && self.members.is_empty() && self.regions.is_empty() {
             self.end_pass(volume, !self.is_partial);
         } else if let Some(blocks) = self.blocks_to_prefetch(volume.cx.shared.tuning.segment_bytes) {
             // Checkpoints wait for a copy, so a copy must not wait for a bucket.
@@ -424,24 +439,31 @@ impl Cleaner {
     }
 
     fn copy(&mut self, volume: &mut Handles, permit: Permit) {
-        if !volume.checkpoints.is_idle() || self.are_survivors_pinned(&volume.cx.shared) {
+        let are_regions_pinned = !self.regions.is_empty() && volume.cx.shared.index.newest_pin() > 0;
+        if !volume.checkpoints.is_idle() || self.are_survivors_pinned(&volume.cx.shared) || are_regions_pinned {
             // That happened during the wait for the permit.
             return self.copy_next(volume);
         }
         let (shared, victims) = (Arc::clone(&volume.cx.shared), Arc::clone(&self.victims));
         let (segment_bytes, name) = (shared.tuning.segment_bytes, shared.new_name());
         let survivors = self.survivors.split_off(self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes)));
-        let members =
-            if survivors.is_empty() { pack::next_members(&mut self.members, segment_bytes) } else { Vec::new() };
+        let members = if survivors.is_empty() && self.regions.is_empty() {
+            pack::next_members(&mut self.members, segment_bytes)
+        } else {
+            Vec::new()
+        };
         if members.iter().any(|member| victims[&member.number].stored().name.pg.pool != name.pg.pool) {
             // Pinned data stays in its pool (RFC 0020).
             return self.abort_pass(volume, "the volume has changed its pool");
         }
+        let regions =
+            self.regions.split_off(self.regions.len().saturating_sub(defragment::regions_of_copy(segment_bytes)));
         (self.stage, self.prefetched) = (Stage::Copying(name), None);
         let timeout = if self.is_migrating { MIGRATION_TIMEOUT } else { COPY_TIMEOUT };
         self.spawn_step(volume.cx, async move {
             let write = async {
                 match members.is_empty() {
+                    true if !regions.is_empty() => defragment::rewrite(&shared, regions, name).await,
                     true => copy::copy(&shared, &victims, survivors, name).await,
                     false => pack::pack(&shared, &victims, members, name).await,
                 }
@@ -523,8 +545,16 @@ impl Cleaner {
         (self.survivors, self.members, self.is_partial, self.stage) = (Vec::new(), Vec::new(), false, Stage::Idle);
         self.prefetched = None;
         self.pass += 1;
+        let has_rewritten = victims.is_empty() && copied_bytes > 0;
+        self.regions.clear();
         if victims.is_empty() {
             self.freeing_space = None;
+            // That checkpoint lists the copies, and wakes the cleaner for the next regions.
+            if has_rewritten {
+                volume.checkpoints.schedule_reclaim(volume.cx);
+            } else if is_complete && volume.cx.shared.fragments.are_due() {
+                volume.cx.after(BACKOFF, Event::Clean(CleanEvent::Timer));
+            }
             return;
         }
         if is_complete {

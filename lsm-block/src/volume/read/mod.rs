@@ -1,7 +1,9 @@
 //! The read path: looks blocks up in the index, takes them from open segments, readahead, the cache or the store, and then
 //! confirms that the journal set is still this owner's (P8).
 
+pub mod fragments;
 pub mod readahead;
+mod spans;
 mod streams;
 
 use crate::error::VolumeError;
@@ -11,7 +13,9 @@ use crate::volume::segments::open::OpenSegment;
 use crate::volume::segments::reader::{Blocks, SegmentReader};
 use crate::volume::shared::{Piece, ServingSet, Shared, count};
 use futures::future::{join_all, try_join_all};
+use spans::Span;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,13 +43,15 @@ pub(super) enum Run {
 pub(super) struct Stored {
     pub location: SegmentLocation,
     pub blocks: Blocks,
+    /// Set if they are read together with other runs.
+    span: Option<Arc<Span>>,
 }
 
 impl Stored {
     /// One block of a listed segment.
     fn of(location: SegmentLocation, place: &Place) -> Self {
         let (position, crcs) = (place.position, vec![place.crc]);
-        Self { location, blocks: Blocks { position, crcs, wanted_by: WantedBy::Guest, is_thorough: true } }
+        Self { location, blocks: Blocks { position, crcs, wanted_by: WantedBy::Guest, is_thorough: true }, span: None }
     }
 
     /// One block of an open row segment.
@@ -56,9 +62,16 @@ impl Stored {
         run
     }
 
-    /// Begins to read them for a guest.
-    pub(super) fn read(self, reader: &Arc<SegmentReader>) -> StoreResult<Buf> {
-        reader.read(self.location, self.blocks)
+    fn positions(&self) -> Range<u32> {
+        self.blocks.position..self.blocks.position + self.blocks.crcs.len() as u32
+    }
+
+    /// Begins to read them.
+    pub(super) fn read(mut self, reader: &Arc<SegmentReader>) -> StoreResult<Buf> {
+        match self.span.take() {
+            Some(span) => span.read(reader, self),
+            None => reader.read(self.location, self.blocks),
+        }
     }
 }
 
@@ -94,7 +107,12 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
     loop {
         let mut changes = shared.store.changes();
         let read = |run| read_stored(shared, run, range.count <= CACHED_BLOCKS_MAX);
-        match try_range(shared, range, &mut found, &read).await {
+        let planned = |runs: &[Run]| {
+            if fragments::is_fragmented(range.count, runs) && shared.fragments.note(range) {
+                shared.wake_cleaner();
+            }
+        };
+        match try_planned(shared, range, &mut found, &read, planned).await {
             Ok(Some(pieces)) => return Ok((found, pieces)),
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if waits(&error) => {
@@ -119,6 +137,17 @@ pub(super) async fn try_range(
     found: &mut Vec<Found>,
     read: ReadStored<'_>,
 ) -> Result<Option<Vec<Piece>>, VolumeError> {
+    try_planned(shared, range, found, read, |_| ()).await
+}
+
+/// The same; `planned` sees the runs before they are read.
+async fn try_planned(
+    shared: &Arc<Shared>,
+    range: BlockRange,
+    found: &mut Vec<Found>,
+    read: ReadStored<'_>,
+    planned: impl FnOnce(&[Run]),
+) -> Result<Option<Vec<Piece>>, VolumeError> {
     // Names found under this token are not deleted while it is held (R5).
     let _token = shared.read_token();
     let checkpoints = || shared.counters.checkpoints.load(Ordering::Relaxed);
@@ -128,7 +157,7 @@ pub(super) async fn try_range(
         found.clear();
         shared.index.lookup(range, found).await?;
     }
-    match shared.open.look(moves, |open| plan(&shared.index, open, found)).flatten() {
+    match shared.open.look(moves, |open| plan(&shared.index, open, found)).flatten().inspect(|runs| planned(runs)) {
         Some(runs) => match fetch(runs, read).await {
             // A block was overwritten after its look-up, and the pack of its segment does not have it.
             Err(VolumeError::Store(StoreError::NotFound)) if checkpoints() != checkpoints_before => Ok(None),
@@ -175,13 +204,14 @@ pub(super) fn plan(index: &Index, open: &BTreeMap<u64, OpenSegment>, found: &[Fo
         };
         runs.push(run);
     }
+    spans::join(&mut runs);
     Some(runs)
 }
 
 /// Adds a block to the last run if it continues it.
 fn extend(runs: &mut [Run], place: &Place) -> bool {
     match runs.last_mut() {
-        Some(Run::Stored(Stored { location, blocks: Blocks { position, crcs, .. } }))
+        Some(Run::Stored(Stored { location, blocks: Blocks { position, crcs, .. }, .. }))
             if location.name.number == place.number
                 && position.checked_add(crcs.len() as u32) == Some(place.position)
                 && crcs.len() < READ_BLOCKS_MAX =>

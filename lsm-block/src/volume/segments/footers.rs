@@ -92,41 +92,12 @@ fn leave_unused(footer: &mut Footer, end: u32) {
     }
 }
 
-/// For each block of a segment whether it is the newest of its place in the volume that the segment has.
-pub fn newest_of_each(footer: &Footer) -> Vec<bool> {
-    let mut blocks: Vec<(Lba, Version, u32)> = Vec::with_capacity(footer.crcs.len());
-    for block in changes_of(footer).into_iter().filter_map(BlockRef::of) {
-        blocks.push((block.lba, block.version, block.place.position));
-    }
-    blocks.sort_unstable();
-    let mut is_newest = vec![true; footer.crcs.len()];
-    for pair in blocks.windows(2).filter(|pair| pair[0].0 == pair[1].0) {
-        is_newest[pair[0].2 as usize] = false;
-    }
-    is_newest
-}
-
-/// The footer of the segment without those blocks that are not kept.
-pub fn footer_of(footer: &Footer, is_kept: &[bool]) -> Footer {
-    let mut entries = Vec::with_capacity(footer.entries.len());
-    let mut position = 0;
-    for entry in &footer.entries {
-        if entry.kind == EntryKind::Zero {
-            entries.push(*entry);
-            continue;
-        }
-        let mut lba = entry.lba.0;
-        for run in is_kept[position..position + entry.count as usize].chunk_by(|a, b| a == b) {
-            let count = run.len() as u64;
-            if run[0] {
-                entries.push(FooterEntry { lba: Lba(lba), count, ..*entry });
-            }
-            lba += count;
-        }
-        position += entry.count as usize;
-    }
-    let kept = footer.crcs.iter().zip(is_kept).filter(|(_, is_kept)| **is_kept);
-    Footer { segment: footer.segment, entries, crcs: kept.map(|(crc, _)| *crc).collect() }
+/// The newest version of each block of a journal segment, in the order of their addresses.
+pub fn newest_by_address(footer: &Footer) -> Vec<BlockRef> {
+    let mut blocks: Vec<BlockRef> = changes_of(footer).into_iter().filter_map(BlockRef::of).collect();
+    blocks.sort_unstable_by_key(|block| (block.lba, std::cmp::Reverse((block.version, block.place.position))));
+    blocks.dedup_by_key(|block| block.lba);
+    blocks
 }
 
 /// The footer's bytes and the manifest line of a segment whose blocks it describes.

@@ -88,6 +88,14 @@ impl OpenSegments {
         }
     }
 
+    /// Drops the kept bands that lie within the first `shard_blocks` of each shard. Returns the bytes of the others.
+    pub fn release_bands(&self, number: u64, shard_blocks: u32) -> usize {
+        let mut segments = self.segments();
+        let Some(OpenSegment::Rows { kept, .. }) = segments.get_mut(&number) else { return 0 };
+        kept.retain(|(band, _)| band.shard_blocks().end > shard_blocks);
+        kept.iter().map(|(_, bytes)| bytes.len()).sum()
+    }
+
     pub fn note_stranded(&self, name: SegmentName, now: Moment) {
         if let Some(OpenSegment::Rows { stranded, .. }) = self.segments().get_mut(&name.number) {
             stranded.get_or_insert(now);

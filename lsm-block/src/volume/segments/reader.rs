@@ -8,15 +8,17 @@ use super::footers::{BlockRef, changes_of, read_footer};
 use crate::error::VolumeError;
 use crate::index::{Index, MapRef, Place, SegmentLocation};
 use crate::segment::map::{BlockMap, MapError, decode_maps};
-use crate::store::{SegmentRead, StoreError, StoreResult, WantedBy};
+use crate::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use crate::volume::VolumeConfig;
 use crate::volume::repair::losses::Losses;
 use crate::volume::salvage::packs::{FoundPacks, find_packs};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use xsan_env::Buf;
+use xsan_env::runtime::BoxFuture;
 use xsan_types::{BLOCK_BYTES, CheckpointRef, Crc32c, ErrorKind, RegisterError, SegmentName, VolumeId, VolumeState};
 
 /// How long one attempt waits for the register.
@@ -142,6 +144,34 @@ impl SegmentReader {
                 read = this.read_at(&listed, location, blocks.clone());
             }
         })
+    }
+
+    /// Whether a segment is stored on devices, uncompressed and under its own name.
+    pub fn is_plain(location: &SegmentLocation) -> bool {
+        location.map.is_none() && !location.is_cold && !location.stored.is_compressed()
+    }
+
+    /// Begins to read positions of a plain segment. The caller verifies them (R6). `None`: it has moved, or the read has failed.
+    pub fn read_unverified(
+        &self,
+        listed: SegmentLocation,
+        positions: Range<u32>,
+        wanted_by: WantedBy,
+    ) -> BoxFuture<'static, Option<Buf>> {
+        let location = self.newest_known(listed);
+        if !Self::is_plain(&location) {
+            return Box::pin(std::future::ready(None));
+        }
+        let read = self.config.store.read(SegmentRead {
+            segment: location.stored.name,
+            segment_bytes: location.stored.bytes,
+            offset: u64::from(positions.start) * BLOCK_BYTES,
+            length: positions.len() as u32 * BLOCK_BYTES as u32,
+            check: Check::Unverified,
+            wanted_by,
+            may_be_cold: false,
+        });
+        Box::pin(async move { read.await.ok() })
     }
 
     fn read_at(self: &Arc<Self>, listed: &SegmentLocation, at: SegmentLocation, blocks: Blocks) -> StoreResult<Buf> {

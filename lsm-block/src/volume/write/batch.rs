@@ -111,6 +111,7 @@ impl Writer {
             return false;
         }
         self.send(extents);
+        self.decay_depth();
         true
     }
 

@@ -61,6 +61,7 @@ impl Writer {
     /// Moves the requests that wait for stable media to their next stage.
     pub fn advance_flushes(&mut self) {
         self.end_flush_round();
+        self.flush_for_memory();
         self.start_row_flush();
         self.start_flush_round();
     }

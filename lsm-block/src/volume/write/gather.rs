@@ -2,7 +2,7 @@
 
 use super::Writer;
 use super::extents::{ENTRIES_MAX, ROWS_BLOCKS_MAX};
-use super::journal::{Batch, Stage};
+use super::journal::Stage;
 use super::path_selector::{Activity, WritePath};
 use crate::volume::request::{Operation, Request};
 use std::sync::atomic::Ordering;
@@ -12,6 +12,12 @@ use xsan_types::BLOCK_BYTES;
 const BLOCKS_MIN: usize = 8;
 /// While a band is on its way the next one waits for so many.
 const BLOCKS_WANTED: usize = 16;
+/// Guests with fewer outstanding writes depend on their latency, and are not made to wait for each other.
+const DEPTH_MIN: usize = 8;
+/// The estimate of that depth loses this fraction with each batch, until it is below [`DEPTH_MIN`].
+const DEPTH_DECAY_DIVISOR: usize = DEPTH_MIN;
+/// The fixed cost of a batch with this many blocks is small.
+const BLOCKS_ENOUGH: usize = 512;
 
 /// The number of blocks of an aligned write, or 0 for a flush. `None`: the request cannot be part of a band.
 fn blocks_of(request: &Request) -> Option<usize> {
@@ -50,14 +56,32 @@ impl Writer {
         self.backlog.iter().map_while(|queued| blocks_of(&queued.request))
     }
 
-    /// Whether the backlog waits for more. The band that is on its way ends that, at the latest.
+    /// Whether the backlog waits for more. The batches in flight end that at the latest, so a lone write never waits.
+    ///
+    /// Every batch costs the same calls and device writes, whatever its size. Guests that keep many writes outstanding are therefore
+    /// served in two halves: one is in flight while the other arrives.
     pub fn gathers(&self) -> bool {
-        let follows_band = self.in_flight.back().is_some_and(Batch::is_band) && self.selector.now() == WritePath::Bands;
-        let has_few = || {
-            let mut blocks = self.backlog.iter().map(|queued| blocks_of(&queued.request).filter(|&blocks| blocks > 0));
-            blocks.try_fold(0, |sum, blocks| Some(sum + blocks?).filter(|&sum| sum < BLOCKS_WANTED)).is_some()
+        let Some(last) = self.in_flight.back() else { return false };
+        let follows_band = last.is_band() && self.selector.now() == WritePath::Bands && self.may_write_bands();
+        let wants_half = self.depth >= DEPTH_MIN && self.backlog.len() < self.depth.div_ceil(2);
+        let wanted = match (wants_half, follows_band) {
+            (true, _) => BLOCKS_ENOUGH,
+            (false, true) => BLOCKS_WANTED,
+            (false, false) => return false,
         };
-        follows_band && self.may_write_bands() && has_few()
+        let mut blocks = self.backlog.iter().map(|queued| blocks_of(&queued.request).filter(|&blocks| blocks > 0));
+        blocks.try_fold(0, |sum, blocks| Some(sum + blocks?).filter(|&sum| sum < wanted)).is_some()
+    }
+
+    /// Raises the estimate of the guests' queue depth to what is outstanding now.
+    pub(super) fn observe_depth(&mut self) {
+        let in_flight: usize = self.in_flight.iter().map(|batch| batch.requests.len()).sum();
+        self.depth = self.depth.max(in_flight + self.backlog.len());
+    }
+
+    /// Lowers it with every batch, so that it follows a load that falls.
+    pub(super) fn decay_depth(&mut self) {
+        self.depth -= self.depth / DEPTH_DECAY_DIVISOR;
     }
 
     /// How many of the requests that wait go as the next band, if they do.

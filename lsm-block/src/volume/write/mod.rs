@@ -30,6 +30,7 @@ pub use set_change::SetEvent;
 
 use super::context::{Context, Event};
 use super::request::{Done, Request};
+use super::segments::memory::SMALL_SEGMENT_BYTES;
 use super::shared::{ServingSet, Shared, count_time};
 use crate::error::VolumeError;
 use crate::store::{RowWriter, StoreError};
@@ -123,6 +124,8 @@ pub struct Writer {
     /// Batches from before the cut are still in flight.
     is_cutting: bool,
 
+    /// How many requests guests have recently kept outstanding.
+    depth: usize,
     selector: PathSelector,
     flushing: Flushing,
     space: SpaceWait,
@@ -157,6 +160,7 @@ impl Writer {
             manifest: Vec::new(),
             border: 0,
             is_cutting: false,
+            depth: 0,
             selector: PathSelector::default(),
             flushing: Flushing::default(),
             space: SpaceWait::default(),
@@ -209,6 +213,7 @@ impl Writer {
     /// Appends new requests to the backlog.
     pub fn take_requests(&mut self) {
         self.backlog.extend(self.shared.take_requests().into_iter().map(Queued::from));
+        self.observe_depth();
     }
 
     /// Puts the request that discards the tail of a shrinking volume before all others.
@@ -228,7 +233,7 @@ impl Writer {
             self.segments.values().any(|segment| segment.frozen)
                 || self.row_segments.values().any(|rows| rows.frozen && rows.held.bytes() > 0)
         };
-        (!self.shared.memory.is_short() || !will_free_memory())
+        (!self.shared.memory.is_short() || !will_free_memory() || self.has_small_reserve())
             && self.in_flight.len() < self.shared.tuning.batches_in_flight
             && self.sealing() < self.shared.tuning.seals_in_flight * 2
             && !backpressure.is_delta_full
@@ -236,6 +241,23 @@ impl Writer {
             && self.closing.is_none()
             // A write that is partly sent continues.
             && (!backpressure.is_held || self.in_flight.back().is_some_and(|batch| batch.more))
+    }
+
+    /// Whether the volume may write although memory is short and its seals are running. A seal takes several round trips and
+    /// flushes, for which guests would otherwise stand still.
+    fn has_small_reserve(&self) -> bool {
+        let journal = self.current.map_or(0, |number| self.segments[&number].held.bytes());
+        let rows = self.rows.and_then(|number| self.row_segments.get(&number)).map_or(0, |rows| rows.held.bytes());
+        let frozen = self.segments.values().filter(|segment| segment.frozen).count();
+        frozen <= 1 && ((journal + rows) as u64) < SMALL_SEGMENT_BYTES / 2
+    }
+
+    /// Whether an event is a member's answer that completes nothing, because another member is further behind.
+    pub fn is_early_answer(&self, event: &WriteEvent) -> bool {
+        let WriteEvent::Appended { set, member, number, result: Ok(_), .. } = event else { return false };
+        let is_behind =
+            |lengths: &[u64]| (0..lengths.len()).any(|other| other != *member && lengths[other] <= lengths[*member]);
+        *set == self.set.id && self.segments.get(number).is_some_and(|segment| is_behind(&segment.contiguous))
     }
 
     /// Returns the outcome of a seal, if the event completes one.

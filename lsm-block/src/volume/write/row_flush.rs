@@ -3,10 +3,12 @@
 //! The journal is flushed afterwards, so a mark is never stable before its rows. Recovery relies on that to tell rows that were lost
 //! from rows that a power loss has torn.
 
+use super::journal::{self, RowSegment};
 use super::{WriteEvent, Writer};
 use crate::segment::FlushMark;
 use crate::volume::context::Event;
 use crate::volume::request::Done;
+use crate::volume::segments::memory::{MemoryCharge, SMALL_SEGMENT_BYTES};
 
 /// A flush of rows in progress.
 pub(super) struct RowFlush {
@@ -22,6 +24,17 @@ enum Stage {
 }
 
 impl Writer {
+    /// Bands are kept in memory because a power loss may take them from the devices. When memory becomes scarce, a flush releases
+    /// them. Unlike an early seal, that stops no write and leaves the segment its size.
+    pub(super) fn flush_for_memory(&mut self) {
+        let holds_much = |rows: &RowSegment| rows.held.bytes() as u64 >= SMALL_SEGMENT_BYTES && rows.wants_flush();
+        let open = self.rows.and_then(|number| self.row_segments.get(&number));
+        if open.is_some_and(holds_much) && self.flushing.is_idle() && !self.shared.memory.is_plenty() {
+            let (done, _) = Done::new(self.shared.env.now());
+            self.await_flush(done);
+        }
+    }
+
     /// Flushes the acknowledged rows for those who wait. Without unflushed rows they go straight to the journal's stage.
     pub(super) fn start_row_flush(&mut self) {
         if self.flushing.before_rows.is_empty() || self.flushing.rows.is_some() {
@@ -64,6 +77,10 @@ impl Writer {
             // One that was sealed meanwhile is in every manifest, and needs no mark.
             if let Some(rows) = self.row_segments.get_mut(&mark.number) {
                 rows.flushed = changes;
+                if !rows.failed && matches!(rows.stage, journal::Stage::Open) && !self.shared.memory.is_plenty() {
+                    rows.held = MemoryCharge::new(&self.shared.memory);
+                    rows.held.add(self.shared.open.release_bands(mark.number, mark.shard_blocks));
+                }
                 ends.push(self.append_mark(mark));
             }
         }

@@ -4,16 +4,14 @@ use super::journal::Stage;
 use super::{WriteEvent, Writer};
 use crate::index::Change;
 use crate::segment::compressed::Saving;
-use crate::segment::{Band, Footer};
+use crate::segment::{Band, EntryKind, Footer};
 use crate::store::{GroupLoss, Holes, RowWriter, StoreError};
 use crate::volume::context::Event;
 use crate::volume::repair::lost_rows::{OpenRows, list_as_lost};
 use crate::volume::segments::compression::compress;
-use crate::volume::segments::footers::{
-    BlockRef, changes_of, describe_moved, describe_rows, encode_footer, footer_of, newest_of_each,
-};
+use crate::volume::segments::footers::{BlockRef, describe_moved, describe_rows, encode_footer, newest_by_address};
 use crate::volume::segments::memory::MemoryCharge;
-use crate::volume::segments::open::RecordMemory;
+use crate::volume::segments::open::{OpenSegment, RecordMemory};
 use crate::volume::shared::{Shared, count};
 use futures::FutureExt;
 use std::collections::BTreeSet;
@@ -195,27 +193,25 @@ struct Body {
     changes: Vec<Change>,
 }
 
-/// A block that was written again in the same segment is left out: whoever has the segment has the newer one.
-fn sealed_body(shared: &Shared, mut footer: Footer, records: Vec<RecordMemory>) -> Body {
-    let is_newest = newest_of_each(&footer);
-    let replaced = is_newest.iter().filter(|is_newest| !**is_newest).count();
-    let mut changes = Vec::new();
-    if replaced > 0 {
-        count(&shared.counters.replaced_blocks, replaced as u64);
-        footer = footer_of(&footer, &is_newest);
-        changes = changes_of(&footer);
+/// Blocks are sorted by address, so that neighbours are read together. A block that was written again in the same segment is left
+/// out: whoever has the segment has the newer one.
+fn sealed_body(shared: &Shared, journal: Footer, records: Vec<RecordMemory>) -> Body {
+    let blocks = newest_by_address(&journal);
+    count(&shared.counters.replaced_blocks, (journal.crcs.len() - blocks.len()) as u64);
+    let (mut footer, mut changes) = describe_moved(journal.segment, &blocks);
+    footer.entries.extend(journal.entries.iter().filter(|entry| entry.kind == EntryKind::Zero));
+    if blocks.iter().map(|block| block.place.position).eq(0..journal.crcs.len() as u32) {
+        changes.clear();
     }
-    let mut pieces = Vec::with_capacity(records.len() + 1);
-    for record in records {
-        let data = record.bytes.slice(record.header_bytes as usize..);
-        let first = record.first_block as usize;
-        let mut from = 0;
-        for run in is_newest[first..first + data.len() / BLOCK].chunk_by(|a, b| a == b) {
-            let to = from + run.len() * BLOCK;
-            if run[0] {
-                pieces.push(data.slice(from..to));
+    let (memory, mut pieces) = (OpenSegment::Journal { records }, Vec::<Buf>::new());
+    for block in &blocks {
+        let bytes = memory.block(block.place.position).expect("a record has each block of its segment");
+        match pieces.last_mut() {
+            Some(last) => {
+                let apart = last.extend(bytes).err();
+                pieces.extend(apart);
             }
-            from = to;
+            None => pieces.push(bytes),
         }
     }
     let (tail, sealed) = encode_footer(shared, &footer);

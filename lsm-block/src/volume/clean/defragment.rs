@@ -1,0 +1,99 @@
+//! Rewrites [fragmented regions](crate::volume::read::fragments) in the order of their addresses. The result is a copy like any
+//! other (P7); only the choice of its blocks differs. Their old places become garbage.
+
+use super::copy::{self, Copy};
+use super::{Cleaner, Handles, blocks_of_copy};
+use crate::error::VolumeError;
+use crate::index::Found;
+use crate::store::WantedBy;
+use crate::volume::read::fragments::{REGION_BLOCKS, is_fragmented};
+use crate::volume::read::{Stored, confirm, fetch, plan};
+use crate::volume::segments::footers::{BlockRef, describe_moved};
+use crate::volume::shared::{Piece, Shared};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use xsan_types::{BLOCK_BYTES, BlockRange, Lba, SegmentName};
+
+/// The regions of one copy. Small segments take a part of one.
+pub(super) fn regions_of_copy(segment_bytes: u64) -> usize {
+    (blocks_of_copy(segment_bytes) / REGION_BLOCKS as usize).max(1)
+}
+
+impl Cleaner {
+    /// The regions that a pass without victims rewrites, the first one last.
+    pub(super) fn plan_rewrite(&mut self, volume: &mut Handles, bytes_max: u64) -> Vec<u64> {
+        let shared = &volume.cx.shared;
+        // A rewrite takes space until its sources are cleaned, and would duplicate the blocks that snapshots or a parent share.
+        let is_shared = shared.index.newest_pin() > 0 || shared.index.has_origins();
+        if !shared.fragments.are_due() || self.is_urgent() || is_shared || !self.may_copy(shared) {
+            return Vec::new();
+        }
+        let has_newer_blocks = volume.checkpoints.bytes_since(volume.written_bytes) > 0;
+        self.awaits_checkpoint = has_newer_blocks && !self.awaits_checkpoint;
+        if self.awaits_checkpoint {
+            // Only blocks below the border are copied. The checkpoint wakes the cleaner.
+            volume.checkpoints.schedule_reclaim(volume.cx);
+            return Vec::new();
+        }
+        let mut regions = shared.fragments.take((bytes_max / (REGION_BLOCKS * BLOCK_BYTES)) as usize);
+        regions.reverse();
+        regions
+    }
+}
+
+/// Writes the regions that are still fragmented into segment `name`. `None`: none is.
+pub(super) async fn rewrite(
+    shared: &Arc<Shared>,
+    regions: Vec<u64>,
+    name: SegmentName,
+) -> Result<Option<Copy>, VolumeError> {
+    // An owner that has a successor would write in vain.
+    confirm(shared).await?;
+    let (mut blocks, mut body, mut is_compressed) = (Vec::new(), Vec::new(), false);
+    let capacity = blocks_of_copy(shared.tuning.segment_bytes);
+    for region in regions.into_iter().rev() {
+        // What the index refers to is not deleted while the token is held (R5).
+        let _reading = shared.read_token();
+        let mut movable = movable_blocks(shared, region).await?;
+        movable.truncate(capacity - blocks.len());
+        let found: Vec<Found> =
+            movable.iter().map(|block| Found::Data { place: block.place, version: block.version }).collect();
+        let runs = plan(&shared.index, &BTreeMap::new(), &found);
+        let Some(runs) = runs.filter(|runs| is_fragmented(movable.len() as u64, runs)) else { continue };
+        let read = |mut run: Stored| {
+            run.blocks.wanted_by = WantedBy::Background;
+            run.read(&shared.reader)
+        };
+        // A copy: the pieces would hold the larger buffers that they were read with.
+        let (mut bytes, mut at) = (shared.buffers.get(movable.len() * BLOCK_BYTES as usize), 0);
+        for piece in fetch(runs, &read).await? {
+            let Piece::Data(data) = piece else { unreachable!("holes are not copied") };
+            bytes[at..at + data.len()].copy_from_slice(&data);
+            at += data.len();
+        }
+        body.push(bytes.freeze());
+        is_compressed |= movable.iter().any(|block| {
+            shared.index.locate(block.place.number).is_some_and(|location| location.stored.is_compressed())
+        });
+        blocks.extend(movable);
+    }
+    if blocks.is_empty() {
+        return Ok(None);
+    }
+    let (footer, changes) = describe_moved(name, &blocks);
+    let (sealed, holes) = copy::seal_body(shared, is_compressed, &footer, body).await?;
+    Ok(Some(Copy { sealed, holes, changes, forwards: Vec::new() }))
+}
+
+/// The blocks of a region that lie on devices, below the border of the registered checkpoint.
+async fn movable_blocks(shared: &Shared, region: u64) -> Result<Vec<BlockRef>, VolumeError> {
+    let border = shared.index.checkpoint().map_or(0, |checkpoint| checkpoint.border);
+    let (start, mut found) = (region * REGION_BLOCKS, Vec::new());
+    shared.index.lookup(BlockRange::between(start, start + REGION_BLOCKS), &mut found).await?;
+    let is_movable = |number| number < border && shared.index.locate(number).is_some_and(|location| !location.is_cold);
+    let block = |(lba, found): (u64, Found)| match found {
+        Found::Data { place, version } if is_movable(place.number) => Some(BlockRef { lba: Lba(lba), version, place }),
+        _ => None,
+    };
+    Ok((start..).zip(found).filter_map(block).collect())
+}

@@ -1,0 +1,78 @@
+//! Remembers the regions of a volume in which large reads need many requests, so that the cleaner can rewrite them in order.
+//!
+//! A region is due when it is read for the second time: a single pass, such as an export, would gain nothing from a rewrite.
+
+use super::{Run, spans};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use xsan_types::BlockRange;
+
+/// Blocks of a region.
+pub const REGION_BLOCKS: u64 = 256;
+/// Shorter reads gain little from a rewrite.
+const READ_BLOCKS_MIN: u64 = 32;
+/// Blocks are fragmented if they need a request for every so many. That also bounds what is rewritten per overwritten block.
+const BLOCKS_PER_REQUEST: u64 = 8;
+/// Groups of 64 regions that are remembered (256 GiB of the volume). Beyond that, all are forgotten.
+const GROUPS_MAX: usize = 4096;
+
+/// Whether so many blocks, which are these runs, are worth a rewrite.
+pub(in crate::volume) fn is_fragmented(blocks: u64, runs: &[Run]) -> bool {
+    blocks >= READ_BLOCKS_MIN && spans::requests(runs) as u64 * BLOCKS_PER_REQUEST >= blocks
+}
+
+/// One bit per region, by group.
+#[derive(Default)]
+struct Regions {
+    read_once: BTreeMap<u64, u64>,
+    due: BTreeMap<u64, u64>,
+}
+
+/// The fragmented regions that guests have read.
+#[derive(Default)]
+pub struct Fragments(Mutex<Regions>);
+
+impl Fragments {
+    fn regions(&self) -> MutexGuard<'_, Regions> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes a fragmented read. It counts for the regions whose first block it includes, so once per pass. Returns whether the
+    /// first region has become due.
+    pub(super) fn note(&self, range: BlockRange) -> bool {
+        let mut regions = self.regions();
+        if regions.read_once.len() + regions.due.len() >= GROUPS_MAX {
+            *regions = Regions::default();
+        }
+        let had_none = regions.due.is_empty();
+        for region in range.start.0.div_ceil(REGION_BLOCKS)..range.end().0.div_ceil(REGION_BLOCKS) {
+            let (group, bit) = (region / 64, 1 << (region % 64));
+            let read_once = regions.read_once.entry(group).or_default();
+            *read_once ^= bit;
+            if *read_once & bit == 0 {
+                *regions.due.entry(group).or_default() |= bit;
+            }
+        }
+        had_none && !regions.due.is_empty()
+    }
+
+    pub fn are_due(&self) -> bool {
+        !self.regions().due.is_empty()
+    }
+
+    /// Removes the first regions that are due, and returns their numbers.
+    pub fn take(&self, count: usize) -> Vec<u64> {
+        let (mut regions, mut taken) = (self.regions(), Vec::new());
+        while taken.len() < count
+            && let Some(mut group) = regions.due.first_entry()
+        {
+            let bits = *group.get();
+            taken.push(group.key() * 64 + u64::from(bits.trailing_zeros()));
+            *group.get_mut() &= bits - 1;
+            if *group.get() == 0 {
+                group.remove();
+            }
+        }
+        taken
+    }
+}

@@ -1,0 +1,126 @@
+//! Large reads of blocks that small writes have scattered need few requests.
+
+use crate::clock::in_jumping_time;
+use crate::rig::{Rig, SIZE, VOLUME};
+use lsm_block::{AckPolicy, Piece, Tuning, Volume};
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::{Buf, Env};
+use xsan_types::{BLOCK_BYTES, Scheme};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+const BLOCKS: usize = SIZE as usize / BLOCK;
+
+struct Guest {
+    rig: Rig,
+    volume: Arc<Volume>,
+    image: Vec<u8>,
+}
+
+impl Guest {
+    /// A volume that was written sequentially.
+    async fn new(env: &Env, segment_bytes: u64, clean_after: Duration) -> Self {
+        let rig = Rig::new(env, 1, Scheme::rs(4, 2).unwrap(), true, AckPolicy::Replicated);
+        let volume =
+            rig.open_tuned(Tuning { segment_bytes, clean_after, clean_gain_bytes: u64::MAX, ..Rig::tuning() }).await;
+        let image: Vec<u8> = (0..BLOCKS).flat_map(|block| (block as u32).to_le_bytes().repeat(BLOCK / 4)).collect();
+        volume.write(0, Buf::copied(&image), false).await.expect("a write");
+        volume.checkpoint().await.expect("a checkpoint");
+        Self { rig, volume, image }
+    }
+
+    async fn overwrite(&mut self, block: usize) {
+        let bytes = self.rig.dice.next().to_le_bytes().repeat(BLOCK / 8);
+        self.volume.write((block * BLOCK) as u64, Buf::copied(&bytes), false).await.expect("a write");
+        self.image[block * BLOCK..][..BLOCK].copy_from_slice(&bytes);
+    }
+
+    /// Overwrites every third block, in a scattered order. `per_segment` of them are sealed together.
+    async fn scatter(&mut self, per_segment: usize) {
+        for step in 0..BLOCKS / 3 {
+            self.overwrite(step * 37 % (BLOCKS / 3) * 3).await;
+            if (step + 1) % per_segment == 0 {
+                self.volume.checkpoint().await.expect("a checkpoint");
+            }
+        }
+    }
+
+    /// Reads and compares the whole volume. Returns the number of calls to the store.
+    async fn scan(&self) -> u64 {
+        let before = self.rig.store.calls();
+        let mut found = Vec::new();
+        for offset in (0..SIZE).step_by(1 << 20) {
+            for piece in self.volume.read(offset, 1 << 20).await.expect("a read") {
+                let Piece::Data(data) = piece else { panic!("a hole") };
+                found.extend_from_slice(&data);
+            }
+        }
+        assert!(found == self.image);
+        self.rig.store.calls() - before
+    }
+}
+
+const NEVER: Duration = Duration::from_secs(3600);
+
+#[test]
+fn a_scan_reads_through_overwritten_blocks_and_finds_the_new_ones_sorted() {
+    in_jumping_time(async |env| {
+        let mut guest = Guest::new(&env, 16 << 20, NEVER).await;
+        guest.scatter(BLOCKS / 3).await;
+        let calls = guest.scan().await;
+        assert!(calls < 40, "{calls} calls for {} runs", BLOCKS / 3 * 2);
+    });
+}
+
+#[test]
+fn damage_matters_only_in_the_blocks_that_are_wanted() {
+    in_jumping_time(async |env| {
+        let mut guest = Guest::new(&env, 16 << 20, NEVER).await;
+        let store = guest.rig.store.clone();
+        let is_first = |name: &_| store.body(*name).unwrap().starts_with(&guest.image[..8 * BLOCK]);
+        let first = store.segments(VOLUME).into_iter().find(is_first).expect("the first segment");
+        guest.scatter(BLOCKS / 3).await;
+        store.damage(first, 3 * BLOCK_BYTES);
+        guest.scan().await;
+        store.damage(first, 4 * BLOCK_BYTES);
+        assert!(guest.volume.read(0, 1 << 20).await.is_err());
+    });
+}
+
+#[test]
+fn regions_that_are_scanned_twice_are_rewritten_in_order_while_guests_write() {
+    in_jumping_time(async |env| {
+        let mut guest = Guest::new(&env, 4 << 20, Duration::from_secs(1)).await;
+        guest.scatter(16).await;
+        let copied = |guest: &Guest| guest.volume.status().counters.copied_blocks;
+        let before = copied(&guest);
+        assert!(guest.scan().await > 180);
+        env.sleep(Duration::from_secs(60)).await;
+        assert_eq!(copied(&guest), before, "one scan rewrites nothing");
+        guest.scan().await;
+        for block in 0..20 {
+            guest.overwrite(block * 70).await;
+        }
+        env.sleep(Duration::from_secs(60)).await;
+        let calls = guest.scan().await;
+        assert!(calls < 60, "{calls} calls");
+        guest.volume.abandon();
+        guest.volume = guest.rig.open().await;
+        guest.scan().await;
+    });
+}
+
+#[test]
+fn blocks_that_a_snapshot_shares_are_not_rewritten() {
+    in_jumping_time(async |env| {
+        let mut guest = Guest::new(&env, 4 << 20, Duration::from_secs(1)).await;
+        guest.scatter(16).await;
+        guest.volume.pin().await.expect("a snapshot");
+        let before = guest.volume.status().counters.copied_blocks;
+        for _ in 0..3 {
+            guest.scan().await;
+            env.sleep(Duration::from_secs(60)).await;
+        }
+        assert_eq!(guest.volume.status().counters.copied_blocks, before);
+    });
+}
