@@ -6,11 +6,13 @@ use crate::counters::{Counters, count, count_time};
 use crate::error::NodeOpenError;
 use crate::finish::spawned;
 use crate::flush::{FlushGate, Unflushed};
-use crate::format::{Extent, LogRecord, SHARD_HEADER_BYTES, ShardEntry, Superblock, UNIT, Unreadable};
+use crate::format::{Extent, LogRecord, Superblock, Unreadable};
 use crate::log::{Log, Newest, read_superblock};
 use crate::node::DeviceHandle;
 use crate::places::Places;
 use crate::scheduler::{Class, GuestRequest, SLICE_BYTES, Scheduler};
+use crate::shard_index::cache::{LocationMemory, Locations};
+use crate::shard_index::load::{Loaded, load};
 use crate::shard_index::{IndexResult, LogPosition, ShardIndex};
 use crate::state::{IndexChange, State, map_range};
 use crate::unanswered::Unanswered;
@@ -18,9 +20,7 @@ use crate::watermarks::Watermarks;
 use futures::FutureExt;
 use futures::stream::FuturesUnordered;
 use futures::{TryFutureExt, TryStreamExt};
-use hashbrown::HashMap;
 use std::collections::BTreeMap;
-use std::hash::BuildHasherDefault;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
@@ -30,8 +30,6 @@ use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, Room, reserve_bytes};
 
 /// Replicas and open shards grow by at least this, while there is room.
 const GROWTH_BYTES: u64 = 1 << 20;
-/// Shard locations kept in memory.
-const LOCATIONS_MAX: usize = 64 << 10;
 
 /// A hasher without random state: the simulator needs equal runs. Keys are names of our own making.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,8 +56,6 @@ impl std::hash::Hasher for FixedHasher {
     }
 }
 
-type Locations = HashMap<ShardId, Arc<ShardEntry>, BuildHasherDefault<FixedHasher>>;
-
 /// What changes under one short lock.
 pub(crate) struct Inner {
     pub(crate) state: State,
@@ -70,14 +66,14 @@ pub(crate) struct Inner {
     pub(crate) places: Places,
     pub(crate) watermarks: Watermarks,
 
-    locations: Locations,
+    pub(crate) locations: Locations,
     /// Records whose effect is in `state` already, in the order of that; the next log frame begins with them. Several
     /// growths of one replica run at a time: read back in another order, its bytes would be found in the wrong places.
     unlogged: Vec<LogRecord>,
     /// Changes of the shard index so far: tells a reader that what it read there may be old.
-    index_changes: u64,
+    pub(crate) index_changes: u64,
     /// Records of the log that the shard index does not show yet, by number. A new log half repeats them.
-    unindexed: BTreeMap<u64, LogRecord>,
+    pub(crate) unindexed: BTreeMap<u64, LogRecord>,
     next_unindexed: u64,
     pub(crate) shards: u64,
     pub(crate) allocation: u64,
@@ -142,6 +138,7 @@ impl Device {
         cluster: ClusterId,
         incarnation: Incarnation,
         buffers: BufPool,
+        locations: Arc<LocationMemory>,
     ) -> Result<Arc<Self>, NodeOpenError> {
         let DeviceHandle { disk, index } = handle;
         let unknown = |source| NodeOpenError::Io { device: DeviceId(0), source };
@@ -186,18 +183,18 @@ impl Device {
             tracing::warn!(device = %superblock.device, "the shard index is missing: scanning the device for shards");
             let mut used: Vec<Extent> = state.extents().collect();
             used.extend(crate::rebuild::places_of(&changes));
-            let found = crate::rebuild::scan(&disk, &buffers, &superblock, &used).await.map_err(unknown)?;
+            let found = crate::rebuild::scan(env, &disk, &buffers, &superblock, &used).await.map_err(unknown)?;
             tracing::warn!(device = %superblock.device, shards = found.len(), "shard index rebuilt");
             // The log's changes come after what the headers say.
             changes.splice(0..0, found.into_iter().map(|(shard, entry)| IndexChange::Put(shard, entry)));
         }
         // What was read may be in a volatile cache only, and the index must not get ahead of it.
         disk.flush().await.map_err(unknown)?;
-        let (space, shards, allocation) = {
-            let index = Arc::clone(&index);
+        let Loaded { space, locations, shards, allocation } = {
+            let (index, clock) = (Arc::clone(&index), env.clone());
             let used: Vec<Extent> = state.extents().collect();
             env.blocking(move || {
-                let built = build_space(&*index, changes, used, &superblock)?;
+                let built = load(&clock, &*index, changes, used, &superblock, &locations)?;
                 index.persist()?;
                 index.filled()?;
                 Ok::<_, NodeOpenError>(built)
@@ -223,7 +220,7 @@ impl Device {
             places: Places::default(),
             watermarks,
 
-            locations: Locations::default(),
+            locations,
             unlogged: Vec::new(),
             index_changes: 0,
             unindexed: BTreeMap::new(),
@@ -685,54 +682,6 @@ impl Device {
         Ok(whole.freeze())
     }
 
-    /// Where a sealed shard lies.
-    pub(crate) async fn locate(&self, shard: ShardId) -> Result<Option<Arc<ShardEntry>>, NodeError> {
-        let changes = {
-            let inner = self.lock();
-            if let Some(entry) = inner.locations.get(&shard) {
-                return Ok(Some(Arc::clone(entry)));
-            }
-            // Committed, and not in the index yet: the newest word counts.
-            for record in inner.unindexed.values().rev() {
-                match record {
-                    LogRecord::ShardPut { shard: put, entry } if *put == shard => {
-                        return Ok(Some(Arc::new(entry.clone())));
-                    }
-                    LogRecord::SegmentsFreed { segments } if segments.contains(&shard.segment) => return Ok(None),
-                    LogRecord::VolumeFreed { volume } if *volume == shard.segment.volume => return Ok(None),
-                    LogRecord::ShardsFreed { shards } if shards.contains(&shard) => return Ok(None),
-                    _ => {}
-                }
-            }
-            inner.index_changes
-        };
-        let entry = self.index_call(move |index| index.get(shard)).await?;
-        Ok(entry.map(|entry| {
-            let entry = Arc::new(entry);
-            let mut inner = self.lock();
-            if inner.index_changes == changes {
-                Self::remember(&mut inner, shard, Arc::clone(&entry));
-            }
-            entry
-        }))
-    }
-
-    pub(crate) fn remember(inner: &mut Inner, shard: ShardId, entry: Arc<ShardEntry>) {
-        if inner.locations.len() >= LOCATIONS_MAX {
-            // Rare and cheap to refill.
-            inner.locations.clear();
-        }
-        inner.locations.insert(shard, entry);
-    }
-
-    /// The index shows something else for these shards from now on.
-    pub(crate) fn forget(inner: &mut Inner, shards: &[ShardId]) {
-        inner.index_changes += 1;
-        for shard in shards {
-            inner.locations.remove(shard);
-        }
-    }
-
     /// Calls the shard index on a blocking thread.
     pub(crate) async fn index_call<T: Send + 'static>(
         &self,
@@ -743,15 +692,6 @@ impl Device {
             tracing::error!(device = %self.id, %error, "shard index");
             NodeError::DeviceFailed
         })
-    }
-
-    /// Device ranges of a shard's bytes.
-    pub(crate) fn shard_ranges(entry: &ShardEntry, offset: u64, bytes: u64) -> Result<Vec<Extent>, NodeError> {
-        let end = offset.checked_add(bytes).ok_or(NodeError::Invalid)?;
-        if end > entry.bytes.next_multiple_of(4096) || !offset.is_multiple_of(4096) || !bytes.is_multiple_of(4096) {
-            return Err(NodeError::Invalid);
-        }
-        map_range(&entry.extents, SHARD_HEADER_BYTES as u64 + offset, bytes).ok_or(NodeError::Invalid)
     }
 
     /// Waits until that is so; it is asked whenever a write or a call has ended.
@@ -793,56 +733,4 @@ impl Drop for Running {
 /// Two of a host's boots never share their number's upper half, so neither do two attachments in different boots.
 fn boot(of_host: u128, attachment: u64) -> u128 {
     of_host ^ (u128::from(attachment) << 64)
-}
-
-/// Brings the index up to the log and finds what is free.
-fn build_space(
-    index: &dyn ShardIndex,
-    changes: Vec<IndexChange>,
-    used: Vec<Extent>,
-    superblock: &Superblock,
-) -> Result<(Allocator, u64, u64), NodeOpenError> {
-    for change in changes {
-        match change {
-            IndexChange::Put(shard, entry) => index.put(shard, &entry)?,
-            IndexChange::Segments(segments) => {
-                for segment in segments {
-                    let shards: Vec<ShardId> = index.of_segment(segment)?.into_iter().map(|(shard, _)| shard).collect();
-                    index.remove(&shards)?;
-                }
-            }
-            IndexChange::Shards(shards) => index.remove(&shards)?,
-            IndexChange::Volume(volume) => loop {
-                let page = index.volume_page(volume, None, 1024)?;
-                if page.is_empty() {
-                    break;
-                }
-                let shards: Vec<ShardId> = page.into_iter().map(|(shard, _)| shard).collect();
-                index.remove(&shards)?;
-            },
-        }
-    }
-    let area = superblock.area_offset();
-    let mut space = Allocator::new(Extent { offset: area, bytes: (superblock.bytes - area) / UNIT * UNIT });
-    let device = superblock.device;
-    for extent in used {
-        if !space.claim(extent) {
-            return Err(NodeOpenError::LogDamaged { device, offset: extent.offset });
-        }
-    }
-    let (mut after, mut shards, mut allocation) = (None, 0, 0);
-    loop {
-        let page = index.page(after, 1024)?;
-        let Some((last, _)) = page.last() else { return Ok((space, shards, allocation)) };
-        after = Some(*last);
-        for (_, entry) in &page {
-            shards += 1;
-            allocation = allocation.max(entry.allocation);
-            for extent in &entry.extents {
-                if !space.claim(*extent) {
-                    return Err(NodeOpenError::Overlap { device, offset: extent.offset });
-                }
-            }
-        }
-    }
 }

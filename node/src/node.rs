@@ -8,7 +8,7 @@ use crate::format::{DEVICE_BYTES_MIN, LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock
 use crate::log::{read_superblock, write_superblocks};
 use crate::metadata_copy::CopyWriter;
 use crate::places::Assignment;
-use crate::shard_index::ShardIndex;
+use crate::shard_index::{LocationMemory, ShardIndex};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -48,13 +48,20 @@ pub struct NodeConfig {
     node: NodeId,
     buffers: BufPool,
     awaits_map: bool,
+    locations: Arc<LocationMemory>,
 }
 
 impl NodeConfig {
     /// A node of `cluster`; memory for I/O comes from `buffers`.
     #[must_use]
     pub fn new(cluster: ClusterId, node: NodeId, buffers: BufPool) -> Self {
-        Self { cluster, node, buffers, awaits_map: false }
+        Self { cluster, node, buffers, awaits_map: false, locations: Arc::default() }
+    }
+
+    /// Its devices cache shard locations in this memory.
+    #[must_use]
+    pub fn with_location_memory(self, memory: &Arc<LocationMemory>) -> Self {
+        Self { locations: Arc::clone(memory), ..self }
     }
 
     /// The node will be told a map. Until then it takes no shards, and says of none that it is not here
@@ -152,7 +159,8 @@ impl Node {
     /// [`NodeOpenError`]; nothing was changed on the device.
     pub async fn add_device(&self, handle: DeviceHandle) -> Result<DeviceId, NodeOpenError> {
         let Self { env, config, incarnation, .. } = self;
-        let device = Device::open(env, handle, config.cluster, *incarnation, config.buffers.clone()).await?;
+        let (buffers, locations) = (config.buffers.clone(), Arc::clone(&config.locations));
+        let device = Device::open(env, handle, config.cluster, *incarnation, buffers, locations).await?;
         let id = device.id;
         // Held over both: a map that comes meanwhile reaches it either way.
         let map = self.map.read().unwrap_or_else(PoisonError::into_inner);

@@ -1,15 +1,19 @@
 //! Finds the shards of a device by their headers: fills the shard index again after it was lost.
 
-use crate::format::{Extent, SHARD_HEADER_BYTES, ShardEntry, Superblock, UNIT};
+use crate::format::{Extent, ShardEntry, Superblock, UNIT};
+use crate::shard_index::progress::Progress;
 use crate::state::IndexChange;
+use futures::{FutureExt, StreamExt};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use xsan_env::{BufPool, Disk};
+use xsan_env::{BufPool, Disk, Env};
 use xsan_types::ShardId;
 
 /// Bytes read at once.
 const WINDOW: u64 = 1 << 20;
+/// Reads in flight.
+const DEPTH: usize = 16;
 
 /// Where the shards lie that these changes of the log leave.
 pub(crate) fn places_of(changes: &[IndexChange]) -> Vec<Extent> {
@@ -28,27 +32,27 @@ pub(crate) fn places_of(changes: &[IndexChange]) -> Vec<Extent> {
 /// Every shard whose header lies in the extent area. Of two that claim the same place the one allocated later is right. One that
 /// claims a place that is `used` by the log's word is older than that, or newer and nobody was told of it: power loss took its record,
 /// and the one that had freed the place. Shards that were deleted may be found again: they are unlisted names that nobody reads (P7).
+///
+/// The scan cannot skip the bytes of a shard that it has found: that shard may be deleted, and newer ones may begin inside it.
 pub(crate) async fn scan(
+    env: &Env,
     disk: &Arc<dyn Disk>,
     buffers: &BufPool,
     superblock: &Superblock,
     used: &[Extent],
 ) -> io::Result<Vec<(ShardId, ShardEntry)>> {
     let mut found: Vec<(ShardId, ShardEntry)> = Vec::new();
-    let mut at = superblock.area_offset();
-    let end = superblock.bytes / UNIT * UNIT;
-    while at < end {
-        let bytes = WINDOW.min(end - at);
+    let (start, end) = (superblock.area_offset(), superblock.bytes / UNIT * UNIT);
+    let mut progress = Progress::new(env, superblock.device, "scanning for shards", end.saturating_sub(start));
+    let read = |at: u64| disk.read(at, buffers.get(WINDOW.min(end - at) as usize)).map(move |window| (at, window));
+    let mut windows = futures::stream::iter((start..end).step_by(WINDOW as usize)).map(read).buffered(DEPTH);
+    while let Some((at, window)) = windows.next().await {
+        progress.report(at - start);
         // A damaged place holds no shard that could be used.
-        if let Ok(window) = disk.read(at, buffers.get(bytes as usize)).await {
-            for offset in (0..bytes).step_by(UNIT as usize) {
-                let Some(header) = window.get(offset as usize..offset as usize + SHARD_HEADER_BYTES) else { break };
-                if let Ok(shard) = ShardEntry::parse_header(header, superblock.device, at + offset) {
-                    found.push(shard);
-                }
-            }
+        let Ok(window) = window else { continue };
+        for (offset, unit) in (at..).step_by(UNIT as usize).zip(window.chunks(UNIT as usize)) {
+            found.extend(ShardEntry::parse_header(unit, superblock.device, offset).ok());
         }
-        at += bytes;
     }
     found.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.allocation));
     let mut taken: BTreeMap<u64, u64> = used.iter().map(|extent| (extent.offset, extent.bytes)).collect();

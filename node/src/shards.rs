@@ -121,7 +121,7 @@ impl Device {
         {
             let mut inner = self.lock();
             Self::forget(&mut inner, &[shard]);
-            Self::remember(&mut inner, shard, Arc::new(entry));
+            inner.locations.insert(shard, &entry);
             inner.shards += u64::from(old.is_none());
         }
         self.indexed(&committed);
@@ -151,8 +151,7 @@ impl Device {
         self.check_alive()?;
         let open = self.lock().state.open_shards.get(&shard).map(|open| open.space.extents.clone());
         let Some(extents) = open else {
-            let entry = self.locate(shard).await?.ok_or_else(|| self.absent(shard))?;
-            return Self::shard_ranges(&entry, offset, length.into());
+            return self.locate_ranges(shard, offset, length.into()).await?.ok_or_else(|| self.absent(shard));
         };
         if !offset.is_multiple_of(4096) || !length.is_multiple_of(4096) {
             return Err(NodeError::Invalid);

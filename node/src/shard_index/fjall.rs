@@ -198,6 +198,10 @@ impl ShardIndex for FjallIndex {
         self.marks.insert(LOG, value).map_err(engine)
     }
 
+    fn approximate_len(&self) -> u64 {
+        self.shards.approximate_len() as u64
+    }
+
     fn watermarks(&self) -> Arc<Scratch> {
         let open = |directory: PathBuf| {
             let name = format!("watermarks1-{:032x}", xxh3_128(directory.as_os_str().as_encoded_bytes()));

@@ -1,7 +1,13 @@
 //! Which sealed shards a device has and where they lie. A view of the device: it can be rebuilt from the shards' headers,
 //! and what it missed since it was last persisted stands in the device log.
 
+pub(crate) mod cache;
 pub mod fjall;
+pub(crate) mod load;
+mod locate;
+pub(crate) mod progress;
+
+pub use cache::LocationMemory;
 
 use crate::format::ShardEntry;
 use std::collections::BTreeMap;
@@ -64,6 +70,11 @@ pub trait ShardIndex: Send + Sync + 'static {
     fn log_position(&self) -> IndexResult<LogPosition>;
     /// Notes that the log is stable so far.
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()>;
+
+    /// An estimate of the number of entries, for progress messages.
+    fn approximate_len(&self) -> u64 {
+        0
+    }
 
     /// Memory for the device's watermarks (RFC 0043). If it does not outlive the process, a crash counts as a power loss.
     fn watermarks(&self) -> Arc<Scratch> {
