@@ -194,6 +194,10 @@ impl<'a, 'b> Merger<'a, 'b> {
     pub fn free(&mut self, page: &PageRef) {
         *self.freed.entry(page.number).or_default() += page.footprint();
         self.freed_bytes += page.footprint();
+        // The pages of a clone's parent are shared with its other clones.
+        if self.pages.origins.is_own(page.number) {
+            self.writer.replaced.push(self.pages.key(page));
+        }
     }
 
     async fn breathe(&mut self) {
@@ -223,6 +227,7 @@ impl<'a, 'b> Merger<'a, 'b> {
 
     /// Writes the overlay as a tree of its own. With `zeroes` zeroed ranges are kept: they hide what lies below.
     pub async fn write_run(&mut self, zeroes: bool) -> Result<Option<Tree>, IndexError> {
+        self.writer.is_run = zeroes;
         let mut leaves = Packer::new(self.page_bytes_max);
         let mut levels: Vec<Packer<INNER_COLUMNS>> = Vec::new();
         let mut entries = 0;
@@ -244,6 +249,7 @@ impl<'a, 'b> Merger<'a, 'b> {
             let leaf = self.leaf(&rows, false).await?;
             self.push_up(&mut levels, 0, leaf).await?;
         }
+        self.writer.is_run = false;
         let root = self.finish_levels(levels).await?;
         let end = self.end;
         Ok(self.tree(Grown { root, end, entries }, 0))

@@ -1,131 +1,245 @@
-//! Index pages in memory, for all volumes of a gateway: bounded, and not washed out by a scan.
+//! What a read needs to find its blocks, in memory, for all volumes of a host. It is bounded, and resistant to scans.
 //!
-//! Two queues (2Q): a page enters *recent*, a FIFO of a quarter of the bytes; only one that is read again after it left
-//! (its key is remembered for a while) enters *hot*, a clock. A scan touches each leaf many times in a short while, so a
-//! hit in *recent* says nothing. A key stands for the same bytes for ever, so nothing is ever invalidated.
+//! *Leaves* are nearly all of an index, and are kept in two queues (2Q). A leaf enters *recent*, a FIFO of a quarter of the bytes.
+//! Only one that is read again after it left (its key is remembered for a while) enters *hot*, a clock. A scan touches each leaf
+//! many times in a short while, so a hit in *recent* means nothing.
+//!
+//! Everything else is *resident*: inner pages, summaries of the leaves of runs, tables of compressed segments, and maps of packs.
+//! These take precedence over leaves, so that a read misses at most one leaf even if few leaves fit.
+//!
+//! A key always stands for the same bytes, so nothing needs to be invalidated.
 
-use super::format::{Location, Page};
+use super::format::{Location, Page, ZEROES};
 use super::hash::FixedState;
-use crate::BlockCache;
+use super::packed::Packed;
 use hashbrown::HashMap;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use xsan_types::Crc32c;
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use xsan_types::{Crc32c, SegmentName};
 
-const SHARDS: usize = 16;
-/// Map and queue space of one page.
-const OVERHEAD: usize = 96;
-/// Keys that left *recent* are remembered, one for this many bytes of the cache.
+/// There is a lock for this many bytes. The number does not depend on the machine, so that simulations are reproducible.
+const SHARD_BYTES: usize = 4 << 20;
+const SHARDS_MAX: usize = 256;
+/// The average memory of an entry in the map, in its queue, and in the headers of its allocations.
+const OVERHEAD: usize = 224;
+/// One key that left *recent* is remembered for this many bytes of the cache.
 const BYTES_PER_GHOST: usize = 8 << 10;
+const GHOST_BYTES: usize = 96;
+/// The clock of resident entries advances once in this many evictions, so that unused ones leave eventually.
+const EVICTIONS_PER_AGING: usize = 32;
 
-/// A page as pointers name it. Its place alone does not tell: an owner may have built a page that was never registered,
-/// and its successor gives out the same number.
+/// A page as pointers name it. Its place alone is not enough: an owner may have built a page that was never registered,
+/// and its successor assigns the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct PageKey {
-    pub at: Location,
-    pub crc: Crc32c,
+pub(crate) struct PageKey {
+    pub(super) at: Location,
+    pub(super) crc: Crc32c,
+}
+
+impl PageKey {
+    /// Of a block of a data segment.
+    pub(crate) fn of_block(segment: SegmentName, position: u32, crc: Crc32c) -> Self {
+        Self { at: Location { volume: segment.volume, number: segment.number, offset: position }, crc }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Kind {
+    Page,
+    Summary,
+    Table,
+    Map,
+}
+
+type Key = (Kind, PageKey);
+
+#[derive(Clone)]
+enum Value {
+    Page(Arc<Page>),
+    Packed(Arc<Packed>),
+    Bytes(Arc<Vec<u8>>),
+}
+
+impl Value {
+    fn memory(&self) -> usize {
+        OVERHEAD
+            + match self {
+                Self::Page(page) => page.columns().memory(),
+                Self::Packed(packed) => packed.memory(),
+                Self::Bytes(bytes) => bytes.len(),
+            }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Class {
+    Recent,
+    Hot,
+    Resident,
 }
 
 struct Entry {
-    page: Arc<Page>,
-    hot: bool,
-    touched: bool,
+    value: Value,
+    class: Class,
+    is_referenced: AtomicBool,
 }
 
 #[derive(Default)]
-struct Shard {
-    pages: HashMap<PageKey, Entry, FixedState>,
-    recent: VecDeque<PageKey>,
-    hot: VecDeque<PageKey>,
+struct Queue {
+    /// Some may have been removed from the map.
+    keys: VecDeque<Key>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct Entries {
+    map: HashMap<Key, Entry, FixedState>,
+    /// By class.
+    queues: [Queue; 3],
     ghosts: VecDeque<PageKey>,
     ghost_keys: HashMap<PageKey, (), FixedState>,
-    recent_bytes: usize,
-    hot_bytes: usize,
+    evictions: usize,
+    /// Removals that have left a key in a queue, since the queues were last compacted.
+    removals: usize,
 }
 
-impl Shard {
-    fn insert(&mut self, key: PageKey, page: Arc<Page>, hot: bool, bytes_max: usize) {
-        if self.pages.contains_key(&key) {
+impl Entries {
+    fn bytes_of(&self, class: Class) -> usize {
+        self.queues[class as usize].bytes
+    }
+
+    fn bytes(&self) -> usize {
+        self.queues.iter().map(|queue| queue.bytes).sum::<usize>() + self.ghosts.len() * GHOST_BYTES
+    }
+
+    fn insert(&mut self, key: Key, value: Value, class: Class) {
+        if self.map.contains_key(&key) {
             return;
         }
-        let bytes = page.memory() + OVERHEAD;
-        let hot = hot || self.ghost_keys.contains_key(&key);
-        if hot {
-            self.hot.push_back(key);
-            self.hot_bytes += bytes;
-        } else {
-            self.recent.push_back(key);
-            self.recent_bytes += bytes;
-        }
-        self.pages.insert(key, Entry { page, hot, touched: false });
-        while self.recent_bytes + self.hot_bytes > bytes_max {
-            self.evict(bytes_max);
-        }
+        let class = if class == Class::Recent && self.ghost_keys.contains_key(&key.1) { Class::Hot } else { class };
+        let queue = &mut self.queues[class as usize];
+        queue.keys.push_back(key);
+        queue.bytes += value.memory();
+        self.map.insert(key, Entry { value, class, is_referenced: AtomicBool::new(class == Class::Resident) });
     }
 
-    fn evict(&mut self, bytes_max: usize) {
-        if self.recent_bytes > bytes_max / 4 || self.hot.is_empty() {
-            let Some(key) = self.recent.pop_front() else { return };
-            self.drop_page(key);
-            self.remember(key, bytes_max / BYTES_PER_GHOST);
-            return;
-        }
-        let Some(key) = self.hot.pop_front() else { return };
-        match self.pages.get_mut(&key) {
-            Some(entry) if entry.touched => {
-                entry.touched = false;
-                self.hot.push_back(key);
-            }
-            _ => self.drop_page(key),
-        }
-    }
-
-    fn drop_page(&mut self, key: PageKey) {
-        if let Some(entry) = self.pages.remove(&key) {
-            let bytes = entry.page.memory() + OVERHEAD;
-            if entry.hot { self.hot_bytes -= bytes } else { self.recent_bytes -= bytes }
-        }
-    }
-
-    fn remember(&mut self, key: PageKey, ghosts_max: usize) {
-        if self.ghost_keys.insert(key, ()).is_none() {
-            self.ghosts.push_back(key);
-        }
-        while self.ghosts.len() > ghosts_max {
-            if let Some(old) = self.ghosts.pop_front() {
-                self.ghost_keys.remove(&old);
+    fn trim(&mut self, limit: usize) {
+        while self.bytes() > limit {
+            self.forget_ghosts(limit / BYTES_PER_GHOST);
+            self.evictions = self.evictions.wrapping_add(1);
+            let resident = self.bytes_of(Class::Resident);
+            let leaves = self.bytes_of(Class::Recent) + self.bytes_of(Class::Hot);
+            let ages = resident > limit / 4 && self.evictions.is_multiple_of(EVICTIONS_PER_AGING);
+            if resident > 0 && (ages || leaves == 0 || resident > limit - limit / 16) {
+                self.advance(Class::Resident);
+            } else if self.bytes_of(Class::Recent) > leaves / 4 {
+                self.advance(Class::Recent);
+            } else if leaves > 0 {
+                self.advance(Class::Hot);
             }
         }
+        if self.map.len() < self.map.capacity() / 4 {
+            self.compact();
+        }
+    }
+
+    /// Evicts the first entry of a queue, or gives it a second chance.
+    fn advance(&mut self, class: Class) {
+        let keys = &mut self.queues[class as usize].keys;
+        let key = keys.pop_front().expect("a class with bytes has entries");
+        let Some(entry) = self.map.get_mut(&key).filter(|entry| entry.class == class) else { return };
+        if class != Class::Recent && std::mem::take(entry.is_referenced.get_mut()) {
+            return keys.push_back(key);
+        }
+        self.take(&key);
+        if class == Class::Recent && self.ghost_keys.insert(key.1, ()).is_none() {
+            self.ghosts.push_back(key.1);
+        }
+    }
+
+    fn forget_ghosts(&mut self, kept: usize) {
+        for key in self.ghosts.drain(..self.ghosts.len().saturating_sub(kept)) {
+            self.ghost_keys.remove(&key);
+        }
+    }
+
+    fn take(&mut self, key: &Key) -> bool {
+        let Some(entry) = self.map.remove(key) else { return false };
+        self.queues[entry.class as usize].bytes -= entry.value.memory();
+        true
+    }
+
+    fn remove(&mut self, key: &Key) {
+        self.removals += usize::from(self.take(key));
+        if self.removals > self.map.len() / 2 {
+            self.compact();
+        }
+    }
+
+    /// Frees the bookkeeping of entries that are gone.
+    fn compact(&mut self) {
+        self.removals = 0;
+        for queue in &mut self.queues {
+            queue.keys.retain(|key| self.map.contains_key(key));
+            queue.keys.shrink_to_fit();
+        }
+        self.map.shrink_to_fit();
+        self.ghosts.shrink_to_fit();
+        self.ghost_keys.shrink_to_fit();
     }
 }
 
-/// Bounded cache of index pages. Bytes are counted with their bookkeeping.
-pub struct PageCache {
-    shards: [Mutex<Shard>; SHARDS],
-    bytes_max: usize,
-    /// Tables of compressed segments: they tell where blocks lie, as pages do.
-    pub(crate) tables: BlockCache,
+/// Threads that use different shards share no cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Shard {
+    entries: RwLock<Entries>,
     hits: AtomicU64,
     misses: AtomicU64,
 }
 
+impl Shard {
+    fn read(&self) -> RwLockReadGuard<'_, Entries> {
+        self.entries.read().expect("cache lock")
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Entries> {
+        self.entries.write().expect("cache lock")
+    }
+}
+
+/// The index cache. Bytes are counted with their bookkeeping, and allocated as it fills.
+pub struct PageCache {
+    shards: Box<[Shard]>,
+    bytes_min: usize,
+    bytes_max: usize,
+    /// The part of `bytes_max` that others use. It can be negative for a moment, because their updates are not ordered.
+    lent: AtomicIsize,
+}
+
 impl Default for PageCache {
-    /// 64 MiB: the entries of about 16 GiB of mapped data.
+    /// 64 MiB: the entries of 20 to 50 GiB of data.
     fn default() -> Self {
         Self::new(64 << 20)
     }
 }
 
 impl PageCache {
-    /// A cache of at most `bytes_max` bytes, and a quarter more once compressed segments are read.
+    /// A cache of at most `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        let shards = std::array::from_fn(|_| Mutex::default());
-        // A block takes 4 bytes of a table, and about 16 of a page.
-        let tables = BlockCache::new(bytes_max as u64 / 4);
-        Self { shards, bytes_max, tables, hits: AtomicU64::new(0), misses: AtomicU64::new(0) }
+        Self::elastic(bytes_max, bytes_max)
+    }
+
+    /// The same, but it shrinks as far as `bytes_min` while a [`SegmentMemory`](crate::SegmentMemory) needs the rest.
+    #[must_use]
+    pub fn elastic(bytes_min: usize, bytes_max: usize) -> Self {
+        let bytes_min = bytes_min.min(bytes_max);
+        let shards = (bytes_min / SHARD_BYTES).clamp(1, SHARDS_MAX).next_power_of_two();
+        let shards = (0..shards).map(|_| Shard::default()).collect();
+        Self { shards, bytes_min, bytes_max, lent: AtomicIsize::new(0) }
     }
 
     /// The bound.
@@ -137,37 +251,121 @@ impl PageCache {
     /// Bytes held now.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.shards.iter().map(|shard| shard.lock().expect("cache lock")).map(|s| s.recent_bytes + s.hot_bytes).sum()
+        self.shards.iter().map(|shard| shard.read().bytes()).sum()
+    }
+
+    /// Of these, the bytes of everything but leaves.
+    #[must_use]
+    pub fn resident_bytes(&self) -> usize {
+        self.shards.iter().map(|shard| shard.read().bytes_of(Class::Resident)).sum()
     }
 
     /// Look-ups of pages that were there, and that were not.
     #[must_use]
     pub fn hits_and_misses(&self) -> (u64, u64) {
-        (self.hits.load(Ordering::Relaxed), self.misses.load(Ordering::Relaxed))
+        let add =
+            |sum: (u64, u64), shard: &Shard| (sum.0 + shard.hits.load(Relaxed), sum.1 + shard.misses.load(Relaxed));
+        self.shards.iter().fold((0, 0), add)
     }
 
-    fn shard(&self, key: &PageKey) -> &Mutex<Shard> {
-        &self.shards[(FixedState.hash_one(key) >> 48) as usize % SHARDS]
+    /// Makes `bytes` available to others, or takes them back if negative.
+    pub(crate) fn lend(&self, bytes: isize) {
+        self.lent.fetch_add(bytes, Relaxed);
+        if bytes > 0 {
+            let limit = self.shard_limit();
+            self.shards.iter().filter(|shard| shard.read().bytes() > limit).for_each(|shard| shard.write().trim(limit));
+        }
+    }
+
+    fn shard_limit(&self) -> usize {
+        let lent = usize::try_from(self.lent.load(Relaxed)).unwrap_or(0);
+        self.bytes_max.saturating_sub(lent).max(self.bytes_min) / self.shards.len()
+    }
+
+    fn shard(&self, key: &PageKey) -> &Shard {
+        &self.shards[(FixedState.hash_one(key) >> 48) as usize & (self.shards.len() - 1)]
+    }
+
+    fn find(&self, kind: Kind, key: &PageKey) -> Option<Value> {
+        let entries = self.shard(key).read();
+        let entry = entries.map.get(&(kind, *key))?;
+        if !entry.is_referenced.load(Relaxed) {
+            entry.is_referenced.store(true, Relaxed);
+        }
+        Some(entry.value.clone())
+    }
+
+    fn find_packed(&self, kind: Kind, key: &PageKey) -> Option<Arc<Packed>> {
+        let Value::Packed(packed) = self.find(kind, key)? else { return None };
+        Some(packed)
+    }
+
+    fn put(&self, kind: Kind, key: PageKey, value: Value, class: Class) {
+        let mut entries = self.shard(&key).write();
+        entries.insert((kind, key), value, class);
+        entries.trim(self.shard_limit());
     }
 
     pub(super) fn get(&self, key: &PageKey) -> Option<Arc<Page>> {
-        let found = self.shard(key).lock().expect("cache lock").pages.get_mut(key).map(|entry| {
-            entry.touched = true;
-            Arc::clone(&entry.page)
-        });
-        let counter = if found.is_some() { &self.hits } else { &self.misses };
-        counter.fetch_add(1, Ordering::Relaxed);
-        found
+        let (found, shard) = (self.find(Kind::Page, key), self.shard(key));
+        (if found.is_some() { &shard.hits } else { &shard.misses }).fetch_add(1, Relaxed);
+        let Value::Page(page) = found? else { return None };
+        Some(page)
     }
 
     /// Whether the page is held; does not count as a use.
     pub(super) fn contains(&self, key: &PageKey) -> bool {
-        self.shard(key).lock().expect("cache lock").pages.contains_key(key)
+        self.shard(key).read().map.contains_key(&(Kind::Page, *key))
     }
 
     /// Holds a page; `hot` if it replaces one that was held.
     pub(super) fn insert(&self, key: PageKey, page: Arc<Page>, hot: bool) {
-        self.shard(&key).lock().expect("cache lock").insert(key, page, hot, self.bytes_max / SHARDS);
+        let class = match (page.level(), hot) {
+            (0, false) => Class::Recent,
+            (0, true) => Class::Hot,
+            _ => Class::Resident,
+        };
+        self.put(Kind::Page, key, Value::Page(page), class);
+    }
+
+    /// Evicts a page and its summary.
+    pub(super) fn remove(&self, key: PageKey) {
+        let mut entries = self.shard(&key).write();
+        entries.remove(&(Kind::Page, key));
+        entries.remove(&(Kind::Summary, key));
+    }
+
+    /// The blocks that a leaf has entries for: its columns up to [`ZEROES`].
+    pub(super) fn summary(&self, key: &PageKey) -> Option<Arc<Packed>> {
+        self.find_packed(Kind::Summary, key)
+    }
+
+    pub(super) fn insert_summary(&self, key: PageKey, leaf: &Page) {
+        let summary = Arc::new(leaf.columns().first_columns(ZEROES + 1));
+        self.put(Kind::Summary, key, Value::Packed(summary), Class::Resident);
+    }
+
+    /// A table of a compressed segment.
+    pub(crate) fn table(&self, key: &PageKey) -> Option<Arc<Packed>> {
+        self.find_packed(Kind::Table, key)
+    }
+
+    pub(crate) fn insert_table(&self, key: PageKey, table: Packed) -> Arc<Packed> {
+        let table = Arc::new(table);
+        self.put(Kind::Table, key, Value::Packed(Arc::clone(&table)), Class::Resident);
+        table
+    }
+
+    /// A page with the maps of a pack.
+    pub(crate) fn maps(&self, key: &PageKey) -> Option<Arc<Vec<u8>>> {
+        let Value::Bytes(page) = self.find(Kind::Map, key)? else { return None };
+        Some(page)
+    }
+
+    pub(crate) fn insert_maps(&self, key: PageKey, page: &[u8]) -> Arc<Vec<u8>> {
+        let page = Arc::new(page.to_vec());
+        self.put(Kind::Map, key, Value::Bytes(Arc::clone(&page)), Class::Resident);
+        page
     }
 }
 

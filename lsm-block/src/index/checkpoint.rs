@@ -5,6 +5,7 @@
 //! index segments is bounded: beyond a third of the live pages the emptiest segments are cleared in the same pass.
 
 use super::build::{Counts, Merger};
+use super::cache::PageKey;
 use super::damage::Damage;
 use super::delta::Delta;
 use super::entry::{Found, IndexError, LBA_MAX};
@@ -90,6 +91,8 @@ pub(super) struct Built {
     pub dead: Vec<SegmentName>,
     /// The lost segments whose pages it has rewritten.
     pub damage: Damage,
+    /// Pages that it no longer has.
+    pub replaced: Vec<PageKey>,
 }
 
 /// What a checkpoint will say beside where it lies.
@@ -306,6 +309,17 @@ impl Index {
             .collect()
     }
 
+    /// Evicts the pages that the installed checkpoint has replaced. They would otherwise fill the cache of a host that only writes.
+    pub(crate) fn evict_replaced(&self) -> impl Future<Output = ()> + use<> {
+        let (cache, replaced) = (Arc::clone(&self.cache), std::mem::take(&mut self.state().replaced));
+        async move {
+            for keys in replaced.chunks(ITEMS_PER_TURN) {
+                keys.iter().for_each(|key| cache.remove(*key));
+                yield_now().await;
+            }
+        }
+    }
+
     /// Until a root lists it, it is an orphan that somebody must delete.
     pub(super) fn record(&self, name: SegmentName) -> SegmentName {
         self.state().drawn.push(name);
@@ -342,12 +356,13 @@ impl Index {
         let root =
             Root { border, horizon, segments: kept, trees, live, holds, has_ages, has_packs, origins: Vec::new() };
         let root = Root { origins: self.origins_of(&root, &list), ..root };
+        let replaced = std::mem::take(&mut writer.replaced);
         let (root, at) = write_root(root, writer).await?;
         self.check_border(border)?;
         let dead = dead.into_iter().map(|one| one.name).collect();
         let mut roots = Roots::new(Some(at), root);
         roots.zeroed_blocks = roots.zeroed_blocks.min(zeroed_blocks);
-        Ok((Built { roots: Arc::new(roots), list, dead, damage: Damage::default() }, at))
+        Ok((Built { roots: Arc::new(roots), list, dead, damage: Damage::default(), replaced }, at))
     }
 
     /// Other volumes of which something is still listed.

@@ -124,9 +124,12 @@ impl Index {
         range: BlockRange,
         out: &mut Vec<Found>,
     ) -> Result<Vec<Range<u64>>, IndexError> {
-        match self.lookup(range, out).await {
-            Err(error) if error.kind() == ErrorKind::Corrupt => {}
-            found => return found.map(|()| Vec::new()),
+        // The summary of a lost leaf lasts only as long as the cache keeps it, so it must not hide the loss.
+        if !self.has_lost_pages() {
+            match self.lookup(range, out).await {
+                Err(error) if error.kind() == ErrorKind::Corrupt => {}
+                found => return found.map(|()| Vec::new()),
+            }
         }
         loop {
             let mut rest = InDelta::default();
@@ -148,7 +151,7 @@ async fn fill_with_gaps(
     start: u64,
     out: &mut [Found],
 ) -> Result<Vec<Range<u64>>, IndexError> {
-    let (mut sweep, mut held) = (Sweep::new(pages, roots, open), Held::new());
+    let (mut sweep, mut held) = (Sweep::new(pages, roots, open).without_summaries(), Held::new());
     let (mut gone, mut gaps) = (BTreeSet::new(), Vec::<Range<u64>>::new());
     while let Err(missing) = sweep.fill(start, out, &held)? {
         let (PageRef { number, offset, .. }, end) = (missing.child.page, missing.end);

@@ -1,10 +1,11 @@
 //! Bytes of index pages and roots; the table stands in docs/format/index.md.
 //!
 //! A page is a header, a table of columns and the columns, each a frame of reference: `base + row[width]`. The columns of
-//! a page are as wide as its values need, up to eight bytes, so nothing can wrap. Look-ups search the raw columns.
+//! a page are as wide as its values need, up to eight bytes, so nothing can wrap. In memory a page is packed more tightly.
 
 use super::entry::{LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError};
 use super::origins::{ORIGINS_MAX, Origin, Origins};
+use super::packed::Packed;
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{Crc32c, Generation, SEGMENT_BYTES_MAX, SegmentName, Sequence, Version, VolumeId, crc32c};
 
@@ -249,20 +250,29 @@ fn crc_without(bytes: &[u8], at: usize) -> Option<Crc32c> {
     Some(crc32c(&copy))
 }
 
+/// A column as it is stored.
 #[derive(Clone, Copy, Debug, Default)]
 struct Column {
     base: u64,
-    at: u32,
-    width: u8,
+    at: usize,
+    width: usize,
 }
 
-/// A verified page: raw bytes and where its columns are.
+impl Column {
+    /// Appends its values. `padded` is the page followed by eight more bytes.
+    fn decode(self, padded: &[u8], rows: usize, out: &mut Vec<u64>) {
+        let mask = ((1_u128 << (8 * self.width)) - 1) as u64;
+        let raw = |row: usize| u64_at(padded, self.at + row * self.width).expect("the column is inside the page");
+        out.extend((0..rows).map(|row| self.base.wrapping_add(raw(row) & mask)));
+    }
+}
+
+/// A verified page.
 #[derive(Debug)]
 pub struct Page {
-    bytes: Box<[u8]>,
-    rows: u32,
+    columns: Packed,
+    kind: PageKind,
     level: u8,
-    columns: [Column; LIVE_COLUMNS],
 }
 
 impl Page {
@@ -270,7 +280,7 @@ impl Page {
     ///
     /// # Errors
     /// What is wrong first.
-    pub fn parse(bytes: Box<[u8]>, kind: PageKind, level: u8, at: Location) -> Result<Self, PageError> {
+    pub fn parse(bytes: &[u8], kind: PageKind, level: u8, at: Location) -> Result<Self, PageError> {
         let page = Self::structure(bytes, kind, level, at)?;
         let sound = match kind {
             PageKind::Leaf => page.leaf_is_sound(),
@@ -280,62 +290,71 @@ impl Page {
         if sound { Ok(page) } else { Err(PageError::Content) }
     }
 
-    fn structure(bytes: Box<[u8]>, kind: PageKind, level: u8, at: Location) -> Result<Self, PageError> {
-        let u32_of = |at| u32_at(&bytes, at).ok_or(PageError::Length);
-        if bytes.len() < HEADER_BYTES || u32_of(BYTES_AT)? as usize != bytes.len() {
+    fn structure(bytes: &[u8], kind: PageKind, level: u8, at: Location) -> Result<Self, PageError> {
+        let u32_of = |at| u32_at(bytes, at).ok_or(PageError::Length);
+        if !(HEADER_BYTES..=LIVE_PAGE_BYTES_MAX).contains(&bytes.len()) || u32_of(BYTES_AT)? as usize != bytes.len() {
             return Err(PageError::Length);
         }
         if u32_of(MAGIC_AT)? != PAGE_MAGIC {
             return Err(PageError::Magic);
         }
-        if crc_without(&bytes, CRC_AT) != Some(Crc32c(u32_of(CRC_AT)?)) {
+        if crc_without(bytes, CRC_AT) != Some(Crc32c(u32_of(CRC_AT)?)) {
             return Err(PageError::Checksum);
         }
-        match u16_at(&bytes, VERSION_AT) {
+        match u16_at(bytes, VERSION_AT) {
             Some(INDEX_VERSION) => {}
             found => return Err(PageError::Version(found.unwrap_or(0))),
         }
         if bytes[COMPRESSION_AT] != 0 || bytes[ENCRYPTION_AT] != 0 || u32_of(FLAGS_AT)? != 0 {
             return Err(PageError::Feature);
         }
-        let place = (u64_at(&bytes, VOLUME_AT), u64_at(&bytes, NUMBER_AT), u32_of(OFFSET_AT)?);
+        let place = (u64_at(bytes, VOLUME_AT), u64_at(bytes, NUMBER_AT), u32_of(OFFSET_AT)?);
         if place != (Some(at.volume.0), Some(at.number), at.offset)
             || bytes[KIND_AT] != kind as u8
             || bytes[LEVEL_AT] != level
         {
             return Err(PageError::Misplaced);
         }
-        let rows = u32_of(ROWS_AT)?;
+        let rows = u32_of(ROWS_AT)? as usize;
         let count = match kind {
             PageKind::Leaf => LEAF_COLUMNS,
             PageKind::Inner => INNER_COLUMNS,
             PageKind::Live => LIVE_COLUMNS,
         };
-        if u16_at(&bytes, COLUMNS_AT).map(usize::from) != Some(count) || rows == 0 {
+        if u16_at(bytes, COLUMNS_AT).map(usize::from) != Some(count) || rows == 0 {
             return Err(PageError::Content);
         }
         let mut columns = [Column::default(); LIVE_COLUMNS];
         let mut end = HEADER_BYTES + count * COLUMN_BYTES;
         for (index, column) in columns.iter_mut().take(count).enumerate() {
             let line = HEADER_BYTES + index * COLUMN_BYTES;
-            let base = u64_at(&bytes, line).ok_or(PageError::Length)?;
+            let base = u64_at(bytes, line).ok_or(PageError::Length)?;
             let width = *bytes.get(line + 8).ok_or(PageError::Length)?;
             if width > 8 {
                 return Err(PageError::Content);
             }
-            *column = Column { base, at: end as u32, width };
-            end += rows as usize * usize::from(width);
+            *column = Column { base, at: end, width: width.into() };
+            end += rows * column.width;
             if end > bytes.len() {
                 return Err(PageError::Length);
             }
         }
-        if end == bytes.len() { Ok(Self { bytes, rows, level, columns }) } else { Err(PageError::Length) }
+        if end != bytes.len() {
+            return Err(PageError::Length);
+        }
+        // The first column increases, so each row takes at least one byte.
+        if rows > bytes.len() {
+            return Err(PageError::Content);
+        }
+        let (padded, mut values) = ([bytes, &[0; 8]].concat(), Vec::with_capacity(count * rows));
+        columns[..count].iter().for_each(|column| column.decode(&padded, rows, &mut values));
+        Ok(Self { columns: Packed::new(rows, &values), kind, level })
     }
 
     fn leaf_is_sound(&self) -> bool {
         let mut reached = 0;
         (0..self.rows()).all(|row| {
-            let [lba, zeroes, _, position, crc, _, _] = self.leaf_row(row);
+            let [lba, zeroes, position, crc] = [LBA, ZEROES, POSITION, CRC].map(|column| self.value(column, row));
             let end = lba.checked_add(zeroes.max(1));
             let sound = lba >= reached
                 && end.is_some_and(|end| end <= LBA_MAX)
@@ -377,7 +396,7 @@ impl Page {
 
     /// Rows; at least one.
     pub fn rows(&self) -> usize {
-        self.rows as usize
+        self.columns.rows()
     }
 
     /// 0 for leaves.
@@ -387,33 +406,18 @@ impl Page {
 
     /// Whether it is a page of a tree.
     pub fn is_tree(&self) -> bool {
-        self.bytes[KIND_AT] != PageKind::Live as u8
+        self.kind != PageKind::Live
     }
 
-    /// Memory it takes.
-    pub fn memory(&self) -> usize {
-        self.bytes.len() + size_of::<Self>()
+    /// All its values.
+    pub fn columns(&self) -> &Packed {
+        &self.columns
     }
 
-    /// A value. Columns and rows are inside the page: `parse` has checked their lengths.
+    /// A value.
     #[inline]
     pub fn value(&self, column: usize, row: usize) -> u64 {
-        let Column { base, at, width } = self.columns[column];
-        let width = usize::from(width);
-        let at = at as usize + row * width;
-        let raw = match self.bytes.get(at..at + 8) {
-            Some(eight) => {
-                let eight: [u8; 8] = eight.try_into().expect("eight bytes");
-                // A shift by 64 is not one: width 0 means that all values are the base.
-                if width == 0 { 0 } else { u64::from_le_bytes(eight) & (u64::MAX >> (64 - 8 * width)) }
-            }
-            None => {
-                let mut eight = [0; 8];
-                eight[..width].copy_from_slice(&self.bytes[at..at + width]);
-                u64::from_le_bytes(eight)
-            }
-        };
-        base.wrapping_add(raw)
+        self.columns.value(column, row)
     }
 
     fn row<const N: usize>(&self, row: usize) -> [u64; N] {
@@ -449,12 +453,7 @@ impl Page {
 
     /// The last row whose first column is at most `key`.
     pub fn last_at_most(&self, key: u64) -> Option<usize> {
-        let (mut low, mut high) = (0, self.rows());
-        while low < high {
-            let middle = low + (high - low) / 2;
-            if self.value(0, middle) <= key { low = middle + 1 } else { high = middle }
-        }
-        low.checked_sub(1)
+        self.columns.last_at_most(key)
     }
 }
 

@@ -6,7 +6,7 @@
 use super::delta::Delta;
 use super::entry::{Found, IndexError, Place, StatusRun};
 use super::format::{CRC, NUMBER, POSITION, Page, ZEROES};
-use super::pages::{Held, Missing, Pages, Roots};
+use super::pages::{Held, Missing, Pages, Roots, first_row};
 use std::sync::Arc;
 use xsan_types::{BlockRange, Crc32c, Version};
 
@@ -134,6 +134,8 @@ pub(super) struct Sweep<'a> {
     roots: &'a Roots,
     /// (tree, start, end), the next one on top.
     stack: Vec<(usize, u64, u64)>,
+    /// So many trees are asked through the summaries of their leaves.
+    summarized: usize,
 }
 
 /// A stretch of blocks that one tree answers.
@@ -147,7 +149,13 @@ struct Stretch {
 
 impl<'a> Sweep<'a> {
     pub fn new(pages: &'a Pages, roots: &'a Roots, ranges: &[(u64, u64)]) -> Self {
-        Self { pages, roots, stack: ranges.iter().rev().map(|&(start, end)| (0, start, end)).collect() }
+        let stack = ranges.iter().rev().map(|&(start, end)| (0, start, end)).collect();
+        Self { pages, roots, stack, summarized: roots.root.trees.len().saturating_sub(1) }
+    }
+
+    /// It needs every leaf that a new owner would need.
+    pub fn without_summaries(self) -> Self {
+        Self { summarized: 0, ..self }
     }
 
     /// The next stretch that some tree knows, in order of blocks; everything between stretches is a hole.
@@ -167,7 +175,11 @@ impl<'a> Sweep<'a> {
                 self.stack.extend([(index + 1, tree.end, end), (index, start, tree.end)]);
                 continue;
             }
-            let (page, leaf_end) = match self.pages.leaf(tree, start, held)? {
+            let leaf = match index < self.summarized {
+                true => self.pages.leaf_of_run(tree, start..end, held)?,
+                false => self.pages.leaf(tree, start, held)?.map(|(page, end)| (Some(page), end)),
+            };
+            let (page, leaf_end) = match leaf {
                 Ok(found) => found,
                 Err(missing) => {
                     self.stack.push((index, start, end));
@@ -178,7 +190,7 @@ impl<'a> Sweep<'a> {
             if leaf_end < end {
                 self.stack.push((index, leaf_end, end));
             }
-            match first_in(&page, start, leaf_end) {
+            match page.and_then(|page| first_in(page, start, leaf_end)) {
                 None => self.stack.push((index + 1, start, leaf_end)),
                 Some(stretch) => {
                     if stretch.end < leaf_end {
@@ -242,36 +254,15 @@ impl<'a> Sweep<'a> {
 }
 
 /// The first entries of a leaf inside `start..end`: blocks of data without a gap, or one zeroed range.
-fn first_in(page: &Arc<Page>, start: u64, end: u64) -> Option<Stretch> {
-    let mut row = page.last_at_most(start).unwrap_or(0);
-    loop {
-        if row >= page.rows() {
-            return None;
-        }
-        let (lba, zeroes) = (page.value(0, row), page.value(ZEROES, row));
-        let entry_end = lba + zeroes.max(1);
-        if lba >= end {
-            return None;
-        }
-        if entry_end <= start {
-            row += 1;
-            continue;
-        }
-        if zeroes > 0 {
-            let (start, end) = (lba.max(start), entry_end.min(end));
-            return Some(Stretch { start, end, page: Arc::clone(page), row: None });
-        }
-        let mut last = row + 1;
-        while last < page.rows() && lba + (last - row) as u64 != end {
-            let contiguous = page.value(0, last) == lba + (last - row) as u64 && page.value(ZEROES, last) == 0;
-            if !contiguous {
-                break;
-            }
-            last += 1;
-        }
-        let end = lba + (last - row) as u64;
-        return Some(Stretch { start: lba, end, page: Arc::clone(page), row: Some(row) });
+fn first_in(page: Arc<Page>, start: u64, end: u64) -> Option<Stretch> {
+    let row = first_row(page.columns(), start, end)?;
+    let (lba, zeroes) = (page.value(0, row), page.value(ZEROES, row));
+    if zeroes > 0 {
+        return Some(Stretch { start: lba.max(start), end: (lba + zeroes).min(end), page, row: None });
     }
+    let follows = |&(next, block): &(usize, u64)| page.value(0, next) == block && page.value(ZEROES, next) == 0;
+    let more = (row + 1..page.rows()).zip(lba + 1..end).take_while(follows).count();
+    Some(Stretch { start: lba, end: lba + 1 + more as u64, page, row: Some(row) })
 }
 
 /// Runs of an allocation map, built in order of blocks.

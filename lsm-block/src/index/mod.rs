@@ -30,6 +30,7 @@ mod needed;
 mod newest;
 mod origins;
 mod overlay;
+mod packed;
 mod packs;
 mod pages;
 mod pins;
@@ -42,6 +43,7 @@ mod usage;
 mod writer;
 
 pub use cache::PageCache;
+pub(crate) use cache::PageKey;
 pub use changes::ChangedRun;
 pub use checkpoint::{Policy, Upkeep};
 pub use cold::Cold;
@@ -53,6 +55,7 @@ pub use format::{PAGE_MAGIC, ROOT_MAGIC};
 pub use garbage::PassLimits;
 pub(crate) use missing::GroupHoles;
 pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
+pub(crate) use packed::Packed;
 pub(crate) use packs::Forward;
 pub use packs::{MapRef, SegmentLocation};
 pub use unwanted::Elsewhere;
@@ -123,6 +126,8 @@ struct State {
     /// Names of index segments that no installed root lists yet.
     drawn: Vec<SegmentName>,
     dead: Vec<SegmentName>,
+    /// Pages that the last checkpoint has replaced, until they are evicted.
+    replaced: Vec<PageKey>,
 }
 
 impl State {
@@ -142,6 +147,7 @@ impl State {
             built: None,
             drawn: Vec::new(),
             dead: Vec::new(),
+            replaced: Vec::new(),
         }
     }
 
@@ -577,7 +583,7 @@ impl Index {
     /// When none is built.
     pub fn install(&self) {
         let mut state = self.state();
-        let Built { roots, list, dead, damage } =
+        let Built { roots, list, dead, damage, replaced } =
             state.built.take().expect("a checkpoint is built before it is installed");
         let border = roots.root.border;
         state.segments.install(&list, roots.segments.clone());
@@ -594,6 +600,7 @@ impl Index {
         state.dead.extend(gone);
         state.damage.install(&damage, &roots);
         state.roots = roots;
+        state.replaced = replaced;
         state.frozen = None;
         state.update_usage();
     }

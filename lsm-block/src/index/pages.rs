@@ -2,8 +2,9 @@
 
 use super::cache::{PageCache, PageKey};
 use super::entry::{IndexError, PageError};
-use super::format::{Child, IndexSegment, Location, Page, PageKind, PageRef, Root, Tree};
+use super::format::{Child, IndexSegment, LBA, Location, Page, PageKind, PageRef, Root, Tree, ZEROES};
 use super::origins::Origins;
+use super::packed::Packed;
 use crate::store::{SegmentRead, SegmentStore, StoreError};
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
@@ -50,6 +51,9 @@ struct Way {
     end: u64,
     siblings: Option<(Arc<Page>, usize)>,
 }
+
+/// A leaf if it is needed, and the first block behind what it covers.
+type MaybeLeaf = (Option<Arc<Page>>, u64);
 
 /// Reads the pages of one index.
 #[derive(Clone)]
@@ -116,9 +120,8 @@ impl Pages {
             return Err(wrong(PageError::Length));
         }
         let read = SegmentRead::metadata(segment.name, segment.bytes, offset, page.bytes, page.crc);
-        // Copied out: the store's buffers are for I/O, and a small page must not hold a large one.
-        let bytes = read_stored(&*self.store, read).await?.to_vec().into_boxed_slice();
-        let page = Page::parse(bytes, kind, level, self.location(page)).map_err(wrong)?;
+        let bytes = read_stored(&*self.store, read).await?;
+        let page = Page::parse(&bytes, kind, level, self.location(page)).map_err(wrong)?;
         Ok(Arc::new(page))
     }
 
@@ -159,14 +162,43 @@ impl Pages {
 
     /// The leaf of `tree` that would hold `lba`, and the first block behind what it covers.
     pub fn leaf(&self, tree: &Tree, lba: u64, held: &Held) -> Result<Result<(Arc<Page>, u64), Missing>, IndexError> {
-        let Way { child, end, siblings } = match self.way(tree, lba, held)? {
-            Ok(way) => way,
-            Err(missing) => return Ok(Err(missing)),
-        };
+        match self.way(tree, lba, held)? {
+            Ok(way) => self.leaf_at(way, held),
+            Err(missing) => Ok(Err(missing)),
+        }
+    }
+
+    fn leaf_at(&self, way: Way, held: &Held) -> Result<Result<(Arc<Page>, u64), Missing>, IndexError> {
+        let Way { child, end, siblings } = way;
         match self.cached(&child.page, held) {
             Some(page) => Ok(Ok((checked(page, &child.page, 0)?, end))),
             None => Ok(Err(Missing { child, end, level: 0, siblings })),
         }
+    }
+
+    /// As [`Pages::leaf`] for the first of `blocks`, in a run. Most blocks are in no run, so the leaf is not needed, and not
+    /// returned, if its summary has none of them.
+    pub fn leaf_of_run(
+        &self,
+        run: &Tree,
+        blocks: std::ops::Range<u64>,
+        held: &Held,
+    ) -> Result<Result<MaybeLeaf, Missing>, IndexError> {
+        let way = match self.way(run, blocks.start, held)? {
+            Ok(way) => way,
+            Err(missing) => return Ok(Err(missing)),
+        };
+        let key = self.key(&way.child.page);
+        let summary = self.cache.summary(&key);
+        if summary.as_ref().is_some_and(|summary| first_row(summary, blocks.start, blocks.end).is_none()) {
+            return Ok(Ok((None, way.end)));
+        }
+        Ok(self.leaf_at(way, held)?.map(|(leaf, end)| {
+            if summary.is_none() {
+                self.cache.insert_summary(key, &leaf);
+            }
+            (Some(leaf), end)
+        }))
     }
 
     /// As [`Pages::leaf`], without the leaf itself.
@@ -196,6 +228,13 @@ impl Pages {
             level -= 1;
         }
     }
+}
+
+/// The first row of a leaf, or of its summary, that covers a block of `start..end`.
+pub(super) fn first_row(leaf: &Packed, start: u64, end: u64) -> Option<usize> {
+    let covers_start = |row| leaf.value(LBA, row) + leaf.value(ZEROES, row).max(1) > start;
+    let row = leaf.last_at_most(start).map_or(0, |row| if covers_start(row) { row } else { row + 1 });
+    (row < leaf.rows() && leaf.value(LBA, row) < end).then_some(row)
 }
 
 /// A page from the cache was verified for its place, but a damaged pointer may expect another level there.

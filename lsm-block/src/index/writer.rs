@@ -36,6 +36,10 @@ pub(super) struct Writer<'a> {
     /// Sealed at this moment; one at a time, while the next one fills.
     sealing: Option<(u64, StoreResult<Holes>)>,
     pub segments: BTreeMap<u64, IndexSegment>,
+    /// The leaves that are written belong to a run, so their summaries are cached too.
+    pub is_run: bool,
+    /// Pages of the installed trees that the new ones no longer have.
+    pub replaced: Vec<PageKey>,
 }
 
 impl<'a> Writer<'a> {
@@ -44,7 +48,16 @@ impl<'a> Writer<'a> {
         cache: &'a PageCache,
         names: &'a mut (dyn FnMut() -> SegmentName + Send),
     ) -> Self {
-        Self { store, cache, names, open: None, sealing: None, segments: BTreeMap::new() }
+        Self {
+            store,
+            cache,
+            names,
+            open: None,
+            sealing: None,
+            segments: BTreeMap::new(),
+            is_run: false,
+            replaced: Vec::new(),
+        }
     }
 
     /// Where the next `length` bytes will lie.
@@ -112,9 +125,13 @@ impl<'a> Writer<'a> {
         assert_eq!((page.number, page.offset), (at.number, at.offset), "a page lies where it says");
         // Pages below that contradict each other, although their checksums hold, would do so here again: no root names them.
         let wrong = |error| IndexError::Page { number: at.number, offset: u64::from(at.offset) * PAGE_ALIGN, error };
-        let parsed = Page::parse(bytes.into_boxed_slice(), kind, level, at).map_err(wrong)?;
+        let parsed = Page::parse(&bytes, kind, level, at).map_err(wrong)?;
+        let key = PageKey { at, crc: page.crc };
+        if self.is_run && kind == PageKind::Leaf {
+            self.cache.insert_summary(key, &parsed);
+        }
         if parsed.is_tree() {
-            self.cache.insert(PageKey { at, crc: page.crc }, Arc::new(parsed), hot);
+            self.cache.insert(key, Arc::new(parsed), hot);
         }
         Ok(page)
     }

@@ -1,9 +1,10 @@
-//! Many volumes share the memory of their open segments.
+//! Many volumes share the memory of their open segments and index deltas.
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE, VOLUME};
 use futures::future::join_all;
-use lsm_block::{AckPolicy, Piece, SegmentMemory, Tuning, Volume, VolumeConfig};
+use lsm_block::index::PageCache;
+use lsm_block::{AckPolicy, Health, Piece, SegmentMemory, Tuning, Volume, VolumeConfig};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
@@ -15,7 +16,11 @@ const WRITE_BYTES: u64 = 15 * BLOCK_BYTES;
 
 async fn open(rig: &Rig, memory: &Arc<SegmentMemory>) -> Vec<Arc<Volume>> {
     let tuning = Tuning { segment_bytes: 8 << 20, io_timeout: Duration::from_secs(600), ..Rig::tuning() };
-    let opening = (0..VOLUMES as u64).map(|number| {
+    open_many(rig, memory, VOLUMES, tuning).await
+}
+
+async fn open_many(rig: &Rig, memory: &Arc<SegmentMemory>, count: usize, tuning: Tuning) -> Vec<Arc<Volume>> {
+    let opening = (0..count as u64).map(|number| {
         let id = VolumeId(VOLUME.0 + 1 + number);
         rig.registers.create(id, SIZE);
         Volume::open(VolumeConfig { id, memory: Arc::clone(memory), ..rig.config(tuning) })
@@ -110,5 +115,112 @@ fn volumes_go_on_without_any_memory_to_share() {
         let volumes = open(&rig, &Arc::new(SegmentMemory::new(0))).await;
         fill(&volumes).await;
         check(&volumes).await;
+    });
+}
+
+/// The sizes are an eighth of the real ones: segments of 16 MiB, and the default budget of a host with 16 GiB.
+#[test]
+fn sixty_four_busy_volumes_keep_full_segments_within_the_default_budget() {
+    in_jumping_time(async |env| {
+        let seals = async |bytes_max: usize| {
+            let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+            let tuning = Tuning { segment_bytes: 2 << 20, ..Rig::tuning() };
+            let volumes = open_many(&rig, &Arc::new(SegmentMemory::new(bytes_max)), 64, tuning).await;
+            let data = Buf::copied(&vec![1; WRITE_BYTES as usize]);
+            // All volumes are almost full at the same time, which is the worst case.
+            for at in 0..(2 << 20) / WRITE_BYTES - 1 {
+                let writes = volumes.iter().map(|volume| volume.write(at * WRITE_BYTES, data.clone(), false));
+                join_all(writes).await.into_iter().for_each(|answer| answer.expect("a write"));
+            }
+            env.sleep(Duration::from_secs(1)).await;
+            volumes.iter().map(|volume| volume.status().counters.seals).sum::<u64>()
+        };
+        assert_eq!((seals(160 << 20).await, seals(32 << 20).await), (0, 64));
+    });
+}
+
+const DELTA_LIMIT: usize = 64 << 10;
+
+/// Volumes that never reach their own limit for deltas.
+async fn with_delta_limit(rig: &Rig) -> (Arc<SegmentMemory>, Vec<Arc<Volume>>) {
+    let memory = Arc::new(SegmentMemory::default().with_delta_limit(DELTA_LIMIT));
+    let tuning = Tuning { delta_bytes_max: 128 << 10, io_timeout: Duration::from_secs(600), ..Rig::tuning() };
+    let volumes = open_many(rig, &memory, 4, tuning).await;
+    (memory, volumes)
+}
+
+/// Zeroes every other block, which takes 48 KiB of delta and hardly any space.
+async fn zero_scattered(volume: &Volume) {
+    for block in (0..SIZE / BLOCK_BYTES).step_by(2) {
+        volume.zero(block * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a zero");
+    }
+}
+
+#[test]
+fn deltas_stay_within_the_limit_of_the_host_and_writes_resume_with_the_quorum() {
+    in_jumping_time(async |env| {
+        let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+        let (memory, volumes) = with_delta_limit(&rig).await;
+        let (quiet, busy) = volumes.split_first().expect("volumes");
+        rig.registers.set_down(true);
+        let outage = async {
+            env.sleep(Duration::from_secs(60)).await;
+            assert!((DELTA_LIMIT..DELTA_LIMIT * 9 / 8).contains(&memory.delta_bytes()), "{memory:?}");
+            for status in busy.iter().map(|volume| volume.status()) {
+                assert!(matches!(status.health, Health::Waiting { reason, .. } if reason.contains("checkpoint")));
+            }
+            for block in 0..20 {
+                quiet.write(block * BLOCK_BYTES, Buf::copied(&[1; 4096]), true).await.expect("it is below its share");
+            }
+            rig.registers.set_down(false);
+        };
+        futures::join!(join_all(busy.iter().map(|volume| zero_scattered(volume))), outage);
+        env.sleep(Duration::from_secs(60)).await;
+        assert!(memory.delta_bytes() <= DELTA_LIMIT / 4, "idle volumes keep little: {memory:?}");
+        drop(volumes);
+        env.sleep(Duration::from_secs(1)).await;
+        assert_eq!(memory.delta_bytes(), 0);
+    });
+}
+
+#[test]
+fn the_limit_of_the_host_causes_checkpoints_also_in_a_full_pool() {
+    in_jumping_time(async |env| {
+        let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+        let (memory, volumes) = with_delta_limit(&rig).await;
+        rig.store.set_room(0);
+        join_all(volumes.iter().map(|volume| zero_scattered(volume))).await;
+        assert!(memory.delta_bytes() <= DELTA_LIMIT, "{memory:?}");
+        assert!(volumes.iter().all(|volume| volume.status().counters.checkpoints > 0));
+    });
+}
+
+#[test]
+fn a_read_of_compressed_data_costs_two_device_reads_if_leaves_do_not_fit_the_cache() {
+    const BLOCKS: u64 = 8192;
+    in_jumping_time(async |env| {
+        let mut rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+        let (id, cache) = (VolumeId(VOLUME.0 + 1), Arc::new(PageCache::new(32 << 10)));
+        rig.registers.create(id, BLOCKS * BLOCK_BYTES);
+        let tuning = Tuning { segment_bytes: 16 << 20, checkpoint_bytes: u64::MAX, ..Tuning::default() };
+        let volume = Volume::open(VolumeConfig { id, cache: Arc::clone(&cache), ..rig.config(tuning) }).await.unwrap();
+        volume.set_compression(true);
+        let scattered = |step: u64| (0..BLOCKS).map(move |at| at * step % BLOCKS * BLOCK_BYTES);
+        let writes = scattered(1237).map(|offset| {
+            let mut block = [0; BLOCK_BYTES as usize];
+            block[..rig.dice.below(3000) as usize].fill_with(|| rig.dice.next() as u8);
+            volume.write(offset, Buf::copied(&block), false)
+        });
+        join_all(writes).await.into_iter().for_each(|answer| answer.expect("a write"));
+        volume.count_live().await.expect("a checkpoint");
+        let mut costs = Vec::new();
+        for offset in scattered(2749).take(2000) {
+            let calls = rig.store.calls();
+            volume.read(offset, BLOCK_BYTES).await.expect("a read");
+            costs.push(rig.store.calls() - calls);
+        }
+        println!("{} bytes a block are resident", cache.resident_bytes() as f64 / BLOCKS as f64);
+        assert!(volume.status().counters.compressed_segments > 0);
+        assert_eq!(costs[1000..].iter().max(), Some(&2));
     });
 }

@@ -123,7 +123,7 @@ fn parse(kind: &str, bytes: &[u8], at: Location) -> Result<(), PageError> {
         "live" => (PageKind::Live, 0),
         _ => return Root::parse(bytes, at).map(drop),
     };
-    let page = Page::parse(bytes.into(), kind, level, at)?;
+    let page = Page::parse(bytes, kind, level, at)?;
     // Whatever passes can be read.
     for row in 0..page.rows() {
         match kind {
@@ -152,7 +152,7 @@ fn with_right_checksum(kind: &str, mut bytes: Vec<u8>) -> Vec<u8> {
 #[test]
 fn pages_and_roots_of_version_1_are_read_and_still_written_alike() {
     let bytes = golden("golden-v1.txt");
-    let page = |name: &str, kind, level| Page::parse(bytes[name].clone().into(), kind, level, AT).unwrap();
+    let page = |name: &str, kind, level| Page::parse(&bytes[name], kind, level, AT).unwrap();
     let read = page("leaf", PageKind::Leaf, 0);
     assert_eq!((0..read.rows()).map(|row| read.leaf_row(row)).collect::<Vec<_>>(), leaf());
     let read = page("inner", PageKind::Inner, 1);
@@ -273,7 +273,7 @@ fn the_cache_gives_no_page_for_another_one_of_the_same_place() {
     let page = |sequence| {
         let bytes = encode(PageKind::Leaf, 0, AT, &[[1, 0, 2, 3, 4, 1, sequence]]);
         let key = crate::index::cache::PageKey { at: AT, crc: crc32c(&bytes) };
-        (key, Arc::new(Page::parse(bytes.into_boxed_slice(), PageKind::Leaf, 0, AT).expect("a page")))
+        (key, Arc::new(Page::parse(&bytes, PageKind::Leaf, 0, AT).expect("a page")))
     };
     let (cache, (old, built), (new, _)) = (PageCache::new(1 << 20), page(1), page(2));
     cache.insert(old, built, false);

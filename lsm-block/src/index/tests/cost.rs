@@ -187,6 +187,18 @@ fn a_checkpoint_that_a_guest_waits_for_costs_what_is_new_however_many_of_them_fo
 }
 
 #[test]
+fn the_cache_keeps_no_replaced_pages() {
+    let mut costs = Costs::new();
+    let [first, second] = [(); 2].map(|()| {
+        costs.write(scattered(BLOCKS / 10));
+        costs.checkpoint();
+        now(costs.index.evict_replaced());
+        costs.index.cache.bytes()
+    });
+    assert!(first > 0 && second < first * 5 / 4, "{first}, then {second} bytes");
+}
+
+#[test]
 fn a_discard_of_any_size_is_one_entry_and_what_it_covers_is_not_read() {
     let mut costs = Costs::new();
     costs.write(scattered(BLOCKS));

@@ -2,6 +2,7 @@
 
 mod bytes;
 mod cost;
+mod large;
 mod model;
 mod snapshots;
 

@@ -7,6 +7,7 @@ mod target_pool;
 use super::context::{Context, Event};
 use super::register::{Purpose, RegisterClient};
 use super::request::Done;
+use super::segments::memory::DeltaCharge;
 use super::shared::{Shared, count};
 use crate::error::VolumeError;
 use crate::index::Upkeep;
@@ -20,6 +21,8 @@ const BACKOFF: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A checkpoint begins at [`crate::Tuning::delta_bytes_max`]. At this multiple of it, writes wait for one.
 const DELTA_TIMES_MAX: usize = 4;
+/// A host that is short of memory lowers both limits, but by no more than this factor: small checkpoints cost more than they free.
+const DELTA_DIVISOR_MAX: usize = 64;
 /// How long an abandoned segment may occupy devices, which prevents their evacuation.
 const ABANDONED_WITHIN: Duration = Duration::from_secs(2);
 /// Index maintenance that was postponed while a guest waited runs this long after the volume is opened.
@@ -57,6 +60,7 @@ pub(super) struct Checkpointer {
     waiters: Vec<Done>,
     /// The index delta has reached its memory limit, so writes wait for a checkpoint.
     is_delta_full: bool,
+    charge: Option<DeltaCharge>,
     /// The delay after the last failure, and when it ends. `None` after a success.
     backoff: Option<(Duration, Moment)>,
     /// The latest start of the next checkpoint, whatever guests do.
@@ -97,7 +101,10 @@ impl Checkpointer {
         // Until a checkpoint, overwritten blocks that a snapshot keeps are reported as garbage.
         let noticeable = (shared.index.stored_bytes() / NOTICEABLE_DIVISOR).max(shared.tuning.segment_bytes / 16);
         let is_pinned = shared.index.can_pack() && shared.index.newest_pin() > 0;
-        written >= RECLAIM_BYTES || (is_pinned && written.saturating_add(self.trimmed_bytes) >= noticeable)
+        let needs_memory = !shared.memory.keeps_idle_deltas() && shared.index.delta_bytes() > 0;
+        written >= RECLAIM_BYTES
+            || needs_memory
+            || (is_pinned && written.saturating_add(self.trimmed_bytes) >= noticeable)
     }
 
     /// Whether the last checkpoint failed.
@@ -189,12 +196,15 @@ impl Checkpointer {
     /// Updates [`Self::is_delta_full`], and returns whether a checkpoint should begin now.
     pub(super) fn check_due(&mut self, shared: &Shared, written_bytes: u64, is_pin_waiting: bool) -> bool {
         let delta_bytes = shared.index.delta_bytes();
-        self.is_delta_full = delta_bytes > shared.tuning.delta_bytes_max * DELTA_TIMES_MAX;
+        self.charge.get_or_insert_with(|| DeltaCharge::new(&shared.memory)).set(delta_bytes);
+        let exceeds = |own: usize, of_host: usize| delta_bytes > of_host.clamp(own / DELTA_DIVISOR_MAX, own);
+        let [due_at, full_at] = shared.memory.delta_limits();
+        self.is_delta_full = exceeds(shared.tuning.delta_bytes_max * DELTA_TIMES_MAX, full_at);
         self.is_idle()
             && self.may_retry(shared)
             && (is_pin_waiting
                 || !self.waiters.is_empty()
-                || delta_bytes > shared.tuning.delta_bytes_max
+                || exceeds(shared.tuning.delta_bytes_max, due_at)
                 || self.bytes_since(written_bytes) > shared.tuning.checkpoint_bytes
                 || self.due.is_some_and(|at| shared.env.now() >= at))
     }
@@ -245,6 +255,7 @@ impl Checkpointer {
         self.backoff = None;
         count(&shared.counters.checkpoints, 1);
         shared.index.install();
+        shared.env.spawn("volume-evict", shared.index.evict_replaced());
         self.stage = if needs_pin { Stage::Registered } else { Stage::Idle };
     }
 

@@ -1,6 +1,6 @@
 //! Compresses segments before they are sealed, and decompresses the blocks that are read from them (RFC 0023).
 
-use crate::index::{POSITIONS_MAX, PageCache};
+use crate::index::{POSITIONS_MAX, Packed, PageCache, PageKey};
 use crate::segment::compressed::{self, CompressedError, Saving, TABLE_BLOCKS, Table, page_crc};
 use crate::store::{Check, SegmentRead, SegmentStore, StoreError, StoreResult};
 use crate::volume::VolumeConfig;
@@ -9,6 +9,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use xsan_env::{Buf, BufPool};
 use xsan_types::{BLOCK_BYTES, SealedSegment};
+
+/// Columns of a cached table: where each block starts, with one more row for the end of the last; and the blocks of the segment.
+const START: usize = 0;
+const BLOCKS: usize = 1;
 
 /// A segment as it is stored: compressed if that brings the saving.
 pub async fn compress(
@@ -53,8 +57,7 @@ impl Decompressor {
     /// The same of a compressed segment, to its end: only its tables know where that is. The length is not read.
     pub async fn read_rest(&self, read: &SegmentRead) -> Result<Buf, StoreError> {
         let table = self.table(read, position(read.offset) / TABLE_BLOCKS).await?;
-        let end = Table::decode(&table).map_err(|error| refusal(read, error))?.blocks;
-        self.read_until(read, end).await
+        self.read_until(read, table.value(BLOCKS, 0) as u32).await
     }
 
     async fn read_until(&self, read: &SegmentRead, end: u32) -> Result<Buf, StoreError> {
@@ -63,11 +66,14 @@ impl Decompressor {
         let mut places = Vec::new();
         while at < end {
             let number = at / TABLE_BLOCKS;
-            let page = self.table(read, number).await?;
-            let table = Table::decode(&page).map_err(refuse)?;
+            let table = self.table(read, number).await?;
             let until = end.min((number + 1) * TABLE_BLOCKS);
             for position in std::mem::replace(&mut at, until)..until {
-                places.push(table.place(position).map_err(refuse)?);
+                let row = (position % TABLE_BLOCKS) as usize;
+                if row + 1 >= table.rows() {
+                    return Err(refuse(CompressedError::Damaged));
+                }
+                places.push(table.value(START, row) as usize..table.value(START, row + 1) as usize);
             }
         }
         let pages = self.pages(read, compressed::pages_of(&places)).await?;
@@ -77,12 +83,14 @@ impl Decompressor {
         if read.check.holds(&blocks) { Ok(blocks.freeze()) } else { Err(refuse(CompressedError::Damaged)) }
     }
 
-    async fn table(&self, read: &SegmentRead, number: u32) -> Result<Buf, StoreError> {
-        let (segment, tables) = (read.segment, &self.cache.tables);
-        if let Some(page) = tables.get(segment, number, &[page_crc(segment, number)], &self.buffers) {
-            return Ok(page);
+    async fn table(&self, read: &SegmentRead, number: u32) -> Result<Arc<Packed>, StoreError> {
+        let key = PageKey::of_block(read.segment, number, page_crc(read.segment, number));
+        if let Some(table) = self.cache.table(&key) {
+            return Ok(table);
         }
-        self.pages(read, number..number + 1).await.inspect(|page| tables.insert(segment, number, page))
+        let page = self.pages(read, number..number + 1).await?;
+        let table = pack_table(&page, number).map_err(|error| refusal(read, error))?;
+        Ok(self.cache.insert_table(key, table))
     }
 
     async fn pages(&self, read: &SegmentRead, pages: Range<u32>) -> Result<Buf, StoreError> {
@@ -93,6 +101,18 @@ impl Decompressor {
         let check = Check::Blocks(pages.map(|number| page_crc(read.segment, number)).collect());
         self.store.read(SegmentRead { offset, length, check, ..*read }).await
     }
+}
+
+/// The cached form of table `number`, which takes less than half of its page.
+fn pack_table(page: &[u8], number: u32) -> Result<Packed, CompressedError> {
+    let (table, first) = (Table::decode(page)?, number * TABLE_BLOCKS);
+    let mut values = vec![table.place(first)?.start as u64];
+    for position in first..table.blocks.min(first + TABLE_BLOCKS) {
+        values.push(table.place(position)?.end as u64);
+    }
+    let rows = values.len();
+    values.resize(2 * rows, table.blocks.into());
+    Ok(Packed::new(rows, &values))
 }
 
 /// What lies beyond every segment is found in no table.

@@ -6,7 +6,7 @@
 use super::compression::Decompressor;
 use super::footers::{BlockRef, changes_of, read_footer};
 use crate::error::VolumeError;
-use crate::index::{Index, MapRef, Place, SegmentLocation};
+use crate::index::{Index, MapRef, PageKey, Place, SegmentLocation};
 use crate::segment::map::{BlockMap, MapError, decode_maps};
 use crate::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use crate::volume::VolumeConfig;
@@ -204,13 +204,13 @@ impl SegmentReader {
         MapRef { position, crc }: MapRef,
         &Blocks { wanted_by, is_thorough, .. }: &Blocks,
     ) -> Result<BlockMap, StoreError> {
-        // The tables of a compressed pack have the low positions of the cache.
-        let (tables, segment, key) = (&self.config.cache.tables, at.stored.name, position | 1 << 30);
-        let page = match tables.get(segment, key, &[crc], &self.config.buffers) {
+        let (cache, segment) = (&self.config.cache, at.stored.name);
+        let key = PageKey::of_block(segment, position, crc);
+        let page = match cache.maps(&key) {
             Some(page) => page,
             None => {
                 let read = self.read_stored(listed, at, Blocks { position, crcs: vec![crc], wanted_by, is_thorough });
-                read.await.inspect(|page| tables.insert(segment, key, page))?
+                cache.insert_maps(key, &read.await?)
             }
         };
         match decode_maps(&page, |number| number == at.name.number).map(|mut maps| maps.pop()) {
