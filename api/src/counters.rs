@@ -127,3 +127,38 @@ pub struct ProcessCounters {
     /// Checksum errors. The data was repaired or read from other devices.
     pub corrupt_found: u64,
 }
+
+/// The memory budget of a daemon, and how much of it is in use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemoryStatus {
+    /// The limit for the sum of the other fields.
+    pub budget_bytes: u64,
+    /// Cached parts of the indexes of volumes.
+    pub index_cache_bytes: u64,
+    /// Cached locations of the shards on its devices.
+    pub shard_location_bytes: u64,
+    /// Segments that are not sealed yet, and readahead.
+    pub open_segment_bytes: u64,
+    /// Index changes that no checkpoint has yet.
+    pub index_delta_bytes: u64,
+}
+
+impl MemoryStatus {
+    /// The name and the bytes of each use.
+    #[must_use]
+    pub fn uses(&self) -> [(&'static str, u64); 4] {
+        [
+            ("index_cache", self.index_cache_bytes),
+            ("shard_locations", self.shard_location_bytes),
+            ("open_segments", self.open_segment_bytes),
+            ("index_deltas", self.index_delta_bytes),
+        ]
+    }
+
+    /// The sum of all uses.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.uses().into_iter().fold(0, |sum, (_, bytes)| sum.saturating_add(bytes))
+    }
+}

@@ -1,6 +1,6 @@
 //! The status of nodes, their devices and their scrubs.
 
-use crate::DeviceIo;
+use crate::{DeviceIo, MemoryStatus};
 use serde::{Deserialize, Serialize};
 use xsan_types::{DeviceId, NodeId, ShardId, VolumeId};
 
@@ -98,6 +98,8 @@ pub struct NodeStatus {
     pub maintenance_seconds: Option<u64>,
     /// The version and commit that its daemon runs; null if it does not respond or is too old to report them.
     pub version: Option<String>,
+    /// The memory budget of its daemon; null if it is not reported. Of nodes that share a process, only the first reports it.
+    pub memory: Option<MemoryStatus>,
 }
 
 /// The state of the rebuild of an offline node or disk (RFC 0014).

@@ -26,11 +26,11 @@ use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
 use xsan_serving::cold_tier::system_opener;
 use xsan_serving::pools::Pools;
-use xsan_serving::volumes::CacheSizes;
 use xsan_serving::{Serving, VolumeManager};
 use xsan_storage::files::{lock_directory, share_of_space};
 use xsan_storage::follow::Follower;
 use xsan_storage::handle::NodeHandle;
+use xsan_storage::memory::{Budget, HostMemory};
 use xsan_storage::scrub::Scrubber;
 use xsan_storage::{Storage, scrub};
 use xsan_types::{ClusterId, DeviceId, NodeId};
@@ -49,9 +49,11 @@ pub struct DevOptions {
     pub backend: Backend,
     /// I/O memory registered with the kernel, in bytes.
     pub arena_bytes: usize,
-    /// LeaderState for index pages, in bytes.
+    /// The memory budget of the process, in bytes; `None`: the default for this machine.
+    pub memory_budget_bytes: Option<u64>,
+    /// A limit for the index cache in addition to the budget, in bytes.
     pub page_cache_bytes: usize,
-    /// LeaderState for blocks that guests have read, in bytes.
+    /// Memory for blocks that guests have read, in bytes.
     pub block_cache_bytes: u64,
     /// Bounds of volumes.
     pub tuning: Tuning,
@@ -67,7 +69,8 @@ impl DevOptions {
             device_bytes: None,
             backend: Backend::Auto,
             arena_bytes: 96 << 20,
-            page_cache_bytes: 64 << 20,
+            memory_budget_bytes: None,
+            page_cache_bytes: usize::MAX,
             block_cache_bytes: 0,
             tuning: Tuning::default(),
         }
@@ -140,6 +143,7 @@ pub struct DevCluster {
     serving: Arc<Serving>,
     scheduler: Scheduler,
     memory: LeaderState,
+    budget: HostMemory,
     tasks: Mutex<Vec<TaskHandle>>,
     /// Serialises stops, starts and map changes.
     changing: tokio::sync::Mutex<()>,
@@ -154,14 +158,23 @@ impl DevCluster {
     pub async fn open(env: &Env, options: DevOptions) -> Result<Self, ClusterError> {
         let lock = lock_directory(env, &options.dir).await?;
         let buffers = BufPool::new(options.arena_bytes, 64 << 20);
-        let storage = Storage::start(env, options.backend, &buffers)?;
+        let storage =
+            Storage::start(env, options.backend, &buffers)?.with_budget(Budget::new(options.memory_budget_bytes)?);
         let group = open_meta(env, &options.dir.join("meta")).await?;
         let (registry, handles) = (Registry::new(), Arc::<Handles>::default());
         let peers = Arc::<Handles>::clone(&handles);
         let member = Member { env: env.clone(), consensus: Arc::new(group.clone()), group, peers };
-        let caches = CacheSizes { page_bytes: options.page_cache_bytes, block_bytes: options.block_cache_bytes };
-        let volumes =
-            VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&member.consensus), options.tuning);
+        let budget = HostMemory::new(storage.budget(), options.page_cache_bytes);
+        let (cache, segments) = (Arc::clone(&budget.cache), Arc::clone(&budget.segments));
+        let volumes = VolumeManager::with_memory(
+            env.clone(),
+            buffers.clone(),
+            cache,
+            segments,
+            options.block_cache_bytes,
+            Arc::clone(&member.consensus),
+            options.tuning,
+        );
         let pools = Pools::new(env, &registry, &buffers, &member.peers, &volumes, system_opener(env));
         let serving = Serving::new(&member, volumes, pools, AddressSettings::default(), &options.dir);
         let mut cluster = Self {
@@ -176,6 +189,7 @@ impl DevCluster {
             nodes: Vec::new(),
             handles,
             memory: LeaderState::default(),
+            budget,
             tasks: Mutex::default(),
             changing: tokio::sync::Mutex::new(()),
             _lock: lock,
@@ -354,6 +368,7 @@ impl DevCluster {
         let first = reports.nodes.values_mut().next();
         let report = first.unwrap_or(&mut serving);
         self.serving.add_to(report);
+        report.memory = Some(self.budget.status());
         report.backups = self.scheduler.progress();
         report.away = self.memory.away(self.member.env.now());
         if reports.nodes.is_empty() {

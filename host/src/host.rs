@@ -35,10 +35,10 @@ use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
 use xsan_serving::pools::Pools;
 use xsan_serving::protocol::Reply;
-use xsan_serving::volumes::CacheSizes;
 use xsan_serving::{Serving, VolumeManager};
 use xsan_storage::follow::Follower;
 use xsan_storage::handle::NodeHandle;
+use xsan_storage::memory::HostMemory;
 use xsan_storage::metadata_copy::{CopiedConsensus, Copies, CopyBarrier};
 use xsan_storage::scrub::Scrubber;
 use xsan_storage::{Devices, scrub};
@@ -68,6 +68,7 @@ pub struct Host {
     admitter: Admitter,
     follower: Follower,
     memory: LeaderState,
+    budget: HostMemory,
     scheduler: Scheduler,
     scrubber: Arc<Scrubber>,
     server: Server,
@@ -98,7 +99,8 @@ impl Host {
     pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
         let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
         let copies = Copies::new(env, &group, &node);
-        let caches = CacheSizes { page_bytes: page_cache_bytes, block_bytes: settings.block_cache_bytes()? };
+        let (budget, block_bytes) =
+            (HostMemory::new(storage.budget(), page_cache_bytes), settings.block_cache_bytes()?);
         let own: Arc<dyn NodeApi> = Arc::<Node>::clone(&node);
         #[cfg(feature = "canary")]
         let own = xsan_storage::canary::wrap(own);
@@ -108,7 +110,16 @@ impl Host {
         let consensus: Arc<dyn Consensus> = Arc::new(CopiedConsensus::new(env, identity.node, &group, &copies, &peers));
         let member = Member { env: env.clone(), group, consensus: Arc::clone(&consensus), peers: Arc::clone(&peers) };
         let registry = Registry::new();
-        let volumes = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&consensus), tuning);
+        let (cache, segments) = (Arc::clone(&budget.cache), Arc::clone(&budget.segments));
+        let volumes = VolumeManager::with_memory(
+            env.clone(),
+            buffers.clone(),
+            cache,
+            segments,
+            block_bytes,
+            Arc::clone(&consensus),
+            tuning,
+        );
         let pools = Pools::new(env, &registry, &buffers, &peers, &volumes, parts.reach);
         let addresses = AddressSettings { nbd: settings.nbd, interface: settings.service_interface.clone() };
         let serving = Serving::new(&member, volumes, pools, addresses, &dir);
@@ -126,6 +137,7 @@ impl Host {
             admitter: admitter(me, &member, &devices),
             follower: Follower::start(env, membership.identity.node, &node, &consensus, &peers),
             memory: LeaderState::default(),
+            budget,
             scheduler: Scheduler::new(&serving),
             scrubber: Arc::new(Scrubber::new(env, &node, serving.volumes(), Some(&dir), publisher(&member, &events))),
             server: Server::new(&endpoint, services(me, &membership, &serving, &devices, &prober, own)),
@@ -337,6 +349,7 @@ impl Host {
         report.scrub = Some(self.scrubber.report());
         report.system_disk = crate::system_disk::examine(&self.member, &self.dir).await;
         report.backups = self.scheduler.progress();
+        report.memory = Some(self.budget.status());
         report.stale_copies = self.copies.stale();
         report.links = self.links().monitor().report(self.member.env.now());
         report.away = self.memory.away(self.member.env.now());

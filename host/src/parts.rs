@@ -16,6 +16,7 @@ use xsan_node::Node;
 use xsan_serving::cold_tier::{BucketOpener, system_opener};
 use xsan_storage::devices::Disks;
 use xsan_storage::files::lock_directory;
+use xsan_storage::memory::Budget;
 use xsan_storage::{Storage, metadata_copy};
 use xsan_types::DeviceId;
 use xsan_wire::config::Endpoint;
@@ -27,7 +28,7 @@ pub struct HostOptions {
     pub backend: Backend,
     /// I/O memory registered with the kernel, in bytes.
     pub arena_bytes: usize,
-    /// Memory for index pages, in bytes.
+    /// A limit for the index cache in addition to the memory budget, in bytes.
     pub page_cache_bytes: usize,
     /// The tuning of the volume engine.
     pub tuning: Tuning,
@@ -35,7 +36,7 @@ pub struct HostOptions {
 
 impl Default for HostOptions {
     fn default() -> Self {
-        Self { backend: Backend::Auto, arena_bytes: 96 << 20, page_cache_bytes: 64 << 20, tuning: Tuning::default() }
+        Self { backend: Backend::Auto, arena_bytes: 96 << 20, page_cache_bytes: usize::MAX, tuning: Tuning::default() }
     }
 }
 
@@ -82,10 +83,11 @@ impl Parts {
         settings: Settings,
         options: HostOptions,
     ) -> Result<Self, ClusterError> {
+        let budget = Budget::new(settings.memory_budget_bytes()?)?;
         let lock = Some(lock_directory(env, dir).await?);
         let identity = Identity::read(dir)?.ok_or_else(|| ClusterError::NoMember(dir.to_owned()))?;
         let buffers = BufPool::new(options.arena_bytes, 64 << 20);
-        let storage = Storage::start(env, options.backend, &buffers)?;
+        let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
         let endpoint =
             Endpoint::new(env, buffers.clone(), identity.cluster, identity.node).with_tls(identity.tls(env)?);
         let links = Links::new(endpoint.clone(), Arc::new(Tcp));

@@ -73,6 +73,9 @@ pub struct Settings {
     /// Memory for blocks that guests have read, for example `4GiB`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_cache: Option<String>,
+    /// The limit for index caches, shard locations, open segments and index deltas together, for example `8GiB`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_budget: Option<String>,
 }
 
 fn default_socket_mode() -> String {
@@ -103,6 +106,7 @@ impl Settings {
             devices: None,
             workers: default_workers(),
             block_cache: None,
+            memory_budget: None,
         }
     }
 
@@ -156,6 +160,7 @@ impl Settings {
             return Err(out_of_range("devices", &format!("[{path:?}]")));
         }
         self.mode()?;
+        self.memory_budget_bytes()?;
         self.block_cache_bytes().map(drop)
     }
 
@@ -193,6 +198,16 @@ impl Settings {
     pub fn mode(&self) -> Result<u32, ClusterError> {
         let mode = u32::from_str_radix(&self.socket_mode, 8).ok().filter(|mode| *mode <= 0o777);
         mode.ok_or_else(|| out_of_range("socket_mode", &format!("{:?}", self.socket_mode)))
+    }
+
+    /// The memory budget; `None`: the default for the machine.
+    ///
+    /// # Errors
+    /// Not a size, or too small.
+    pub fn memory_budget_bytes(&self) -> Result<Option<u64>, ClusterError> {
+        let Some(text) = &self.memory_budget else { return Ok(None) };
+        let bytes = parse_bytes(text).ok().filter(|bytes| *bytes >= xsan_storage::memory::BUDGET_MIN);
+        bytes.map(Some).ok_or_else(|| out_of_range("memory_budget", &format!("{text:?}")))
     }
 
     /// Memory for the block cache.
@@ -250,6 +265,14 @@ fn syntax_error(text: &str, error: &toml::de::Error) -> ClusterError {
     ClusterError::Invalid(format!("line {} ({line}): {message}", number + 1))
 }
 
+/// Refuses a memory budget that is too small, or too large for this machine.
+///
+/// # Errors
+/// The valid range.
+pub fn check_memory_budget(bytes: u64) -> Result<(), ClusterError> {
+    xsan_storage::memory::Budget::new(Some(bytes)).map(drop)
+}
+
 /// Refuses a block cache that must be a slip. One that is too large would fill for days, until the kernel ends the daemon.
 ///
 /// # Errors
@@ -295,6 +318,7 @@ mod tests {
             devices: Some(vec!["/dev/sdb".into()]),
             workers: 2,
             block_cache: Some("1GiB".into()),
+            memory_budget: Some("2GiB".into()),
         };
         settings.write(&path).expect("written");
         assert_eq!(Settings::read(&path).expect("read"), settings);
@@ -321,6 +345,7 @@ mod tests {
             ("workers", format!("'{long}'")),
             ("rack", "'a b'".to_owned()),
             ("block_cache", format!("'{long}'")),
+            ("memory_budget", "'64MiB'".to_owned()),
             ("service_interface", "''".to_owned()),
             ("devices", format!("[{}]", "'a',".repeat(DEVICES_MAX + 1))),
             ("devices", format!("['{long}']")),

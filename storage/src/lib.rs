@@ -9,6 +9,7 @@
 //! | [`backfill`] | copies shards to their new devices during a rebalance, and frees the old copies |
 //! | [`scrub`] | verifies all shards periodically, and repairs damaged ones |
 //! | [`metadata_copy`] | the copy of the metadata on every data disk |
+//! | [`memory`] | the host's memory budget |
 //! | [`handle`] | calls a storage node in this process, with the timeouts of a remote one |
 //! | [`files`] | locks and files in a node's directory |
 #![forbid(unsafe_code)]
@@ -27,6 +28,7 @@ pub mod files;
 pub mod follow;
 pub mod handle;
 pub mod map;
+pub mod memory;
 pub mod metadata_copy;
 pub mod probe;
 pub mod scrub;

@@ -54,6 +54,9 @@ pub(super) struct DevArgs {
     /// Size of the read cache of each process, for example 1GiB. Default: none.
     #[arg(long, value_parser = cache_size, value_name = "SIZE")]
     pub block_cache: Option<u64>,
+    /// Memory budget of each process, for indexes and open segments, for example 4GiB. Default: derived from RAM.
+    #[arg(long, value_parser = budget_size, value_name = "SIZE")]
+    pub memory_budget: Option<u64>,
     /// File mode of the NBD socket, in octal. Default: 660.
     #[arg(long, value_parser = octal)]
     pub socket_mode: Option<u32>,
@@ -74,6 +77,11 @@ pub(super) struct DevArgs {
 fn cache_size(text: &str) -> Result<u64, String> {
     let bytes = size(text)?;
     xsan_host::settings::check_block_cache(bytes).map(|()| bytes).map_err(|error| error.to_string())
+}
+
+fn budget_size(text: &str) -> Result<u64, String> {
+    let bytes = size(text)?;
+    xsan_host::settings::check_memory_budget(bytes).map(|()| bytes).map_err(|error| error.to_string())
 }
 
 fn octal(text: &str) -> Result<u32, String> {
@@ -101,6 +109,7 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     options.nodes = args.nodes;
     options.device_bytes = args.device_size;
     options.block_cache_bytes = args.block_cache.unwrap_or(options.block_cache_bytes);
+    options.memory_budget_bytes = args.memory_budget;
     let tls = tls(&args, &env)?;
     let cluster = Arc::new(DevCluster::open(&env, options).await?);
     let exports = Arc::new(cluster.volumes().clone());

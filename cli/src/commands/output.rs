@@ -200,10 +200,15 @@ pub(super) fn nodes(nodes: &[NodeStatus]) {
         let metadata = node.metadata.map_or_else(|| "-".to_owned(), |role| role.to_string());
         let [shards, journals] =
             [node.shards, node.members].map(|count| if node.answers { count.to_string() } else { "-".to_owned() });
-        vec![node.name.clone(), state, used, shards, journals, metadata, version(node).to_owned()]
+        let memory = node.memory.as_ref().map_or_else(|| "-".to_owned(), memory_use);
+        vec![node.name.clone(), state, used, shards, journals, memory, metadata, version(node).to_owned()]
     };
-    let header = ["node", "state", "used", "shards", "journals", "metadata", "version"];
-    table(&header, &[2, 3, 4], nodes.iter().map(row).collect());
+    let header = ["node", "state", "used", "shards", "journals", "memory", "metadata", "version"];
+    table(&header, &[2, 3, 4, 5], nodes.iter().map(row).collect());
+}
+
+fn memory_use(memory: &xsan_api::MemoryStatus) -> String {
+    format!("{} of {}", format_bytes(memory.used_bytes()), format_bytes(memory.budget_bytes))
 }
 
 /// A node that responds without a version runs an older release.
@@ -269,6 +274,10 @@ pub(super) fn node(node: &NodeStatus) {
     if node.answers {
         line!("shards    {}", node.shards);
         line!("journals  {}", node.members);
+    }
+    if let Some(memory) = &node.memory {
+        let uses = memory.uses().map(|(name, bytes)| format!("{} {}", name.replace('_', " "), format_bytes(bytes)));
+        line!("memory    {}: {}", memory_use(memory), uses.join(", "));
     }
     if let Some(seconds) = node.maintenance_seconds {
         line!("mode      maintenance: its data is not rebuilt until it has been offline for {}", duration(seconds));

@@ -50,6 +50,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         rebuild: None,
         scrub: node.report.as_ref().and_then(|report| report.scrub.clone()),
         maintenance_seconds: facts.view.maintenance(node.id).map(|time| time.as_secs()),
+        memory: node.told().and_then(|report| report.memory),
         version: node.told().and_then(|report| report.version.clone()),
         devices,
     }

@@ -24,6 +24,7 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
         devices: (dice.roll(2) == 0).then(|| vec!["/dev/sdb".into(); dice.roll(3)]),
         workers: dice.roll(9),
         block_cache: optional(dice, "1.5GiB"),
+        memory_budget: optional(dice, "2GiB"),
     };
     settings.text().expect("text").into_bytes()
 }

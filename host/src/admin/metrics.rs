@@ -51,6 +51,7 @@ async fn text(cluster: &dyn Cluster) -> String {
     for (id, volume) in nodes.values().chain(&others).flat_map(|report| &report.volumes) {
         told.guests(&view, *id, volume);
     }
+    nodes.values().chain(&others).filter_map(|report| report.memory).for_each(|memory| told.memory(&memory));
     // Where nobody leads, everybody says that something is wrong.
     let leads = cluster.leads();
     if leads || !cluster.catch_up().await {
@@ -92,6 +93,13 @@ impl Told {
         for (service, count) in xsan_env::descriptors::refusals() {
             let help = "Connections refused or closed because of a limit.";
             self.add("xsan_connections_refused_total", &[("service", service)], help, Value::Counter(count));
+        }
+    }
+
+    fn memory(&mut self, memory: &xsan_api::MemoryStatus) {
+        self.gauge("xsan_memory_budget_bytes", &[], "Memory budget of the daemon.", memory.budget_bytes);
+        for (name, bytes) in memory.uses() {
+            self.gauge("xsan_memory_used_bytes", &[("use", name)], "Used part of the memory budget.", bytes);
         }
     }
 

@@ -22,6 +22,10 @@ pub(super) fn range(key: &str) -> Option<String> {
         "devices" => format!("a list of up to {DEVICES_MAX} paths"),
         "workers" => format!("a number from 0 to {WORKERS_MAX}, where 0 means 1"),
         "block_cache" => "a size such as `\"4GiB\"`, either 0 or from 1 MiB to half of the host's memory".into(),
+        "memory_budget" => {
+            "a size such as `\"8GiB\"`, from 128 MiB to half of the host's memory or of the control group's limit"
+                .into()
+        }
         _ => return None,
     })
 }

@@ -121,14 +121,29 @@ impl VolumeManager {
     /// No volume is attached yet.
     #[must_use]
     pub fn new(env: Env, buffers: BufPool, caches: CacheSizes, meta: Arc<dyn Consensus>, tuning: Tuning) -> Self {
+        let cache = Arc::new(PageCache::new(caches.page_bytes));
+        Self::with_memory(env, buffers, cache, Arc::default(), caches.block_bytes, meta, tuning)
+    }
+
+    /// The same with an index cache, and an account of segments and deltas, that are part of a host's memory budget.
+    #[must_use]
+    pub fn with_memory(
+        env: Env,
+        buffers: BufPool,
+        cache: Arc<PageCache>,
+        memory: Arc<SegmentMemory>,
+        block_cache_bytes: u64,
+        meta: Arc<dyn Consensus>,
+        tuning: Tuning,
+    ) -> Self {
         Self(Arc::new(Inner {
             findings: Findings::new(&env, tuning.reconcile_every),
             qos: Qos::new(&env),
             env,
             buffers,
-            cache: Arc::new(PageCache::new(caches.page_bytes)),
-            blocks: Arc::new(BlockCache::new(caches.block_bytes)),
-            memory: Arc::default(),
+            cache,
+            blocks: Arc::new(BlockCache::new(block_cache_bytes)),
+            memory,
             meta,
             tuning,
             pools: Pools::default(),

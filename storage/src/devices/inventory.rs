@@ -53,19 +53,15 @@ impl Disks {
         paths: Vec<PathBuf>,
     ) -> (Self, OpenDisks) {
         let (mut disks, mut opened) = (Self::default(), OpenDisks::new());
+        // By device, because copies of one disk share a shard index, and must be tried one after the other.
+        let mut own: BTreeMap<DeviceId, Vec<OwnDisk>> = BTreeMap::new();
         for path in paths {
-            if let Err(error) = refuse_repeated(&path, disks.served.keys()) {
+            if let Err(error) = refuse_repeated(&path, own.values().flatten().map(|disk| &disk.path)) {
                 tracing::warn!(%error, "skipping an entry of `devices`");
                 continue;
             }
-            match open_device(storage, node, name, dir, &path).await {
-                Ok(Some((label, disk))) => {
-                    let device = label.identity.device;
-                    node.set_verified(device, false);
-                    opened.insert(device, disk);
-                    disks.served.insert(path.clone(), device);
-                    disks.unverified.push((path, label));
-                }
+            match open_own(storage, node, &path).await {
+                Ok(Some(disk)) => own.entry(disk.label.identity.device).or_default().push(disk),
                 Ok(None) => {
                     let why = format!(
                         "{} comes from another host or installation: if the metadata assigns it to this node, the node scans it \
@@ -74,13 +70,27 @@ impl Disks {
                     );
                     disks.unopened.insert(path, Unopened { why, may_appear: true });
                 }
-                Err(error) => {
-                    tracing::error!(path = %path.display(), %error, "cannot open a device: the node runs without it");
-                    disks.unopened.insert(path, Unopened::because(&error));
+                Err(error) => disks.note_failure(path, &error),
+            }
+        }
+        // Loading or rebuilding a shard index takes long, so all devices do it at the same time.
+        let adding = own.into_values().map(|copies| add_each(storage, node, name, dir, copies));
+        for (OwnDisk { path, label, disk }, added) in futures::future::join_all(adding).await.into_iter().flatten() {
+            match added {
+                Ok(device) => {
+                    opened.insert(device, disk);
+                    disks.served.insert(path.clone(), device);
+                    disks.unverified.push((path, label));
                 }
+                Err(error) => disks.note_failure(path, &error),
             }
         }
         (disks, opened)
+    }
+
+    fn note_failure(&mut self, path: PathBuf, error: &ClusterError) {
+        tracing::error!(path = %path.display(), %error, "cannot open a device: the node runs without it");
+        self.unopened.insert(path, Unopened::because(error));
     }
 
     /// Replaces names such as `/dev/sdb`, which may be another disk after a reboot. `save` receives the new name for each old one.
@@ -108,21 +118,34 @@ impl Disks {
     }
 }
 
+/// An open disk that this node served last.
+struct OwnDisk {
+    path: PathBuf,
+    label: DiskLabel,
+    disk: Arc<dyn Disk>,
+}
+
 /// Returns `None` if another node served the disk last.
-async fn open_device(
+async fn open_own(storage: &Storage, node: &Node, path: &Path) -> Result<Option<OwnDisk>, ClusterError> {
+    let disk = storage.open_disk(path, None).await?;
+    let label = device_label(&disk, path, node.cluster()).await?;
+    Ok((label.identity.node == node.id()).then(|| OwnDisk { path: path.to_owned(), label, disk }))
+}
+
+/// Adds disks to the node, one after the other.
+async fn add_each(
     storage: &Storage,
     node: &Node,
     name: &str,
     dir: &Path,
-    path: &Path,
-) -> Result<Option<(DiskLabel, Arc<dyn Disk>)>, ClusterError> {
-    let disk = storage.open_disk(path, None).await?;
-    let label = device_label(&disk, path, node.cluster()).await?;
-    if label.identity.node != node.id() {
-        return Ok(None);
+    disks: Vec<OwnDisk>,
+) -> Vec<(OwnDisk, Result<DeviceId, ClusterError>)> {
+    let mut results = Vec::new();
+    for own in disks {
+        let outdated = |device| ClusterError::OlderCopy { path: own.path.clone(), device, volumes: Vec::new() };
+        let opened = (Arc::clone(&own.disk), index_of(dir, own.label.identity.device));
+        let added = storage.add_unless_outdated(node, name, &opened, outdated).await;
+        results.push((own, added.inspect(|device| node.set_verified(*device, false))));
     }
-    let outdated = |device| ClusterError::OlderCopy { path: path.to_owned(), device, volumes: Vec::new() };
-    let opened = (disk, index_of(dir, label.identity.device));
-    storage.add_unless_outdated(node, name, &opened, outdated).await?;
-    Ok(Some((label, opened.0)))
+    results
 }

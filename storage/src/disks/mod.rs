@@ -5,6 +5,7 @@ pub mod label;
 pub mod scan;
 mod signatures;
 
+use crate::memory::Budget;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::ClusterError;
@@ -39,13 +40,26 @@ pub struct Storage {
     env: Env,
     driver: Box<dyn DiskDriver>,
     buffers: BufPool,
+    budget: Budget,
 }
 
 impl Storage {
     /// Devices are reached through `driver`, with memory from `buffers`.
     #[must_use]
     pub fn new(env: &Env, driver: impl DiskDriver, buffers: &BufPool) -> Self {
-        Self { env: env.clone(), driver: Box::new(driver), buffers: buffers.clone() }
+        Self { env: env.clone(), driver: Box::new(driver), buffers: buffers.clone(), budget: Budget::default() }
+    }
+
+    /// The nodes that it opens share this budget.
+    #[must_use]
+    pub fn with_budget(self, budget: Budget) -> Self {
+        Self { budget, ..self }
+    }
+
+    /// The memory budget of the process.
+    #[must_use]
+    pub fn budget(&self) -> &Budget {
+        &self.budget
     }
 
     /// Uses the disks of this machine, through `backend`.
@@ -91,8 +105,8 @@ impl Storage {
     /// # Errors
     /// None that is known.
     pub async fn open_node(&self, cluster: ClusterId, id: NodeId) -> Result<Arc<Node>, ClusterError> {
-        let node =
-            Node::open(&self.env, NodeConfig::new(cluster, id, self.buffers.clone()).awaiting_map(), Vec::new()).await;
+        let config = NodeConfig::new(cluster, id, self.buffers.clone()).with_location_memory(&self.budget.locations);
+        let node = Node::open(&self.env, config.awaiting_map(), Vec::new()).await;
         node.map_err(|error| ClusterError::Node { node: id.to_string(), reason: error.to_string() })
     }
 

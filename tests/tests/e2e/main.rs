@@ -40,6 +40,7 @@ mod living;
 mod lost;
 mod manual;
 mod marks;
+mod memory;
 mod metrics;
 mod moves;
 mod nodes;

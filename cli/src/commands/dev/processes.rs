@@ -196,6 +196,9 @@ impl DevArgs {
         if let Some(bytes) = self.block_cache {
             settings.block_cache = Some(format!("{}KiB", bytes >> 10));
         }
+        if let Some(bytes) = self.memory_budget {
+            settings.memory_budget = Some(format!("{}KiB", bytes >> 10));
+        }
         if let Some(mode) = self.socket_mode {
             settings.socket_mode = format!("{mode:o}");
         }
