@@ -3,14 +3,15 @@
 //! A [`BufMut`] is the only handle on its bytes; [`BufMut::freeze`] turns it into a [`Buf`] that can be cloned and sliced
 //! freely (like `bytes::Bytes`, but aligned to 4096 at its start). The same `Buf` goes to several devices at once without
 //! a copy. Memory comes from a [`BufPool`]: an arena that the io_uring driver may register with the kernel, and above it
-//! page-aligned heap memory that is kept for reuse up to a bound.
+//! page-aligned heap memory that is kept for reuse up to a bound. Each worker can have its own arena and free lists.
 #![allow(unsafe_code)]
 
+use crate::runtime::Env;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::fmt;
 use std::ops::{Bound, Deref, DerefMut, RangeBounds};
 use std::ptr::NonNull;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// Alignment of every allocation.
 pub const ALIGN: usize = 4096;
@@ -18,11 +19,14 @@ pub const ALIGN: usize = 4096;
 /// Bytes per allocation class, smallest first. Larger requests come straight from the heap.
 pub const CLASSES: [usize; 4] = [4096, 64 << 10, 256 << 10, 1 << 20];
 
+/// An arena is a multiple of this size: it is divided into eighths, which hold whole buffers of the largest class.
+const ARENA_UNIT: usize = 8 * CLASSES[CLASSES.len() - 1];
+
 struct Region {
     start: NonNull<u8>,
     len: usize,
     /// Where the memory goes back to; `None` for heap memory outside every class.
-    home: Weak<Shared>,
+    home: Option<Arc<Shared>>,
     in_arena: bool,
 }
 
@@ -33,12 +37,10 @@ unsafe impl Sync for Region {}
 
 impl Drop for Region {
     fn drop(&mut self) {
-        if let Some(home) = self.home.upgrade() {
-            home.put_back(self.start, self.len, self.in_arena);
-        } else if !self.in_arena {
-            free(self.start, self.len);
+        match &self.home {
+            Some(home) => home.put_back(self.start, self.len, self.in_arena),
+            None => free(self.start, self.len),
         }
-        // Arena memory always finds its pool alive: `Owner` holds it.
     }
 }
 
@@ -67,6 +69,8 @@ struct Shared {
     arena_bytes: usize,
     free: [Mutex<FreeList>; CLASSES.len()],
     heap_keep: usize,
+    /// Takes the heap memory that exceeds `heap_keep`, and returns it on demand.
+    overflow: Option<Arc<Shared>>,
 }
 
 // SAFETY: the pointers are only handed out one owner at a time, under the mutexes.
@@ -75,46 +79,10 @@ unsafe impl Send for Shared {}
 unsafe impl Sync for Shared {}
 
 impl Shared {
-    fn put_back(&self, start: NonNull<u8>, len: usize, in_arena: bool) {
-        let class = CLASSES.iter().position(|&bytes| bytes == len).expect("pooled regions have a class size");
-        let mut list = self.free[class].lock().expect("pool lock");
-        if in_arena {
-            list.arena.push(start);
-        } else if (list.heap.len() + 1) * len <= self.heap_keep {
-            list.heap.push(start);
-        } else {
-            drop(list);
-            free(start, len);
-        }
-    }
-}
-
-impl Drop for Shared {
-    fn drop(&mut self) {
-        for (list, len) in self.free.iter().zip(CLASSES) {
-            for start in list.lock().expect("pool lock").heap.drain(..) {
-                free(start, len);
-            }
-        }
-        // Every buffer of the arena holds the pool (`Owner`), so none is left here.
-        if self.arena_bytes > 0 {
-            free(self.arena, self.arena_bytes);
-        }
-    }
-}
-
-/// Source of I/O memory; cheap to clone. The arena lives until the last handle *and* the last buffer from it are gone.
-#[derive(Clone)]
-pub struct BufPool(Arc<Shared>);
-
-impl BufPool {
-    /// A pool whose arena (registered with io_uring when the memlock limit allows) has about `arena_bytes`; 0 means heap
-    /// only. At most `heap_keep` bytes of heap memory per class are kept for reuse.
-    #[must_use]
-    pub fn new(arena_bytes: usize, heap_keep: usize) -> Self {
+    fn new(arena_bytes: usize, heap_keep: usize, overflow: Option<Arc<Shared>>) -> Arc<Self> {
         // Shares of the arena per class: reads and small records, footers and units, shard pieces, segment chunks.
         const SHARES: [usize; CLASSES.len()] = [1, 1, 2, 4];
-        let eighth = arena_bytes / 8 / CLASSES[CLASSES.len() - 1] * CLASSES[CLASSES.len() - 1];
+        let eighth = arena_bytes / ARENA_UNIT * ARENA_UNIT / 8;
         let arena_bytes = eighth * 8;
         let arena = if arena_bytes > 0 { allocate(arena_bytes) } else { NonNull::dangling() };
         let mut offset = 0;
@@ -129,13 +97,97 @@ impl BufPool {
             offset += count * CLASSES[class];
             Mutex::new(FreeList { arena, heap: Vec::new() })
         });
-        Self(Arc::new(Shared { arena, arena_bytes, free, heap_keep }))
+        Arc::new(Self { arena, arena_bytes, free, heap_keep, overflow })
     }
 
-    /// Start and length of the arena, for registration with the kernel; `None` when there is none.
+    /// Free memory of a class, and whether it is in the arena.
+    fn take(&self, class: usize) -> (NonNull<u8>, bool) {
+        let found = {
+            let mut list = self.free[class].lock().expect("pool lock");
+            list.arena.pop().map(|start| (start, true)).or_else(|| Some((list.heap.pop()?, false)))
+        };
+        found.unwrap_or_else(|| match &self.overflow {
+            Some(overflow) => overflow.take(class),
+            None => (allocate(CLASSES[class]), false),
+        })
+    }
+
+    fn put_back(&self, start: NonNull<u8>, len: usize, in_arena: bool) {
+        let class = CLASSES.iter().position(|&bytes| bytes == len).expect("pooled regions have a class size");
+        let mut list = self.free[class].lock().expect("pool lock");
+        if in_arena {
+            list.arena.push(start);
+        } else if (list.heap.len() + 1) * len <= self.heap_keep {
+            list.heap.push(start);
+        } else {
+            drop(list);
+            match &self.overflow {
+                Some(overflow) => overflow.put_back(start, len, false),
+                None => free(start, len),
+            }
+        }
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        for (list, len) in self.free.iter().zip(CLASSES) {
+            for start in list.lock().expect("pool lock").heap.drain(..) {
+                free(start, len);
+            }
+        }
+        // Every buffer of the arena holds the pool, so none is left here.
+        if self.arena_bytes > 0 {
+            free(self.arena, self.arena_bytes);
+        }
+    }
+}
+
+/// Source of I/O memory; cheap to clone. The arena lives until the last handle *and* the last buffer from it are gone.
+#[derive(Clone)]
+pub struct BufPool(Arc<Pools>);
+
+struct Pools {
+    /// For threads that are not workers. It has no arena if there are workers, because it is also their overflow.
+    common: Arc<Shared>,
+    /// Each is created by its worker at the first use, so that its arena is on that worker's NUMA node.
+    workers: Box<[OnceLock<Arc<Shared>>]>,
+    worker_arena_bytes: usize,
+}
+
+impl BufPool {
+    /// A pool whose arena (registered with io_uring when the memlock limit allows) has about `arena_bytes`; 0 means heap
+    /// only. At most `heap_keep` bytes of heap memory per class are kept for reuse.
+    #[must_use]
+    pub fn new(arena_bytes: usize, heap_keep: usize) -> Self {
+        let common = Shared::new(arena_bytes, heap_keep, None);
+        Self(Arc::new(Pools { common, workers: Box::default(), worker_arena_bytes: 0 }))
+    }
+
+    /// As [`BufPool::new`], with the memory divided among the workers of `env`. An arena has at least 8 MiB.
+    #[must_use]
+    pub fn for_workers(env: &Env, arena_bytes: usize, heap_keep: usize) -> Self {
+        let Some(share) = arena_bytes.checked_div(env.workers()) else { return Self::new(arena_bytes, heap_keep) };
+        Self(Arc::new(Pools {
+            // Half is common, so that a single busy worker can use it.
+            common: Shared::new(0, heap_keep / 2, None),
+            workers: (0..env.workers()).map(|_| OnceLock::new()).collect(),
+            worker_arena_bytes: share.max(ARENA_UNIT.min(arena_bytes)),
+        }))
+    }
+
+    /// The pool of the calling thread.
+    fn local(&self) -> &Arc<Shared> {
+        let Pools { common, workers, worker_arena_bytes } = &*self.0;
+        let Some(own) = crate::workers::current().and_then(|number| workers.get(number)) else { return common };
+        own.get_or_init(|| Shared::new(*worker_arena_bytes, common.heap_keep / workers.len(), Some(Arc::clone(common))))
+    }
+
+    /// Start and length of the calling thread's arena, for registration with the kernel; `None` when there is none.
     #[must_use]
     pub fn arena(&self) -> Option<(NonNull<u8>, usize)> {
-        (self.0.arena_bytes > 0).then_some((self.0.arena, self.0.arena_bytes))
+        let pool = self.local();
+        (pool.arena_bytes > 0).then_some((pool.arena, pool.arena_bytes))
     }
 
     /// A buffer of exactly `len` bytes with undefined (but initialised) content, aligned to 4096. Its memory is that of
@@ -143,18 +195,10 @@ impl BufPool {
     #[must_use]
     pub fn get(&self, len: usize) -> BufMut {
         let Some(class) = CLASSES.iter().position(|&bytes| len <= bytes) else { return BufMut::heap(len) };
-        let bytes = CLASSES[class];
-        let (found, in_arena) = {
-            let mut list = self.0.free[class].lock().expect("pool lock");
-            match list.arena.pop() {
-                Some(start) => (Some(start), true),
-                None => (list.heap.pop(), false),
-            }
-        };
-        let start = found.unwrap_or_else(|| allocate(bytes));
-        let keep = in_arena.then(|| Arc::clone(&self.0));
-        let region = Region { start, len: bytes, home: Arc::downgrade(&self.0), in_arena };
-        BufMut { region: Arc::new(Owner { region, _arena: keep }), offset: 0, len }
+        let home = self.local();
+        let (start, in_arena) = home.take(class);
+        let region = Region { start, len: CLASSES[class], home: Some(Arc::clone(home)), in_arena };
+        BufMut { region: Arc::new(region), offset: 0, len }
     }
 
     /// Like [`BufPool::get`], filled with zeroes.
@@ -174,15 +218,9 @@ impl BufPool {
     }
 }
 
-/// A region and, for arena memory, the pool that must outlive it. Field order matters: the region goes back first.
-struct Owner {
-    region: Region,
-    _arena: Option<Arc<Shared>>,
-}
-
 /// Bytes with one owner; writable.
 pub struct BufMut {
-    region: Arc<Owner>,
+    region: Arc<Region>,
     offset: usize,
     len: usize,
 }
@@ -192,8 +230,8 @@ impl BufMut {
     #[must_use]
     pub fn heap(len: usize) -> Self {
         let bytes = len.max(1);
-        let region = Region { start: allocate(bytes), len: bytes, home: Weak::new(), in_arena: false };
-        Self { region: Arc::new(Owner { region, _arena: None }), offset: 0, len }
+        let region = Region { start: allocate(bytes), len: bytes, home: None, in_arena: false };
+        Self { region: Arc::new(region), offset: 0, len }
     }
 
     /// Cuts off the first `at` bytes; both parts stay writable and never overlap.
@@ -225,14 +263,14 @@ impl Deref for BufMut {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
         // SAFETY: the range lies in the region, is initialised, and no other handle covers it (`split_to` cuts).
-        unsafe { std::slice::from_raw_parts(self.region.region.start.as_ptr().add(self.offset), self.len) }
+        unsafe { std::slice::from_raw_parts(self.region.start.as_ptr().add(self.offset), self.len) }
     }
 }
 
 impl DerefMut for BufMut {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as above; `&mut self` makes the access exclusive.
-        unsafe { std::slice::from_raw_parts_mut(self.region.region.start.as_ptr().add(self.offset), self.len) }
+        unsafe { std::slice::from_raw_parts_mut(self.region.start.as_ptr().add(self.offset), self.len) }
     }
 }
 
@@ -245,7 +283,7 @@ impl fmt::Debug for BufMut {
 /// Read-only bytes with any number of owners.
 #[derive(Clone, Default)]
 pub struct Buf {
-    region: Option<Arc<Owner>>,
+    region: Option<Arc<Region>>,
     offset: usize,
     len: usize,
 }
@@ -325,9 +363,7 @@ impl Deref for Buf {
     fn deref(&self) -> &[u8] {
         match &self.region {
             // SAFETY: the range lies in the region, is initialised, and only read-only handles cover it.
-            Some(owner) => unsafe {
-                std::slice::from_raw_parts(owner.region.start.as_ptr().add(self.offset), self.len)
-            },
+            Some(region) => unsafe { std::slice::from_raw_parts(region.start.as_ptr().add(self.offset), self.len) },
             None => &[],
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Everything above asks an [`Env`] for these and for nothing else, so that the same node, pool, volume and metadata
 //! code runs on an operating system and, from one seed, in the simulator. Reading order: [`runtime`], [`buf`], [`disk`],
-//! [`mod@file`], [`net`], [`shared`], [`addresses`], [`metrics`]; then what stands behind them: [`os`], [`os_disk`], [`memory`].
+//! [`mod@file`], [`net`], [`shared`], [`addresses`], [`metrics`]; then what stands behind them: [`os`], [`workers`], [`os_disk`], [`memory`].
 
 #![allow(
     clippy::disallowed_methods,
@@ -34,7 +34,9 @@ pub mod shared;
 #[cfg(test)]
 mod testing;
 mod threads;
+mod topology;
 mod uring;
+pub mod workers;
 
 pub use buf::{Buf, BufMut, BufPool};
 pub use disk::{Disk, Geometry, IoFuture};

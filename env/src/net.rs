@@ -102,6 +102,19 @@ impl Stream {
         Self::Unix(stream)
     }
 
+    /// Lets the caller's runtime watch the socket from now on, so that its events need no other thread.
+    ///
+    /// # Errors
+    /// Those of the operating system. The connection is closed then.
+    pub fn register_here(&mut self) -> io::Result<()> {
+        *self = match std::mem::replace(self, Self::memory_pair(1).0) {
+            Self::Tcp(stream) => Self::Tcp(TcpStream::from_std(stream.into_std()?)?),
+            Self::Unix(stream) => Self::Unix(UnixStream::from_std(stream.into_std()?)?),
+            pipe @ Self::Memory(_) => pipe,
+        };
+        Ok(())
+    }
+
     /// Who is at the other end, for logs and `list connections`: `tcp:10.0.0.7:41234`, `unix:pid=12,uid=0`, `memory`.
     #[must_use]
     pub fn peer(&self) -> String {

@@ -1,13 +1,14 @@
 //! The real world: tokio tasks and timers, the kernel's clocks and randomness. Owner: the process; one per runtime.
 
 use crate::runtime::{BoxFuture, Env, Moment, TaskHandle};
+use crate::topology::unbind_thread;
 use rustix::rand::{GetRandomFlags, getrandom};
 use rustix::time::{ClockId, clock_gettime};
 use std::any::Any;
 use std::cell::RefCell;
 use std::io;
 use std::sync::{Arc, LazyLock};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
@@ -49,6 +50,14 @@ impl OsRuntime {
     #[must_use]
     pub fn into_env(self) -> Env {
         Env::new(Arc::new(self))
+    }
+
+    /// The real time that is left until `at`.
+    pub(crate) fn time_until(&self, at: Moment) -> Duration {
+        let wait = at.since(crate::Runtime::now(self));
+        #[cfg(any(test, feature = "faults"))]
+        let wait = crate::faults::Faults::of_process().map_or(wait, |faults| faults.real_time(wait));
+        wait
     }
 }
 
@@ -97,6 +106,21 @@ impl Drop for PanicNote {
     }
 }
 
+pub(crate) fn spawn_on(handle: &Handle, name: &'static str, task: BoxFuture<'static, ()>) -> TaskHandle {
+    let join = handle.spawn(async move {
+        let _note = PanicNote(name);
+        task.await;
+    });
+    let abort = join.abort_handle();
+    TaskHandle {
+        abort: Box::new(move || abort.abort()),
+        ended: Box::pin(async move {
+            // Aborted or panicked (told by `PanicNote`): ended all the same.
+            let _ = join.await;
+        }),
+    }
+}
+
 impl crate::Runtime for OsRuntime {
     fn now(&self) -> Moment {
         let nanos = boot_time_nanos();
@@ -122,24 +146,11 @@ impl crate::Runtime for OsRuntime {
     }
 
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> TaskHandle {
-        let join = self.handle.spawn(async move {
-            let _note = PanicNote(name);
-            task.await;
-        });
-        let abort = join.abort_handle();
-        TaskHandle {
-            abort: Box::new(move || abort.abort()),
-            ended: Box::pin(async move {
-                // Aborted or panicked (told by `PanicNote`): ended all the same.
-                let _ = join.await;
-            }),
-        }
+        spawn_on(&self.handle, name, task)
     }
 
     fn sleep_until(&self, at: Moment) -> BoxFuture<'static, ()> {
-        let wait = at.since(self.now());
-        #[cfg(any(test, feature = "faults"))]
-        let wait = crate::faults::Faults::of_process().map_or(wait, |faults| faults.real_time(wait));
+        let wait = self.time_until(at);
         let _context = self.handle.enter();
         Box::pin(tokio::time::sleep(wait))
     }
@@ -174,6 +185,7 @@ const NICE: i32 = 10;
 /// Threads for work that no guest waits for, on half of the processors; `None` if they cannot be had.
 static BEHIND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let stand_back = || {
+        unbind_thread();
         // On Linux this affects only the calling thread. If it fails, the thread competes with the others.
         let _ = rustix::process::setpriority_process(None, NICE);
     };
@@ -186,23 +198,19 @@ static BEHIND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
         .ok()
 });
 
-/// A tokio runtime for a daemon or benchmark.
-///
-/// tokio's intervals (look at the network every 61 tasks, at the global queue as measured by itself) stay: half and twice of
-/// each made no difference beyond the noise at 32 disk requests in flight. One worker costs least per request (6 us of
-/// CPU against 9 with two at that depth: no thread is woken for another's task); take more for more cores' worth of work.
+/// A tokio runtime with `workers` threads, for a command or as the control runtime of a daemon (see [`crate::workers`]).
 ///
 /// # Errors
 /// When threads or the reactor cannot be created.
 pub fn build_runtime(workers: usize) -> io::Result<Runtime> {
-    Builder::new_multi_thread().worker_threads(workers.max(1)).thread_name("xsan-worker").enable_all().build()
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(workers.max(1)).thread_name("xsan").on_thread_start(unbind_thread).enable_all().build()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::time::Duration;
 
     #[tokio::test]
     async fn time_passes_while_sleeping_and_random_words_differ() {

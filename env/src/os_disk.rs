@@ -1,8 +1,8 @@
 //! Disks of the operating system: a file or a raw block device under O_DIRECT.
 //!
-//! An [`IoDriver`] (one per process) runs the requests of all its disks: through io_uring, or where that is forbidden
-//! through a pool of threads. Bound: the callers' own admission; at most 1024 requests are in the kernel, the others wait
-//! in the driver's list.
+//! An [`IoDriver`] (one per process) runs the requests of all its disks: through an io_uring ring for each worker, or where that is
+//! forbidden through a pool of threads. Bound: the callers' own admission; at most 1024 requests of a ring are in the kernel, the
+//! others wait in its list.
 #![allow(unsafe_code)]
 
 mod file;
@@ -21,9 +21,10 @@ use crate::disk::{Disk, Geometry, IoFuture, ready};
 use crate::runtime::Env;
 use crate::threads::Threads;
 use crate::uring::Uring;
+use crate::workers::Work;
 use request::{Body, DoneFuture, ReadFuture};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// How requests reach the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,7 +43,30 @@ pub enum Backend {
 #[derive(Clone)]
 pub struct IoDriver {
     env: Env,
-    engine: Engine,
+    engines: Arc<Engines>,
+}
+
+struct Engines {
+    env: Env,
+    pool: BufPool,
+    /// Used wherever a worker has no ring.
+    common: Engine,
+    /// Each is started by its worker at the first use. Empty if `common` is a pool of threads.
+    rings: Box<[OnceLock<Engine>]>,
+}
+
+impl Engines {
+    /// The ring of the worker that calls.
+    fn local(&self) -> Option<&Engine> {
+        let worker = self.env.current_worker()?;
+        Some(self.rings.get(worker)?.get_or_init(|| match Uring::start(&self.env, &self.pool) {
+            Ok(ring) => Engine::Uring(ring),
+            Err(error) => {
+                tracing::warn!(worker, %error, "cannot create a worker's io_uring ring; it uses the common one, which is slower");
+                self.common.clone()
+            }
+        }))
+    }
 }
 
 #[derive(Clone)]
@@ -78,13 +102,16 @@ impl IoDriver {
                 }
             },
         };
-        Ok(Self { env: env.clone(), engine })
+        let rings = if matches!(engine, Engine::Uring(_)) { env.workers() } else { 0 };
+        let rings = (0..rings).map(|_| OnceLock::new()).collect();
+        let engines = Engines { env: env.clone(), pool: pool.clone(), common: engine, rings };
+        Ok(Self { env: env.clone(), engines: Arc::new(engines) })
     }
 
     /// `uring` or `threads`.
     #[must_use]
     pub fn backend(&self) -> &'static str {
-        match self.engine {
+        match self.engines.common {
             Engine::Uring(_) => "uring",
             Engine::Threads(_) => "threads",
         }
@@ -99,8 +126,7 @@ impl IoDriver {
         #[cfg(any(test, feature = "faults"))]
         let path = options.path.clone();
         let file = DiskFile::open(&self.env, options).await?;
-        let disk: Arc<dyn Disk> =
-            Arc::new(OsDisk { env: self.env.clone(), file: Arc::new(file), engine: self.engine.clone() });
+        let disk = self.assign(file).await;
         #[cfg(any(test, feature = "faults"))]
         if let Some(faults) = crate::faults::Faults::of_process() {
             return crate::faults::HeldDisk::open(&self.env, faults, disk, &path).await;
@@ -116,7 +142,14 @@ impl IoDriver {
     pub async fn open_witnessed(&self, options: DiskOptions, witness: Arc<dyn Witness>) -> io::Result<Arc<dyn Disk>> {
         let mut file = DiskFile::open(&self.env, options).await?;
         file.witness = Some(witness);
-        Ok(Arc::new(OsDisk { env: self.env.clone(), file: Arc::new(file), engine: self.engine.clone() }))
+        Ok(self.assign(file).await)
+    }
+
+    /// Assigns an open file to a worker.
+    async fn assign(&self, file: DiskFile) -> Arc<dyn Disk> {
+        let (env, engines) = (self.env.assign_near(Work::Disk, file.numa_node()), Arc::clone(&self.engines));
+        let assigned = env.run("disk ring", async move { engines.local().unwrap_or(&engines.common).clone() }).await;
+        Arc::new(OsDisk { env, file: Arc::new(file), engines: Arc::clone(&self.engines), assigned })
     }
 }
 
@@ -137,13 +170,15 @@ fn forced(backend: Backend, variable: Option<&str>) -> io::Result<Backend> {
 struct OsDisk {
     env: Env,
     file: Arc<DiskFile>,
-    engine: Engine,
+    engines: Arc<Engines>,
+    /// For the requests of threads that are not workers.
+    assigned: Engine,
 }
 
 impl OsDisk {
     fn start(&self, offset: u64, bytes: u64, body: Body) -> Arc<Request> {
         let request = Request::new(&self.file, offset, bytes, body);
-        self.engine.start(Arc::clone(&request));
+        self.engines.local().unwrap_or(&self.assigned).start(Arc::clone(&request));
         request
     }
 

@@ -1,5 +1,6 @@
 //! Time, randomness and tasks.
 
+use crate::workers::Placement;
 use std::any::Any;
 use std::fmt;
 use std::future::Future;
@@ -53,6 +54,10 @@ pub trait Runtime: Send + Sync + 'static {
     fn behind(&self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> BoxFuture<'static, Box<dyn Any + Send>> {
         self.blocking(work)
     }
+    /// Its workers, if it has any.
+    fn placement(&self) -> Option<&Placement> {
+        None
+    }
 }
 
 /// Handle on the world; cheap to clone.
@@ -70,6 +75,10 @@ impl Env {
     #[must_use]
     pub fn new(runtime: Arc<dyn Runtime>) -> Self {
         Self(runtime)
+    }
+
+    pub(crate) fn placement(&self) -> Option<&Placement> {
+        self.0.placement()
     }
 
     /// See [`Runtime::now`].

@@ -1,4 +1,4 @@
-//! Disk requests through io_uring: one ring per process for all disks, driven by one tokio task.
+//! Disk requests through io_uring: one ring per worker for all disks, driven by a task of that worker.
 //!
 //! A caller puts its request into a list under a short mutex and wakes the driver task; the task moves the list into the
 //! ring, submits all of it with one `io_uring_enter`, reaps what is complete without a system call and wakes the waiting
@@ -15,9 +15,9 @@
 //! | fio, io_uring with registered files and buffers | 64 us | 21 us | - | 1 |
 //!
 //! Nearly all of it is the doorbell of the virtual device (a VM exit per submission batch, 30 - 40 us at depth 1), which is
-//! why batches matter more than anything else here: with more than [`BATCH_FROM`] requests about, a driver that is woken
-//! lets the other ready tasks run once before it submits (batches of 30 instead of 1 at depth 32). With fewer it submits
-//! at once. `COOP_TASKRUN` spares the interrupt of a running worker per completion; a worker that computes without
+//! why batches matter more than anything else here: a driver that is woken lets the other ready tasks run once before it
+//! submits (batches of 30 instead of 1 at depth 32). At depth 1 this sends a write to its peers, which take longer, before the local
+//! disk. `COOP_TASKRUN` spares the interrupt of a running worker per completion; a worker that computes without
 //! any system call delays completions, by at most one timer tick.
 //!
 //! Bounds: [`IN_FLIGHT_MAX`] requests in the kernel; the list behind them is bounded by the callers' own admission.
@@ -42,9 +42,6 @@ use tokio::io::unix::AsyncFd;
 
 /// Requests in the kernel at a time.
 const IN_FLIGHT_MAX: u32 = 1024;
-
-/// Requests (in flight and just completed) above which a submission waits for the other ready tasks.
-const BATCH_FROM: usize = 4;
 
 /// Rounds of submit and reap before the driver lets other tasks run.
 const ROUNDS_MAX: usize = 16;
@@ -108,12 +105,14 @@ impl Uring {
     /// Makes the ring and starts its task on the tokio runtime of the caller.
     pub(crate) fn start(env: &Env, pool: &BufPool) -> io::Result<Self> {
         let uring = make_ring()?;
+        let number = env.current_worker().map_or(0, |worker| worker + 1);
         let shared = Arc::new(Shared::default());
-        let ring = Ring::new(uring, Arc::clone(&shared), pool)?;
+        let ring = Ring::new(uring, number, Arc::clone(&shared), pool)?;
         let descriptor = RingDescriptor(ring.uring.as_raw_fd());
         // SAFETY: `Driver` drops the registration before the ring that owns the descriptor, which never changes.
         let ready = unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) }?;
-        let driver = Driver { ready, ring, completed: 0, yielded: false };
+        let driver = Driver { ready, ring, yielded: false };
+        let env = env.current_worker().map_or_else(|| env.on_control(), |worker| env.on_worker(worker));
         drop(env.spawn("io-uring", driver));
         Ok(Self(Arc::new(Owner(shared))))
     }
@@ -153,15 +152,13 @@ impl AsRawFd for RingDescriptor {
 struct Driver {
     ready: AsyncFd<RingDescriptor>,
     ring: Ring,
-    /// Completions of the last round that had any: about as many tasks were woken and may come back with requests.
-    completed: usize,
     yielded: bool,
 }
 
 impl Driver {
     /// Whether the ready tasks should run before what is queued is submitted.
     fn should_wait(&self) -> bool {
-        !self.yielded && self.ring.in_flight + self.completed > BATCH_FROM && self.ring.shared.queue().scheduled
+        !self.yielded && self.ring.shared.queue().scheduled
     }
 }
 
@@ -173,9 +170,6 @@ impl Future for Driver {
         this.ring.shared.driver.register(context.waker());
         for _ in 0..ROUNDS_MAX {
             let reaped = this.ring.reap();
-            if reaped > 0 {
-                this.completed = reaped;
-            }
             if this.should_wait() {
                 this.yielded = true;
                 // A task that wakes itself goes behind all that are ready.
@@ -210,6 +204,8 @@ impl Future for Driver {
 
 struct Ring {
     uring: IoUring,
+    /// 0 for the control runtime's ring; those of the workers follow.
+    number: usize,
     shared: Arc<Shared>,
     /// Swapped with the queue's lists, so that neither side allocates.
     taken: Vec<Arc<Request>>,
@@ -227,7 +223,7 @@ struct Ring {
 }
 
 impl Ring {
-    fn new(uring: IoUring, shared: Arc<Shared>, pool: &BufPool) -> io::Result<Self> {
+    fn new(uring: IoUring, number: usize, shared: Arc<Shared>, pool: &BufPool) -> io::Result<Self> {
         let mut probe = Probe::new();
         uring.submitter().register_probe(&mut probe)?;
         let needed = [
@@ -250,6 +246,7 @@ impl Ring {
         };
         Ok(Self {
             uring,
+            number,
             shared,
             taken: Vec::new(),
             released: Vec::new(),
@@ -342,7 +339,7 @@ impl Ring {
 
     /// Puts the file among the registered ones, at its first request.
     fn register(&mut self, file: &Arc<DiskFile>) {
-        if file.slot.load(Ordering::Relaxed) != NO_SLOT || self.slots.is_empty() {
+        if file.slots[self.number].load(Ordering::Relaxed) != NO_SLOT || self.slots.is_empty() {
             return;
         }
         let Some(slot) = self.slots.pop() else { return };
@@ -352,9 +349,9 @@ impl Ring {
             return;
         }
         let shared = Arc::clone(&self.shared);
-        let on_close = move |slot| shared.change(|queue| queue.released.push(slot));
-        assert!(file.on_close.set(Box::new(on_close)).is_ok(), "a disk belongs to one driver");
-        file.slot.store(slot, Ordering::Relaxed);
+        let on_close = move || shared.change(|queue| queue.released.push(slot));
+        file.on_close.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(on_close));
+        file.slots[self.number].store(slot, Ordering::Relaxed);
     }
 
     /// Index of the registered buffer that holds all of this memory.
@@ -379,7 +376,7 @@ impl Ring {
     }
 
     fn entry(&self, request: &Request) -> squeue::Entry {
-        let slot = request.file.slot.load(Ordering::Relaxed);
+        let slot = request.file.slots[self.number].load(Ordering::Relaxed);
         let descriptor = request.file.descriptor();
         macro_rules! build {
             ($op:ident($($arg:expr),*) $(.$set:ident($value:expr))*) => {

@@ -13,14 +13,14 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 #[cfg(any(test, feature = "faults"))]
 use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// How long an open waits for a lock that a handle just dropped, or a process just killed, still holds: its last requests run out first.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 
-/// [`DiskFile::slot`] without a registered descriptor.
+/// An entry of [`DiskFile::slots`] without a registered descriptor.
 pub(crate) const NO_SLOT: u32 = u32::MAX;
 
 /// What to open.
@@ -55,10 +55,11 @@ pub(crate) struct DiskFile {
     physical_sector: u32,
     attachment: u64,
     poisoned: AtomicBool,
-    /// Index among the ring's registered descriptors, once the driver has chosen one.
-    pub(crate) slot: AtomicU32,
-    /// Told that `slot` is free again.
-    pub(crate) on_close: OnceLock<Box<dyn Fn(u32) + Send + Sync>>,
+    numa_node: Option<usize>,
+    /// Its index among the registered descriptors of each ring, by the ring's number.
+    pub(crate) slots: Box<[AtomicU32]>,
+    /// Frees each of these slots.
+    pub(crate) on_close: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
     /// Told of every call that changes it.
     #[cfg(any(test, feature = "faults"))]
     pub(super) witness: Option<Arc<dyn Witness>>,
@@ -68,8 +69,8 @@ impl DiskFile {
     pub(crate) async fn open(env: &Env, options: DiskOptions) -> io::Result<Self> {
         let deadline = env.now().after(LOCK_WAIT);
         loop {
-            let attempt = options.clone();
-            match env.blocking(move || open_locked(attempt)).await {
+            let (attempt, rings) = (options.clone(), env.workers() + 1);
+            match env.blocking(move || open_locked(attempt, rings)).await {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy && env.now() < deadline => {
                     env.sleep(Duration::from_millis(10)).await;
                 }
@@ -92,6 +93,10 @@ impl DiskFile {
 
     pub(crate) fn attachment(&self) -> u64 {
         self.attachment
+    }
+
+    pub(crate) fn numa_node(&self) -> Option<usize> {
+        self.numa_node
     }
 
     /// Refuses every later write and flush (P4: a repeated flush may lie).
@@ -118,14 +123,11 @@ impl Drop for DiskFile {
         // The ring's table may hold the open file a little longer than we do; the lock must not last that long. No request
         // is in flight any more: each holds the file.
         let _ = self.file.unlock();
-        let slot = *self.slot.get_mut();
-        if let (Some(on_close), true) = (self.on_close.get(), slot != NO_SLOT) {
-            on_close(slot);
-        }
+        self.on_close.get_mut().unwrap_or_else(PoisonError::into_inner).drain(..).for_each(|free| free());
     }
 }
 
-fn open_locked(options: DiskOptions) -> io::Result<DiskFile> {
+fn open_locked(options: DiskOptions, rings: usize) -> io::Result<DiskFile> {
     let DiskOptions { path, create_bytes } = options;
     let fail = |operation| {
         let path = path.clone();
@@ -166,8 +168,9 @@ fn open_locked(options: DiskOptions) -> io::Result<DiskFile> {
         physical_sector: physical_sector.max(geometry.sector),
         attachment,
         poisoned: AtomicBool::new(false),
-        slot: AtomicU32::new(NO_SLOT),
-        on_close: OnceLock::new(),
+        numa_node: crate::topology::node_of_device(&sysfs_directory(&found)),
+        slots: (0..rings).map(|_| AtomicU32::new(NO_SLOT)).collect(),
+        on_close: Mutex::default(),
         #[cfg(any(test, feature = "faults"))]
         witness: None,
     })
@@ -216,10 +219,15 @@ fn device_geometry(mut file: &File) -> io::Result<Geometry> {
 /// A sysfs attribute of a block device, or of the one that holds a file. A partition has the attributes of its disk. `None` if the
 /// kernel does not report it, as for a file system that is not on a single disk.
 fn disk_attribute<T: std::str::FromStr>(found: &Metadata, name: &str) -> Option<T> {
-    let number = if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
-    let disk = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
+    let disk = sysfs_directory(found);
     let read = |path: PathBuf| std::fs::read_to_string(path).ok()?.trim().parse().ok();
     read(disk.join(name)).or_else(|| read(disk.join("..").join(name)))
+}
+
+/// The sysfs directory of a block device, or of the one that holds a file.
+fn sysfs_directory(found: &Metadata) -> PathBuf {
+    let number = if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
+    PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)))
 }
 
 /// What direct I/O on this file asks of offsets, lengths and memory; 512 where the kernel does not tell.

@@ -278,8 +278,8 @@ async fn some_file() -> (TempDir, Arc<DiskFile>, BufPool) {
 #[tokio::test]
 async fn a_failed_flush_poisons_the_disk_for_writes_and_flushes_only() {
     let (_temp, file, pool) = some_file().await;
-    let engine = Engine::Threads(Threads::start().expect("threads"));
-    let disk = OsDisk { env: OsRuntime::current(), file: Arc::clone(&file), engine };
+    let IoDriver { env, engines } = IoDriver::start(&OsRuntime::current(), &pool, Backend::Threads).expect("threads");
+    let disk = OsDisk { env, file: Arc::clone(&file), assigned: engines.common.clone(), engines };
     let (failing, concurrent) = (Request::new(&file, 0, 0, Body::Flush), Request::new(&file, 0, 0, Body::Flush));
     // SAFETY: no engine has these requests.
     unsafe {
