@@ -4,8 +4,8 @@
 //! start at the call (not at the first poll) in the order of the calls, and may complete in any order.
 
 use std::sync::Arc;
-use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
+use xsan_env::{Buf, Env};
 
 /// Errors a client can be told. Each maps to one NBD errno (docs/errors.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -96,6 +96,10 @@ pub trait Export: Send + Sync + 'static {
     /// Identity of what is served, in this process: it stays the same under every name the export gets, and no other
     /// export ever has it. Clients are counted, cut and kept apart by it (P12); names are for finding and for people.
     fn key(&self) -> String;
+    /// Starts tasks on the worker that should serve its connections; `None` if any worker will do.
+    fn worker(&self) -> Option<Env> {
+        None
+    }
     /// Clients may change it side by side: they agree among themselves who writes where.
     fn is_shared(&self) -> bool {
         false

@@ -4,7 +4,7 @@
 //! [`crate::export`].
 
 use crate::admission::Admission;
-use crate::export::{Exports, Transport};
+use crate::export::{Export, Exports, Transport};
 use crate::nbd::{connection, refusal};
 use crate::observer::Observer;
 use crate::sessions::{ClientInfo, Guard, Order, Peer, Sessions, Turned};
@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use xsan_env::descriptors::{self, Purpose};
 use xsan_env::net::{Listener, Stream, Watch};
+use xsan_env::workers::Work;
 use xsan_env::{BufPool, Env, TaskHandle};
 
 /// After so long without traffic the kernel asks whether a client on TCP is still there; a minute later it is given up.
@@ -74,6 +75,13 @@ pub(crate) struct Shared {
     pub(crate) admission: Admission,
     sessions: Sessions,
     refusals: Arc<Semaphore>,
+}
+
+impl Shared {
+    /// The worker on which a connection continues after its handshake.
+    pub(crate) fn worker_for(&self, export: &dyn Export) -> Env {
+        export.worker().unwrap_or_else(|| self.env.assign(Work::Volume))
+    }
 }
 
 /// Why a new connection is not served.
@@ -185,7 +193,7 @@ impl Server {
             Err(Refused::Stopping) => return,
         };
         let shared = Arc::clone(&self.0);
-        drop(self.0.env.spawn("nbd connection", async move { connection::serve(&shared, stream, &tls, guard).await }));
+        drop(self.0.env.spawn("nbd connection", connection::serve_on_worker(shared, stream, tls, guard)));
     }
 
     fn refuse(&self, stream: Stream, reason: String) {

@@ -44,7 +44,7 @@ use xsan_storage::scrub::Scrubber;
 use xsan_storage::{Devices, scrub};
 use xsan_types::{DeviceId, NodeId};
 use xsan_wire::node::NodeApi;
-use xsan_wire::{Server, ServiceId, Services};
+use xsan_wire::{Endpoint, Server, ServiceId, Services};
 
 /// Hosts look after volumes that nobody serves since the release that brought this version of the metadata.
 const CARE_SINCE: u16 = 5;
@@ -72,6 +72,7 @@ pub struct Host {
     scheduler: Scheduler,
     scrubber: Arc<Scrubber>,
     server: Server,
+    endpoint: Endpoint,
     tasks: Mutex<Vec<TaskHandle>>,
     _lock: Option<std::fs::File>,
 }
@@ -98,6 +99,7 @@ impl Host {
     /// A pool of the metadata cannot be served.
     pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
         let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
+        endpoint.set_peers(peer_count(&group.view(), &identity));
         let copies = Copies::new(env, &group, &node);
         let (budget, block_bytes) =
             (HostMemory::new(storage.budget(), page_cache_bytes), settings.block_cache_bytes()?);
@@ -141,6 +143,7 @@ impl Host {
             scheduler: Scheduler::new(&serving),
             scrubber: Arc::new(Scrubber::new(env, &node, serving.volumes(), Some(&dir), publisher(&member, &events))),
             server: Server::new(&endpoint, services(me, &membership, &serving, &devices, &prober, own)),
+            endpoint,
             member,
             membership,
             serving,
@@ -329,6 +332,7 @@ impl Host {
 
     fn learn(&self, view: &MetaState) {
         self.membership.learn(view);
+        self.endpoint.set_peers(peer_count(view, self.identity()));
         for node in view.nodes.values().filter(|node| node.state == NodeState::Removed) {
             self.membership.links.forget(node.id);
             self.server.cut(node.id);
@@ -479,6 +483,12 @@ impl Cluster for Host {
             Ok(crate::join::new_token(env, &**consensus, self.identity().cluster, good_for, uses).await?.to_string())
         })
     }
+}
+
+/// The number of other nodes. A replica that has just joined is still empty, but the identity lists them.
+fn peer_count(view: &MetaState, identity: &Identity) -> usize {
+    let members = view.nodes.values().filter(|node| node.id != identity.node && node.state != NodeState::Removed);
+    if view.nodes.contains_key(&identity.node) { members.count() } else { identity.peers.len() }
 }
 
 /// Adds events to the log of this host and sends them to the others. A host that misses the message lacks those events.

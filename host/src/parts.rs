@@ -19,7 +19,10 @@ use xsan_storage::files::lock_directory;
 use xsan_storage::memory::Budget;
 use xsan_storage::{Storage, metadata_copy};
 use xsan_types::DeviceId;
-use xsan_wire::config::Endpoint;
+use xsan_wire::config::{Endpoint, Limits};
+
+/// Connections from other nodes. Hosts aim at far fewer, but keep their lanes while the cluster grows (RFC 0052).
+const CONNECTIONS_MAX: usize = 8192;
 
 /// The options of a daemon that are not in its settings.
 #[derive(Clone, Copy, Debug)]
@@ -86,10 +89,11 @@ impl Parts {
         let budget = Budget::new(settings.memory_budget_bytes()?)?;
         let lock = Some(lock_directory(env, dir).await?);
         let identity = Identity::read(dir)?.ok_or_else(|| ClusterError::NoMember(dir.to_owned()))?;
-        let buffers = BufPool::new(options.arena_bytes, 64 << 20);
+        let buffers = BufPool::for_workers(env, options.arena_bytes, 64 << 20);
         let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
-        let endpoint =
-            Endpoint::new(env, buffers.clone(), identity.cluster, identity.node).with_tls(identity.tls(env)?);
+        let endpoint = Endpoint::new(env, buffers.clone(), identity.cluster, identity.node)
+            .with_tls(identity.tls(env)?)
+            .with_limits(Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() });
         let links = Links::new(endpoint.clone(), Arc::new(Tcp));
         for (&node, address) in &identity.peers {
             links.learn_address(node, address);

@@ -21,8 +21,8 @@ pub const FILE: &str = "xsan.toml";
 pub const FILE_BYTES_MAX: u64 = input::SMALL_FILE_BYTES_MAX;
 /// The settings hold no secrets, so only the umask restricts their files.
 const FILE_MODE: u32 = 0o666;
-/// Most I/O threads.
-pub const WORKERS_MAX: usize = 256;
+/// Most workers.
+pub const WORKERS_MAX: usize = xsan_env::workers::WORKERS_MAX;
 /// Most devices of one node.
 pub const DEVICES_MAX: usize = 256;
 /// Most characters of the file that an error message quotes.
@@ -67,8 +67,8 @@ pub struct Settings {
     /// Block devices or files for data; not named: `device.img` in the node's directory. An empty list: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices: Option<Vec<PathBuf>>,
-    /// Threads that serve I/O.
-    #[serde(default = "default_workers")]
+    /// Threads that serve I/O; 0 is one for each available CPU.
+    #[serde(default)]
     pub workers: usize,
     /// Memory for blocks that guests have read, for example `4GiB`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,10 +80,6 @@ pub struct Settings {
 
 fn default_socket_mode() -> String {
     "660".into()
-}
-
-fn default_workers() -> usize {
-    1
 }
 
 impl Settings {
@@ -104,7 +100,7 @@ impl Settings {
             socket_mode: default_socket_mode(),
             socket_group: None,
             devices: None,
-            workers: default_workers(),
+            workers: 0,
             block_cache: None,
             memory_budget: None,
         }

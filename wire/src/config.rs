@@ -3,6 +3,7 @@
 use crate::handshake::Class;
 use crate::identity::Tls;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use xsan_env::{BufPool, Env};
 use xsan_types::{ClusterId, NodeId};
@@ -85,6 +86,7 @@ pub struct Endpoint {
     pub(crate) instance: u64,
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) limits: Limits,
+    peers: Arc<AtomicUsize>,
 }
 
 impl Endpoint {
@@ -92,7 +94,25 @@ impl Endpoint {
     #[must_use]
     pub fn new(env: &Env, pool: BufPool, cluster: ClusterId, node: NodeId) -> Self {
         let instance = env.random();
-        Self { env: env.clone(), pool, cluster, node, instance, tls: None, limits: Limits::default() }
+        Self {
+            env: env.clone(),
+            pool,
+            cluster,
+            node,
+            instance,
+            tls: None,
+            limits: Limits::default(),
+            peers: Arc::default(),
+        }
+    }
+
+    /// Sets the number of other nodes in the cluster, for all clones. It limits the connections to each of them.
+    pub fn set_peers(&self, count: usize) {
+        self.peers.store(count, Ordering::Relaxed);
+    }
+
+    pub(crate) fn peers(&self) -> usize {
+        self.peers.load(Ordering::Relaxed)
     }
 
     /// All connections of this endpoint are mutual TLS from now on.

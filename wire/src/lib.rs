@@ -16,6 +16,7 @@ pub mod frame;
 pub mod handshake;
 pub mod identity;
 pub mod join;
+mod lanes;
 mod link;
 pub mod message;
 pub mod node;

@@ -3,6 +3,7 @@
 use crate::config::Endpoint;
 use crate::error::CallError;
 use crate::handshake::Class;
+use crate::lanes::Lanes;
 use crate::link::{Call, Link, LinkState, Waiting};
 use crate::payload::Payload;
 use crate::service::ServiceId;
@@ -24,9 +25,9 @@ const BYPASS_FROM_BYTES: u64 = 128 << 10;
 pub struct Peer {
     pub(crate) endpoint: Endpoint,
     node: NodeId,
-    links: [Link; 3],
+    links: [Lanes; 3],
     /// A second guest link, on which small reads bypass large calls.
-    bypass: Link,
+    bypass: Lanes,
     is_isolated: AtomicBool,
 }
 
@@ -40,8 +41,8 @@ impl Peer {
     /// The node `node`, reached by `connect`. Nothing is connected yet.
     #[must_use]
     pub fn new(endpoint: &Endpoint, node: NodeId, connect: &Arc<dyn Connect>) -> Arc<Self> {
-        let links = Class::ALL.map(|class| Link::new(endpoint, node, class, connect));
-        let bypass = Link::new(endpoint, node, Class::Guest, connect);
+        let links = Class::ALL.map(|class| Lanes::new(endpoint, node, class, connect));
+        let bypass = Lanes::new(endpoint, node, Class::Guest, connect);
         Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated: AtomicBool::new(false) })
     }
 
@@ -51,7 +52,12 @@ impl Peer {
         self.node
     }
 
+    /// The calling thread's link of a class.
     pub(crate) fn link(&self, class: Class) -> &Link {
+        self.lanes(class).link()
+    }
+
+    fn lanes(&self, class: Class) -> &Lanes {
         let index = match class {
             Class::Guest => 0,
             Class::Bulk => 1,
@@ -63,13 +69,14 @@ impl Peer {
     /// The link for a guest's small read. It shares messages with other small calls unless it would wait behind large ones.
     pub(crate) fn link_for_small_read(&self) -> &Link {
         let guest = self.link(Class::Guest);
-        if guest.large_bytes() >= BYPASS_FROM_BYTES && !self.bypass.is_backing_off() { &self.bypass } else { guest }
+        let bypass = (guest.large_bytes() >= BYPASS_FROM_BYTES).then(|| self.bypass.link());
+        bypass.filter(|bypass| !bypass.is_backing_off()).unwrap_or(guest)
     }
 
     /// How the connection of a class fares.
     #[must_use]
     pub fn state(&self, class: Class) -> LinkState {
-        self.link(class).state()
+        self.lanes(class).state()
     }
 
     /// While a peer is isolated, calls of its storage fail at once, as if it were dead. Services are still reached.
@@ -85,10 +92,10 @@ impl Peer {
 
     /// The peer is known to run: the next call connects at once, however many attempts have failed.
     pub fn end_backoff(&self) {
-        self.links.iter().chain([&self.bypass]).for_each(Link::end_backoff);
+        self.links.iter().chain([&self.bypass]).for_each(Lanes::end_backoff);
     }
 
-    /// Asks a service. Sent at once, in the order of the calls of that class; the future only waits. The outcome is
+    /// Asks a service. Sent at once, in the order of this thread's calls of that class; the future only waits. The outcome is
     /// known within `patience` and a little.
     ///
     /// # Errors

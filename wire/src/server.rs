@@ -6,7 +6,7 @@ mod session;
 use crate::config::Endpoint;
 use crate::error::ConnectError;
 use crate::frame::{Bounds, FrameError, Header, Input, Kind, Output};
-use crate::handshake::{Hello, Refusal, Welcome};
+use crate::handshake::{Class, Hello, Refusal, Welcome};
 use crate::join::{self, JOIN_FOR, JOINS_MAX};
 use crate::payload::Payload;
 use crate::service::{PeerInfo, Services};
@@ -21,6 +21,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tokio_rustls::TlsStream;
 use xsan_env::descriptors::{self, Purpose};
+use xsan_env::workers::Work;
 use xsan_env::{Listener, Stream};
 use xsan_types::NodeId;
 
@@ -297,7 +298,7 @@ impl Shared {
         let shaken = self.shake(entry, stream, address);
         let shaken = self.until_ordered(entry, self.endpoint.env.timeout(limit, shaken)).await;
         let Some(shaken) = shaken else { return Ok(()) };
-        let (transport, input, peer) = match shaken.unwrap_or(Err(ConnectError::Silent))? {
+        let (mut transport, input, peer) = match shaken.unwrap_or(Err(ConnectError::Silent))? {
             Shaken::Peer(peer) => *peer,
             Shaken::Joiner(stream, address) => {
                 let joined = self.let_join(*stream, address);
@@ -310,7 +311,17 @@ impl Shared {
         if !self.admits(peer.node) {
             return Err(ConnectError::Refused(Refusal::NotAdmitted));
         }
-        session::run(self, entry, transport, input, peer).await
+        let env = match peer.class {
+            Class::Guest => self.endpoint.env.assign(Work::GuestConnection),
+            Class::Bulk => self.endpoint.env.assign(Work::BulkConnection),
+            Class::Control => self.endpoint.env.on_control(),
+        };
+        let (shared, entry) = (Arc::clone(self), Arc::clone(entry));
+        let session = async move {
+            transport.stream_mut().register_here().map_err(ConnectError::Io)?;
+            session::run(&shared, &entry, transport, input, peer).await
+        };
+        env.run("wire-session", session).await
     }
 
     /// Runs a handshake; `None`: the server stops, or a newer connection has taken this one's place.

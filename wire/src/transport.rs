@@ -128,6 +128,13 @@ impl Transport {
         self.turn = Turn::FULL;
     }
 
+    pub(crate) fn stream_mut(&mut self) -> &mut Stream {
+        match &mut self.pipe {
+            Pipe::Plain(stream) => stream,
+            Pipe::Tls(stream) => &mut stream.get_mut().0.stream,
+        }
+    }
+
     /// Whether reads are cheap, so that reading exactly what is wanted costs nothing.
     pub(crate) fn is_buffered(&self) -> bool {
         matches!(self.pipe, Pipe::Tls(_))

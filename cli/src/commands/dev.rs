@@ -3,7 +3,7 @@
 mod processes;
 
 use super::arguments::size;
-use super::serve::{Signals, Sockets};
+use super::serve::{Signals, Sockets, start_workers};
 use super::{Failure, output};
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use xsan_cluster::error::ClusterError;
 use xsan_env::net::UnixOptions;
-use xsan_env::{descriptors, input, os};
+use xsan_env::{descriptors, input};
 use xsan_gateway::nbd::handshake::TlsMode;
 use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::{Tls, server_config};
@@ -48,7 +48,7 @@ pub(super) struct DevArgs {
     /// disconnected client may arrive after those of its next connection.
     #[arg(long, requires = "listen")]
     pub tcp_multi_conn: bool,
-    /// Number of I/O threads, at most 256. Default: 1.
+    /// Number of I/O threads of each process, at most 256. Default: one for each available CPU, divided among the processes.
     #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(..=WORKERS_MAX as u64))]
     pub workers: Option<usize>,
     /// Size of the read cache of each process, for example 1GiB. Default: none.
@@ -91,18 +91,12 @@ fn octal(text: &str) -> Result<u32, String> {
         .ok_or_else(|| "expected an octal mode, for example 660".into())
 }
 
-impl DevArgs {
-    pub(super) fn workers(&self) -> usize {
-        self.workers.unwrap_or(1).max(1)
-    }
-}
-
 pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     if args.processes {
         return processes::run(args).await;
     }
     descriptors::raise_limit();
-    let env = os::OsRuntime::current();
+    let env = start_workers(args.workers.unwrap_or(0))?;
     let mut signals = Signals::new()?;
     let began = env.now();
     let mut options = DevOptions::new(&args.dir);

@@ -11,7 +11,7 @@ use self::new_node::NewNode;
 use self::start::start_daemon;
 use super::arguments::{count, seconds};
 use super::failure::no_admin;
-use super::serve::{Signals, Sockets};
+use super::serve::{Signals, Sockets, start_workers};
 use super::service::Manager;
 use super::{Failure, Output, node_dir, output, warnings};
 use clap::{Args, Subcommand};
@@ -116,12 +116,6 @@ pub(super) struct RunArgs {
 struct Joined<'a> {
     node: &'a str,
     token: Option<String>,
-}
-
-impl RunArgs {
-    pub(super) fn workers(&self) -> usize {
-        Settings::read(&self.config).map_or(1, |settings| settings.workers.max(1))
-    }
 }
 
 pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, output: Output) -> Result<(), Failure> {
@@ -256,15 +250,15 @@ fn own_file(place: &Place) -> String {
 
 pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     descriptors::raise_limit();
-    let env = os::OsRuntime::current();
     let mut signals = Signals::new()?;
     let manager = Manager::of_environment();
-    let began = env.now();
     let config =
         std::path::absolute(&args.config).map_err(ClusterError::io("cannot resolve the path of the settings"))?;
     let dir = config.parent().unwrap_or(Path::new("/")).to_owned();
     recover::refuse_interrupted(&dir)?;
     let settings = Settings::read(&config)?;
+    let env = start_workers(settings.workers)?;
+    let began = env.now();
     let unix = UnixOptions { mode: settings.mode()?, group: settings.socket_group.clone() };
     let is_for_qemu = settings.is_socket_for_qemu();
     let tcp = settings.nbd.map(|address| (address, Tls::off()));

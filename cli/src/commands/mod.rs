@@ -211,12 +211,7 @@ pub fn run() -> ExitCode {
     };
     let output = cli.output;
     init_logs(cli.log.as_deref(), matches!(cli.command, Command::Dev(_) | Command::Node(NodeCommand::Run(_))));
-    let workers = match &cli.command {
-        Command::Dev(args) => args.workers(),
-        Command::Node(NodeCommand::Run(args)) => args.workers(),
-        _ => 1,
-    };
-    let runtime = match os::build_runtime(workers) {
+    let runtime = match os::build_runtime(1) {
         Ok(runtime) => runtime,
         Err(error) => return Failure::io("cannot start the I/O runtime")(error).report(output),
     };

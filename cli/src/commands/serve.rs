@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::error::ClusterError;
-use xsan_env::Env;
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::TaskHandle;
+use xsan_env::{Env, workers};
 use xsan_gateway::server::Server;
 use xsan_gateway::tls::Tls;
 use xsan_gateway::uri;
@@ -20,6 +20,18 @@ use xsan_scheduler::SystemRunner;
 
 /// How long clients have to finish at shutdown.
 const GRACE: Duration = Duration::from_secs(10);
+
+/// Starts the workers, as many as the setting `workers` says. The caller's runtime becomes the control runtime.
+pub(super) fn start_workers(setting: usize) -> Result<Env, Failure> {
+    let env = workers::start(setting).map_err(Failure::io("cannot start the I/O threads (setting `workers`)"))?;
+    let (workers, cpus) = (env.workers(), workers::default_count());
+    if workers < cpus {
+        tracing::info!(workers, cpus, "started the workers; `workers = 0` would use all available CPUs");
+    } else {
+        tracing::info!(workers, "started the workers");
+    }
+    Ok(env)
+}
 
 /// Where a server listens.
 pub(super) struct Sockets {

@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use xsan_env::Moment;
+use tokio_rustls::server::TlsStream;
+use xsan_env::{Moment, Stream};
 
 /// Option data that is looked at; longer is thrown away and answered with TOO_BIG.
 const OPTION_BYTES_MAX: u32 = 64 << 10;
@@ -41,35 +42,81 @@ enum Agreed {
     Serve(Arc<dyn Export>, Rules),
 }
 
+/// A connection whose handshake is complete.
+struct Negotiated<S> {
+    channel: Channel<S>,
+    export: Arc<dyn Export>,
+    rules: Rules,
+}
+
+enum Channel<S> {
+    Plain(S),
+    Tls(Box<TlsStream<BufReader<S>>>),
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Negotiated<S> {
+    async fn transmit(self, shared: &Arc<Shared>, guard: &Arc<Guard>) {
+        match self.channel {
+            Channel::Plain(stream) => transmit(shared, stream, self.export, self.rules, guard).await,
+            Channel::Tls(stream) => transmit(shared, *stream, self.export, self.rules, guard).await,
+        }
+    }
+}
+
 /// Serves one connection to its end. Returns when its last request is finished or dropped.
-pub(crate) async fn serve<S>(shared: &Arc<Shared>, mut stream: S, tls: &Tls, guard: Arc<Guard>)
+pub(crate) async fn serve<S>(shared: &Arc<Shared>, stream: S, tls: &Tls, guard: Arc<Guard>)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send,
+{
+    if let Some(connection) = negotiate(shared, stream, tls, &guard).await {
+        connection.transmit(shared, &guard).await;
+    }
+}
+
+/// As [`serve`], but the transmission runs on the export's worker.
+pub(crate) async fn serve_on_worker(shared: Arc<Shared>, stream: Stream, tls: Tls, guard: Arc<Guard>) {
+    let Some(mut connection) = negotiate(&shared, stream, &tls, &guard).await else { return };
+    let worker = shared.worker_for(&*connection.export);
+    let transmission = async move {
+        let stream = match &mut connection.channel {
+            Channel::Plain(stream) => stream,
+            Channel::Tls(stream) => stream.get_mut().0.get_mut(),
+        };
+        match stream.register_here() {
+            Ok(()) => connection.transmit(&shared, &guard).await,
+            Err(error) => tracing::warn!(peer = guard.peer().address, %error, "cannot move a connection to its worker"),
+        }
+    };
+    worker.run("nbd connection", transmission).await;
+}
+
+async fn negotiate<S>(shared: &Arc<Shared>, mut stream: S, tls: &Tls, guard: &Arc<Guard>) -> Option<Negotiated<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let mut haggling = Haggling {
         shared,
-        guard: &guard,
+        guard,
         state: Handshake::new(tls.mode.clone()),
         deadline: shared.env.now().after(shared.limits.handshake_for),
         options: 0,
     };
     match haggling.greet(&mut stream).await {
-        Ok(Agreed::Serve(export, rules)) => transmit(shared, stream, export, rules, &guard).await,
+        Ok(Agreed::Serve(export, rules)) => Some(Negotiated { channel: Channel::Plain(stream), export, rules }),
         Ok(Agreed::StartTls) => {
-            let Some(acceptor) = &tls.acceptor else { return };
+            let acceptor = tls.acceptor.as_ref()?;
             let left = haggling.deadline.since(shared.env.now());
             let stream = BufReader::with_capacity(TLS_AHEAD_BYTES, stream);
             let Some(Ok(mut stream)) = shared.env.timeout(left, acceptor.accept(stream)).await else {
                 tracing::info!(peer = guard.peer().address, "TLS handshake failed");
-                return;
+                return None;
             };
             guard.session().set_encrypted();
             haggling.state.tls_started();
-            if let Ok(Agreed::Serve(export, rules)) = haggling.haggle(&mut stream).await {
-                transmit(shared, stream, export, rules, &guard).await;
-            }
+            let Ok(Agreed::Serve(export, rules)) = haggling.haggle(&mut stream).await else { return None };
+            Some(Negotiated { channel: Channel::Tls(Box::new(stream)), export, rules })
         }
-        Err(Closed) => {}
+        Err(Closed) => None,
     }
 }
 

@@ -146,6 +146,15 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
     if guard.enter(&export.key(), export.info().multi_conn).await.is_err() {
         return;
     }
+    let worker = shared.worker_for(&*export);
+    worker.run("virtio disk", transmit(shared, stream, export, name, guard)).await;
+}
+
+async fn transmit(shared: Arc<Shared>, mut stream: Stream, export: Arc<dyn Export>, name: String, guard: Arc<Guard>) {
+    if let Err(error) = stream.register_here() {
+        tracing::warn!(volume = name, %error, "cannot move a connection to its worker");
+        return;
+    }
     tracing::info!(volume = name, peer = guard.peer().address, "vhost-user client connected");
     let mut device = Device {
         account: shared.admission.account(),

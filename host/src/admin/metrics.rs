@@ -18,6 +18,7 @@ use xsan_cluster::report::Reports;
 use xsan_cluster::report::{DeviceReport, VolumeReport};
 use xsan_env::Listener;
 use xsan_env::metrics::{Sample, Value, labelled, render};
+use xsan_env::workers::WorkerLoad;
 use xsan_types::{NodeId, VolumeId};
 
 /// Kinds of jobs.
@@ -44,6 +45,7 @@ async fn text(cluster: &dyn Cluster) -> String {
     let mut told = Told(cluster.registry().snapshot());
     told.nodes(&view);
     told.process();
+    told.workers(&cluster.env().worker_loads());
     let Reports { nodes, others } = cluster.told_here().await;
     for (node, report) in &nodes {
         report.devices.iter().for_each(|device| told.device(&view, *node, device));
@@ -100,6 +102,19 @@ impl Told {
         self.gauge("xsan_memory_budget_bytes", &[], "Memory budget of the daemon.", memory.budget_bytes);
         for (name, bytes) in memory.uses() {
             self.gauge("xsan_memory_used_bytes", &[("use", name)], "Used part of the memory budget.", bytes);
+        }
+    }
+
+    fn workers(&mut self, loads: &[WorkerLoad]) {
+        for (number, load) in loads.iter().enumerate() {
+            let (number, node) = (number.to_string(), load.numa_node.map_or_else(String::new, |node| node.to_string()));
+            let labels = [("worker", number.as_str()), ("numa_node", node.as_str())];
+            let help = "Time in which the worker had work. A rate near 1 means that it is saturated.";
+            self.add("xsan_worker_busy_seconds_total", &labels, help, Value::Counter(load.busy.as_secs()));
+            let mut gauge = |family, help, value: usize| self.gauge(family, &labels, help, value as u64);
+            gauge("xsan_worker_volumes", "Open volumes and snapshots that the worker serves.", load.volumes);
+            gauge("xsan_worker_disks", "Disks that are assigned to the worker.", load.disks);
+            gauge("xsan_worker_connections", "Connections from other hosts that the worker serves.", load.connections);
         }
     }
 

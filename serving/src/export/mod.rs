@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use xsan_cluster::report::KeptOut;
-use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
+use xsan_env::{Buf, Env};
 use xsan_gateway::server::Server;
 use xsan_gateway::{
     ClientInfo, Export, ExportError, ExportInfo, Exports, OpenError, ReadPiece, StatusExtent, Transport,
@@ -132,6 +132,10 @@ impl VolumeExport {
 impl Export for VolumeExport {
     fn key(&self) -> String {
         export_key(self.attached.id)
+    }
+
+    fn worker(&self) -> Option<Env> {
+        Some(self.attached.env.clone())
     }
 
     fn is_shared(&self) -> bool {

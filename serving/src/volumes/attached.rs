@@ -39,6 +39,7 @@ pub struct Attached {
     pub(crate) qos: Arc<VolumeQos>,
     pub(crate) pins: Arc<Pins>,
     pub(crate) snapshot_tasks: SnapshotTasks,
+    /// Starts tasks on the volume's worker.
     pub(crate) env: Env,
     pub(super) meta: Arc<dyn Consensus>,
     pub(super) store: Arc<HomeStore>,
@@ -56,6 +57,7 @@ pub struct Attached {
 impl Attached {
     pub(super) fn new(
         manager: &Inner,
+        env: Env,
         record: &raft_meta::Volume,
         store: Arc<HomeStore>,
         volume: Arc<Volume>,
@@ -68,7 +70,7 @@ impl Attached {
             qos: manager.qos.add_volume(),
             pins: Arc::default(),
             snapshot_tasks: SnapshotTasks::default(),
-            env: manager.env.clone(),
+            env,
             meta: Arc::clone(&manager.meta),
             store,
             migration: Migration::default(),

@@ -31,6 +31,7 @@ use tokio::sync::{Mutex as AsyncMutex, RwLock as AsyncRwLock, watch};
 use xsan_cluster::growth::Growths;
 use xsan_cluster::report::{Finding, Growth};
 use xsan_cluster::{ClusterError, PoolAccess};
+use xsan_env::workers::Work;
 use xsan_env::{BufPool, Env, Moment};
 use xsan_pool::{HomeStore, Pool, Pools};
 use xsan_types::{ChangeToken, CheckpointRef, ErrorKind, Generation, PoolId, RegisterChange, RegisterView, VolumeId};
@@ -246,13 +247,14 @@ impl VolumeManager {
             return Err(ClusterError::Invalid(format!("volume {name} cannot be opened: {reason}; see `xsan health`")));
         }
         let store = self.store(record)?;
-        let mut config = self.config(record, Arc::clone(&store));
+        let worker = self.0.env.assign(Work::Volume);
+        let mut config = VolumeConfig { env: worker.clone(), ..self.config(record, Arc::clone(&store)) };
         if for_repair {
             // No guest is starting, so the check need not wait.
             config.tuning.reconcile_after = CHECK_AFTER;
         }
         let began = self.0.env.now();
-        let opening = Volume::open_telling(config, self.watch_takeover(id));
+        let opening = worker.run("takeover", Volume::open_telling(config, self.watch_takeover(id)));
         let volume = tokio::select! {
             biased;
             // A takeover can be cancelled at any point: the next owner starts again.
@@ -260,7 +262,7 @@ impl VolumeManager {
             opened = opening => opened.map_err(|error| self.not_opened(record, error))?,
         };
         tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
-        let attached = Arc::new(Attached::new(&self.0, record, store, volume, for_repair));
+        let attached = Arc::new(Attached::new(&self.0, worker, record, store, volume, for_repair));
         lock(&self.0.attached).insert(record.id, Arc::clone(&attached));
         // Its settings may have changed during the takeover.
         self.follow_one(&attached, &self.view());

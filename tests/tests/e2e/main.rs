@@ -70,3 +70,4 @@ mod values;
 mod virt;
 mod virtio;
 mod volumes;
+mod workers;

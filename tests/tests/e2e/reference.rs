@@ -50,7 +50,8 @@ const SECTIONS: [Section; 10] = [
         |name, _| name.starts_with("xsan_node_"),
     ),
     ("Daemon", "Each host reports its own daemon.", |name, _| {
-        ["xsan_connections_", "xsan_open_files_", "xsan_memory_"].iter().any(|prefix| name.starts_with(prefix))
+        let prefixes = ["xsan_connections_", "xsan_open_files_", "xsan_memory_", "xsan_worker_"];
+        prefixes.iter().any(|prefix| name.starts_with(prefix))
     }),
     ("Devices", "Each host reports its own devices.", |name, _| name.starts_with("xsan_device_")),
     ("Capacity and reservations", "The metadata leader reports these metrics.", |name, kind| {

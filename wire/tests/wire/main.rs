@@ -9,6 +9,7 @@ mod batching;
 mod calls;
 mod golden;
 mod join;
+mod lanes;
 mod losses;
 mod real;
 mod releases;

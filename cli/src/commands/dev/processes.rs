@@ -17,7 +17,7 @@ use xsan_api::{ClusterStatus, CreatePool, CreateToken, Done, JoinToken};
 use xsan_cluster::error::ClusterError;
 use xsan_env::os_disk::Backend;
 use xsan_env::quote::shell;
-use xsan_env::{Env, os};
+use xsan_env::{Env, os, workers};
 use xsan_gateway::uri;
 use xsan_host::dev::{NODES_DEFAULT, NODES_MAX, default_scheme};
 use xsan_host::join::Place;
@@ -133,7 +133,7 @@ async fn make(
     let place = |number: usize, ports: &mut Ports| -> Result<Place, Failure> {
         Ok(Place {
             dir: node_dir(dir, number),
-            settings: new_settings(number, wanted, ports)?,
+            settings: new_settings(number, count, wanted, ports)?,
             device_bytes: wanted.device_size,
             sharers: count,
             backend: Backend::Auto,
@@ -209,9 +209,10 @@ impl DevArgs {
     }
 }
 
-fn new_settings(number: usize, wanted: &DevArgs, ports: &mut Ports) -> Result<Settings, Failure> {
+fn new_settings(number: usize, count: usize, wanted: &DevArgs, ports: &mut Ports) -> Result<Settings, Failure> {
     let listen = ports.keep((Ipv4Addr::LOCALHOST, 0).into()).map_err(ClusterError::io("cannot find a free port"))?;
     let mut settings = Settings::new(&format!("n{number}"), "localhost", listen, &listen.to_string());
+    settings.workers = (workers::default_count() / count).max(1);
     wanted.change(number, &mut settings);
     Ok(settings)
 }
