@@ -1,6 +1,6 @@
 //! The client of the admin API.
 
-use crate::{ApiError, ClusterStatus, Done, Outlook, PolicyInfo, Reservable, VolumeInfo, WhatIf};
+use crate::{ApiError, ClusterStatus, Done, Outlook, PolicyInfo, Reservable, VolumeDetails, VolumeInfo, WhatIf};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::{Method, Request};
@@ -131,7 +131,25 @@ impl Client {
 
     /// The status of one volume.
     pub async fn volume(&self, name: &str) -> Result<VolumeInfo, ClientError> {
-        Ok(self.status().await?.volume(name)?.clone())
+        Ok(self.volume_details(name).await?.volume)
+    }
+
+    /// The status of one volume, and facts about its pool. Only an older daemon is asked for the status of the entire cluster.
+    pub async fn volume_details(&self, name: &str) -> Result<VolumeDetails, ClientError> {
+        match self.get::<Option<VolumeDetails>>(&crate::route!("/v1/volumes/{}/status", name)).await {
+            Err(ClientError::Older) => {}
+            other => return Ok(other?.ok_or_else(|| ApiError::not_found("volume", name))?),
+        }
+        let status = self.status().await?;
+        let volume = status.volume(name)?.clone();
+        let pool = status.pool(&volume.pool)?;
+        Ok(VolumeDetails {
+            pool_usable_bytes: pool.room.usable_bytes,
+            pool_tolerates: pool.tolerates,
+            redundant_pool: status.pools.iter().find(|pool| pool.tolerates > 0).map(|pool| pool.name.clone()),
+            nodes: status.nodes.len(),
+            volume,
+        })
     }
 
     /// All policies.

@@ -6,6 +6,21 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use xsan_types::ErrorKind;
 
+/// The status of one volume, with what commands need for their warnings.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VolumeDetails {
+    /// The volume.
+    pub volume: VolumeInfo,
+    /// The usable capacity of its pool; `None`: unknown.
+    pub pool_usable_bytes: Option<u64>,
+    /// How many failure domains its pool may lose.
+    pub pool_tolerates: usize,
+    /// The oldest pool with redundancy.
+    pub redundant_pool: Option<String>,
+    /// The number of nodes in the cluster.
+    pub nodes: usize,
+}
+
 /// The status of a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct VolumeInfo {

@@ -21,6 +21,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Report;
 crate::request!(Report -> NodeReport);
 
+/// Requests a report that covers only these volumes (RFC 0054).
+#[derive(Serialize, Deserialize)]
+pub struct PartialReport(pub Vec<xsan_types::VolumeId>);
+crate::request!(PartialReport -> NodeReport);
+
 /// The open pools of a process.
 pub trait PoolAccess: Send + Sync + 'static {
     /// The metadata as this process knows it.
@@ -124,6 +129,14 @@ impl Member {
     /// The report of another host; `None` if it does not respond in time.
     pub async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
         self.call(node, &Report, REPORT_TIMEOUT).await
+    }
+
+    /// As [`Member::report_of`], but the report may cover only the volumes of `request`.
+    pub async fn partial_report_of(&self, node: NodeId, request: &PartialReport) -> Option<NodeReport> {
+        if self.view().version() < raft_meta::format::SCALE_SINCE {
+            return self.report_of(node).await;
+        }
+        self.call(node, request, REPORT_TIMEOUT).await
     }
 
     /// Sends a message, which may be lost, to all other hosts that are online.

@@ -37,6 +37,7 @@ pub enum Operation {
     CheckBackup = 19,
     CopyBarrier = 24,
     Rejoin = 25,
+    PartialReport = 26,
     Clients = 30,
 }
 

@@ -27,6 +27,7 @@ pub fn next_plan(view: &MetaState, pool: &Pool, reports: &Reports) -> Option<Com
     };
     let is_wanted = pool.next.is_some()
         || view.shared_positions(pool) > 0
+        || view.split_count(pool).is_some()
         || view.devices.iter().map(|(id, record)| (id, record.state)).any(needs_move);
     // The devices of a replaced host accept no data until it has joined, but they keep their positions.
     let is_joining = targets.iter().any(|device| state_of(device) == Some(NodeState::Joining));

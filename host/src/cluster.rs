@@ -21,6 +21,9 @@ use xsan_types::{CheckpointRef, DeviceId, NodeId, VolumeId};
 /// How long a command or a status waits for the newest metadata.
 const CATCH_UP_FOR: Duration = Duration::from_secs(1);
 
+/// Finds a volume in the newest metadata.
+pub type SelectVolume<'a> = &'a (dyn Fn(&MetaState) -> Option<VolumeId> + Sync);
+
 /// A cluster as the admin API sees it. Operations on volumes and on the metadata are provided through [`Cluster::serving`], so a
 /// host's daemon and `xsan dev` implement only what differs between them.
 pub trait Cluster: Send + Sync + 'static {
@@ -38,6 +41,13 @@ pub trait Cluster: Send + Sync + 'static {
     fn told_here(&self) -> BoxFuture<'_, Reports>;
     /// The metadata and the reports of all nodes.
     fn facts(&self) -> BoxFuture<'_, Facts>;
+    /// As [`Cluster::facts`], restricted to one volume or none (see [`MetaState::only`]). The cost does not depend on the others.
+    fn facts_of<'a>(&'a self, select: SelectVolume<'a>) -> BoxFuture<'a, Facts> {
+        Box::pin(async move {
+            let facts = self.facts().await;
+            Facts { view: Arc::new(facts.view.only(select(&facts.view))), ..facts }
+        })
+    }
     /// Starts a scrub on all nodes, and returns the names of those that did not respond.
     fn scrub(&self) -> BoxFuture<'_, Vec<String>>;
 

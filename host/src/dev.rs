@@ -331,8 +331,12 @@ impl DevCluster {
     }
 
     async fn facts(&self) -> Facts {
-        let view = self.view();
-        let Reports { nodes: mut reports, others } = self.gather_reports().await;
+        self.facts_on(self.view(), None).await
+    }
+
+    /// The facts about these volumes, or about all.
+    async fn facts_on(&self, view: Arc<MetaState>, volumes: Option<&[xsan_types::VolumeId]>) -> Facts {
+        let Reports { nodes: mut reports, others } = self.reports_on(volumes).await;
         let known = self.nodes.iter().filter_map(|node| Some((node, view.node(node.id)?)));
         let nodes = known.map(|(node, record)| NodeFacts {
             id: node.id,
@@ -356,6 +360,10 @@ impl DevCluster {
 
     /// The reports of the running nodes. The volumes of the process are reported under the first one.
     async fn gather_reports(&self) -> Reports {
+        self.reports_on(None).await
+    }
+
+    async fn reports_on(&self, volumes: Option<&[xsan_types::VolumeId]>) -> Reports {
         let mut reports = Reports::default();
         for node in &self.nodes {
             if let Some(Running { node: running, follower, scrubber }) = node.running() {
@@ -367,7 +375,7 @@ impl DevCluster {
         let mut serving = NodeReport::default();
         let first = reports.nodes.values_mut().next();
         let report = first.unwrap_or(&mut serving);
-        self.serving.add_to(report);
+        self.serving.add_selected_to(report, volumes);
         report.memory = Some(self.budget.status());
         report.backups = self.scheduler.progress();
         report.away = self.memory.away(self.member.env.now());
@@ -576,6 +584,12 @@ impl Cluster for DevCluster {
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Box::pin(self.facts())
+    }
+    fn facts_of<'a>(&'a self, select: crate::cluster::SelectVolume<'a>) -> BoxFuture<'a, Facts> {
+        let view = self.view();
+        let view = Arc::new(view.only(select(&view)));
+        let volumes: Vec<_> = view.volumes.keys().copied().collect();
+        Box::pin(async move { self.facts_on(view, Some(&volumes)).await })
     }
     fn stop_node(&self, name: String, crash: bool) -> Done<'_, ()> {
         Box::pin(async move { self.stop_node(&name, crash).await })

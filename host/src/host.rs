@@ -23,7 +23,7 @@ use xsan_cluster::connectivity::LinkProber;
 use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
 use xsan_cluster::events::{Events, News};
 use xsan_cluster::maps::answers;
-use xsan_cluster::member::Report;
+use xsan_cluster::member::{PartialReport, Report};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{Facts, NodeReport, Reports};
 use xsan_cluster::rpc::{Handlers, Operation};
@@ -346,8 +346,13 @@ impl Host {
 
     /// The report of this host.
     pub async fn report(&self) -> NodeReport {
+        self.report_on(None).await
+    }
+
+    /// The report for these volumes, or for all.
+    async fn report_on(&self, volumes: Option<&[xsan_types::VolumeId]>) -> NodeReport {
         let mut report = NodeReport::of_storage(&self.node).await;
-        self.serving.add_to(&mut report);
+        self.serving.add_selected_to(&mut report, volumes);
         report.nbd_socket = Some(xsan_api::socket_alias::nbd_socket(&self.dir));
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
@@ -464,6 +469,22 @@ impl Cluster for Host {
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Box::pin(self.facts())
     }
+    fn facts_of<'a>(&'a self, select: crate::cluster::SelectVolume<'a>) -> BoxFuture<'a, Facts> {
+        Box::pin(async move {
+            let metadata_answers = Cluster::catch_up(self).await;
+            let view = self.view();
+            let view = Arc::new(view.only(select(&view)));
+            let request = &PartialReport(view.volumes.keys().copied().collect());
+            let report_of = |node| async move {
+                match self.member.is(node) {
+                    true => Some(self.report_on(Some(&request.0)).await),
+                    false => self.member.partial_report_of(node, request).await,
+                }
+            };
+            let nodes = self.membership.node_facts(&view, report_of).await;
+            Facts { view, metadata_answers, nodes, unplaced: None, io_backend: self.backend(), dir: self.dir.clone() }
+        })
+    }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
         self.scrubber.hurry();
         Box::pin(self.membership.scrub_others())
@@ -508,6 +529,9 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     membership.register(&mut handlers);
     serving.register(&mut handlers);
     handlers.on(&host, |host, _, Report| async move { Some(host.upgrade()?.report().await) });
+    handlers.on(&host, |host, _, PartialReport(volumes)| async move {
+        Some(host.upgrade()?.report_on(Some(&volumes)).await)
+    });
     handlers.on(&host, |host, _, CopyBarrier(position)| async move {
         Some(host.upgrade()?.copies.any_holds(position).await)
     });

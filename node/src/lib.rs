@@ -14,6 +14,7 @@ pub mod error;
 mod finish;
 mod flush;
 pub mod format;
+mod holdings;
 mod journal;
 mod log;
 pub mod metadata_copy;

@@ -18,11 +18,14 @@ const LACK_TOLERATED: f64 = 0.05;
 /// Positions a device may lack once it has taken its share: it cannot hold half of one.
 const LACK_IGNORED: f64 = 0.5;
 
+/// The lowest number of groups that [`suggested_pg_count`] returns.
+pub const SUGGESTED_MIN: u32 = 32;
+
 /// A number of groups that spreads well: about 100 positions per device, a power of two, 32..=65536.
 #[must_use]
 pub fn suggested_pg_count(device_count: usize, width: usize) -> u32 {
     let wanted = device_count.saturating_mul(100) / width.max(1);
-    u32::try_from(wanted.clamp(32, 1 << 16)).unwrap_or(1 << 16).next_power_of_two()
+    u32::try_from(wanted.clamp(SUGGESTED_MIN as usize, 1 << 16)).unwrap_or(1 << 16).next_power_of_two()
 }
 
 /// The table of `shape` for `topology`.
@@ -66,6 +69,41 @@ pub fn assign_with_returns(
     previous: Option<&PgTable>,
     former: &FormerPositions,
 ) -> Result<PgTable, PlacementError> {
+    let mut plan = start(topology, shape, least, previous)?;
+    let (joined, vacated) = (plan.joined(former), plan.cells.contains(&HOLE));
+    plan.balance(&joined, vacated, former);
+    Ok(plan.into_table())
+}
+
+/// As [`assign_with_returns`], for a table that had `first_groups` groups before it was split. Older groups hold more data, so every
+/// device gets its share of the first groups, then of twice as many, and so on. Each step changes only the groups that it adds.
+pub(crate) fn assign_by_age(
+    topology: &Topology,
+    previous: &PgTable,
+    first_groups: u32,
+    former: &FormerPositions,
+) -> Result<PgTable, PlacementError> {
+    let shape = previous.shape();
+    let whole = start(topology, shape, shape.width, Some(previous))?;
+    let (joined, vacated) = (whole.joined(former), whole.cells.contains(&HOLE));
+    let (mut table, mut settled) = (PgTable { positions: Vec::new(), ..*previous }, 0);
+    while settled < shape.pg_count {
+        let pg_count = (2 * settled).max(first_groups).clamp(1, shape.pg_count);
+        table.positions.extend_from_slice(&previous.positions[settled as usize..pg_count as usize]);
+        let plan = start(topology, Shape { pg_count, ..shape }, shape.width, Some(&table))?;
+        let mut plan = Plan { settled, is_partial: pg_count < shape.pg_count, ..plan };
+        plan.balance(&joined, vacated, former);
+        if first_groups < shape.pg_count && joined.contains(&true) {
+            // Many devices that join at once also take from each other, which leaves the old ones overloaded.
+            plan.give_excess(Donors::All, |at, slot| joined[at] && slot.has_room());
+        }
+        (table, settled) = (plan.into_table(), pg_count);
+    }
+    Ok(table)
+}
+
+/// Checks the shape, and keeps the positions of `previous` that may stay.
+fn start(topology: &Topology, shape: Shape, least: usize, previous: Option<&PgTable>) -> Result<Plan, PlacementError> {
     if shape.width == 0 || shape.width > WIDTH_MAX {
         return Err(PlacementError::Width { width: shape.width });
     }
@@ -87,21 +125,7 @@ pub fn assign_with_returns(
     if let Some(table) = previous {
         plan.keep(table);
     }
-    let has_joined = |slot: &Slot| slot.load == 0 || former.contains_key(&slot.id);
-    let joined: Vec<bool> = plan.layout.slots.iter().map(has_joined).collect();
-    let vacated = plan.cells.contains(&HOLE);
-    plan.fill();
-    plan.even_out(Donors::Filled, |_, slot| slot.excess() < -LACK_IGNORED);
-    plan.give_excess();
-    // One kind of movement at a time, so that each is minimal: a loss moves only what was lost, a join only what the
-    // joined devices take. Without either, what lacks for another reason (a weight grew) is evened out.
-    if joined.contains(&true) {
-        plan.give_back(former);
-        plan.even_out(Donors::All, |at, slot| joined[at] && lacks(slot, LACK_TOLERATED));
-    } else if !vacated {
-        plan.even_out(Donors::All, |_, slot| lacks(slot, LACK_TOLERATED));
-    }
-    Ok(plan.into_table())
+    Ok(plan)
 }
 
 /// Whether a device lacks at least a position and more than the part `tolerated` of its fair share.
@@ -128,6 +152,10 @@ struct Plan {
     pg_hashes: Vec<u64>,
     /// Per domain the last group (plus one) that was seen to use it: a set that is emptied by counting on.
     used_by: Vec<u32>,
+    /// The groups below this one were balanced by an earlier step, and do not change.
+    settled: u32,
+    /// Whether these are only the older groups of a table. A device's share of them may be less than one position.
+    is_partial: bool,
 }
 
 impl Plan {
@@ -136,7 +164,28 @@ impl Plan {
         let cells = vec![HOLE; shape.pg_count as usize * shape.width];
         let kept = vec![false; cells.len()];
         let used_by = vec![0; layout.domains.len()];
-        Self { layout, shape, cells, kept, pg_hashes, used_by }
+        Self { layout, shape, cells, kept, pg_hashes, used_by, settled: 0, is_partial: false }
+    }
+
+    /// For each slot, whether its device is new or has returned.
+    fn joined(&self, former: &FormerPositions) -> Vec<bool> {
+        self.layout.slots.iter().map(|slot| slot.load == 0 || former.contains_key(&slot.id)).collect()
+    }
+
+    fn balance(&mut self, joined: &[bool], vacated: bool, former: &FormerPositions) {
+        self.fill();
+        self.even_out(Donors::Filled, |_, slot| slot.excess() < -LACK_IGNORED);
+        self.give_excess(Donors::Filled, |_, _| true);
+        // One kind of movement at a time, so that each is minimal: a loss moves only what was lost, a join only what the
+        // joined devices take. Without either, what lacks for another reason (a weight grew) is evened out.
+        if joined.contains(&true) {
+            self.give_back(former);
+            let is_partial = self.is_partial;
+            let wants = |slot: &Slot| lacks(slot, LACK_TOLERATED) || (is_partial && slot.load == 0);
+            self.even_out(Donors::All, |at, slot| joined[at] && wants(slot));
+        } else if !vacated {
+            self.even_out(Donors::All, |_, slot| lacks(slot, LACK_TOLERATED));
+        }
     }
 
     fn group(&self, pg: u32) -> &[u32] {
@@ -266,7 +315,7 @@ impl Plan {
 
     /// Whether the receiver has room, the holder has its share at least, and no two positions would be in one domain.
     fn may_take_back(&self, receiver: u32, Position { group, index }: Position) -> bool {
-        if group >= self.shape.pg_count {
+        if !(self.settled..self.shape.pg_count).contains(&group) {
             return false;
         }
         let slot = |at: &u32| self.layout.slots.get(*at as usize);
@@ -293,8 +342,9 @@ impl Plan {
         if receivers.is_empty() {
             return;
         }
-        let groups: Vec<u32> =
-            (0..self.shape.pg_count).filter(|pg| donors == Donors::All || self.kept_of(*pg).contains(&false)).collect();
+        let groups: Vec<u32> = (self.settled..self.shape.pg_count)
+            .filter(|pg| donors == Donors::All || self.kept_of(*pg).contains(&false))
+            .collect();
         for receiver in receivers {
             self.take_share(receiver, donors, &groups);
         }
@@ -316,7 +366,8 @@ impl Plan {
                 .collect();
             groups.sort_unstable_by(|a, b| b.cmp(a));
             for (_, pg) in groups {
-                if self.layout.slots[receiver as usize].excess() >= -LACK_IGNORED {
+                let slot = &self.layout.slots[receiver as usize];
+                if slot.excess() >= -LACK_IGNORED && (slot.load > 0 || !self.is_partial) {
                     return;
                 }
                 if let Some(position) = self.donor(pg, receiver, donors) {
@@ -346,9 +397,9 @@ impl Plan {
             .map(|(position, _)| position)
     }
 
-    /// Lets devices that hold more than a position too many hand positions filled just now to those that lack most:
+    /// Lets devices that hold more than a position too many hand positions to the chosen ones that lack most:
     /// many small lacks, none large enough to be seen by [`Plan::even_out`], can add up to one large excess.
-    fn give_excess(&mut self) {
+    fn give_excess(&mut self, donors: Donors, chosen: impl Fn(usize, &Slot) -> bool) {
         let over = |slot: &Slot| slot.excess() > 1.0;
         let mut givers: Vec<u32> =
             (0u32..).zip(&self.layout.slots).filter(|(_, slot)| over(slot)).map(|(at, _)| at).collect();
@@ -357,15 +408,15 @@ impl Plan {
             excess(b).total_cmp(&excess(a)).then(a.cmp(b))
         });
         for giver in givers {
-            for pg in 0..self.shape.pg_count {
+            for pg in self.settled..self.shape.pg_count {
                 if !over(&self.layout.slots[giver as usize]) {
                     break;
                 }
                 let Some(position) = self.group(pg).iter().position(|slot| *slot == giver) else { continue };
-                if self.kept_of(pg)[position] {
+                if donors == Donors::Filled && self.kept_of(pg)[position] {
                     continue;
                 }
-                if let Some(receiver) = self.taker(pg, giver) {
+                if let Some(receiver) = self.taker(pg, giver, &chosen) {
                     self.set(pg, position, receiver);
                 }
             }
@@ -374,12 +425,13 @@ impl Plan {
 
     /// The device that lacks most among those that may take the position of `giver`, if that brings both nearer to
     /// fairness.
-    fn taker(&mut self, pg: u32, giver: u32) -> Option<u32> {
+    fn taker(&mut self, pg: u32, giver: u32, chosen: impl Fn(usize, &Slot) -> bool) -> Option<u32> {
         self.used_by.fill(0);
         self.mark(pg);
         let from = &self.layout.slots[giver as usize];
         (0u32..)
             .zip(&self.layout.slots)
+            .filter(|(at, to)| chosen(*at as usize, to))
             .filter(|(_, to)| to.domain == from.domain || self.used_by[to.domain as usize] != pg + 1)
             .filter(|(_, to)| from.excess() - to.excess() > 1.0)
             .min_by(|(_, a), (_, b)| a.excess().total_cmp(&b.excess()))

@@ -28,7 +28,7 @@ pub use check::{DeviceLoad, Report, Violation, check};
 pub use diff::{Diff, Move, diff};
 pub use error::PlacementError;
 pub use holders::{HOLDERS_MAX, Holders};
-pub use plan::plan;
+pub use plan::{plan, plan_split};
 #[doc(hidden)]
 pub use redirect::{divert, redirect, turn_back};
 pub use table::{FormerPositions, PgTable, Position, Shape};

@@ -2,7 +2,7 @@
 //!
 //! Every replica of the metadata runs it, so a change of its results, or those of [`mod@crate::assign`], needs a new feature version.
 
-use crate::assign::assign_with_returns;
+use crate::assign::assign_by_age;
 use crate::error::PlacementError;
 use crate::hash::{self, combine, exponential};
 use crate::holders::Holders;
@@ -29,8 +29,22 @@ pub fn plan(
     full: &BTreeSet<DeviceId>,
     available: &BTreeSet<DeviceId>,
 ) -> Result<PgTable, PlacementError> {
+    plan_split(holders, holders.targets.shape().pg_count, returned, full, available)
+}
+
+/// As [`plan`], for a pool that had `first_groups` groups before it was split (RFC 0054).
+///
+/// # Errors
+/// As [`plan`].
+pub fn plan_split(
+    holders: &Holders<'_>,
+    first_groups: u32,
+    returned: &FormerPositions,
+    full: &BTreeSet<DeviceId>,
+    available: &BTreeSet<DeviceId>,
+) -> Result<PgTable, PlacementError> {
     let Holders { topology, targets, earlier, .. } = *holders;
-    let balanced = earlier.is_empty().then(|| balanced(topology, targets, returned)).transpose()?;
+    let balanced = earlier.is_empty().then(|| balanced(topology, targets, first_groups, returned)).transpose()?;
     let origins = earlier.last().unwrap_or(&targets);
     let mut plan = targets.clone();
     for at in targets.all_positions() {
@@ -71,8 +85,13 @@ pub fn plan(
 
 /// A table with fair shares. A failure domain that stays in a group keeps its position there, because the rule would refuse it
 /// any other. Positions that both move are swapped for that, which changes no share.
-fn balanced(topology: &Topology, origins: &PgTable, returned: &FormerPositions) -> Result<PgTable, PlacementError> {
-    let mut table = assign_with_returns(topology, origins.shape(), origins.width, Some(origins), returned)?;
+fn balanced(
+    topology: &Topology,
+    origins: &PgTable,
+    first_groups: u32,
+    returned: &FormerPositions,
+) -> Result<PgTable, PlacementError> {
+    let mut table = assign_by_age(topology, origins, first_groups, returned)?;
     let domain = |device: Option<DeviceId>| Some(domain_of(topology.device(device?)?, origins.failure_domain));
     for (group, before) in table.positions.iter_mut().zip(&origins.positions) {
         let moving: Vec<usize> = (0..group.len()).filter(|at| group[*at] != before[*at]).collect();

@@ -62,13 +62,21 @@ impl PgTable {
         }
     }
 
-    /// The devices of a group, one entry per position; `None` for a group of another pool or beyond the end.
+    /// The devices of a group, one entry per position; `None` for a group of another pool or the name of a stand-in.
+    ///
+    /// A group beyond the end comes from a split that this table does not know yet. It has the devices of its parent (RFC 0054).
     #[must_use]
     pub fn group(&self, pg: PgId) -> Option<&[Option<DeviceId>]> {
-        if pg.pool != self.pool {
+        if pg.pool != self.pool || pg.index >= PG_COUNT_MAX {
             return None;
         }
-        self.positions.get(usize::try_from(pg.index).ok()?).map(Vec::as_slice)
+        self.positions.get((pg.index as usize).checked_rem(self.positions.len())?).map(Vec::as_slice)
+    }
+
+    /// This table with `pg_count` groups, a multiple of its own number. [`PgTable::group`] gives the same results for both.
+    #[must_use]
+    pub fn split(&self, pg_count: u32) -> Self {
+        Self { positions: self.positions.iter().cycle().take(pg_count as usize).cloned().collect(), ..*self }
     }
 
     /// The device of a position; `None` for a hole.

@@ -10,6 +10,9 @@ use std::sync::Arc;
 use xsan_types::{DeviceId, Epoch, PgId, PoolId};
 use xsan_wire::node::{NodeApi, NodeError, NodeResult};
 
+/// The most placement groups that a pool can have.
+const GROUPS_MAX: u32 = 1 << 20;
+
 /// A device as the pool's user knows it.
 #[derive(Clone)]
 pub struct DeviceView {
@@ -241,12 +244,18 @@ impl View {
         self.links.get(at)
     }
 
+    /// The row of a group in the tables. A group beyond their end comes from a split that this map does not know yet, and has the
+    /// row of its parent (RFC 0054). The name of a stand-in has no row.
+    pub(crate) fn row(&self, pg: PgId) -> u32 {
+        if pg.index < GROUPS_MAX { pg.index % self.groups.len() as u32 } else { pg.index }
+    }
+
     /// The device of a position, up or not; nothing for a hole and for groups of other pools.
     pub(crate) fn position(&self, pg: PgId, index: usize) -> Option<&Arc<Link>> {
         if pg.pool != self.pool {
             return None;
         }
-        let group = self.groups.get(usize::try_from(pg.index).ok()?)?;
+        let group = self.groups.get(self.row(pg) as usize)?;
         self.links.get(usize::try_from((*group.get(index)?)?).ok()?)
     }
 
@@ -258,7 +267,7 @@ impl View {
         }
         let now = self.position(pg, index).map(|link| link.device);
         for table in &self.before {
-            let at = table.get(pg.index as usize).and_then(|group| *group.get(index)?);
+            let at = table.get(self.row(pg) as usize).and_then(|group| *group.get(index)?);
             let Some(link) = at.and_then(|at| self.links.get(at as usize)) else { continue };
             if Some(link.device) != now && found.iter().all(|other| other.device != link.device) {
                 found.push(link);

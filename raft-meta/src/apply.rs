@@ -4,13 +4,14 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format;
+use crate::format::{self, SCALE_SINCE};
 use crate::name::Name;
 use crate::options::Target;
 use crate::policies::Policies;
 use crate::register::{VolumeRegister, Writer, size_is_allowed};
 use crate::snapshots::PinId;
 use crate::state::{AckPolicy, DeviceRecord, MetaState, Node, NodeState, Pool, Volume};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use xsan_placement::{DeviceState, FailureDomain, PlacementError, Shape, assign, suggested_pg_count};
 use xsan_types::{DeviceId, NodeId, PoolId, RegisterChange, RegisterError, Scheme, SetId, VolumeId};
@@ -25,7 +26,11 @@ impl MetaState {
             true => self.unless_overbooked(|state| state.change(command))?,
             false => self.change(command)?,
         };
-        self.version = self.version.max(command.version());
+        let before = self.version;
+        self.version = before.max(command.version());
+        if before < SCALE_SINCE && self.version >= SCALE_SINCE {
+            self.import_tombstones();
+        }
         Ok(outcome)
     }
 
@@ -288,6 +293,7 @@ impl MetaState {
         self.emptied.remove(&id);
         self.redirected.remove(&id);
         self.former_positions.remove(&id);
+        self.first_groups.remove(&id);
         self.tiers.remove(&id);
         self.policies.of_pools.remove(&id);
         self.remove_options(&Target::Pool(id));
@@ -352,14 +358,17 @@ impl MetaState {
         if self.is_held(id) {
             return Err(RegisterError::Invalid.into());
         }
-        let volume = self.volumes.get_mut(&id).ok_or(RegisterError::NotFound)?;
+        let Some(volume) = self.volumes.get_mut(&id) else {
+            let mut compacted = self.register_of(id).ok_or(RegisterError::NotFound)?.into_owned();
+            return Ok(Outcome::Register(compacted.change(id, writer, change)?.clone()));
+        };
         let register = volume.register.change(id, writer, change)?.clone();
         let is_named = self.volume_names.get(&volume.name) == Some(&id);
         if volume.is_deleted() && (is_named || self.trash.contains_key(&id)) {
             if is_named {
                 self.volume_names.remove(&volume.name);
             }
-            self.trash.remove(&id);
+            self.remove_from_trash(id);
             self.hosts.served.remove(&id);
             self.addresses.remove(&id);
             self.policies.of_volumes.remove(&id);
@@ -368,6 +377,7 @@ impl MetaState {
             self.attachments.remove(&id);
             self.incomplete.remove(&id);
             self.remove_options(&Target::Volume(id));
+            self.add_tombstone(id);
         }
         Ok(Outcome::Register(register))
     }
@@ -433,9 +443,9 @@ impl MetaState {
         for id in self.hosts.nodes.keys() {
             rule(self.node(*id).is_some(), BrokenRule::Host(*id))?;
         }
+        let mut addresses = BTreeSet::new();
         for (id, record) in &self.addresses {
-            let alone =
-                self.addresses.values().filter(|other| other.place.address == record.place.address).count() == 1;
+            let alone = addresses.insert(record.place.address);
             rule(self.volume(*id).is_some() && record.place.is_usable() && alone, BrokenRule::Address(*id))?;
         }
         for (target, tag) in self.options.keys() {
@@ -468,9 +478,13 @@ impl MetaState {
             let is_alone = self.volume(*id).as_ref().is_some_and(of_this_name);
             rule(is_alone && !self.addresses.contains_key(id), BrokenRule::Trash(*id))?;
         }
-        let open = self.volumes.values().filter(|volume| !volume.is_deleted()).count();
+        let open = self.live_volumes().count();
         rule(open == self.volume_names.len() + self.trash.len(), BrokenRule::Names)?;
         self.check_version_20()?;
+        self.invalid_tombstone().map_or(Ok(()), |id| Err(BrokenRule::Volume(id)))?;
+        for (id, first) in &self.first_groups {
+            rule(self.pools.contains_key(id) && *first > 0, BrokenRule::Pool(*id))?;
+        }
         self.topology().map(|_| ()).map_err(BrokenRule::Topology)
     }
 

@@ -3,6 +3,7 @@
 use crate::command::Outcome;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use xsan_types::{NodeId, VolumeId};
 
 /// Most attachments of one volume. Further ones are not recorded.
@@ -46,7 +47,7 @@ impl MetaState {
             if self.open_volume(*volume).is_err() {
                 continue;
             }
-            let clients = self.attachments.entry(*volume).or_default();
+            let clients = self.attachments.get_or_insert(*volume, BTreeMap::new());
             match attachment {
                 Some(attachment) => {
                     let fits = client.key.len().max(attachment.description.len()) <= ATTACHMENT_TEXT_MAX;
@@ -67,11 +68,12 @@ impl MetaState {
 /// Encodes the clients of a volume as a list of pairs: the same bytes in postcard, and valid in JSON, whose keys are text.
 pub(crate) mod as_pairs {
     use super::{Attachment, ClientId};
+    use crate::sharing::SharedMap;
     use serde::{Deserialize, Deserializer, Serializer};
     use std::collections::BTreeMap;
     use xsan_types::VolumeId;
 
-    type Table = BTreeMap<VolumeId, BTreeMap<ClientId, Attachment>>;
+    type Table = SharedMap<VolumeId, BTreeMap<ClientId, Attachment>>;
 
     pub fn serialize<S: Serializer>(table: &Table, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(table.iter().map(|(volume, clients)| (volume, clients.iter().collect::<Vec<_>>())))

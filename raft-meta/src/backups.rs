@@ -232,7 +232,7 @@ impl MetaState {
         let mut texts = [&settings.place, &settings.repository].into_iter().chain(&settings.key_file);
         settings.rule.every_seconds > 0
             && texts.all(|text| is_place(text))
-            && settings.volumes.iter().all(|volume| self.volumes.contains_key(volume))
+            && settings.volumes.iter().all(|volume| self.is_known(*volume))
             && settings.nodes.iter().all(|node| self.nodes.contains_key(node))
     }
 }

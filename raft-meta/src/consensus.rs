@@ -84,7 +84,7 @@ impl RegisterClient {
         Box::pin(async move {
             consensus.read_barrier().await.map_err(register_error)?;
             let view = consensus.view();
-            view.volumes.get(&volume).map(|volume| volume.register().clone()).ok_or(RegisterError::NotFound)
+            view.register_of(volume).map(|register| register.get().clone()).ok_or(RegisterError::NotFound)
         })
     }
 

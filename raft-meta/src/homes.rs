@@ -57,7 +57,7 @@ impl MetaState {
 
     /// Volumes that may have data in a pool, also those in the trash.
     pub fn volumes_in(&self, pool: PoolId) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().filter(move |volume| !volume.is_deleted() && self.pools_of(volume).any(|of| of == pool))
+        self.live_volumes().filter(move |volume| self.pools_of(volume).any(|of| of == pool))
     }
 
     pub(crate) fn change_home(&mut self, command: &HomeCommand) -> Result<Outcome, MetaError> {
@@ -73,7 +73,7 @@ impl MetaState {
                 if before != pool {
                     self.bump_epoch();
                     let since = self.epoch;
-                    let leaving = self.leaving.entry(id).or_insert(Leaving { pools: BTreeSet::new(), since });
+                    let leaving = self.leaving.get_or_insert(id, Leaving { pools: BTreeSet::new(), since });
                     leaving.since = since;
                     leaving.pools.insert(before);
                     leaving.pools.remove(&pool);

@@ -3,6 +3,7 @@
 
 use crate::error::MetaError;
 use crate::name::Name;
+use crate::sharing::{Shared, SharedMap};
 use crate::state::{MetaState, Node, NodeState};
 use crate::{Command, Outcome};
 use serde::{Deserialize, Serialize};
@@ -23,13 +24,13 @@ const TOKENS_MAX: usize = 256;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hosts {
     /// Of nodes that are not removed.
-    pub nodes: BTreeMap<NodeId, HostRecord>,
+    pub nodes: Shared<BTreeMap<NodeId, HostRecord>>,
     /// What signs nodes into the cluster.
     pub authority: Option<Authority>,
     /// Join tokens by number.
     pub tokens: BTreeMap<u64, TokenRecord>,
     /// Who took a volume over last. Fences nothing (the register does), and may be late.
-    pub served: BTreeMap<VolumeId, Served>,
+    pub served: SharedMap<VolumeId, Served>,
 }
 
 /// A node as a process on a host.

@@ -10,7 +10,7 @@ use crate::state::{MetaState, NodeState, Pool, shared};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_placement::{Holders, PgTable, Position, Topology, plan};
+use xsan_placement::{Holders, PgTable, Position, Topology, plan_split};
 use xsan_types::{DeviceId, Epoch, PoolId};
 
 /// Gives the positions of a pool the targets that the planner chooses. It starts a move, or changes the running one.
@@ -106,6 +106,12 @@ impl MetaState {
         has_effect.then_some(Command::Rebalance(wanted))
     }
 
+    /// How many placement groups a pool had before its first split.
+    fn first_groups(&self, id: PoolId) -> u32 {
+        let current = || self.pools.get(&id).map_or(1, |pool| pool.table.shape().pg_count);
+        self.first_groups.get(&id).copied().unwrap_or_else(current)
+    }
+
     fn plan(&self, topology: &Topology, pool: &Pool, command: &Rebalance) -> Result<PgTable, MetaError> {
         let is_up = |device: &DeviceId| {
             let node = self.devices.get(device).and_then(|record| self.node(record.node));
@@ -115,16 +121,24 @@ impl MetaState {
         returned.retain(|device, _| pool.next.is_none() || is_up(device));
         let emptied = &self.emptied.get(&pool.id).cloned().unwrap_or_default();
         let holders = Holders { topology, targets: pool.places(), earlier: &self.tables_before(pool), emptied };
-        Ok(plan(&holders, &returned, &command.full, &command.available)?)
+        Ok(plan_split(&holders, self.first_groups(pool.id), &returned, &command.full, &command.available)?)
     }
 
     pub(crate) fn rebalance(&mut self, command: &Rebalance) -> Result<Outcome, MetaError> {
-        let pool = self.pools.get(&command.pool).ok_or(MetaError::NoPool(command.pool))?.clone();
+        let mut pool = self.pools.get(&command.pool).ok_or(MetaError::NoPool(command.pool))?.clone();
         if pool.map_epoch != command.map_epoch {
             return Err(MetaError::Outdated);
         }
-        let topology = self.topology()?;
+        let (topology, split) = (self.topology()?, self.split_count(&pool));
+        if let Some(count) = split {
+            pool.table = Arc::new(pool.table.split(count));
+        }
         let (before, targets) = (pool.places(), self.plan(&topology, &pool, command)?);
+        if split.is_some() {
+            self.first_groups.insert(pool.id, self.first_groups(pool.id));
+            self.bump_epoch();
+            self.pools.insert(pool.id, Pool { map_epoch: self.epoch, ..pool.clone() });
+        }
         let placed = before.devices();
         for at in before.all_positions().filter(|at| before.get(*at) != targets.get(*at)) {
             self.keep_holder(&pool, at);

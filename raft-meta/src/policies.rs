@@ -6,6 +6,7 @@ use crate::format::{COMPRESSION_SINCE, HOMES_SINCE, POLICIES_SINCE, RESERVATIONS
 use crate::homes::HomeCommand;
 use crate::name::Name;
 use crate::options::{Target, put};
+use crate::sharing::SharedMap;
 use crate::state::{AckPolicy, MetaState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,7 +54,7 @@ pub struct Policies {
     /// Of pools: what their volumes have that have none of their own.
     pub of_pools: BTreeMap<PoolId, Name>,
     /// Of volumes.
-    pub of_volumes: BTreeMap<VolumeId, Name>,
+    pub of_volumes: SharedMap<VolumeId, Name>,
 }
 
 /// A change of policies. Stored in the log like [`crate::Command`]: new variants go to the end.
@@ -166,6 +167,10 @@ impl MetaState {
     #[must_use]
     pub fn policy_steps(&self) -> Vec<Command> {
         let mut steps = Vec::new();
+        if !self.policies.named.values().any(|terms| terms.contains_key(&Term::Pool) || terms.contains_key(&Term::Ack))
+        {
+            return steps;
+        }
         for volume in self.volume_names.values().filter_map(|id| self.volume(*id)) {
             let Some((_, terms)) = self.policy_of(volume.id) else { continue };
             if let Some(pool) = self.pool_of_policy(volume.id).filter(|pool| *pool != volume.pool) {
@@ -213,6 +218,7 @@ impl MetaState {
                 if used.any(|used| used == name) {
                     return Err(MetaError::PolicyInUse);
                 }
+                drop(used);
                 self.policies.named.remove(name);
                 self.policies.of_volumes.retain(|_, used| used != name);
                 self.remove_options(&Target::Policy(name.clone()));
@@ -227,7 +233,7 @@ impl MetaState {
             PolicyCommand::OfVolume { volume, policy } => {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
                 self.policies.known(policy.as_ref())?;
-                put(&mut self.policies.of_volumes, *volume, policy.clone());
+                self.policies.of_volumes.put(*volume, policy.clone());
             }
             PolicyCommand::SetReservable { iops } => self.reservable_iops = *iops,
             PolicyCommand::CreateVolume { name, pool, size, ack, policy } => {

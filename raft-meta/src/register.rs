@@ -3,11 +3,12 @@
 //! Everything that is safe about a volume hangs on these few rules, so they stand alone, without knowledge of pools or
 //! names. The types are those of `xsan_types::register`.
 
+use crate::format::NUMBER_MAX;
 use crate::state::VOLUME_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use xsan_types::{
     BLOCK_BYTES, ChangeToken, CheckpointRef, Crc32c, Generation, JournalSet, Register, RegisterChange, RegisterError,
-    SEGMENT_BYTES_MAX, SetId, VolumeId, VolumeState,
+    RegisterView, SEGMENT_BYTES_MAX, SetId, VolumeId, VolumeState,
 };
 
 /// Most members of a journal set: f+1 for the widest scheme.
@@ -64,12 +65,32 @@ impl VolumeRegister {
         made
     }
 
+    /// Stands for the register of a deleted volume whose record was compacted. Its generation is newer than any owner's.
+    pub(crate) fn tombstone() -> Self {
+        let mut made = Self::new(BLOCK_BYTES);
+        made.register.generation = Generation(NUMBER_MAX);
+        made.register.state = VolumeState::Deleted;
+        made
+    }
+
     /// Whether the present generation had a set and gave it up (a clean hand-over): it serves no more.
     #[must_use]
     pub fn is_handed_over(&self) -> bool {
         self.register.set.is_none()
             && self.newest_set.generation == self.register.generation
             && self.newest_set != SetId::default()
+    }
+
+    /// What nodes need to know of it to free obsolete data.
+    pub(crate) fn view(&self, volume: VolumeId) -> RegisterView {
+        let Register { generation, set, state, .. } = &self.register;
+        RegisterView {
+            volume,
+            // A generation that has given up its set is over. One that was only taken may be about to register its first.
+            generation: if self.is_handed_over() { generation.next() } else { *generation },
+            set: set.as_ref().map(|set| set.id),
+            deleted: *state == VolumeState::Deleted,
+        }
     }
 
     /// Nobody needs what was pinned: the volume goes.

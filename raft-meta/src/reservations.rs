@@ -47,7 +47,9 @@ impl MetaState {
         let too_much = |state: &Self| state.reserved_iops().saturating_sub(state.reservable_iops);
         let mut after = self.clone();
         let outcome = change(&mut after)?;
-        if too_much(&after) > too_much(self) {
+        // The sums visit every volume, and a new volume without a reservation does not change them.
+        let reserves_nothing = matches!(outcome, Outcome::Volume(id) if after.reservation(id).is_none());
+        if !reserves_nothing && too_much(&after) > too_much(self) {
             return Err(MetaError::Overbooked { reserved: after.reserved_iops(), reservable: after.reservable_iops });
         }
         *self = after;

@@ -6,6 +6,7 @@ use crate::error::MetaError;
 use crate::hosts::{TEXT_BYTES_MAX, truncated};
 use crate::raft::ReplicaId;
 use crate::recover::Recoveries;
+use crate::sharing::{Shared, SharedMap};
 use crate::state::MetaState;
 use crate::unprotected::UnprotectedWrites;
 use serde::{Deserialize, Serialize};
@@ -16,13 +17,13 @@ use xsan_types::{DeviceId, NodeId, PoolId, VolumeId};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Safeguards {
     /// Volumes that may lack flushed writes, each with the reason.
-    pub(crate) suspects: BTreeMap<VolumeId, String>,
+    pub(crate) suspects: SharedMap<VolumeId, String>,
     /// What cluster recoveries have left.
     pub(crate) recoveries: Recoveries,
     /// Derived from the option `unprotected-writes`.
     pub(crate) protected_pools: BTreeSet<PoolId>,
     /// By device, the stamp that its disk has reached (RFC 0037).
-    pub(crate) stamps: BTreeMap<DeviceId, u64>,
+    pub(crate) stamps: Shared<BTreeMap<DeviceId, u64>>,
 }
 
 /// The commands. Stored in the log: new variants go to the end.
@@ -84,7 +85,7 @@ impl MetaState {
             SafeguardCommand::ClearSuspect { volume } => {
                 self.open_volume(*volume)?;
                 self.safeguards.suspects.remove(volume);
-                self.safeguards.recoveries.held.remove(volume);
+                self.safeguards.recoveries.held.put(*volume, false);
             }
         }
         Ok(Outcome::Done)
@@ -92,6 +93,6 @@ impl MetaState {
 
     /// A long reason is cut, not refused: the mark matters more than its text.
     pub(crate) fn mark_suspect(&mut self, volume: VolumeId, reason: &str) {
-        self.safeguards.suspects.entry(volume).or_insert_with(|| truncated(reason, TEXT_BYTES_MAX).to_owned());
+        self.safeguards.suspects.get_or_insert(volume, truncated(reason, TEXT_BYTES_MAX).to_owned());
     }
 }

@@ -132,14 +132,14 @@ impl MetaState {
 
     /// Clones that need a pin.
     pub fn clones_of(&self, pin: PinId) -> impl Iterator<Item = VolumeId> {
-        self.origins.iter().filter(move |(_, pins)| pins.contains(&pin)).map(|(&clone, _)| clone)
+        self.clones.range((pin, VolumeId(0))..=(pin, VolumeId(u64::MAX))).map(|((_, clone), ())| *clone)
     }
 
     /// Clones that read a volume's data.
     #[must_use]
     pub fn readers_of(&self, volume: VolumeId) -> BTreeSet<VolumeId> {
-        let needs = |pins: &BTreeSet<PinId>| pins.iter().any(|pin| pin.volume == volume);
-        self.origins.iter().filter(|(_, pins)| needs(pins)).map(|(&clone, _)| clone).collect()
+        let bound = |number| (PinId { volume, root: number }, VolumeId(number));
+        self.clones.range(bound(0)..=bound(u64::MAX)).map(|((_, clone), ())| *clone).collect()
     }
 
     /// When the last lock of a volume's snapshots ends, in milliseconds since 1970; 0: none was ever locked.
@@ -191,23 +191,31 @@ impl MetaState {
                 let Some(register) = self.volumes.get(&id).map(Volume::register) else { return };
                 let (size, Some(pin)) = (register.size, register.pins.last()) else { return };
                 // A repeat changes nothing: the pin may have its name already.
-                let records = self.pins.entry(id).or_default();
+                let records = self.pins.get_or_insert(id, BTreeMap::new());
                 records.entry(pin.segment.number).or_insert(PinRecord { size, snapshot: None });
             }
             RegisterChange::Unpin(roots) => {
                 if let Some(records) = self.pins.get_mut(&id) {
                     records.retain(|root, _| !roots.contains(root));
+                    if records.is_empty() {
+                        self.pins.remove(&id);
+                    }
                 }
-                self.pins.retain(|_, records| !records.is_empty());
             }
             RegisterChange::Retire => {
                 self.pins.remove(&id);
-                self.origins.remove(&id);
-                self.flattening.remove(&id);
+                self.remove_origins(id);
                 self.schedules.remove(&id);
             }
             _ => {}
         }
+    }
+
+    fn remove_origins(&mut self, clone: VolumeId) {
+        for pin in self.origins.remove(&clone).unwrap_or_default() {
+            self.clones.remove(&(pin, clone));
+        }
+        self.flattening.put(clone, false);
     }
 
     pub(crate) fn apply_snapshot(&mut self, command: &SnapshotCommand) -> Result<Outcome, MetaError> {
@@ -233,8 +241,7 @@ impl MetaState {
             SnapshotCommand::Clone { volume, snapshot, name } => self.make_clone(*volume, snapshot, name),
             SnapshotCommand::Flattened { volume } => {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
-                self.origins.remove(volume);
-                self.flattening.remove(volume);
+                self.remove_origins(*volume);
                 Ok(Outcome::Done)
             }
             SnapshotCommand::Flatten { volume } => {
@@ -302,6 +309,7 @@ impl MetaState {
             return Err(MetaError::TooManyOrigins);
         }
         let id = self.new_volume(|id| Volume { id, name: name.clone(), pool, ack, register })?;
+        self.clones.extend(origins.iter().map(|pin| ((*pin, id), ())));
         self.origins.insert(id, origins);
         if let Some(reason) = self.suspicion(parent) {
             self.mark_suspect(id, &format!("it was cloned from a suspect volume: {reason}"));

@@ -14,8 +14,10 @@ use crate::options::{SHARED, Tag, Target};
 use crate::policies::Policies;
 use crate::register::VolumeRegister;
 use crate::safeguards::Safeguards;
+use crate::sharing::{Shared, SharedMap};
 use crate::snapshots::{PinId, PinRecord, Schedule};
 use crate::tiers::Tier;
+use crate::tombstones::Tombstones;
 use crate::trash::Trashed;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,7 +163,7 @@ impl Volume {
         self.register.get()
     }
 
-    /// Whether it is deleted: only the tombstone is left, for ever.
+    /// Whether it is deleted: only the tombstone is left.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.register().state == VolumeState::Deleted
@@ -170,20 +172,12 @@ impl Volume {
     /// What nodes need to know of the register to free what no longer counts.
     #[must_use]
     pub fn register_view(&self) -> RegisterView {
-        let register = self.register();
-        // A generation that has given its set up is over; one that has only been taken may be about to register its first.
-        let is_over = self.register.is_handed_over();
-        RegisterView {
-            volume: self.id,
-            generation: if is_over { register.generation.next() } else { register.generation },
-            set: register.set.as_ref().map(|set| set.id),
-            deleted: self.is_deleted(),
-        }
+        self.register.view(self.id)
     }
 }
 
 /// The whole metadata of a cluster. Maps are ordered by id; sums of everything fit memory many times over (a volume costs
-/// under 1 KiB, a placement group about 32 bytes a position).
+/// under 1 KiB, a placement group about 32 bytes a position). Clones share everything that grows with the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaState {
     /// Identity of the cluster.
@@ -193,15 +187,15 @@ pub struct MetaState {
     /// Version of the cluster map.
     pub epoch: Epoch,
     /// All nodes ever known, removed ones too.
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: Shared<BTreeMap<NodeId, Node>>,
     /// All devices of nodes that are not removed.
-    pub devices: BTreeMap<DeviceId, DeviceRecord>,
+    pub devices: Shared<BTreeMap<DeviceId, DeviceRecord>>,
     /// All pools.
     pub pools: BTreeMap<PoolId, Pool>,
-    /// All volumes ever made, deleted ones too (tombstones): absence frees nothing (P2).
-    pub volumes: BTreeMap<VolumeId, Volume>,
+    /// All volumes, and recently deleted ones. Absence frees nothing (P2): see [`Self::is_deleted`].
+    pub volumes: SharedMap<VolumeId, Volume>,
     /// Names of volumes that are neither deleted nor in the trash.
-    pub volume_names: BTreeMap<Name, VolumeId>,
+    pub volume_names: SharedMap<Name, VolumeId>,
     /// The next node's id.
     pub(crate) next_node: NodeId,
     /// The next pool's id.
@@ -211,20 +205,20 @@ pub struct MetaState {
     /// Hosts as members of the cluster.
     pub hosts: Hosts,
     /// Of pools that move: devices that hold nothing any more which is not at its new place (RFC 0006).
-    pub emptied: BTreeMap<PoolId, BTreeSet<DeviceId>>,
+    pub emptied: Shared<BTreeMap<PoolId, BTreeSet<DeviceId>>>,
     /// Devices that were removed: a node that was away then must not bring them back.
-    pub removed_devices: BTreeSet<DeviceId>,
+    pub removed_devices: Shared<BTreeSet<DeviceId>>,
     /// Of volumes that have one (RFC 0007).
-    pub addresses: BTreeMap<VolumeId, AddressRecord>,
+    pub addresses: SharedMap<VolumeId, AddressRecord>,
     /// Devices that somebody has said are lost with all they held, and that are still named by tables or journal sets (RFC 0006, rule 7).
     /// They are out for good.
     pub lost_devices: BTreeSet<DeviceId>,
     /// Derived from the option `shared`; use [`Self::is_shared`].
-    pub shared: BTreeSet<VolumeId>,
+    pub shared: Shared<BTreeSet<VolumeId>>,
     /// Derived from the option `on-full`; use [`Self::on_full`].
     pub waiting_pools: BTreeSet<PoolId>,
     /// Derived from the option `quota`; use [`Self::quota`].
-    pub quotas: BTreeMap<VolumeId, u64>,
+    pub quotas: SharedMap<VolumeId, u64>,
     /// Derived from the option `rebuild-after`; use [`Self::rebuild_after`].
     pub(crate) rebuild_after: BTreeMap<PoolId, u32>,
     /// Devices that are out because they were away for too long. They are taken in again when they are back.
@@ -236,38 +230,49 @@ pub struct MetaState {
     /// Of pools that move: what `next` was before it was changed, the oldest first (RFC 0009).
     pub(crate) redirected: BTreeMap<PoolId, Vec<SharedTable>>,
     /// What is kept of pinned checkpoints, by volume and by the number of the root's segment.
-    pub(crate) pins: BTreeMap<VolumeId, BTreeMap<u64, PinRecord>>,
+    pub(crate) pins: SharedMap<VolumeId, BTreeMap<u64, PinRecord>>,
     /// Pins of other volumes that clones need.
-    pub(crate) origins: BTreeMap<VolumeId, BTreeSet<PinId>>,
+    pub(crate) origins: SharedMap<VolumeId, BTreeSet<PinId>>,
     /// Clones that copy what they read of others.
-    pub flattening: BTreeSet<VolumeId>,
+    pub flattening: Shared<BTreeSet<VolumeId>>,
     /// Volumes that are snapshotted regularly.
-    pub schedules: BTreeMap<VolumeId, Schedule>,
+    pub schedules: SharedMap<VolumeId, Schedule>,
     /// Deleted volumes that can be had back.
-    pub trash: BTreeMap<VolumeId, Trashed>,
+    pub trash: SharedMap<VolumeId, Trashed>,
     /// Buckets of pools.
     pub tiers: BTreeMap<PoolId, Tier>,
     /// What volumes are held to.
     pub policies: Policies,
     /// Volumes that may have data in pools that are not their own any more.
-    pub leaving: BTreeMap<VolumeId, Leaving>,
+    pub leaving: SharedMap<VolumeId, Leaving>,
     /// Reads and writes a second that may be reserved, for all volumes together.
     pub reservable_iops: u64,
     /// What devices held when they were set aside. One that returns stays listed, without positions, while its share moves back.
-    pub(crate) former_positions: BTreeMap<PoolId, FormerPositions>,
+    pub(crate) former_positions: Shared<BTreeMap<PoolId, FormerPositions>>,
     /// What version 18 adds.
     pub safeguards: Safeguards,
     /// Backup schedules, by name.
-    pub backup_schedules: BTreeMap<Name, BackupSchedule>,
+    pub backup_schedules: Shared<BTreeMap<Name, BackupSchedule>>,
     /// The clients of each volume that has any.
     #[serde(with = "crate::attachments::as_pairs")]
-    pub attachments: BTreeMap<VolumeId, BTreeMap<ClientId, Attachment>>,
+    pub attachments: SharedMap<VolumeId, BTreeMap<ClientId, Attachment>>,
     /// Volumes that an import or restore has not finished writing.
-    pub incomplete: BTreeMap<VolumeId, Incomplete>,
-    // A new field goes here, with a row in `migration::snapshot`. The following two are stored before all others.
+    pub incomplete: SharedMap<VolumeId, Incomplete>,
+    /// Deleted volumes.
+    pub(crate) tombstones: Tombstones,
+    /// For each pool whose placement groups were split, how many it had at first.
+    pub(crate) first_groups: BTreeMap<PoolId, u32>,
+    // A new field goes here, with a row in `migration::snapshot` and a comparison in `changes`.
+    /// Derived from `origins`: each pin with each clone that needs it.
+    #[serde(skip)]
+    pub(crate) clones: SharedMap<(PinId, VolumeId), ()>,
+    /// Derived from `trash`: its volumes by name.
+    #[serde(skip)]
+    pub(crate) trash_names: SharedMap<Name, VolumeId>,
+    // The following two are stored before all others.
     /// The options that are set; see [`Self::option`].
     #[serde(skip)]
-    pub(crate) options: BTreeMap<(Target, Tag), u64>,
+    pub(crate) options: SharedMap<(Target, Tag), u64>,
     /// See [`Self::version`].
     #[serde(skip)]
     pub(crate) version: u16,
@@ -281,44 +286,66 @@ impl MetaState {
             cluster,
             single_host,
             epoch: Epoch(1),
-            nodes: BTreeMap::new(),
-            devices: BTreeMap::new(),
+            nodes: Shared::default(),
+            devices: Shared::default(),
             pools: BTreeMap::new(),
-            volumes: BTreeMap::new(),
-            volume_names: BTreeMap::new(),
+            volumes: SharedMap::new(),
+            volume_names: SharedMap::new(),
             next_node: NodeId(1),
             next_pool: PoolId(1),
             next_volume: VolumeId(1),
             hosts: Hosts::default(),
-            emptied: BTreeMap::new(),
-            removed_devices: BTreeSet::new(),
-            addresses: BTreeMap::new(),
+            emptied: Shared::default(),
+            removed_devices: Shared::default(),
+            addresses: SharedMap::new(),
             lost_devices: BTreeSet::new(),
-            shared: BTreeSet::new(),
+            shared: Shared::default(),
             waiting_pools: BTreeSet::new(),
-            quotas: BTreeMap::new(),
+            quotas: SharedMap::new(),
             rebuild_after: BTreeMap::new(),
             set_aside: BTreeSet::new(),
             maintenance: BTreeMap::new(),
             paused: BTreeSet::new(),
             redirected: BTreeMap::new(),
-            pins: BTreeMap::new(),
-            origins: BTreeMap::new(),
-            flattening: BTreeSet::new(),
-            schedules: BTreeMap::new(),
-            trash: BTreeMap::new(),
+            pins: SharedMap::new(),
+            origins: SharedMap::new(),
+            flattening: Shared::default(),
+            schedules: SharedMap::new(),
+            trash: SharedMap::new(),
             tiers: BTreeMap::new(),
             policies: Policies::default(),
-            leaving: BTreeMap::new(),
+            leaving: SharedMap::new(),
             reservable_iops: 0,
-            former_positions: BTreeMap::new(),
+            former_positions: Shared::default(),
             safeguards: Safeguards::default(),
-            backup_schedules: BTreeMap::new(),
-            attachments: BTreeMap::new(),
-            incomplete: BTreeMap::new(),
-            options: BTreeMap::new(),
+            backup_schedules: Shared::default(),
+            attachments: SharedMap::new(),
+            incomplete: SharedMap::new(),
+            tombstones: Tombstones::default(),
+            first_groups: BTreeMap::new(),
+            clones: SharedMap::new(),
+            trash_names: SharedMap::new(),
+            options: SharedMap::new(),
             version: SNAPSHOT_VERSION_UNTOLD,
         }
+    }
+
+    /// A copy that lists only this volume and those whose data it reads. It is for computing that volume's status, and is not a
+    /// valid state: other tables still have entries for the other volumes.
+    #[must_use]
+    pub fn only(&self, volume: Option<VolumeId>) -> Self {
+        let origins = volume.and_then(|id| self.origins.get(&id)).into_iter().flatten().map(|pin| pin.volume);
+        let volumes = origins.chain(volume).filter_map(|id| Some((id, self.volume(id)?.clone()))).collect();
+        let named = volume.filter(|id| !self.is_trashed(*id)).and_then(|id| self.volume(id));
+        let volume_names = named.map(|volume| (volume.name.clone(), volume.id)).into_iter().collect();
+        Self { volumes, volume_names, ..self.clone() }
+    }
+
+    /// Fills the derived indexes of a state that was decoded.
+    pub(crate) fn build_indexes(&mut self) {
+        let pairs = self.origins.iter().flat_map(|(clone, pins)| pins.iter().map(|pin| ((*pin, *clone), ())));
+        self.clones = pairs.collect();
+        self.trash_names = self.trashed().map(|(volume, _)| (volume.name.clone(), volume.id)).collect();
     }
 
     /// The cluster's feature version: that of the newest command applied so far. Every host must support it. It never
@@ -350,6 +377,11 @@ impl MetaState {
     #[must_use]
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
         self.volumes.get(&id).filter(|volume| !volume.is_deleted())
+    }
+
+    /// The volumes that are not deleted, by id. It includes those in the trash.
+    pub fn live_volumes(&self) -> impl DoubleEndedIterator<Item = &Volume> {
+        self.volumes.values().filter(|volume| !volume.is_deleted())
     }
 
     /// A volume that is neither deleted nor in the trash, by name.

@@ -5,6 +5,7 @@
 use crate::addresses::{AddressRecord, ServiceAddress};
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
+use crate::format::{NUMBER_MAX, SCALE_SINCE};
 use crate::name::{NAME_BYTES_MAX, Name};
 use crate::state::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
@@ -74,7 +75,7 @@ impl MetaState {
     /// A volume of the trash, by name.
     #[must_use]
     pub fn trashed_named(&self, name: &str) -> Option<&Volume> {
-        self.trashed().map(|(volume, _)| volume).find(|volume| volume.name.as_str() == name)
+        self.trash_names.get(name).and_then(|id| self.volumes.get(id))
     }
 
     /// All that is in the trash.
@@ -87,8 +88,9 @@ impl MetaState {
             TrashCommand::Put { volume, now_millis, seconds } => self.put_in_trash(*volume, *now_millis, *seconds),
             TrashCommand::Restore { volume, name } => self.restore(*volume, name),
             TrashCommand::Pass { seconds } => {
-                for trashed in self.trash.values_mut() {
-                    trashed.left_seconds = trashed.left_seconds.saturating_sub(*seconds);
+                for (id, trashed) in &self.trash.clone() {
+                    let left_seconds = trashed.left_seconds.saturating_sub(*seconds);
+                    self.trash.insert(*id, Trashed { left_seconds, ..trashed.clone() });
                 }
                 Ok(Outcome::Done)
             }
@@ -103,8 +105,11 @@ impl MetaState {
             return Ok(Outcome::Done);
         }
         if let Some(older) = self.trashed_named(name.as_str()).map(|older| older.id) {
-            self.give_name(older, self.next_free(&name));
+            let free = self.next_free(&name, older);
+            self.trash_names.insert(free.clone(), older);
+            self.give_name(older, free);
         }
+        self.trash_names.insert(name.clone(), id);
         self.volume_names.remove(&name);
         self.attachments.remove(&id);
         let address = self.addresses.remove(&id).map(|record| record.place);
@@ -113,8 +118,9 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    /// `NAME-2`, or the first one after it that no volume has.
-    fn next_free(&self, name: &Name) -> Name {
+    /// `NAME-2`, or the first one after it that no volume has. After `NAME-9` the search continues at the volume's id, so that it
+    /// does not get longer with every deletion.
+    fn next_free(&self, name: &Name, id: VolumeId) -> Name {
         let numbered = |number: u64| {
             let end = format!("-{number}");
             let start = &name.as_str()[..name.as_str().len().min(NAME_BYTES_MAX - end.len())];
@@ -122,7 +128,8 @@ impl MetaState {
         };
         let is_free =
             |name: &Name| !self.volume_names.contains_key(name) && self.trashed_named(name.as_str()).is_none();
-        (2..).filter_map(numbered).find(is_free).expect("there are more numbers than volumes")
+        let later = if self.version < SCALE_SINCE { 10 } else { id.0.clamp(10, NUMBER_MAX) };
+        (2..10).chain(later..).filter_map(numbered).find(is_free).expect("there are more numbers than volumes")
     }
 
     fn restore(&mut self, id: VolumeId, name: &Name) -> Result<Outcome, MetaError> {
@@ -132,7 +139,7 @@ impl MetaState {
         if self.volume_names.contains_key(name) {
             return Err(MetaError::NameTaken);
         }
-        let place = self.trash.remove(&id).and_then(|trashed| trashed.address);
+        let place = self.remove_from_trash(id).and_then(|trashed| trashed.address);
         let is_free =
             |place: &ServiceAddress| self.addresses.values().all(|record| record.place.address != place.address);
         if let Some(place) = place.filter(is_free) {
@@ -160,6 +167,12 @@ impl MetaState {
             trashed.is_given_up = true;
         }
         Ok(Outcome::Done)
+    }
+
+    pub(crate) fn remove_from_trash(&mut self, id: VolumeId) -> Option<Trashed> {
+        let trashed = self.trash.remove(&id)?;
+        self.trash_names.remove(&self.volumes.get(&id)?.name);
+        Some(trashed)
     }
 
     fn give_name(&mut self, id: VolumeId, name: Name) {

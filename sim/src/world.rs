@@ -805,7 +805,9 @@ async fn make_pools(meta: &dyn Consensus, shape: &Shape, is_older: bool) -> Vec<
     for (number, &scheme) in shape.pools.iter().enumerate() {
         let name = format!("pool{number}").parse().expect("a valid name");
         let ack = raft_meta::AckPolicy::Replicated;
-        let command = Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(16), ack };
+        // The leader splits 32 groups once the feature version is raised, and never 16 (RFC 0054).
+        let pg_count = Some(if is_older { 32 } else { 16 });
+        let command = Command::CreatePool { name, scheme, failure_domain: None, pg_count, ack };
         let Ok(Outcome::Pool(pool)) = meta.propose(command).await else { panic!("a pool is made") };
         if let Some(seconds) = shape.rebuild_after {
             meta.propose(Command::SetRebuildAfter { pool, seconds }).await.expect("a pool is set");

@@ -4,8 +4,9 @@
 use crate::backfill::{self, Backfill};
 use crate::lock;
 use crate::map::{set_map, wait_for_newest};
-use raft_meta::Consensus;
-use std::collections::BTreeMap;
+use raft_meta::{Consensus, MetaState};
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::CarryReport;
@@ -14,6 +15,9 @@ use xsan_env::runtime::TaskHandle;
 use xsan_node::Node;
 use xsan_types::{Generation, NodeId, RegisterView, VolumeId};
 use xsan_wire::NodeApi;
+
+/// How many failed registers are passed again with each change, in rotation. With a failed device, all of them fail.
+const RETRIES_MAX: usize = 16;
 
 /// A storage node that follows the metadata.
 pub struct Follower {
@@ -68,30 +72,60 @@ async fn follow_map(env: Env, node: Arc<Node>, meta: Arc<dyn Consensus>) {
 /// Passes changed registers to the node, which frees obsolete data (P5).
 async fn follow_registers(node: Arc<Node>, meta: Arc<dyn Consensus>) {
     let mut applied = meta.subscribe();
-    let mut known: BTreeMap<VolumeId, RegisterView> = BTreeMap::new();
-    loop {
-        applied.borrow_and_update();
-        free_outdated(&node, &*meta, &mut known).await;
-        if applied.changed().await.is_err() {
-            return;
+    applied.borrow_and_update();
+    let mut before = meta.view();
+    let mut failed = free_outdated(&node, &*meta, &before).await;
+    let mut last_retried = VolumeId(0);
+    while applied.changed().await.is_ok() {
+        let view = meta.view();
+        let differs = |id: &VolumeId| register_view(&view, *id) != register_view(&before, *id);
+        let mut due: BTreeSet<VolumeId> = view.changed_volumes(&before).into_iter().filter(differs).collect();
+        for &id in failed.range((Excluded(last_retried), Unbounded)).chain(&failed).take(RETRIES_MAX) {
+            due.insert(id);
+            last_retried = id;
         }
+        for id in &due {
+            failed.remove(id);
+        }
+        failed.extend(pass_registers(&node, &*meta, &view, due).await);
+        before = view;
     }
 }
 
-/// Passes the node every register that differs from `known`. The disks of a held volume are newer than its register, so it is skipped.
-pub(crate) async fn free_outdated(node: &Node, meta: &dyn Consensus, known: &mut BTreeMap<VolumeId, RegisterView>) {
-    let view = meta.view();
-    meta.copy_barrier().await;
-    for volume in view.volumes.values().filter(|volume| !view.is_held(volume.id)) {
-        let register = volume.register_view();
-        // A volume that was never owned has nothing to free.
-        let is_owned = register.generation > Generation::default() || register.deleted;
-        if !is_owned || known.get(&volume.id) == Some(&register) {
-            continue;
-        }
-        match node.registered(register).await {
-            Ok(()) => drop(known.insert(volume.id, register)),
-            Err(error) => tracing::warn!(volume = %volume.name, %error, "cannot free obsolete data"),
+/// Passes the node all registers that may concern it. Returns the volumes for which that failed.
+pub(crate) async fn free_outdated(node: &Node, meta: &dyn Consensus, view: &MetaState) -> BTreeSet<VolumeId> {
+    let mut volumes: BTreeSet<VolumeId> = view.volumes.keys().copied().collect();
+    // Compacted tombstones can be very many, so only those with data here are passed.
+    for device in node.device_ids().into_iter().filter(|_| view.has_compacted_tombstones()) {
+        match node.volumes_on(device).await {
+            Ok(held) => volumes.extend(held),
+            Err(error) => tracing::warn!(%device, %error, "cannot look for data of deleted volumes"),
         }
     }
+    pass_registers(node, meta, view, volumes).await
+}
+
+/// Returns the volumes for which it failed.
+async fn pass_registers(
+    node: &Node,
+    meta: &dyn Consensus,
+    view: &MetaState,
+    volumes: BTreeSet<VolumeId>,
+) -> BTreeSet<VolumeId> {
+    let mut failed = BTreeSet::new();
+    if !volumes.is_empty() {
+        meta.copy_barrier().await;
+    }
+    for register in volumes.into_iter().filter_map(|id| register_view(view, id)) {
+        if let Err(error) = node.registered(register).await {
+            tracing::warn!(volume = %register.volume, %error, "cannot free obsolete data");
+            failed.insert(register.volume);
+        }
+    }
+    failed
+}
+
+/// What the node may free by. The disks of a held volume are newer than its register, and one that was never owned has no data.
+fn register_view(view: &MetaState, id: VolumeId) -> Option<RegisterView> {
+    view.register_view(id).filter(|register| !view.is_held(id) && register.generation > Generation::default())
 }

@@ -48,11 +48,10 @@ fn limit(status: &ClusterStatus, pool: &PoolStatus) -> Option<String> {
 
 /// Warns if a volume for which no pool was named has landed in one without redundancy.
 pub(super) async fn warn_of_one_copy(client: &Client, volume: &VolumeInfo) -> Result<(), Failure> {
-    let status = client.status().await?;
-    let has_one_copy = status.pools.iter().any(|pool| pool.name == volume.pool && pool.tolerates == 0);
-    if has_one_copy && status.nodes.len() > 1 {
-        let advice = match status.pools.iter().find(|pool| pool.tolerates > 0) {
-            Some(pool) => format!("move the volume with `xsan volume set {} --pool {}`", volume.name, pool.name),
+    let details = client.volume_details(&volume.name).await?;
+    if details.pool_tolerates == 0 && details.nodes > 1 {
+        let advice = match details.redundant_pool {
+            Some(pool) => format!("move the volume with `xsan volume set {} --pool {pool}`", volume.name),
             None => "create a redundant pool with `xsan pool create --replicas 2`".to_owned(),
         };
         output::remark(&format!(

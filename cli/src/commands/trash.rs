@@ -68,7 +68,7 @@ async fn size_of(client: &Client, name: &str, now: bool) -> Result<u64, Failure>
         return Ok(volume?.size);
     }
     let trashed = client
-        .get::<Vec<TrashedVolume>>("/v1/trash")
+        .get::<Vec<TrashedVolume>>(&route!("/v1/trash?name={}", name))
         .await
         .unwrap_or_default()
         .into_iter()

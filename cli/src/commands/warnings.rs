@@ -2,7 +2,7 @@
 
 use super::{Failure, output};
 use xsan_api::client::Client;
-use xsan_api::{Reservable, VolumeInfo};
+use xsan_api::{Reservable, VolumeDetails, VolumeInfo};
 use xsan_types::format_bytes;
 
 /// Prints the problems of `xsan health` that have this code and subject.
@@ -25,12 +25,10 @@ pub(super) async fn warn_if_overbooked(client: &Client) {
 
 /// Finds a volume, and warns if it is larger than its pool. That is allowed, but often a mistake.
 pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeInfo, Failure> {
-    let status = client.status().await?;
-    let volume = status.volume(name)?;
-    let usable = status.pool(&volume.pool).ok().and_then(|pool| pool.room.usable_bytes);
+    let VolumeDetails { volume, pool_usable_bytes: usable, .. } = client.volume_details(name).await?;
     if let Some(usable) = usable.filter(|usable| volume.size > *usable) {
         let (size, usable, pool) = (format_bytes(volume.size), format_bytes(usable), &volume.pool);
-        let fit = match compresses(client, volume).await {
+        let fit = match compresses(client, &volume).await {
             true => "it can be filled only with compressible data",
             false => "it cannot be filled completely",
         };
@@ -38,7 +36,7 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
             "warning: volume {name} ({size}) is larger than the usable capacity of pool {pool} ({usable}); {fit}"
         ));
     }
-    Ok(volume.clone())
+    Ok(volume)
 }
 
 /// Whether a volume's policy is known to compress.
@@ -49,7 +47,7 @@ pub(super) async fn compresses(client: &Client, volume: &VolumeInfo) -> bool {
 
 /// A remark to append if a volume already has more live data than `quota`; otherwise empty.
 pub(super) async fn exceeded_quota(client: &Client, name: &str, quota: u64) -> Result<String, Failure> {
-    let live = client.status().await?.volume(name).ok().and_then(|volume| volume.live_bytes);
+    let live = client.volume(name).await?.live_bytes;
     Ok(live.filter(|live| quota < *live).map_or_else(String::new, |live| {
         format!(" (it already has {}, so writes that need more space will fail)", format_bytes(live))
     }))

@@ -4,12 +4,14 @@ mod incomplete;
 pub mod jobs;
 mod moves;
 mod nodes;
+mod one_volume;
 mod pool_moves;
 mod pools;
 mod repair;
 pub mod tiers;
 mod volumes;
 
+pub use one_volume::volume_details;
 pub use volumes::doubts;
 
 use crate::backups;

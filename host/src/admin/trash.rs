@@ -5,7 +5,7 @@ use super::handler::{Answer, detached};
 use super::server::Admin;
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::Cluster;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use raft_meta::format::TRASH_SINCE;
@@ -14,6 +14,7 @@ pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, T
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::Facts;
 use xsan_control::trash::{PASS_SECONDS, SHORT_PERCENT};
 use xsan_types::VolumeId;
 
@@ -49,12 +50,14 @@ pub(super) async fn delete_volume(
 
 /// Of the pool of a volume in the trash.
 async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
-    let facts = admin.cluster.facts().await;
-    let known = Known::new(&facts.view, facts.reports());
-    let pool = facts.view.trashed_named(name).and_then(|volume| facts.view.pools.get(&volume.pool));
-    let room = pool.map(|pool| Room::of(&facts.view, &known, pool));
-    // One that is gone already went for that reason.
-    room.is_none_or(|room| room.taken_percent() >= SHORT_PERCENT)
+    let is_short = |facts: Facts| {
+        let known = Known::new(&facts.view, facts.reports());
+        let pool = admin.cluster.view().trashed_named(name).and_then(|volume| facts.view.pools.get(&volume.pool));
+        // One that is gone already went for that reason.
+        pool.is_none_or(|pool| Room::of(&facts.view, &known, pool).taken_percent() >= SHORT_PERCENT)
+    };
+    // The garbage of volumes only adds free space, so they are examined only if the disks are nearly full.
+    is_short(admin.cluster.facts_of(&|_| None).await) && is_short(admin.cluster.facts().await)
 }
 
 fn info(view: &MetaState, known: &Known<'_>, volume: &Volume, trashed: &Trashed, now_millis: u64) -> TrashedVolume {
@@ -73,11 +76,21 @@ fn info(view: &MetaState, known: &Known<'_>, volume: &Volume, trashed: &Trashed,
     }
 }
 
-async fn list(admin: Admin) -> Answer<Vec<TrashedVolume>> {
-    let facts = admin.cluster.facts().await;
-    let (view, now_millis) = (&facts.view, admin.cluster.env().wall_millis());
-    let known = Known::new(view, facts.reports());
-    let infos = view.trashed().map(|(volume, trashed)| info(view, &known, volume, trashed, now_millis));
+#[derive(serde::Deserialize)]
+struct TrashQuery {
+    /// Only the volume with this name.
+    name: Option<String>,
+}
+
+async fn list(admin: Admin, Query(TrashQuery { name }): Query<TrashQuery>) -> Answer<Vec<TrashedVolume>> {
+    let facts = match &name {
+        Some(name) => admin.cluster.facts_of(&|view| Some(view.trashed_named(name)?.id)).await,
+        None => admin.cluster.facts().await,
+    };
+    let (view, now_millis) = (admin.cluster.view(), admin.cluster.env().wall_millis());
+    let known = Known::new(&facts.view, facts.reports());
+    let volumes = facts.view.live_volumes().filter(|it| name.as_ref().is_none_or(|name| it.name.as_str() == name));
+    let infos = volumes.filter_map(|it| Some(info(&view, &known, it, facts.view.trash.get(&it.id)?, now_millis)));
     let mut infos: Vec<TrashedVolume> = infos.collect();
     infos.sort_by_key(|volume| volume.deleted_millis);
     Ok(Json(infos))

@@ -4,7 +4,7 @@ use super::handler::{Answer, detached, done, find_policy, find_pool, find_volume
 use super::server::Admin;
 use super::{clients, options, pools, trash};
 use axum::extract::Path;
-use axum::routing::{patch, post};
+use axum::routing::{get, patch, post};
 use axum::{Json, Router};
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::format::RESERVATIONS_SINCE;
@@ -13,14 +13,17 @@ use raft_meta::{
     AckPolicy, AddressCommand, Command, HomeCommand, MetaError, MetaState, Name, Outcome, PolicyCommand,
     ServiceAddress, Term,
 };
-use xsan_api::{ChangeVolume, CreateVolume, Done, SetAck, SetAddress, SetPool, SetQuota, ShareVolume};
+use xsan_api::socket_alias::nbd_socket;
+use xsan_api::{ChangeVolume, CreateVolume, Done, SetAck, SetAddress, SetPool, SetQuota, ShareVolume, VolumeDetails};
 use xsan_cluster::error::ClusterError;
+use xsan_control::status::volume_details;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new()
         .route("/v1/volumes", post(create_volume))
         .route("/v1/volumes/{name}", patch(change_volume).delete(trash::delete_volume))
+        .route("/v1/volumes/{name}/status", get(volume_status))
         .route("/v1/volumes/{name}/attach", post(attach_volume))
         .route("/v1/volumes/{name}/standby", post(stand_by))
         .route("/v1/volumes/{name}/reconnect", post(reconnect_clients))
@@ -30,6 +33,11 @@ pub(super) fn routes() -> Router<Admin> {
         .route("/v1/volumes/{name}/quota", post(set_quota))
         .route("/v1/volumes/{name}/pool", post(set_pool))
         .route("/v1/volumes/{name}/ack", post(set_ack))
+}
+
+async fn volume_status(admin: Admin, Path(name): Path<String>) -> Answer<Option<VolumeDetails>> {
+    let facts = admin.cluster.facts_of(&|view| Some(view.volume_named(&name)?.id)).await;
+    Ok(Json(volume_details(&facts, &name, admin.cluster.env().wall_millis(), &nbd_socket(&facts.dir))))
 }
 
 async fn create_volume(admin: Admin, Json(request): Json<CreateVolume>) -> Answer<Done> {
@@ -204,7 +212,8 @@ async fn change_volume(admin: Admin, Path(name): Path<String>, Json(request): Js
     };
     let rename = async {
         // Older hosts report their clients only here.
-        if let Some(clients @ 1..) = admin.cluster.facts().await.volume(id).map(|report| report.clients) {
+        if let Some(clients @ 1..) = admin.cluster.facts_of(&|_| Some(id)).await.volume(id).map(|report| report.clients)
+        {
             return Err(in_use(clients));
         }
         let new_name: Name = new.parse()?;

@@ -54,7 +54,7 @@ impl MetaState {
         if self.version < OPTIONS_SINCE {
             self.options.insert((Target::Pool(pool), REBUILD_AFTER), 0);
         }
-        self.export_options();
+        self.export_options(&Target::Pool(pool));
     }
 
     /// Fills the options from the fields of a snapshot older than version 19.
@@ -68,17 +68,13 @@ impl MetaState {
             .collect();
     }
 
-    /// Derives those fields from the options. Older snapshots contain them, and some are public.
-    pub(crate) fn export_options(&mut self) {
-        let options = || self.options.iter().map(|((target, tag), value)| (target, *tag, *value));
-        let of_volumes = |wanted| {
-            options().filter_map(move |option| match option {
-                (Target::Volume(id), tag, value) if tag == wanted => Some((*id, value)),
-                _ => None,
-            })
-        };
-        self.shared = of_volumes(SHARED).filter(|(_, value)| *value != 0).map(|(id, _)| id).collect();
-        self.quotas = of_volumes(QUOTA).collect();
+    /// Derives those fields from the options of `target`. Older snapshots contain them, and some are public.
+    pub(crate) fn export_options(&mut self, target: &Target) {
+        if let Target::Volume(id) = *target {
+            let (is_shared, quota) = (self.is_shared(id), self.quota(id));
+            self.shared.put(id, is_shared);
+            return self.quotas.put(id, quota);
+        }
         let pools = self.pools.keys().copied();
         let seconds = |id| Some((id, u32::try_from(self.rebuild_after(id)?.as_secs()).ok()?));
         self.rebuild_after = pools.clone().filter_map(seconds).collect();

@@ -24,6 +24,7 @@ const APPENDED: &[(u16, usize)] = &[
     (16, 1), // former positions
     (18, 6), // safeguards
     (20, 3), // backup schedules, attachments, incomplete volumes
+    (21, 3), // tombstones, split pools
 ];
 
 /// Bytes of the empty fields that `version` does not have.
@@ -62,6 +63,7 @@ pub(crate) fn decode_state(payload: &[u8], format: u16, file: &'static str) -> R
 
 fn decode_fields(fields: &[u8], version: u16) -> Option<MetaState> {
     let padded = [fields, &vec![0; missing_bytes(version)]].concat();
-    let (state, rest): (MetaState, _) = postcard::take_from_bytes(&padded).ok()?;
+    let (mut state, rest): (MetaState, _) = postcard::take_from_bytes(&padded).ok()?;
+    state.build_indexes();
     rest.is_empty().then_some(MetaState { version: version.max(SNAPSHOT_VERSION_UNTOLD), ..state })
 }

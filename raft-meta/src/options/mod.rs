@@ -168,9 +168,9 @@ impl MetaState {
             self.change_policies(&command)?;
         }
         for (tag, value) in changes.iter().filter(|(tag, _)| tag.term().is_none()) {
-            put(&mut self.options, (target.clone(), *tag), *value);
+            self.options.put((target.clone(), *tag), *value);
         }
-        self.export_options();
+        self.export_options(target);
         Ok(Outcome::Done)
     }
 
@@ -183,7 +183,9 @@ impl MetaState {
 
     /// Deletes the options of an object that is deleted.
     pub(crate) fn remove_options(&mut self, target: &Target) {
-        self.options.retain(|(owner, _), _| owner != target);
-        self.export_options();
+        for option in target.scope().options() {
+            self.options.remove(&(target.clone(), option.tag));
+        }
+        self.export_options(target);
     }
 }

@@ -10,6 +10,7 @@ pub use plan::{Plan, Refusal, Summary, VolumeSummary, plan};
 pub use survey::{DiskSurvey, Metadata, SegmentTrace, Survey, Traces, new_replica_files};
 pub use verdict::Verdict;
 
+use crate::sharing::Shared;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ pub(crate) struct Recoveries {
     /// Replicas of the Raft groups that recoveries have replaced.
     fenced: BTreeSet<u64>,
     /// Volumes whose disks may be newer than their registers.
-    pub(crate) held: BTreeSet<VolumeId>,
+    pub(crate) held: Shared<BTreeSet<VolumeId>>,
 }
 
 impl MetaState {

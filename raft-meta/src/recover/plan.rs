@@ -126,7 +126,7 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
     renew_members(&mut state, surveys, &members, &left_out, now_millis);
     raise_counters(&mut state, &evidence, surveys, is_complete).ok_or_else(exhausted)?;
     let mut volumes = Vec::new();
-    for volume in old.volumes.values().filter(|volume| !volume.is_deleted()) {
+    for volume in old.live_volumes() {
         let newer = evidence.newer(volume);
         let newest = volume.register().generation.max(evidence.generation(volume.id));
         let generation = newest.0.checked_add(if is_complete { 1 } else { SKIPPED });
@@ -145,7 +145,7 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
         left_out: left_out.iter().map(|node| name(old, *node)).collect(),
         missing_devices: evidence.missing.iter().map(|device| (*device, owner(device))).collect(),
         volumes,
-        unknown_volumes: evidence.all().map(|(id, _)| id).filter(|id| !old.volumes.contains_key(id)).collect(),
+        unknown_volumes: evidence.all().map(|(id, _)| id).filter(|id| !old.is_known(*id)).collect(),
     };
     Ok(Plan {
         summary,

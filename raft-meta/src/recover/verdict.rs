@@ -85,7 +85,7 @@ impl<'a> Evidence<'a> {
         let state = self.state;
         let is_ahead = |volume: &Volume| self.generation(volume.id) > volume.register().generation;
         self.surveys.iter().any(|survey| !state.nodes.contains_key(&survey.node))
-            || self.all().any(|(volume, _)| !state.volumes.contains_key(&volume))
+            || self.all().any(|(volume, _)| !state.is_known(volume))
             || state.volumes.values().any(is_ahead)
     }
 

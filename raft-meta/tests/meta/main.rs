@@ -12,6 +12,7 @@ mod policies;
 mod recover;
 mod registers;
 mod safeguards;
+mod scale;
 mod snapshots;
 mod state;
 mod support;

@@ -102,6 +102,10 @@ impl ServiceAddresses {
         lock(&self.reports).clone()
     }
 
+    pub(crate) fn report_of(&self, volume: VolumeId) -> Option<AddressReport> {
+        lock(&self.reports).get(&volume).cloned()
+    }
+
     fn set_report(&self, volume: VolumeId, report: AddressReport) {
         let known = lock(&self.reports).insert(volume, report.clone());
         if let Some(fault) = report.fault.filter(|fault| known.is_none_or(|known| known.fault.as_ref() != Some(fault)))

@@ -130,6 +130,19 @@ impl Serving {
         self.ownership.fence(view);
     }
 
+    /// As [`Serving::add_to`], but only what the status of these volumes needs. `None` selects everything.
+    pub fn add_selected_to(&self, report: &mut NodeReport, volumes: Option<&[VolumeId]>) {
+        let Some(volumes) = volumes else { return self.add_to(report) };
+        for &id in volumes {
+            self.volumes().report_one(report, id, self.clients(id));
+            let disconnected = self.attachments.disconnected(id).into_iter().map(|(_, shown)| shown);
+            report.disconnected.insert(id, disconnected.collect());
+            report.taking.extend(self.ownership.is_taking_over(id).then_some(id));
+            report.addresses.extend(self.addresses.report_of(id).map(|address| (id, address)));
+        }
+        report.take_overs_waiting = self.volumes().take_overs_waiting();
+    }
+
     /// Adds the volumes, buckets and service addresses of this process to its report.
     pub fn add_to(&self, report: &mut NodeReport) {
         report.add_volumes(self.volumes(), |volume| self.clients(volume));

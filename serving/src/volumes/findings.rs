@@ -165,6 +165,14 @@ impl Findings {
         last.values().cloned().collect()
     }
 
+    /// As [`Findings::retained`], for one volume.
+    pub(crate) fn retained_of(&self, view: &MetaState, volume: VolumeId) -> Option<Finding> {
+        let finding = lock(&self.last).get(&volume).filter(|finding| !finding.is_outdated(view))?.clone();
+        let valid_since = self.env.wall_millis().saturating_sub(self.valid_for.as_millis() as u64);
+        let has_expired = finding.noted_millis < Some(valid_since);
+        Some(if has_expired { Finding { asked: None, silent: None, ..finding } } else { finding })
+    }
+
     /// Loads the findings that the previous process saved. Without them, idle volumes are checked again.
     pub fn load(&self, dir: &Path) {
         let text = xsan_env::input::read(dir.join(FILE), FILE_BYTES_MAX).unwrap_or_default();

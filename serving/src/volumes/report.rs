@@ -1,24 +1,42 @@
 //! What this process reports about the volumes that it serves.
 
 use super::VolumeManager;
+use crate::lock;
+use lsm_block::volume::VolumeStatus;
 use xsan_cluster::report::{NodeReport, ServedVolumes, VolumeReport, volume_report};
 use xsan_types::VolumeId;
+
+impl VolumeManager {
+    /// Adds what this process knows of one volume, which it need not serve.
+    pub(crate) fn report_one(&self, report: &mut NodeReport, id: VolumeId, clients: usize) {
+        let attached = lock(&self.0.attached).get(&id).cloned();
+        if let Some(attached) = attached {
+            self.report_served(report, id, &attached.volume.status(), clients);
+        }
+        report.findings.extend(self.0.findings.retained_of(&self.view(), id));
+        report.findings.extend(self.serving(id).map(|attached| self.0.findings.of(&attached, false)));
+    }
+
+    fn report_served(&self, report: &mut NodeReport, id: VolumeId, status: &VolumeStatus, clients: usize) {
+        report.counters.guest_read_bytes += status.counters.read_bytes;
+        report.counters.guest_write_bytes += status.counters.write_bytes;
+        let attached = self.serving(id);
+        let in_care = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
+        let latency_us = attached.as_ref().map(|one| one.latency.report(&one.qos)).unwrap_or_default();
+        let reservation_missed = attached.as_ref().is_some_and(|attached| attached.qos.is_missed());
+        let mut base = volume_report(status, clients);
+        if let Some(attached) = &attached {
+            base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
+        }
+        let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
+        report.volumes.insert(id, VolumeReport { in_care, latency_us, reservation_missed, home_move, ..base });
+    }
+}
 
 impl ServedVolumes for VolumeManager {
     fn report(&self, report: &mut NodeReport, clients: &dyn Fn(VolumeId) -> usize) {
         for (id, status) in self.statuses() {
-            report.counters.guest_read_bytes += status.counters.read_bytes;
-            report.counters.guest_write_bytes += status.counters.write_bytes;
-            let attached = self.serving(id);
-            let in_care = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
-            let latency_us = attached.as_ref().map(|one| one.latency.report(&one.qos)).unwrap_or_default();
-            let reservation_missed = attached.as_ref().is_some_and(|attached| attached.qos.is_missed());
-            let mut base = volume_report(&status, clients(id));
-            if let Some(attached) = &attached {
-                base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
-            }
-            let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
-            report.volumes.insert(id, VolumeReport { in_care, latency_us, reservation_missed, home_move, ..base });
+            self.report_served(report, id, &status, clients(id));
         }
         report.take_overs_waiting = self.take_overs_waiting();
         report.findings = self.all_findings();

@@ -216,7 +216,7 @@ impl Devices {
         if !label.is_new {
             self.record_stamps(&[device]).await;
             // While it was closed, the device missed deleted volumes and new journal sets.
-            free_outdated(&self.node, &*self.member.consensus, &mut BTreeMap::new()).await;
+            free_outdated(&self.node, &*self.member.consensus, &self.member.view()).await;
         }
         (self.on_change)();
         Ok(())

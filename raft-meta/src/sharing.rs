@@ -1,0 +1,306 @@
+//! Containers that versions of the metadata share, so that a change copies only what it touches (RFC 0054).
+//!
+//! Both are encoded exactly like the standard containers that they replace.
+
+use rpds::{ListSync, RedBlackTreeMapSync};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut, Index, RangeBounds};
+use std::sync::Arc;
+use std::{fmt, mem, ptr};
+
+/// A map remembers the keys of at least this many changes, and at most twice as many.
+const REMEMBERED: usize = 512;
+
+/// A value that is copied at its first change. For what is small or rarely changes.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent, bound(serialize = "T: Serialize", deserialize = "T: Deserialize<'de>"))]
+pub struct Shared<T: Eq>(#[serde(with = "crate::state::shared")] Arc<T>);
+
+impl<T: Eq> Deref for Shared<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T: Eq + Clone> DerefMut for Shared<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        Arc::make_mut(&mut self.0)
+    }
+}
+
+impl<T: Eq> From<T> for Shared<T> {
+    fn from(value: T) -> Self {
+        Self(Arc::new(value))
+    }
+}
+
+impl<'a, T: Eq> IntoIterator for &'a Shared<T>
+where
+    &'a T: IntoIterator,
+{
+    type Item = <&'a T as IntoIterator>::Item;
+    type IntoIter = <&'a T as IntoIterator>::IntoIter;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.as_ref().into_iter()
+    }
+}
+
+impl<T: Eq + fmt::Debug> fmt::Debug for Shared<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl<K: Ord + Clone> Shared<BTreeSet<K>> {
+    /// Adds or removes a key. The set is not copied unless that changes it.
+    pub(crate) fn put(&mut self, key: K, is_member: bool) {
+        match (self.contains(&key), is_member) {
+            (false, true) => self.insert(key),
+            (true, false) => self.remove(&key),
+            _ => false,
+        };
+    }
+
+    /// The keys that only one of the two sets has.
+    pub(crate) fn changed_keys<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a K> {
+        (self != before).then(|| self.symmetric_difference(before)).into_iter().flatten()
+    }
+}
+
+/// An ordered map with the methods of [`BTreeMap`]. A clone takes constant time, and a change logarithmic time.
+#[derive(Clone)]
+pub struct SharedMap<K: Ord, V> {
+    entries: RedBlackTreeMapSync<K, V>,
+    /// The keys of the latest changes, newest first. The address of the first one identifies this version of the map.
+    recent: ListSync<K>,
+    /// The changes before those.
+    older: ListSync<K>,
+}
+
+/// The entries of a [`SharedMap`], ordered by key.
+pub type Iter<'a, K, V> = <&'a RedBlackTreeMapSync<K, V> as IntoIterator>::IntoIter;
+
+impl<K: Ord, V> SharedMap<K, V> {
+    /// An empty map.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::from_iter([])
+    }
+
+    /// The number of entries.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.entries.size()
+    }
+
+    /// Whether there are no entries.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// The value of a key.
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        self.entries.get(key)
+    }
+
+    /// The entry of a key.
+    pub fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
+        self.entries.get_key_value(key)
+    }
+
+    /// Whether a key has a value.
+    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
+        self.entries.contains_key(key)
+    }
+
+    /// The entry with the lowest key.
+    #[must_use]
+    pub fn first_key_value(&self) -> Option<(&K, &V)> {
+        self.entries.first()
+    }
+
+    /// The entry with the highest key.
+    #[must_use]
+    pub fn last_key_value(&self) -> Option<(&K, &V)> {
+        self.entries.last()
+    }
+
+    /// All entries, ordered by key.
+    pub fn iter(&self) -> Iter<'_, K, V> {
+        self.entries.iter()
+    }
+
+    /// All keys, in order.
+    #[must_use]
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + ExactSizeIterator {
+        self.entries.keys()
+    }
+
+    /// All values, ordered by key.
+    #[must_use]
+    pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + ExactSizeIterator {
+        self.entries.values()
+    }
+
+    /// The entries in a range of keys.
+    pub fn range<R: RangeBounds<K>>(&self, range: R) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+        self.entries.range::<K, R>(range)
+    }
+}
+
+impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
+    fn note(&mut self, key: K) {
+        if self.recent.len() >= REMEMBERED {
+            self.older = mem::replace(&mut self.recent, ListSync::new_sync());
+        }
+        self.recent.push_front_mut(key);
+    }
+
+    /// Sets the value of a key, and returns the previous one.
+    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+        let old = self.get(&key).cloned();
+        self.note(key.clone());
+        self.entries.insert_mut(key, value);
+        old
+    }
+
+    /// Removes a key, and returns its value.
+    pub fn remove(&mut self, key: &K) -> Option<V> {
+        let old = self.get(key)?.clone();
+        self.note(key.clone());
+        self.entries.remove_mut(key);
+        Some(old)
+    }
+
+    /// Sets the value of a key, or removes the key if there is none.
+    pub(crate) fn put(&mut self, key: K, value: Option<V>) {
+        match value {
+            Some(value) => self.insert(key, value),
+            None => self.remove(&key),
+        };
+    }
+
+    /// The value of a key, to change it.
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        self.get(key)?;
+        self.note(key.clone());
+        self.entries.get_mut(key)
+    }
+
+    /// The value of a key, which gets `default` if it has none.
+    pub(crate) fn get_or_insert(&mut self, key: K, default: V) -> &mut V {
+        if !self.contains_key(&key) {
+            self.entries.insert_mut(key.clone(), default);
+        }
+        self.get_mut(&key).expect("the key is present")
+    }
+
+    /// Removes the entries for which `keep` is false.
+    pub fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
+        for (key, value) in &self.clone() {
+            if !keep(key, value) {
+                self.remove(key);
+            }
+        }
+    }
+
+    /// Removes all entries.
+    pub fn clear(&mut self) {
+        *self = Self::new();
+    }
+}
+
+impl<K: Ord, V: PartialEq> SharedMap<K, V> {
+    /// The keys whose values differ from those in `before`. If this map is a recent descendant of `before`, only the keys that
+    /// were changed are visited; otherwise all are.
+    #[must_use]
+    pub fn changed_keys<'a>(&'a self, before: &'a Self) -> BTreeSet<&'a K> {
+        if self.entries.ptr_eq(&before.entries) {
+            return BTreeSet::new();
+        }
+        let changes = || self.recent.iter().chain(&self.older);
+        let differs = |key: &&K| self.get(*key) != before.get(*key);
+        match before.recent.first().and_then(|newest| changes().position(|key| ptr::eq(key, newest))) {
+            Some(count) => changes().take(count).filter(differs).collect(),
+            None => self.keys().chain(before.keys().filter(|key| !self.contains_key(*key))).filter(differs).collect(),
+        }
+    }
+}
+
+impl<K: Ord, V> Default for SharedMap<K, V> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<K: Ord, V> FromIterator<(K, V)> for SharedMap<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        Self { entries: entries.into_iter().collect(), recent: ListSync::new_sync(), older: ListSync::new_sync() }
+    }
+}
+
+impl<K: Ord + Clone, V: Clone> Extend<(K, V)> for SharedMap<K, V> {
+    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
+        for (key, value) in entries {
+            self.insert(key, value);
+        }
+    }
+}
+
+impl<'a, K: Ord, V> IntoIterator for &'a SharedMap<K, V> {
+    type Item = (&'a K, &'a V);
+    type IntoIter = Iter<'a, K, V>;
+
+    fn into_iter(self) -> Iter<'a, K, V> {
+        self.iter()
+    }
+}
+
+impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for SharedMap<K, V> {
+    type Output = V;
+
+    fn index(&self, key: &Q) -> &V {
+        &self.entries[key]
+    }
+}
+
+impl<K: Ord, V: PartialEq> PartialEq for SharedMap<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.entries.ptr_eq(&other.entries) || (self.len() == other.len() && self.iter().eq(other))
+    }
+}
+
+impl<K: Ord, V: Eq> Eq for SharedMap<K, V> {}
+
+impl<K: Ord + fmt::Debug, V: fmt::Debug> fmt::Debug for SharedMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self).finish()
+    }
+}
+
+impl<K: Ord + Serialize, V: Serialize> Serialize for SharedMap<K, V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self)
+    }
+}
+
+impl<'de, K: Ord + Deserialize<'de>, V: Deserialize<'de>> Deserialize<'de> for SharedMap<K, V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(BTreeMap::deserialize(deserializer)?.into_iter().collect())
+    }
+}
