@@ -32,6 +32,13 @@ impl Process {
         Some(Self { boot, namespace, pid, started: stat(pid).map_or(0, |stat| stat.started) })
     }
 
+    /// The IDs of all processes that `/proc` shows.
+    #[must_use]
+    pub fn ids() -> Vec<i32> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    }
+
     /// The inverse of `to_string`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {

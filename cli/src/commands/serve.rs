@@ -72,10 +72,14 @@ impl Sockets {
         if self.for_qemu {
             give_to_qemu(&socket);
         }
+        let alias = xsan_api::socket_alias::nbd_socket(&self.dir);
+        if let Some(serving) = cluster.serving() {
+            serving.discover_guests([&socket, &alias].map(|path| path.display().to_string()).into()).await;
+        }
         let mut listening = vec![gateway.listen(listener, Tls::off())];
         let virtio = virtio::keep(Arc::clone(&cluster), gateway.clone(), self.dir.clone(), self.unix, self.for_qemu);
         listening.push(env.spawn("virtio sockets", virtio));
-        let mut nbd = vec![uri::unix("VOLUME", &xsan_api::socket_alias::nbd_socket(&self.dir))];
+        let mut nbd = vec![uri::unix("VOLUME", &alias)];
         if let Some((address, tls)) = self.tcp {
             let what = format!("cannot listen on {address} for NBD (setting `nbd`)");
             let listener = Listener::tcp(address).await.map_err(ClusterError::io(what))?;

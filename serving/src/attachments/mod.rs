@@ -1,6 +1,7 @@
 //! Remembers the clients of volumes across lost connections, restarts and failovers, and keeps new ones out while a command
 //! needs a volume to be unused (RFC 0047).
 
+mod discovery;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -61,6 +61,11 @@ impl Serving {
         Some(KnownClients { connected, disconnected: disconnected.into_iter().map(|(_, shown)| shown).collect() })
     }
 
+    /// After an upgrade, finds the idle guests that use one of the NBD `sockets`, because the older daemon did not record them.
+    pub async fn discover_guests(&self, sockets: Vec<String>) {
+        self.attachments.discover(sockets).await;
+    }
+
     /// Sends a request to all hosts, including this one.
     async fn ask_all(&self, volume: VolumeId, action: ClientsAction) -> Result<Responses, ClusterError> {
         let (member, request) = (self.member(), &Clients { volume, action });
