@@ -1,10 +1,10 @@
 //! One attempt to run a schedule. An older attempt may still be running on a partitioned host (RFC 0048).
 
-use crate::runner::{Destination, Repository, Runner, Snapshots};
+use crate::runner::{Damage, Destination, Repository, Runner, Snapshots};
 use raft_meta::{BackupSchedule, Command, Name, Snapshot, SnapshotCommand, Volume};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use xsan_api::text::in_words;
+use xsan_api::text::{counted, in_words};
 use xsan_api::{ApiError, kind_name};
 use xsan_cluster::report::BackupProgress;
 use xsan_cluster::{ClusterError, Member};
@@ -108,6 +108,7 @@ impl Attempt {
             Ok(sent_bytes) => {
                 let error = self.prune(&*repository, true).await.err().map(|error| describe(&error));
                 let error = error.map(|text| format!("the backup is complete, but old ones were not deleted: {text}"));
+                let error = self.damage(&*repository).await.or(error);
                 Outcome { sent_bytes: Some(sent_bytes), error }
             }
             Err(error) => {
@@ -120,6 +121,20 @@ impl Attempt {
                 Outcome::failed(describe(&error))
             }
         }
+    }
+
+    /// Describes the schedule's backups that a verification has found damaged.
+    async fn damage(&self, repository: &dyn Repository) -> Option<String> {
+        let series = series(&self.name, &self.schedule);
+        let found = self.member().env.timeout(STALL_TIMEOUT, repository.damage(&series)).await;
+        Some(match found.unwrap_or_else(|| Err(self.timed_out(STALL_TIMEOUT))) {
+            Ok(damage) => {
+                let Damage { backups, verify } = damage?;
+                let backups = counted(backups, "earlier backup");
+                format!("the backup is complete, but a verification has found damage in {backups} (see `{verify}`)")
+            }
+            Err(error) => format!("the backup is complete, but earlier ones cannot be listed: {}", describe(&error)),
+        })
     }
 
     /// Returns the bytes sent.

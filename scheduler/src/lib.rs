@@ -18,5 +18,5 @@ mod worker;
 
 pub use check::CheckBackup;
 pub use operations::Scheduler;
-pub use runner::{Destination, OnProgress, Pending, Repository, Runner, Snapshots};
+pub use runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
 pub use system::SystemRunner;

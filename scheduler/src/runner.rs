@@ -40,6 +40,15 @@ pub struct Snapshots {
     pub label: String,
 }
 
+/// Backups that are known to be damaged.
+#[derive(Clone, Debug)]
+pub struct Damage {
+    /// Their number.
+    pub backups: usize,
+    /// The command that shows the damage and how to remove it.
+    pub verify: String,
+}
+
 /// Gives this host access to repositories.
 pub trait Runner: Send + Sync + 'static {
     /// The objects at a destination, with or without a repository. It fails if the key file cannot be read.
@@ -56,4 +65,6 @@ pub trait Repository: Send + Sync {
     fn store<'a>(&'a self, snapshots: &'a Snapshots, on_progress: OnProgress) -> Pending<'a, u64>;
     /// Deletes the backups that are outdated. Returns false if another prune is running.
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool>;
+    /// The backups of a series that a verification has marked as damaged.
+    fn damage<'a>(&'a self, series: &'a str) -> Pending<'a, Option<Damage>>;
 }

@@ -1,6 +1,6 @@
 //! Runs backups with this host's mounts, credentials and key files. It reads snapshots through the daemon's own sockets.
 
-use crate::runner::{Destination, OnProgress, Pending, Repository, Runner, Snapshots};
+use crate::runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +8,9 @@ use tokio::sync::Semaphore;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{ApiError, SnapshotInfo};
 use xsan_backup::{Background, BackupId, Objects, Place, Progress};
-use xsan_backup_client::{Location, Observer, Prune, PruneOptions, Store, back_up_snapshots, parse_place, read_key};
+use xsan_backup_client::{
+    Location, Observer, Prune, PruneOptions, Store, back_up_snapshots, parse_place, read_key, series,
+};
 use xsan_cluster::ClusterError;
 use xsan_control::backups::retention::{Retention, Stored};
 use xsan_env::{Env, quote};
@@ -147,6 +149,16 @@ impl Repository for Open {
                 })?;
             }
             Ok(sent_bytes)
+        }))
+    }
+
+    fn damage<'a>(&'a self, name: &'a str) -> Pending<'a, Option<Damage>> {
+        let (store, name) = (self.store.clone(), name.to_owned());
+        Box::pin(Background::run(&self.env, async move {
+            let list = store.repository.list().await.map_err(|error| convert(store.error(&error)))?;
+            let marked = list.backups.iter().filter(|backup| list.marked.contains_key(&backup.id));
+            let backups = marked.filter(|backup| series(backup) == Some(&name)).count();
+            Ok((backups > 0).then(|| Damage { backups, verify: store.commands.verify() }))
         }))
     }
 

@@ -139,6 +139,10 @@ impl Repository for Mounts {
         })
     }
 
+    fn damage<'a>(&'a self, _: &'a str) -> Pending<'a, Option<xsan_scheduler::Damage>> {
+        Box::pin(async { Ok(None) })
+    }
+
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool> {
         Box::pin(async move {
             let outdated = retention.outdated(&self.shared.contents().backups);

@@ -63,6 +63,31 @@ async fn another_host_completes_the_backup_of_a_host_that_was_killed() {
 }
 
 #[test]
+fn health_reports_the_damage_that_a_verification_finds_until_the_backup_is_deleted() {
+    let cluster = Cluster::started();
+    let place = cluster.dir().with_extension("nas").display().to_string();
+    std::fs::create_dir(&place).expect("a directory");
+    let image = format!("{place}.raw");
+    std::fs::write(&image, noise(MIB)).expect("an image");
+    cluster.ok(&["volume", "import", &image, "vm1"]);
+    cluster.ok(&[arguments("backup schedule set db vm1 --every 1d --to"), vec![&place]].concat());
+    let show = || cluster.ok(&arguments("backup schedule show db"));
+    eventually(60, "the first backup", || expect(!show()["last_success"].is_null(), &show()));
+    let damaged = cluster.ok(&["backup", "list", &place])[0]["id"].as_str().expect("an ID").to_owned();
+    std::fs::remove_dir_all(format!("{place}/packs")).expect("its data");
+
+    assert_eq!(cluster.run(&["backup", "verify", &place]).code, 3);
+    eventually(60, "health reports it", || {
+        let health = cluster.run(&["health"]).stdout;
+        expect(health.contains("damage in 1 earlier backup"), &health.into())
+    });
+    cluster.ok(&["backup", "prune", &place, &damaged, "--yes"]);
+    cluster.ok(&arguments("backup schedule run db --wait"));
+    cluster.ok(&["backup", "verify", &place]);
+    assert!(!cluster.run(&["health"]).stdout.contains("BACKUP_"));
+}
+
+#[test]
 fn a_schedule_prunes_only_its_own_backups_and_reports_a_missing_repository() {
     let cluster = Cluster::started();
     let place = cluster.dir().with_extension("nas").display().to_string();

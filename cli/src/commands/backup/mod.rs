@@ -68,7 +68,7 @@ pub(super) async fn run(
     match command {
         BackupCommand::Create(args) => create::create(&client?, args, output).await,
         BackupCommand::List(args) => list::list(args, output).await,
-        BackupCommand::Verify(args) => verify::verify(args, output).await,
+        BackupCommand::Verify(args) => verify::verify(client.ok(), args, output).await,
         BackupCommand::Restore(args) => restore::restore(&client?, args, output).await,
         BackupCommand::Definition(args) => guest::definition(args, output).await,
         BackupCommand::Prune(args) => prune::prune(args, output).await,

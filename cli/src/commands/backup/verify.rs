@@ -7,9 +7,10 @@ use crate::commands::{Failure, Output};
 use clap::Args;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_backup::{BackupId, DamagedBackup, Depth, Fault, GuestBackup, List, Place, Report};
-use xsan_backup_client::{Catalog, Commands, parse_place, schedule_name};
+use xsan_backup_client::{Catalog, Commands, parse_place, run_schedules, schedule_name};
 use xsan_env::quote;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
@@ -40,6 +41,8 @@ struct Found {
     objects: Vec<Object>,
     /// How many of `objects` are in an archive storage class.
     archived_objects: usize,
+    /// The schedules that were run to replace their damaged backups.
+    schedules_started: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -67,7 +70,7 @@ struct DamagedGuest {
     damage: String,
 }
 
-pub(super) async fn verify(args: VerifyArgs, output: Output) -> Result<(), Failure> {
+pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Output) -> Result<(), Failure> {
     let (store, catalog) = read(&args.place, &args.key).await?;
     let (mut volumes, mut guests) = (BTreeSet::new(), Vec::new());
     for named in &args.backups {
@@ -92,6 +95,10 @@ pub(super) async fn verify(args: VerifyArgs, output: Output) -> Result<(), Failu
     }
     let mut found = found(&report, &catalog.list, depth);
     found.damaged_guests = damaged_guests(&catalog, &report, |id| is_all || guests.contains(&id));
+    if let Some(client) = client {
+        let damaged = catalog.list.backups.iter().filter(|it| report.damaged.iter().any(|one| one.id == it.id));
+        found.schedules_started = run_schedules(&client, damaged).await;
+    }
     output::show(output, &found, || print(&found, &store.commands, args.full));
     if found.is_nothing() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
@@ -122,6 +129,7 @@ fn found(report: &Report, list: &List, depth: Depth) -> Found {
         damaged: report.damaged.iter().map(damaged).collect(),
         damaged_before: before.map(BackupId::to_string).collect(),
         damaged_guests: Vec::new(),
+        schedules_started: Vec::new(),
         objects: report.objects.iter().map(object).collect(),
         archived_objects: report.objects.iter().filter(|object| object.fault == Fault::Archived).count(),
     }
@@ -155,14 +163,14 @@ fn print(found: &Found, commands: &Commands, is_full: bool) {
         if found.archived_objects == found.objects.len() {
             continue;
         }
-        if let Some(schedule) = schedule {
-            line!(
-                "  its schedule does not report this; run it now: xsan backup schedule run {} --wait",
-                quote::shell(schedule)
-            );
+        match schedule {
+            Some(name) if found.schedules_started.contains(name) => line!("  schedule {name} is creating a new backup"),
+            Some(name) => line!("  run its schedule now: xsan backup schedule run {} --wait", quote::shell(name)),
+            None => {}
         }
         line!("  create a new full backup: {} --whole", commands.create(volume));
         line!("  restore the intact data: {} --skip-damaged", commands.restore(id));
+        line!("  when you no longer need it, delete it: {} {id}", commands.prune());
     }
     for id in &found.damaged_before {
         let id = &id[..8];

@@ -1,0 +1,24 @@
+//! Replaces damaged backups of schedules (RFC 0048).
+
+use crate::series;
+use xsan_api::client::Client;
+use xsan_api::{BackupRequested, BackupScheduleInfo, Done, route};
+use xsan_backup::Backup;
+
+/// Runs this cluster's schedules that created any of `damaged`, and returns their names. Each run reports the damage in health.
+///
+/// Errors are ignored, because a repository can be verified without a cluster. The next regular run reports the damage then.
+pub async fn run_schedules<'a>(client: &Client, damaged: impl Iterator<Item = &'a Backup>) -> Vec<String> {
+    let labels: Vec<&str> = damaged.filter_map(series).collect();
+    let mut started = Vec::new();
+    if labels.is_empty() {
+        return started;
+    }
+    let schedules: Vec<BackupScheduleInfo> = client.get("/v1/backup-schedules").await.unwrap_or_default();
+    for schedule in schedules.into_iter().filter(|schedule| labels.contains(&schedule.label.as_str())) {
+        let requested: Result<BackupRequested, _> =
+            client.post(&route!("/v1/backup-schedules/{}/run", schedule.name), &Done {}).await;
+        started.extend(requested.is_ok().then_some(schedule.name));
+    }
+    started
+}
