@@ -16,6 +16,7 @@ use xsan_env::file::MemoryDirectory;
 use xsan_env::os_disk::DiskOptions;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Directory, Disk, Env, Stream};
+use xsan_gateway::client::{Client, Connect};
 use xsan_gateway::{Limits, Peer, Server, Tls, Transport};
 use xsan_host::Host;
 use xsan_host::join::identity::Identity;
@@ -62,6 +63,21 @@ pub(super) struct Daemon {
     pub env: Env,
     pub host: Arc<Host>,
     gateway: Server,
+}
+
+impl Daemon {
+    fn connect(&self, guest: &str) -> Stream {
+        let (ours, theirs) = Stream::memory_pair(SOCKET_BYTES);
+        let peer = Peer { transport: Transport::Unix, address: guest.to_owned() };
+        let gateway = self.gateway.clone();
+        drop(self.env.spawn("nbd connection", async move { gateway.serve(theirs, peer, &Tls::default()).await }));
+        ours
+    }
+
+    /// Opens an export as a guest of this host.
+    pub(super) async fn open(&self, export: &str) -> Result<Client<Stream>, String> {
+        Client::connect(self.connect(export), &Connect::to(export)).await.map_err(|error| error.to_string())
+    }
 }
 
 struct State {
@@ -251,12 +267,7 @@ impl Machine {
 
     /// A guest of this host connects, if its daemon runs.
     pub(super) fn connect(&self, guest: &str) -> Option<Stream> {
-        let daemon = self.daemon()?;
-        let (ours, theirs) = Stream::memory_pair(SOCKET_BYTES);
-        let peer = Peer { transport: Transport::Unix, address: guest.to_owned() };
-        let gateway = daemon.gateway.clone();
-        drop(daemon.env.spawn("nbd connection", async move { gateway.serve(theirs, peer, &Tls::default()).await }));
-        Some(ours)
+        Some(self.daemon()?.connect(guest))
     }
 
     /// Its daemon is killed.

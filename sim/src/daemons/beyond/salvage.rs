@@ -28,7 +28,7 @@ pub(super) async fn salvage(fleet: &Fleet, daemon: &Daemon, source: &Tracked, co
         let listed = [lost, unconfirmed, empty].into_iter().flat_map(|doubtful| &doubtful.ranges);
         let listed = listed.filter(|_| fleet.canary != Canary::SalvageHidesDoubts);
         let doubtful: Vec<Range<u64>> = listed.map(|range| range.offset..range.offset + range.bytes).collect();
-        source.check_copy(copy, &doubtful).await;
+        source.check_copy(daemon, copy, &doubtful).await;
     }
     delete().await?;
     salvaged.map(drop)

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_api::Unreadable;
 use xsan_env::net::Stream;
-use xsan_gateway::client::{Client, ClientError, Connect};
+use xsan_gateway::client::{Client, ClientError};
 use xsan_types::VolumeId;
 
 pub(super) const VOLUME_BYTES: u64 = 2 << 20;
@@ -97,10 +97,8 @@ impl Tracked {
     async fn connect(&self, export: &str) -> Result<Connection, String> {
         let machines = self.fleet.machines();
         let machine = &machines[(self.fleet.env.random() % machines.len() as u64) as usize];
-        let (Some(daemon), Some(stream)) = (machine.daemon(), machine.connect(export)) else {
-            return Err(format!("{} does not run", machine.name()));
-        };
-        let client = Client::connect(stream, &Connect::to(export)).await.map_err(|error| error.to_string())?;
+        let daemon = machine.daemon().ok_or_else(|| format!("{} does not run", machine.name()))?;
+        let client = daemon.open(export).await?;
         // The owner may be a new one, whose flush does not cover the writes of the last.
         self.model().settle(&[]).expect("nothing is judged");
         Ok(Connection { client, daemon })
@@ -198,11 +196,14 @@ impl Tracked {
     }
 
     /// Reads a salvaged copy. In its `doubtful` ranges it may hold zeroes or older data, and elsewhere only the flushed data.
-    pub(super) async fn check_copy(&self, copy: &str, doubtful: &[Range<u64>]) {
+    ///
+    /// `daemon` has written it. No other host can take it over while its pool has too few disks to seal a segment.
+    pub(super) async fn check_copy(&self, daemon: &Daemon, copy: &str, doubtful: &[Range<u64>]) {
         let check = async {
-            let mut connection = self.open(copy).await?;
+            let mut client = self.fleet.env.timeout(OPENS_WITHIN, daemon.open(copy)).await.ok_or("no answer")??;
+            self.model().settle(&[]).expect("nothing is judged");
             for at in (0..VOLUME_BYTES).step_by(PIECE_BYTES as usize) {
-                let bytes = connection.client.read(at, PIECE_BYTES).await.map_err(|error| error.to_string())?;
+                let bytes = client.read(at, PIECE_BYTES).await.map_err(|error| error.to_string())?;
                 for (offset, sector) in (at..).step_by(SECTOR as usize).zip(bytes.chunks(SECTOR as usize)) {
                     let may_be_old = doubtful.iter().any(|range| range.contains(&offset));
                     self.model().check_copy(offset, sector, may_be_old).map_err(|broken| broken.to_string())?;
