@@ -38,6 +38,14 @@ impl Growths {
         }
     }
 
+    /// Repeats the recent samples, because no report has changed since.
+    pub fn repeat(&self, now: Moment) {
+        let last: Vec<_> = self.known().iter().filter_map(|(pool, looks)| Some((*pool, *looks.back()?))).collect();
+        for (pool, (_, taken)) in last.into_iter().filter(|(_, (at, _))| now.since(*at) < RECENT) {
+            self.note(now, pool, taken);
+        }
+    }
+
     fn note(&self, now: Moment, pool: PoolId, taken: u64) {
         let mut known = self.known();
         let looks = known.entry(pool).or_default();

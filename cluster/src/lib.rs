@@ -2,7 +2,9 @@
 //! [`redundancy`] and [`capacity`], how [`peers`] are reached, and the [`error`] of an admin operation.
 #![forbid(unsafe_code)]
 
+pub mod announce;
 pub mod capacity;
+pub mod changes;
 pub mod connectivity;
 pub mod error;
 pub mod events;
@@ -13,8 +15,10 @@ pub mod peers;
 pub mod rebuild;
 pub mod redundancy;
 pub mod report;
+mod revisions;
 pub mod rpc;
 pub mod schedule;
+pub mod ticks;
 pub mod version;
 
 pub use error::ClusterError;

@@ -1,8 +1,10 @@
 //! Builds the device maps that pools use, from the metadata and from the devices that nodes report.
 
 use crate::peers::Peers;
+use crate::revisions::{Observation, Tracker};
+use lsm_block::store::Revisions;
 use raft_meta::Pool;
-use raft_meta::format::SAFEGUARDS_SINCE;
+use raft_meta::format::{SAFEGUARDS_SINCE, SCALE_SINCE};
 use raft_meta::{MetaState, Name, Node, NodeState, UnprotectedWrites};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,13 +19,55 @@ pub struct Maps {
     statuses: Mutex<BTreeMap<DeviceId, DeviceStatus>>,
     /// Devices that are missing on a node that responds.
     absent: Mutex<BTreeSet<DeviceId>>,
+    /// The nodes whose statuses are current, each with its situation when it was asked.
+    current: Mutex<BTreeMap<NodeId, Situation>>,
+    /// Locked last.
+    tracker: Mutex<Tracker>,
+}
+
+/// When this changes, a node is asked for its devices again.
+#[derive(Clone, PartialEq, Eq)]
+struct Situation {
+    state: NodeState,
+    since_millis: u64,
+    is_cut_off: bool,
+    devices: Vec<DeviceId>,
 }
 
 impl Maps {
     /// Starts without any device status.
     #[must_use]
     pub fn new(peers: Arc<dyn Peers>) -> Self {
-        Self { peers, statuses: Mutex::default(), absent: Mutex::default() }
+        let (statuses, absent, current, tracker) = Default::default();
+        Self { peers, statuses, absent, current, tracker }
+    }
+
+    /// Whether all nodes announce the changes of their devices (RFC 0056). Otherwise they must be polled.
+    #[must_use]
+    pub fn nodes_announce(&self, view: &MetaState) -> bool {
+        self.peers.own().is_some() && view.version() >= SCALE_SINCE
+    }
+
+    fn is_online(&self, node: &Node, device: DeviceId, absent: &BTreeSet<DeviceId>) -> bool {
+        answers(node.state) && !absent.contains(&device) && !self.peers.is_cut_off(node.id)
+    }
+
+    /// Brings the revisions up to date, for the maps that are built next. `None`: they are newer than `view`.
+    pub fn revise(&self, view: &MetaState) -> Option<Arc<Revisions>> {
+        let statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
+        let absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        if view.epoch < tracker.revisions().epoch {
+            return None;
+        }
+        let is_short = |device| statuses.get(device).is_some_and(|status| status.need() > 0.0 || !status.has_room());
+        let has_free_space = self.nodes_announce(view) && !view.devices.keys().any(is_short);
+        tracker.update(view, self.peers.own(), has_free_space, |device, node| Observation {
+            is_online: self.is_online(node, device, &absent),
+            has_failed: statuses.get(&device).is_some_and(|status| status.failed),
+            incarnation: statuses.get(&device).map(|status| status.incarnation),
+        });
+        Some(Arc::clone(tracker.revisions()))
     }
 
     /// The map of one pool.
@@ -38,7 +82,7 @@ impl Maps {
             let seen = DeviceView {
                 node: self.peers.storage_of(node.id),
                 domain: Arc::from(domain(node, device.id, pool.failure_domain)),
-                up: answers(node.state) && !absent.contains(&device.id) && !self.peers.is_cut_off(node.id),
+                up: self.is_online(node, device.id, &absent),
                 leaving: device.state == DeviceState::Out,
                 free: status.map_or(0, DeviceStatus::free),
                 is_full: status.is_some_and(|status| !status.has_room()),
@@ -48,6 +92,7 @@ impl Maps {
             devices.insert(device.id, seen);
         }
         let table = pool.places().positions.clone();
+        let revisions = Arc::clone(self.tracker.lock().unwrap_or_else(PoisonError::into_inner).revisions());
         Arc::new(PoolView {
             epoch: view.epoch,
             table,
@@ -55,25 +100,59 @@ impl Maps {
             given_up: given_up(view, pool),
             devices,
             stand_ins: stand_ins(view, pool.id),
+            revisions: Some(revisions).filter(|revisions| revisions.epoch == view.epoch),
         })
     }
 
     /// Asks every node that should answer for its devices.
     pub async fn ask(&self, view: &MetaState) {
-        let nodes = view.nodes.values().filter(|node| answers(node.state));
-        let asked = nodes.map(|node| {
-            let answer = self.peers.storage_of(node.id).devices();
-            async move { (node.id, answer.await) }
+        self.current.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.ask_changed(view).await;
+    }
+
+    /// The devices of a node have changed; by default those of this process.
+    pub fn outdate(&self, node: Option<NodeId>) {
+        if let Some(node) = node.or_else(|| self.peers.own()) {
+            self.current.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
+        }
+    }
+
+    /// Asks the nodes whose devices may have changed since they last answered. Returns whether all of them did.
+    pub async fn ask_changed(&self, view: &MetaState) -> bool {
+        let situation = |node: &Node| Situation {
+            state: node.state,
+            since_millis: view.hosts.nodes.get(&node.id).map_or(0, |record| record.since_millis),
+            is_cut_off: self.peers.is_cut_off(node.id),
+            devices: Vec::new(),
+        };
+        let online = view.nodes.values().filter(|node| answers(node.state));
+        let mut nodes: BTreeMap<NodeId, Situation> = online.map(|node| (node.id, situation(node))).collect();
+        for device in view.devices.values() {
+            nodes.entry(device.node).and_modify(|node| node.devices.push(device.id));
+        }
+        // Recorded before the calls, so that an announcement during one of them is not lost.
+        let before =
+            std::mem::replace(&mut *self.current.lock().unwrap_or_else(PoisonError::into_inner), nodes.clone());
+        nodes.retain(|node, situation| before.get(node) != Some(situation));
+        let asked = nodes.into_keys().map(|node| {
+            let answer = self.peers.storage_of(node).devices();
+            async move { (node, answer.await) }
         });
+        let mut have_answered = true;
         for (node, answer) in futures::future::join_all(asked).await {
             match answer {
                 Ok(devices) => {
                     self.note_absent(view, node, &devices);
                     self.learn(node, devices);
                 }
-                Err(error) => tracing::debug!(%node, %error, "node did not report its devices"),
+                Err(error) => {
+                    tracing::debug!(%node, %error, "node did not report its devices");
+                    self.outdate(Some(node));
+                    have_answered = false;
+                }
             }
         }
+        have_answered
     }
 
     /// Whether a node that answers does not serve all its devices.

@@ -227,7 +227,7 @@ impl<'a> Known<'a> {
     /// The space of all volumes of a pool; `None` if that of any is unknown.
     #[must_use]
     pub fn pool_space(&self, pool: &Pool) -> Option<Space> {
-        let volumes = self.view.volumes.values().filter(|volume| volume.pool == pool.id && !volume.is_deleted());
+        let volumes = self.view.live_volumes().filter(|volume| volume.pool == pool.id);
         let space = |volume| {
             let space = self.space(volume)?;
             // Without an owner, no garbage is reclaimed when the pool fills up.
@@ -302,7 +302,7 @@ impl<'a> Known<'a> {
     }
 
     fn newest(&self, volume: &Volume) -> Option<&'a Finding> {
-        self.told(volume).max_by_key(|finding| finding.rank())
+        self.told(volume).reduce(|known, finding| if finding.replaces(known) { finding } else { known })
     }
 
     /// What the last owner of an idle volume said at its end, if nobody has changed anything since.
@@ -427,6 +427,7 @@ mod tests {
             fault: None,
             has_filled_all: false,
             gaps: None,
+            groups: None,
             protection: Protection::default(),
         };
         NodeReport { findings: vec![finding], ..NodeReport::default() }

@@ -39,6 +39,7 @@ pub enum Operation {
     Rejoin = 25,
     PartialReport = 26,
     Clients = 30,
+    DevicesChanged = 40,
 }
 
 /// The body of a request to another host.

@@ -44,7 +44,7 @@ impl Watch {
         let mut news = News::new();
         let short = pools_without_a_host(view);
         let (mut lacking, mut unchecked) = (0, 0);
-        for volume in view.volumes.values().filter(|volume| !volume.is_deleted()) {
+        for volume in view.live_volumes() {
             let condition = known.condition(volume);
             lacking += usize::from(match condition {
                 Condition::Blank => false,
@@ -93,7 +93,7 @@ impl Watch {
 impl Watch {
     fn look_for_losses(&mut self, view: &MetaState, known: &Known<'_>, news: &mut News) {
         let before = std::mem::take(&mut self.lost);
-        for volume in view.volumes.values().filter(|volume| !volume.is_deleted()) {
+        for volume in view.live_volumes() {
             let Condition::Closed(Fault { is_lost: true, why }) = known.condition(volume) else { continue };
             self.lost.insert(volume.id);
             if !before.contains(&volume.id) {
@@ -129,13 +129,22 @@ type Happened = (&'static str, String, String);
 #[must_use]
 pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
     let mut told = Vec::new();
-    nodes(before, now, &mut told);
-    devices(before, now, &mut told);
-    jobs(before, now, &mut told);
-    pools(before, now, &mut told);
-    volumes(before, now, &mut told);
+    let (is_same_cluster, mut changed) = (now.same_cluster(before), now.changed_volumes(before));
+    if !is_same_cluster {
+        nodes(before, now, &mut told);
+        devices(before, now, &mut told);
+        jobs(before, now, &mut told);
+        pools(before, now, &mut told);
+    }
+    if before.policies.of_pools != now.policies.of_pools {
+        // Volumes inherit the policy of their pool.
+        changed.extend(now.live_volumes().map(|volume| volume.id));
+    }
+    volumes(before, now, &changed, &mut told);
     clones(before, now, &mut told);
-    crate::backups::status::events(before, now, &mut told);
+    if !is_same_cluster {
+        crate::backups::status::events(before, now, &mut told);
+    }
     told
 }
 
@@ -259,14 +268,15 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     }
 }
 
-fn volumes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
-    for volume in now.volumes.values() {
+fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, told: &mut Vec<Happened>) {
+    // A deleted volume's record may be gone already.
+    for volume in changed.iter().filter_map(|id| now.volumes.get(id).or_else(|| before.volumes.get(id))) {
         let name = volume.name.to_string();
         let Some(old) = before.volumes.get(&volume.id) else {
             told.push(("volume_made", name.clone(), format!("volume {name} was created")));
             continue;
         };
-        if volume.is_deleted() {
+        if now.volume(volume.id).is_none() {
             if !old.is_deleted() {
                 let from = if before.is_trashed(volume.id) { " from the trash" } else { "" };
                 told.push(("volume_removed", name.clone(), format!("volume {name} was removed{from}")));

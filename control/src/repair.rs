@@ -33,6 +33,22 @@ pub const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The interval of checks while volumes are served or queued: an owner may restart before it is marked down.
 pub const BUSY_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A check visits all volumes, so each one adds this much to the time between checks, up to [`BUSY_INTERVAL`].
+const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(2);
+
+/// The shortest time between two evaluations of all reports. It keeps their cost per second independent of the number of volumes.
+#[must_use]
+pub fn check_spacing(view: &MetaState) -> Duration {
+    INTERVAL_PER_VOLUME.saturating_mul(u32::try_from(view.volumes.len()).unwrap_or(u32::MAX)).min(BUSY_INTERVAL)
+}
+
+/// Whether a change of a volume cannot give the leader work: it has never been opened, and has no policy to apply.
+#[must_use]
+pub fn is_unused(view: &MetaState, id: VolumeId) -> bool {
+    let is_new = |it: &Volume| it.register().generation == Generation::default() && it.register().checkpoint.is_none();
+    view.volume(id).is_some_and(is_new) && view.policy_of(id).is_none() && !view.is_clone(id)
+}
+
 /// How long a repair may make no progress before the volume is closed.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -180,7 +196,7 @@ pub fn candidates(
     now: Moment,
     now_millis: u64,
 ) -> BTreeMap<VolumeId, Candidate> {
-    let volumes = || view.volumes.values().filter(|volume| !volume.is_deleted());
+    let volumes = || view.live_volumes();
     let may_have_one = |volume: &Volume| {
         let server = view.hosts.served.get(&volume.id).and_then(|served| view.node(served.node));
         server.is_some_and(|node| silence.may_serve(now, node))

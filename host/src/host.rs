@@ -178,7 +178,7 @@ impl Host {
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
             env.spawn("rejoin", membership().rejoin()),
             env.spawn("introduction", membership().introduce(Arc::<Node>::clone(&self.node))),
-            env.spawn("heartbeat", membership().send_heartbeats(move || host.disk_silent_for())),
+            env.spawn("heartbeat", membership().send_heartbeats(move || Arc::clone(&host).heartbeat_state())),
             env.spawn("link probes", prober.run()),
             env.spawn("detector", detection::lead(Arc::clone(self) as _, Options::default(), heard)),
             env.spawn("replicas", membership().add_replicas()),
@@ -314,6 +314,13 @@ impl Host {
         self.devices.silent_for()
     }
 
+    /// What a heartbeat carries: [`Host::disk_silent_for`], and the version of the report.
+    pub(crate) async fn heartbeat_state(self: Arc<Self>) -> (Duration, xsan_cluster::report::ReportVersion) {
+        let (carries, scrub) = (self.follower.carries(), Some(self.scrubber.report()));
+        let storage = NodeReport { carries, scrub, ..NodeReport::of_storage(&self.node).await };
+        (self.disk_silent_for(), self.serving.observe(storage))
+    }
+
     /// Proposes a metadata command, provided that all hosts support it.
     ///
     /// # Errors
@@ -423,6 +430,9 @@ impl Leader for Host {
             let nodes = futures::future::join_all(asked).await.into_iter().flatten().collect();
             Reports { nodes, others: Vec::new() }
         })
+    }
+    fn node_report(&self, node: NodeId) -> BoxFuture<'_, Option<NodeReport>> {
+        Box::pin(self.report_of(node))
     }
     fn tell(&self, news: News) {
         publisher(&self.member, &self.events)(news);

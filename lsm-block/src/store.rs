@@ -7,6 +7,7 @@ pub use crate::compat::Turn;
 
 use crate::segment::Band;
 use stand_ins::StandIn;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Buf;
@@ -250,6 +251,57 @@ pub struct Home {
     pub change: u64,
 }
 
+/// When devices and placement groups last changed, so that a volume checks only those (RFC 0056).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Revisions {
+    /// Increases whenever the map or a device changes. It is meaningful only in this process.
+    pub number: u64,
+    /// The version of the map.
+    pub epoch: Epoch,
+    /// All devices.
+    pub devices: BTreeMap<DeviceId, DeviceRevision>,
+    /// The placement groups of each pool, by index.
+    pub groups: BTreeMap<PoolId, Arc<[GroupRevision]>>,
+    /// The newest [`GroupRevision::changed_in`].
+    pub groups_changed_in: Epoch,
+    /// No device is short of space, and hosts announce it if one becomes so.
+    pub has_free_space: bool,
+}
+
+/// The last change of a device: it restarted, failed, went offline or returned, or its state in the metadata changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeviceRevision {
+    /// The [`Revisions::number`] that brought the change.
+    pub changed_at: u64,
+    /// The process that serves it, if it is online and has not failed.
+    pub healthy: Option<Incarnation>,
+}
+
+/// The last change of a placement group: a position got another holder, a move ended, or a holder was replaced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupRevision {
+    /// The map that brought the change.
+    pub changed_in: Epoch,
+    /// The devices of its positions.
+    pub targets: Vec<Option<DeviceId>>,
+    /// The other holders of positions that are moving (P11).
+    pub sources: Vec<DeviceId>,
+}
+
+impl Revisions {
+    /// The last change of a group; `None` if it is unknown.
+    #[must_use]
+    pub fn group(&self, pg: PgId) -> Option<&GroupRevision> {
+        self.groups.get(&pg.pool)?.get(pg.index as usize)
+    }
+
+    /// Whether the device of a journal member is healthy, and served by the process that created the member.
+    #[must_use]
+    pub fn is_healthy(&self, member: MemberRef) -> bool {
+        self.devices.get(&member.device).is_some_and(|device| device.healthy == Some(member.incarnation))
+    }
+}
+
 /// Members, segments and rows, as a volume sees them. Its new data goes to one pool; what it has in others is found by its name.
 ///
 /// Calls start at once and in order; each future may be dropped without harm.
@@ -432,6 +484,16 @@ pub trait SegmentStore: Send + Sync + 'static {
 
     /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (RFC 0035).
     fn note_holes(&self, _segment: SegmentName, _holes: Holes, _stand_ins: Vec<StandIn>) {}
+
+    /// Whether any stand-in of the volume is known.
+    fn has_stand_ins(&self) -> bool {
+        false
+    }
+
+    /// What has changed when. It is no newer than the map that other calls use. `None`: anything may have changed.
+    fn revisions(&self) -> Option<Arc<Revisions>> {
+        None
+    }
 
     /// Whether data may lose redundancy so that writes can continue in a pool that is short of space.
     fn allows_unprotected(&self) -> bool {

@@ -178,6 +178,22 @@ impl Node {
         Ok(id)
     }
 
+    /// The sealed shards of all volumes on a device, in order, after `after`, at most `limit`.
+    ///
+    /// # Errors
+    /// The device is not open, or its index cannot be read.
+    pub async fn sealed_shards(
+        &self,
+        device: DeviceId,
+        after: Option<ShardId>,
+        limit: usize,
+    ) -> Result<Vec<ShardInfo>, NodeError> {
+        let device = self.device(device)?;
+        device.check_alive()?;
+        let page = device.index_call(move |index| index.page(after, limit)).await?.into_iter();
+        Ok(page.map(|(shard, entry)| ShardInfo { shard, bytes: entry.bytes, hash: entry.hash, open: false }).collect())
+    }
+
     /// Lets a device go: calls to it are refused from now on.
     pub async fn remove_device(&self, id: DeviceId) {
         let removed = self.devices.write().unwrap_or_else(PoisonError::into_inner).remove(&id);

@@ -211,6 +211,17 @@ impl SegmentStore for HomeStore {
         self.of(segment.pg).fill_for(Arc::clone(&self.ledger), segment, segment_bytes, holes)
     }
 
+    fn has_stand_ins(&self) -> bool {
+        stand_ins::are_known(&self.ledger)
+    }
+
+    fn revisions(&self) -> Option<Arc<lsm_block::store::Revisions>> {
+        // The pools get a new map one after the other, so only the oldest applies to all.
+        let pools = self.pools.0.read().unwrap_or_else(PoisonError::into_inner);
+        let all = pools.values().map(|pool| pool.shared().view().revisions.clone());
+        all.min_by_key(|revisions| revisions.as_ref().map(|it| it.number))?
+    }
+
     fn note_holes(&self, segment: SegmentName, holes: Holes, stand_ins: Vec<StandIn>) {
         stand_ins::note_found(&self.ledger, segment, holes.0, stand_ins);
     }

@@ -4,6 +4,7 @@ use crate::error::PoolError;
 use crate::helper::Helper;
 use crate::load::{Load, Loads};
 use crate::stand_ins::StandIns;
+use lsm_block::store::Revisions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -56,6 +57,8 @@ pub struct PoolView {
     pub devices: BTreeMap<DeviceId, DeviceView>,
     /// Whether shards that their positions cannot store are kept elsewhere.
     pub stand_ins: StandIns,
+    /// When devices and groups last changed. Without it, every change makes every volume check all devices.
+    pub revisions: Option<Arc<Revisions>>,
 }
 
 impl PoolView {
@@ -68,6 +71,7 @@ impl PoolView {
             || self.table != other.table
             || self.before != other.before
             || self.stand_ins != other.stand_ins
+            || self.revisions.as_ref().map(|it| it.number) != other.revisions.as_ref().map(|it| it.number)
             || !self.devices.keys().eq(other.devices.keys())
             || !self.devices.values().zip(other.devices.values()).all(|(a, b)| same_device(a, b))
     }
@@ -166,6 +170,7 @@ pub(crate) struct View {
     /// Failure domains that are not leaving, up or not.
     pub(crate) domains: usize,
     pub(crate) stand_ins: StandIns,
+    pub(crate) revisions: Option<Arc<Revisions>>,
 }
 
 impl View {
@@ -225,6 +230,7 @@ impl View {
             nodes,
             domains,
             stand_ins: map.stand_ins,
+            revisions: map.revisions.clone(),
         })
     }
 

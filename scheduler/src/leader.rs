@@ -4,29 +4,31 @@ use raft_meta::format::BACKUP_SCHEDULES_SINCE;
 use raft_meta::{Command, Consensus};
 use std::time::Duration;
 use xsan_cluster::Member;
-use xsan_control::backups::{Step, next_step, snapshots};
+use xsan_control::backups::snapshots::Orphans;
+use xsan_control::backups::{Step, next_step};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The next command, or how long to wait for a change of the metadata.
-fn decide(member: &Member) -> Result<Command, Option<Duration>> {
+fn decide(member: &Member, orphans: &mut Orphans) -> Result<Command, Option<Duration>> {
     let (view, now_millis) = (member.view(), member.env.wall_millis());
     if !member.leads() || view.version() < BACKUP_SCHEDULES_SINCE {
         return Err(None);
     }
     match next_step(&view, now_millis, member.own().is_none()) {
         Step::Propose(command) => Ok(command.into()),
-        Step::Wait(wait) => snapshots::orphan(&view, now_millis).ok_or(wait),
+        Step::Wait(wait) => orphans.next(&view, now_millis).ok_or(wait),
     }
 }
 
 /// Runs until it is aborted or the metadata shuts down.
 pub(crate) async fn run(member: Member) {
     let (mut status, mut applied) = (member.group.status(), member.group.subscribe());
+    let mut orphans = Orphans::default();
     loop {
         status.borrow_and_update();
         applied.borrow_and_update();
-        let wait = match decide(&member) {
+        let wait = match decide(&member, &mut orphans) {
             Ok(command) => {
                 if let Err(error) = member.propose(command).await {
                     tracing::info!(%error, "cannot advance a backup schedule; will retry");

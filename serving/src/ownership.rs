@@ -6,7 +6,7 @@
 use crate::export::export_key;
 use crate::lock;
 use crate::protocol::{Prepare, Release, Reply};
-use crate::volumes::{Attached, VolumeManager};
+use crate::volumes::{Attached, VolumeCursor, VolumeManager};
 use raft_meta::{Command, Consensus, MetaError, MetaState, Served};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -54,12 +54,14 @@ pub(crate) struct Ownership {
     released: Mutex<BTreeMap<VolumeId, Moment>>,
     /// One lock for each volume that is being taken over.
     takeovers: Mutex<BTreeMap<VolumeId, Arc<AsyncMutex<()>>>>,
+    /// What [`Ownership::fence`] has examined.
+    fenced: Mutex<VolumeCursor>,
 }
 
 impl Ownership {
     pub fn new(member: Member, volumes: VolumeManager) -> Self {
-        let (released, takeovers) = Default::default();
-        Self { member, volumes, gateway: OnceLock::new(), changed: Notify::new(), released, takeovers }
+        let (released, takeovers, fenced) = Default::default();
+        Self { member, volumes, gateway: OnceLock::new(), changed: Notify::new(), released, takeovers, fenced }
     }
 
     fn env(&self) -> &Env {
@@ -322,6 +324,10 @@ impl Ownership {
         lock(&self.takeovers).keys().copied().collect()
     }
 
+    pub fn has_takeovers(&self) -> bool {
+        !lock(&self.takeovers).is_empty()
+    }
+
     pub fn is_taking_over(&self, id: VolumeId) -> bool {
         lock(&self.takeovers).contains_key(&id)
     }
@@ -404,7 +410,8 @@ impl Ownership {
     pub fn fence(self: &Arc<Self>, view: &MetaState) {
         // A volume that is restored from the trash can be opened at once.
         lock(&self.released).retain(|id, _| !view.is_trashed(*id));
-        for (id, status) in self.volumes.statuses() {
+        let changed = self.volumes.changed(&mut lock(&self.fenced), view);
+        for (id, status) in changed.iter().map(|attached| (attached.id, attached.volume.status())) {
             let this = Arc::clone(self);
             if view.is_trashed(id) && self.volumes.serving(id).is_some_and(|attached| !attached.is_for_repair()) {
                 // A client reconnected before the volume was in the trash.

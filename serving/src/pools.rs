@@ -1,10 +1,12 @@
 //! Opens the pools of a process, and keeps their maps current with the metadata and the state of the devices.
 
 use crate::cold_tier::{BucketOpener, ColdTiers};
-use crate::volumes::VolumeManager;
+use crate::lock;
+use crate::volumes::{VolumeCursor, VolumeManager};
+use lsm_block::SegmentStore;
 use raft_meta::{Consensus, MetaState};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_cluster::ClusterError;
@@ -12,10 +14,11 @@ use xsan_cluster::maps::{Maps, stand_ins};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::TierReport;
 use xsan_env::{BufPool, Env, Registry};
+use xsan_placement::DeviceState;
 use xsan_pool::{Loads, News, Pool, PoolConfig};
-use xsan_types::PoolId;
+use xsan_types::{NodeId, PoolId};
 
-/// How often devices are polled for their free space while volumes are served.
+/// How often a node is polled that does not announce its changes, or did not respond.
 const POLL_EVERY: Duration = Duration::from_secs(10);
 
 /// The pools of this process.
@@ -30,6 +33,8 @@ pub struct Pools {
     tiers: ColdTiers,
     /// Notified when the devices should be polled.
     changed: Notify,
+    /// Held while the pools get new maps, so that they get them in order.
+    following: Mutex<()>,
 }
 
 impl Pools {
@@ -53,6 +58,7 @@ impl Pools {
             loads: Arc::default(),
             tiers: ColdTiers::new(env, registry, opener),
             changed: Notify::new(),
+            following: Mutex::default(),
         }
     }
 
@@ -61,7 +67,10 @@ impl Pools {
     /// # Errors
     /// A map is invalid for its pool.
     pub fn follow(&self, view: &MetaState) -> Result<(), ClusterError> {
+        let _following = lock(&self.following);
+        let Some(revisions) = self.maps.revise(view) else { return Ok(()) };
         self.volumes.findings().follow(view);
+        self.volumes.findings().renew(view, &revisions);
         let served = self.volumes.pools().all();
         for pool in view.pools.values() {
             let map = self.maps.pool_view(view, pool);
@@ -98,9 +107,22 @@ impl Pools {
         self.tiers.reports(&self.volumes.pools().all())
     }
 
-    /// Has the devices polled soon, because one was added or is back online.
+    /// Has the devices polled soon, because one of this process, a link or the map has changed.
     pub fn poll_soon(&self) {
+        self.maps.outdate(None);
         self.changed.notify_one();
+    }
+
+    /// A node has announced a change of its devices.
+    pub(crate) fn devices_changed(&self, node: NodeId) {
+        self.maps.outdate(Some(node));
+        self.changed.notify_one();
+    }
+
+    fn has_full_device(&self) -> bool {
+        let (view, pools) = (self.volumes.view(), self.volumes.pools().all());
+        let mut devices = view.devices.values().filter(|device| device.state == DeviceState::In);
+        devices.any(|device| pools.values().any(|pool| pool.is_avoided(device.id)))
     }
 
     /// Polls all nodes for the state of their devices, and updates the maps.
@@ -122,34 +144,41 @@ fn log_failure(outcome: Result<(), ClusterError>) {
 /// Follows the metadata until it ends.
 pub async fn follow(pools: Arc<Pools>, meta: Arc<dyn Consensus>) {
     let mut applied = meta.subscribe();
-    let mut followed = None;
+    let (mut followed, mut cursor) = (None, VolumeCursor::default());
     loop {
         applied.borrow_and_update();
         let view = meta.view();
         let modes: Vec<_> = view.pools.keys().map(|&pool| stand_ins(&view, pool)).collect();
-        let map = (view.epoch, modes, view.tiers.clone());
+        let map = (view.epoch, view.version(), modes, view.tiers.clone());
         if followed.as_ref() != Some(&map) {
             followed = Some(map);
             log_failure(pools.follow(&view));
             pools.poll_soon();
         }
-        pools.volumes.follow(&view);
+        pools.volumes.follow_changes(&mut cursor, &view);
         if applied.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Polls the devices after each change of the map, and periodically while volumes are served or a device is missing. Runs until
-/// it is aborted.
+/// Asks nodes for their devices when they may have changed. Nodes that do not announce that are polled after each change of the
+/// map, and periodically while volumes are served or a device is missing. Runs until it is aborted.
 pub async fn poll_devices(pools: Arc<Pools>) {
     loop {
-        log_failure(pools.poll().await);
-        let changed = pools.changed.notified();
-        if pools.volumes.statuses().is_empty() && !pools.maps.lacks_devices() {
-            changed.await;
-        } else {
-            let _ = pools.env.timeout(POLL_EVERY, changed).await;
-        }
+        let view = pools.volumes.view();
+        let (have_answered, polls) = match pools.maps.nodes_announce(&view) {
+            true => (pools.maps.ask_changed(&view).await, false),
+            false => {
+                pools.maps.ask(&view).await;
+                (!pools.maps.lacks_devices(), true)
+            }
+        };
+        drop(view);
+        log_failure(pools.follow(&pools.volumes.view()));
+        // A pool also marks a device as full when it refuses a write, which may end too soon for an announcement. Each new map
+        // makes the pool check those devices.
+        let is_due = || !have_answered || pools.volumes.has_attached() && (polls || pools.has_full_device());
+        while pools.env.timeout(POLL_EVERY, pools.changed.notified()).await.is_none() && !is_due() {}
     }
 }

@@ -1,7 +1,8 @@
 //! The owner's background work for snapshots (RFC 0016): schedules, releasing the pins of deleted snapshots, and flattening clones.
 
-use crate::volumes::{Attached, VolumeManager};
+use crate::volumes::{Attached, VolumeCursor, VolumeManager};
 use raft_meta::{Command, Consensus, MetaState, Name, PinId, Schedule, Snapshot, SnapshotCommand};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,18 +15,46 @@ use xsan_types::{BLOCK_BYTES, VolumeId};
 /// The pause after a scheduled snapshot has failed.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
+/// When volumes must be checked again, although the metadata has not changed them.
+#[derive(Default)]
+struct Timers {
+    by_volume: BTreeMap<VolumeId, Moment>,
+    by_time: BTreeSet<(Moment, VolumeId)>,
+}
+
+impl Timers {
+    fn set(&mut self, volume: VolumeId, at: Option<Moment>) {
+        if let Some(before) = self.by_volume.remove(&volume) {
+            self.by_time.remove(&(before, volume));
+        }
+        self.by_volume.extend(at.map(|at| (volume, at)));
+        self.by_time.extend(at.map(|at| (at, volume)));
+    }
+
+    fn next(&self) -> Option<Moment> {
+        self.by_time.first().map(|(at, _)| *at)
+    }
+
+    fn take_due(&mut self, now: Moment) -> BTreeSet<VolumeId> {
+        let due: BTreeSet<VolumeId> = self.by_time.iter().take_while(|(at, _)| *at <= now).map(|(_, id)| *id).collect();
+        due.iter().for_each(|volume| self.set(*volume, None));
+        due
+    }
+}
+
 /// Performs that work for the attached volumes, until it is aborted.
 pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
     let (mut applied, mut arrivals) = (meta.subscribe(), volumes.arrivals());
+    let (mut cursor, mut timers) = (VolumeCursor::default(), Timers::default());
     loop {
         applied.borrow_and_update();
         arrivals.borrow_and_update();
         let (view, now) = (meta.view(), env.now());
-        let mut next: Option<Moment> = None;
-        for attached in volumes.all_serving() {
+        let mut ids = timers.take_due(now);
+        ids.extend(volumes.changed(&mut cursor, &view).iter().map(|attached| attached.id));
+        for attached in ids.into_iter().filter_map(|id| volumes.serving(id)) {
             attached.volume.keep_warm(!view.readers_of(attached.id).is_empty());
-            let (roots, again) = attached.pins.take_unneeded(&view, attached.id, now);
-            next = next.into_iter().chain(again).min();
+            let (roots, mut next) = attached.pins.take_unneeded(&view, attached.id, now);
             if !roots.is_empty() {
                 release_pins(&env, &attached, roots);
             }
@@ -37,6 +66,7 @@ pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) 
             if view.is_clone(attached.id) {
                 follow_clone(&env, &attached, &view, &meta);
             }
+            timers.set(attached.id, next);
         }
         let changes = async {
             tokio::select! {
@@ -45,7 +75,7 @@ pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) 
                 changed = arrivals.changed() => changed,
             }
         };
-        let changed = match next {
+        let changed = match timers.next() {
             Some(next) => env.timeout(next.since(now).max(Duration::from_secs(1)), changes).await,
             None => Some(changes.await),
         };
@@ -90,7 +120,8 @@ fn run_schedule(
             attached.snapshot_tasks.is_creating.store(false, Ordering::Relaxed);
         }));
     }
-    RETRY_AFTER
+    // The last change of the metadata may precede the end of that task.
+    Duration::from_secs(schedule.every_seconds.into()).min(RETRY_AFTER)
 }
 
 async fn snapshot_on_schedule(

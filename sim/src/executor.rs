@@ -27,6 +27,9 @@ pub struct Owner(pub u64);
 /// The world itself: disks, links, the planner. It is never killed.
 pub const WORLD: Owner = Owner(0);
 
+/// Beyond so many ready tasks, one is picked by a random id instead of by its rank. That is less even, but takes constant time.
+const PICK_WALKS_MAX: usize = 64;
+
 /// When a run counts as one that does not end.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
@@ -339,7 +342,10 @@ impl Executor {
                 return None;
             }
             let at = if count == 1 { 0 } else { state.dice.below(count as u64) as usize };
-            let id = *ready.iter().nth(at)?;
+            let id = *match at < PICK_WALKS_MAX {
+                true => ready.iter().nth(at)?,
+                false => ready.range(state.dice.between(*ready.first()?, *ready.last()?)..).next()?,
+            };
             ready.remove(&id);
             if state.tasks.contains_key(&id) {
                 return Some(id);

@@ -69,6 +69,7 @@ impl Speaker {
                 disk_silent_millis: self.probe.silent_for().as_millis() as u64,
                 unreachable: Vec::new(),
                 leaving: false,
+                report: None,
             };
             let delay = self.dice.skewed(self.weather.delay_us.load(Ordering::Relaxed).max(1));
             self.env.sleep(Duration::from_micros(delay)).await;

@@ -31,6 +31,8 @@ xsan-sim: deterministic simulation of an XSAN cluster
   --compress       Also switch compression on and off
   --daemons        Simulate complete daemons, including membership and failover; with --beyond, hosts also
                    lose system disks, and a simulated operator follows the advice of `xsan health`
+  --scale H V      Count the calls, bytes and memory of idling, a restart and a lost host, with H hosts
+                   (at least 4) and V volumes
   --keep-going     Continue after a seed fails
   --canaries       Break each protocol rule on purpose, and report the first seed that detects it
   --canary NAME    Break only this rule; with --seed, in that run
@@ -46,6 +48,7 @@ struct Arguments {
     full: bool,
     idle: bool,
     daemons: bool,
+    scale: Option<(u64, u64)>,
     canaries: Vec<Canary>,
     options: Options,
 }
@@ -74,6 +77,7 @@ fn parse() -> Result<Arguments, String> {
         full: false,
         idle: false,
         daemons: false,
+        scale: None,
         canaries: Vec::new(),
         options: Options::default(),
     };
@@ -94,6 +98,10 @@ fn parse() -> Result<Arguments, String> {
             "--full" => arguments.full = true,
             "--idle" => arguments.idle = true,
             "--daemons" => arguments.daemons = true,
+            "--scale" => match (number(words.next())?, number(words.next())?) {
+                (..4, _) => return Err("--scale needs at least 4 hosts".to_owned()),
+                size => arguments.scale = Some(size),
+            },
             "--keep-going" => arguments.keep_going = true,
             "--canaries" => arguments.canaries.extend(all_canaries()),
             "--canary" => {
@@ -137,6 +145,23 @@ fn break_rules(canaries: &[Canary], from: u64, seeds: u64) -> ExitCode {
     if all { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// Prints the cost of each phase, and the memory of this process, which includes the simulated disks and connections.
+fn count_costs(seed: u64, hosts: u64, volumes: u64) -> ExitCode {
+    let print = |cost| {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or("unknown");
+        println!("{cost}\n  resident memory afterwards: {}", resident.trim());
+    };
+    println!("{hosts} hosts, {volumes} volumes");
+    match xsan_sim::daemons::simulate_scale(seed, hosts, volumes, print) {
+        Ok(_) => ExitCode::SUCCESS,
+        Err(failure) => {
+            println!("FAILED {failure}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
 fn main() -> ExitCode {
     if std::env::args().any(|word| word == "--help" || word == "-h") {
         print!("{HELP}");
@@ -156,6 +181,9 @@ fn main() -> ExitCode {
         let filter = tracing_subscriber::EnvFilter::try_from_env("XSAN_LOG")
             .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("debug"));
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
+    }
+    if let Some((hosts, volumes)) = arguments.scale {
+        return count_costs(arguments.seed.unwrap_or(arguments.from), hosts, volumes);
     }
     if !arguments.options.print {
         // A panic of the code under test is a result, told once.

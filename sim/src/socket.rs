@@ -49,12 +49,20 @@ pub fn tcp(world: &Env, weather: &Arc<Weather>, dice: &mut Dice) -> (Stream, Str
 /// The same, over a road that may be closed for a while.
 #[must_use]
 pub fn through(road: &Road, dice: &mut Dice) -> (Stream, Stream) {
+    tapped(road, dice, [None, None])
+}
+
+/// Sees the bytes of one direction of a connection, in order.
+pub(crate) type Tap = Box<dyn FnMut(&[u8]) + Send + Sync>;
+
+/// The same, with a tap for each direction.
+pub(crate) fn tapped(road: &Road, dice: &mut Dice, taps: [Option<Tap>; 2]) -> (Stream, Stream) {
     let (guest, near) = Stream::memory_pair(SOCKET_BYTES);
     let (far, gateway) = Stream::memory_pair(SOCKET_BYTES);
     let (near, far) = (Arc::new(near), Arc::new(far));
-    for (from, to) in [(Arc::clone(&near), Arc::clone(&far)), (far, near)] {
+    for ((from, to), tap) in [(Arc::clone(&near), Arc::clone(&far)), (far, near)].into_iter().zip(taps) {
         let (on_its_way, arriving) = mpsc::channel(PIECES);
-        let (world, departure) = (&road.world, Departure { road: road.clone(), dice: Dice::new(dice.word()) });
+        let (world, departure) = (&road.world, Departure { road: road.clone(), dice: Dice::new(dice.word()), tap });
         drop(world.spawn("bytes sent", departure.run(from, on_its_way)));
         drop(world.spawn("bytes received", arrive(world.clone(), to, arriving)));
     }
@@ -64,6 +72,7 @@ pub fn through(road: &Road, dice: &mut Dice) -> (Stream, Stream) {
 struct Departure {
     road: Road,
     dice: Dice,
+    tap: Option<Tap>,
 }
 
 impl Departure {
@@ -72,6 +81,7 @@ impl Departure {
         let mut last = Moment::default();
         let Road { world, weather, is_closed } = &self.road;
         while let Ok(length @ 1..) = from.read(&mut piece).await {
+            self.tap.iter_mut().for_each(|tap| tap(&piece[..length]));
             let mut resend_after = RESEND_MIN;
             while is_closed(length) {
                 world.sleep(resend_after).await;

@@ -23,7 +23,7 @@ use xsan_wire::node::{HoldShard, NodeApi, NodeError, PutShard, Room, ShardInfo};
 /// Shards of one device that are copied concurrently.
 const AT_ONCE: usize = 2;
 /// Names listed, and freed, at a time.
-const PAGE: u32 = 256;
+const PAGE: usize = 256;
 /// The pause before a retry, unless the map changes.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Freeing waits this long after a start, when other work is more urgent.
@@ -204,8 +204,7 @@ impl DeviceBackfill<'_> {
 
     /// The sealed shards that this device holds and that belong elsewhere; its stand-ins too, if it is drained (RFC 0035).
     fn pages(&self) -> Pages<'_> {
-        let volumes = self.view.volumes_in(self.pool);
-        Pages { of: self, volumes: volumes.map(|volume| volume.id).collect(), after: None }
+        Pages { of: self, after: None }
     }
 
     /// Copies a shard to its target, unless it is there.
@@ -275,8 +274,6 @@ impl DeviceBackfill<'_> {
 /// Names of one device, page by page.
 struct Pages<'a> {
     of: &'a DeviceBackfill<'a>,
-    /// Those not listed yet, the present one last.
-    volumes: Vec<VolumeId>,
     after: Option<ShardId>,
 }
 
@@ -287,24 +284,19 @@ impl Pages<'_> {
             return Err("data moves are paused".to_owned());
         }
         let DeviceBackfill { backfill, view, device, .. } = *self.of;
-        while let Some(&volume) = self.volumes.last() {
-            let page = backfill.node.list_shards(device, volume, self.after, PAGE).await;
-            let mut page = page.map_err(|error| format!("device {device}: {error}"))?;
-            self.after = page.last().map(|last| last.shard);
-            if page.is_empty() {
-                self.volumes.pop();
-                continue;
-            }
-            let map = HostMap(Arc::clone(view));
-            let is_drained = view.devices.get(&device).is_some_and(|record| record.state == DeviceState::Out);
-            let must_leave = |shard: ShardId| match original(shard.segment) {
-                Some(_) => is_drained && shard.segment.pg.pool == self.of.pool,
-                None => map.is_elsewhere(device, shard),
-            };
-            page.retain(|info| !info.open && must_leave(info.shard));
-            return Ok(Some(page));
-        }
-        Ok(None)
+        let page = backfill.node.sealed_shards(device, self.after, PAGE).await;
+        let mut page = page.map_err(|error| format!("device {device}: {error}"))?;
+        let Some(last) = page.last() else { return Ok(None) };
+        self.after = Some(last.shard);
+        let map = HostMap(Arc::clone(view));
+        let is_drained = view.devices.get(&device).is_some_and(|record| record.state == DeviceState::Out);
+        let is_in_pool = |id| view.volume(id).is_some_and(|volume| view.pools_of(volume).any(|of| of == self.of.pool));
+        let must_leave = |shard: ShardId| match original(shard.segment) {
+            Some(_) => is_drained && shard.segment.pg.pool == self.of.pool,
+            None => map.is_elsewhere(device, shard),
+        };
+        page.retain(|info| must_leave(info.shard) && is_in_pool(info.shard.segment.volume));
+        Ok(Some(page))
     }
 }
 

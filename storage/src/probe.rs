@@ -5,6 +5,7 @@ use raft_meta::detector::Options;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_cluster::report::{SlowDisk, Slowness};
+use xsan_cluster::ticks::until_next;
 use xsan_env::{BufPool, Disk, Env, Moment};
 use xsan_node::format::{SUPERBLOCK_OFFSETS, Superblock};
 use xsan_node::{Node, NodeCounters};
@@ -149,7 +150,7 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
         probe.note(None);
         let counters = node.counters_of(device);
         lock(&probe.throughput).observe(probe.env.now(), counters);
-        probe.env.sleep(PROBE_EVERY).await;
+        probe.env.sleep(until_next(&probe.env, PROBE_EVERY)).await;
     }
 }
 

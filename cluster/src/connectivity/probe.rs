@@ -4,6 +4,7 @@ use super::links::Links;
 use super::monitor::{Monitor, Probed};
 use crate::Member;
 use crate::report::LinkFault;
+use crate::ticks::until_next;
 use futures::stream::{FuturesUnordered, StreamExt};
 use raft_meta::{Consensus, NodeState};
 use std::pin::pin;
@@ -78,7 +79,7 @@ impl LinkProber {
                 }
                 std::future::pending::<()>().await;
             };
-            self.member.env.timeout(TICK, record).await;
+            self.member.env.timeout(until_next(&self.member.env, TICK), record).await;
         }
     }
 

@@ -42,6 +42,9 @@ pub struct Finding {
     /// What stand-ins make up for.
     #[serde(default)]
     pub protection: Protection,
+    /// The placement groups of its segments, if they are few and all in its pool. Only a final finding has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups: Option<BTreeSet<u32>>,
 }
 
 /// The map under which devices were asked.
@@ -98,7 +101,11 @@ impl Finding {
     /// Whether it replaces what was known.
     #[must_use]
     pub fn replaces(&self, known: &Self) -> bool {
-        self.rank() >= known.rank()
+        // Another copy of the same finding may not have been renewed under the newest maps.
+        let is_older_copy = self.is_last
+            && known.is_last
+            && self.asked.zip(known.asked).is_some_and(|(own, other)| own.epoch < other.epoch);
+        self.rank() > known.rank() || self.rank() == known.rank() && !is_older_copy
     }
 }
 

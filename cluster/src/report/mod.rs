@@ -2,18 +2,22 @@
 //!
 //! Reports travel between nodes as JSON: fields are added, never changed.
 
+mod cache;
 mod clients;
 mod device;
 mod finding;
 mod host;
 mod pool;
+mod version;
 mod volume;
 
+pub use cache::*;
 pub use clients::*;
 pub use device::*;
 pub use finding::*;
 pub use host::*;
 pub use pool::*;
+pub use version::*;
 pub use volume::*;
 
 use raft_meta::MetaState;

@@ -121,7 +121,8 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
         let error = Some("the node went down during the backup".to_owned());
         return Step::Propose(BackupCommand::Finish { id, number: attempt.number, seconds, sent_bytes: None, error });
     }
-    let is_idle = |it: &&BackupSchedule| it.running.is_none() && !volumes(view, it).is_empty();
+    let is_usable = |volume: &VolumeId| skip_reason(view, *volume).is_none();
+    let is_idle = |it: &&BackupSchedule| it.running.is_none() && it.settings.volumes.iter().any(is_usable);
     let mut idle: Vec<&BackupSchedule> = view.backup_schedules.values().filter(is_idle).collect();
     // The longest since its last attempt goes first, so schedules that fail or run often cannot starve the others.
     idle.sort_by_key(|it| {

@@ -1,6 +1,8 @@
 //! The snapshots of backup schedules. A name holds the schedule's ID and the number of the attempt that created it.
 
 use raft_meta::{BackupSchedule, Command, MetaState, Name, Snapshot, SnapshotCommand, Volume};
+use std::collections::BTreeSet;
+use xsan_cluster::changes::Cursor;
 use xsan_types::VolumeId;
 
 const PREFIX: &str = "backup-schedule-";
@@ -76,12 +78,25 @@ fn delete_where(
     commands
 }
 
-/// Deletes one snapshot whose schedule was removed or no longer includes its volume.
-#[must_use]
-pub fn orphan(view: &MetaState, now_millis: u64) -> Option<Command> {
-    view.volume_names.values().chain(view.trash.keys()).find_map(|volume| {
-        let is_used = |id| view.backup_schedules.values().any(|it| it.id == id && it.settings.volumes.contains(volume));
-        let mut unused = of_volume(view, *volume).filter(|(id, ..)| !is_used(*id));
-        unused.find_map(|(.., snapshot)| delete(*volume, snapshot, now_millis))
-    })
+/// The volumes that may have snapshots whose schedule was removed or no longer includes them.
+#[derive(Default)]
+pub struct Orphans {
+    cursor: Cursor,
+    volumes: BTreeSet<VolumeId>,
+}
+
+impl Orphans {
+    /// Deletes one such snapshot.
+    pub fn next(&mut self, view: &MetaState, now_millis: u64) -> Option<Command> {
+        let changed = self.cursor.advance(view);
+        self.volumes.extend(changed.unwrap_or_else(|| view.live_volumes().map(|volume| volume.id).collect()));
+        self.volumes.retain(|volume| view.volume(*volume).is_some() && unused(view, *volume).next().is_some());
+        self.volumes.iter().find_map(|id| unused(view, *id).find_map(|snapshot| delete(*id, snapshot, now_millis)))
+    }
+}
+
+fn unused(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
+    let is_used =
+        move |id| view.backup_schedules.values().any(|it| it.id == id && it.settings.volumes.contains(&volume));
+    of_volume(view, volume).filter(move |(id, ..)| !is_used(*id)).map(|(.., snapshot)| snapshot)
 }

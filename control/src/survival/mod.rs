@@ -139,7 +139,7 @@ fn assess_over(facts: &Facts, known: &Known<'_>, scenario: &Scenario, links: &Li
         facts.nodes.iter().filter(runs).map(|node| node.id).filter(|node| !scenario.stopped.contains(node)).collect();
     let quorum = Quorum::of(facts, &running, links);
     let mut assessor = Assessor::new(facts, known, scenario, &running, links, &quorum);
-    let all = || view.volumes.values().filter(|volume| !volume.is_deleted());
+    let all = || view.live_volumes();
     let judge =
         |volume: &Volume| (volume.id, reads::with_blocked_reads(facts, scenario, volume, assessor.volume(volume)));
     let mut volumes: BTreeMap<VolumeId, Verdict> = all().map(judge).collect();

@@ -80,7 +80,7 @@ pub(crate) mod membership {
     use xsan_wire::{PeerInfo, Service, ServiceError};
 
     pub async fn beat(host: Arc<Host>) {
-        Arc::clone(&host.membership).send_heartbeats(|| host.disk_silent_for()).await;
+        Arc::clone(&host.membership).send_heartbeats(|| Arc::clone(&host).heartbeat_state()).await;
     }
     pub async fn bring_in(host: Arc<Host>) {
         Arc::clone(&host.membership).add_replicas().await;

@@ -6,24 +6,26 @@ pub mod rebalance;
 pub mod repair;
 pub mod trash;
 
-use raft_meta::{Command, MetaState, Outcome, RaftGroup, ReplicaId};
+use raft_meta::{Command, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use xsan_cluster::Done;
 use xsan_cluster::events::News;
-use xsan_cluster::report::Reports;
+use xsan_cluster::maps::answers;
+use xsan_cluster::report::{Detail, NodeReport, ReportCache, Reports, Versions};
 use xsan_control::absence::Absences;
 use xsan_control::rebalance::Rebuilds;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{Env, Moment};
 use xsan_serving::volumes::VolumeManager;
-use xsan_types::DeviceId;
+use xsan_types::{DeviceId, NodeId};
 
 /// What a leader keeps in memory between its checks.
 #[derive(Default)]
 pub struct LeaderState {
     pub(crate) absences: Mutex<Absences>,
     pub(crate) rebuilds: Mutex<Rebuilds>,
+    pub(crate) reports: ReportCache,
 }
 
 impl LeaderState {
@@ -48,10 +50,37 @@ pub trait Leader: Send + Sync + 'static {
     fn propose(&self, command: Command) -> Done<'_, Outcome>;
     /// Collects the reports of all nodes that may respond.
     fn reports(&self, view: Arc<MetaState>) -> BoxFuture<'_, Reports>;
+    /// Fetches the report of one node. It is needed only if heartbeats carry the versions of reports.
+    fn node_report(&self, _node: NodeId) -> BoxFuture<'_, Option<NodeReport>> {
+        Box::pin(std::future::ready(None))
+    }
     /// Sends events to all nodes.
     fn tell(&self, news: News);
     /// Whether this process repairs idle volumes in place of `leader`, whose release is too old to do it.
     fn stands_in(&self, leader: ReplicaId) -> BoxFuture<'_, bool>;
+}
+
+/// The nodes that may respond. One that is marked down may still serve guests.
+fn reporting(view: &MetaState) -> Vec<NodeId> {
+    view.nodes
+        .values()
+        .filter(|node| answers(node.state) || node.state == NodeState::Down)
+        .map(|node| node.id)
+        .collect()
+}
+
+/// As [`Leader::reports`], but fetches only those that have changed (RFC 0056). They may lag by one heartbeat.
+async fn cached_reports(process: &dyn Leader, view: &Arc<MetaState>, detail: Detail) -> Reports {
+    let cache = &process.memory().reports;
+    if cache.is_empty() {
+        return process.reports(Arc::clone(view)).await;
+    }
+    cache.reports(&reporting(view), detail, process.env().now(), |node| process.node_report(node)).await
+}
+
+/// The versions of all reports, if heartbeats confirm them.
+fn report_versions(process: &dyn Leader, view: &MetaState) -> Option<Versions> {
+    process.memory().reports.versions(&reporting(view), process.env().now())
 }
 
 /// Starts all loops.

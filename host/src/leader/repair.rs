@@ -1,18 +1,20 @@
 //! Repairs idle volumes (RFC 0012): the leader opens a few at a time, lets their engines find and rebuild missing shards, and
 //! closes them again. Nothing is opened while all volumes are known to be healthy.
 
-use super::{Leader, absence, rebalance};
+use super::{Leader, absence, cached_reports, rebalance, report_versions};
 use lsm_block::SegmentStore;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, ReplicaId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use xsan_cluster::changes::Cursor;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
-use xsan_cluster::report::{Finding, space};
+use xsan_cluster::report::{Detail, Finding, Versions, space};
 use xsan_control::events::Watch;
 use xsan_control::repair::{
-    BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates, silent, wants_owner,
+    BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates, check_spacing,
+    is_unused, silent, wants_owner,
 };
 use xsan_env::Moment;
 use xsan_serving::volumes::{Attached, VolumeManager};
@@ -54,20 +56,60 @@ pub async fn run(process: Arc<dyn Leader>) {
     let mut applied = process.group().subscribe();
     let queue = Arc::new(Mutex::new(RepairQueue::default()));
     let (mut watch, mut silence) = (Watch::default(), SilentNodes::default());
+    let mut cursor = Cursor::default();
     while let Some(leader) = wait_until_responsible(&*process).await {
         applied.borrow_and_update();
-        let check_soon = check(&*process, &queue, &mut watch, &mut silence).await;
+        cursor.advance(&process.group().view());
+        let Checked { repeats, versions } = check(&*process, &queue, &mut watch, &mut silence).await;
         let now = process.env().now();
         while let Some(entry) = next(&queue, now) {
             let work = work(Arc::clone(&process), Arc::clone(&queue), entry, leader);
             drop(process.env().spawn("idle repair", work));
         }
         let due = lock(&queue).next_look(now);
-        let pause = due.unwrap_or(if check_soon { BUSY_INTERVAL } else { QUIET_INTERVAL });
-        if process.env().timeout(pause, applied.changed()).await.is_some() {
+        let pause = due.unwrap_or(if repeats { BUSY_INTERVAL } else { QUIET_INTERVAL });
+        let versions = versions.filter(|_| due.is_none());
+        let changed = async {
+            while applied.changed().await.is_ok() {
+                let view = process.group().view();
+                let is_led_by_same = process.group().status().borrow().leader == Some(leader);
+                if !is_led_by_same
+                    || !cursor.advance(&view).is_some_and(|ids| ids.iter().all(|id| is_unused(&view, *id)))
+                {
+                    break;
+                }
+            }
             process.env().sleep(INTERVAL_MIN).await;
+        };
+        tokio::select! {
+            biased;
+            () = changed => {}
+            () = wait_for_reports(&*process, pause, versions) => {}
         }
+        let spacing = check_spacing(&process.group().view());
+        process.env().sleep(now.after(spacing).since(process.env().now())).await;
     }
+}
+
+/// Waits for `pause`, and again while the reports have these `versions`, up to [`QUIET_INTERVAL`].
+async fn wait_for_reports(process: &dyn Leader, pause: Duration, versions: Option<Versions>) {
+    let (env, began) = (process.env(), process.env().now());
+    loop {
+        env.sleep(pause).await;
+        let is_same = versions.is_some() && report_versions(process, &process.group().view()) == versions;
+        if !is_same || env.now().since(began) >= QUIET_INTERVAL {
+            return;
+        }
+        process.volumes().growths().repeat(env.now());
+    }
+}
+
+/// When to check again.
+struct Checked {
+    /// Soon: a volume is served, or a device is offline.
+    repeats: bool,
+    /// While the reports have these versions and the metadata does not change, another check would find the same.
+    versions: Option<Versions>,
 }
 
 fn lock(queue: &Mutex<RepairQueue>) -> MutexGuard<'_, RepairQueue> {
@@ -78,19 +120,27 @@ fn next(queue: &Mutex<RepairQueue>, now: Moment) -> Option<(VolumeId, Ownership)
     lock(queue).next(now)
 }
 
-/// Collects reports and updates the queue. Returns whether to check again soon: a volume is served, or a device is offline.
-async fn check(process: &dyn Leader, queue: &Mutex<RepairQueue>, watch: &mut Watch, silence: &mut SilentNodes) -> bool {
+/// Collects reports and updates the queue.
+async fn check(
+    process: &dyn Leader,
+    queue: &Mutex<RepairQueue>,
+    watch: &mut Watch,
+    silence: &mut SilentNodes,
+) -> Checked {
     let view = process.group().view();
-    let reports = process.reports(Arc::clone(&view)).await;
+    let versions = report_versions(process, &view);
+    let reports = cached_reports(process, &view, Detail::All).await;
     absence::update(process, &view, &reports).await;
-    for step in view.policy_steps() {
+    let steps = view.policy_steps();
+    for step in &steps {
         if let Err(error) = process.propose(step.clone()).await {
             tracing::info!(?step, %error, "cannot apply a policy to a volume yet; will retry");
         }
     }
     let since = rebalance::rebuilt_since(process, &view, &reports);
     let now = process.env().now();
-    silence.learn(now, &silent(&view, &reports));
+    let silent = silent(&view, &reports);
+    silence.learn(now, &silent);
     let findings = reports.all().flat_map(|report| &report.findings).filter(|finding| finding.is_last);
     // The last owner may restart and forget its finding.
     findings.for_each(|finding| process.volumes().findings().note(finding.clone()));
@@ -105,7 +155,13 @@ async fn check(process: &dyn Leader, queue: &Mutex<RepairQueue>, watch: &mut Wat
     let candidates = candidates(&view, &known, &reports, silence, now, process.env().wall_millis());
     lock(queue).learn(now, view.epoch, &candidates);
     let any_offline = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
-    any_offline || view.volumes.values().any(|volume| !volume.is_deleted() && volume.register().set.is_some())
+    let is_taking_over = reports.all().any(|report| !report.taking.is_empty());
+    // Idle data becomes cold by time alone.
+    let is_settled = !any_offline && !is_taking_over && silent.is_empty() && steps.is_empty() && view.tiers.is_empty();
+    Checked {
+        repeats: any_offline || view.live_volumes().any(|volume| volume.register().set.is_some()),
+        versions: versions.filter(|_| is_settled),
+    }
 }
 
 /// Repairs one volume after another, while the queue has due entries and the leader stays the same.

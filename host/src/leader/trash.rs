@@ -1,17 +1,43 @@
 //! Empties the trash while this process leads, as [`xsan_control::trash`] decides.
 
-use super::Leader;
-use raft_meta::{Consensus, Pool, TrashCommand};
+use super::{Leader, cached_reports, report_versions};
+use raft_meta::{Consensus, MetaState, Pool, TrashCommand};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::{Detail, Versions};
 use xsan_control::trash::{PASS_SECONDS, RetentionClock, next, taken_percent};
+use xsan_types::PoolId;
 
 /// A pool that is fuller than this percentage is checked more often.
 const NEARLY_PERCENT: u64 = 70;
 const INTERVAL: Duration = Duration::from_secs(10);
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How full the pools with trash are, and the state from which that was computed.
+#[derive(Default)]
+struct Usage {
+    percent: BTreeMap<PoolId, u64>,
+    basis: Option<(Arc<MetaState>, Versions)>,
+}
+
+impl Usage {
+    async fn update(&mut self, process: &dyn Leader, view: &Arc<MetaState>) -> &BTreeMap<PoolId, u64> {
+        let basis = report_versions(process, view).map(|versions| (Arc::clone(view), versions));
+        let both = self.basis.as_ref().zip(basis.as_ref());
+        if !both.is_some_and(|(old, new)| Arc::ptr_eq(&old.0, &new.0) && old.1 == new.1) {
+            let reports = cached_reports(process, view, Detail::All).await;
+            let known = Known::new(view, reports.all());
+            let has_trash = |pool: &&Pool| view.trashed().any(|(volume, _)| volume.pool == pool.id);
+            let pools = view.pools.values().filter(has_trash);
+            self.percent = pools.map(|pool| (pool.id, taken_percent(view, &known, &reports, pool))).collect();
+            self.basis = basis.filter(|_| xsan_control::repair::silent(view, &reports).is_empty());
+        }
+        &self.percent
+    }
+}
 
 /// Waits until this process leads and the trash is not empty, and returns the term; `None` when the metadata shuts down.
 async fn wait_for_trash(process: &dyn Leader, count: &mut RetentionClock) -> Option<u64> {
@@ -39,9 +65,9 @@ async fn wait_for_trash(process: &dyn Leader, count: &mut RetentionClock) -> Opt
 
 /// Empties the trash until it is aborted, while this process leads.
 pub async fn run(process: Arc<dyn Leader>) {
-    let mut count = RetentionClock::default();
+    let (mut count, mut usage) = (RetentionClock::default(), Usage::default());
     while let Some(term) = wait_for_trash(&*process, &mut count).await {
-        let pause = match check(&*process, &mut count, term).await {
+        let pause = match check(&*process, &mut count, &mut usage, term).await {
             Ok(pause) => pause,
             Err(error) => {
                 tracing::warn!(%error, "cannot empty the trash; will retry");
@@ -53,7 +79,12 @@ pub async fn run(process: Arc<dyn Leader>) {
 }
 
 /// Advances the retention clock, and deletes one volume if one is due. Returns the delay until the next check.
-async fn check(process: &dyn Leader, count: &mut RetentionClock, term: u64) -> Result<Duration, ClusterError> {
+async fn check(
+    process: &dyn Leader,
+    count: &mut RetentionClock,
+    usage: &mut Usage,
+    term: u64,
+) -> Result<Duration, ClusterError> {
     let now = process.env().now();
     // This process still has a quorum, so no other leader counts the same time.
     process.group().read_barrier().await?;
@@ -64,12 +95,8 @@ async fn check(process: &dyn Leader, count: &mut RetentionClock, term: u64) -> R
         process.propose(TrashCommand::Pass { seconds: PASS_SECONDS }.into()).await?;
     }
     let view = process.group().view();
-    let reports = process.reports(Arc::clone(&view)).await;
-    let known = Known::new(&view, reports.all());
-    let has_trash = |pool: &&Pool| view.trashed().any(|(volume, _)| volume.pool == pool.id);
-    let pools = view.pools.values().filter(has_trash);
-    let taken = pools.map(|pool| (pool.id, taken_percent(&view, &known, &reports, pool))).collect();
-    let Some(volume) = next(&view, &taken, process.env().wall_millis()) else {
+    let taken = usage.update(process, &view).await;
+    let Some(volume) = next(&view, taken, process.env().wall_millis()) else {
         let is_nearly_short = taken.values().any(|percent| *percent >= NEARLY_PERCENT);
         return Ok(if is_nearly_short { SHORT_INTERVAL } else { INTERVAL });
     };

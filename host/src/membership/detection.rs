@@ -4,11 +4,13 @@
 use crate::leader::Leader;
 use raft_meta::detector::{Beat, Detector, Observed, Options};
 use raft_meta::raft::Status;
-use raft_meta::{Command, Consensus, GroupOptions, NodeState};
+use raft_meta::{Command, Consensus, GroupOptions, MetaState, NodeState};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use xsan_cluster::report::ReportVersion;
 use xsan_env::Moment;
 use xsan_types::NodeId;
 
@@ -26,6 +28,9 @@ pub struct Heartbeat {
     pub unreachable: Vec<NodeId>,
     /// It is shutting down.
     pub leaving: bool,
+    /// The version of its report. Older releases send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report: Option<ReportVersion>,
 }
 
 /// A heartbeat with its sender and time of arrival.
@@ -94,31 +99,42 @@ pub async fn lead(process: Arc<dyn Leader>, options: Options, mut beats: mpsc::R
             looked = now;
             proposed = judge(&*process, &mut detector, term).await;
             let pause = detector.next_at().map_or(options.beat_every, |at| at.since(now).min(options.beat_every));
-            let first = process.env().timeout(pause.max(Duration::from_millis(5)), beats.recv()).await;
-            let mut next = first.flatten();
-            while let Some(heard) = next {
-                let beat = Beat {
-                    instance: heard.instance,
-                    disk_silent_for: Duration::from_millis(heard.beat.disk_silent_millis),
-                    unreachable: heard.beat.unreachable,
-                    leaving: heard.beat.leaving,
-                };
-                detector.heard(heard.from, beat, heard.at);
-                next = beats.try_recv().ok();
-            }
+            listen(&*process, &mut detector, &mut beats, pause.max(Duration::from_millis(5))).await;
         }
+        process.memory().reports.clear();
         tracing::info!("this node is no longer the metadata leader");
+    }
+}
+
+/// Passes heartbeats to the detector for up to `pause`. It ends early after one that may change the state of a node: evaluating all
+/// nodes after each heartbeat would take quadratic time.
+async fn listen(process: &dyn Leader, detector: &mut Detector, beats: &mut mpsc::Receiver<Heard>, pause: Duration) {
+    let view: Arc<MetaState> = process.group().view();
+    let has_suspect = view.nodes.values().any(|node| node.state == NodeState::Suspect);
+    let is_up = |node| view.node(node).is_some_and(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
+    let mut hear = |Heard { from, instance, at, beat }| {
+        let Heartbeat { disk_silent_millis, unreachable, leaving, report } = beat;
+        process.memory().reports.heard(from, instance, report, at);
+        let disk_silent_for = Duration::from_millis(disk_silent_millis);
+        detector.heard(from, Beat { instance, disk_silent_for, unreachable, leaving }, at);
+        is_up(from) && !leaving && !has_suspect
+    };
+    let routine = async { while beats.recv().await.is_some_and(&mut hear) {} };
+    process.env().timeout(pause, routine).await;
+    while let Ok(heard) = beats.try_recv() {
+        hear(heard);
     }
 }
 
 /// Proposes the state changes that are due, and returns their number.
 async fn judge(process: &dyn Leader, detector: &mut Detector, term: u64) -> u32 {
     let (view, now) = (process.group().view(), process.env().now());
+    let with_devices: BTreeSet<NodeId> = view.devices.values().map(|device| device.node).collect();
     let observed = view.nodes.values().filter(|node| view.node(node.id).is_some()).map(|node| Observed {
         node: node.id,
         // Draining says nothing about whether it responds.
         state: if node.state == NodeState::Draining { NodeState::Up } else { node.state },
-        has_device: view.devices_of(node.id).next().is_some(),
+        has_device: with_devices.contains(&node.id),
     });
     detector.observe(observed, now);
     for node in detector.clones() {

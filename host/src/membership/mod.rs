@@ -12,14 +12,16 @@ pub use introduction::NewAddress;
 use self::detection::{Beats, Heartbeat};
 use crate::join::identity::Identity;
 use raft_meta::detector::Options;
-use raft_meta::{MetaState, NodeState, ReplicaId};
+use raft_meta::raft::Status;
+use raft_meta::{Consensus, MetaState, NodeState, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::MetadataRole;
 use xsan_cluster::connectivity::links::Links;
-use xsan_cluster::report::{NodeFacts, NodeReport};
+use xsan_cluster::report::{NodeFacts, NodeReport, ReportVersion};
 use xsan_cluster::rpc::{self, Handlers, Operation};
+use xsan_cluster::ticks::until_next;
 use xsan_cluster::{Member, request};
 use xsan_types::NodeId;
 
@@ -74,14 +76,18 @@ impl Membership {
 
     /// Sends one heartbeat to the leader.
     pub fn send_heartbeat(&self, disk_silent_for: Duration, leaving: bool) {
-        let (status, now) = (self.member.group.status().borrow().clone(), self.member.env.now());
-        let leader = status.leader.and_then(|leader| status.members.get(&leader)).map(|member| member.node);
+        self.send(disk_silent_for, leaving, None);
+    }
+
+    fn send(&self, disk_silent_for: Duration, leaving: bool, report: Option<ReportVersion>) {
+        let leader_of = |status: &Status| Some(status.members.get(&status.leader?)?.node);
+        let (leader, now) = (leader_of(&self.member.group.status().borrow()), self.member.env.now());
         let Some(leader) = leader.filter(|leader| !self.links.is_isolated(*leader)) else { return };
         let mut unreachable = self.links.unreachable(now);
         // If the heartbeat arrives, the leader is reachable.
         unreachable.retain(|node| *node != leader);
         let disk_silent_millis = u64::try_from(disk_silent_for.as_millis()).unwrap_or(u64::MAX);
-        let beat = Heartbeat { disk_silent_millis, unreachable, leaving };
+        let beat = Heartbeat { disk_silent_millis, unreachable, leaving, report };
         match self.member.is(leader) {
             true => self.beats.push(leader, self.instance, now, beat),
             false => rpc::send(&self.links.peer(leader), Operation::Heartbeat, &beat),
@@ -89,25 +95,31 @@ impl Membership {
     }
 
     /// Sends heartbeats until it is aborted.
-    pub async fn send_heartbeats(self: Arc<Self>, disk_silent_for: impl Fn() -> Duration) {
+    pub async fn send_heartbeats<F: Future<Output = (Duration, ReportVersion)>>(
+        self: Arc<Self>,
+        state: impl Fn() -> F,
+    ) {
         loop {
-            self.send_heartbeat(disk_silent_for(), false);
-            self.member.env.sleep(Options::default().beat_every).await;
+            let (disk_silent_for, report) = state().await;
+            self.send(disk_silent_for, false, Some(report));
+            self.member.env.sleep(until_next(&self.member.env, Options::default().beat_every)).await;
         }
     }
 
     /// While this node leads, adds the replicas of newly admitted nodes to the metadata group.
     pub async fn add_replicas(self: Arc<Self>) {
         let Member { env, group, .. } = &self.member;
-        let mut status = group.status();
+        let (mut status, mut applied) = (group.status(), group.subscribe());
         while status.wait_for(|status| status.leads()).await.is_ok() {
-            let members = status.borrow().members.clone();
+            applied.borrow_and_update();
+            let (members, mut is_complete) = (status.borrow_and_update().members.clone(), true);
             for (&node, record) in &self.member.view().hosts.nodes {
                 let replica = ReplicaId(record.replica);
                 self.links.learn_replica(replica, node);
                 if members.contains_key(&replica) {
                     continue;
                 }
+                is_complete = false;
                 match group.add_learner(replica, node).await {
                     Ok(()) => tracing::info!(%node, %replica, "added a replica to the metadata group"),
                     // Another change is in progress, or this node no longer leads.
@@ -117,6 +129,14 @@ impl Membership {
                 }
             }
             env.sleep(Options::default().beat_every).await;
+            if is_complete {
+                // Either ends only when the replica does, which ends the loop.
+                tokio::select! {
+                    biased;
+                    _ = applied.changed() => {}
+                    _ = status.changed() => {}
+                }
+            }
         }
     }
 

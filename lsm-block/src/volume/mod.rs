@@ -209,6 +209,11 @@ impl Volume {
         self.shared.lacks(since)
     }
 
+    /// Sets `flag` from now on whenever its owner task has run, and so may have changed the status. Reads do not set it.
+    pub fn report_activity(&self, flag: Arc<std::sync::atomic::AtomicBool>) {
+        self.shared.activity.get_or_init(|| flag);
+    }
+
     /// The map under which devices were asked last, and those that did not answer.
     #[must_use]
     pub fn asked_last(&self) -> (Epoch, BTreeSet<DeviceId>) {

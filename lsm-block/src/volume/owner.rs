@@ -87,10 +87,12 @@ impl Owner {
                 Wakeup::Cleaner => self.wake_cleaner(),
             }
             self.advance();
+            self.shared.note_activity();
             // Calls that fail immediately can produce events without end. Let other tasks run.
             tokio::task::coop::consume_budget().await;
         }
         self.fail_requests();
+        self.shared.note_activity();
     }
 
     fn start(&mut self) {
@@ -295,7 +297,8 @@ impl Owner {
     fn nodes_changed(&mut self) {
         self.writer.cx.watch(self.shared.store.changes(), Event::NodesChanged);
         self.cleaner.retry_unreadable(&self.shared);
-        if self.reclaimer.target_pool.update(&self.shared) {
+        let has_new_pool = self.reclaimer.target_pool.update(&self.shared);
+        if has_new_pool {
             // New data goes to the new pool.
             self.writer.rotate();
         }
@@ -303,7 +306,9 @@ impl Owner {
         self.repair.start_pass(&self.writer.cx);
         self.writer.nodes_changed();
         self.reconciler.schedule(&self.writer.cx);
-        self.wake_cleaner();
+        if has_new_pool || self.cleaner.depends_on_nodes(&self.shared) {
+            self.wake_cleaner();
+        }
         self.check_tiering();
     }
 

@@ -328,6 +328,8 @@ pub(super) struct Shared {
     pub repair_rate: Mutex<RepairRate>,
     /// See [`VolumeStatus::unchecked`].
     pub unchecked: AtomicBool,
+    /// See [`super::Volume::report_activity`].
+    pub activity: std::sync::OnceLock<Arc<AtomicBool>>,
     /// See [`VolumeStatus::is_flat`].
     pub is_flat: watch::Sender<bool>,
     /// Why nothing is copied though something is to be.
@@ -389,6 +391,7 @@ impl Shared {
             // Of nothing nothing is missing.
             checked_epoch: AtomicU64::new(if is_empty { config.store.map_epoch().0 } else { 0 }),
             asked: Mutex::default(),
+            activity: std::sync::OnceLock::new(),
             losses,
             store: config.store,
         })
@@ -569,6 +572,13 @@ impl Shared {
         match &*self.health.borrow() {
             Health::Fenced(generation) => VolumeError::Fenced(*generation),
             _ => VolumeError::Closed,
+        }
+    }
+
+    /// The status may have changed. Volumes on all cores share the flag, so it is written only if it is clear.
+    pub(super) fn note_activity(&self) {
+        if let Some(flag) = self.activity.get().filter(|flag| !flag.load(Ordering::Relaxed)) {
+            flag.store(true, Ordering::Release);
         }
     }
 

@@ -315,6 +315,11 @@ pub(crate) async fn release_space(shared: &Arc<Shared>, ledger: &Ledger) {
     }
 }
 
+/// Whether a volume has any stand-in that it knows of.
+pub(crate) fn are_known(ledger: &Ledger) -> bool {
+    ledger.lock().layouts().any(|layout| !layout.stand_ins.is_empty())
+}
+
 /// Takes over what reconcile has found.
 pub(crate) fn note_found(ledger: &Ledger, segment: SegmentName, holes: Vec<ShardIndex>, stand_ins: Vec<StandIn>) {
     let layout = Layout { pg: segment.pg, holes, stand_ins: stand_ins.into_iter().collect() };

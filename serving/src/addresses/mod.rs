@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Mutex as AsyncMutex;
 use xsan_api::NBD_PORT;
+use xsan_cluster::changes::Cursor;
 use xsan_cluster::report::AddressReport;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::addresses::{self as kernel, Assigned, Interface};
@@ -429,14 +430,40 @@ impl ServiceAddresses {
     }
 }
 
+/// The changes of the metadata that can affect service addresses.
+struct AddressChanges<'a> {
+    member: &'a Member,
+    applied: tokio::sync::watch::Receiver<u64>,
+    cursor: Cursor,
+    before: Arc<MetaState>,
+}
+
+impl<'a> AddressChanges<'a> {
+    fn new(member: &'a Member) -> Self {
+        Self { member, applied: member.group.subscribe(), cursor: Cursor::default(), before: member.view() }
+    }
+
+    /// Waits for the next one.
+    async fn next(&mut self) {
+        while self.applied.changed().await.is_ok() {
+            let view = self.member.view();
+            let before = std::mem::replace(&mut self.before, Arc::clone(&view));
+            let has_address = |id| view.addresses.contains_key(id) || before.addresses.contains_key(id);
+            if self.cursor.advance(&view).as_ref().is_none_or(|volumes| volumes.iter().any(has_address)) {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
 /// Keeps the addresses of this host up to date, until it is aborted.
 pub async fn maintain(this: Arc<ServiceAddresses>) {
-    let mut applied = this.member().group.subscribe();
+    let mut changes = AddressChanges::new(this.member());
     let mut tried = BTreeMap::new();
     let mut served_at = BTreeMap::new();
     remove_leftovers(&this);
     loop {
-        applied.borrow_and_update();
         this.reconcile(&mut tried).await;
         serve_own(&this, &mut served_at).await;
         let view = this.member().view();
@@ -444,10 +471,12 @@ pub async fn maintain(this: Arc<ServiceAddresses>) {
             tokio::select! {
                 biased;
                 () = this.ownership.changed.notified() => {}
-                applied = applied.changed() => if applied.is_err() { std::future::pending::<()>().await },
+                () = changes.next() => {}
             }
         };
-        if view.addresses.is_empty() && this.held.lock().await.is_empty() {
+        let is_own =
+            |id: &VolumeId| this.ownership.is_recorded(&view, *id) || this.ownership.volumes.serving(*id).is_some();
+        if this.held.lock().await.is_empty() && !view.addresses.keys().any(is_own) {
             changed.await;
         } else {
             // The pause bounds the rate while the metadata changes quickly.
@@ -497,11 +526,10 @@ fn remove_leftovers(this: &ServiceAddresses) {
 /// While this node leads, chooses owners for the volumes with an address whose owner is missing or draining. Only the leader
 /// decides, so that two nodes never compete.
 pub async fn assign_owners(this: Arc<ServiceAddresses>) {
-    let mut applied = this.member().group.subscribe();
+    let (mut changes, mut status) = (AddressChanges::new(this.member()), this.member().group.status());
     let mut since: BTreeMap<VolumeId, Moment> = BTreeMap::new();
     let mut asked: BTreeMap<(VolumeId, NodeId), Moment> = BTreeMap::new();
     loop {
-        applied.borrow_and_update();
         let (view, now) = (this.member().view(), this.member().env.now());
         let leads = this.member().leads();
         let needs = |id: &VolumeId| leads && (needs_server(&view, *id, None) || leaves_its_server(&view, *id));
@@ -527,12 +555,14 @@ pub async fn assign_owners(this: Arc<ServiceAddresses>) {
             }
         }
         let changed = async {
-            if applied.changed().await.is_err() {
-                std::future::pending::<()>().await;
+            let is_elected = async { status.wait_for(|status| status.leads()).await.is_ok() };
+            tokio::select! {
+                biased;
+                () = changes.next() => {}
+                true = is_elected, if !leads => {}
             }
         };
         match since.is_empty() {
-            // A new leader wakes up when its first entry is applied.
             true => changed.await,
             false => drop(this.member().env.timeout(UNSERVED_FOR, changed).await),
         }

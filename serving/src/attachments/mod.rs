@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_api::{ClientState, DisconnectedClient};
+use xsan_cluster::changes::Cursor;
 use xsan_cluster::report::{WriteConflict, disconnected_client};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
@@ -100,6 +101,11 @@ impl Attachments {
         volumes.into_iter().map(of).filter(|(_, clients)| !clients.is_empty()).collect()
     }
 
+    /// Whether the report has write conflicts, or will have soon.
+    pub fn has_conflicts(&self) -> bool {
+        !lock(&self.state).conflicts.is_empty()
+    }
+
     /// The conflicts whose client is still attached, for the report.
     pub fn write_conflicts(&self) -> Vec<WriteConflict> {
         let (mut state, now) = (lock(&self.state), self.member.env.now());
@@ -157,16 +163,21 @@ impl Attachments {
     /// Records changes in the background, until it is aborted.
     pub async fn maintain(self: Arc<Self>) {
         let (env, mut applied) = (&self.member.env, self.member.group.subscribe());
+        let mut cursor = Cursor::default();
         loop {
             // A higher feature version or a deleted volume can affect the entries.
             let has_entries = !lock(&self.state).table.is_empty();
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
-                Ok(()) = applied.changed(), if has_entries => {}
+                Ok(()) = applied.changed(), if has_entries => {
+                    let changed = cursor.advance(&self.member.view());
+                    if changed.is_some_and(|volumes| !lock(&self.state).table.has_any(&volumes)) {
+                        continue;
+                    }
+                }
             }
             env.sleep(DELAY).await;
-            applied.borrow_and_update();
             if !matches!(env.timeout(PROPOSE_FOR, self.record(true)).await, Some(Ok(()))) {
                 tracing::debug!("cannot record the clients of volumes; retrying");
                 self.changed.notify_one();

@@ -4,7 +4,7 @@
 
 use raft_meta::format::ATTACHMENTS_SINCE;
 use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use xsan_gateway::observer::Departure;
 use xsan_types::{NodeId, VolumeId};
 
@@ -74,6 +74,11 @@ impl Table {
         from.take_while(move |(key, _)| key.0 == volume).map(|((_, client), entry)| (client, entry))
     }
 
+    /// Whether any of these volumes has an entry.
+    pub fn has_any(&self, volumes: &BTreeSet<VolumeId>) -> bool {
+        volumes.iter().any(|volume| self.of(*volume).next().is_some())
+    }
+
     /// Whether a client uses a volume, with or without a connection.
     pub fn is_attached(&self, view: &MetaState, key: &Key) -> bool {
         self.entries.get(key).map_or(is_recorded(view, key), Entry::is_attached)
@@ -112,7 +117,8 @@ impl Table {
 
     /// The volumes that may have disconnected clients.
     pub fn volumes<'a>(&'a self, view: &'a MetaState) -> impl Iterator<Item = VolumeId> {
-        self.entries.keys().map(|(volume, _)| *volume).chain(view.attachments.keys().copied())
+        let own = view.attachments.iter().filter(|(_, clients)| clients.keys().any(|client| client.node == self.own));
+        self.entries.keys().map(|(volume, _)| *volume).chain(own.map(|(volume, _)| *volume))
     }
 
     /// Adds a connection. Returns its key, and whether the metadata has its attachment already.

@@ -91,6 +91,7 @@ fn info(name: &str, size: u64, transport: Transport) -> ExportInfo {
 
 /// Translates a volume's error for the client (docs/errors.md).
 fn export_error(attached: &Attached, error: &VolumeError) -> ExportError {
+    attached.note_failure();
     if attached.has_moved() { ExportError::Moved } else { error_of(error) }
 }
 

@@ -16,9 +16,10 @@ use crate::standby::Standby;
 use crate::volumes::VolumeManager;
 use raft_meta::MetaState;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use xsan_cluster::report::NodeReport;
+use xsan_cluster::announce::Announcer;
+use xsan_cluster::report::{NodeReport, ReportVersion, VersionCounter};
 use xsan_cluster::rpc::Operation;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
@@ -35,6 +36,8 @@ pub struct Serving {
     addresses: Arc<ServiceAddresses>,
     standby: Arc<Standby>,
     paused: PausedVolumes,
+    announcer: Arc<Announcer>,
+    report_version: Mutex<VersionCounter>,
     /// Where the findings are saved.
     dir: PathBuf,
 }
@@ -59,6 +62,8 @@ impl Serving {
             addresses: ServiceAddresses::new(&ownership, addresses),
             standby: Standby::new(&ownership),
             paused: PausedVolumes::default(),
+            announcer: Arc::default(),
+            report_version: Mutex::default(),
             dir: dir.to_owned(),
             ownership,
         })
@@ -75,7 +80,9 @@ impl Serving {
             env.spawn("snapshots", snapshots::follow(env.clone(), self.volumes().clone(), Arc::clone(consensus))),
         ];
         if self.member().own().is_some() {
+            let (announcer, member) = (Arc::clone(&self.announcer), self.member().clone());
             tasks.extend([
+                env.spawn("announcements", async move { announcer.run(&member).await }),
                 env.spawn("addresses", addresses::maintain(Arc::clone(&self.addresses))),
                 env.spawn("address owners", addresses::assign_owners(Arc::clone(&self.addresses))),
                 env.spawn("findings", self.volumes().clone().save_findings(self.dir.clone())),
@@ -153,6 +160,17 @@ impl Serving {
         report.kept_out =
             self.ownership.gateway.get().map_or_else(Vec::new, |gateway| blocked_writers(gateway, self.volumes()));
         report.addresses = self.addresses.reports();
+    }
+
+    /// Called for each heartbeat, with the report of this host's storage. Announces changes of its devices, and returns the version
+    /// of the entire report (RFC 0056).
+    pub fn observe(&self, storage: NodeReport) -> ReportVersion {
+        if self.announcer.observe(self.member(), &storage.devices) {
+            self.pools.poll_soon();
+        }
+        let is_active =
+            self.volumes().take_activity() || self.ownership.has_takeovers() || self.attachments.has_conflicts();
+        crate::lock(&self.report_version).update(storage, is_active)
     }
 
     /// Hands all volumes over, and saves the findings.

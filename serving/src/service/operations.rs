@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::Unreadable;
 use xsan_cluster::ClusterError;
+use xsan_cluster::announce::DevicesChanged;
 use xsan_cluster::rpc::{Handlers, Operation, Request};
 use xsan_types::{CheckpointRef, NodeId, VolumeId};
 
@@ -55,6 +56,10 @@ impl Serving {
         });
         handlers.on(self, |this, _, rebuild::Rebuild(order)| async move {
             rebuild::execute(this.volumes(), order).await.map(rebuild::Rebuilt)
+        });
+        handlers.on(self, |this, from, DevicesChanged| async move {
+            this.pools.devices_changed(from);
+            Some(())
         });
         let qos = Arc::clone(self.volumes().qos());
         handlers.on_message(Operation::Pressure, move |from, pressure| qos.receive(from.node, pressure));

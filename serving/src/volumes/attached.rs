@@ -52,6 +52,7 @@ pub struct Attached {
     /// A [`Moment`].
     kept_until: AtomicU64,
     moved: AtomicBool,
+    is_active: Arc<AtomicBool>,
 }
 
 impl Attached {
@@ -63,7 +64,9 @@ impl Attached {
         volume: Arc<Volume>,
         for_repair: bool,
     ) -> Self {
+        volume.report_activity(Arc::clone(&manager.changes.is_active));
         Self {
+            is_active: Arc::clone(&manager.changes.is_active),
             id: record.id,
             volume,
             latency: Latency::new(&manager.env),
@@ -111,6 +114,11 @@ impl Attached {
                 admitted.await;
             }
         }))
+    }
+
+    /// A request has failed. A read can find a loss without the engine's owner task, so the leader must fetch the report.
+    pub(crate) fn note_failure(&self) {
+        self.is_active.store(true, Ordering::Release);
     }
 
     /// The rate limits of its policy.

@@ -8,9 +8,11 @@
 use super::{Attached, VolumeManager};
 use crate::lock;
 use lsm_block::VolumeStatus;
+use lsm_block::store::Revisions;
 use raft_meta::MetaState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -27,6 +29,8 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 const WRITTEN_AFTER: Duration = Duration::from_secs(10);
 /// Most combinations of devices in a finding's gaps. More are not reported, which keeps reports small.
 const GAPS_MAX: usize = 32;
+/// Most placement groups in a finding. Nearly every move affects a volume that has more.
+const GROUPS_MAX: usize = 32;
 
 /// The findings of this process.
 pub struct Findings {
@@ -41,6 +45,10 @@ pub struct Findings {
     tables: Mutex<BTreeMap<PoolId, Arc<PgTable>>>,
     /// Notified when there is something to save.
     changed: Notify,
+    /// A retained finding has changed since the last heartbeat.
+    is_active: AtomicBool,
+    /// The map that findings were last renewed for, and what a finding of each pool needed to be valid under it.
+    renewed: Mutex<(Epoch, BTreeMap<PoolId, Asked>)>,
 }
 
 impl VolumeManager {
@@ -65,6 +73,15 @@ fn describe_loss(attached: &Attached, status: &VolumeStatus) -> String {
     )
 }
 
+/// See [`Finding::groups`].
+fn groups(attached: &Attached) -> Option<BTreeSet<u32>> {
+    let (pool, segments) = (attached.pool(), attached.volume.index().segments());
+    let own = segments.iter().map(|record| record.sealed.name).filter(|name| name.volume == attached.id);
+    let groups: BTreeSet<u32> =
+        own.map(|name| (name.pg.pool == pool).then_some(name.pg.index)).collect::<Option<_>>()?;
+    (groups.len() <= GROUPS_MAX).then_some(groups)
+}
+
 impl Findings {
     /// Has no findings yet. After `valid_for`, a volume must be checked again.
     #[must_use]
@@ -76,6 +93,8 @@ impl Findings {
             layouts: Mutex::default(),
             tables: Mutex::default(),
             changed: Notify::new(),
+            is_active: AtomicBool::new(false),
+            renewed: Mutex::default(),
         }
     }
 
@@ -91,6 +110,47 @@ impl Findings {
                 *known = now;
             }
         }
+    }
+
+    /// Keeps the findings of healthy idle volumes valid under a new map that changes none of their groups (RFC 0056).
+    pub(crate) fn renew(&self, view: &MetaState, revisions: &Revisions) {
+        let mut renewed = lock(&self.renewed);
+        if renewed.0 == view.epoch {
+            return;
+        }
+        let valid = |pool: &raft_meta::Pool| (pool.id, Asked { epoch: pool.map_epoch, layout: layout(view, pool) });
+        let (since, before) = std::mem::replace(&mut *renewed, (view.epoch, view.pools.values().map(valid).collect()));
+        // Only an owner can delete the orphans on a returning device.
+        let now: BTreeMap<_, _> = renewed.1.iter().filter(|(pool, _)| !view.has_return(**pool)).collect();
+        let renewal = |finding: &Finding| {
+            let pool = view.volume(finding.volume).filter(|it| !view.leaving.contains_key(&it.id))?.pool;
+            let (asked, needed) = (finding.asked?, before.get(&pool)?);
+            let is_untouched = |&index: &u32| {
+                let group = revisions.group(PgId { pool, index });
+                group.is_some_and(|group| group.changed_in <= since && group.sources.is_empty())
+            };
+            let was_valid = asked.layout == needed.layout && (needed.epoch..=since).contains(&asked.epoch);
+            let is_healthy = finding.lacks.is_empty() && finding.silent.is_none() && finding.fault.is_none();
+            let layout = now.get(&pool)?.layout;
+            (was_valid && is_healthy && finding.groups.as_ref()?.iter().all(is_untouched))
+                .then_some(Asked { epoch: view.epoch, layout })
+        };
+        for finding in lock(&self.last).values_mut() {
+            if let Some(asked) = renewal(finding) {
+                finding.asked = Some(asked);
+                self.note_change();
+            }
+        }
+    }
+
+    fn note_change(&self) {
+        self.is_active.store(true, Ordering::Release);
+        self.changed.notify_one();
+    }
+
+    /// Whether a retained finding has changed since the last call.
+    pub(super) fn take_activity(&self) -> bool {
+        self.is_active.swap(false, Ordering::AcqRel)
     }
 
     /// The finding of a volume that is attached, or was until now (`is_last`).
@@ -117,6 +177,7 @@ impl Findings {
             fault: lost,
             has_filled_all: !status.unchecked && status.segments_with_holes <= status.segments_lost,
             gaps: self.gaps(attached),
+            groups: is_last.then(|| groups(attached)).flatten(),
         }
     }
 
@@ -141,7 +202,7 @@ impl Findings {
             finding.noted_millis = finding.noted_millis.or(known).or_else(|| Some(self.env.wall_millis()));
             let before = last.insert(finding.volume, finding.clone());
             if before.as_ref() != Some(&finding) {
-                self.changed.notify_one();
+                self.note_change();
             }
         }
     }
@@ -224,6 +285,7 @@ mod tests {
             protection: Protection::default(),
             has_filled_all: false,
             gaps: None,
+            groups: None,
             volume,
             generation: Generation(0),
             asked: Some(Asked { epoch: Epoch(3), layout: 1 }),
@@ -242,5 +304,25 @@ mod tests {
         assert!(told(Some(now - 9 * minute)).asked.is_some());
         let old = told(Some(now - 11 * minute));
         assert_eq!((old.asked, old.space), (None, Some(Default::default())));
+    }
+
+    #[tokio::test]
+    async fn a_finding_is_renewed_only_while_no_map_changes_its_groups() {
+        let (mut state, volume) = with_a_volume();
+        let findings = Findings::new(&OsRuntime::current(), Duration::from_secs(3600));
+        let asked = Some(Asked { epoch: state.epoch, layout: layout(&state, &state.pools[&PoolId(1)]) });
+        findings.note(Finding { volume, asked, is_last: true, groups: Some([0].into()), ..Finding::default() });
+        let mut changed_in = [state.epoch; 2];
+        findings.renew(&state, &Revisions::default());
+        let is_renewed = [1, 0, 1].map(|group| {
+            state.epoch = state.epoch.next();
+            changed_in[group] = state.epoch;
+            state.pools.values_mut().for_each(|pool| pool.map_epoch = changed_in[group]);
+            let group = |changed_in| lsm_block::store::GroupRevision { changed_in, targets: vec![], sources: vec![] };
+            let groups = [(PoolId(1), changed_in.map(group).into())].into();
+            findings.renew(&state, &Revisions { groups, ..Revisions::default() });
+            findings.retained(&state)[0].asked.is_some_and(|asked| asked.epoch == state.epoch)
+        });
+        assert_eq!(is_renewed, [true, false, false]);
     }
 }

@@ -3,6 +3,7 @@
 
 mod attached;
 pub mod capacity;
+mod changes;
 pub mod findings;
 mod migration;
 pub(crate) mod pins;
@@ -10,6 +11,7 @@ mod registers;
 mod report;
 
 pub use self::attached::Attached;
+pub(crate) use self::changes::VolumeCursor;
 
 use self::capacity::WaitingWrites;
 use self::findings::Findings;
@@ -108,6 +110,7 @@ struct Inner {
     closing: watch::Sender<bool>,
     /// Counts volumes that were attached.
     arrivals: watch::Sender<u64>,
+    changes: changes::Changes,
     findings: Findings,
     growths: Growths,
     waiting: Arc<WaitingWrites>,
@@ -154,6 +157,7 @@ impl VolumeManager {
             busy: AsyncRwLock::new(()),
             closing: watch::Sender::new(false),
             arrivals: watch::Sender::new(0),
+            changes: changes::Changes::default(),
             growths: Growths::default(),
             waiting: Arc::default(),
         }))
@@ -266,7 +270,7 @@ impl VolumeManager {
         lock(&self.0.attached).insert(record.id, Arc::clone(&attached));
         // Its settings may have changed during the takeover.
         self.follow_one(&attached, &self.view());
-        self.0.arrivals.send_modify(|count| *count += 1);
+        self.note_arrival(id);
         Ok(attached)
     }
 
@@ -378,6 +382,11 @@ impl VolumeManager {
         served.iter().for_each(|attached| self.follow_one(attached, view));
     }
 
+    /// The same for the volumes that have changed since `cursor`.
+    pub(crate) fn follow_changes(&self, cursor: &mut VolumeCursor, view: &MetaState) {
+        self.changed(cursor, view).iter().for_each(|attached| self.follow_one(attached, view));
+    }
+
     fn follow_one(&self, attached: &Arc<Attached>, view: &MetaState) {
         // Two tasks call this, so `view` may be older than one that was already applied.
         let is_old = view.epoch.0 < attached.store.home().change;
@@ -421,8 +430,13 @@ impl VolumeManager {
     #[must_use]
     pub fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
         self.serving(id).filter(|_| !self.view().is_trashed(id))?;
-        let attached = lock(&self.0.attached);
-        attached.get(&id).inspect(|attached| attached.for_repair.store(false, Ordering::Relaxed)).cloned()
+        let claim =
+            |attached: &Arc<Attached>| (Arc::clone(attached), attached.for_repair.swap(false, Ordering::Relaxed));
+        let (attached, was_for_repair) = lock(&self.0.attached).get(&id).map(claim)?;
+        if was_for_repair {
+            self.note_arrival(id);
+        }
+        Some(attached)
     }
 
     /// Detaches a volume that was attached for repair. Returns false if it has been claimed, or has another owner.
@@ -446,7 +460,7 @@ impl VolumeManager {
         lock(&self.0.attached).remove(&id)
     }
 
-    /// Changes whenever a volume was attached.
+    /// Changes whenever a volume was attached, or claimed from repair.
     #[must_use]
     pub fn arrivals(&self) -> watch::Receiver<u64> {
         self.0.arrivals.subscribe()

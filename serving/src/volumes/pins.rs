@@ -38,13 +38,13 @@ impl Pins {
         // A pin that has its name needs no protection: when the snapshot is deleted, it is released at once.
         spared.retain(|root, until| *until > now && !view.snapshots_of(volume).any(|(named, ..)| named == *root));
         if roots.is_empty() || self.in_progress.load(Ordering::SeqCst) > 0 {
-            return (Vec::new(), None);
+            // A pin that fails does not change the metadata.
+            return (Vec::new(), (!roots.is_empty()).then_some(now));
         }
         roots.retain(|root| !spared.contains_key(root));
-        let next = spared.values().min().copied();
         drop(spared);
         self.spare(&roots, now);
-        (roots, next)
+        (roots, lock(&self.spared).values().min().copied())
     }
 }
 

@@ -51,8 +51,29 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Fleet {
     /// A cluster whose hosts are up, with a pool, and volumes with a guest each. `--beyond` makes volumes of its own.
     pub(super) async fn found(executor: &Executor, dice: &mut Dice, options: Options) -> Arc<Self> {
-        let (shape, env) = (Shape::draw(dice), executor.env(WORLD, 1));
-        let fleet = Arc::new(Self {
+        let shape = Shape::draw(dice);
+        let fleet = Arc::new(Self::new(executor, dice, shape, options));
+        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
+        // On three hosts every volume depends on all of them.
+        fleet.form(if options.beyond && dice.chance(600) { HOSTS - 1 } else { HOSTS }).await;
+        for number in (0..VOLUMES).filter(|_| !options.beyond) {
+            fleet.seat_guest(number).await;
+        }
+        fleet
+    }
+
+    /// A new cluster with a pool and no volumes, whose traffic is counted.
+    pub(super) async fn counted(executor: &Executor, dice: &mut Dice, shape: Shape, hosts: u64) -> Arc<Self> {
+        let fleet = Arc::new(Self { is_upgraded: false, ..Self::new(executor, dice, shape, Options::default()) });
+        fleet.cables.weather.delay_us.store(200, Ordering::Relaxed);
+        fleet.cables.traffic();
+        fleet.form(hosts).await;
+        fleet
+    }
+
+    fn new(executor: &Executor, dice: &mut Dice, shape: Shape, options: Options) -> Self {
+        let env = executor.env(WORLD, 1);
+        Self {
             executor: executor.clone(),
             cables: Cables::new(&env, Dice::new(dice.word())),
             env,
@@ -64,25 +85,22 @@ impl Fleet {
             machines: Mutex::default(),
             seats: Mutex::default(),
             next_owner: AtomicU64::new(10),
-        });
-        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
-        // On three hosts every volume depends on all of them.
-        let hosts = if options.beyond && dice.chance(600) { HOSTS - 1 } else { HOSTS };
+        }
+    }
+
+    /// Joins the hosts, and creates the pool.
+    async fn form(&self, hosts: u64) {
         for _ in 0..hosts {
-            fleet.join().await;
+            self.join().await;
         }
         let is_ready = async {
-            while fleet.make_pool().await.is_err() {
-                fleet.env.sleep(LOOK_EVERY).await;
+            while self.make_pool().await.is_err() {
+                self.env.sleep(LOOK_EVERY).await;
             }
         };
-        if fleet.env.timeout(READY_WITHIN, is_ready).await.is_none() {
-            fleet.executor.fail("new hosts make no cluster");
+        if self.env.timeout(READY_WITHIN, is_ready).await.is_none() {
+            self.executor.fail("new hosts make no cluster");
         }
-        for number in (0..VOLUMES).filter(|_| !options.beyond) {
-            fleet.seat_guest(number).await;
-        }
-        fleet
     }
 
     pub(super) fn machines(&self) -> Vec<Arc<Machine>> {

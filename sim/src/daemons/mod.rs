@@ -14,7 +14,12 @@ mod idle;
 mod links;
 mod machine;
 mod network;
+mod scale;
 mod story;
+mod traffic;
+
+pub use scale::{Cost, simulate_scale};
+pub use traffic::{Count, Purpose};
 
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Limits};

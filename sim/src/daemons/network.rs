@@ -1,11 +1,12 @@
 //! The network between hosts: who listens where, who is cut off, and which links are broken.
 
+use super::traffic::Traffic;
 use crate::executor::Dice;
 use crate::link::Weather;
 use crate::socket::{self, Road};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::mpsc;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Listener, Stream};
@@ -36,6 +37,7 @@ pub(super) struct Cables {
     listeners: Mutex<BTreeMap<String, mpsc::Sender<Stream>>>,
     cut_off: Mutex<BTreeSet<String>>,
     broken: Mutex<Vec<(String, String, Breakage)>>,
+    traffic: OnceLock<Arc<Traffic>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -51,7 +53,13 @@ impl Cables {
             listeners: Mutex::default(),
             cut_off: Mutex::default(),
             broken: Mutex::default(),
+            traffic: OnceLock::new(),
         })
+    }
+
+    /// The traffic of the connections that were made after the first call.
+    pub(super) fn traffic(&self) -> &Traffic {
+        self.traffic.get_or_init(Arc::default)
     }
 
     /// A process listens from now on, until it ends.
@@ -122,7 +130,8 @@ impl Network for Port {
                 weather: Arc::clone(&cables.weather),
                 is_closed: Arc::new(move |bytes| way.loses(&from, &to, bytes)),
             };
-            let (ours, theirs) = socket::through(&road, &mut lock(&cables.dice));
+            let taps = cables.traffic.get().map_or([None, None], |traffic| traffic.taps().map(Some));
+            let (ours, theirs) = socket::tapped(&road, &mut lock(&cables.dice), taps);
             listener.send(theirs).await.map_err(|_| refused())?;
             Ok(ours)
         })

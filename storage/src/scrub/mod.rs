@@ -192,7 +192,7 @@ impl Scrubber {
     async fn read_device(&self, device: DeviceId, after: Option<ShardId>, pace: &mut Pace) {
         let view = self.pools.view();
         let behind = |volume: &VolumeId| after.is_none_or(|after| *volume >= after.segment.volume);
-        let volumes = view.volumes.values().filter(|volume| !volume.is_deleted()).map(|volume| volume.id);
+        let volumes = view.live_volumes().map(|volume| volume.id);
         for volume in volumes.filter(behind) {
             let mut last = after.filter(|after| after.segment.volume == volume);
             loop {

@@ -141,6 +141,8 @@ pub(super) struct Cleaner {
     met_unavailable: bool,
     /// The delay after the last failed pass. Zero after a success.
     backoff: Duration,
+    /// The last pass found nothing to do, although nothing was in its way.
+    is_finished: bool,
     /// No pass begins before this time, unless space is short.
     begins_at: Moment,
     /// No pass begins before this time, because the last one failed or gained nothing.
@@ -165,6 +167,12 @@ impl Cleaner {
 
     pub(super) fn is_running(&self) -> bool {
         self.stage != Stage::Idle
+    }
+
+    /// Whether a change of nodes may give it work. Each pass begins by asking all nodes for their free space.
+    pub(super) fn depends_on_nodes(&self, shared: &Shared) -> bool {
+        let has_space = shared.store.revisions().is_some_and(|known| known.has_free_space);
+        !self.is_finished || !has_space || shared.index.has_uncounted_pins()
     }
 
     /// Whether the pool needs space.
@@ -231,7 +239,7 @@ impl Cleaner {
         let is_time = volume.cx.shared.env.now() >= self.resumes_at;
         // While checkpoints fail, nothing can be freed.
         if is_time && !self.is_running() && !volume.checkpoints.has_failed() && !volume.is_closing {
-            self.stage = Stage::Preparing;
+            (self.stage, self.is_finished) = (Stage::Preparing, false);
             volume.cx.push(volume.cx.shared.store.need().map(Step::Need).map(self.step_event()));
         }
     }
@@ -360,6 +368,8 @@ impl Cleaner {
     fn found_nothing(&mut self, cx: &Context) {
         let shared = &cx.shared;
         self.stage = Stage::Idle;
+        let is_hindered = !self.may_copy(shared) || !self.unreadable.is_empty() || self.met_unavailable;
+        self.is_finished = shared.is_settled() && !is_hindered && !self.is_urgent() && !shared.index.has_unwanted();
         let retries = self.met_unavailable && self.may_copy(shared);
         if retries {
             self.retry_unreadable(shared);

@@ -7,6 +7,7 @@ pub mod losses;
 pub mod lost_bytes;
 pub mod lost_rows;
 pub mod reconcile;
+mod scope;
 
 use super::context::{Context, Event};
 use super::shared::Shared;

@@ -6,8 +6,11 @@
 //!
 //! It runs after the start, after nodes have returned, after the next checkpoint if some names were undecided, after a delay if a
 //! device did not answer, and every week. It holds one page of names at a time, and 16 bytes per listed segment.
+//!
+//! The first and the weekly runs ask all devices. The others ask only those in their [scope](super::scope).
 
 use super::ShardRepair;
+use super::scope::{Contents, Scope, Verified};
 use crate::store::stand_ins::{self, StandIn};
 use crate::store::{Cooling, HeldShard, Holes, StoreError};
 use crate::volume::checkpoint::reclaim::Reclaimer;
@@ -60,6 +63,12 @@ pub struct Reconciler {
     after: Option<ShardId>,
     /// The run has seen names that no checkpoint has decided.
     undecided: bool,
+    /// The devices that have listed those names.
+    undecided_on: BTreeSet<DeviceId>,
+    scope: Scope,
+    verified: Verified,
+    /// When the last complete run ended.
+    completed_at: Moment,
     /// The segments that were listed when the run began, and a bit for each position whose shard was found.
     held: BTreeMap<u64, u64>,
     /// Positions whose device has unfinished rows of a segment that was sealed without it. Readers get those rows, and do not ask
@@ -106,25 +115,40 @@ impl Reconciler {
 
     pub fn handle(&mut self, volume: &mut Handles, event: ReconcileEvent) {
         match event {
-            ReconcileEvent::Start => self.start(volume),
+            ReconcileEvent::Start => self.start(volume, false),
             // An earlier timer may have replaced this one.
             ReconcileEvent::Due(due) if self.due.take_if(|next| *next == due).is_none() => {}
             ReconcileEvent::Due(_) => self.schedule(volume.cx),
             ReconcileEvent::Page(page) => self.page_listed(volume, page),
-            ReconcileEvent::Bucket(names) => self.delete_orphans(volume, names),
+            ReconcileEvent::Bucket(names) => self.delete_orphans(volume, names, None),
         }
     }
 
-    fn start(&mut self, volume: &mut Handles) {
-        let shared = &volume.cx.shared;
-        (self.epoch, self.devices, self.after) = (shared.store.map_epoch(), shared.store.devices().into(), None);
+    fn start(&mut self, volume: &mut Handles, must_be_complete: bool) {
+        let Shared { id, env, store, index, tuning, .. } = &*volume.cx.shared;
+        let revisions = store.revisions();
+        self.epoch = revisions.as_ref().map_or_else(|| store.map_epoch(), |revisions| revisions.epoch);
         (self.undecided, self.has_leftovers, self.met_unavailable) = (false, false, false);
         // Segments that are sealed from now on may be listed incompletely, which proves nothing.
-        let listed = shared.index.segments().into_iter();
+        let mut own = index.segments();
         // The segments of other volumes are checked by their owners, and cold ones have no shards.
-        let own = listed.filter(|record| record.sealed.name.volume == shared.id && record.needs_shards);
-        self.held = own.map(|record| (record.sealed.name.number, 0)).collect();
+        own.retain(|record| record.sealed.name.volume == *id && record.needs_shards);
+        self.held = own.iter().map(|record| (record.sealed.name.number, 0)).collect();
+        let undecided = std::mem::take(&mut self.undecided_on);
+        let is_periodic = env.now().since(self.completed_at) >= tuning.reconcile_every;
+        // Stand-ins can be on any device, and a drained device passes them on.
+        self.scope = if must_be_complete || is_periodic || store.has_stand_ins() {
+            Scope::complete(revisions)
+        } else {
+            let groups = own.iter().map(|record| record.sealed.name.pg).collect();
+            self.verified
+                .scope(revisions, &Contents { groups: &groups, missing: &index.missing(), undecided: &undecided })
+        };
+        self.devices = store.devices().into_iter().filter(|device| self.scope.includes(*device)).collect();
+        self.after = None;
         self.asked.clear();
+        self.hidden.clear();
+        self.stand_ins.clear();
         self.list_next_page(volume);
         self.list_bucket(volume.cx);
     }
@@ -134,6 +158,16 @@ impl Reconciler {
         if let Some(&device) = self.devices.front() {
             let page = cx.shared.store.list(device, cx.shared.id, self.after);
             return cx.push(async move { Event::Reconcile(ReconcileEvent::Page(page.await)) });
+        }
+        let store = &cx.shared.store;
+        if self.scope.is_complete() {
+            self.completed_at = cx.shared.env.now();
+        } else if !self.stand_ins.is_empty()
+            || store.has_stand_ins()
+            || self.scope.is_overtaken(store.revisions().as_deref())
+        {
+            // These answers cannot be interpreted without those of other devices.
+            return self.start(volume, true);
         }
         self.is_running = false;
         self.note_missing(volume);
@@ -152,7 +186,9 @@ impl Reconciler {
         let Tuning { reconcile_after, reconcile_every, .. } = cx.shared.tuning;
         let backoff = self.met_unavailable.then(|| (self.backoff * 2).max(reconcile_after).min(reconcile_every));
         self.backoff = backoff.unwrap_or_default();
-        cx.schedule(&mut self.due, backoff.unwrap_or(reconcile_every), |at| Event::Reconcile(ReconcileEvent::Due(at)));
+        let until_complete = reconcile_every.saturating_sub(cx.shared.env.now().since(self.completed_at));
+        let delay = backoff.map_or(until_complete, |backoff| backoff.min(until_complete));
+        cx.schedule(&mut self.due, delay, |at| Event::Reconcile(ReconcileEvent::Due(at)));
     }
 
     fn page_listed(&mut self, volume: &mut Handles, page: Result<Vec<HeldShard>, StoreError>) {
@@ -170,13 +206,15 @@ impl Reconciler {
         // A device that was offline may still have shards of cold segments.
         let cold = names.iter().copied().filter(|name| shared.index.listed_cold(name.number) == Some(*name));
         tier::free_shards(volume.cx, cold.collect());
-        self.delete_orphans(volume, names);
+        self.delete_orphans(volume, names, Some(device));
         self.list_next_page(volume);
     }
 
-    fn delete_orphans(&mut self, volume: &mut Handles, mut names: Vec<SegmentName>) {
+    /// `device` has listed the names, or else the bucket.
+    fn delete_orphans(&mut self, volume: &mut Handles, mut names: Vec<SegmentName>, device: Option<DeviceId>) {
         // A stand-in is deleted with its segment.
-        names.retain(|name| self.is_orphan(volume, &stand_ins::original(*name).map_or(*name, |shard| shard.segment)));
+        let segment = |name: SegmentName| stand_ins::original(name).map_or(name, |shard| shard.segment);
+        names.retain(|name| self.is_orphan(volume, &segment(*name), device));
         if !names.is_empty() {
             tracing::info!(volume = %volume.cx.shared.id, names = names.len(), "deleting orphaned segments");
             volume.reclaimer.delete(volume.cx, names);
@@ -184,7 +222,7 @@ impl Reconciler {
     }
 
     /// Whether a name can never become valid again: the registered checkpoint decides it, and nothing lists it.
-    fn is_orphan(&mut self, volume: &Handles, name: &SegmentName) -> bool {
+    fn is_orphan(&mut self, volume: &Handles, name: &SegmentName, device: Option<DeviceId>) -> bool {
         let (shared, Register { generation, checkpoint, .. }) = (&volume.cx.shared, volume.register);
         if name.volume != shared.id
             || name.generation > *generation
@@ -196,6 +234,7 @@ impl Reconciler {
         // Since this owner has committed, only the registered checkpoint counts for what earlier owners left.
         let is_decided = name.generation < *generation || checkpoint.is_some_and(|it| name.number < it.border);
         self.undecided |= !is_decided;
+        self.undecided_on.extend(device.filter(|_| !is_decided));
         is_decided
     }
 
@@ -257,7 +296,8 @@ impl Reconciler {
             let positions = (0..64).zip(shared.store.positions(record.sealed.name.pg));
             complete &= positions.clone().all(|(index, device)| device.is_some() || bits >> index & 1 == 1);
             // Also if a past place has the shard: the place may hold garbage, or rows that hide it.
-            silent.extend(positions.clone().filter_map(|(_, device)| device).filter(|device| !asked.contains(device)));
+            let devices = positions.clone().filter_map(|(_, device)| device);
+            silent.extend(devices.filter(|device| self.scope.includes(*device) && !asked.contains(device)));
             let missing: Vec<ShardIndex> = positions
                 .filter(|(index, device)| match device {
                     Some(device) if asked.contains(device) => bits >> index & 1 == 0,
@@ -286,6 +326,7 @@ impl Reconciler {
         if !unneeded.is_empty() {
             volume.reclaimer.delete(volume.cx, unneeded.into_iter().collect());
         }
+        self.verified.record(std::mem::take(&mut self.scope), &asked);
         complete &= silent.is_empty();
         *shared.asked.lock().expect("asked lock") = (self.epoch, silent);
         if complete {

@@ -281,7 +281,10 @@ impl Writer {
     /// An open segment may have lost a copy or a shard, which an idle volume would not notice. So the members are asked, and the rows
     /// are sealed, which reveals missing shards to repair. A later failure then finds the volume healthy.
     pub fn nodes_changed(&mut self) {
-        self.confirm_set();
+        let revisions = self.shared.store.revisions();
+        if !revisions.is_some_and(|known| self.set.members.iter().all(|member| known.is_healthy(member.at))) {
+            self.confirm_set();
+        }
         self.rotate_rows();
         self.retry_set();
         self.grow_set_soon();
