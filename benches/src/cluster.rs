@@ -6,8 +6,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
-/// How long a daemon may take to start, also under Valgrind.
-const START_SECONDS: u64 = 120;
+const START_SECONDS: u64 = 60;
 
 /// How the daemons are run.
 #[derive(Clone, Debug, clap::Args)]
@@ -18,9 +17,9 @@ pub struct Program {
     /// A line for each daemon's xsan.toml, for example workers=1. Can be repeated.
     #[arg(long = "setting", value_name = "KEY=VALUE")]
     pub settings: Vec<String>,
-    /// A command that the first daemon runs under.
+    /// Further environment variables of the daemons.
     #[arg(skip)]
-    pub wrapper: Vec<String>,
+    pub environment: Vec<(&'static str, String)>,
 }
 
 /// The daemons are numbered from 0. They are killed when it is dropped.
@@ -66,10 +65,7 @@ impl Cluster {
 
     fn spawn(&self, node: usize) -> Result<Background> {
         let mut command = Command::new(&self.program.path);
-        if let (0, [wrapper, arguments @ ..]) = (node, &self.program.wrapper[..]) {
-            command = Command::new(wrapper);
-            command.args(arguments).arg(&self.program.path);
-        }
+        command.envs(self.program.environment.iter().cloned());
         command.args(["node", "run", "--until-stdin-ends", "--config"]).arg(self.dir(node).join("xsan.toml"));
         Background::start(&mut command, &self.dir(node).join("xsan.log"))
     }

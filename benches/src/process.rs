@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a process may take to stop. Valgrind needs most of it.
-const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_SECONDS: u64 = 60;
 
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -97,7 +96,7 @@ impl Background {
             // SAFETY: no memory is involved. The child has not been reaped, so the ID is still its own.
             unsafe { libc::kill(self.pid().cast_signed(), signal) };
         }
-        retry(STOP_TIMEOUT.as_secs(), || self.ended()?.ok_or_else(|| "a process did not stop".into()))
+        retry(STOP_SECONDS, || self.ended()?.ok_or_else(|| "a process did not stop".into()))
     }
 }
 
