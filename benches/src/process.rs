@@ -29,7 +29,8 @@ pub fn main(work: impl FnOnce() -> Result<()>) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn check_interrupted() -> Result<()> {
+/// Fails after a signal.
+pub fn check_interrupted() -> Result<()> {
     if IS_INTERRUPTED.load(Ordering::Relaxed) { Err("interrupted".into()) } else { Ok(()) }
 }
 

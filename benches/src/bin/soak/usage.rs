@@ -28,7 +28,8 @@ pub const RESOURCES: [Resource; 5] = [
         measure: |pid, _| Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count() as f64),
         tolerance: |_| 2.0,
     },
-    Resource { name: "threads", measure: |pid, _| status(pid, "Threads:"), tolerance: |_| 3.0 },
+    // The pool of blocking threads grows with the largest burst of work.
+    Resource { name: "threads", measure: |pid, _| status(pid, "Threads:"), tolerance: |_| 8.0 },
     Resource {
         name: "metadata (KiB)",
         // The daemon may replace the files while they are read.

@@ -36,7 +36,7 @@ impl Device {
         if kind == Kind::Zram {
             // `zramctl --find` could take an unused device that somebody else has created.
             let id = std::fs::read_to_string(format!("{ZRAM_CONTROL}/hot_add")).map_err(|error| {
-                format!("cannot add a zram device: {error}; run `modprobe zram`, and this program, as root")
+                format!("cannot read {ZRAM_CONTROL}/hot_add: {error}; it needs root and the zram module")
             })?;
             let path = PathBuf::from(format!("/dev/zram{}", id.trim()));
             let device = Self { backing: path.clone(), path, kind, bytes };

@@ -15,10 +15,10 @@ use jobs::{Bench, Job, Sample};
 use serde_json::json;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use table::{ROWS, Row, Samples};
 use xsan_benches::cluster::Program;
-use xsan_benches::process::{self, Result, pause, run};
+use xsan_benches::process::{self, Result, check_interrupted, run};
 
 /// Measure six daemons (4+2, TLS) against qemu-nbd, and print the results beside the targets.
 ///
@@ -84,12 +84,13 @@ fn measure(options: &Options) -> Result<()> {
         // The large volume comes last, so that it disturbs nothing.
         let last = jobs.iter().filter(|job| **job == Job::Large && round == options.rounds);
         for &job in jobs.iter().filter(|job| **job != Job::Large).chain(last) {
-            let sample = bench.run(job).unwrap_or_else(|error| {
+            let outcome = bench.run(job);
+            check_interrupted()?;
+            let sample = outcome.unwrap_or_else(|error| {
                 errors.push(format!("{job:?}: {error}"));
                 eprintln!("{job:?} failed: {error}");
                 Sample::new()
             });
-            pause(Duration::ZERO)?;
             eprintln!("{:4} s, round {round}/{}: {job:?} {sample:.2?}", began.elapsed().as_secs(), options.rounds);
             samples.entry(job).or_default().push(sample);
             save(options, &setup, &rows, &samples, &errors)?;
