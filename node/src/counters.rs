@@ -25,6 +25,12 @@ counters! {
     appends,
     /// Journal bytes appended.
     append_bytes,
+    /// Journal appends that shared a device write with those of other volumes.
+    shared_appends,
+    /// Such writes.
+    shared_writes,
+    /// Bytes copied from shared chunks to their replicas.
+    evacuated_bytes,
     /// Shards written whole.
     shard_puts,
     /// Appends to open shards.

@@ -1,26 +1,29 @@
 //! One device of a running node: its disk, log, state, free space and shard index, and what every call is made of.
 
-use crate::allocator::{Allocator, Tenant, sum};
+mod commit;
 
+use crate::allocator::{Allocator, Tenant, sum};
 use crate::counters::{Counters, count, count_time};
 use crate::error::NodeOpenError;
 use crate::finish::spawned;
-use crate::flush::{FlushGate, Unflushed};
+use crate::flush::{Flushes, Unflushed};
 use crate::format::{Extent, LogRecord, Superblock, Unreadable};
 use crate::log::{Log, Newest, read_superblock};
 use crate::node::DeviceHandle;
 use crate::places::Places;
+use crate::reclaim::Reclaim;
 use crate::scheduler::{Class, GuestRequest, SLICE_BYTES, Scheduler};
 use crate::shard_index::cache::{LocationMemory, Locations};
 use crate::shard_index::load::{Loaded, load};
 use crate::shard_index::{IndexResult, LogPosition, ShardIndex};
+use crate::sharing::{OpenChunk, Sharing};
 use crate::state::{IndexChange, State, map_range};
 use crate::unanswered::Unanswered;
 use crate::watermarks::Watermarks;
 use futures::FutureExt;
 use futures::stream::FuturesUnordered;
 use futures::{TryFutureExt, TryStreamExt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
@@ -65,6 +68,11 @@ pub(crate) struct Inner {
     /// Whose positions are whose (P11).
     pub(crate) places: Places,
     pub(crate) watermarks: Watermarks,
+    pub(crate) sharing: Sharing,
+    pub(crate) reclaim: Reclaim,
+    pub(crate) flushes: Flushes,
+    /// Bound: each belongs to a call.
+    uncommitted: VecDeque<commit::Uncommitted>,
 
     pub(crate) locations: Locations,
     /// Records whose effect is in `state` already, in the order of that; the next log frame begins with them. Several
@@ -109,8 +117,9 @@ pub(crate) struct Device {
     pub(crate) discards: AtomicBool,
     scheduler: Arc<Scheduler>,
     inner: Mutex<Inner>,
-    log: AsyncMutex<Log>,
-    gate: FlushGate,
+    pub(crate) log: AsyncMutex<Log>,
+    /// Held while a batch is written, and while the chunk is replaced.
+    pub(crate) open_chunk: AsyncMutex<Option<OpenChunk>>,
     pub(crate) unflushed: Unflushed,
     pub(crate) unanswered: Unanswered,
     /// How far a flush has covered the log.
@@ -201,6 +210,8 @@ impl Device {
             })
             .await?
         };
+        let scanned = crate::chunk_scan::close_open_chunks(&disk, &buffers, &mut state).await;
+        scanned.map_err(|source| NodeOpenError::Io { device, source })?;
         // A new half, a new epoch: frames behind a torn tail can never be read as a continuation, and numbers that carry
         // the epoch never repeat.
         let mut log = replay.log;
@@ -214,6 +225,10 @@ impl Device {
             member.closed = true;
         }
         let inner = Inner {
+            sharing: Sharing::new(&superblock, &state),
+            reclaim: Reclaim::default(),
+            flushes: Flushes::default(),
+            uncommitted: VecDeque::new(),
             state,
             space,
             closed_below: BTreeMap::new(),
@@ -228,7 +243,7 @@ impl Device {
             shards,
             allocation,
         };
-        Ok(Arc::new(Self {
+        let device = Arc::new(Self {
             env: env.clone(),
             id: superblock.device,
             incarnation,
@@ -244,7 +259,7 @@ impl Device {
             scheduler: Scheduler::new(),
             inner: Mutex::new(inner),
             log: AsyncMutex::new(log),
-            gate: FlushGate::default(),
+            open_chunk: AsyncMutex::new(None),
             unflushed: Unflushed::default(),
             unanswered: Unanswered::default(),
             stable: Mutex::new(stable),
@@ -255,7 +270,9 @@ impl Device {
             lacks_room: AtomicBool::new(false),
             running: AtomicU64::new(0),
             dead: AtomicBool::new(false),
-        }))
+        });
+        device.start_reclaiming();
+        Ok(device)
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -272,7 +289,8 @@ impl Device {
             device: self.id,
             incarnation: self.incarnation,
             capacity: inner.space.capacity(),
-            used: inner.space.used_bytes(),
+            // Chunks yield their space when it is needed.
+            used: inner.space.used_bytes() - inner.reclaimable_bytes(),
             sector: self.sector(),
             shards: inner.shards,
             members: inner.state.members.len() as u64,
@@ -309,6 +327,7 @@ impl Device {
             Room::Reserve => 0,
         };
         if inner.space.free_bytes() < bytes + kept {
+            inner.reclaim_for(bytes + kept);
             return Err(NodeError::NoSpace);
         }
         inner.space.take(bytes, tenant).ok_or(NodeError::NoSpace)
@@ -415,32 +434,6 @@ impl Device {
             }
             outcome
         }
-    }
-
-    /// Writes records to the log, behind those that wait for it, and makes them part of the state, in one step for
-    /// everybody else. Space they free is *not* given back yet: see [`Device::give_back`].
-    pub(crate) async fn commit(&self, mut records: Vec<LogRecord>) -> Result<Committed, NodeError> {
-        let mut log = self.log.lock().await;
-        self.check_writable()?;
-        records.splice(0..0, std::mem::take(&mut self.lock().unlogged));
-        if records.is_empty() {
-            // Another frame took along what this call was for.
-            return Ok(Committed { freed: Vec::new(), unindexed: Vec::new() });
-        }
-        self.write_frame(&mut log, &records).await?;
-        let mut inner = self.lock();
-        let mut committed = Committed { freed: Vec::new(), unindexed: Vec::new() };
-        for record in records {
-            let (freed, change) = inner.state.apply(&record);
-            committed.freed.extend(freed);
-            if change.is_some() {
-                let number = inner.next_unindexed;
-                inner.next_unindexed += 1;
-                inner.unindexed.insert(number, record);
-                committed.unindexed.push(number);
-            }
-        }
-        Ok(committed)
     }
 
     async fn write_frame(&self, log: &mut Log, records: &[LogRecord]) -> Result<(), NodeError> {
@@ -557,50 +550,20 @@ impl Device {
         })
     }
 
-    /// Makes everything that completed before this call stable.
-    pub(crate) async fn flush(&self) -> Result<(), NodeError> {
-        self.check_writable()?;
-        let position = self.log.lock().await.position();
-        let ok = self
-            .gate
-            .flush(async || {
-                count(&self.counters.device_flushes, 1);
-                let began = self.env.now();
-                let _watch = self.unanswered.watch(began);
-                self.unflushed.flush_begins();
-                let flushed = self.disk.flush().await;
-                let ended = self.env.now();
-                self.unflushed.flush_ended(began, ended);
-                count_time(&self.counters.device_flush_micros, began, ended, 1);
-                match flushed {
-                    Ok(()) => true,
-                    Err(error) => {
-                        self.fail("a flush", &error);
-                        false
-                    }
-                }
-            })
-            .await;
-        if !ok {
-            return Err(NodeError::DeviceFailed);
-        }
-        self.note_stable(position);
-        Ok(())
-    }
-
     /// How far a flush has covered the log. Always a place in the active half.
     pub(crate) fn stable(&self) -> LogPosition {
         *self.stable.lock().expect("position lock")
     }
 
-    fn note_stable(&self, position: LogPosition) {
+    pub(crate) fn note_stable(&self, position: LogPosition) {
         let mut stable = self.stable.lock().expect("position lock");
         *stable = position.max(*stable);
         self.lock().watermarks.log_flushed(*stable);
     }
 
     /// Makes all stable. The log gets an empty frame, which no copy made before has (RFC 0027).
-    pub(crate) async fn close(&self) {
+    pub(crate) async fn close(self: &Arc<Self>) {
+        self.lock().reclaim.stop();
         self.quiesce().await;
         // A failed device has said so already.
         if self.check_writable().is_ok() {
@@ -614,7 +577,13 @@ impl Device {
     /// Frees space; called when the records that freed it are stable.
     pub(crate) fn give_back(self: &Arc<Self>, extents: &[Extent]) {
         if !extents.is_empty() {
-            self.lock().space.put_back(extents);
+            let mut inner = self.lock();
+            for extent in extents {
+                if !inner.reclaim.defers(*extent) {
+                    inner.space.put_back(&[*extent]);
+                }
+            }
+            drop(inner);
             self.discard_soon();
         }
     }

@@ -1,10 +1,12 @@
 //! Group flush (P4): one device flush serves everybody whose bytes were complete before it *began* (H7).
 
+use crate::counters::{count, count_time};
 use crate::device::{Device, Running};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use tokio::sync::Notify;
+use tokio::sync::oneshot;
 use xsan_env::Moment;
+use xsan_wire::node::NodeError;
 
 /// A device is flushed when it was given so much, though nobody asks for it yet.
 const UNFLUSHED_BYTES: u64 = 4 << 20;
@@ -22,11 +24,11 @@ pub(crate) struct Unflushed {
 }
 
 impl Unflushed {
-    pub(crate) fn flush_begins(&self) {
+    fn flush_begins(&self) {
         self.bytes.store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn flush_ended(&self, began: Moment, now: Moment) {
+    fn flush_ended(&self, began: Moment, now: Moment) {
         self.rests_until.store(now.after(now.since(began) * RESTS_TIMES).0, Ordering::Relaxed);
     }
 }
@@ -51,60 +53,58 @@ impl Device {
     }
 }
 
-#[derive(Debug, Default)]
-struct Turns {
-    started: u64,
-    finished: u64,
-    running: bool,
-    failed: bool,
+/// Calls that wait for the next flush. Bound: connections and volumes bound the calls.
+#[derive(Default)]
+pub(crate) struct Flushes {
+    waiting: Vec<oneshot::Sender<Result<(), NodeError>>>,
+    /// A task flushes until none waits.
+    is_running: bool,
 }
 
-/// Decides who flushes and who waits.
-#[derive(Debug, Default)]
-pub(crate) struct FlushGate {
-    turns: Mutex<Turns>,
-    changed: Notify,
-}
-
-impl FlushGate {
-    /// Completes after a flush that began after this call. `flush` is run by one caller at a time. Answers `false` if a
-    /// flush failed: from then on every flush fails.
-    pub(crate) async fn flush<F: Future<Output = bool>>(&self, flush: impl FnOnce() -> F) -> bool {
-        let wanted = {
-            let turns = self.turns.lock().expect("flush lock");
-            // A flush that runs already began too early.
-            turns.started + 1
+impl Device {
+    /// Makes everything that completed before this call stable, whether or not the result is polled.
+    pub(crate) fn flush(self: &Arc<Self>) -> impl Future<Output = Result<(), NodeError>> + Send + use<> {
+        let (reply, outcome) = oneshot::channel();
+        let was_running = {
+            let flushes = &mut self.lock().flushes;
+            flushes.waiting.push(reply);
+            std::mem::replace(&mut flushes.is_running, true)
         };
-        loop {
-            let changed = self.changed.notified();
-            let mut changed = std::pin::pin!(changed);
-            changed.as_mut().enable();
-            let lead = {
-                let mut turns = self.turns.lock().expect("flush lock");
-                if turns.failed {
-                    return false;
-                }
-                if turns.finished >= wanted {
-                    return true;
-                }
-                let lead = !turns.running;
-                if lead {
-                    turns.running = true;
-                    turns.started += 1;
-                }
-                lead
-            };
-            if lead {
-                let ok = flush().await;
-                let mut turns = self.turns.lock().expect("flush lock");
-                turns.running = false;
-                turns.failed |= !ok;
-                turns.finished = turns.started;
-                drop(turns);
-                self.changed.notify_waiters();
-                return ok;
-            }
-            changed.await;
+        if !was_running {
+            drop(self.env.spawn("flush", Arc::clone(self).serve_flushes()));
         }
+        async move { outcome.await.unwrap_or(Err(NodeError::Unavailable)) }
+    }
+
+    async fn serve_flushes(self: Arc<Self>) {
+        loop {
+            let waiting = {
+                let flushes = &mut self.lock().flushes;
+                flushes.is_running = !flushes.waiting.is_empty();
+                std::mem::take(&mut flushes.waiting)
+            };
+            if waiting.is_empty() {
+                return;
+            }
+            let outcome = self.flush_disk().await;
+            waiting.into_iter().for_each(|reply| drop(reply.send(outcome.clone())));
+        }
+    }
+
+    async fn flush_disk(&self) -> Result<(), NodeError> {
+        self.check_writable()?;
+        // Waits for frames in progress: flushed bytes may be in extents that one of them reserves.
+        let position = self.log.lock().await.position();
+        count(&self.counters.device_flushes, 1);
+        let began = self.env.now();
+        let _watch = self.unanswered.watch(began);
+        self.unflushed.flush_begins();
+        let flushed = self.disk.flush().await;
+        let ended = self.env.now();
+        self.unflushed.flush_ended(began, ended);
+        count_time(&self.counters.device_flush_micros, began, ended, 1);
+        flushed.map_err(|error| self.fail("a flush", &error))?;
+        self.note_stable(position);
+        Ok(())
     }
 }

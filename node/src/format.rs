@@ -20,6 +20,9 @@ pub const DEVICE_BYTES_MIN: u64 = 64 << 20;
 /// The format written.
 pub const FORMAT_VERSION: u16 = 1;
 
+/// The version of a frame with records of chunks. Older programs would take an unknown record for a torn tail.
+const CHUNK_FRAME_VERSION: u16 = 2;
+
 const SUPERBLOCK_MAGIC: [u8; 8] = *b"XSANDEV\0";
 const FRAME_MAGIC: [u8; 4] = *b"XLOG";
 const SHARD_MAGIC: [u8; 4] = *b"XSHD";
@@ -158,6 +161,42 @@ pub enum LogRecord {
     OpenShardFreed { shard: ShardId },
     /// Sealed shards are free: their positions belong to other devices (P11).
     ShardsFreed { shards: Vec<ShardId> },
+    /// Batches are written to a new chunk (RFC 0051).
+    ChunkOpened { key: u128, extents: Vec<Extent> },
+    /// A chunk takes no more batches, and holds exactly these pieces.
+    ChunkClosed { key: u128, replicas: Vec<(ReplicaId, Vec<Piece>)> },
+    /// A chunk is free; its pieces are in their replicas' own extents.
+    ChunkFreed { key: u128 },
+}
+
+/// Identifies an open replica on a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ReplicaId {
+    /// The volume of its member.
+    pub volume: VolumeId,
+    /// The set of its member.
+    pub set: SetId,
+    /// Its segment.
+    pub segment: SegmentName,
+}
+
+/// A range of a replica that is stored in a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Piece {
+    /// First byte in the replica.
+    pub offset: u32,
+    /// First byte in the chunk.
+    pub position: u32,
+    /// Length.
+    pub bytes: u32,
+}
+
+impl Piece {
+    /// Where it ends in the replica.
+    #[must_use]
+    pub fn end(&self) -> u64 {
+        u64::from(self.offset) + u64::from(self.bytes)
+    }
 }
 
 /// Where a sealed shard lies: its header, then its bytes, over the extents in order.
@@ -236,8 +275,15 @@ impl Frame {
         let payload = postcard::to_allocvec(&self.records).unwrap_or_default();
         let length = (FRAME_HEADER_BYTES + payload.len()).next_multiple_of(sector as usize);
         let mut out = vec![0; length];
+        let is_of_chunk = |record: &LogRecord| {
+            matches!(
+                record,
+                LogRecord::ChunkOpened { .. } | LogRecord::ChunkClosed { .. } | LogRecord::ChunkFreed { .. }
+            )
+        };
+        let version = if self.records.iter().any(is_of_chunk) { CHUNK_FRAME_VERSION } else { FORMAT_VERSION };
         out[..4].copy_from_slice(&FRAME_MAGIC);
-        out[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        out[4..6].copy_from_slice(&version.to_le_bytes());
         out[8..12].copy_from_slice(&(payload.len() as u32).to_le_bytes());
         out[16..32].copy_from_slice(&device.0.to_le_bytes());
         out[32..40].copy_from_slice(&epoch.to_le_bytes());
@@ -273,7 +319,7 @@ impl Frame {
             return Err(Unreadable::Absent);
         }
         match u16_at(&frame, 4) {
-            Some(FORMAT_VERSION) => {}
+            Some(FORMAT_VERSION | CHUNK_FRAME_VERSION) => {}
             Some(version) => return Err(Unreadable::Version(version)),
             None => return Err(Unreadable::Damaged),
         }
@@ -285,11 +331,11 @@ impl Frame {
     }
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_le_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 

@@ -4,8 +4,10 @@ use crate::allocator::Tenant;
 use crate::counters::count;
 use crate::device::{Device, Inner, Running};
 use crate::finish::{Finish, spawned};
-use crate::format::LogRecord;
-use crate::state::{Member, map_range};
+use crate::format::{LogRecord, ReplicaId};
+use crate::sharing::Append;
+use crate::state::{Member, map_range, sets_of};
+use futures::future::Either;
 use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{
@@ -100,7 +102,6 @@ impl Device {
         data: Buf,
         room: Room,
     ) -> Calls<NodeResult<u64>> {
-        self.check_writable()?;
         let bytes = data.len() as u64;
         let end = offset.checked_add(bytes).filter(|&end| end <= REPLICA_BYTES_MAX).ok_or(NodeError::Invalid)?;
         // The logical sector: a 512e disk can replace a member whose records are padded to 512 bytes.
@@ -108,8 +109,11 @@ impl Device {
         if bytes == 0 || !offset.is_multiple_of(sector) || !bytes.is_multiple_of(sector) {
             return Err(NodeError::Invalid);
         }
-        let (ranges, has_grown) = {
+        let (volume, set) = (at.volume, at.set);
+        let (route, awaits_log) = {
             let mut inner = self.lock();
+            // Under the lock: a repeat must not overtake the failure of its batch.
+            self.check_writable()?;
             let member = self.live(&mut inner, at)?;
             let (reserved, contiguous) =
                 member.replicas.get(&segment).map_or((0, 0), |replica| (replica.reserved(), replica.contiguous));
@@ -122,20 +126,28 @@ impl Device {
             let replica = member.replicas.entry(segment).or_default();
             replica.grow(grown.clone());
             let ranges = map_range(&replica.extents, offset, bytes).ok_or(NodeError::Invalid)?;
+            let is_repeat = offset < replica.accepted;
+            replica.accepted = replica.accepted.max(end);
             member.in_flight += 1;
-            let has_grown = !grown.is_empty();
-            if has_grown {
-                let (volume, set) = (at.volume, at.set);
+            // A repeat may be in extents that another append has reserved, and whose record is not written yet.
+            let awaits_log = is_repeat || !grown.is_empty();
+            if !grown.is_empty() {
                 Self::log_next(&mut inner, LogRecord::ReplicaGrew { volume, set, segment, extents: grown });
             }
-            (ranges, has_grown)
+            let append = Append { replica: ReplicaId { volume, set, segment }, offset, data, is_repeat };
+            match inner.sharing.accepts(&append, self.sector()) {
+                true => (Either::Left(self.enqueue(&mut inner, append)), awaits_log),
+                false => (Either::Right((ranges, append.data)), awaits_log),
+            }
         };
-        let write = self.start_write(&ranges, vec![data]);
+        let write = match route {
+            Either::Left(queued) => Either::Left(queued),
+            Either::Right((ranges, data)) => Either::Right(self.start_write(&ranges, vec![data])),
+        };
         // The reservation must be in the log before the bytes in it count.
-        let logged = has_grown.then(|| self.commit_unlogged());
+        let logged = awaits_log.then(|| self.commit_unlogged());
         let device = Arc::clone(self);
         let running = Running::new(self);
-        let (volume, set) = (at.volume, at.set);
         Ok(Finish::boxed(&self.env, async move {
             let _running = running;
             let written = write.await;
@@ -169,15 +181,20 @@ impl Device {
         }))
     }
 
-    /// Waits until nothing is being written to such members.
-    async fn wait_for_writes(&self, is_meant: impl Fn(VolumeId, &SetId) -> bool) {
-        let is_busy = |((of, set), member): (&(VolumeId, SetId), &Member)| member.in_flight > 0 && is_meant(*of, set);
-        self.wait_until(|| !self.lock().state.members.iter().any(is_busy)).await;
+    /// Waits until nothing is being written to such members of a volume.
+    async fn wait_for_writes(&self, volume: VolumeId, is_meant: impl Fn(&SetId) -> bool) {
+        let is_busy = |((_, set), member): (&(VolumeId, SetId), &Member)| member.in_flight > 0 && is_meant(set);
+        self.wait_until(|| !self.lock().state.members.range(sets_of(volume)).any(is_busy)).await;
     }
 
     pub(crate) fn flush_request(self: &Arc<Self>, request: FlushRequest) -> NodeResult<()> {
         count(&self.counters.flush_requests, 1);
         let device = Arc::clone(self);
+        // An owner usually flushes what was acknowledged. That needs no task.
+        if self.is_complete(&request) == Ok(true) {
+            let flushed = self.flush();
+            return Box::pin(async move { flushed.await.and_then(|()| device.is_complete(&request).map(|_| ())) });
+        }
         spawned(&self.env, async move {
             let mut complete = Ok(false);
             device
@@ -246,22 +263,19 @@ impl Device {
                     return Err(NodeError::Closed);
                 }
                 *below = generation;
-                for ((of, set), member) in &mut inner.state.members {
-                    if *of == volume && set.generation < generation {
-                        member.closed = true;
-                    }
+                for ((_, set), member) in inner.state.members.range_mut(sets_of(volume)) {
+                    member.closed |= set.generation < generation;
                 }
             }
             // What is in flight ends before the answer: nothing is answered ok after it (C7).
-            let is_old = |of: VolumeId, set: &SetId| of == volume && set.generation < generation;
-            device.wait_for_writes(is_old).await;
+            device.wait_for_writes(volume, |set| set.generation < generation).await;
             device.check_alive()?;
             let inner = device.lock();
             let mut closed: Vec<ClosedMember> = inner
                 .state
                 .members
-                .iter()
-                .filter(|((of, set), _)| *of == volume && set.generation < generation)
+                .range(sets_of(volume))
+                .filter(|((_, set), _)| set.generation < generation)
                 .map(|(&(_, set), member)| ClosedMember {
                     set,
                     state: device.member_state(member),
@@ -304,17 +318,24 @@ impl Device {
     ) -> NodeResult<Buf> {
         let device = Arc::clone(self);
         Box::pin(async move {
-            let ranges = {
+            let replica = ReplicaId { volume, set, segment };
+            let locate = || {
                 let inner = device.lock();
-                let member = inner.state.members.get(&(volume, set)).ok_or(NodeError::NotFound)?;
-                let replica = member.replicas.get(&segment).ok_or(NodeError::NotFound)?;
-                map_range(&replica.extents, offset, length.into()).ok_or(NodeError::Invalid)?
+                inner.state.replica(&replica).ok_or(NodeError::NotFound)?;
+                inner.state.locate(&replica, offset, length.into()).ok_or(NodeError::Invalid)
             };
             let sector = u64::from(device.disk.geometry().sector);
-            if ranges.iter().any(|range| !range.offset.is_multiple_of(sector) || !range.bytes.is_multiple_of(sector)) {
-                return Err(NodeError::Invalid);
+            loop {
+                let ranges = locate()?;
+                if ranges.iter().any(|range| !(range.offset | range.bytes).is_multiple_of(sector)) {
+                    return Err(NodeError::Invalid);
+                }
+                let read = device.read_ranges(&ranges).await;
+                // A chunk may have been evacuated and reused meanwhile.
+                if locate()? == ranges {
+                    return read;
+                }
             }
-            device.read_ranges(&ranges).await
         })
     }
 
@@ -373,13 +394,11 @@ impl Device {
             if view.deleted {
                 return device.free_volume(view.volume).await;
             }
-            let is_old_set = |of: VolumeId, set: &SetId| {
-                let is_old = match view.set {
-                    // Of what is newer nothing can be registered any more once a newer owner has taken the volume.
-                    Some(registered) => *set < registered || (*set != registered && set.generation < view.generation),
-                    None => set.generation < view.generation,
-                };
-                of == view.volume && is_old
+            let volume = view.volume;
+            let is_old_set = |set: &SetId| match view.set {
+                // Of what is newer nothing can be registered any more once a newer owner has taken the volume.
+                Some(registered) => *set < registered || (*set != registered && set.generation < view.generation),
+                None => set.generation < view.generation,
             };
             let oldest = view.set.map_or(view.generation, |registered| registered.generation);
             let is_old_shard = |segment: SegmentName| segment.volume == view.volume && segment.generation < oldest;
@@ -388,16 +407,16 @@ impl Device {
                 let mut inner = device.lock();
                 let below = inner.closed_below.entry(view.volume).or_insert(view.generation);
                 *below = view.generation.max(*below);
-                for ((of, set), member) in &mut inner.state.members {
-                    member.closed |= is_old_set(*of, set);
+                for ((_, set), member) in inner.state.members.range_mut(sets_of(volume)) {
+                    member.closed |= is_old_set(set);
                 }
             }
             // Nobody says it again: what their last writes hold would stay.
-            device.wait_for_writes(is_old_set).await;
+            device.wait_for_writes(volume, is_old_set).await;
             let records: Vec<LogRecord> = {
                 let mut inner = device.lock();
-                let members = inner.state.members.iter();
-                let members = members.filter(|((of, set), member)| is_old_set(*of, set) && member.in_flight == 0);
+                let members = inner.state.members.range(sets_of(volume));
+                let members = members.filter(|((_, set), member)| is_old_set(set) && member.in_flight == 0);
                 let mut records: Vec<LogRecord> =
                     members.map(|(&(volume, set), _)| LogRecord::MemberFreed { volume, set }).collect();
                 for (&shard, open) in &mut inner.state.open_shards {

@@ -5,7 +5,9 @@
 #![forbid(unsafe_code)]
 
 pub mod allocator;
-
+pub mod batch;
+mod chunk_scan;
+pub mod chunks;
 pub mod counters;
 mod damaged;
 pub mod device;
@@ -21,10 +23,12 @@ pub mod metadata_copy;
 pub mod node;
 pub mod places;
 mod rebuild;
+mod reclaim;
 mod runs;
 mod scheduler;
 pub mod shard_index;
 mod shards;
+mod sharing;
 pub mod stamp;
 pub mod state;
 pub mod survey;

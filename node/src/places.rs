@@ -25,6 +25,11 @@ pub trait Assignment: Send + Sync + 'static {
     fn allows_physical_sectors(&self) -> bool {
         false
     }
+
+    /// Whether all hosts can open a device on which volumes share writes (RFC 0051).
+    fn allows_shared_writes(&self) -> bool {
+        false
+    }
 }
 
 /// What a device knows of the map. In memory only: a node that starts learns it anew.
@@ -84,6 +89,7 @@ impl Device {
             self.sector.store(4096, Ordering::Relaxed);
         }
         let mut inner = self.lock();
+        inner.sharing.is_allowed |= map.allows_shared_writes();
         if inner.places.map.as_ref().is_none_or(|known| known.epoch() < map.epoch()) {
             inner.places.map = Some(map);
         }

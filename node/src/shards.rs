@@ -7,7 +7,7 @@ use crate::finish::{Finish, spawned_while_wanted};
 use crate::format::{Extent, LogRecord, SHARD_EXTENTS_MAX, SHARD_HEADER_BYTES, ShardEntry, UNIT};
 use crate::places::Put;
 use crate::scheduler::{Class, SLICE_BYTES};
-use crate::state::{Growing, OpenShard, map_range};
+use crate::state::{Growing, OpenShard, map_range, sets_of};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_env::Buf;
@@ -381,15 +381,15 @@ impl Device {
             let mut inner = self.lock();
             inner.closed_below.insert(volume, xsan_types::Generation(u64::MAX));
 
-            for ((of, _), member) in &mut inner.state.members {
-                member.closed |= *of == volume;
+            for (_, member) in inner.state.members.range_mut(sets_of(volume)) {
+                member.closed = true;
             }
         }
         self.wait_until(|| {
             let inner = self.lock();
-            let mut members = inner.state.members.iter();
+            let mut members = inner.state.members.range(sets_of(volume));
             let mut shards = inner.state.open_shards.iter();
-            !members.any(|((of, _), member)| *of == volume && member.in_flight > 0)
+            !members.any(|(_, member)| member.in_flight > 0)
                 && !shards.any(|(shard, open)| shard.segment.volume == volume && open.in_flight > 0)
         })
         .await;
@@ -397,7 +397,7 @@ impl Device {
         let mut page = self.index_call(move |index| index.volume_page(volume, None, 1024)).await?;
         let holds = {
             let inner = self.lock();
-            inner.state.members.keys().any(|(of, _)| *of == volume)
+            inner.state.members.range(sets_of(volume)).next().is_some()
                 || inner.state.open_shards.keys().any(|shard| shard.segment.volume == volume)
         };
         if page.is_empty() && !holds && !self.has_unindexed_puts(|put| put.segment.volume == volume) {

@@ -1,8 +1,10 @@
 //! The state of a device in memory: members, replicas, open shards. Pure; rebuilt at open from the log.
 
-use crate::format::{Extent, LogRecord, ShardEntry};
+use crate::chunks::{Chunk, Chunks, total};
+use crate::format::{Extent, LogRecord, Piece, ReplicaId, ShardEntry};
 use std::collections::BTreeMap;
-use xsan_types::{Incarnation, SealedSegment, SegmentName, SetId, ShardId, VolumeId};
+use std::ops::RangeInclusive;
+use xsan_types::{Generation, Incarnation, SealedSegment, SegmentName, SetId, ShardId, VolumeId};
 
 /// Space that grows by extents and is filled front to back, in any order of completion.
 #[derive(Clone, Debug, Default)]
@@ -13,13 +15,15 @@ pub struct Growing {
     pub contiguous: u64,
     /// Completed ranges behind a gap: start → end.
     done: BTreeMap<u64, u64>,
+    /// The end of the furthest append that a replica has accepted.
+    pub(crate) accepted: u64,
 }
 
 impl Growing {
     /// Bytes of its extents.
     #[must_use]
     pub fn reserved(&self) -> u64 {
-        self.extents.iter().map(|extent| extent.bytes).sum()
+        total(&self.extents)
     }
 
     /// Counts everything below `contiguous` as complete.
@@ -65,7 +69,7 @@ pub fn map_range(extents: &[Extent], mut offset: u64, mut bytes: u64) -> Option<
         }
         let here = (extent.bytes - offset).min(bytes);
         if here > 0 {
-            pieces.push(Extent { offset: extent.offset + offset, bytes: here });
+            pieces.push(Extent { offset: extent.offset.checked_add(offset)?, bytes: here });
         }
         bytes -= here;
         offset = 0;
@@ -115,6 +119,13 @@ pub struct State {
     pub members: BTreeMap<(VolumeId, SetId), Member>,
     /// Open shards.
     pub open_shards: BTreeMap<ShardId, OpenShard>,
+    /// Chunks that replicas share.
+    pub chunks: Chunks,
+}
+
+/// The keys of a volume's members.
+pub(crate) fn sets_of(volume: VolumeId) -> RangeInclusive<(VolumeId, SetId)> {
+    (volume, SetId::default())..=(volume, SetId { generation: Generation(u64::MAX), number: u64::MAX })
 }
 
 /// What a log record means for the shard index.
@@ -137,8 +148,9 @@ impl State {
             LogRecord::MemberCreated { volume, set, boot, incarnation, manifest } => {
                 let member =
                     Member { boot, incarnation, closed: false, manifest, replicas: BTreeMap::new(), in_flight: 0 };
-                let old = self.members.insert((volume, set), member);
-                (old.map(|old| extents_of(&old)).unwrap_or_default(), None)
+                let freed = self.free_member(volume, set);
+                self.members.insert((volume, set), member);
+                (freed, None)
             }
             LogRecord::ReplicaGrew { volume, set, segment, extents } => match self.members.get_mut(&(volume, set)) {
                 Some(member) => {
@@ -153,6 +165,7 @@ impl State {
                     member.manifest.push(segment);
                 }
                 let freed = member.replicas.remove(&segment.name).map(|replica| replica.extents);
+                self.chunks.remove_replica(&ReplicaId { volume, set, segment: segment.name });
                 (freed.unwrap_or_default(), None)
             }
             LogRecord::ManifestTrimmed { volume, set, border, undecided } => {
@@ -161,10 +174,7 @@ impl State {
                 }
                 (Vec::new(), None)
             }
-            LogRecord::MemberFreed { volume, set } => {
-                let freed = self.members.remove(&(volume, set)).map(|member| extents_of(&member));
-                (freed.unwrap_or_default(), None)
-            }
+            LogRecord::MemberFreed { volume, set } => (self.free_member(volume, set), None),
             LogRecord::ShardPut { shard, entry } => {
                 // An open shard that is being finished leaves its space to the sealed one. An idle one is replaced.
                 // Space with a write under way is given to nobody until the device is opened again.
@@ -177,10 +187,8 @@ impl State {
             }
             LogRecord::VolumeFreed { volume } => {
                 let mut freed = self.free_open_shards(|shard| shard.segment.volume == volume);
-                let sets: Vec<_> = self.members.keys().filter(|(of, _)| *of == volume).copied().collect();
-                for key in sets {
-                    freed.extend(self.members.remove(&key).map(|member| extents_of(&member)).unwrap_or_default());
-                }
+                let sets: Vec<SetId> = self.members.range(sets_of(volume)).map(|((_, set), _)| *set).collect();
+                freed.extend(sets.into_iter().flat_map(|set| self.free_member(volume, set)));
                 (freed, Some(IndexChange::Volume(volume)))
             }
             LogRecord::OpenShardGrew { shard, boot, incarnation, extents } => {
@@ -190,7 +198,50 @@ impl State {
             }
             LogRecord::OpenShardFreed { shard } => (self.free_open_shards(|of| *of == shard), None),
             LogRecord::ShardsFreed { shards } => (Vec::new(), Some(IndexChange::Shards(shards))),
+            LogRecord::ChunkOpened { key, extents } => {
+                self.chunks.0.entry(key).or_insert_with(|| Chunk::new(extents));
+                (Vec::new(), None)
+            }
+            LogRecord::ChunkClosed { key, replicas } => {
+                self.chunks.close(key);
+                for (replica, pieces) in replicas {
+                    pieces.into_iter().for_each(|piece| self.add_piece(key, replica, piece));
+                }
+                (Vec::new(), None)
+            }
+            LogRecord::ChunkFreed { key } => {
+                (self.chunks.0.remove(&key).map(|chunk| chunk.extents).unwrap_or_default(), None)
+            }
         }
+    }
+
+    fn free_member(&mut self, volume: VolumeId, set: SetId) -> Vec<Extent> {
+        let Some(member) = self.members.remove(&(volume, set)) else { return Vec::new() };
+        member.replicas.keys().for_each(|&segment| self.chunks.remove_replica(&ReplicaId { volume, set, segment }));
+        member.replicas.into_values().flat_map(|replica| replica.extents).collect()
+    }
+
+    pub(crate) fn replica(&self, id: &ReplicaId) -> Option<&Growing> {
+        self.members.get(&(id.volume, id.set))?.replicas.get(&id.segment)
+    }
+
+    /// Notes that a chunk has a piece of a replica, if both exist.
+    pub(crate) fn add_piece(&mut self, key: u128, replica: ReplicaId, piece: Piece) {
+        let reserved = self.replica(&replica).map_or(0, Growing::reserved);
+        if let Some(chunk) = self.chunks.0.get_mut(&key) {
+            chunk.add(replica, piece, reserved);
+        }
+    }
+
+    /// Device ranges that a replica has reserved for these bytes.
+    pub(crate) fn own_ranges(&self, id: &ReplicaId, offset: u64, bytes: u64) -> Option<Vec<Extent>> {
+        map_range(&self.replica(id)?.extents, offset, bytes)
+    }
+
+    /// Device ranges that hold these bytes of a replica, in chunks or in its own extents. `None`: it has no such bytes.
+    #[must_use]
+    pub fn locate(&self, id: &ReplicaId, offset: u64, bytes: u64) -> Option<Vec<Extent>> {
+        self.chunks.locate(id, &self.replica(id)?.extents, offset, offset.checked_add(bytes)?)
     }
 
     fn free_open_shards(&mut self, which: impl Fn(&ShardId) -> bool) -> Vec<Extent> {
@@ -214,6 +265,7 @@ impl State {
             let (boot, incarnation, extents) = (open.boot, open.incarnation, open.space.extents.clone());
             records.push(LogRecord::OpenShardGrew { shard, boot, incarnation, extents });
         }
+        self.chunks.snapshot(&mut records);
         records
     }
 
@@ -221,12 +273,9 @@ impl State {
     pub fn extents(&self) -> impl Iterator<Item = Extent> + '_ {
         let members = self.members.values().flat_map(|member| member.replicas.values());
         let open = self.open_shards.values().map(|open| &open.space);
-        members.chain(open).flat_map(|space| space.extents.iter().copied())
+        let chunks = self.chunks.0.values().map(|chunk| &chunk.extents);
+        members.chain(open).map(|space| &space.extents).chain(chunks).flatten().copied()
     }
-}
-
-fn extents_of(member: &Member) -> Vec<Extent> {
-    member.replicas.values().flat_map(|replica| replica.extents.iter().copied()).collect()
 }
 
 #[cfg(test)]

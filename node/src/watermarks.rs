@@ -101,6 +101,10 @@ impl Watermarks {
         if let Some(slot) = self.slots.get(&key) {
             return self.words.store(slot + 1, length);
         }
+        if self.series() == 0 {
+            // The marks will not be used, and looking for a slot walks all members.
+            return;
+        }
         if self.free.is_empty() {
             self.release_slots(state);
         }

@@ -192,7 +192,7 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let mut told = began;
     let (mut runs, mut failures, mut writes, mut errors, mut copied) = (0_u64, 0_u64, 0_u64, 0_u64, 0_u64);
-    let mut packed = 0;
+    let (mut packed, mut shared, mut evacuated) = (0, 0, 0);
     let (first, count) = arguments.seed.map_or((arguments.from, arguments.seeds), |seed| (seed, 1));
     let limit = arguments.seconds.map(Duration::from_secs);
     let run: Run = if arguments.daemons { simulate_daemons } else { simulate };
@@ -220,6 +220,8 @@ fn main() -> ExitCode {
                 errors += report.errors;
                 copied += report.copied;
                 packed += report.packed;
+                shared += report.shared;
+                evacuated += report.evacuated;
                 if arguments.seed.is_some() {
                     println!("{report:?}");
                 }
@@ -244,7 +246,7 @@ fn main() -> ExitCode {
     let took = began.elapsed();
     println!(
         "{runs} seeds, {failures} failed, {writes} writes, {errors} guest errors, {copied} blocks copied by cleaners, \
-         {packed} pinned segments packed, {took:.1?}"
+         {packed} pinned segments packed, {shared} shared appends, {evacuated} bytes evacuated, {took:.1?}"
     );
     if failures > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

@@ -84,6 +84,10 @@ pub struct Report {
     pub packed: u64,
     /// Bytes that compression saved when volumes were checked.
     pub saved: u64,
+    /// Appends that shared a device write with those of other volumes.
+    pub shared: u64,
+    /// Bytes that were evacuated from shared chunks.
+    pub evacuated: u64,
 }
 
 /// A run that broke a promise or did not end.
@@ -186,6 +190,8 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         copied: of(&world.tally.copied),
         packed: of(&world.tally.packed),
         saved: of(&world.tally.saved),
+        shared: of(&world.tally.shared),
+        evacuated: of(&world.tally.evacuated),
         ..Report::default()
     }
 }

@@ -148,6 +148,10 @@ pub struct Tally {
     pub packed: AtomicU64,
     /// Bytes that compression saved.
     pub saved: AtomicU64,
+    /// Appends that shared a device write, counted when a node stops.
+    pub shared: AtomicU64,
+    /// Bytes that were evacuated from shared chunks, counted likewise.
+    pub evacuated: AtomicU64,
 }
 
 impl Tally {
@@ -508,7 +512,10 @@ impl World {
             let mut state = lock(&host.state);
             (state.process.take(), state.running.take())
         };
-        drop(running);
+        if let Some(counters) = running.map(|running| running.node.counters()) {
+            self.tally.shared.fetch_add(counters.shared_appends, Ordering::Relaxed);
+            self.tally.evacuated.fetch_add(counters.evacuated_bytes, Ordering::Relaxed);
+        }
         host.link.stop();
         if let Some(owner) = process {
             self.executor.kill(owner);

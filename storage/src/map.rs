@@ -1,6 +1,6 @@
 //! The placement map as a storage node sees it.
 
-use raft_meta::format::PHYSICAL_SECTORS_SINCE;
+use raft_meta::format::{PHYSICAL_SECTORS_SINCE, SCALE_SINCE};
 use raft_meta::{Consensus, MetaState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +36,10 @@ impl Assignment for HostMap {
 
     fn allows_physical_sectors(&self) -> bool {
         self.0.version() >= PHYSICAL_SECTORS_SINCE
+    }
+
+    fn allows_shared_writes(&self) -> bool {
+        self.0.version() >= SCALE_SINCE
     }
 }
 

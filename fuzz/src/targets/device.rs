@@ -12,8 +12,8 @@ use std::sync::Arc;
 use xsan_env::memory::MemoryDisk;
 use xsan_env::{BufPool, OsRuntime};
 use xsan_node::format::{
-    DEVICE_BYTES_MIN, Extent, FRAME_HEADER_BYTES, Frame, LOG_OFFSET, LogRecord, SUPERBLOCK_OFFSETS, ShardEntry,
-    Superblock, UNIT,
+    DEVICE_BYTES_MIN, Extent, FRAME_HEADER_BYTES, Frame, LOG_OFFSET, LogRecord, Piece, ReplicaId, SUPERBLOCK_OFFSETS,
+    ShardEntry, Superblock, UNIT,
 };
 use xsan_node::{DeviceHandle, MemoryIndex, Node, NodeConfig, ShardIndex};
 use xsan_types::{
@@ -50,7 +50,8 @@ fn record(dice: &mut Dice) -> LogRecord {
     let (volume, set, segment) = (VOLUME, SET, shard.segment);
     let sealed = SealedSegment { name: segment, bytes: 8192, footer_offset: 4096, footer_crc: Crc32c(1), holes: 0 };
     let (boot, incarnation) = (dice.word().into(), Incarnation(1));
-    match dice.roll(13) {
+    let key = dice.roll(2) as u128;
+    match dice.roll(17) {
         0..=2 => LogRecord::MemberCreated { volume, set, boot, incarnation, manifest: vec![sealed; dice.roll(3)] },
         3 | 4 => LogRecord::ReplicaGrew { volume, set, segment, extents: extents(dice) },
         5 => LogRecord::Sealed { volume, set, segment: sealed },
@@ -61,6 +62,12 @@ fn record(dice: &mut Dice) -> LogRecord {
         10 => LogRecord::VolumeFreed { volume },
         11 => LogRecord::OpenShardGrew { shard, boot, incarnation, extents: extents(dice) },
         12 => LogRecord::ShardsFreed { shards: vec![shard] },
+        13 => LogRecord::ChunkOpened { key, extents: extents(dice) },
+        14 => {
+            let pieces = vec![Piece { offset: 512 * dice.roll(8) as u32, position: 512, bytes: 4096 }];
+            LogRecord::ChunkClosed { key, replicas: vec![(ReplicaId { volume, set, segment }, pieces)] }
+        }
+        15 => LogRecord::ChunkFreed { key },
         _ => LogRecord::OpenShardFreed { shard },
     }
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::ptr_arg, reason = "a repair may make its input longer, and all of them have one type")]
 
 pub mod admin_api;
+pub mod batch;
 pub mod compressed;
 pub mod device;
 pub mod footer;
@@ -49,6 +50,7 @@ pub const ALL: &[Target] = &[
     metadata_copy::TARGET,
     superblock::TARGET,
     device::TARGET,
+    batch::TARGET,
     shard_header::TARGET,
     record::TARGET,
     footer::TARGET,

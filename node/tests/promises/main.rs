@@ -8,6 +8,7 @@ mod room;
 mod scheduler;
 mod scrub;
 mod sectors;
+mod sharing;
 
 use std::sync::Arc;
 use std::time::Duration;

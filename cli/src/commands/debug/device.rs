@@ -147,5 +147,8 @@ fn describe(record: &LogRecord) -> String {
         LogRecord::VolumeFreed { volume } => format!("{volume} freed"),
         LogRecord::OpenShardGrew { shard, extents, .. } => format!("open shard {shard} grew: {}", places(extents)),
         LogRecord::OpenShardFreed { shard } => format!("open shard {shard} freed"),
+        LogRecord::ChunkOpened { key, extents } => format!("chunk {key:032x} opened: {}", places(extents)),
+        LogRecord::ChunkClosed { key, replicas } => format!("chunk {key:032x} closed, {} replicas", replicas.len()),
+        LogRecord::ChunkFreed { key } => format!("chunk {key:032x} freed"),
     }
 }

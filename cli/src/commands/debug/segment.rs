@@ -10,7 +10,9 @@ use lsm_block::segment::{RecordError, RecordHeader};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use xsan_node::format::{Extent, LogRecord};
+use xsan_node::batch::{self, CHUNK_BYTES_MAX};
+use xsan_node::format::{Extent, ReplicaId};
+use xsan_node::state::State;
 use xsan_types::{BLOCK_BYTES, SegmentName, SetId, VolumeId, crc32c};
 
 #[derive(Serialize)]
@@ -66,7 +68,7 @@ pub(super) fn segment_report(args: &SegmentArgs) -> Result<Vec<SegmentReport>, F
                 found.entry(name).or_insert_with(|| empty(name)).shards.push(place);
             }
         }
-        for ((_, set, name), extents) in open_replicas(&read_log(&image, &block).0) {
+        for (ReplicaId { set, segment: name, .. }, extents) in open_replicas(&image, &read_log(&image, &block).0) {
             if wanted(&name) {
                 let replica = read_replica(&image, set, name, &extents);
                 found.entry(name).or_insert_with(|| empty(name)).replicas.push(replica);
@@ -76,20 +78,21 @@ pub(super) fn segment_report(args: &SegmentArgs) -> Result<Vec<SegmentReport>, F
     Ok(found.into_values().collect())
 }
 
-/// Replicas that the log leaves allocated.
-pub(super) fn open_replicas(frames: &[FoundFrame]) -> BTreeMap<(VolumeId, SetId, SegmentName), Vec<Extent>> {
-    let mut open: BTreeMap<(VolumeId, SetId, SegmentName), Vec<Extent>> = BTreeMap::new();
+/// The replicas that the log leaves allocated, and where their bytes are.
+fn open_replicas(image: &Image, frames: &[FoundFrame]) -> Vec<(ReplicaId, Vec<Extent>)> {
+    let mut state = State::default();
     for record in frames.iter().flat_map(|frame| &frame.records) {
-        match record {
-            LogRecord::ReplicaGrew { volume, set, segment, extents } => {
-                let known = open.entry((*volume, *set, *segment)).or_default();
-                // A record may repeat what the snapshot before it says.
-                known.extend(extents.iter().filter(|extent| !known.contains(extent)).copied().collect::<Vec<_>>());
-            }
-            LogRecord::Sealed { volume, set, segment } => drop(open.remove(&(*volume, *set, segment.name))),
-            LogRecord::MemberFreed { volume, set } => open.retain(|key, _| (key.0, key.1) != (*volume, *set)),
-            LogRecord::VolumeFreed { volume } => open.retain(|key, _| key.0 != *volume),
-            _ => {}
+        state.apply(record);
+    }
+    for (key, extents) in state.chunks.open() {
+        let chunk = image.read_over(&extents, 0, CHUNK_BYTES_MAX).unwrap_or_default();
+        state.apply(&batch::closing_record(key, batch::find(&chunk, key)));
+    }
+    let mut open = Vec::new();
+    for (&(volume, set), member) in &state.members {
+        for (&segment, replica) in &member.replicas {
+            let id = ReplicaId { volume, set, segment };
+            open.push((id, state.locate(&id, 0, replica.reserved()).unwrap_or_default()));
         }
     }
     open
