@@ -59,8 +59,10 @@ fn may_be_unsealed(view: &MetaState, name: SegmentName) -> bool {
 
 /// The result of copying one shard.
 enum Copied {
-    /// It is on its target.
+    /// Its target has verified that it holds it.
     There,
+    /// It was sent to its target, which has not read it back.
+    Written,
     /// It was deleted meanwhile.
     Gone,
     /// It is corrupt, and must be rebuilt from the other shards.
@@ -241,7 +243,7 @@ impl DeviceBackfill<'_> {
         }
         let put = PutShard { device: place, shard, epoch: view.epoch, hash, data: vec![data], room: Room::Free };
         there.put_shard(put).await.map_err(|error| failed(&error))?;
-        Ok(Copied::There)
+        Ok(Copied::Written)
     }
 
     /// Frees each misplaced shard after its target has confirmed it. Positions that are still moving are kept.
@@ -256,8 +258,17 @@ impl DeviceBackfill<'_> {
             // Stand-ins are freed by the volume's owner.
             let shards = page.iter().filter(|info| original(info.shard.segment).is_none());
             for info in shards.filter(|info| is_settled(self.view, info.shard)) {
-                if let Copied::There = self.copy_shard(info).await? {
-                    there.push(info.shard);
+                let mut copied = self.copy_shard(info).await?;
+                // This may be the only good copy, so the target must verify what it has just stored.
+                if let Copied::Written = copied {
+                    copied = self.copy_shard(info).await?;
+                }
+                match copied {
+                    Copied::There => there.push(info.shard),
+                    Copied::Written => {
+                        return Err(format!("shard {} is corrupt on its target after copying", info.shard));
+                    }
+                    Copied::Gone | Copied::Damaged => {}
                 }
             }
             if !there.is_empty() {
