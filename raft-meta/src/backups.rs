@@ -164,10 +164,13 @@ impl MetaState {
     pub(crate) fn apply_backup(&mut self, command: &BackupCommand) -> Result<Outcome, MetaError> {
         match command {
             BackupCommand::Set { name, id, settings, now_millis } => {
+                let listed = self.backup_schedules.get(name).map(|old| &old.settings.volumes - &settings.volumes);
                 self.set_backup_schedule(name, *id, settings, *now_millis)?;
+                self.requeue_tombstones(listed.unwrap_or_default());
             }
             BackupCommand::Remove { name } => {
-                self.backup_schedules.remove(name).ok_or(MetaError::NoBackupSchedule)?;
+                let removed = self.backup_schedules.remove(name).ok_or(MetaError::NoBackupSchedule)?;
+                self.requeue_tombstones(removed.settings.volumes);
             }
             BackupCommand::Request { name } => {
                 self.backup_schedules.get_mut(name).ok_or(MetaError::NoBackupSchedule)?.request();

@@ -5,10 +5,10 @@
 use crate::format::SCALE_SINCE;
 use crate::register::VolumeRegister;
 use crate::sharing::{Shared, SharedMap};
-use crate::state::MetaState;
+use crate::state::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use xsan_types::{RegisterView, VolumeId};
 
 /// How many deleted volumes keep their records, for repeated commands and for events. Changing it needs a new feature version.
@@ -100,6 +100,15 @@ impl MetaState {
             && self.volumes.remove(&oldest).is_some()
         {
             self.tombstones.add(oldest);
+        }
+    }
+
+    /// A backup schedule no longer lists these volumes. Queues the tombstones that were kept for it.
+    pub(crate) fn requeue_tombstones(&mut self, volumes: BTreeSet<VolumeId>) {
+        for id in volumes {
+            if self.volumes.get(&id).is_some_and(Volume::is_deleted) && !self.tombstones.recent.contains(&id) {
+                self.add_tombstone(id);
+            }
         }
     }
 

@@ -420,7 +420,7 @@ impl Ownership {
             }
             let register = view.volumes.get(&id).map(raft_meta::Volume::register);
             let newer = register.is_some_and(|register| register.generation > status.generation);
-            let deleted = view.volume(id).is_none() && view.volumes.contains_key(&id);
+            let deleted = view.is_deleted(id);
             if !(newer || deleted || status.health.is_final()) {
                 if let Some(volume) = view.volume(id) {
                     self.volumes.renamed(id, volume.name.as_str());

@@ -109,6 +109,28 @@ fn deleted_volumes_take_no_space_and_stay_deleted() {
 }
 
 #[test]
+fn a_deleted_volume_keeps_its_record_while_a_backup_schedule_lists_it() {
+    let mut state = cluster(3);
+    let volume = create(&mut state, "vm");
+    let settings = raft_meta::BackupSettings {
+        volumes: [volume].into(),
+        place: "/backups".into(),
+        repository: "r".into(),
+        key_file: None,
+        rule: raft_meta::Schedule { every_seconds: 60, keep: 1, daily: 0, weekly: 0 },
+        offset_seconds: 0,
+        nodes: BTreeSet::new(),
+    };
+    ask(&mut state, raft_meta::BackupCommand::Set { name: name("s"), id: 1, settings, now_millis: 0 }).unwrap();
+    ask(&mut state, change(volume, 0, RegisterChange::Retire)).unwrap();
+    churn(&mut state, RECENT_TOMBSTONES);
+    assert!(state.volumes.contains_key(&volume));
+    ask(&mut state, raft_meta::BackupCommand::Remove { name: name("s") }).unwrap();
+    churn(&mut state, RECENT_TOMBSTONES);
+    assert!(!state.volumes.contains_key(&volume) && state.is_deleted(volume));
+}
+
+#[test]
 fn tombstones_and_groups_are_left_alone_until_version_21() {
     let older = Command::RaiseVersion { version: 20 };
     let mut state = state_after(&[nodes(3), vec![create_pool("p", "2+1"), older]].concat());
