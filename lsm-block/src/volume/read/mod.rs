@@ -224,12 +224,13 @@ fn extend(runs: &mut [Run], place: &Place) -> bool {
 }
 
 /// Blocks of a guest's read: those that were read ahead, those of the cache if it `is_small`, else those of the store.
-fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf> {
+fn read_stored(shared: &Shared, mut run: Stored, is_small: bool) -> StoreResult<Buf> {
     let (segment, position, blocks) = (run.location.name, run.blocks.position, run.blocks.crcs.len() as u64);
     if run.location.is_cold {
         return read_cold(shared, run);
     }
     if let Some(found) = readahead::find(shared, segment, position, &run.blocks.crcs) {
+        run.span.take().inspect(|span| span.cancel());
         return Box::pin(found.read(Arc::clone(&shared.reader), run));
     }
     if !is_small {
@@ -237,6 +238,7 @@ fn read_stored(shared: &Shared, run: Stored, is_small: bool) -> StoreResult<Buf>
     }
     if let Some(bytes) = shared.blocks.get(segment, position, &run.blocks.crcs, &shared.buffers) {
         count(&shared.counters.cache_hits, blocks);
+        run.span.inspect(|span| span.cancel());
         return Box::pin(std::future::ready(Ok(bytes)));
     }
     count(&shared.counters.cache_misses, blocks);

@@ -16,7 +16,7 @@ use xsan_types::{BLOCK_BYTES, crc32c};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// A request costs about as much as reading this many more blocks.
-const REQUEST_BLOCKS: u32 = 3;
+const REQUEST_BLOCKS: u32 = 2;
 /// Larger buffers are not pooled.
 const SPAN_BLOCKS_MAX: u32 = 256;
 
@@ -27,6 +27,11 @@ pub(in crate::volume) struct Span {
 }
 
 impl Span {
+    /// One of its runs was found in memory. Unless the read has begun, the others are read by themselves.
+    pub(super) fn cancel(&self) {
+        self.bytes.get_or_init(|| std::future::ready(None).boxed().shared());
+    }
+
     /// Begins to read one of its runs.
     pub(super) fn read(&self, reader: &Arc<SegmentReader>, run: Stored) -> StoreResult<Buf> {
         let start = || reader.read_unverified(run.location, self.positions.clone(), run.blocks.wanted_by).shared();
@@ -102,8 +107,8 @@ mod tests {
     #[test]
     fn a_span_wastes_no_more_than_its_saved_requests_cost() {
         let span = |runs: &[Range<u32>]| first_span(runs.iter().cloned());
-        assert_eq!(span(&[0..1, 4..5, 9..10]), Some((2, 0..5)));
-        assert_eq!(span(&[0..1, 1..2, 8..9]), Some((3, 0..9)));
+        assert_eq!(span(&[0..1, 3..4, 7..8]), Some((2, 0..4)));
+        assert_eq!(span(&[0..1, 1..2, 6..7]), Some((3, 0..7)));
         assert_eq!(span(&[0..200, 201..300]), Some((1, 0..200)));
     }
 }

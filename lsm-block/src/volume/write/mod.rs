@@ -249,7 +249,8 @@ impl Writer {
         let journal = self.current.map_or(0, |number| self.segments[&number].held.bytes());
         let rows = self.rows.and_then(|number| self.row_segments.get(&number)).map_or(0, |rows| rows.held.bytes());
         let frozen = self.segments.values().filter(|segment| segment.frozen).count();
-        frozen <= 1 && ((journal + rows) as u64) < SMALL_SEGMENT_BYTES / 2
+        let frozen_rows = self.row_segments.values().filter(|rows| rows.frozen && rows.held.bytes() > 0).count();
+        frozen.max(frozen_rows) <= 1 && ((journal + rows) as u64) < SMALL_SEGMENT_BYTES / 2
     }
 
     /// Whether an event is a member's answer that completes nothing, because another member is further behind.
