@@ -10,7 +10,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::Moment;
-use xsan_types::NodeId;
+use xsan_types::{Incarnation, NodeId};
+use xsan_wire::DeviceStatus;
 
 /// Free space is announced when it has changed by this fraction, at most once per interval.
 const SPACE_DIVISOR: u64 = 8;
@@ -32,10 +33,18 @@ pub struct Announcer {
     changed: Notify,
 }
 
+/// Whether cleaning is urgent on a device.
+fn is_short(report: &DeviceReport) -> bool {
+    let &DeviceReport { id: device, capacity, used, shards, members, failed, .. } = report;
+    DeviceStatus { device, incarnation: Incarnation(0), capacity, used, sector: 0, shards, members, failed }.need()
+        > 0.0
+}
+
 fn is_news(before: &[DeviceReport], elapsed: Duration, now: &[DeviceReport]) -> bool {
     let free = |device: &DeviceReport| device.capacity.saturating_sub(device.used);
     let space_differs = |(old, new): (&DeviceReport, &DeviceReport)| {
-        old.is_full() != new.is_full() || free(old).abs_diff(free(new)) > free(old) / SPACE_DIVISOR
+        (old.is_full(), is_short(old)) != (new.is_full(), is_short(new))
+            || free(old).abs_diff(free(new)) > free(old) / SPACE_DIVISOR
     };
     let state = |device: &DeviceReport| (device.id, device.failed);
     !before.iter().map(state).eq(now.iter().map(state))

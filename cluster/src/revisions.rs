@@ -160,7 +160,7 @@ mod tests {
         (devices.collect(), now.groups[&PoolId(1)].iter().filter(|it| it.changed_in == state.epoch).count())
     }
 
-    fn set(node: u64, state: NodeState) -> Command {
+    fn set(node: u32, state: NodeState) -> Command {
         Command::SetNodeState { node: NodeId(node), state }
     }
 

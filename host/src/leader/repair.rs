@@ -156,8 +156,9 @@ async fn check(
     lock(queue).learn(now, view.epoch, &candidates);
     let any_offline = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
     let is_taking_over = reports.all().any(|report| !report.taking.is_empty());
+    let has_work = !steps.is_empty() || !view.set_aside.is_empty();
     // Idle data becomes cold by time alone.
-    let is_settled = !any_offline && !is_taking_over && silent.is_empty() && steps.is_empty() && view.tiers.is_empty();
+    let is_settled = !any_offline && !is_taking_over && silent.is_empty() && !has_work && view.tiers.is_empty();
     Checked {
         repeats: any_offline || view.live_volumes().any(|volume| volume.register().set.is_some()),
         versions: versions.filter(|_| is_settled),

@@ -67,6 +67,8 @@ pub struct Reconciler {
     undecided_on: BTreeSet<DeviceId>,
     scope: Scope,
     verified: Verified,
+    /// The last run took in a change. The next checkpoint lists the copies that were being written then.
+    may_have_missed: bool,
     /// When the last complete run ended.
     completed_at: Moment,
     /// The segments that were listed when the run began, and a bit for each position whose shard was found.
@@ -87,6 +89,12 @@ fn is_listed(shared: &Shared, name: &SegmentName) -> bool {
     shared.index.segment(name.number).is_some_and(|record| record.sealed.name == *name)
 }
 
+/// The segments of other volumes are checked by their owners, and cold ones have no shards.
+fn own_segments(shared: &Shared) -> Vec<SegmentName> {
+    let with_shards = shared.index.segments().into_iter().filter(|record| record.needs_shards);
+    with_shards.map(|record| record.sealed.name).filter(|name| name.volume == shared.id).collect()
+}
+
 impl Reconciler {
     /// Starts a run soon, or another one after the current one.
     pub fn schedule(&mut self, cx: &Context) {
@@ -100,9 +108,14 @@ impl Reconciler {
 
     pub fn checkpoint_registered(&mut self, cx: &Context) {
         self.has_leftovers |= std::mem::take(&mut self.undecided);
+        self.has_leftovers |= std::mem::take(&mut self.may_have_missed) && self.has_missed(&cx.shared);
         if !self.is_running && std::mem::take(&mut self.has_leftovers) {
             self.schedule(cx);
         }
+    }
+
+    fn has_missed(&self, shared: &Shared) -> bool {
+        own_segments(shared).iter().any(|name| self.verified.has_missed(name.number))
     }
 
     /// Deletes in the bucket get lost too. It is listed only once: nodes do not affect it, and each request costs money.
@@ -125,24 +138,21 @@ impl Reconciler {
     }
 
     fn start(&mut self, volume: &mut Handles, must_be_complete: bool) {
-        let Shared { id, env, store, index, tuning, .. } = &*volume.cx.shared;
+        let Shared { env, store, index, tuning, .. } = &*volume.cx.shared;
         let revisions = store.revisions();
         self.epoch = revisions.as_ref().map_or_else(|| store.map_epoch(), |revisions| revisions.epoch);
         (self.undecided, self.has_leftovers, self.met_unavailable) = (false, false, false);
         // Segments that are sealed from now on may be listed incompletely, which proves nothing.
-        let mut own = index.segments();
-        // The segments of other volumes are checked by their owners, and cold ones have no shards.
-        own.retain(|record| record.sealed.name.volume == *id && record.needs_shards);
-        self.held = own.iter().map(|record| (record.sealed.name.number, 0)).collect();
+        let own = own_segments(&volume.cx.shared);
+        self.held = own.iter().map(|name| (name.number, 0)).collect();
         let undecided = std::mem::take(&mut self.undecided_on);
         let is_periodic = env.now().since(self.completed_at) >= tuning.reconcile_every;
         // Stand-ins can be on any device, and a drained device passes them on.
         self.scope = if must_be_complete || is_periodic || store.has_stand_ins() {
             Scope::complete(revisions)
         } else {
-            let groups = own.iter().map(|record| record.sealed.name.pg).collect();
             self.verified
-                .scope(revisions, &Contents { groups: &groups, missing: &index.missing(), undecided: &undecided })
+                .scope(revisions, &Contents { segments: &own, missing: &index.missing(), undecided: &undecided })
         };
         self.devices = store.devices().into_iter().filter(|device| self.scope.includes(*device)).collect();
         self.after = None;
@@ -289,6 +299,7 @@ impl Reconciler {
         let asked = std::mem::take(&mut self.asked);
         let (mut found, mut complete) = (false, true);
         let (mut silent, mut unneeded) = (BTreeSet::new(), BTreeSet::new());
+        let judged = held.keys().copied().collect();
         for (number, bits) in held {
             // A checkpoint may have called it cold meanwhile. Then it misses nothing.
             let record = shared.index.segment(number).filter(|record| record.needs_shards);
@@ -326,7 +337,10 @@ impl Reconciler {
         if !unneeded.is_empty() {
             volume.reclaimer.delete(volume.cx, unneeded.into_iter().collect());
         }
-        self.verified.record(std::mem::take(&mut self.scope), &asked);
+        if self.verified.record(std::mem::take(&mut self.scope), &asked, judged, shared.next_number()) {
+            self.may_have_missed = true;
+            self.has_leftovers |= self.has_missed(shared);
+        }
         complete &= silent.is_empty();
         *shared.asked.lock().expect("asked lock") = (self.epoch, silent);
         if complete {

@@ -6,7 +6,7 @@
 use crate::store::Revisions;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_types::{DeviceId, PgId, ShardIndex};
+use xsan_types::{DeviceId, PgId, SegmentName, ShardIndex};
 
 /// What earlier runs have established.
 #[derive(Default)]
@@ -15,6 +15,10 @@ pub(super) struct Verified {
     revisions: Option<Arc<Revisions>>,
     /// Devices that had to be asked then, and did not answer.
     unanswered: BTreeSet<DeviceId>,
+    /// The numbers of the segments that the last run judged, in order.
+    judged: Vec<u64>,
+    /// Segments below this number were begun before the last run that took in a change.
+    begun_before: u64,
 }
 
 /// The devices of one run.
@@ -27,8 +31,8 @@ pub(super) struct Scope {
 
 /// What a volume stores.
 pub(super) struct Contents<'a> {
-    /// The groups of its own segments.
-    pub groups: &'a BTreeSet<PgId>,
+    /// Its own listed segments.
+    pub segments: &'a [SegmentName],
     /// The positions that it knows to be missing.
     pub missing: &'a BTreeSet<(PgId, ShardIndex)>,
     /// Devices that have listed names which no checkpoint had decided.
@@ -46,10 +50,10 @@ impl Verified {
         let mut devices = &self.unanswered | contents.undecided;
         // Even a device without a position: it may have missed a deletion.
         devices.extend(now.devices.iter().filter(|(_, it)| it.changed_at > before.number).map(|(id, _)| *id));
-        for &pg in contents.groups {
-            let group = now.group(pg)?;
+        for segment in contents.segments {
+            let group = now.group(segment.pg)?;
             // During a move, a target's answer means nothing without those of the sources.
-            if group.changed_in > before.epoch || !group.sources.is_empty() {
+            if group.changed_in > before.epoch || !group.sources.is_empty() || self.has_missed(segment.number) {
                 devices.extend(group.targets.iter().flatten().chain(&group.sources));
             }
         }
@@ -60,11 +64,30 @@ impl Verified {
         Some(devices)
     }
 
-    /// Records a run in which the devices in `answered` have listed all their shards.
-    pub(super) fn record(&mut self, scope: Scope, answered: &BTreeSet<DeviceId>) {
+    /// Whether a segment was being written, and so was not judged, when a run took in a change that may have affected it.
+    pub(super) fn has_missed(&self, number: u64) -> bool {
+        number < self.begun_before && self.judged.binary_search(&number).is_err()
+    }
+
+    /// Records a run in which the devices in `answered` have listed all their shards. `judged` is in order, and `next_number` is
+    /// that of the volume's next segment. Returns whether the run took in a change.
+    pub(super) fn record(
+        &mut self,
+        scope: Scope,
+        answered: &BTreeSet<DeviceId>,
+        judged: Vec<u64>,
+        next_number: u64,
+    ) -> bool {
+        let number = |revisions: &Option<Arc<Revisions>>| revisions.as_ref().map(|it| it.number);
+        let has_changed = number(&scope.revisions) != number(&self.revisions);
+        if has_changed {
+            self.begun_before = next_number;
+        }
+        self.judged = judged;
         let all = scope.revisions.iter().flat_map(|revisions| revisions.devices.keys().copied());
         self.unanswered = all.filter(|device| scope.includes(*device) && !answered.contains(device)).collect();
         self.revisions = scope.revisions;
+        has_changed
     }
 }
 
@@ -93,10 +116,10 @@ impl Scope {
 mod tests {
     use super::*;
     use crate::store::{DeviceRevision, GroupRevision};
-    use xsan_types::{Epoch, PoolId};
+    use xsan_types::{Epoch, Generation, PoolId, VolumeId};
 
-    /// Six devices and two groups. The volume has segments in the first, on devices 1 and 2.
-    struct Cluster(Revisions, Verified);
+    /// Six devices and two groups. The volume's listed segments are in the first, on devices 1 and 2. Its next one is number 3.
+    struct Cluster(Revisions, Verified, Vec<u64>);
 
     const PG: PgId = PgId { pool: PoolId(1), index: 0 };
 
@@ -105,7 +128,7 @@ mod tests {
             let devices = (1..=6).map(|id| (DeviceId(id), DeviceRevision { changed_at: 0, healthy: None })).collect();
             let empty = GroupRevision { changed_in: Epoch(0), targets: Vec::new(), sources: Vec::new() };
             let groups = [(PG.pool, vec![empty; 2].into())].into();
-            let mut cluster = Self(Revisions { devices, groups, ..Revisions::default() }, Verified::default());
+            let mut cluster = Self(Revisions { devices, groups, ..Revisions::default() }, Verified::default(), vec![1]);
             cluster.place(0, [1, 2], &[]);
             cluster.place(1, [3, 4], &[]);
             assert_eq!(cluster.run(&[]), [1, 2, 3, 4, 5, 6]);
@@ -128,10 +151,13 @@ mod tests {
 
         /// The devices that a run asks.
         fn run(&mut self, silent: &[u128]) -> Vec<u128> {
-            let contents = Contents { groups: &[PG].into(), missing: &BTreeSet::new(), undecided: &BTreeSet::new() };
+            let name = |&number| SegmentName { volume: VolumeId(1), generation: Generation(1), number, pg: PG };
+            let segments: Vec<SegmentName> = self.2.iter().map(name).collect();
+            let contents = Contents { segments: &segments, missing: &BTreeSet::new(), undecided: &BTreeSet::new() };
             let scope = self.1.scope(Some(Arc::new(self.0.clone())), &contents);
             let asked: Vec<u128> = (1..=6).filter(|id| scope.includes(DeviceId(*id))).collect();
-            self.1.record(scope, &asked.iter().filter(|id| !silent.contains(id)).copied().map(DeviceId).collect());
+            let answered = asked.iter().filter(|id| !silent.contains(id)).copied().map(DeviceId).collect();
+            self.1.record(scope, &answered, self.2.clone(), 3);
             asked
         }
     }
@@ -141,6 +167,17 @@ mod tests {
         let mut cluster = Cluster::new();
         cluster.restart(5);
         assert_eq!([cluster.run(&[5]), cluster.run(&[]), cluster.run(&[])], [vec![5], vec![5], vec![]]);
+    }
+
+    #[test]
+    fn a_segment_that_was_being_written_during_a_change_is_checked_once_it_is_listed() {
+        let mut cluster = Cluster::new();
+        cluster.restart(2);
+        assert_eq!(cluster.run(&[]), [2]);
+        cluster.2.push(3);
+        assert!(cluster.run(&[]).is_empty(), "it was begun after the change");
+        cluster.2.insert(1, 2);
+        assert_eq!([cluster.run(&[]), cluster.run(&[])], [vec![1, 2], vec![]]);
     }
 
     #[test]
