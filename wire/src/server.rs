@@ -30,7 +30,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long a refusal may take to be read.
 const REFUSAL_FOR: Duration = Duration::from_secs(1);
 /// Connections that are not yet known to come from a node, including hosts that join. A new one replaces the oldest.
-const HANDSHAKES_MAX: usize = 256;
+/// After a restart, all lanes of all peers can connect at once.
+const HANDSHAKES_MAX: usize = 1024;
 /// They also use at most this fraction of the limit on open files.
 const HANDSHAKES_DIVISOR: usize = 16;
 
