@@ -2,6 +2,7 @@
 
 use crate::metrics::series;
 use std::path::Path;
+use xsan_tests::cluster::connect;
 use xsan_tests::{Cluster, eventually};
 
 /// The value of a metric for each worker.
@@ -27,7 +28,7 @@ async fn volumes_and_connections_are_spread_over_the_workers() {
     let mut guests = Vec::new();
     for name in ["vm1", "vm2"] {
         cluster.create_volume(name, "64MiB");
-        let mut guest = cluster.guest(name).await;
+        let mut guest = connect(&cluster.home(), name).await.expect("a connection");
         guest.write(0, &[1; 4096], 0).await.expect("a write");
         guest.write(1 << 20, &vec![2; 1 << 20], 0).await.expect("a write");
         assert_eq!(guest.read(1 << 20, 1 << 20).await.expect("a read"), vec![2; 1 << 20]);
