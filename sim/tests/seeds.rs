@@ -82,15 +82,15 @@ fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
 #[test]
 fn idling_and_failures_cost_no_more_than_in_proportion_to_the_cluster() {
     use xsan_sim::daemons::{Cost, Purpose, simulate_scale};
-    let [small, large] = [4, 12].map(|hosts| {
+    let [small, large] = [4, 10].map(|hosts| {
         let (sender, costs) = std::sync::mpsc::sync_channel(8);
         let report = move |cost| sender.send(cost).expect("the receiver outlives the run");
-        simulate_scale(1, hosts, hosts * 10, report).unwrap_or_else(|failure| panic!("{failure}"));
+        simulate_scale(1, hosts, hosts * 5, report).unwrap_or_else(|failure| panic!("{failure}"));
         costs.try_iter().skip(1).collect::<Vec<Cost>>()
     });
     let idle: Vec<_> = large[0].traffic.keys().copied().collect();
     assert_eq!(idle, [Purpose::Detection, Purpose::Metadata], "an idle cluster polls: {}", large[0]);
-    // Each host calls 11 others instead of 3. What every volume sends to every host grows by a factor of 11.
+    // A broadcast has 3 times as many receivers. What every host or volume sends to every host grows by a factor of 7.5.
     for (small, large) in small.iter().zip(&large) {
         let calls = |cost: &Cost, purpose| cost.traffic.get(&purpose).map_or(0, |count| count.calls);
         for purpose in [Purpose::Metadata, Purpose::Reports, Purpose::Devices, Purpose::Listings, Purpose::Data] {

@@ -3,6 +3,7 @@
 
 use super::{Leader, absence, cached_reports, rebalance, report_versions};
 use lsm_block::SegmentStore;
+use raft_meta::format::TURN_BACK_SINCE;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, ReplicaId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,9 +34,11 @@ async fn wait_until_responsible(process: &dyn Leader) -> Option<ReplicaId> {
     let (mut status, mut applied) = (process.group().status(), process.group().subscribe());
     loop {
         let epoch = process.group().view().epoch;
+        // Finding a substitute fetches all reports on every host. No older leader exists once this version is in use.
+        let may_be_older = process.group().view().version() < TURN_BACK_SINCE;
         let leader = status.borrow_and_update().leader;
         if let Some(leader) = leader
-            && (leader == process.group().replica() || process.stands_in(leader).await)
+            && (leader == process.group().replica() || may_be_older && process.stands_in(leader).await)
         {
             return Some(leader);
         }
