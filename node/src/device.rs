@@ -7,7 +7,7 @@ use crate::counters::{Counters, count, count_time};
 use crate::error::NodeOpenError;
 use crate::finish::spawned;
 use crate::flush::{Flushes, Unflushed};
-use crate::format::{Extent, LogRecord, Superblock, Unreadable};
+use crate::format::{Extent, LogRecord, ReplicaId, Superblock, Unreadable};
 use crate::log::{Log, Newest, read_superblock};
 use crate::node::DeviceHandle;
 use crate::places::Places;
@@ -68,6 +68,8 @@ pub(crate) struct Inner {
     /// Whose positions are whose (P11).
     pub(crate) places: Places,
     pub(crate) watermarks: Watermarks,
+    /// The number of appends in progress, for the replicas that have any.
+    pub(crate) appending: BTreeMap<ReplicaId, u32>,
     pub(crate) sharing: Sharing,
     pub(crate) reclaim: Reclaim,
     pub(crate) flushes: Flushes,
@@ -225,6 +227,7 @@ impl Device {
             member.closed = true;
         }
         let inner = Inner {
+            appending: BTreeMap::new(),
             sharing: Sharing::new(&superblock, &state),
             reclaim: Reclaim::default(),
             flushes: Flushes::default(),

@@ -8,6 +8,7 @@ use crate::format::{LogRecord, ReplicaId};
 use crate::sharing::Append;
 use crate::state::{Member, map_range, sets_of};
 use futures::future::Either;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{
@@ -110,6 +111,7 @@ impl Device {
             return Err(NodeError::Invalid);
         }
         let (volume, set) = (at.volume, at.set);
+        let id = ReplicaId { volume, set, segment };
         let (route, awaits_log) = {
             let mut inner = self.lock();
             // Under the lock: a repeat must not overtake the failure of its batch.
@@ -126,15 +128,15 @@ impl Device {
             let replica = member.replicas.entry(segment).or_default();
             replica.grow(grown.clone());
             let ranges = map_range(&replica.extents, offset, bytes).ok_or(NodeError::Invalid)?;
-            let is_repeat = offset < replica.accepted;
-            replica.accepted = replica.accepted.max(end);
+            let is_repeat = replica.accept(offset, end);
             member.in_flight += 1;
+            *inner.appending.entry(id).or_default() += 1;
             // A repeat may be in extents that another append has reserved, and whose record is not written yet.
             let awaits_log = is_repeat || !grown.is_empty();
             if !grown.is_empty() {
                 Self::log_next(&mut inner, LogRecord::ReplicaGrew { volume, set, segment, extents: grown });
             }
-            let append = Append { replica: ReplicaId { volume, set, segment }, offset, data, is_repeat };
+            let append = Append { replica: id, offset, data, is_repeat };
             match inner.sharing.accepts(&append, self.sector()) {
                 true => (Either::Left(self.enqueue(&mut inner, append)), awaits_log),
                 false => (Either::Right((ranges, append.data)), awaits_log),
@@ -156,6 +158,12 @@ impl Device {
                 None => Ok(()),
             };
             let mut inner = device.lock();
+            if let Entry::Occupied(mut appends) = inner.appending.entry(id) {
+                *appends.get_mut() -= 1;
+                if *appends.get() == 0 {
+                    appends.remove();
+                }
+            }
             let member = inner.state.members.get_mut(&(volume, set));
             let outcome = match member {
                 None => Err(NodeError::Closed),
@@ -369,9 +377,12 @@ impl Device {
         if known {
             return self.flush().await;
         }
+        let replica = ReplicaId { volume: at.volume, set: at.set, segment: segment.name };
         let record = LogRecord::Sealed { volume: at.volume, set: at.set, segment };
         let committed = self.commit(vec![record]).await?;
         self.flush().await?;
+        // A repeat can be acknowledged while its original is still being written, or the reverse.
+        self.wait_until(|| !self.lock().appending.contains_key(&replica)).await;
         self.give_back(&committed.freed);
         Ok(())
     }

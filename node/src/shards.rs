@@ -478,7 +478,7 @@ impl Device {
         if bytes == 0 || !offset.is_multiple_of(4096) || !bytes.is_multiple_of(4096) {
             return Err(NodeError::Invalid);
         }
-        let (ranges, has_grown) = {
+        let (ranges, awaits_log) = {
             let mut inner = self.lock();
             let below = inner.closed_below.get(&shard.segment.volume);
             if below.is_some_and(|&below| shard.segment.generation < below) {
@@ -511,15 +511,16 @@ impl Device {
             open.space.grow(grown.clone());
             open.in_flight += 1;
             let ranges = map_range(&open.space.extents, HEADER + offset, bytes).ok_or(NodeError::Invalid)?;
-            let has_grown = !grown.is_empty();
-            if has_grown {
+            // A repeat may be in extents that another append has reserved, and whose record is not written yet.
+            let awaits_log = open.space.accept(offset, end) || !grown.is_empty();
+            if !grown.is_empty() {
                 let boot = self.boot;
                 Self::log_next(&mut inner, LogRecord::OpenShardGrew { shard, boot, incarnation, extents: grown });
             }
-            (ranges, has_grown)
+            (ranges, awaits_log)
         };
         let write = self.start_write(&ranges, data);
-        let logged = has_grown.then(|| self.commit_unlogged());
+        let logged = awaits_log.then(|| self.commit_unlogged());
         let device = Arc::clone(self);
         let running = Running::new(self);
         Ok(Finish::boxed(&self.env, async move {
@@ -557,6 +558,9 @@ impl Device {
         hash: [u8; 32],
     ) -> NodeResult<()> {
         self.spawn_call(|device| async move {
+            // A sealed shard can be freed at any time, so no duplicate of an append may still be in progress.
+            let is_written = |open: &OpenShard| open.in_flight > 0 && !open.finishing;
+            device.wait_until(|| !device.lock().state.open_shards.get(&shard).is_some_and(is_written)).await;
             device.check_writable()?;
             if let Some((space, _put)) = device.begin_finish(incarnation, shard, bytes)? {
                 let finished = device.finish_in_place(shard, space, bytes, hash).await;

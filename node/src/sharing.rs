@@ -155,14 +155,7 @@ impl Device {
     fn write_unshared(self: &Arc<Self>, append: Append) -> Result<NodeResult<()>, NodeError> {
         self.check_writable()?;
         let Append { replica, offset, data, .. } = append;
-        let ranges = {
-            let (state, bytes) = (&self.lock().state, data.len() as u64);
-            if state.replica(&replica).is_some_and(|replica| offset + bytes <= replica.contiguous) {
-                // The original is complete. The segment may be sealed, and its extents reused, before this write would end.
-                return Ok(done(Ok(())));
-            }
-            state.own_ranges(&replica, offset, bytes).ok_or(NodeError::NotFound)?
-        };
+        let ranges = self.lock().state.own_ranges(&replica, offset, data.len() as u64).ok_or(NodeError::NotFound)?;
         Ok(Box::pin(self.start_write(&ranges, vec![data])))
     }
 

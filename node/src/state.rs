@@ -15,8 +15,8 @@ pub struct Growing {
     pub contiguous: u64,
     /// Completed ranges behind a gap: start → end.
     done: BTreeMap<u64, u64>,
-    /// The end of the furthest append that a replica has accepted.
-    pub(crate) accepted: u64,
+    /// The end of the furthest append that was accepted.
+    accepted: u64,
 }
 
 impl Growing {
@@ -39,6 +39,13 @@ impl Growing {
                 self.extents.push(extent);
             }
         }
+    }
+
+    /// Notes that `start..end` is about to be written. Returns whether an earlier append may have covered or reserved it.
+    pub(crate) fn accept(&mut self, start: u64, end: u64) -> bool {
+        let is_repeat = start < self.accepted;
+        self.accepted = self.accepted.max(end);
+        is_repeat
     }
 
     /// Notes that `start..end` is on the device.

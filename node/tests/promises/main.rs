@@ -359,6 +359,30 @@ fn a_close_waits_for_appends_in_flight() {
     });
 }
 
+#[test]
+fn the_space_of_a_sealed_replica_is_not_reused_while_a_duplicate_append_is_written() {
+    use xsan_env::memory::Fault;
+    run(|env| async move {
+        let bench = Bench::new(&env, 64 << 20).await;
+        let node = bench.open(&env).await;
+        let at = member(&node).await.unwrap();
+        let append = |offset| node.append(at, segment(1), offset, bytes(1, 4096), Room::Free);
+        let used = async || node.devices().await.unwrap()[0].used;
+        append(0).await.unwrap();
+        bench.disk.fault_nth(Operation::Write, 1, Fault::Stall);
+        drop(append(4096));
+        append(4096).await.unwrap();
+        let (before, sealed) = (used().await, node.sealed(at, line(1)));
+        for _ in 0..200 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(used().await, before);
+        bench.disk.release_stalled();
+        sealed.await.unwrap();
+        assert!(used().await < before);
+    });
+}
+
 /// Found by a simulated cluster: a close answered with a replica whose `sealed` was on its way, and then it was gone.
 #[test]
 fn a_close_answers_with_the_replica_or_with_its_line_and_that_stays_true() {
