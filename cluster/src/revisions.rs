@@ -150,7 +150,11 @@ mod tests {
 
     /// The devices and the number of groups that count as changed after these commands, for a process on node 1.
     fn changed(commands: &[Command]) -> (Vec<u128>, usize) {
-        let (mut state, mut tracker) = (cluster(), Tracker::default());
+        changed_from(cluster(), commands)
+    }
+
+    fn changed_from(mut state: MetaState, commands: &[Command]) -> (Vec<u128>, usize) {
+        let mut tracker = Tracker::default();
         let observe = |_, _: &_| Observation { is_online: true, has_failed: false, incarnation: None };
         tracker.update(&state, Some(NodeId(1)), true, observe);
         commands.iter().for_each(|command| drop(state.apply(command).expect("applied")));
@@ -167,9 +171,12 @@ mod tests {
     #[test]
     fn a_change_affects_only_its_devices_and_their_groups() {
         assert_eq!(changed(&[set(2, NodeState::Down)]), (vec![2], 0));
-        let table = Arc::clone(&cluster().pools[&PoolId(1)].table);
+        // Marking a device out and lost at once skips a map.
+        let mut state = cluster();
+        state.apply(&Command::SetDeviceState { device: DeviceId(2), state: DeviceState::Out }).expect("out");
+        let table = Arc::clone(&state.pools[&PoolId(1)].table);
         let held = table.positions.iter().filter(|group| group.contains(&Some(DeviceId(2)))).count();
-        assert_eq!(changed(&[Command::LoseDevice { device: DeviceId(2) }]), (vec![2], held));
+        assert_eq!(changed_from(state, &[Command::LoseDevice { device: DeviceId(2) }]), (vec![2], held));
     }
 
     #[test]
