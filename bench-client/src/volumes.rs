@@ -133,9 +133,13 @@ impl Cleaned {
     /// A sentence for users.
     #[must_use]
     pub fn summary(&self) -> String {
-        match self.deleted.len() {
+        let deleted = match self.deleted.len() {
             0 => "no volumes of killed benchmarks were deleted".to_owned(),
             count => format!("deleted {} that a killed benchmark had left", counted(count, "volume")),
+        };
+        match self.kept.len() {
+            0 => deleted,
+            count => format!("{deleted}; kept {} that may still be in use", counted(count, "volume")),
         }
     }
 }

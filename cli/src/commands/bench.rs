@@ -45,7 +45,7 @@ pub(super) async fn run(client: &Client, args: BenchArgs, output: Output) -> Res
     if clean {
         let cleaned = remove_leftovers(client, &client.status().await?).await?;
         output::done(output, &cleaned, &cleaned.summary());
-        return Ok(());
+        return if cleaned.kept.is_empty() { Ok(()) } else { Err(Failure::Unhealthy) };
     }
     let time = Duration::from_secs(time.into());
     let options = Options { workloads, pool, policy, time, volumes, volume_bytes: size, queue_depth };

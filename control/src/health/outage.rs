@@ -108,6 +108,8 @@ impl Seen<'_> {
     }
 }
 
+const RESTART: &str = "restart the node (`systemctl restart xsan` on its host)";
+
 /// What to do about a node that is down. It names only commands that would be accepted now.
 pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     let name = &node.name;
@@ -116,16 +118,16 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
         return format!("run `xsan node start {name}`");
     }
     if !seen.metadata_answers {
-        return "restart the node; it cannot be replaced or removed while the metadata has no quorum".to_owned();
+        return format!("{RESTART}; it cannot be replaced or removed while the metadata has no quorum");
     }
     if holds_nothing(node) || node.rebuild == Some(Rebuild::Done) {
-        return format!("restart the node; if it will not return, run `xsan node remove {name}`");
+        return format!("{RESTART}; if it will not return, run `xsan node remove {name}`");
     }
     let (devices, replace) = (seen.devices_of(node), seen.replace_command(node));
     let at_risk = data_loss(seen.facts, &devices);
     if let Some(loss) = AtRisk::describe(&at_risk) {
         return format!(
-            "restart the node, and keep its data disks; if its system disk is lost, join again with those disks: \
+            "{RESTART}, and keep its data disks; if its system disk is lost, join again with those disks: \
              {replace}. Do not use blank disks instead: {loss}"
         );
     }
@@ -136,9 +138,7 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     } else {
         String::new()
     };
-    format!(
-        "restart the node; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}"
-    )
+    format!("{RESTART}; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}")
 }
 
 /// What to do while the metadata has no quorum.
