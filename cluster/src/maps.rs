@@ -42,7 +42,7 @@ impl Maps {
         Self { peers, statuses, absent, current, tracker }
     }
 
-    /// Whether all nodes announce the changes of their devices (RFC 0056). Otherwise they must be polled.
+    /// Whether all nodes announce the changes of their devices (RFC 0055). Otherwise they must be polled.
     #[must_use]
     pub fn nodes_announce(&self, view: &MetaState) -> bool {
         self.peers.own().is_some() && view.version() >= SCALE_SINCE

@@ -251,7 +251,7 @@ pub struct Home {
     pub change: u64,
 }
 
-/// When devices and placement groups last changed, so that a volume checks only those (RFC 0056).
+/// When devices and placement groups last changed, so that a volume checks only those (RFC 0055).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revisions {
     /// Increases whenever the map or a device changes. It is meaningful only in this process.

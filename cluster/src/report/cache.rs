@@ -1,4 +1,4 @@
-//! The leader's copies of the reports of hosts. A copy is used while heartbeats confirm its version (RFC 0056).
+//! The leader's copies of the reports of hosts. A copy is used while heartbeats confirm its version (RFC 0055).
 
 use super::{NodeReport, ReportVersion, Reports};
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The version of a host's report. Heartbeats carry it, so that the leader fetches only reports that have changed (RFC 0056).
+//! The version of a host's report. Heartbeats carry it, so that the leader fetches only reports that have changed (RFC 0055).
 
 use super::{CarryReport, NodeReport};
 use serde::{Deserialize, Serialize};

@@ -69,7 +69,7 @@ fn reporting(view: &MetaState) -> Vec<NodeId> {
         .collect()
 }
 
-/// As [`Leader::reports`], but fetches only those that have changed (RFC 0056). They may lag by one heartbeat.
+/// As [`Leader::reports`], but fetches only those that have changed (RFC 0055). They may lag by one heartbeat.
 async fn cached_reports(process: &dyn Leader, view: &Arc<MetaState>, detail: Detail) -> Reports {
     let cache = &process.memory().reports;
     if cache.is_empty() {

@@ -163,7 +163,7 @@ impl Serving {
     }
 
     /// Called for each heartbeat, with the report of this host's storage. Announces changes of its devices, and returns the version
-    /// of the entire report (RFC 0056).
+    /// of the entire report (RFC 0055).
     pub fn observe(&self, storage: NodeReport) -> ReportVersion {
         if self.announcer.observe(self.member(), &storage.devices) {
             self.pools.poll_soon();
