@@ -5,7 +5,8 @@ use crate::maps::answers;
 use crate::peers::Peers;
 use crate::report::NodeReport;
 use crate::rpc::{self, Operation, Request};
-use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup};
+use raft_meta::format::{FEATURE_VERSION, RECORDS_SINCE, TURN_BACK_SINCE};
+use raft_meta::{Command, Consensus, MetaError, MetaState, NodeState, Outcome, RaftGroup, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,8 @@ use xsan_types::{NodeId, PoolId};
 
 /// How long a host may take to send its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a transaction is built again because its records have changed.
+const TRANSACTION_ATTEMPTS: usize = 16;
 
 /// Requests the report of a host.
 #[derive(Serialize, Deserialize)]
@@ -93,6 +96,29 @@ impl Member {
         Ok(self.consensus.propose(command).await?)
     }
 
+    /// Changes records as `decide` says for the newest metadata. If another change interferes, `decide` is called again.
+    ///
+    /// # Errors
+    /// Those of `decide` and of [`Member::propose`].
+    pub async fn transact<T>(
+        &self,
+        mut decide: impl FnMut(&MetaState, &mut Transaction) -> Result<T, ClusterError> + Send,
+    ) -> Result<T, ClusterError> {
+        for _ in 0..TRANSACTION_ATTEMPTS {
+            let mut transaction = Transaction::default();
+            let decision = decide(&*self.newest_view().await?, &mut transaction)?;
+            if transaction.is_empty() {
+                return Ok(decision);
+            }
+            self.check_all_know(RECORDS_SINCE).await?;
+            match self.consensus.propose(transaction.into()).await {
+                Err(MetaError::RecordChanged) => {}
+                outcome => return Ok(outcome.map(|_| decision)?),
+            }
+        }
+        Err(MetaError::RecordChanged.into())
+    }
+
     /// Checks that all hosts support a metadata version (RFC 0011): a replica stops at a command that it does not know.
     ///
     /// # Errors
@@ -152,4 +178,18 @@ impl Member {
         let name = self.view().nodes.get(&node).map(|node| format!("node {}", node.name));
         ClusterError::NoAnswer(name.unwrap_or_else(|| node.to_string()))
     }
+}
+
+/// The highest version that passes `check_all_know`; `None` if a host does not respond or is older than release 8acb475.
+pub async fn supported_version<F>(check_all_know: impl Fn(u16) -> F) -> Option<u16>
+where
+    F: Future<Output = Result<(), ClusterError>>,
+{
+    for version in (TURN_BACK_SINCE..=FEATURE_VERSION).rev() {
+        match check_all_know(version).await {
+            Err(ClusterError::OlderHosts(_)) => {}
+            result => return result.ok().map(|()| version),
+        }
+    }
+    None
 }

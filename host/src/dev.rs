@@ -82,7 +82,7 @@ pub const NODES_DEFAULT: usize = 6;
 /// Most nodes of a development cluster.
 pub const NODES_MAX: usize = 64;
 
-pub use crate::admin::pools::default_scheme;
+pub use xsan_admin::pools::default_scheme;
 
 /// A node of the cluster.
 pub struct DevNode {
@@ -585,7 +585,7 @@ impl Cluster for DevCluster {
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Box::pin(self.facts())
     }
-    fn facts_of<'a>(&'a self, select: crate::cluster::SelectVolume<'a>) -> BoxFuture<'a, Facts> {
+    fn facts_of<'a>(&'a self, select: xsan_admin::cluster::SelectVolume<'a>) -> BoxFuture<'a, Facts> {
         let view = self.view();
         let view = Arc::new(view.only(select(&view)));
         let volumes: Vec<_> = view.volumes.keys().copied().collect();

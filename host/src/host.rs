@@ -479,7 +479,7 @@ impl Cluster for Host {
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Box::pin(self.facts())
     }
-    fn facts_of<'a>(&'a self, select: crate::cluster::SelectVolume<'a>) -> BoxFuture<'a, Facts> {
+    fn facts_of<'a>(&'a self, select: xsan_admin::cluster::SelectVolume<'a>) -> BoxFuture<'a, Facts> {
         Box::pin(async move {
             let metadata_answers = Cluster::catch_up(self).await;
             let view = self.view();

@@ -22,8 +22,23 @@ mod compat {
     pub mod serving;
     pub mod storage;
 }
-pub mod admin;
-pub mod cluster;
+/// The admin API.
+pub mod admin {
+    pub use xsan_admin::{metrics, policies, pools, salvage, server, snapshots, status, tiers, trash};
+    // Paths of earlier releases.
+    #[doc(hidden)]
+    pub use {
+        crate::compat::control::problems,
+        xsan_api::{self as api, self as homes, client},
+        xsan_control::status::jobs,
+    };
+}
+/// The interface between the admin API and the process that it manages.
+pub mod cluster {
+    pub use xsan_admin::cluster::*;
+    #[doc(hidden)]
+    pub use xsan_admin::pools::{create_pool, delete_pool};
+}
 pub mod dev;
 pub mod events;
 pub mod host;

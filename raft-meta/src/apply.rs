@@ -90,6 +90,7 @@ impl MetaState {
             Command::Backup(command) => self.apply_backup(command),
             Command::Attachments(changes) => Ok(self.change_attachments(changes)),
             Command::Incomplete(command) => self.apply_incomplete(command),
+            Command::Records(transaction) => self.apply_records(transaction),
             Command::Snapshot(command) => self.apply_snapshot(command),
             Command::Trash(command) => self.apply_trash(command),
             Command::ServiceAddress(command) => self.apply_address(command),
@@ -376,6 +377,7 @@ impl MetaState {
             self.safeguards.suspects.remove(&id);
             self.attachments.remove(&id);
             self.incomplete.remove(&id);
+            self.remove_records(id);
             self.remove_options(&Target::Volume(id));
             self.add_tombstone(id);
         }

@@ -23,6 +23,7 @@ impl MetaState {
                 ids.insert(*id);
             }
         }
+        ids.extend(self.changed_records(before).filter_map(|key| key.volume));
         // A clone that appears or goes changes which pins of its origins are needed.
         ids.extend(self.clones.changed_keys(&before.clones).into_iter().map(|(pin, _)| pin.volume));
         ids.extend(self.tombstones.compacted_since(&before.tombstones));
@@ -31,7 +32,7 @@ impl MetaState {
         ids
     }
 
-    /// Whether everything that does not belong to one volume equals `before`. Disk stamps and join tokens are ignored.
+    /// Whether everything that does not belong to one volume equals `before`. Disk stamps, join tokens and records are ignored.
     #[must_use]
     pub fn same_cluster(&self, before: &Self) -> bool {
         macro_rules! same {

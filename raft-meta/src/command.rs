@@ -6,8 +6,8 @@ use crate::attachments::AttachmentChange;
 use crate::backups::BackupCommand;
 use crate::format::{
     ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, HOMES_SINCE, INCOMPLETE_SINCE, LIMITS_SINCE,
-    OPTIONS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD,
-    SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
+    OPTIONS_SINCE, RECORDS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE,
+    SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
@@ -353,6 +353,8 @@ pub enum Command {
     Attachments(Vec<AttachmentChange>),
     /// Volumes that an import or restore is writing (RFC 0049).
     Incomplete(IncompleteCommand),
+    /// Changes records (RFC 0056).
+    Records(crate::records::Transaction),
 }
 
 impl Command {
@@ -383,6 +385,7 @@ impl Command {
             Self::Backup(_) => BACKUP_SCHEDULES_SINCE,
             Self::Attachments(_) => ATTACHMENTS_SINCE,
             Self::Incomplete(_) => INCOMPLETE_SINCE,
+            Self::Records(_) => RECORDS_SINCE,
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),
             Self::SetOptions { changes, .. } => {
                 changes.keys().map(|tag| tag.definition().since).fold(OPTIONS_SINCE, u16::max)

@@ -151,6 +151,18 @@ pub enum MetaError {
     /// The volume is marked incomplete, or its mark is not the expected one.
     #[error("the volume is incomplete: an import or restore has not finished; see `xsan health`")]
     Incomplete(VolumeId),
+    /// A record does not have the value that a transaction expects.
+    #[error("another command changed the same setting at the same time")]
+    RecordChanged,
+    /// The value of a record is larger than the metadata takes.
+    #[error("the record is too large ({bytes} bytes; the limit is {max})", max = crate::records::RECORD_BYTES_MAX)]
+    RecordTooLarge {
+        /// Its encoded size.
+        bytes: usize,
+    },
+    /// The value of a record cannot be decoded.
+    #[error("a record of the table {0:?} cannot be decoded")]
+    RecordInvalid(crate::records::Table),
 }
 
 impl MetaError {
@@ -193,7 +205,10 @@ impl MetaError {
             | Self::NoClone
             | Self::Incomplete(_)
             | Self::TooManyOrigins
+            | Self::RecordTooLarge { .. }
             | Self::TooLarge { .. } => ErrorKind::Invalid,
+            Self::RecordChanged => ErrorKind::Fenced,
+            Self::RecordInvalid(_) => ErrorKind::Corrupt,
             Self::IdsExhausted => ErrorKind::Internal,
             Self::Placement(error) => error.kind(),
             Self::Register(error) => error.kind(),

@@ -12,6 +12,7 @@ use crate::moves::SharedTable;
 use crate::name::Name;
 use crate::options::{SHARED, Tag, Target};
 use crate::policies::Policies;
+use crate::records::RecordKey;
 use crate::register::VolumeRegister;
 use crate::safeguards::Safeguards;
 use crate::sharing::{Shared, SharedMap};
@@ -262,6 +263,8 @@ pub struct MetaState {
     pub(crate) tombstones: Tombstones,
     /// For each pool whose placement groups were split, how many it had at first.
     pub(crate) first_groups: BTreeMap<PoolId, u32>,
+    /// See [`Self::record`].
+    pub(crate) records: SharedMap<RecordKey, Vec<u8>>,
     // A new field goes here, with a row in `migration::snapshot` and a comparison in `changes`.
     /// Derived from `origins`: each pin with each clone that needs it.
     #[serde(skip)]
@@ -323,6 +326,7 @@ impl MetaState {
             incomplete: SharedMap::new(),
             tombstones: Tombstones::default(),
             first_groups: BTreeMap::new(),
+            records: SharedMap::new(),
             clones: SharedMap::new(),
             trash_names: SharedMap::new(),
             options: SharedMap::new(),

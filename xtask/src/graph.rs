@@ -29,11 +29,21 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-cluster", &WITH_API),
     // These three do not know each other.
     ("xsan-control", &WITH_CLUSTER),
-    ("xsan-serving", &WITH_CLUSTER),
+    ("xsan-serving", &WITH_KEYS),
     ("xsan-storage", &WITH_CLUSTER),
     ("xsan-scheduler", &COMPONENTS),
+    ("xsan-keys", &WITH_CLUSTER),
+    ("xsan-access", &WITH_CLUSTER),
+    ("xsan-audit", &WITH_CLUSTER),
+    ("xsan-https", &WITH_CLUSTER),
+    ("xsan-telemetry", &WITH_CLUSTER),
+    // It is a client of the admin API, like any other.
+    ("xsan-console", &["xsan-types", "xsan-env", "xsan-api"]),
+    ("xsan-admin", &SERVICES),
     ("xsan-host", &DAEMON),
-    ("xsan-cli", &WITH_HOST),
+    ("xsan-terminal", &["xsan-types", "xsan-env", "xsan-api", "xsan-cluster", "xsan-host"]),
+    ("xsan-cli-security", &["xsan-types", "xsan-env", "xsan-api", "xsan-keys", "xsan-terminal"]),
+    ("xsan-cli", &WITH_COMMANDS),
     ("xsan-sim", &WITH_HOST),
     ("xsan-fuzz", &WITH_HOST),
     // Models of the protocol, not of the code: they must not be able to copy its mistakes.
@@ -62,9 +72,15 @@ const WITH_API: [&str; 14] = with(COMPOSED, &["xsan-api"]);
 const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
 const COMPONENTS: [&str; 19] =
     with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
-const DAEMON: [&str; 20] = with(&COMPONENTS, &["xsan-scheduler"]);
-const WITH_HOST: [&str; 23] = with(&DAEMON, &["xsan-host", "xsan-virt", "xsan-bench-client"]);
-const WITH_SIM: [&str; 25] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
+const WITH_KEYS: [&str; 16] = with(&WITH_CLUSTER, &["xsan-keys"]);
+const SERVICES: [&str; 26] = with(
+    &COMPONENTS,
+    &["xsan-scheduler", "xsan-keys", "xsan-access", "xsan-audit", "xsan-https", "xsan-telemetry", "xsan-console"],
+);
+const DAEMON: [&str; 27] = with(&SERVICES, &["xsan-admin"]);
+const WITH_HOST: [&str; 30] = with(&DAEMON, &["xsan-host", "xsan-virt", "xsan-bench-client"]);
+const WITH_COMMANDS: [&str; 32] = with(&WITH_HOST, &["xsan-terminal", "xsan-cli-security"]);
+const WITH_SIM: [&str; 32] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];

@@ -15,21 +15,28 @@ const CRATES: &[&str] = &[
     "backup-client",
     "bench-client",
     "scheduler",
+    "keys",
+    "access",
+    "audit",
+    "https",
+    "telemetry",
+    "console",
+    "admin",
     "host",
+    "terminal",
+    "cli-security",
     "cli",
 ];
 /// The most lines under `src`, including comments and unit tests.
 const CRATE_LINES_MAX: usize = 10_000;
 /// The XSAN crates that a module of `cli` may use, unless it is in [`LOCAL_MODULES`].
-const CLIENT_CRATES: &[&str] = &["xsan_api", "xsan_types", "xsan_env"];
+const CLIENT_CRATES: &[&str] = &["xsan_api", "xsan_types", "xsan_env", "xsan_terminal", "xsan_cli_security"];
 /// The modules of `cli` that do more than call a daemon.
 const LOCAL_MODULES: &[&str] = &[
-    // They set up or run a daemon, or report its errors.
+    // They set up or run a daemon.
     "lib.rs",
     "dev",
-    "failure",
     "host",
-    "node_dir",
     "serve",
     "service",
     "virtio",

@@ -1,16 +1,13 @@
 //! The command line: its definition, and the dispatch to the module of each command.
 
-mod arguments;
 mod backup;
 mod backup_schedule;
 mod bench;
 mod compliance;
-mod consent;
 mod debug;
 mod dev;
 mod device;
 mod explain;
-mod failure;
 mod generate;
 mod host;
 mod image;
@@ -19,7 +16,6 @@ mod log;
 mod lost;
 mod moves;
 mod node;
-mod node_dir;
 mod option;
 mod outlook;
 mod output;
@@ -51,6 +47,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use xsan_api::client::Client;
 use xsan_env::os;
+use xsan_terminal::{arguments, consent, failure, node_dir};
 
 /// Heading that keeps the options of all commands apart from those of one command.
 const GLOBAL: &str = "Global options";

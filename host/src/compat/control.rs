@@ -1,7 +1,7 @@
 //! The released paths of what is now in [`xsan_api`], [`xsan_cluster`], [`xsan_control`] and [`crate::leader`].
 #![allow(missing_docs, reason = "hidden aliases")]
 
-pub use crate::admin::pools::{create_pool, delete_pool};
+pub use xsan_admin::pools::{create_pool, delete_pool};
 pub use xsan_cluster::{error, peers};
 
 pub mod report {
@@ -38,7 +38,7 @@ pub mod repair {
     }
 }
 pub mod trash {
-    pub use crate::admin::trash::{Deleted, Deletion, delete, restore};
+    pub use xsan_admin::trash::{Deleted, Deletion, delete, restore};
 
     pub mod emptying {
         pub use {crate::leader::trash::run, xsan_control::trash::*};

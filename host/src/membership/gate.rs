@@ -2,29 +2,15 @@
 
 #[doc(hidden)]
 pub use crate::compat::serving::open_early;
-use raft_meta::format::{FEATURE_VERSION, TURN_BACK_SINCE};
+use raft_meta::format::FEATURE_VERSION;
 use std::time::Duration;
 use xsan_cluster::Member;
-use xsan_cluster::error::ClusterError;
+use xsan_cluster::member::supported_version;
 
 /// How often the leader checks which version the hosts support.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// Consecutive checks before the version is raised. Until then a host can return to the older release.
 const CHECKS: usize = 10;
-
-/// The highest version that passes `check_all_know`; `None` if a host does not respond or is older than release 8acb475.
-pub(crate) async fn supported_version<F>(check_all_know: impl Fn(u16) -> F) -> Option<u16>
-where
-    F: Future<Output = Result<(), ClusterError>>,
-{
-    for version in (TURN_BACK_SINCE..=FEATURE_VERSION).rev() {
-        match check_all_know(version).await {
-            Err(ClusterError::OlderHosts(_)) => {}
-            result => return result.ok().map(|()| version),
-        }
-    }
-    None
-}
 
 /// While this host leads, raises the version to what all hosts have supported for ten minutes. Repair needs new features
 /// when a host is gone and cannot be asked, so this does not wait for their first use.

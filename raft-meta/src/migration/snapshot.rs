@@ -25,6 +25,7 @@ const APPENDED: &[(u16, usize)] = &[
     (18, 6), // safeguards
     (20, 3), // backup schedules, attachments, incomplete volumes
     (21, 3), // tombstones, split pools
+    (22, 1), // records
 ];
 
 /// Bytes of the empty fields that `version` does not have.

@@ -9,6 +9,7 @@ mod hosts;
 mod moves;
 mod options;
 mod policies;
+mod records;
 mod recover;
 mod registers;
 mod safeguards;

@@ -1,0 +1,58 @@
+//! Commands that need a volume to be unused, and the release of clients that will not reconnect (RFC 0047).
+
+use super::handler::{Answer, find_volume};
+use super::server::Admin;
+use crate::cluster::Cluster;
+use axum::Json;
+use axum::extract::Path;
+use raft_meta::Volume;
+use xsan_api::text::counted;
+use xsan_api::{ClientState, ReleaseClients, ReleasedClients};
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::report::disconnected_client;
+
+/// See [`Serving::while_unused`](xsan_serving::Serving::while_unused).
+pub(super) async fn while_unused<T>(
+    cluster: &dyn Cluster,
+    volume: &Volume,
+    in_use: impl FnOnce(usize) -> ClusterError,
+    operation: impl Future<Output = Result<T, ClusterError>>,
+) -> Result<T, ClusterError> {
+    let Some(serving) = cluster.serving() else { return operation.await };
+    serving.while_unused(volume, in_use, Box::pin(operation)).await
+}
+
+/// See [`Serving::refuse_disconnected`](xsan_serving::Serving::refuse_disconnected).
+pub(super) async fn refuse_disconnected(cluster: &dyn Cluster, volume: &Volume) -> Result<(), ClusterError> {
+    let Some(serving) = cluster.serving() else { return Ok(()) };
+    serving.refuse_disconnected(volume).await
+}
+
+/// Describes the connected and disconnected clients of a volume.
+pub(super) async fn describe(cluster: &dyn Cluster, name: &str) -> Vec<String> {
+    let facts = cluster.facts_of(&|view| Some(view.volume_named(name)?.id)).await;
+    let Some(volume) = facts.view.volume_named(name).map(|volume| volume.id) else { return Vec::new() };
+    let (disconnected, connections) =
+        (facts.disconnected_clients(volume), facts.volume(volume).map_or(0, |served| served.clients));
+    let recorded = facts.view.attachments.get(&volume).into_iter().flatten();
+    let mut clients: Vec<String> = recorded
+        .map(|(client, attachment)| disconnected_client(&facts.view, client, attachment, ClientState::Unknown))
+        .filter(|client| connections > 0 && disconnected.iter().all(|other| other.id != client.id))
+        .map(|client| client.description)
+        .collect();
+    if connections > 0 && clients.is_empty() {
+        clients.push(counted(connections, "connected client"));
+    }
+    clients.extend(disconnected.into_iter().map(|client| client.description));
+    clients
+}
+
+pub(super) async fn release(
+    admin: Admin,
+    Path(name): Path<String>,
+    Json(request): Json<ReleaseClients>,
+) -> Answer<ReleasedClients> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
+    Ok(Json(ReleasedClients { released: serving.release_clients(volume, request.client).await? }))
+}

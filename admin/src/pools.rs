@@ -1,0 +1,165 @@
+//! Creating, changing and deleting pools.
+
+use super::handler::{Answer, done, find_pool, invalid};
+use super::options;
+use super::server::Admin;
+use crate::cluster::Cluster;
+use axum::extract::Path;
+use axum::routing::{patch, post};
+use axum::{Json, Router};
+use raft_meta::format::ABSENCE_SINCE;
+use raft_meta::options::{Changes, ON_FULL, REBUILD_AFTER, Target, UNPROTECTED_WRITES};
+use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome};
+use std::collections::BTreeSet;
+use xsan_api::{ChangePool, CreatePool, CreatedPool, Done};
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::member::supported_version;
+use xsan_placement::FailureDomain;
+use xsan_types::Scheme;
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new().route("/v1/pools", post(create)).route("/v1/pools/{name}", patch(change).delete(delete))
+}
+
+fn changes_of(request: ChangePool) -> Result<Changes, ClusterError> {
+    let values = [
+        (ON_FULL, request.on_full.map(|choice| choice as u64)),
+        (UNPROTECTED_WRITES, request.unprotected_writes.map(|choice| choice as u64)),
+        (REBUILD_AFTER, request.rebuild_after_seconds.map(u64::from)),
+    ];
+    values.into_iter().filter(|(_, value)| value.is_some()).map(|(tag, value)| options::checked(tag, value)).collect()
+}
+
+async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<CreatedPool> {
+    let CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds } = request;
+    if failure_domain == Some(FailureDomain::Device) {
+        // A lost host would take several shards of a segment with it.
+        return invalid("the failure domain of a pool must be node, host, rack or zone");
+    }
+    let name = name.unwrap_or_else(|| default_name(&admin.cluster.view(), scheme, failure_domain));
+    let mut changes = changes_of(ChangePool { on_full: Some(on_full), unprotected_writes, rebuild_after_seconds })?;
+    // Older hosts need not support an option that keeps its default. They never rebuild by default, though.
+    changes.retain(|tag, value| value.is_some() || *tag == REBUILD_AFTER);
+    create_with_options(&*admin.cluster, &name, scheme, failure_domain, changes).await?;
+    Ok(Json(CreatedPool { name }))
+}
+
+async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangePool>) -> Answer<Done> {
+    let pool = find_pool(&admin.cluster.view(), &name)?.id;
+    done(options::set(&*admin.cluster, Target::Pool(pool), changes_of(request)?).await)
+}
+
+async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    done(delete_pool(&*admin.cluster, &name).await)
+}
+
+/// Creates a pool. The default failure domain is the host, or the node if all nodes are on one host. `rebuild_after`: the
+/// seconds that devices may be offline (RFC 0014).
+///
+/// # Errors
+/// The name is taken, or there are too few failure domains for the scheme.
+pub async fn create_pool(
+    cluster: &dyn Cluster,
+    name: &str,
+    scheme: Scheme,
+    failure_domain: Option<FailureDomain>,
+    rebuild_after: Option<u32>,
+) -> Result<(), ClusterError> {
+    let changes = changes_of(ChangePool { rebuild_after_seconds: rebuild_after, ..ChangePool::default() })?;
+    create_with_options(cluster, name, scheme, failure_domain, changes).await
+}
+
+async fn create_with_options(
+    cluster: &dyn Cluster,
+    name: &str,
+    scheme: Scheme,
+    failure_domain: Option<FailureDomain>,
+    mut changes: Changes,
+) -> Result<(), ClusterError> {
+    let name: Name = name.parse()?;
+    if cluster.view().pool_named(name.as_str()).is_some() {
+        return Err(ClusterError::PoolExists(name.to_string()));
+    }
+    options::check_supported(cluster, &changes).await?;
+    match cluster.check_all_know(ABSENCE_SINCE).await {
+        // Below version 19, a pool does not start with this default.
+        Ok(()) => _ = changes.entry(REBUILD_AFTER).or_insert(None),
+        Err(error) => tracing::warn!(
+            %error,
+            "pool {name} will not rebuild automatically; once all hosts are upgraded and online, run \
+             `xsan option reset pool {name} rebuild-after`"
+        ),
+    }
+    let command = Command::CreatePool { name, scheme, failure_domain, pg_count: None, ack: AckPolicy::Replicated };
+    if let Outcome::Pool(pool) = cluster.propose(command).await? {
+        options::set(cluster, Target::Pool(pool), changes).await?;
+    }
+    // Repair needs features when a host is gone and cannot be asked, so they are enabled now (RFC 0011).
+    let supported = supported_version(|version| cluster.check_all_know(version)).await;
+    if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))
+        && let Err(error) = cluster.propose(command).await
+    {
+        // The pool exists, so its creation has not failed.
+        tracing::warn!(%error, "cannot raise the cluster's feature version now; the leader will retry");
+    }
+    cluster.follow_pools().await
+}
+
+/// Deletes an empty pool.
+///
+/// # Errors
+/// It does not exist or has volumes.
+pub async fn delete_pool(cluster: &dyn Cluster, name: &str) -> Result<(), ClusterError> {
+    let view = cluster.view();
+    let pool = find_pool(&view, name)?.id;
+    let volumes = || view.volumes_in(pool).filter(|volume| !view.is_trashed(volume.id));
+    if let Some(volume) = volumes().find(|volume| volume.pool != pool) {
+        return Err(ClusterError::PoolIsLeft { pool: name.to_owned(), volume: volume.name.to_string() });
+    }
+    let volumes: Vec<_> = volumes().collect();
+    if let Some(volume) = volumes.first() {
+        let (pool, volume) = (name.to_owned(), volume.name.to_string());
+        return Err(ClusterError::PoolInUse { pool, count: volumes.len(), volume });
+    }
+    if let Some(volume) = view.volumes_in(pool).next() {
+        return Err(ClusterError::PoolHasTrash { pool: name.to_owned(), volume: volume.name.to_string() });
+    }
+    cluster.propose(Command::DeletePool { pool }).await?;
+    cluster.follow_pools().await
+}
+
+/// The name of a pool that was given none: `ec-4-2`, `replica-3`.
+fn default_name(view: &MetaState, scheme: Scheme, domain: Option<FailureDomain>) -> String {
+    let name = match scheme.is_replica() {
+        true => format!("replica-{}", scheme.width()),
+        false => format!("ec-{}-{}", scheme.k(), scheme.tolerates()),
+    };
+    match domain {
+        Some(domain) if view.pool_named(&name).is_some() => format!("{name}-{domain}"),
+        _ => name,
+    }
+}
+
+/// The command that creates a suitable first pool.
+pub(super) fn first_pool_command(view: &MetaState) -> String {
+    let place = |node: &raft_meta::Node| if view.single_host { node.name.clone() } else { node.host.clone() };
+    let places: BTreeSet<Name> = view.nodes.values().filter(|node| node.state.takes_data()).map(place).collect();
+    let scheme = default_scheme(places.len());
+    match scheme.is_replica() {
+        true => format!("xsan pool create --replicas {}", scheme.width()),
+        false => format!("xsan pool create --ec {}+{}", scheme.k(), scheme.tolerates()),
+    }
+}
+
+/// The recommended scheme for a number of failure domains.
+#[must_use]
+pub fn default_scheme(nodes: usize) -> Scheme {
+    let scheme = match nodes {
+        0 | 1 => Scheme::replica(1),
+        2 => Scheme::replica(2),
+        3 => Scheme::rs(2, 1),
+        4 | 5 => Scheme::rs(2, 2),
+        _ => Scheme::rs(4, 2),
+    };
+    scheme.expect("valid by construction")
+}

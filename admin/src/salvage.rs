@@ -1,0 +1,229 @@
+//! Damaged volumes: lost ranges, the suspect mark, and salvage (RFC 0036).
+
+use super::handler::{Answer, done, find_volume, invalid};
+use super::server::Admin;
+use crate::cluster::Cluster;
+use axum::extract::{Path, Query};
+use axum::routing::{delete, get};
+use axum::{Extension, Json, Router};
+use lsm_block::VolumeError;
+use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
+use raft_meta::format::SAFEGUARDS_SINCE;
+use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
+use xsan_api::{Done, LostData, LostRange, Unreadable};
+pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
+use xsan_cluster::error::ClusterError;
+use xsan_control::health::suspects::{doubt, salvage_first};
+use xsan_serving::data_loss::KnownLoss;
+use xsan_types::{CheckpointRef, VolumeId};
+
+/// Block versions that a salvage keeps in memory: 16 GiB of data in about 160 MiB.
+const VERSIONS_MAX: u64 = 4 << 20;
+/// Salvages that one process runs at a time. More are refused.
+const RUNNING_MAX: usize = 4;
+
+/// The salvages of this process, by target. One has ended when its sender is dropped.
+#[derive(Clone, Default)]
+struct Running(Arc<Mutex<BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>>>);
+
+impl Running {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>> {
+        let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        running.retain(|_, progress| progress.has_changed().is_ok());
+        running
+    }
+
+    fn begin(&self, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
+        let mut running = self.lock();
+        if running.contains_key(&target.id) {
+            return invalid(format!("another salvage is already writing to volume {}", target.name));
+        }
+        if running.len() >= RUNNING_MAX {
+            let text = format!(
+                "{RUNNING_MAX} salvages are already running on this host; wait for one to finish, or use another host"
+            );
+            return invalid(text);
+        }
+        let (sender, receiver) = watch::channel(SalvageProgress::default());
+        running.insert(target.id, receiver);
+        Ok(sender)
+    }
+}
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new()
+        .route("/v1/volumes/{name}/lost", get(lost_data))
+        .route("/v1/volumes/{name}/unreadable", get(unreadable))
+        .route("/v1/volumes/{name}/suspect", delete(clear_suspect))
+        .route("/v1/volumes/{name}/salvage", get(status).post(salvage))
+        .layer(Extension(Running::default()))
+}
+
+/// What of a volume is lost. If it does not open, that is all of it, and the reason is returned too.
+async fn lost(cluster: &dyn Cluster, name: &str) -> Result<(KnownLoss, Option<String>), ClusterError> {
+    match cluster.lost(name.to_owned()).await {
+        Err(ClusterError::Lost { why, .. }) => {
+            let ranges = std::iter::once(0..find_volume(&cluster.view(), name)?.register().size).collect();
+            let why = format!("volume {name} cannot be opened: {why}");
+            Ok((KnownLoss { ranges, unsure: 0, is_index_lost: true }, Some(why)))
+        }
+        known => Ok((known?, None)),
+    }
+}
+
+async fn lost_data(admin: Admin, Path(name): Path<String>) -> Answer<LostData> {
+    let (KnownLoss { ranges, unsure, is_index_lost }, unopened) = lost(&*admin.cluster, &name).await?;
+    let facts = admin.cluster.facts().await;
+    let mut doubts = xsan_control::status::doubts(&facts, &name);
+    doubts.extend(doubt(&facts.view, &name));
+    doubts.extend(unopened);
+    let ranges = ranges.into_iter().map(LostRange::from);
+    Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts, is_index_lost }))
+}
+
+/// Where reading begins.
+#[derive(serde::Deserialize)]
+struct UnreadableQuery {
+    #[serde(default)]
+    from: u64,
+}
+
+/// Reads a volume for a moment. If it does not open, all the rest of it is unreadable.
+async fn unreadable(admin: Admin, Path(name): Path<String>, query: Query<UnreadableQuery>) -> Answer<Unreadable> {
+    match admin.cluster.unreadable(name.clone(), query.from).await {
+        Err(ClusterError::Lost { .. }) => {
+            let size = find_volume(&admin.cluster.view(), &name)?.register().size;
+            let ranges = (query.from < size).then(|| LostRange::from(query.from..size));
+            Ok(Json(Unreadable { ranges: ranges.into_iter().collect(), end: size, size }))
+        }
+        found => Ok(Json(found?)),
+    }
+}
+
+#[derive(serde::Deserialize)]
+struct ClearQuery {
+    #[serde(default)]
+    accept_data_loss: bool,
+}
+
+async fn clear_suspect(admin: Admin, Path(name): Path<String>, Query(query): Query<ClearQuery>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?.id;
+    if view.is_held(volume) && !query.accept_data_loss {
+        let text = format!("this would discard the newer data of volume {name}: {}", salvage_first(&name));
+        return invalid(text);
+    }
+    done(admin.cluster.propose(Command::Safeguard(SafeguardCommand::ClearSuspect { volume })).await)
+}
+
+async fn status(admin: Admin, running: Extension<Running>, Path(name): Path<String>) -> Answer<SalvageStatus> {
+    let target = find_volume(&admin.cluster.view(), &name)?.id;
+    let progress = running.lock().get(&target).map(|progress| *progress.borrow());
+    let SalvageProgress { is_copying, done_bytes, total_bytes } = progress
+        .ok_or_else(|| ClusterError::Invalid(format!("no salvage is writing to volume {name} on this host")))?;
+    let phase = if is_copying { "copying" } else { "scanning" };
+    Ok(Json(SalvageStatus { phase: phase.into(), done_bytes, total_bytes }))
+}
+
+/// Answers when the salvage is complete. It stops when the client hangs up.
+async fn salvage(
+    admin: Admin,
+    Extension(running): Extension<Running>,
+    Path(name): Path<String>,
+    Json(request): Json<SalvageVolume>,
+) -> Answer<Salvaged> {
+    let (cluster, view) = (&*admin.cluster, admin.cluster.view());
+    let (source, target) = (find_volume(&view, &request.source)?, find_volume(&view, &name)?);
+    if source.id == target.id {
+        return invalid("a volume cannot be salvaged into itself");
+    }
+    let progress = running.begin(target)?;
+    let salvage = prepare(cluster, &view, source, target).await?;
+    cluster.attach(name.clone()).await?;
+    let attached = cluster.volume_manager().and_then(|volumes| volumes.serving(target.id));
+    let attached = attached.ok_or(VolumeError::Closed)?;
+    if attached.volume.live_bytes() > 0 {
+        return invalid(format!("volume {name} is not empty"));
+    }
+    let report = salvage.run(&attached.volume, &progress).await.map_err(|error| match error {
+        VolumeError::TimedOut => ClusterError::Unread { name: request.source.clone(), why: error.to_string() },
+        error => error.into(),
+    })?;
+    // A client on any host may have it at once.
+    attached.keep_until(cluster.env().now());
+    let is_exact = report.is_exact();
+    if !is_exact && cluster.view().version() >= SAFEGUARDS_SINCE {
+        let reason = format!("it was salvaged from volume {}, and has doubtful ranges", request.source);
+        cluster.propose(Command::Safeguard(SafeguardCommand::MarkSuspect { volume: target.id, reason })).await?;
+    }
+    Ok(Json(Salvaged {
+        is_exact,
+        copied_bytes: report.copied_bytes,
+        lost: doubtful(report.lost),
+        unconfirmed: doubtful(report.unconfirmed),
+        empty: doubtful(report.empty),
+        notes: report.notes,
+    }))
+}
+
+async fn prepare(
+    cluster: &dyn Cluster,
+    view: &MetaState,
+    source: &Volume,
+    target: &Volume,
+) -> Result<Salvage, ClusterError> {
+    let facts = cluster.facts().await;
+    // A client that reconnects could change the source, unless that cannot be opened.
+    let mut findings = facts.reports().flat_map(|report| &report.findings).filter(|found| found.volume == source.id);
+    let is_lost = findings.any(|found| found.fault.as_ref().is_some_and(|fault| fault.is_lost));
+    let is_closed = view.is_held(source.id) || is_lost && facts.volume(source.id).is_none();
+    // The only client of an incomplete target is the command that requested the salvage.
+    for volume in std::iter::once(source).chain(view.incomplete(target.id).is_none().then_some(target)) {
+        if volume.id != source.id || !is_closed {
+            super::clients::refuse_disconnected(cluster, volume).await?;
+        }
+        if let Some(clients @ 1..) = facts.volume(volume.id).map(|report| report.clients) {
+            let text = format!(
+                "volume {} is in use by {}: disconnect all clients before the salvage",
+                volume.name,
+                xsan_api::text::counted(clients, "client")
+            );
+            return invalid(text);
+        }
+    }
+    let volumes =
+        cluster.volume_manager().ok_or_else(|| ClusterError::Invalid("this process does not serve volumes".into()))?;
+    // The journal of an owner cannot be read without fencing it. A source without one is not opened: that would free data.
+    let is_served = facts.volume(source.id).is_some_and(|report| report.state == "serving");
+    let checkpoint = || async {
+        match volumes.serving(source.id) {
+            Some(attached) => attached.volume.prepare_close().await.is_ok(),
+            None => cluster.checkpoint_elsewhere(source.id).await,
+        }
+    };
+    // The first answer may be that of a checkpoint that was already under way.
+    let is_checkpointed = is_served && checkpoint().await && checkpoint().await;
+    Ok(Salvage {
+        source: volumes.config_of(source)?,
+        origin: origin_of(view, source.id),
+        is_checkpointed,
+        is_suspect: view.suspicion(source.id).is_some(),
+        versions_max: VERSIONS_MAX,
+    })
+}
+
+/// The checkpoint that a clone began with: of the pins that it needs, the one with the highest number.
+fn origin_of(view: &MetaState, clone: VolumeId) -> Option<CheckpointRef> {
+    let is_needed = |root: &CheckpointRef, volume| {
+        view.clones_of(PinId { volume, root: root.segment.number }).any(|id| id == clone)
+    };
+    let pins = view.volumes.values().flat_map(|volume| volume.register().pins.iter().map(|root| (root, volume.id)));
+    pins.filter(|(root, volume)| is_needed(root, *volume)).map(|(root, _)| *root).max_by_key(|root| root.segment.number)
+}
+
+fn doubtful(found: DoubtfulRanges) -> Doubtful {
+    Doubtful { bytes: found.bytes, ranges: found.ranges.into_iter().map(LostRange::from).collect() }
+}

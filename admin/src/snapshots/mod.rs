@@ -1,0 +1,315 @@
+//! Operations on snapshots and clones (RFC 0016).
+
+mod replace;
+pub(super) mod routes;
+
+use super::clients::while_unused;
+use super::handler::{find_volume, invalid};
+use crate::cluster::Cluster;
+use raft_meta::format::SNAPSHOTS_SINCE;
+use raft_meta::register::PINS_MAX;
+use raft_meta::{Command, MetaError, MetaState, Name, Outcome, Schedule, Snapshot, SnapshotCommand, Volume};
+use std::collections::BTreeSet;
+pub use xsan_api::text::name_of_time;
+#[doc(hidden)]
+pub use xsan_api::{
+    CloneSnapshot, CreateSnapshot, CreatedSnapshot, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
+};
+use xsan_cluster::error::ClusterError;
+use xsan_types::{ErrorKind, VolumeId};
+
+/// A snapshot, by name: `VOLUME@SNAPSHOT`.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
+pub struct Which {
+    /// The volume's name; `{name}` in a route.
+    #[serde(rename = "name")]
+    pub volume: String,
+    /// The snapshot's.
+    pub snapshot: String,
+}
+
+impl Which {
+    fn find(&self, view: &MetaState) -> Result<(VolumeId, Name), ClusterError> {
+        let volume = find_volume(view, &self.volume)?.id;
+        let name: Name = self.snapshot.parse()?;
+        view.snapshot_named(volume, name.as_str()).ok_or_else(|| self.unknown())?;
+        Ok((volume, name))
+    }
+
+    fn unknown(&self) -> ClusterError {
+        ClusterError::NoSnapshot { volume: self.volume.clone(), snapshot: self.snapshot.clone() }
+    }
+}
+
+/// What a new snapshot is to be.
+#[derive(Clone, Debug, Default)]
+pub struct Wanted {
+    /// Its name; `None`: the time.
+    pub name: Option<String>,
+    /// Nobody can delete it for so long.
+    pub locked_for_millis: u64,
+    /// The volume's schedule wants it.
+    pub is_scheduled: bool,
+}
+
+/// Makes a snapshot of each of these volumes, of one instant and under one name, which is answered.
+///
+/// # Errors
+/// A volume is not there, or cannot be asked; the name is taken. None is made then.
+pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -> Result<String, ClusterError> {
+    cluster.check_all_know(SNAPSHOTS_SINCE).await?;
+    let (view, now) = (cluster.view(), cluster.env().wall_millis());
+    let known: BTreeSet<&String> = volumes.iter().collect();
+    let is_taken = |name: &String| {
+        let mut ids = known.iter().filter_map(|volume| view.volume_named(volume)).map(|volume| volume.id);
+        ids.any(|id| view.snapshot_named(id, name).is_some())
+    };
+    let name: Name = match wanted.name {
+        Some(name) => name,
+        None => free_name(name_of_time(now), is_taken),
+    }
+    .parse()?;
+    for volume in &known {
+        let id = find_volume(&view, volume)?.id;
+        // The metadata checks only when the snapshot is named, which may be after the import has finished.
+        super::incomplete::refuse(&view, id, volume)?;
+        if view.snapshot_named(id, name.as_str()).is_some() {
+            return Err(ClusterError::SnapshotExists { volume: (*volume).clone(), snapshot: name.to_string() });
+        }
+        if view.volume(id).is_some_and(|volume| volume.register().pins.len() >= PINS_MAX) {
+            return invalid(format!(
+                "volume {volume:?} has reached the limit of {PINS_MAX} snapshots; delete some first"
+            ));
+        }
+    }
+    let pins = cluster.pin(known.into_iter().cloned().collect()).await?;
+    let snapshot = Snapshot {
+        name: name.clone(),
+        // What it holds is no newer.
+        created_millis: cluster.env().wall_millis(),
+        locked_until_millis: if wanted.locked_for_millis > 0 {
+            now.saturating_add(wanted.locked_for_millis)
+        } else {
+            0
+        },
+        is_scheduled: wanted.is_scheduled,
+    };
+    propose(cluster, SnapshotCommand::Name { pins, snapshot }).await?;
+    Ok(name.to_string())
+}
+
+/// The name, or the first one with a number behind it that is free.
+fn free_name(name: String, is_taken: impl Fn(&String) -> bool) -> String {
+    let numbered = (2..).map(|number| format!("{name}-{number}"));
+    std::iter::once(name.clone()).chain(numbered).find(|name| !is_taken(name)).unwrap_or(name)
+}
+
+async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outcome, ClusterError> {
+    cluster.propose(Command::Snapshot(command)).await
+}
+
+/// Deletes a snapshot. What it alone held is freed when no clone needs it.
+///
+/// # Errors
+/// It is not there; it is locked.
+pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
+    let (volume, name) = which.find(&cluster.view())?;
+    let now_millis = cluster.env().wall_millis();
+    propose_unless_locked(cluster, which, SnapshotCommand::Delete { volume, name, now_millis }).await
+}
+
+async fn propose_unless_locked(
+    cluster: &dyn Cluster,
+    which: &Which,
+    command: SnapshotCommand,
+) -> Result<(), ClusterError> {
+    match propose(cluster, command).await {
+        Err(ClusterError::Meta(MetaError::SnapshotLocked(until))) => Err(locked(which, until)),
+        result => result.map(drop),
+    }
+}
+
+fn locked(which: &Which, until: u64) -> ClusterError {
+    let Which { volume, snapshot } = which.clone();
+    ClusterError::SnapshotLocked { volume, snapshot, until: name_of_time(until).replace('.', ":") }
+}
+
+/// Keeps everybody from deleting a snapshot for so long.
+///
+/// # Errors
+/// It is not there; it is locked for longer.
+pub async fn lock(cluster: &dyn Cluster, which: &Which, for_millis: u64) -> Result<(), ClusterError> {
+    let (volume, name) = which.find(&cluster.view())?;
+    let until_millis = cluster.env().wall_millis().saturating_add(for_millis);
+    propose_unless_locked(cluster, which, SnapshotCommand::Lock { volume, name, until_millis }).await
+}
+
+async fn clients_of(cluster: &dyn Cluster, volume: VolumeId) -> usize {
+    cluster.facts().await.volume(volume).map_or(0, |told| told.clients)
+}
+
+/// Gives a volume without clients the content of a snapshot. Answers the name of the snapshot of what it had before.
+///
+/// # Errors
+/// It is not there; the volume has clients, or cannot be served.
+pub async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, ClusterError> {
+    let (volume, name) = which.find(&cluster.view())?;
+    let clients = clients_of(cluster, volume).await;
+    if clients > 0 {
+        return Err(ClusterError::RollbackInUse { name: which.volume.clone(), clients });
+    }
+    let view = cluster.view();
+    let taken = |name: &String| view.snapshot_named(volume, name).is_some();
+    let before = (1..).map(|number| format!("before-rollback-{number}")).find(|name| !taken(name));
+    let wanted = Wanted { name: before, ..Wanted::default() };
+    let before = create(cluster, std::slice::from_ref(&which.volume), wanted).await?;
+    // By its pin: the snapshot itself may be deleted meanwhile.
+    let (pin, record) = view.snapshot_named(volume, name.as_str()).ok_or_else(|| which.unknown())?;
+    cluster.catch_up().await;
+    let now = cluster.view();
+    // A guest may come before the volume is taken from all: what it writes is not in this one.
+    let (kept, _) = now.snapshot_named(volume, &before).ok_or(MetaError::NoSnapshot)?;
+    cluster.roll_back(which.volume.clone(), pin, record.size, kept).await?;
+    Ok(before)
+}
+
+/// Where a rollback has left what the volume had before.
+pub(crate) enum Kept {
+    /// In the snapshot of this name.
+    Snapshot(String),
+    /// In the volume of this name.
+    Volume(String),
+}
+
+/// As [`roll_back`]. A volume that is too damaged for that is replaced by a clone of the snapshot.
+pub(crate) async fn roll_back_or_replace(cluster: &dyn Cluster, which: &Which) -> Result<Kept, ClusterError> {
+    if let Some(kept) = replace::resume(cluster, which).await? {
+        return Ok(Kept::Volume(kept));
+    }
+    let view = cluster.view();
+    which.find(&view)?;
+    let rollback = async {
+        match roll_back(cluster, which).await {
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                replace::replace(cluster, which).await.map(Kept::Volume)
+            }
+            before => before.map(Kept::Snapshot),
+        }
+    };
+    let in_use = |clients| ClusterError::RollbackInUse { name: which.volume.clone(), clients };
+    while_unused(cluster, find_volume(&view, &which.volume)?, in_use, rollback).await
+}
+
+/// Makes a volume that begins with the content of a snapshot. Nothing is copied.
+///
+/// # Errors
+/// The snapshot is not there; the name is taken.
+pub async fn make_clone(cluster: &dyn Cluster, which: &Which, name: &str) -> Result<(), ClusterError> {
+    let (volume, snapshot) = which.find(&cluster.view())?;
+    if cluster.view().volume_named(name).is_some() {
+        return Err(ClusterError::VolumeExists(name.to_owned()));
+    }
+    propose(cluster, SnapshotCommand::Clone { volume, snapshot, name: name.parse()? }).await.map(drop)
+}
+
+/// Has a clone copy all that it reads of others.
+///
+/// # Errors
+/// It is not there, or no clone.
+pub async fn flatten(cluster: &dyn Cluster, name: &str) -> Result<(), ClusterError> {
+    let volume = find_volume(&cluster.view(), name)?.id;
+    propose(cluster, SnapshotCommand::Flatten { volume }).await.map(drop)
+}
+
+/// The shortest time between two scheduled snapshots.
+const EVERY_SECONDS_MIN: u32 = 60;
+
+/// Has a volume snapshotted regularly; `None`: not any more. What was made stays.
+///
+/// # Errors
+/// It is not there; the schedule keeps nothing, or more than a volume can have.
+pub async fn set_schedule(cluster: &dyn Cluster, name: &str, schedule: Option<Schedule>) -> Result<(), ClusterError> {
+    let volume = find_volume(&cluster.view(), name)?.id;
+    if let Some(Schedule { every_seconds, keep, daily, weekly }) = schedule {
+        let kept = u64::from(keep) + u64::from(daily) + u64::from(weekly);
+        if every_seconds < EVERY_SECONDS_MIN || keep == 0 || kept > PINS_MAX as u64 / 2 {
+            let text = format!(
+                "a schedule must have an interval of at least one minute and keep 1 to {} snapshots",
+                PINS_MAX / 2
+            );
+            return invalid(text);
+        }
+        cluster.check_all_know(SNAPSHOTS_SINCE).await?;
+    }
+    propose(cluster, SnapshotCommand::SetSchedule { volume, schedule }).await.map(drop)
+}
+
+/// Refuses to have a volume deleted for good while others read its data.
+pub(crate) fn refuse_read(view: &MetaState, volume: &Volume) -> Result<(), ClusterError> {
+    let (trashed, clones): (Vec<_>, Vec<_>) =
+        view.readers_of(volume.id).into_iter().partition(|clone| view.is_trashed(*clone));
+    let names = |clones: Vec<VolumeId>| -> Vec<String> {
+        clones.into_iter().filter_map(|clone| view.volume(clone)).map(|clone| clone.name.to_string()).collect()
+    };
+    let (name, clones, trashed) = (volume.name.to_string(), names(clones), names(trashed));
+    match (clones.is_empty(), trashed.is_empty()) {
+        (false, _) => Err(ClusterError::HasClones { name, clones }),
+        (true, false) => Err(ClusterError::HasTrashedClones { name, clones: trashed }),
+        (true, true) => Ok(()),
+    }
+}
+
+/// Why a volume cannot be deleted that has a locked snapshot.
+pub(crate) fn locked_snapshot(view: &MetaState, volume: &Volume) -> ClusterError {
+    let last = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot);
+    let last = last.max_by_key(|snapshot| snapshot.locked_until_millis);
+    let snapshot = last.map_or_else(String::new, |snapshot| snapshot.name.to_string());
+    locked(&Which { volume: volume.name.to_string(), snapshot }, view.locked_until(volume.id))
+}
+
+/// Deletes the snapshots of a volume that is to be deleted for good. Refused if clones need them, and without
+/// `with_snapshots` if there are any. With `force` the volume goes even if it is in use.
+///
+/// # Errors
+/// Why it is refused.
+pub(crate) async fn delete_all(
+    cluster: &dyn Cluster,
+    name: &str,
+    with_snapshots: bool,
+    force: bool,
+) -> Result<(), ClusterError> {
+    let view = cluster.view();
+    let record = find_volume(&view, name)?;
+    refuse_read(&view, record)?;
+    let volume = record.id;
+    let snapshots: Vec<String> = view.snapshots_of(volume).map(|(_, _, snapshot)| snapshot.name.to_string()).collect();
+    if !snapshots.is_empty() && !with_snapshots {
+        return Err(ClusterError::HasSnapshots { name: name.to_owned(), count: snapshots.len() });
+    }
+    if snapshots.is_empty() {
+        return Ok(());
+    }
+    // Without these questions the volume would stay, and its snapshots be gone.
+    let clients = if force { 0 } else { clients_of(cluster, volume).await };
+    if clients > 0 {
+        return Err(ClusterError::InUse { name: name.to_owned(), clients });
+    }
+    if view.locked_until(volume) > cluster.env().wall_millis() {
+        return Err(locked_snapshot(&view, record));
+    }
+    for snapshot in snapshots {
+        delete(cluster, &Which { volume: name.to_owned(), snapshot }).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_can_be_a_name() {
+        assert_eq!(name_of_time(1_798_110_605_123), "2026-12-24T11.10.05Z");
+        assert!(name_of_time(u64::MAX).parse::<Name>().is_ok());
+    }
+}

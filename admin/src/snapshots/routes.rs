@@ -1,0 +1,118 @@
+//! The routes of snapshots and clones.
+
+use crate::handler::{Answer, detached, done, find_volume, invalid};
+use crate::server::Admin;
+use crate::snapshots::{self, Kept, Wanted, Which};
+use axum::extract::Path;
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use raft_meta::{MetaState, PinId, Schedule, Volume};
+use std::collections::BTreeMap;
+use xsan_api::{
+    CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
+};
+
+pub(crate) fn routes() -> Router<Admin> {
+    Router::new()
+        .route("/v1/snapshots", get(list_all).post(create))
+        .route("/v1/volumes/{name}/snapshots", get(list))
+        .route("/v1/volumes/{name}/snapshots/{snapshot}", delete(remove))
+        .route("/v1/volumes/{name}/snapshots/{snapshot}/lock", post(lock))
+        .route("/v1/volumes/{name}/snapshots/{snapshot}/rollback", post(roll_back))
+        .route("/v1/volumes/{name}/snapshots/{snapshot}/clone", post(make_clone))
+        .route("/v1/volumes/{name}/flatten", post(flatten))
+        .route("/v1/volumes/{name}/schedule", post(set_schedule))
+}
+
+/// `held`: the bytes that only each snapshot holds, if known.
+fn infos(view: &MetaState, volume: &Volume, held: Option<&BTreeMap<u64, u64>>) -> Vec<SnapshotInfo> {
+    let info = |(root, record, snapshot): (u64, &raft_meta::PinRecord, &raft_meta::Snapshot)| {
+        let clones = view.clones_of(PinId { volume: volume.id, root }).filter_map(|clone| view.volume(clone));
+        let clones: Vec<String> = clones.map(|clone| clone.name.to_string()).collect();
+        // What clones need stays.
+        let frees =
+            |held: &BTreeMap<u64, u64>| if clones.is_empty() { held.get(&root).copied().unwrap_or(0) } else { 0 };
+        SnapshotInfo {
+            volume: volume.name.to_string(),
+            name: snapshot.name.to_string(),
+            id: format!("{}@{root}", volume.id),
+            created_millis: snapshot.created_millis,
+            size: record.size,
+            frees_bytes: held.map(frees),
+            locked_until_millis: (snapshot.locked_until_millis > 0).then_some(snapshot.locked_until_millis),
+            is_scheduled: snapshot.is_scheduled,
+            clones,
+        }
+    };
+    view.snapshots_of(volume.id).map(info).collect()
+}
+
+async fn list_all(admin: Admin) -> Answer<Vec<SnapshotInfo>> {
+    admin.cluster.catch_up().await;
+    let view = admin.cluster.view();
+    let volumes = view.volume_names.values().filter_map(|&id| view.volume(id));
+    Ok(Json(volumes.flat_map(|volume| infos(&view, volume, None)).collect()))
+}
+
+async fn list(admin: Admin, Path(name): Path<String>) -> Answer<Vec<SnapshotInfo>> {
+    admin.cluster.catch_up().await;
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?;
+    if view.snapshots_of(volume.id).next().is_none() {
+        return Ok(Json(Vec::new()));
+    }
+    // The list is correct without these sizes if the owner is offline.
+    let held = admin.cluster.held(name).await.ok();
+    Ok(Json(infos(&view, volume, held.as_ref())))
+}
+
+async fn create(admin: Admin, Json(request): Json<CreateSnapshot>) -> Answer<CreatedSnapshot> {
+    let CreateSnapshot { volumes, name, lock_seconds } = request;
+    if volumes.is_empty() {
+        return invalid("a snapshot requires at least one volume");
+    }
+    detached(admin.clone(), async move {
+        let wanted = Wanted { name, locked_for_millis: lock_seconds.saturating_mul(1000), is_scheduled: false };
+        let name = snapshots::create(&*admin.cluster, &volumes, wanted).await?;
+        Ok(Json(CreatedSnapshot { name }))
+    })
+    .await
+}
+
+async fn remove(admin: Admin, Path(which): Path<Which>) -> Answer<Done> {
+    done(snapshots::delete(&*admin.cluster, &which).await)
+}
+
+async fn lock(admin: Admin, Path(which): Path<Which>, Json(request): Json<LockSnapshot>) -> Answer<Done> {
+    let millis = request.seconds.saturating_mul(1000);
+    done(snapshots::lock(&*admin.cluster, &which, millis).await)
+}
+
+async fn roll_back(admin: Admin, Path(which): Path<Which>) -> Answer<RolledBack> {
+    detached(admin.clone(), async move {
+        let view = admin.cluster.view();
+        let volume = view.volume_named(&which.volume);
+        let previous_size = volume.map(|volume| volume.register().size);
+        let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
+        let (before, kept_volume) = match snapshots::roll_back_or_replace(&*admin.cluster, &which).await? {
+            Kept::Snapshot(before) => (before, None),
+            Kept::Volume(kept) => (String::new(), Some(kept)),
+        };
+        Ok(Json(RolledBack { before, kept_volume, previous_size, size }))
+    })
+    .await
+}
+
+async fn make_clone(admin: Admin, Path(which): Path<Which>, Json(request): Json<CloneSnapshot>) -> Answer<Done> {
+    done(snapshots::make_clone(&*admin.cluster, &which, &request.name).await)
+}
+
+async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Json<SetSchedule>) -> Answer<Done> {
+    let SetSchedule { every_seconds, keep, daily, weekly } = request;
+    let schedule = (request != SetSchedule::default()).then_some(Schedule { every_seconds, keep, daily, weekly });
+    done(snapshots::set_schedule(&*admin.cluster, &name, schedule).await)
+}
+
+async fn flatten(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    done(snapshots::flatten(&*admin.cluster, &name).await)
+}

@@ -1,0 +1,67 @@
+//! Requests about the cluster as a whole: status, events, what-if and background jobs.
+
+use super::handler::{Answer, done};
+use super::nodes::find_node;
+use super::server::Admin;
+use crate::cluster::Cluster;
+use axum::extract::{Path, Query};
+use axum::routing::{get, patch, post};
+use axum::{Json, Router};
+use raft_meta::{Command, Job};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use xsan_api::socket_alias::nbd_socket;
+use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, ScrubStarted, WhatIf};
+use xsan_control::status::{self, Observation};
+use xsan_control::what_if::outlook;
+use xsan_types::NodeId;
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new()
+        .route("/v1/status", get(status))
+        .route("/v1/events", get(events))
+        .route("/v1/what-if", post(what_if))
+        .route("/v1/scrub", post(start_scrub))
+        .route("/v1/jobs/{job}", patch(pause_job))
+}
+
+/// Asks all nodes and computes the status.
+pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterStatus {
+    let facts = &cluster.facts().await;
+    let events = &cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
+    let now_millis = cluster.env().wall_millis();
+    status::cluster_status(&Observation { facts, events, now_millis, nbd, nbd_socket: &nbd_socket(&facts.dir) })
+}
+
+async fn status(admin: Admin) -> Answer<ClusterStatus> {
+    Ok(Json(cluster_status(&*admin.cluster, &admin.nbd).await))
+}
+
+/// The query of a request for events.
+#[derive(serde::Deserialize)]
+struct EventsQuery {
+    /// Only events after this number.
+    #[serde(default)]
+    after: u64,
+    /// Seconds to wait for the first one.
+    #[serde(default)]
+    wait: u64,
+}
+
+async fn events(admin: Admin, Query(query): Query<EventsQuery>) -> Answer<Vec<Event>> {
+    let patience = Duration::from_secs(query.wait.min(60));
+    Ok(Json(admin.cluster.events().after(admin.cluster.env(), query.after, patience).await))
+}
+
+async fn what_if(admin: Admin, Json(request): Json<WhatIf>) -> Answer<Outlook> {
+    let lost: BTreeSet<NodeId> = request.lose.iter().map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
+    Ok(Json(outlook(&admin.cluster.facts().await, &lost)))
+}
+
+async fn start_scrub(admin: Admin) -> Answer<ScrubStarted> {
+    Ok(Json(ScrubStarted { silent: admin.cluster.scrub().await }))
+}
+
+async fn pause_job(admin: Admin, Path(job): Path<Job>, Json(request): Json<PauseJob>) -> Answer<Done> {
+    done(admin.cluster.propose(Command::PauseJob { job, paused: request.paused }).await)
+}

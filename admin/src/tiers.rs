@@ -1,0 +1,99 @@
+//! Cold tiers of pools (RFC 0018).
+
+use super::handler::{Answer, done, find_pool, invalid};
+use super::server::Admin;
+use crate::cluster::Cluster;
+use axum::extract::Path;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use raft_meta::format::TRASH_SINCE;
+use raft_meta::{Command, Tier};
+use xsan_api::Done;
+pub use xsan_api::{SetTier, TierInfo, TierTrouble};
+pub use xsan_cluster::capacity::Held;
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::{Facts, NodeReport};
+use xsan_control::status::tiers::infos;
+use xsan_types::PoolId;
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new().route("/v1/tiers", get(list)).route("/v1/pools/{name}/tier", post(change))
+}
+
+async fn list(admin: Admin) -> Answer<Vec<TierInfo>> {
+    Ok(Json(infos(&admin.cluster.facts().await)))
+}
+
+async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<SetTier>) -> Answer<Done> {
+    match request {
+        SetTier { place: None, cold_after_seconds: 0 } => done(leave(&*admin.cluster, &name).await),
+        SetTier { cold_after_seconds: 0, .. } => invalid("--cold-after must be greater than zero when a bucket is set"),
+        SetTier { place, cold_after_seconds } => done(set(&*admin.cluster, &name, place, cold_after_seconds).await),
+    }
+}
+
+fn held(facts: &Facts, name: &str) -> Result<Held, ClusterError> {
+    let known = Known::new(&facts.view, facts.reports());
+    Ok(Held::of(&facts.view, &known, find_pool(&facts.view, name)?))
+}
+
+/// Has segments of a pool go to a bucket that nobody touches for so long. Without a place: to the one that it has.
+///
+/// # Errors
+/// The bucket is not reached, or does not keep what it is given; the pool needs what is in another one.
+pub async fn set(
+    cluster: &dyn Cluster,
+    name: &str,
+    place: Option<String>,
+    cold_after_seconds: u32,
+) -> Result<(), ClusterError> {
+    cluster.check_all_know(TRASH_SINCE).await?;
+    let view = cluster.view();
+    let pool = find_pool(&view, name)?.id;
+    let before = view.tiers.get(&pool).map(|tier| tier.place.clone());
+    let place = place.or_else(|| before.clone());
+    let place =
+        place.ok_or_else(|| ClusterError::Invalid(format!("pool {name} has no bucket; specify one with --tier")))?;
+    // Something may be on its way to the other one at any moment.
+    if before.is_some_and(|before| before != place) {
+        return Err(ClusterError::TierInUse { pool: name.to_owned() });
+    }
+    // What is not as it was is not marked anew: data may be missing there.
+    let is_new = view.tiers.values().all(|tier| tier.place != place);
+    cluster.mark_bucket(place.clone(), is_new).await?;
+    let tier = Some(Tier { place, cold_after_seconds });
+    cluster.propose(Command::SetTier { pool, tier }).await?;
+    cluster.follow_pools().await
+}
+
+/// Whether every process knows that nothing more goes to a pool's bucket. What is said of its volumes is true from then on.
+fn is_heard(facts: &Facts, pool: PoolId) -> bool {
+    let sends = |report: &NodeReport| {
+        report.tiers.get(&pool).is_some_and(|tier| tier.cold_after_seconds.is_none_or(|seconds| seconds > 0))
+    };
+    facts.nodes.iter().all(|node| node.report.is_some()) && !facts.reports().any(sends)
+}
+
+/// Has all that is in a pool's bucket come back. Answers what is there still. Asked again when nothing is, the pool forgets it:
+/// what was on its way there at first has arrived by then, and is counted.
+///
+/// # Errors
+/// There is no such pool, or it has none.
+pub async fn leave(cluster: &dyn Cluster, name: &str) -> Result<Held, ClusterError> {
+    let view = cluster.view();
+    let pool = find_pool(&view, name)?.id;
+    let tier = view.tiers.get(&pool).ok_or_else(|| ClusterError::Invalid(format!("pool {name} has no bucket")))?;
+    // First nothing more goes there.
+    let back = Some(Tier { cold_after_seconds: 0, ..tier.clone() });
+    cluster.propose(Command::SetTier { pool, tier: back }).await?;
+    cluster.follow_pools().await?;
+    let facts = cluster.facts().await;
+    let held = held(&facts, name)?;
+    let was_left = tier.cold_after_seconds == 0;
+    if was_left && held.is_nothing() && is_heard(&facts, pool) {
+        cluster.propose(Command::SetTier { pool, tier: None }).await?;
+        cluster.follow_pools().await?;
+    }
+    Ok(held)
+}

@@ -1,0 +1,235 @@
+//! Deleting volumes, and restoring them from the trash.
+
+use super::clients::{describe, while_unused};
+use super::handler::{Answer, detached};
+use super::server::Admin;
+use super::snapshots::{delete_all, locked_snapshot, refuse_read};
+use crate::cluster::Cluster;
+use axum::extract::{Path, Query};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use raft_meta::format::TRASH_SINCE;
+use raft_meta::{MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
+pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
+use xsan_cluster::capacity::Room;
+use xsan_cluster::error::ClusterError;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::Facts;
+use xsan_control::trash::{PASS_SECONDS, SHORT_PERCENT};
+use xsan_types::VolumeId;
+
+pub(super) fn routes() -> Router<Admin> {
+    Router::new().route("/v1/trash", get(list)).route("/v1/trash/{name}/restore", post(restore_volume))
+}
+
+pub(super) async fn delete_volume(
+    admin: Admin,
+    Path(name): Path<String>,
+    Json(request): Json<DeleteVolume>,
+) -> Answer<DeletedVolume> {
+    let DeleteVolume { force, with_snapshots, now } = request;
+    detached(admin.clone(), async move {
+        let clients = if force { describe(&*admin.cluster, &name).await } else { Vec::new() };
+        let deleted = delete(&*admin.cluster, &name, Deletion { force, with_snapshots, now }).await;
+        let deleted = deleted.map_err(|error| {
+            match error.deletion_advice(request, admin.cluster.view().volume_named(&name).is_none()) {
+                Some(next_step) => ClusterError::Refused { kind: error.kind(), message: error.to_string(), next_step },
+                None => error,
+            }
+        })?;
+        let (kept_seconds, older_hosts) = match deleted {
+            Deleted::ForNow(seconds) => (Some(seconds), None),
+            Deleted::ForGood => (None, None),
+            Deleted::OlderHosts(hosts) => (None, Some(hosts)),
+        };
+        let is_short_of_room = kept_seconds.is_some() && is_short_of_room(&admin, &name).await;
+        Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, older_hosts, clients }))
+    })
+    .await
+}
+
+/// Of the pool of a volume in the trash.
+async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
+    let is_short = |facts: Facts| {
+        let known = Known::new(&facts.view, facts.reports());
+        let pool = admin.cluster.view().trashed_named(name).and_then(|volume| facts.view.pools.get(&volume.pool));
+        // One that is gone already went for that reason.
+        pool.is_none_or(|pool| Room::of(&facts.view, &known, pool).taken_percent() >= SHORT_PERCENT)
+    };
+    // The garbage of volumes only adds free space, so they are examined only if the disks are nearly full.
+    is_short(admin.cluster.facts_of(&|_| None).await) && is_short(admin.cluster.facts().await)
+}
+
+fn info(view: &MetaState, known: &Known<'_>, volume: &Volume, trashed: &Trashed, now_millis: u64) -> TrashedVolume {
+    let clones = view.readers_of(volume.id).into_iter().filter_map(|clone| view.volume(clone));
+    TrashedVolume {
+        name: volume.name.to_string(),
+        id: volume.id.0,
+        pool: view.pools.get(&volume.pool).map_or_else(String::new, |pool| pool.name.to_string()),
+        size: volume.register().size,
+        stored_bytes: known.space(volume).map(|space| space.stored_bytes),
+        snapshots: view.snapshots_of(volume.id).count(),
+        deleted_millis: trashed.deleted_millis,
+        seconds_left: trashed.left_seconds.into(),
+        clones: clones.map(|clone| clone.name.to_string()).collect(),
+        locked_until_millis: Some(view.locked_until(volume.id)).filter(|until| *until > now_millis),
+    }
+}
+
+#[derive(serde::Deserialize)]
+struct TrashQuery {
+    /// Only the volume with this name.
+    name: Option<String>,
+}
+
+async fn list(admin: Admin, Query(TrashQuery { name }): Query<TrashQuery>) -> Answer<Vec<TrashedVolume>> {
+    let facts = match &name {
+        Some(name) => admin.cluster.facts_of(&|view| Some(view.trashed_named(name)?.id)).await,
+        None => admin.cluster.facts().await,
+    };
+    let (view, now_millis) = (admin.cluster.view(), admin.cluster.env().wall_millis());
+    let known = Known::new(&facts.view, facts.reports());
+    let volumes = facts.view.live_volumes().filter(|it| name.as_ref().is_none_or(|name| it.name.as_str() == name));
+    let infos = volumes.filter_map(|it| Some(info(&view, &known, it, facts.view.trash.get(&it.id)?, now_millis)));
+    let mut infos: Vec<TrashedVolume> = infos.collect();
+    infos.sort_by_key(|volume| volume.deleted_millis);
+    Ok(Json(infos))
+}
+
+async fn restore_volume(
+    admin: Admin,
+    Path(name): Path<String>,
+    Json(request): Json<RestoreVolume>,
+) -> Answer<RestoredVolume> {
+    let (name, lost_address) = restore(&*admin.cluster, &name, request.name).await?;
+    Ok(Json(RestoredVolume { name, lost_address }))
+}
+
+/// How long a volume can be had back at least.
+const KEPT_SECONDS: u64 = 24 * 3600;
+
+/// How a volume is to be deleted.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Deletion {
+    /// Its clients are cut off.
+    pub force: bool,
+    /// Its snapshots may go with it.
+    pub with_snapshots: bool,
+    /// For good: it cannot be had back.
+    pub now: bool,
+}
+
+/// What became of a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Deleted {
+    /// It can be had back for so many seconds.
+    ForNow(u64),
+    /// It is gone.
+    ForGood,
+    /// The same, though nobody asked for it: these hosts are of an older release, which has no trash.
+    OlderHosts(String),
+}
+
+/// Deletes a volume: into the trash, or for good.
+///
+/// # Errors
+/// It is not there; it has clients or snapshots, and nobody said that they do not matter; for good: others need it.
+pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<Deleted, ClusterError> {
+    let view = cluster.view();
+    let Some(volume) = view.volume_named(name) else {
+        let trashed = view.trashed_named(name).filter(|_| how.now);
+        let trashed = trashed.ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?;
+        return delete_trashed(cluster, &view, trashed).await;
+    };
+    let deletion = trash_or_retire(cluster, &view, volume, how);
+    if how.force {
+        return deletion.await;
+    }
+    while_unused(cluster, volume, |clients| ClusterError::InUse { name: name.to_owned(), clients }, deletion).await
+}
+
+async fn trash_or_retire(
+    cluster: &dyn Cluster,
+    view: &MetaState,
+    volume: &Volume,
+    how: Deletion,
+) -> Result<Deleted, ClusterError> {
+    if how.now {
+        return delete_for_good(cluster, volume, how).await.map(|()| Deleted::ForGood);
+    }
+    match cluster.check_all_know(TRASH_SINCE).await {
+        Ok(()) => put(cluster, view, volume, how).await.map(Deleted::ForNow),
+        Err(ClusterError::OlderHosts(hosts)) => {
+            delete_for_good(cluster, volume, how).await.map(|()| Deleted::OlderHosts(hosts))
+        }
+        // Nobody is to lose a volume because a host is away.
+        Err(ClusterError::SilentHosts(hosts)) => Err(ClusterError::NoTrashYet { name: volume.name.to_string(), hosts }),
+        Err(error) => Err(error),
+    }
+}
+
+async fn delete_for_good(cluster: &dyn Cluster, volume: &Volume, how: Deletion) -> Result<(), ClusterError> {
+    delete_all(cluster, volume.name.as_str(), how.with_snapshots, how.force).await?;
+    cluster.vacate(volume.id, how.force).await?;
+    cluster.retire(volume.id).await
+}
+
+async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume) -> Result<Deleted, ClusterError> {
+    refuse_read(view, volume)?;
+    let now_millis = cluster.env().wall_millis();
+    match cluster.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await {
+        Ok(_) => {}
+        Err(ClusterError::Meta(MetaError::SnapshotLocked(_))) => return Err(locked_snapshot(view, volume)),
+        Err(error) => return Err(error),
+    }
+    cluster.retire(volume.id).await.map(|()| Deleted::ForGood)
+}
+
+async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: Deletion) -> Result<u64, ClusterError> {
+    let (id, count) = (volume.id, view.snapshots_of(volume.id).count());
+    if count > 0 && !how.with_snapshots {
+        return Err(ClusterError::HasSnapshots { name: volume.name.to_string(), count });
+    }
+    cluster.vacate(id, how.force).await?;
+    let now_millis = cluster.env().wall_millis();
+    let kept_seconds = kept_seconds(view, id, now_millis);
+    // Time that passed before it came may be counted for it as well, once.
+    let seconds = u32::try_from(kept_seconds + u64::from(PASS_SECONDS)).unwrap_or(u32::MAX);
+    cluster.propose(TrashCommand::Put { volume: id, now_millis, seconds }.into()).await?;
+    cluster.close_trashed(id).await;
+    Ok(kept_seconds)
+}
+
+/// A locked snapshot keeps its volume until its date. That is counted like the rest, so that no clock that jumps ends it.
+fn kept_seconds(view: &MetaState, volume: VolumeId, now_millis: u64) -> u64 {
+    view.locked_until(volume).saturating_sub(now_millis).div_ceil(1000).max(KEPT_SECONDS)
+}
+
+/// Brings a volume back, under another name if one is given. Answers its name, and its service address if another volume
+/// has that by now.
+///
+/// # Errors
+/// It is not in the trash; the name is taken.
+pub async fn restore(
+    cluster: &dyn Cluster,
+    name: &str,
+    new_name: Option<String>,
+) -> Result<(String, Option<String>), ClusterError> {
+    let view = cluster.view();
+    let volume = view.trashed_named(name).ok_or_else(|| ClusterError::NotInTrash(name.to_owned()))?.id;
+    let new_name: Name = new_name.unwrap_or_else(|| name.to_owned()).parse()?;
+    let taken = || ClusterError::RestoreExists { name: name.to_owned(), taken: new_name.to_string() };
+    if view.volume_named(new_name.as_str()).is_some() {
+        return Err(taken());
+    }
+    match cluster.propose(TrashCommand::Restore { volume, name: new_name.clone() }.into()).await {
+        Ok(_) => {}
+        Err(ClusterError::Meta(MetaError::NameTaken)) => return Err(taken()),
+        Err(ClusterError::Meta(MetaError::NoVolume(_))) => return Err(ClusterError::NotInTrash(name.to_owned())),
+        Err(error) => return Err(error),
+    }
+    cluster.catch_up().await;
+    let address = view.trash.get(&volume).and_then(|trashed| trashed.address.as_ref());
+    let lost = address.filter(|_| !cluster.view().addresses.contains_key(&volume));
+    Ok((new_name.to_string(), lost.map(ToString::to_string)))
+}

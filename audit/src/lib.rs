@@ -1,0 +1,2 @@
+//! The audit and event log.
+#![forbid(unsafe_code)]

@@ -1,0 +1,2 @@
+//! The commands for clients, grants, tokens, certificates, keys and the audit log.
+#![forbid(unsafe_code)]

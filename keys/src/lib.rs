@@ -1,0 +1,2 @@
+//! The cluster key and the volume keys that it wraps.
+#![forbid(unsafe_code)]

@@ -1,0 +1,165 @@
+//! Records: small values that higher layers keep in the metadata, such as grants and wrapped keys (RFC 0056).
+//!
+//! A replica never decodes a value. It only applies a [`Transaction`] if every record still has the expected value, so the rules
+//! of a table are checked by the proposing host.
+
+use crate::command::{Command, Outcome};
+use crate::error::MetaError;
+use crate::hosts::TEXT_BYTES_MAX;
+use crate::state::MetaState;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use xsan_types::VolumeId;
+
+/// The largest encoded value.
+pub const RECORD_BYTES_MAX: usize = 64 << 10;
+
+/// A kind of record. Stored in the log: new variants go to the end, and need a new feature version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Table {
+    /// Who may connect to volumes, in the whole cluster.
+    AccessSettings,
+    /// NBD clients and their certificates.
+    Clients,
+    /// Access to volumes.
+    Grants,
+    /// Hashes of the admin API's tokens.
+    ApiTokens,
+    /// The current certificates of nodes.
+    NodeCertificates,
+    /// Identifies the key that wraps volume keys.
+    ClusterKeys,
+    /// Wrapped volume keys.
+    VolumeKeys,
+    /// The audit and event log.
+    Audit,
+}
+
+/// Identifies a record.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RecordKey {
+    /// The volume with which the record is deleted, if any.
+    pub volume: Option<VolumeId>,
+    /// Its table.
+    pub table: Table,
+    /// Its name, of at most 255 bytes.
+    pub name: String,
+}
+
+/// The type of the values of a table. They are stored in postcard, so a changed field is a changed format.
+pub trait Record: Serialize + DeserializeOwned {
+    /// Where the values are stored.
+    const TABLE: Table;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Write {
+    key: RecordKey,
+    expected: Option<Vec<u8>>,
+    value: Option<Vec<u8>>,
+}
+
+/// Changes of records, applied all or none. It fails with [`MetaError::RecordChanged`] unless each record that it names still has
+/// the value that it had in the view from which the transaction was built.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transaction(Vec<Write>);
+
+impl Transaction {
+    /// Creates or replaces a record.
+    pub fn put<R: Record>(&mut self, view: &MetaState, volume: Option<VolumeId>, name: &str, value: &R) {
+        let value = postcard::to_allocvec(value).expect("every record can be encoded");
+        self.write(view, key::<R>(volume, name), Some(value));
+    }
+
+    /// Deletes a record, if it exists.
+    pub fn delete<R: Record>(&mut self, view: &MetaState, volume: Option<VolumeId>, name: &str) {
+        self.write(view, key::<R>(volume, name), None);
+    }
+
+    /// Requires that a record is unchanged, or still absent.
+    pub fn require<R: Record>(&mut self, view: &MetaState, volume: Option<VolumeId>, name: &str) {
+        let key = key::<R>(volume, name);
+        if self.0.iter().all(|write| write.key != key) {
+            self.write(view, key.clone(), view.records.get(&key).cloned());
+        }
+    }
+
+    /// Whether it names no record.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn write(&mut self, view: &MetaState, key: RecordKey, value: Option<Vec<u8>>) {
+        self.0.push(Write { expected: view.records.get(&key).cloned(), key, value });
+    }
+}
+
+impl From<Transaction> for Command {
+    fn from(transaction: Transaction) -> Self {
+        Self::Records(transaction)
+    }
+}
+
+fn key<R: Record>(volume: Option<VolumeId>, name: &str) -> RecordKey {
+    RecordKey { volume, table: R::TABLE, name: name.to_owned() }
+}
+
+fn decode<R: Record>(bytes: &[u8]) -> Result<R, MetaError> {
+    postcard::from_bytes(bytes).map_err(|_| MetaError::RecordInvalid(R::TABLE))
+}
+
+impl MetaState {
+    /// A record of a volume, or of the cluster.
+    ///
+    /// # Errors
+    /// The value cannot be decoded. This must not be treated as absence where absence permits something.
+    pub fn record<R: Record>(&self, volume: Option<VolumeId>, name: &str) -> Result<Option<R>, MetaError> {
+        self.records.get(&key::<R>(volume, name)).map(|bytes| decode(bytes)).transpose()
+    }
+
+    /// The records of a table that belong to a volume, or to the cluster, ordered by name.
+    pub fn records<R: Record>(&self, volume: Option<VolumeId>) -> impl Iterator<Item = (&str, Result<R, MetaError>)> {
+        let records = self.records.range(key::<R>(volume, "")..);
+        let records = records.take_while(move |(key, _)| key.volume == volume && key.table == R::TABLE);
+        records.map(|(key, bytes)| (key.name.as_str(), decode(bytes)))
+    }
+
+    /// The records that were created, changed or deleted since `before`.
+    pub fn changed_records<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a RecordKey> {
+        self.records.changed_keys(&before.records).into_iter()
+    }
+
+    pub(crate) fn apply_records(&mut self, Transaction(writes): &Transaction) -> Result<Outcome, MetaError> {
+        for Write { key, expected, value } in writes {
+            if let Some(volume) = key.volume.filter(|volume| self.volume(*volume).is_none()) {
+                return Err(MetaError::NoVolume(volume));
+            }
+            if key.name.len() > TEXT_BYTES_MAX {
+                return Err(MetaError::TextTooLong);
+            }
+            if let Some(bytes) = value.as_ref().map(Vec::len).filter(|bytes| *bytes > RECORD_BYTES_MAX) {
+                return Err(MetaError::RecordTooLarge { bytes });
+            }
+            if self.records.get(key) != expected.as_ref() {
+                return Err(MetaError::RecordChanged);
+            }
+        }
+        for Write { key, value, .. } in writes {
+            match value {
+                Some(value) if self.records.get(key) == Some(value) => {}
+                Some(value) => drop(self.records.insert(key.clone(), value.clone())),
+                None => drop(self.records.remove(key)),
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn remove_records(&mut self, volume: VolumeId) {
+        let first = RecordKey { volume: Some(volume), table: Table::AccessSettings, name: String::new() };
+        let keys = self.records.range(first..).map(|(key, _)| key).take_while(|key| key.volume == Some(volume));
+        for key in keys.cloned().collect::<Vec<_>>() {
+            self.records.remove(&key);
+        }
+    }
+}

@@ -1,0 +1,2 @@
+//! Performance history and the health of disks.
+#![forbid(unsafe_code)]

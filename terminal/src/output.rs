@@ -1,0 +1,127 @@
+//! Prints results as text or JSON.
+
+use clap::ValueEnum;
+use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
+use comfy_table::{CellAlignment, Table, TableComponent};
+use serde::Serialize;
+use std::io::{ErrorKind, Write};
+use xsan_api::ApiError;
+
+/// How results are printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[allow(missing_docs, reason = "clap would list the values at length in the help of every command")]
+pub enum Output {
+    Text,
+    Json,
+}
+
+/// A line of a command's result.
+#[macro_export]
+macro_rules! line {
+    () => { $crate::output::put("") };
+    ($($part:tt)*) => { $crate::output::put(&format!($($part)*)) };
+}
+pub use crate::line;
+
+/// A line of a server about itself.
+#[macro_export]
+macro_rules! announce {
+    ($($part:tt)*) => { $crate::output::announce_line(&format!($($part)*)) };
+}
+pub use crate::announce;
+
+/// Writes one line of a command's result.
+pub fn put(text: &str) {
+    write(format!("{text}\n").as_bytes());
+}
+
+/// Writes a command's result. A reader that has gone away (`xsan status | head`) is no error, and there is nothing left to do for it.
+pub fn write(bytes: &[u8]) {
+    let mut stdout = std::io::stdout().lock();
+    match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) => {
+            remark(&format!("xsan: cannot write the result: {error}"));
+            std::process::exit(1);
+        }
+    }
+}
+
+/// Writes one line of a server, which keeps running if nobody reads it.
+pub fn announce_line(text: &str) {
+    let _ = writeln!(std::io::stdout().lock(), "{text}");
+}
+
+/// A line on stderr, beside the result.
+pub fn remark(text: &str) {
+    let _ = writeln!(std::io::stderr().lock(), "{text}");
+}
+
+/// Prints an error on stderr.
+pub fn error(output: Output, error: &ApiError) {
+    match output {
+        Output::Json => remark(&serde_json::to_string(error).unwrap_or_default()),
+        Output::Text => {
+            remark(&format!("xsan: {}", error.message));
+            if let Some(next) = &error.next_step {
+                remark(&format!("      {next}"));
+            }
+        }
+    }
+}
+
+/// Prints a result: `value` as one JSON document, or whatever `text` prints.
+pub fn show(output: Output, value: &impl Serialize, text: impl FnOnce()) {
+    match output {
+        Output::Text => text(),
+        Output::Json => match serde_json::to_string_pretty(value) {
+            Ok(json) => put(&json),
+            Err(error) => remark(&format!("xsan: cannot format the result as JSON: {error}")),
+        },
+    }
+}
+
+/// Prints a result whose text is one sentence.
+pub fn done(output: Output, value: &impl Serialize, sentence: &str) {
+    show(output, value, || put(sentence));
+}
+
+/// Prints a result whose text is a [`table`], or `if_empty`.
+pub fn list<T: Serialize>(
+    output: Output,
+    items: &[T],
+    if_empty: &str,
+    header: &[&str],
+    numbers: &[usize],
+    row: impl Fn(&T) -> Vec<String>,
+) {
+    show(output, &items, || match items {
+        [] => put(if_empty),
+        _ => table(header, numbers, items.iter().map(row).collect()),
+    });
+}
+
+/// A configured duration, without rounding and in a form that flags accept: `90s` is `1m30s`.
+pub fn duration(seconds: u64) -> String {
+    let parts = [(seconds / 86_400, 'd'), (seconds / 3600 % 24, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
+    let text: String =
+        parts.iter().filter(|(count, _)| *count > 0).map(|(count, unit)| format!("{count}{unit}")).collect();
+    if text.is_empty() { "0s".to_owned() } else { text }
+}
+
+/// `numbers` lists the columns that are aligned to the right.
+pub fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) {
+    let mut table = Table::new();
+    table.load_preset(UTF8_HORIZONTAL_ONLY).set_header(header.to_vec());
+    table.remove_style(TableComponent::HorizontalLines).remove_style(TableComponent::MiddleIntersections);
+    for row in rows {
+        table.add_row(row);
+    }
+    for &column in numbers {
+        if let Some(column) = table.column_mut(column) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    line!("{table}");
+}
