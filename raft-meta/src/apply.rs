@@ -31,6 +31,7 @@ impl MetaState {
         if before < SCALE_SINCE && self.version >= SCALE_SINCE {
             self.import_tombstones();
         }
+        self.spread_encryption(command, &outcome);
         Ok(outcome)
     }
 

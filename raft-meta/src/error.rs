@@ -163,6 +163,9 @@ pub enum MetaError {
     /// The value of a record cannot be decoded.
     #[error("a record of the table {0:?} cannot be decoded")]
     RecordInvalid(crate::records::Table),
+    /// The `encrypt` option of a volume cannot be reset.
+    #[error("the encryption of a volume cannot be turned off; copy its data to a new volume instead")]
+    StaysEncrypted,
 }
 
 impl MetaError {
@@ -206,6 +209,7 @@ impl MetaError {
             | Self::Incomplete(_)
             | Self::TooManyOrigins
             | Self::RecordTooLarge { .. }
+            | Self::StaysEncrypted
             | Self::TooLarge { .. } => ErrorKind::Invalid,
             Self::RecordChanged => ErrorKind::Fenced,
             Self::RecordInvalid(_) => ErrorKind::Corrupt,

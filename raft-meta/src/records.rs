@@ -33,6 +33,10 @@ pub enum Table {
     VolumeKeys,
     /// The audit and event log.
     Audit,
+    /// Encrypted volumes that may still have plain data.
+    Conversions,
+    /// Hosts that lack the cluster key.
+    MissingKeys,
 }
 
 /// Identifies a record.
@@ -67,8 +71,7 @@ pub struct Transaction(Vec<Write>);
 impl Transaction {
     /// Creates or replaces a record.
     pub fn put<R: Record>(&mut self, view: &MetaState, volume: Option<VolumeId>, name: &str, value: &R) {
-        let value = postcard::to_allocvec(value).expect("every record can be encoded");
-        self.write(view, key::<R>(volume, name), Some(value));
+        self.write(view, key::<R>(volume, name), Some(encode(value)));
     }
 
     /// Deletes a record, if it exists.
@@ -90,6 +93,12 @@ impl Transaction {
         self.0.is_empty()
     }
 
+    /// Whether it names a record of `table`.
+    #[must_use]
+    pub fn names(&self, table: Table) -> bool {
+        self.0.iter().any(|write| write.key.table == table)
+    }
+
     fn write(&mut self, view: &MetaState, key: RecordKey, value: Option<Vec<u8>>) {
         self.0.push(Write { expected: view.records.get(&key).cloned(), key, value });
     }
@@ -103,6 +112,10 @@ impl From<Transaction> for Command {
 
 fn key<R: Record>(volume: Option<VolumeId>, name: &str) -> RecordKey {
     RecordKey { volume, table: R::TABLE, name: name.to_owned() }
+}
+
+fn encode<R: Record>(value: &R) -> Vec<u8> {
+    postcard::to_allocvec(value).expect("every record can be encoded")
 }
 
 fn decode<R: Record>(bytes: &[u8]) -> Result<R, MetaError> {
@@ -153,6 +166,10 @@ impl MetaState {
             }
         }
         Ok(Outcome::Done)
+    }
+
+    pub(crate) fn insert_record<R: Record>(&mut self, volume: Option<VolumeId>, name: &str, value: &R) {
+        self.records.insert(key::<R>(volume, name), encode(value));
     }
 
     pub(crate) fn remove_records(&mut self, volume: VolumeId) {

@@ -164,8 +164,12 @@ impl MetaState {
 
     pub(crate) fn set_options(&mut self, target: &Target, changes: &Changes) -> Result<Outcome, MetaError> {
         changes.keys().try_for_each(|tag| self.check_option(target, *tag))?;
+        self.check_encryption(target, changes)?;
         if let Some(command) = self.change_of_terms(target, changes) {
             self.change_policies(&command)?;
+        }
+        if let (Target::Volume(id), Some(Some(1..))) = (target, changes.get(&ENCRYPT)) {
+            self.start_encryption(*id);
         }
         for (tag, value) in changes.iter().filter(|(tag, _)| tag.term().is_none()) {
             self.options.put((target.clone(), *tag), *value);

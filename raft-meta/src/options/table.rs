@@ -6,8 +6,8 @@
 use super::Kind::{Bytes, Choice, Count, Flag, Pool, Rate, Seconds};
 use super::{Definition, Scope, Tag};
 use crate::format::{
-    ABSENCE_SINCE, COMPRESSION_SINCE, HOMES_SINCE, LIMITS_SINCE, POLICIES_SINCE, RESERVATIONS_SINCE, SAFEGUARDS_SINCE,
-    SHARED_SINCE,
+    ABSENCE_SINCE, COMPRESSION_SINCE, HOMES_SINCE, LIMITS_SINCE, POLICIES_SINCE, RECORDS_SINCE, RESERVATIONS_SINCE,
+    SAFEGUARDS_SINCE, SHARED_SINCE,
 };
 
 /// Declares a [`Tag`] constant and a row of [`TABLE`] for each option. The doc comment is the description that users see.
@@ -57,4 +57,10 @@ options! {
     MIN_IOPS = 11, "min-iops", Policy, Count { min: 1 }, None, RESERVATIONS_SINCE;
     /// Compress new data. Incompressible data is stored uncompressed.
     COMPRESS = 12, "compress", Policy, Flag, Some(0), COMPRESSION_SINCE;
+    /// Encrypt the volume. Existing data is encrypted online. It cannot be turned off.
+    ENCRYPT = 13, "encrypt", Volume, Flag, Some(0), RECORDS_SINCE;
+    /// Encrypt all volumes in the pool. They stay encrypted if it is turned off, or if they move to another pool.
+    POOL_ENCRYPT = 14, "encrypt", Pool, Flag, Some(0), RECORDS_SINCE;
+    /// Encrypt all volumes with the policy. They stay encrypted if it is turned off, or if they get another policy.
+    POLICY_ENCRYPT = 15, "encrypt", Policy, Flag, Some(0), RECORDS_SINCE;
 }

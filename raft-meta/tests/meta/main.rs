@@ -3,6 +3,7 @@
 mod detector;
 mod disks;
 mod durability;
+mod encryption;
 mod golden;
 mod homes;
 mod hosts;
