@@ -1,13 +1,18 @@
-//! The admin API: HTTP + JSON on a unix socket, versioned under `/v1` (docs/protocol/admin.md). The command line uses it and
-//! nothing else.
+//! The admin API: HTTP and JSON on a unix socket and over HTTPS, versioned under `/v1` (docs/protocol/admin.md). The command line
+//! and the console use it and nothing else.
 #![forbid(unsafe_code)]
 
+pub mod access;
+mod api_tokens;
+pub mod audit;
 mod backup_schedules;
+pub mod certificates;
 mod clients;
 pub mod cluster;
 mod devices;
 mod handler;
 mod incomplete;
+pub mod keys;
 pub mod metrics;
 mod nodes;
 mod options;
@@ -17,6 +22,7 @@ pub mod salvage;
 pub mod server;
 pub mod snapshots;
 pub mod status;
+pub mod telemetry;
 pub mod tiers;
 pub mod trash;
 mod volumes;

@@ -4,7 +4,11 @@
 //! releases do not send it.
 #![forbid(unsafe_code)]
 
+mod access;
+mod audit;
 mod backup_schedules;
+mod callers;
+mod certificates;
 pub mod client;
 mod compat;
 mod counters;
@@ -12,25 +16,33 @@ mod error;
 mod events;
 pub mod health_codes;
 mod incomplete;
+mod keys;
 mod losses;
 mod nodes;
 mod options;
 mod policies;
 mod requests;
+mod schema;
 mod snapshots;
 pub mod socket_alias;
 mod status;
+mod telemetry;
 pub mod text;
 mod tiers;
 mod trash;
 mod volumes;
 mod what_if;
 
+pub use access::*;
+pub use audit::*;
 pub use backup_schedules::*;
+pub use callers::*;
+pub use certificates::*;
 pub use counters::*;
 pub use error::*;
 pub use events::*;
 pub use incomplete::*;
+pub use keys::*;
 pub use losses::*;
 pub use nodes::*;
 pub use options::*;
@@ -38,6 +50,7 @@ pub use policies::*;
 pub use requests::*;
 pub use snapshots::*;
 pub use status::*;
+pub use telemetry::*;
 pub use tiers::*;
 pub use trash::*;
 pub use volumes::*;

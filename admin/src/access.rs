@@ -1,0 +1,7 @@
+//! NBD clients and grants.
+
+use crate::handler::Routes;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+}

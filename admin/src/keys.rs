@@ -1,0 +1,7 @@
+//! Encryption keys.
+
+use crate::handler::Routes;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+}

@@ -1,0 +1,7 @@
+//! History and disk health.
+
+use crate::handler::Routes;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+}

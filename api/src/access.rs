@@ -1,0 +1,1 @@
+//! NBD clients and grants.
