@@ -1,18 +1,18 @@
 //! Requests about backup schedules (RFC 0048).
 
-use super::handler::{Answer, Refusal, detached, done};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Refusal, Routes, detached, done};
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::{get, post};
-use axum::{Json, Router};
-use xsan_api::{BackupRequested, BackupScheduleInfo, BackupScheduleSet, Done, SetBackupSchedule};
+use xsan_api::{BackupRequested, BackupScheduleInfo, BackupScheduleSet, Done, Role, SetBackupSchedule};
 use xsan_scheduler::Scheduler;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/v1/backup-schedules", get(list))
-        .route("/v1/backup-schedules/{name}", post(set).delete(remove))
-        .route("/v1/backup-schedules/{name}/run", post(run))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/backup-schedules", Role::Viewer, "List backup schedules", list)
+        .post("/v1/backup-schedules/{name}", Role::Admin, "Create or change a backup schedule", set)
+        .delete("/v1/backup-schedules/{name}", Role::Admin, "Delete a backup schedule", remove)
+        // Every run prunes, so repeated runs would replace all older backups.
+        .post("/v1/backup-schedules/{name}/run", Role::Admin, "Run a backup schedule now", run)
 }
 
 fn scheduler(admin: &Admin) -> Result<&Scheduler, Refusal> {

@@ -1,7 +1,6 @@
 //! Commands that need a volume to be unused, and the release of clients that will not reconnect (RFC 0047).
 
-use super::handler::{Answer, find_volume};
-use super::server::Admin;
+use super::handler::{Admin, Answer, find_volume};
 use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::Path;

@@ -1,25 +1,23 @@
 //! Adding, replacing and removing devices.
 
-use super::handler::{Answer, detached, invalid};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Routes, detached, invalid};
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::{delete, get, post};
-use axum::{Json, Router};
 use raft_meta::{Command, MetaError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_api::{AddDevice, AddedDevice, RemoveDevice, RemovedDevice};
+use xsan_api::{AddDevice, AddedDevice, RemoveDevice, RemovedDevice, Role};
 use xsan_cluster::error::ClusterError;
 use xsan_control::headroom;
 use xsan_control::survival::{self, AtRisk, failed_device};
 use xsan_placement::DeviceState;
 use xsan_types::DeviceId;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/v1/devices", post(add_device))
-        .route("/v1/devices/{id}", delete(remove_device))
-        .route("/v1/devices/{id}/data-loss", get(data_loss))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .post("/v1/devices", Role::Admin, "Add or replace a disk of this host", add_device)
+        .delete("/v1/devices/{id}", Role::Admin, "Remove a device", remove_device)
+        .get("/v1/devices/{id}/data-loss", Role::Viewer, "List the volumes that depend on a device", data_loss)
 }
 
 fn find_device(admin: &Admin, id: &str) -> Result<DeviceId, ClusterError> {

@@ -1,45 +1,68 @@
 //! What all request handlers share: responses, errors, and lookups by name.
 
-use super::server::Admin;
+use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::FromRequestParts;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use raft_meta::{MetaError, MetaState, Name, Pool, Volume};
 use std::convert::Infallible;
-use xsan_api::{ApiError, Done, kind_name};
+use std::sync::Arc;
+use xsan_api::{ApiError, Caller, Done, Role, kind_name};
 use xsan_cluster::error::ClusterError;
-use xsan_types::ErrorKind;
+use xsan_https::routes::Argument;
+use xsan_https::{Unauthenticated, guard, response};
+
+/// What requests are answered from.
+#[derive(Clone)]
+pub struct Admin {
+    /// The cluster.
+    pub cluster: Arc<dyn Cluster>,
+    /// NBD addresses, for people.
+    pub nbd: Arc<Vec<String>>,
+}
+
+/// The routes of a resource.
+pub(super) type Routes = xsan_https::Routes<Admin>;
 
 /// The result of a handler.
 pub(super) type Answer<T> = Result<Json<T>, Refusal>;
 
 /// An error response.
-pub(super) struct Refusal(ClusterError);
+pub(super) struct Refusal(ApiError);
 
 impl<E: Into<ClusterError>> From<E> for Refusal {
     fn from(error: E) -> Self {
-        Self(error.into())
+        let error: ClusterError = error.into();
+        Self(ApiError {
+            kind: kind_name(error.kind()).into(),
+            message: error.to_string(),
+            next_step: error.next_step(),
+        })
     }
 }
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        let kind = self.0.kind();
-        let status = match kind {
-            ErrorKind::Invalid => StatusCode::BAD_REQUEST,
-            ErrorKind::NotFound => StatusCode::NOT_FOUND,
-            ErrorKind::Exists | ErrorKind::Fenced => StatusCode::CONFLICT,
-            ErrorKind::NoSpace => StatusCode::INSUFFICIENT_STORAGE,
-            ErrorKind::Unavailable | ErrorKind::Closed => StatusCode::SERVICE_UNAVAILABLE,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        let error =
-            ApiError { kind: kind_name(kind).into(), message: self.0.to_string(), next_step: self.0.next_step() };
-        (status, Json(error)).into_response()
+        response::error(self.0)
     }
 }
+
+/// Lets a handler take `caller: Caller` as an argument.
+impl FromRequestParts<Admin> for Caller {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, _: &Admin) -> Result<Self, Response> {
+        parts.extensions.get().cloned().ok_or_else(|| response::error((&Unauthenticated::MISSING).into()))
+    }
+}
+
+/// Requires a higher role than that of the route. `action` begins with a verb in lower case.
+pub(super) fn require(caller: &Caller, role: Role, action: &str) -> Result<(), Refusal> {
+    guard::require(caller, role, action).map_err(Refusal)
+}
+
+impl Argument for Admin {}
 
 /// Lets a handler take `admin: Admin` as an argument.
 impl FromRequestParts<Self> for Admin {
@@ -52,7 +75,7 @@ impl FromRequestParts<Self> for Admin {
 
 /// The response to a request that returns no data.
 pub(super) fn done<T>(result: Result<T, ClusterError>) -> Answer<Done> {
-    result.map(|_| Json(Done {})).map_err(Refusal)
+    result.map(|_| Json(Done {})).map_err(Refusal::from)
 }
 
 /// Refuses an invalid request.

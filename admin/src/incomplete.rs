@@ -1,18 +1,21 @@
 //! The mark of incomplete volumes (RFC 0049).
 
-use super::handler::{Answer, done, find_volume, invalid};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Routes, done, find_volume, invalid};
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::post;
-use axum::{Json, Router};
 use raft_meta::format::INCOMPLETE_SINCE;
 use raft_meta::{Incomplete, IncompleteCommand, MetaState};
-use xsan_api::{Done, MarkComplete, MarkIncomplete};
+use xsan_api::{Done, MarkComplete, MarkIncomplete, Role};
 use xsan_cluster::error::ClusterError;
 use xsan_types::VolumeId;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new().route("/v1/volumes/{name}/incomplete", post(mark).delete(clear))
+pub(super) fn routes() -> Routes {
+    Routes::new().post("/v1/volumes/{name}/incomplete", Role::Operator, "Mark a volume as incomplete", mark).delete(
+        "/v1/volumes/{name}/incomplete",
+        Role::Operator,
+        "Mark a volume as complete",
+        clear,
+    )
 }
 
 /// The requested mark; `None` if some host may not support it. Imports must keep working during an upgrade.

@@ -1,43 +1,42 @@
 //! What Prometheus is told. It scrapes every process, and none tells what another one does: each tells what it counts itself,
 //! and what is true of the whole cluster is told by the one that leads the metadata.
 
-use super::server::listener;
-use super::server::listener::METRICS;
+use super::handler::{Admin, Routes};
 use super::status::cluster_status;
 use crate::cluster::Cluster;
 use axum::Router;
-use axum::extract::State;
-use axum::http::header::{CONNECTION, CONTENT_TYPE};
-use axum::response::IntoResponse;
+use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderName};
 use axum::routing::get;
 use raft_meta::{MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use xsan_api::{ClusterStatus, JobStatus, Problem};
+use xsan_api::{ClusterStatus, JobStatus, Problem, Role};
 use xsan_cluster::report::Reports;
 use xsan_cluster::report::{DeviceReport, VolumeReport};
 use xsan_env::Listener;
 use xsan_env::metrics::{Sample, Value, labelled, render};
 use xsan_env::workers::WorkerLoad;
+use xsan_https::listener::{self, METRICS};
 use xsan_types::{NodeId, VolumeId};
 
 /// Kinds of jobs.
 const JOBS: [&str; 9] = ["move", "rebuild", "change-pool", "flatten", "recall", "check", "repair", "scrub", "backup"];
 
-/// `/metrics`, and nothing else.
-pub(super) fn route<S>(cluster: Arc<dyn Cluster>) -> Router<S> {
-    Router::new().route("/metrics", get(metrics)).with_state(cluster)
+pub(super) fn routes() -> Routes {
+    Routes::new().get("/metrics", Role::Viewer, "Show this host's metrics in the Prometheus format", metrics)
 }
 
-async fn metrics(State(cluster): State<Arc<dyn Cluster>>) -> impl IntoResponse {
+async fn metrics(admin: Admin) -> ([(HeaderName, &'static str); 2], String) {
     // So that nobody keeps a connection who asks every few seconds.
     let headers = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8"), (CONNECTION, "close")];
-    (headers, text(&*cluster).await)
+    (headers, text(&*admin.cluster).await)
 }
 
-/// Answers whoever connects, until the task is aborted.
+/// Serves `/metrics` without authentication, until the task is aborted.
 pub async fn serve(cluster: Arc<dyn Cluster>, listener: Listener) {
-    listener::serve(cluster.env().clone(), listener, route(cluster), &METRICS).await;
+    let env = cluster.env().clone();
+    let router = Router::new().route("/metrics", get(metrics)).with_state(Admin { cluster, nbd: Arc::default() });
+    listener::serve(env, listener, router, &METRICS).await;
 }
 
 async fn text(cluster: &dyn Cluster) -> String {

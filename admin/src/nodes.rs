@@ -1,14 +1,12 @@
 //! Nodes, and the tokens that let new ones join.
 
-use super::handler::{Answer, detached, done, invalid};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Routes, detached, done, invalid};
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::{delete, get, patch, post};
-use axum::{Json, Router};
 use raft_meta::{Command, Name, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{CreateToken, Done, DrainNode, JoinToken, Maintenance, RenameNode, StopNode, TokenInfo};
+use xsan_api::{CreateToken, Done, DrainNode, JoinToken, Maintenance, RenameNode, Role, StopNode, TokenInfo};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_control::headroom;
@@ -16,15 +14,17 @@ use xsan_control::survival::failed_device;
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, NodeId};
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/v1/tokens", get(list_tokens).post(create_token))
-        .route("/v1/tokens/{number}", delete(revoke_token))
-        .route("/v1/nodes/{name}", patch(rename_node).delete(remove_node))
-        .route("/v1/nodes/{name}/drain", post(drain_node))
-        .route("/v1/nodes/{name}/maintenance", post(set_maintenance))
-        .route("/v1/nodes/{name}/stop", post(stop_node))
-        .route("/v1/nodes/{name}/start", post(start_node))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/tokens", Role::Admin, "List join tokens", list_tokens)
+        .post("/v1/tokens", Role::Admin, "Create a join token", create_token)
+        .delete("/v1/tokens/{number}", Role::Admin, "Revoke a join token", revoke_token)
+        .patch("/v1/nodes/{name}", Role::Admin, "Rename a node", rename_node)
+        .delete("/v1/nodes/{name}", Role::Admin, "Remove a node", remove_node)
+        .post("/v1/nodes/{name}/drain", Role::Operator, "Drain a node, or cancel that", drain_node)
+        .post("/v1/nodes/{name}/maintenance", Role::Operator, "Begin or end maintenance mode", set_maintenance)
+        .post("/v1/nodes/{name}/stop", Role::Admin, "Stop a node of a test cluster", stop_node)
+        .post("/v1/nodes/{name}/start", Role::Admin, "Start a node of a test cluster", start_node)
 }
 
 async fn create_token(admin: Admin, Json(request): Json<CreateToken>) -> Answer<JoinToken> {

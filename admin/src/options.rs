@@ -1,22 +1,22 @@
 //! Options of volumes, pools and policies (RFC 0044). Every route that changes an option goes through [`set`].
 
-use super::handler::{Answer, find_policy, find_pool, find_volume, invalid};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Routes, find_policy, find_pool, find_volume, invalid, require};
 use crate::cluster::Cluster;
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::get;
-use axum::{Json, Router};
 use raft_meta::MetaState;
 use raft_meta::options::{
     BURST, Changes, Definition, Kind, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, SHARED, Scope, Tag, Target,
 };
 use serde_json::Value;
-use xsan_api::{OptionInfo, SetOptions};
+use xsan_api::{Caller, OptionInfo, Role, SetOptions};
 use xsan_cluster::error::ClusterError;
 use xsan_types::BLOCK_BYTES;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new().route("/v1/options/{scope}/{name}", get(list).patch(change))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/options/{scope}/{name}", Role::Viewer, "List the options of a volume, pool or policy", list)
+        .patch("/v1/options/{scope}/{name}", Role::Operator, "Change the options of a volume, pool or policy", change)
 }
 
 fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<Target, ClusterError> {
@@ -45,8 +45,16 @@ async fn list(admin: Admin, Path((scope, name)): Path<(Scope, String)>) -> Answe
     Ok(Json(scope.options().map(info).collect()))
 }
 
-async fn change(admin: Admin, path: Path<(Scope, String)>, Json(request): Json<SetOptions>) -> Answer<Vec<OptionInfo>> {
+async fn change(
+    admin: Admin,
+    caller: Caller,
+    path: Path<(Scope, String)>,
+    Json(request): Json<SetOptions>,
+) -> Answer<Vec<OptionInfo>> {
     let (view, scope) = (admin.cluster.view(), path.0.0);
+    if scope != Scope::Volume {
+        require(&caller, Role::Admin, "change a pool or a policy")?;
+    }
     let target = find_target(&view, scope, &path.1)?;
     let mut changes = Changes::new();
     for (name, value) in request {

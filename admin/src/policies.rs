@@ -1,29 +1,30 @@
 //! Storage policies (RFC 0019) and IOPS reservations (RFC 0022).
 
-use super::handler::{Answer, done, find_policy, find_pool, find_volume, invalid};
+use super::handler::{Admin, Answer, Routes, done, find_policy, find_pool, find_volume, invalid};
 use super::options;
-use super::server::Admin;
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::{get, patch, post};
-use axum::{Json, Router};
 use raft_meta::options::{
     ACK, BURST, COMPRESS, Changes, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, POOL, Target, changed_terms,
 };
 use raft_meta::{MetaState, Name, PolicyCommand, Terms};
-use xsan_api::Done;
 pub use xsan_api::{CreatePolicy, NO_TERM, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
+use xsan_api::{Done, Role};
 use xsan_cluster::error::ClusterError;
 
 /// More than any cluster does, and far from where sums overflow.
 const RESERVABLE_MAX: u64 = 1_000_000_000;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/v1/policies", get(list).post(create))
-        .route("/v1/policies/{name}", patch(change).delete(delete))
-        .route("/v1/reservable", get(reservable).post(set_reservable))
-        .route("/v1/pools/{name}/policy", post(set_of_pool))
-        .route("/v1/volumes/{name}/policy", post(set_of_volume))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/policies", Role::Viewer, "List policies", list)
+        .post("/v1/policies", Role::Admin, "Create a policy", create)
+        .patch("/v1/policies/{name}", Role::Admin, "Change a policy", change)
+        .delete("/v1/policies/{name}", Role::Admin, "Delete a policy", delete)
+        .get("/v1/reservable", Role::Viewer, "Show the reservable IOPS", reservable)
+        .post("/v1/reservable", Role::Admin, "Set the reservable IOPS", set_reservable)
+        .post("/v1/pools/{name}/policy", Role::Admin, "Set the policy of a pool", set_of_pool)
+        .post("/v1/volumes/{name}/policy", Role::Operator, "Set the policy of a volume", set_of_volume)
 }
 
 /// The options of a policy, as the policy routes report them.
@@ -58,19 +59,22 @@ fn changes_of(view: &MetaState, request: PolicyTerms) -> Result<Changes, Cluster
 }
 
 async fn list(admin: Admin) -> Answer<Vec<PolicyInfo>> {
-    let view = admin.cluster.view();
+    Ok(Json(infos(&admin.cluster.view())))
+}
+
+pub(super) fn infos(view: &MetaState) -> Vec<PolicyInfo> {
     let info = |name: &Name| {
         let has_it = |volume: &&raft_meta::Volume| view.policy_of(volume.id).is_some_and(|(of, _)| of == name);
         let pools = view.pools.values().filter(|pool| view.policies.of_pools.get(&pool.id) == Some(name));
         let volumes = view.volume_names.values().filter_map(|id| view.volume(*id)).filter(has_it);
         PolicyInfo {
             name: name.to_string(),
-            terms: terms_of(&view, name),
+            terms: terms_of(view, name),
             pools: pools.map(|pool| pool.name.to_string()).collect(),
             volumes: volumes.map(|volume| volume.name.to_string()).collect(),
         }
     };
-    Ok(Json(view.policies.named.keys().map(info).collect()))
+    view.policies.named.keys().map(info).collect()
 }
 
 async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Done> {

@@ -1,24 +1,25 @@
 //! Creating, changing and deleting pools.
 
-use super::handler::{Answer, done, find_pool, invalid};
+use super::handler::{Admin, Answer, Routes, done, find_pool, invalid};
 use super::options;
-use super::server::Admin;
 use crate::cluster::Cluster;
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::{patch, post};
-use axum::{Json, Router};
 use raft_meta::format::ABSENCE_SINCE;
 use raft_meta::options::{Changes, ON_FULL, REBUILD_AFTER, Target, UNPROTECTED_WRITES};
 use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome};
 use std::collections::BTreeSet;
-use xsan_api::{ChangePool, CreatePool, CreatedPool, Done};
+use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, Role};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::member::supported_version;
 use xsan_placement::FailureDomain;
 use xsan_types::Scheme;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new().route("/v1/pools", post(create)).route("/v1/pools/{name}", patch(change).delete(delete))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .post("/v1/pools", Role::Admin, "Create a pool", create)
+        .patch("/v1/pools/{name}", Role::Admin, "Change a pool", change)
+        .delete("/v1/pools/{name}", Role::Admin, "Delete a pool", delete)
 }
 
 fn changes_of(request: ChangePool) -> Result<Changes, ClusterError> {

@@ -1,11 +1,9 @@
 //! Damaged volumes: lost ranges, the suspect mark, and salvage (RFC 0036).
 
-use super::handler::{Answer, done, find_volume, invalid};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Routes, done, find_volume, invalid};
 use crate::cluster::Cluster;
 use axum::extract::{Path, Query};
-use axum::routing::{delete, get};
-use axum::{Extension, Json, Router};
+use axum::{Extension, Json};
 use lsm_block::VolumeError;
 use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
 use raft_meta::format::SAFEGUARDS_SINCE;
@@ -13,7 +11,7 @@ use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
-use xsan_api::{Done, LostData, LostRange, Unreadable};
+use xsan_api::{Done, LostData, LostRange, Role, Unreadable};
 pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_cluster::error::ClusterError;
 use xsan_control::health::suspects::{doubt, salvage_first};
@@ -53,13 +51,16 @@ impl Running {
     }
 }
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/v1/volumes/{name}/lost", get(lost_data))
-        .route("/v1/volumes/{name}/unreadable", get(unreadable))
-        .route("/v1/volumes/{name}/suspect", delete(clear_suspect))
-        .route("/v1/volumes/{name}/salvage", get(status).post(salvage))
-        .layer(Extension(Running::default()))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        // These two open the volume and cause I/O.
+        .get("/v1/volumes/{name}/lost", Role::Operator, "Check a volume for lost data", lost_data)
+        .get("/v1/volumes/{name}/unreadable", Role::Operator, "Read a volume to find unreadable ranges", unreadable)
+        .delete("/v1/volumes/{name}/suspect", Role::Admin, "Clear the suspect mark of a volume", clear_suspect)
+        .get("/v1/volumes/{name}/salvage", Role::Viewer, "Show the progress of a salvage", status)
+        // It copies data to a volume that other clients may be able to read.
+        .post("/v1/volumes/{name}/salvage", Role::Admin, "Salvage another volume into this one", salvage)
+        .extension(Running::default())
 }
 
 /// What of a volume is lost. If it does not open, that is all of it, and the reason is returned too.
@@ -85,7 +86,7 @@ async fn lost_data(admin: Admin, Path(name): Path<String>) -> Answer<LostData> {
 }
 
 /// Where reading begins.
-#[derive(serde::Deserialize)]
+#[derive(serde::Deserialize, schemars::JsonSchema)]
 struct UnreadableQuery {
     #[serde(default)]
     from: u64,
@@ -103,7 +104,7 @@ async fn unreadable(admin: Admin, Path(name): Path<String>, query: Query<Unreada
     }
 }
 
-#[derive(serde::Deserialize)]
+#[derive(serde::Deserialize, schemars::JsonSchema)]
 struct ClearQuery {
     #[serde(default)]
     accept_data_loss: bool,

@@ -1,35 +1,27 @@
-//! The HTTP server of the admin API. Each resource declares its own routes.
+//! The HTTP servers of the admin API. Each resource declares its own routes.
 
-pub(super) mod listener;
-
-use super::{devices, metrics, nodes, options, policies, pools, salvage, snapshots, status, tiers, trash, volumes};
-use crate::cluster::Cluster;
-use axum::Router;
+pub use crate::handler::Admin;
+use crate::handler::{Answer, Routes};
+use crate::{access, api_tokens, audit, backup_schedules, certificates, devices, incomplete, keys, metrics, nodes};
+use crate::{options, policies, pools, salvage, snapshots, status, telemetry, tiers, trash, volumes};
 use axum::extract::Request;
-use axum::middleware::Next;
+use axum::http::Method;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
-use hyper_util::rt::TokioIo;
-use hyper_util::service::TowerToHyperService;
-use std::sync::Arc;
+use axum::{Json, Router};
+use serde_json::Value;
+use xsan_api::Role;
 #[doc(hidden)]
 pub use xsan_api::kind_name;
 use xsan_env::net::{Listener, Stream};
+use xsan_https::{Rule, listener};
 
-/// What requests are answered from.
-#[derive(Clone)]
-pub struct Admin {
-    /// The cluster.
-    pub cluster: Arc<dyn Cluster>,
-    /// NBD addresses, for people.
-    pub nbd: Arc<Vec<String>>,
-}
-
-/// Accepts connections until the task is aborted.
+/// Serves the admin socket until the task is aborted.
 pub async fn serve(admin: Admin, listener: Listener) {
     listener::serve(admin.cluster.env().clone(), listener, router(admin), &listener::ADMIN).await;
 }
 
-/// Serves connections that the caller has accepted, without the limits of [`serve`].
+/// Serves local connections that the caller has accepted, without the limits of [`serve`].
 #[derive(Clone)]
 pub struct Connections(Router);
 
@@ -42,38 +34,63 @@ impl Connections {
 
     /// Answers the requests of a connection until it ends.
     pub async fn serve(self, stream: Stream) {
-        let service = TowerToHyperService::new(self.0);
-        let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-        if let Err(error) = served.await {
-            tracing::debug!(%error, "admin connection");
-        }
+        listener::serve_unlimited(self.0, stream).await;
     }
 }
 
-fn router(admin: Admin) -> Router {
-    Router::new()
+/// The OpenAPI document of the admin API.
+#[must_use]
+pub fn openapi() -> Value {
+    xsan_https::openapi::document(&routes())
+}
+
+async fn serve_openapi(_: Admin) -> Answer<Value> {
+    Ok(Json(openapi()))
+}
+
+fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/openapi.json", Role::Viewer, "Show the OpenAPI document", serve_openapi)
         .merge(status::routes())
         .merge(nodes::routes())
         .merge(devices::routes())
         .merge(pools::routes())
         .merge(tiers::routes())
-        .merge(super::backup_schedules::routes())
+        .merge(backup_schedules::routes())
         .merge(volumes::routes())
         .merge(trash::routes())
         .merge(snapshots::routes::routes())
         .merge(salvage::routes())
-        .merge(super::incomplete::routes())
+        .merge(incomplete::routes())
         .merge(policies::routes())
         .merge(options::routes())
-        .layer(axum::middleware::from_fn_with_state(admin.clone(), catch_up))
-        .with_state(admin.clone())
-        .merge(metrics::route(admin.cluster))
+        .merge(metrics::routes())
+        .merge(api_tokens::routes())
+        .merge(access::routes())
+        .merge(audit::routes())
+        .merge(certificates::routes())
+        .merge(keys::routes())
+        .merge(telemetry::routes())
+}
+
+fn router(admin: Admin) -> Router {
+    let router = routes().into_router(
+        |permitted| permitted.route_layer(from_fn_with_state(admin.clone(), catch_up)),
+        |all| all.route_layer(from_fn_with_state(admin.clone(), audit::observe)),
+    );
+    router.with_state(admin)
 }
 
 /// Lets a change see the earlier changes that were made through other nodes. Without quorum, the change itself fails.
 async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
-    if request.method() != axum::http::Method::GET {
-        admin.cluster.catch_up().await;
+    if request.method() == Method::GET {
+        return next.run(request).await;
     }
-    next.run(request).await
+    let is_change = request.extensions().get().is_some_and(Rule::is_change);
+    admin.cluster.catch_up().await;
+    let response = next.run(request).await;
+    if is_change {
+        telemetry::note_change(&admin);
+    }
+    response
 }

@@ -1,28 +1,26 @@
 //! Requests about the cluster as a whole: status, events, what-if and background jobs.
 
-use super::handler::{Answer, done};
+use super::handler::{Admin, Answer, Routes, done};
 use super::nodes::find_node;
-use super::server::Admin;
 use crate::cluster::Cluster;
+use axum::Json;
 use axum::extract::{Path, Query};
-use axum::routing::{get, patch, post};
-use axum::{Json, Router};
 use raft_meta::{Command, Job};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::socket_alias::nbd_socket;
-use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, ScrubStarted, WhatIf};
+use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, Role, ScrubStarted, WhatIf};
 use xsan_control::status::{self, Observation};
 use xsan_control::what_if::outlook;
 use xsan_types::NodeId;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/v1/status", get(status))
-        .route("/v1/events", get(events))
-        .route("/v1/what-if", post(what_if))
-        .route("/v1/scrub", post(start_scrub))
-        .route("/v1/jobs/{job}", patch(pause_job))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/status", Role::Viewer, "Show the status of the cluster", status)
+        .get("/v1/events", Role::Viewer, "List the recent events of this host", events)
+        .post("/v1/what-if", Role::Viewer, "Predict the effect of losing nodes", what_if)
+        .post("/v1/scrub", Role::Operator, "Start a scrub on all nodes", start_scrub)
+        .patch("/v1/jobs/{job}", Role::Operator, "Pause or resume a background job", pause_job)
 }
 
 /// Asks all nodes and computes the status.
@@ -38,7 +36,7 @@ async fn status(admin: Admin) -> Answer<ClusterStatus> {
 }
 
 /// The query of a request for events.
-#[derive(serde::Deserialize)]
+#[derive(serde::Deserialize, schemars::JsonSchema)]
 struct EventsQuery {
     /// Only events after this number.
     #[serde(default)]

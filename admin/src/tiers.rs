@@ -1,14 +1,12 @@
 //! Cold tiers of pools (RFC 0018).
 
-use super::handler::{Answer, done, find_pool, invalid};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Routes, done, find_pool, invalid};
 use crate::cluster::Cluster;
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use raft_meta::format::TRASH_SINCE;
 use raft_meta::{Command, Tier};
-use xsan_api::Done;
+use xsan_api::{Done, Role};
 pub use xsan_api::{SetTier, TierInfo, TierTrouble};
 pub use xsan_cluster::capacity::Held;
 use xsan_cluster::error::ClusterError;
@@ -17,8 +15,13 @@ use xsan_cluster::report::{Facts, NodeReport};
 use xsan_control::status::tiers::infos;
 use xsan_types::PoolId;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new().route("/v1/tiers", get(list)).route("/v1/pools/{name}/tier", post(change))
+pub(super) fn routes() -> Routes {
+    Routes::new().get("/v1/tiers", Role::Viewer, "List cold tiers", list).post(
+        "/v1/pools/{name}/tier",
+        Role::Admin,
+        "Set or recall the cold tier of a pool",
+        change,
+    )
 }
 
 async fn list(admin: Admin) -> Answer<Vec<TierInfo>> {

@@ -1,15 +1,14 @@
 //! Deleting volumes, and restoring them from the trash.
 
 use super::clients::{describe, while_unused};
-use super::handler::{Answer, detached};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Routes, detached, require};
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
+use axum::Json;
 use axum::extract::{Path, Query};
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use raft_meta::format::TRASH_SINCE;
 use raft_meta::{MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
+use xsan_api::{Caller, Role};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
@@ -18,16 +17,25 @@ use xsan_cluster::report::Facts;
 use xsan_control::trash::{PASS_SECONDS, SHORT_PERCENT};
 use xsan_types::VolumeId;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new().route("/v1/trash", get(list)).route("/v1/trash/{name}/restore", post(restore_volume))
+pub(super) fn routes() -> Routes {
+    Routes::new().get("/v1/trash", Role::Viewer, "List deleted volumes", list).post(
+        "/v1/trash/{name}/restore",
+        Role::Operator,
+        "Restore a deleted volume",
+        restore_volume,
+    )
 }
 
 pub(super) async fn delete_volume(
     admin: Admin,
+    caller: Caller,
     Path(name): Path<String>,
     Json(request): Json<DeleteVolume>,
 ) -> Answer<DeletedVolume> {
     let DeleteVolume { force, with_snapshots, now } = request;
+    if now {
+        require(&caller, Role::Admin, "purge a volume")?;
+    }
     detached(admin.clone(), async move {
         let clients = if force { describe(&*admin.cluster, &name).await } else { Vec::new() };
         let deleted = delete(&*admin.cluster, &name, Deletion { force, with_snapshots, now }).await;
@@ -76,7 +84,7 @@ fn info(view: &MetaState, known: &Known<'_>, volume: &Volume, trashed: &Trashed,
     }
 }
 
-#[derive(serde::Deserialize)]
+#[derive(serde::Deserialize, schemars::JsonSchema)]
 struct TrashQuery {
     /// Only the volume with this name.
     name: Option<String>,

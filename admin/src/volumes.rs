@@ -1,11 +1,9 @@
 //! Creating, changing and attaching volumes. Deleting is in `trash`.
 
-use super::handler::{Answer, detached, done, find_policy, find_pool, find_volume, invalid};
-use super::server::Admin;
+use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, invalid, require};
 use super::{clients, options, pools, trash};
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::{get, patch, post};
-use axum::{Json, Router};
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::format::RESERVATIONS_SINCE;
 use raft_meta::options::{Changes, QUOTA, SHARED, Tag, Target};
@@ -14,25 +12,33 @@ use raft_meta::{
     ServiceAddress, Term,
 };
 use xsan_api::socket_alias::nbd_socket;
-use xsan_api::{ChangeVolume, CreateVolume, Done, SetAck, SetAddress, SetPool, SetQuota, ShareVolume, VolumeDetails};
+use xsan_api::{
+    Caller, ChangeVolume, CreateVolume, Done, Role, SetAck, SetAddress, SetPool, SetQuota, ShareVolume, VolumeDetails,
+};
 use xsan_cluster::error::ClusterError;
 use xsan_control::status::volume_details;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/v1/volumes", post(create_volume))
-        .route("/v1/volumes/{name}", patch(change_volume).delete(trash::delete_volume))
-        .route("/v1/volumes/{name}/status", get(volume_status))
-        .route("/v1/volumes/{name}/attach", post(attach_volume))
-        .route("/v1/volumes/{name}/standby", post(stand_by))
-        .route("/v1/volumes/{name}/reconnect", post(reconnect_clients))
-        .route("/v1/volumes/{name}/release", post(clients::release))
-        .route("/v1/volumes/{name}/address", post(set_address))
-        .route("/v1/volumes/{name}/shared", post(set_shared))
-        .route("/v1/volumes/{name}/quota", post(set_quota))
-        .route("/v1/volumes/{name}/pool", post(set_pool))
-        .route("/v1/volumes/{name}/ack", post(set_ack))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .post("/v1/volumes", Role::Operator, "Create a volume", create_volume)
+        .patch("/v1/volumes/{name}", Role::Operator, "Resize or rename a volume", change_volume)
+        .delete("/v1/volumes/{name}", Role::Operator, "Delete a volume", trash::delete_volume)
+        .get("/v1/volumes/{name}/status", Role::Viewer, "Show the status of a volume", volume_status)
+        .post("/v1/volumes/{name}/attach", Role::Operator, "Move a volume to this host", attach_volume)
+        .post("/v1/volumes/{name}/standby", Role::Operator, "Prepare this host for a live migration", stand_by)
+        .post(
+            "/v1/volumes/{name}/reconnect",
+            Role::Operator,
+            "Make the clients of a volume reconnect",
+            reconnect_clients,
+        )
+        .post("/v1/volumes/{name}/release", Role::Operator, "Release disconnected clients", clients::release)
+        .post("/v1/volumes/{name}/address", Role::Admin, "Set or remove a service address", set_address)
+        .post("/v1/volumes/{name}/shared", Role::Operator, "Allow or forbid multiple writers", set_shared)
+        .post("/v1/volumes/{name}/quota", Role::Operator, "Set the quota of a volume", set_quota)
+        .post("/v1/volumes/{name}/pool", Role::Operator, "Move a volume to another pool", set_pool)
+        .post("/v1/volumes/{name}/ack", Role::Operator, "Set the ack mode of a volume", set_ack)
 }
 
 async fn volume_status(admin: Admin, Path(name): Path<String>) -> Answer<Option<VolumeDetails>> {
@@ -40,7 +46,10 @@ async fn volume_status(admin: Admin, Path(name): Path<String>) -> Answer<Option<
     Ok(Json(volume_details(&facts, &name, admin.cluster.env().wall_millis(), &nbd_socket(&facts.dir))))
 }
 
-async fn create_volume(admin: Admin, Json(request): Json<CreateVolume>) -> Answer<Done> {
+async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateVolume>) -> Answer<Done> {
+    if request.address.as_ref().is_some_and(|asked| asked.address.is_some()) {
+        require(&caller, Role::Admin, "set a service address")?;
+    }
     let view = admin.cluster.view();
     let Some(first) = view.pools.values().next() else {
         return Err(ClusterError::NoPoolYet(pools::first_pool_command(&view)).into());
@@ -186,7 +195,15 @@ async fn set_pool(admin: Admin, Path(name): Path<String>, Json(request): Json<Se
     Ok(Json(Done {}))
 }
 
-async fn change_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeVolume>) -> Answer<Done> {
+async fn change_volume(
+    admin: Admin,
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<ChangeVolume>,
+) -> Answer<Done> {
+    if request.shrink {
+        require(&caller, Role::Admin, "shrink a volume")?;
+    }
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?;
     let (id, old) = (volume.id, volume.register().size);

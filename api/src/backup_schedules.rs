@@ -1,9 +1,10 @@
 //! Backup schedules (RFC 0048).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Creates or changes a backup schedule. Omitted fields keep their values; a new schedule needs the first three.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct SetBackupSchedule {
     /// Names of the volumes, which are backed up from one instant.
@@ -27,7 +28,7 @@ pub struct SetBackupSchedule {
 }
 
 /// The response to [`SetBackupSchedule`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct BackupScheduleSet {
     /// The schedule.
     pub schedule: BackupScheduleInfo,
@@ -36,7 +37,7 @@ pub struct BackupScheduleSet {
 }
 
 /// The response to a request to run a schedule now.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct BackupRequested {
     /// The request is fulfilled when an attempt with at least this number succeeds.
     pub attempt: u64,
@@ -46,7 +47,7 @@ pub struct BackupRequested {
 }
 
 /// A backup schedule and the state of its runs.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct BackupScheduleInfo {
     /// Its name.
     pub name: String,
@@ -87,7 +88,7 @@ pub struct BackupScheduleInfo {
 }
 
 /// A volume of a schedule that is not backed up.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SkippedVolume {
     /// Its last name.
     pub name: String,
@@ -96,7 +97,7 @@ pub struct SkippedVolume {
 }
 
 /// One attempt to run a schedule.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct BackupRun {
     /// Its number.
     pub attempt: u64,

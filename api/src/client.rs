@@ -3,16 +3,19 @@
 use crate::{ApiError, ClusterStatus, Done, Outlook, PolicyInfo, Reservable, VolumeDetails, VolumeInfo, WhatIf};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
-use hyper::{Method, Request};
+use hyper::header::AUTHORIZATION;
+use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_env::net::Stream;
+use xsan_env::runtime::BoxFuture;
 use xsan_types::ErrorKind;
 
 /// A response that takes longer counts as slow.
@@ -77,19 +80,80 @@ fn closed(error: &hyper::Error) -> ClientError {
     ))
 }
 
-/// A client of one daemon's admin socket. Each request uses a new connection.
-#[derive(Clone, Debug)]
+/// Carries the requests of a [`Client`] to a daemon.
+pub trait Transport: Send + Sync {
+    /// Sends a request and receives the entire response.
+    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, ClientError>>;
+}
+
+/// The admin socket.
+struct Socket {
+    env: Env,
+    path: PathBuf,
+}
+
+impl Transport for Socket {
+    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, ClientError>> {
+        Box::pin(async {
+            let stream = Stream::connect_unix(&self.path).await;
+            let stream = stream.map_err(|source| ClientError::Connect { path: self.path.clone(), source })?;
+            exchange(&self.env, TokioIo::new(stream), request).await
+        })
+    }
+}
+
+/// Sends one request on a new connection.
+async fn exchange(
+    env: &Env,
+    stream: impl hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
+    request: Request<Bytes>,
+) -> Result<Response<Bytes>, ClientError> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(unreadable)?;
+    drop(env.spawn("admin client", async move {
+        let _ = connection.await;
+    }));
+    let response = sender.send_request(request.map(Full::new)).await;
+    let response = response.map_err(|error| if error.is_parse() { unreadable(error) } else { closed(&error) })?;
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(unreadable)?;
+    Ok(Response::from_parts(head, body.to_bytes()))
+}
+
+/// A client of one daemon. Each request uses a new connection.
+#[derive(Clone)]
 pub struct Client {
     env: Env,
+    /// The admin socket, or the name of another endpoint.
     socket: PathBuf,
+    transport: Arc<dyn Transport>,
+    token: Option<Arc<str>>,
     on_slow_response: fn(),
 }
 
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("socket", &self.socket).finish_non_exhaustive()
+    }
+}
+
 impl Client {
-    /// Creates a client without connecting.
+    /// Creates a client of an admin socket, without connecting.
     #[must_use]
     pub fn new(env: Env, socket: PathBuf) -> Self {
-        Self { env, socket, on_slow_response: || {} }
+        let transport = Arc::new(Socket { env: env.clone(), path: socket.clone() });
+        Self { env, socket, transport, token: None, on_slow_response: || {} }
+    }
+
+    /// Creates a client of another endpoint, which messages call `name`.
+    #[must_use]
+    pub fn with_transport(env: Env, name: &str, transport: Arc<dyn Transport>) -> Self {
+        Self { env, socket: name.into(), transport, token: None, on_slow_response: || {} }
+    }
+
+    /// A client of the same daemon that sends an API token.
+    #[must_use]
+    pub fn with_token(&self, token: &str) -> Self {
+        Self { token: Some(token.into()), ..self.clone() }
     }
 
     /// Calls `notify` once for each request whose response is slow.
@@ -186,33 +250,24 @@ impl Client {
 
     /// Not generic, so that the HTTP client is compiled only once.
     async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, ClientError> {
-        let stream = Stream::connect_unix(&self.socket)
-            .await
-            .map_err(|source| ClientError::Connect { path: self.socket.clone(), source })?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(unreadable)?;
-        drop(self.env.spawn("admin client", async move {
-            let _ = connection.await;
-        }));
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(method)
             .uri(path)
             .header("host", "xsan")
-            .header("content-type", "application/json")
-            .body(Full::new(Bytes::from(body)))
-            .map_err(unreadable)?;
-        let mut response = std::pin::pin!(sender.send_request(request));
+            .header("content-type", "application/json");
+        if let Some(token) = &self.token {
+            // Valid tokens need no escaping; others are refused by the daemon like any unknown token.
+            request = request.header(AUTHORIZATION, format!("Bearer {}", escape(token)));
+        }
+        let mut response = self.transport.send(request.body(Bytes::from(body)).map_err(unreadable)?);
         let response = match self.env.timeout(SLOW_AFTER, &mut response).await {
-            Some(response) => response,
+            Some(response) => response?,
             None => {
                 (self.on_slow_response)();
-                response.await
+                response.await?
             }
         };
-        let response = response.map_err(|error| if error.is_parse() { unreadable(error) } else { closed(&error) })?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
-        let bytes = body.collect().await.map_err(unreadable)?.to_bytes();
+        let (status, bytes) = (response.status(), response.into_body());
         if status.is_success() {
             return Ok(bytes);
         }

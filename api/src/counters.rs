@@ -1,15 +1,18 @@
 //! Counters and latencies of volumes, devices and processes.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use xsan_env::metrics::Distribution;
 
 /// The latency of completed guest requests, in microseconds. It excludes throttling.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct GuestLatency {
     /// Reads.
+    #[schemars(with = "crate::schema::Distribution")]
     pub reads: Distribution,
     /// Writes.
+    #[schemars(with = "crate::schema::Distribution")]
     pub writes: Distribution,
     /// The total time for which policy limits throttled requests.
     pub held: u64,
@@ -18,7 +21,7 @@ pub struct GuestLatency {
 }
 
 /// The state and counters of an attached volume's engine.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct EngineStatus {
     /// Journal members.
@@ -86,7 +89,7 @@ pub struct EngineStatus {
 }
 
 /// The I/O counters of a device since its node started.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DeviceIo {
     /// Reads.
@@ -108,7 +111,7 @@ pub struct DeviceIo {
 }
 
 /// The I/O counters of a process.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ProcessCounters {
     /// Guest bytes read since the start.
     pub guest_read_bytes: u64,
@@ -129,7 +132,7 @@ pub struct ProcessCounters {
 }
 
 /// The memory budget of a daemon, and how much of it is in use.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct MemoryStatus {
     /// The limit for the sum of the other fields.

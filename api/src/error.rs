@@ -1,10 +1,11 @@
 //! Errors as the API reports them (docs/errors.md).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use xsan_types::ErrorKind;
 
 /// The body of an error response (docs/errors.md).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ApiError {
     /// The [`kind_name`] of the error, for programs.
     pub kind: String,

@@ -1,5 +1,6 @@
 //! Volumes that an import, a restore or a salvage has not finished writing (RFC 0049).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Separates the volume's name from the token in the export name that the writer opens.
@@ -15,7 +16,7 @@ pub const BENCHMARK: &str = "benchmark";
 pub const BENCHMARK_SETUP: &str = "benchmark setup";
 
 /// The status of an incomplete volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct IncompleteInfo {
     /// Identifies the writer. It is not a secret.
     pub token: u64,
@@ -68,7 +69,7 @@ impl IncompleteInfo {
 }
 
 /// Marks a volume as incomplete. It has no effect while some hosts do not support the mark.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct MarkIncomplete {
     /// A random number that identifies the writer.
     pub token: u64,
@@ -79,7 +80,7 @@ pub struct MarkIncomplete {
 }
 
 /// Removes the mark of an incomplete volume.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct MarkComplete {
     /// The token of the mark.
     pub token: u64,

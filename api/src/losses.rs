@@ -1,10 +1,11 @@
 //! Lost data of a volume, and its salvage (RFC 0036).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// The data of a volume that is permanently lost, because too few shards remain.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct LostData {
     /// The affected ranges, in ascending order.
     pub ranges: Vec<LostRange>,
@@ -20,7 +21,7 @@ pub struct LostData {
 }
 
 /// A byte range that is affected by data loss.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LostRange {
     /// Its first byte.
     pub offset: u64,
@@ -35,7 +36,7 @@ impl From<Range<u64>> for LostRange {
 }
 
 /// The result of reading a range of a volume. Nodes exchange it as JSON, so fields may be added but never changed.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Unreadable {
     /// The ranges that stay unreadable even if offline devices return, in ascending order.
     pub ranges: Vec<LostRange>,
@@ -61,14 +62,14 @@ impl Unreadable {
 }
 
 /// Fills an empty volume with what can be read of another one.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SalvageVolume {
     /// The damaged volume.
     pub source: String,
 }
 
 /// The progress of a salvage.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SalvageStatus {
     /// `scanning`, then `copying`.
     pub phase: String,
@@ -79,7 +80,7 @@ pub struct SalvageStatus {
 }
 
 /// The ranges of the new volume that may differ from the source for one reason.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Doubtful {
     /// Their total length.
     pub bytes: u64,
@@ -88,7 +89,7 @@ pub struct Doubtful {
 }
 
 /// The result of a salvage. Outside of its ranges the new volume equals the source.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Salvaged {
     /// No range is doubtful.
     pub is_exact: bool,

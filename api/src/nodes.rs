@@ -1,11 +1,12 @@
 //! The status of nodes, their devices and their scrubs.
 
 use crate::{DeviceIo, MemoryStatus};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use xsan_types::{DeviceId, NodeId, ShardId, VolumeId};
 
 /// The role of a node's metadata replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum MetadataRole {
     /// Orders all changes.
@@ -44,7 +45,7 @@ impl std::fmt::Display for MetadataRole {
 }
 
 /// A disk in a node's settings that the node does not serve.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UnopenedDisk {
     /// Its configured path.
     pub path: std::path::PathBuf,
@@ -53,7 +54,7 @@ pub struct UnopenedDisk {
 }
 
 /// The status of a node.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct NodeStatus {
     /// Its name.
     pub name: String,
@@ -103,7 +104,7 @@ pub struct NodeStatus {
 }
 
 /// The state of the rebuild of an offline node or disk (RFC 0014).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Rebuild {
     /// The rebuild has not started, because the node or disk may return.
@@ -123,7 +124,7 @@ pub enum Rebuild {
 }
 
 /// The status of a device.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceInfo {
     /// Its ID.
     pub id: String,
@@ -156,7 +157,7 @@ pub struct DeviceInfo {
 }
 
 /// The progress and findings of a node's scrub. It is exchanged and stored as JSON, so fields may be added but never changed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ScrubReport {
     /// When the current or last pass began, in milliseconds since 1970. Before the first pass, when the schedule began.
@@ -176,21 +177,25 @@ pub struct ScrubReport {
     /// Damaged shards, the newest last.
     pub damage: Vec<Damage>,
     /// The last shard that was read.
+    #[schemars(with = "Option<(String, crate::schema::ShardId)>")]
     pub at: Option<(DeviceId, ShardId)>,
 }
 
 /// A corrupt shard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Damage {
     /// When it was found, milliseconds since 1970.
     pub at_millis: u64,
     /// Its device.
+    #[schemars(with = "String")]
     pub device: DeviceId,
     /// Its volume.
+    #[schemars(with = "u64")]
     pub volume: VolumeId,
     /// Its name.
     pub shard: String,
     /// Its ID; null if an earlier release found it.
+    #[schemars(with = "Option<crate::schema::ShardId>")]
     pub id: Option<ShardId>,
     /// Why it could not be repaired; null: it was repaired.
     pub left: Option<String>,

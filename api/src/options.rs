@@ -1,5 +1,6 @@
 //! Options of volumes, pools and policies (RFC 0044).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 pub type SetOptions = BTreeMap<String, serde_json::Value>;
 
 /// An option of one volume, pool or policy.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OptionInfo {
     /// The name of the option.
     pub name: String,

@@ -1,10 +1,11 @@
 //! Storage policies (RFC 0019) and IOPS reservations (RFC 0022).
 
 use raft_meta::MetaState;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The settings of a policy. In a request, `None` keeps a setting, and 0, `false` or `none` removes it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PolicyTerms {
     /// The IOPS reserved for each volume.
@@ -24,7 +25,7 @@ pub struct PolicyTerms {
 }
 
 /// Creates a policy.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreatePolicy {
     /// Its name.
     pub name: String,
@@ -34,14 +35,14 @@ pub struct CreatePolicy {
 }
 
 /// Assigns a policy to a pool or a volume.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SetPolicy {
     /// Its name. `None` removes the policy; a volume then uses its pool's.
     pub policy: Option<String>,
 }
 
 /// A policy and its users.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyInfo {
     /// Its name.
     pub name: String,
@@ -55,7 +56,7 @@ pub struct PolicyInfo {
 }
 
 /// The IOPS totals of the cluster (RFC 0022).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reservable {
     /// The IOPS that policies can reserve.
     pub iops: u64,
@@ -64,7 +65,7 @@ pub struct Reservable {
 }
 
 /// Sets the IOPS that policies can reserve.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SetReservable {
     /// The total for all volumes.
     pub iops: u64,

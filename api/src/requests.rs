@@ -1,37 +1,42 @@
 //! Requests that change pools, volumes, nodes, devices, join tokens and jobs, and their responses.
 
 use raft_meta::{OnFull, UnprotectedWrites};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use xsan_placement::FailureDomain;
 use xsan_types::Scheme;
 
 /// Pauses or resumes a background job.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PauseJob {
     /// `false` resumes it.
     pub paused: bool,
 }
 
 /// The response to starting a scrub.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ScrubStarted {
     /// The names of the nodes that did not start one.
     pub silent: Vec<String>,
 }
 
 /// Creates a pool.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreatePool {
     /// Its name; `None`: one is derived from the scheme.
     pub name: Option<String>,
     /// Redundancy.
+    #[schemars(with = "String")]
     pub scheme: Scheme,
     /// The shards of a segment are placed in different ones. `None`: the host, or the node if all are on one host.
+    #[schemars(with = "Option<crate::schema::FailureDomain>")]
     pub failure_domain: Option<FailureDomain>,
     /// What happens to writes while the pool is full.
     #[serde(default)]
+    #[schemars(with = "crate::schema::OnFull")]
     pub on_full: OnFull,
     /// What happens to writes during an outage if there is no space for their redundancy; `None`: they are allowed.
+    #[schemars(with = "Option<crate::schema::UnprotectedWrites>")]
     pub unprotected_writes: Option<UnprotectedWrites>,
     /// How long a node or disk may be offline before its data is rebuilt. 0: no automatic rebuild; `None`: 600, if all hosts support
     /// it.
@@ -48,33 +53,35 @@ impl CreatePool {
 }
 
 /// Changes a pool. `None` keeps a setting.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ChangePool {
     /// What happens to writes while the pool is full.
+    #[schemars(with = "Option<crate::schema::OnFull>")]
     pub on_full: Option<OnFull>,
     /// What happens to writes during an outage if there is no space for their redundancy.
+    #[schemars(with = "Option<crate::schema::UnprotectedWrites>")]
     pub unprotected_writes: Option<UnprotectedWrites>,
     /// See [`CreatePool::rebuild_after_seconds`].
     pub rebuild_after_seconds: Option<u32>,
 }
 
 /// Begins or ends a node's maintenance mode.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Maintenance {
     /// How long the node may be offline; 0 ends maintenance mode.
     pub seconds: u32,
 }
 
 /// The response to [`CreatePool`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreatedPool {
     /// Its name.
     pub name: String,
 }
 
 /// Creates a volume.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CreateVolume {
     /// Its name.
     pub name: String,
@@ -98,21 +105,21 @@ pub struct CreateVolume {
 }
 
 /// Limits the live data of a volume.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SetQuota {
     /// Bytes, rounded up to 4096; `None` removes the quota.
     pub quota_bytes: Option<u64>,
 }
 
 /// Sets whether a volume is shared.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ShareVolume {
     /// Whether multiple clients may write to it at the same time.
     pub shared: bool,
 }
 
 /// Sets or removes the service address of a volume.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SetAddress {
     /// `ADDRESS/PREFIX`; `None` removes the address.
     pub address: Option<String>,
@@ -121,7 +128,7 @@ pub struct SetAddress {
 }
 
 /// Resizes or renames a volume.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ChangeVolume {
     /// A new size in bytes.
     pub size: Option<u64>,
@@ -133,7 +140,7 @@ pub struct ChangeVolume {
 }
 
 /// Creates a join token.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreateToken {
     /// How long it is valid.
     pub seconds: u64,
@@ -142,7 +149,7 @@ pub struct CreateToken {
 }
 
 /// A join token, without its secret.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenInfo {
     /// Its public identifier. It is a string because many JSON parsers round 64-bit numbers.
     pub number: String,
@@ -153,21 +160,21 @@ pub struct TokenInfo {
 }
 
 /// The response to [`CreateToken`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct JoinToken {
     /// The token, which is a secret.
     pub token: String,
 }
 
 /// Renames a node.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RenameNode {
     /// The new name.
     pub name: String,
 }
 
 /// Moves all data off a node.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrainNode {
     /// Cancels the drain instead.
     #[serde(default)]
@@ -175,7 +182,7 @@ pub struct DrainNode {
 }
 
 /// Adds a disk of the host that receives the request.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AddDevice {
     /// Its path on that host.
     pub path: std::path::PathBuf,
@@ -187,14 +194,14 @@ pub struct AddDevice {
 }
 
 /// The response to [`AddDevice`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AddedDevice {
     /// The ID of the device.
     pub device: String,
 }
 
 /// Removes a device.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RemoveDevice {
     /// Marks a missing device as lost, so that its data is rebuilt from other devices. This cannot be undone.
@@ -204,7 +211,7 @@ pub struct RemoveDevice {
 }
 
 /// The response to [`RemoveDevice`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RemovedDevice {
     /// It is being evacuated. Repeat the request afterwards.
@@ -214,7 +221,7 @@ pub enum RemovedDevice {
 }
 
 /// Stops a node of a test cluster.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct StopNode {
     /// Simulates a crash of its process.
     #[serde(default)]
@@ -222,18 +229,18 @@ pub struct StopNode {
 }
 
 /// An empty request or response.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Done {}
 
 /// Moves a volume to another pool.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SetPool {
     /// The name of that pool.
     pub pool: String,
 }
 
 /// Changes when a volume's writes are acknowledged.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SetAck {
     /// `replicated` or `persisted`.
     pub ack: String,

@@ -1,9 +1,10 @@
 //! Snapshots, their schedules, and clones (RFC 0016).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SnapshotInfo {
     /// Its volume.
     pub volume: String,
@@ -27,7 +28,7 @@ pub struct SnapshotInfo {
 }
 
 /// Creates a snapshot.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CreateSnapshot {
     /// The volumes to snapshot at the same instant.
     pub volumes: Vec<String>,
@@ -39,28 +40,28 @@ pub struct CreateSnapshot {
 }
 
 /// The response to [`CreateSnapshot`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreatedSnapshot {
     /// Its name.
     pub name: String,
 }
 
 /// Locks a snapshot.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct LockSnapshot {
     /// How long it cannot be deleted, starting now.
     pub seconds: u64,
 }
 
 /// Creates a volume from a snapshot.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CloneSnapshot {
     /// The new volume's name.
     pub name: String,
 }
 
 /// The snapshot schedule of a volume. In a request, all zeroes remove the schedule.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SetSchedule {
     /// Seconds from one snapshot to the next.
     pub every_seconds: u32,
@@ -75,7 +76,7 @@ pub struct SetSchedule {
 }
 
 /// The response to a rollback.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RolledBack {
     /// The snapshot with the volume's previous content; empty if there is a `kept_volume`.
     pub before: String,

@@ -2,13 +2,14 @@
 
 use crate::{ApiError, DeviceInfo, NodeStatus, ProcessCounters, VolumeInfo};
 use raft_meta::{OnFull, UnprotectedWrites};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use xsan_placement::FailureDomain;
 use xsan_types::Scheme;
 use xsan_types::format_bytes;
 
 /// The status of the cluster, computed for each request.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterStatus {
     /// `ok`, `settling` (nothing is wrong; something is being checked or moved), `degraded` (served, with less redundancy than wanted) or
     /// `stalled` (some I/O waits, or data is lost).
@@ -71,7 +72,7 @@ impl ClusterStatus {
 }
 
 /// The progress of moving a pool's data off one device.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MoveStatus {
     /// The pool.
     pub pool: String,
@@ -101,7 +102,7 @@ pub struct MoveStatus {
 }
 
 /// A background job. `None` means unknown or not applicable.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct JobStatus {
     /// `move`, `rebuild` (of offline devices), `check` (for missing shards), `repair`, `scrub` or `backup`.
@@ -123,7 +124,7 @@ pub struct JobStatus {
 }
 
 /// A problem that `xsan health` reports.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
     /// A code such as `NODE_DOWN`. All are listed in [`crate::health_codes`].
     pub code: String,
@@ -160,15 +161,17 @@ impl Problem {
 }
 
 /// The status of a pool.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PoolStatus {
     /// Its name.
     pub name: String,
     /// Redundancy.
+    #[schemars(with = "String")]
     pub scheme: Scheme,
     /// Placement groups.
     pub placement_groups: usize,
     /// `node`, `host`, `rack` or `zone`.
+    #[schemars(with = "crate::schema::FailureDomain")]
     pub failure_domain: FailureDomain,
     /// How many failure domains a healthy pool can lose.
     pub tolerates: usize,
@@ -195,9 +198,11 @@ pub struct PoolStatus {
     pub state: String,
     /// `error` (writes are refused while it is full) or `wait` (they wait).
     #[serde(default)]
+    #[schemars(with = "crate::schema::OnFull")]
     pub on_full: OnFull,
     /// `allow` or `wait`: what happens to writes during an outage if there is no space for their redundancy.
     #[serde(default)]
+    #[schemars(with = "crate::schema::UnprotectedWrites")]
     pub unprotected_writes: UnprotectedWrites,
     /// The default policy of its volumes; null: none.
     pub policy: Option<String>,
@@ -210,7 +215,7 @@ pub struct PoolStatus {
 
 /// The space usage of a pool, as if no other pool shared its devices. Except for raw space, the figures exclude redundancy. `None`
 /// means unknown.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PoolRoom {
     /// The raw space of all its devices.

@@ -1,10 +1,11 @@
 //! The cold tiers of pools (RFC 0018).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use xsan_tier::Requests;
 
 /// Sets the cold tier of a pool, or recalls its data.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct SetTier {
     /// `s3://BUCKET/PREFIX`, or a directory that all hosts share; `None`: unchanged.
@@ -14,7 +15,7 @@ pub struct SetTier {
 }
 
 /// The status of a pool's cold tier.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TierInfo {
     /// The pool.
     pub pool: String,
@@ -37,13 +38,14 @@ pub struct TierInfo {
     /// The read requests that a full recall needs.
     pub recall_reads: u64,
     /// The requests of all hosts since they started, or since the tier was set.
+    #[schemars(with = "crate::schema::Requests")]
     pub requests: Requests,
     /// The hosts that cannot use the tier.
     pub troubles: Vec<TierTrouble>,
 }
 
 /// A host that cannot use a cold tier.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TierTrouble {
     /// Its node.
     pub node: String,

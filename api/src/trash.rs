@@ -1,9 +1,10 @@
 //! Deleting volumes, and restoring them from the trash.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Deletes a volume.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DeleteVolume {
     /// Disconnects its clients.
@@ -15,7 +16,7 @@ pub struct DeleteVolume {
 }
 
 /// The response to [`DeleteVolume`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DeletedVolume {
     /// How long it can be restored; null: it was deleted permanently.
@@ -29,7 +30,7 @@ pub struct DeletedVolume {
 }
 
 /// A volume in the trash.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TrashedVolume {
     /// Its name in the trash. An older volume of the same name gets a numeric suffix.
     pub name: String,
@@ -54,14 +55,14 @@ pub struct TrashedVolume {
 }
 
 /// Restores a volume from the trash.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RestoreVolume {
     /// Its new name; `None`: its name in the trash.
     pub name: Option<String>,
 }
 
 /// The response to [`RestoreVolume`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RestoredVolume {
     /// Its name.
     pub name: String,

@@ -2,12 +2,13 @@
 
 use crate::text::counted;
 use crate::{ApiError, EngineStatus, GuestLatency, SetSchedule};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use xsan_types::ErrorKind;
 
 /// The status of one volume, with what commands need for their warnings.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeDetails {
     /// The volume.
     pub volume: VolumeInfo,
@@ -22,7 +23,7 @@ pub struct VolumeDetails {
 }
 
 /// The status of a volume.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeInfo {
     /// Its name.
     pub name: String,
@@ -138,7 +139,7 @@ impl VolumeInfo {
 }
 
 /// A client that has not closed its volume, and has no known connection (RFC 0047).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DisconnectedClient {
     /// Selects it for a release.
     pub id: String,
@@ -153,7 +154,7 @@ pub struct DisconnectedClient {
 }
 
 /// What is known about a disconnected client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientState {
     /// Its process is running.
@@ -196,21 +197,21 @@ impl fmt::Display for DisconnectedClient {
 }
 
 /// Releases disconnected clients of a volume.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ReleaseClients {
     /// The ID of one; `None` selects all.
     pub client: Option<String>,
 }
 
 /// The response to [`ReleaseClients`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ReleasedClients {
     /// The clients that were released.
     pub released: Vec<DisconnectedClient>,
 }
 
 /// The service address of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AddressInfo {
     /// `ADDRESS/PREFIX`.
     pub address: String,
@@ -227,7 +228,7 @@ pub struct AddressInfo {
 }
 
 /// Why the missing shards of a volume are not being repaired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RepairWait {
     /// The devices that should hold them are offline or unreachable.
@@ -285,7 +286,7 @@ impl RepairWait {
 }
 
 /// The progress of a volume's move to another pool.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PoolMove {
     /// The pools that still hold its data.

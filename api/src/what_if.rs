@@ -1,18 +1,19 @@
 //! The predicted effect of losing nodes or devices.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use xsan_types::VolumeId;
 
 /// Requests a prediction for the loss of nodes.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct WhatIf {
     /// Their names.
     pub lose: Vec<String>,
 }
 
 /// The predicted effect of losing nodes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Outlook {
     /// Whether all volumes stay available and no data is lost; null: unknown until the volumes have been checked.
     pub survives: Option<bool>,
@@ -30,7 +31,7 @@ pub struct Outlook {
 }
 
 /// The predicted effect on one volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeOutlook {
     /// Its name.
     pub name: String,
@@ -41,7 +42,7 @@ pub struct VolumeOutlook {
 }
 
 /// What happens to a volume, from best to worst.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Fate {
     /// All of it can be read and written.
@@ -56,9 +57,10 @@ pub enum Fate {
 }
 
 /// A volume that may have data which only the discarded devices hold.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AtRisk {
     /// Its identity.
+    #[schemars(with = "u64")]
     pub id: VolumeId,
     /// Its name.
     pub name: String,

@@ -1,2 +1,11 @@
-//! The admin API over HTTPS: tokens, roles and limits.
+//! The HTTP side of the admin API: routes and their roles, tokens, TLS and limits (RFC 0058).
 #![forbid(unsafe_code)]
+
+pub mod guard;
+pub mod listener;
+pub mod openapi;
+pub mod response;
+pub mod routes;
+
+pub use guard::Unauthenticated;
+pub use routes::{Routes, Rule};

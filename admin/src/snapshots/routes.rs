@@ -1,27 +1,26 @@
 //! The routes of snapshots and clones.
 
-use crate::handler::{Answer, detached, done, find_volume, invalid};
-use crate::server::Admin;
+use crate::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid};
 use crate::snapshots::{self, Kept, Wanted, Which};
+use axum::Json;
 use axum::extract::Path;
-use axum::routing::{delete, get, post};
-use axum::{Json, Router};
 use raft_meta::{MetaState, PinId, Schedule, Volume};
 use std::collections::BTreeMap;
 use xsan_api::{
-    CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
+    CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack, SetSchedule, SnapshotInfo,
 };
 
-pub(crate) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/v1/snapshots", get(list_all).post(create))
-        .route("/v1/volumes/{name}/snapshots", get(list))
-        .route("/v1/volumes/{name}/snapshots/{snapshot}", delete(remove))
-        .route("/v1/volumes/{name}/snapshots/{snapshot}/lock", post(lock))
-        .route("/v1/volumes/{name}/snapshots/{snapshot}/rollback", post(roll_back))
-        .route("/v1/volumes/{name}/snapshots/{snapshot}/clone", post(make_clone))
-        .route("/v1/volumes/{name}/flatten", post(flatten))
-        .route("/v1/volumes/{name}/schedule", post(set_schedule))
+pub(crate) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/snapshots", Role::Viewer, "List all snapshots", list_all)
+        .post("/v1/snapshots", Role::Operator, "Create a snapshot", create)
+        .get("/v1/volumes/{name}/snapshots", Role::Viewer, "List the snapshots of a volume", list)
+        .delete("/v1/volumes/{name}/snapshots/{snapshot}", Role::Operator, "Delete a snapshot", remove)
+        .post("/v1/volumes/{name}/snapshots/{snapshot}/lock", Role::Operator, "Lock a snapshot", lock)
+        .post("/v1/volumes/{name}/snapshots/{snapshot}/rollback", Role::Operator, "Roll back a volume", roll_back)
+        .post("/v1/volumes/{name}/snapshots/{snapshot}/clone", Role::Operator, "Clone a snapshot", make_clone)
+        .post("/v1/volumes/{name}/flatten", Role::Operator, "Flatten a clone", flatten)
+        .post("/v1/volumes/{name}/schedule", Role::Operator, "Set the snapshot schedule of a volume", set_schedule)
 }
 
 /// `held`: the bytes that only each snapshot holds, if known.

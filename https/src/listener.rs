@@ -17,7 +17,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use xsan_api::ApiError;
+use xsan_api::{ApiError, Caller, Origin};
 use xsan_env::descriptors::Refusals;
 use xsan_env::{Env, Listener, Moment, Stream, descriptors};
 use xsan_types::format_bytes;
@@ -28,7 +28,7 @@ const GRACE: Duration = Duration::from_millis(100);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The limits of one listener.
-pub(crate) struct Limits {
+pub struct Limits {
     connections_max: usize,
     /// Connections also use at most this fraction of the limit on open files.
     files_divisor: usize,
@@ -41,7 +41,7 @@ pub(crate) struct Limits {
 }
 
 /// The admin socket.
-pub(super) static ADMIN: Limits = Limits {
+pub static ADMIN: Limits = Limits {
     connections_max: 256,
     files_divisor: 16,
     requests_max: 192,
@@ -51,7 +51,7 @@ pub(super) static ADMIN: Limits = Limits {
 };
 
 /// The metrics port. It has no authentication, and a scrape can be expensive.
-pub(crate) static METRICS: Limits = Limits {
+pub static METRICS: Limits = Limits {
     connections_max: 64,
     files_divisor: 32,
     requests_max: 8,
@@ -77,7 +77,7 @@ struct Shared {
 }
 
 /// Serves `router` until the task is aborted.
-pub(crate) async fn serve(env: Env, listener: Listener, router: Router, limits: &'static Limits) {
+pub async fn serve(env: Env, listener: Listener, router: Router, limits: &'static Limits) {
     let connections_max = limits.connections_max.min(descriptors::limit() / limits.files_divisor).max(4);
     let requests_max = limits.requests_max.min(connections_max * 3 / 4);
     let (service, requests) = (TowerToHyperService::new(router), Semaphore::new(requests_max));
@@ -102,6 +102,28 @@ pub(crate) async fn serve(env: Env, listener: Listener, router: Router, limits: 
             drop(slot);
         }));
     }
+}
+
+/// Serves one local connection without limits.
+pub async fn serve_unlimited(router: Router, stream: Stream) {
+    let (router, caller) = (TowerToHyperService::new(router), local_caller(&stream));
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(caller.clone());
+        request.extensions_mut().insert(Origin::default());
+        router.call(request)
+    });
+    if let Err(error) = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
+    {
+        tracing::debug!(%error, "HTTP connection failed");
+    }
+}
+
+/// The user at the other end of a connection to the admin socket.
+fn local_caller(stream: &Stream) -> Caller {
+    Caller::local(match stream {
+        Stream::Unix(socket) => socket.peer_cred().ok().map(|peer| peer.uid()),
+        Stream::Tcp(_) | Stream::Memory(_) => None,
+    })
 }
 
 /// Closes a connection if it is still idle since `since`.
@@ -146,7 +168,10 @@ impl Shared {
         changes: watch::Receiver<State>,
     ) {
         let (shared, of_requests) = (Arc::clone(&self), state.clone());
-        let service = service_fn(move |request| {
+        let caller = local_caller(&stream);
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(caller.clone());
+            request.extensions_mut().insert(Origin::default());
             let (shared, state) = (Arc::clone(&shared), of_requests.clone());
             async move { Ok::<_, Infallible>(shared.respond(request, &state).await) }
         });

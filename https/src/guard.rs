@@ -1,0 +1,39 @@
+//! Decides whether a caller may use a route.
+
+use xsan_api::{ApiError, Caller, FORBIDDEN, Role, UNAUTHENTICATED};
+
+/// The extension of a request that has no [`Caller`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unauthenticated {
+    /// The name of its token, if that is expired or revoked.
+    pub token: Option<String>,
+    /// The reason, for the sender.
+    pub message: &'static str,
+}
+
+impl Unauthenticated {
+    /// The request has no token.
+    pub const MISSING: Self = Self { token: None, message: "this request requires an API token" };
+}
+
+impl From<&Unauthenticated> for ApiError {
+    fn from(refusal: &Unauthenticated) -> Self {
+        let next_step = "an admin can create a token with `xsan api-token create`";
+        Self { kind: UNAUTHENTICATED.into(), message: refusal.message.into(), next_step: Some(next_step.into()) }
+    }
+}
+
+/// Checks that the caller has at least `role`. `action` begins with a verb in lower case.
+///
+/// # Errors
+/// Its role is lower.
+pub fn require(caller: &Caller, role: Role, action: &str) -> Result<(), ApiError> {
+    if caller.role >= role {
+        return Ok(());
+    }
+    Err(ApiError {
+        kind: FORBIDDEN.into(),
+        message: format!("{caller} has the role {}, which may not {action}", caller.role),
+        next_step: Some(format!("use a token with the role {role}")),
+    })
+}

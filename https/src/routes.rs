@@ -1,0 +1,211 @@
+//! Declares each route once, with its role and its summary. The router, the role check and the OpenAPI document all derive from
+//! these declarations.
+
+use crate::guard::{self, Unauthenticated};
+use crate::response;
+use axum::extract::{MatchedPath, Path, Query, Request, State};
+use axum::handler::Handler;
+use axum::http::{Method, StatusCode};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, MethodRouter, on};
+use axum::{Extension, Json, Router};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use std::sync::Arc;
+use xsan_api::{Caller, Role};
+
+/// Who may use a route. A request for the route carries it as an extension.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    /// The method.
+    pub method: Method,
+    /// The pattern of the path, such as `/v1/volumes/{name}`.
+    pub path: &'static str,
+    /// The lowest role that may use it. Its handler may require more for some requests.
+    pub role: Role,
+    /// What it does: one imperative line without a period.
+    pub summary: &'static str,
+}
+
+impl Rule {
+    /// Whether the route changes something. Viewers never can.
+    #[must_use]
+    pub fn is_change(&self) -> bool {
+        self.method != Method::GET && self.role > Role::Viewer
+    }
+}
+
+type MakeSchema = fn(&mut SchemaGenerator) -> Schema;
+
+/// The types that a handler receives and returns.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Types {
+    pub(crate) query: Option<MakeSchema>,
+    pub(crate) request: Option<MakeSchema>,
+    /// `None`: plain text.
+    pub(crate) response: Option<MakeSchema>,
+}
+
+/// An argument of a handler.
+pub trait Argument {
+    /// Records what it takes from the query or the body.
+    fn describe(_: &mut Types) {}
+}
+
+impl Argument for Caller {}
+impl<T> Argument for Path<T> {}
+impl<T> Argument for Extension<T> {}
+
+impl<T: JsonSchema> Argument for Query<T> {
+    fn describe(types: &mut Types) {
+        types.query = Some(T::json_schema);
+    }
+}
+
+impl<T: JsonSchema> Argument for Json<T> {
+    fn describe(types: &mut Types) {
+        types.request = Some(SchemaGenerator::subschema_for::<T>);
+    }
+}
+
+/// The result of a handler.
+pub trait Output {
+    /// Records the type of the response.
+    fn describe(_: &mut Types) {}
+}
+
+/// Headers and plain text.
+impl<Headers> Output for (Headers, String) {}
+
+impl<T: JsonSchema, E> Output for Result<Json<T>, E> {
+    fn describe(types: &mut Types) {
+        types.response = Some(SchemaGenerator::subschema_for::<T>);
+    }
+}
+
+/// A function whose signature tells its [`Types`].
+pub trait Described<Arguments> {
+    /// Those types.
+    fn types() -> Types;
+}
+
+macro_rules! described {
+    ($($argument:ident),+) => {
+        impl<Function, Call, $($argument: Argument),+> Described<($($argument,)+)> for Function
+        where
+            Function: FnOnce($($argument),+) -> Call,
+            Call: Future<Output: Output>,
+        {
+            fn types() -> Types {
+                let mut types = Types::default();
+                $($argument::describe(&mut types);)+
+                <Call::Output as Output>::describe(&mut types);
+                types
+            }
+        }
+    };
+}
+
+described!(A);
+described!(A, B);
+described!(A, B, C);
+described!(A, B, C, D);
+described!(A, B, C, D, E);
+
+/// Routes whose handlers have the state `S`.
+pub struct Routes<S> {
+    declared: Vec<(Rule, Types, MethodRouter<S>)>,
+}
+
+macro_rules! methods {
+    ($($name:ident $method:ident),+) => {$(
+        #[doc = concat!("Declares a ", stringify!($method), " route for callers with at least `role`.")]
+        #[must_use]
+        pub fn $name<H, T: 'static, A>(mut self, path: &'static str, role: Role, summary: &'static str, handler: H) -> Self
+        where
+            H: Handler<T, S> + Described<A>,
+        {
+            let rule = Rule { method: Method::$method, path, role, summary };
+            self.declared.push((rule, H::types(), on(MethodFilter::$method, handler)));
+            self
+        }
+    )+};
+}
+
+impl<S> Default for Routes<S> {
+    fn default() -> Self {
+        Self { declared: Vec::new() }
+    }
+}
+
+impl<S: Clone + Send + Sync + 'static> Routes<S> {
+    /// No routes.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    methods!(get GET, post POST, patch PATCH, delete DELETE);
+
+    /// Adds the routes of `other`.
+    #[must_use]
+    pub fn merge(mut self, other: Self) -> Self {
+        self.declared.extend(other.declared);
+        self
+    }
+
+    /// Gives the handlers that are declared so far an [`Extension`].
+    #[must_use]
+    pub fn extension<T: Clone + Send + Sync + 'static>(self, value: T) -> Self {
+        let add = |(rule, types, route): (_, _, MethodRouter<S>)| (rule, types, route.layer(Extension(value.clone())));
+        Self { declared: self.declared.into_iter().map(add).collect() }
+    }
+
+    /// The rules, in the order of their declaration.
+    pub fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.described().map(|(rule, _)| rule)
+    }
+
+    pub(crate) fn described(&self) -> impl Iterator<Item = (&Rule, Types)> {
+        self.declared.iter().map(|(rule, types, _)| (rule, *types))
+    }
+
+    /// Builds the router, which refuses a request unless it carries a [`Caller`] whose role suffices. `inner` adds layers that
+    /// see only permitted requests; those of `outer` also see the refused ones.
+    pub fn into_router(
+        self,
+        inner: impl FnOnce(Router<S>) -> Router<S>,
+        outer: impl FnOnce(Router<S>) -> Router<S>,
+    ) -> Router<S> {
+        let rules: Arc<[Rule]> = self.rules().cloned().collect();
+        let routes = self.declared.into_iter();
+        let router = routes.fold(Router::new(), |router, (rule, _, route)| router.route(rule.path, route));
+        outer(inner(router).route_layer(from_fn(enforce))).route_layer(from_fn_with_state(rules, attach_rule))
+    }
+}
+
+async fn attach_rule(
+    State(rules): State<Arc<[Rule]>>,
+    path: MatchedPath,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let method = if request.method() == Method::HEAD { &Method::GET } else { request.method() };
+    if let Some(rule) = rules.iter().find(|rule| rule.path == path.as_str() && rule.method == method) {
+        request.extensions_mut().insert(rule.clone());
+    }
+    next.run(request).await
+}
+
+async fn enforce(request: Request, next: Next) -> Response {
+    let extensions = request.extensions();
+    let Some(caller) = extensions.get::<Caller>() else {
+        return response::error(extensions.get().unwrap_or(&Unauthenticated::MISSING).into());
+    };
+    let Some(rule) = extensions.get::<Rule>() else { return StatusCode::METHOD_NOT_ALLOWED.into_response() };
+    let (first, rest) = rule.summary.split_at_checked(1).unwrap_or_default();
+    match guard::require(caller, rule.role, &(first.to_lowercase() + rest)) {
+        Ok(()) => next.run(request).await,
+        Err(error) => response::error(error),
+    }
+}
