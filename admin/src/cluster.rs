@@ -57,6 +57,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn scheduler(&self) -> Option<&xsan_scheduler::Scheduler> {
         None
     }
+    /// The history and the shared results of this process; `None` in a test double.
+    fn telemetry(&self) -> Option<&xsan_telemetry::Telemetry> {
+        None
+    }
     /// The attached volumes of this process.
     fn volume_manager(&self) -> Option<&VolumeManager> {
         self.serving().map(Serving::volumes)

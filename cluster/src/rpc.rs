@@ -40,6 +40,7 @@ pub enum Operation {
     PartialReport = 26,
     Clients = 30,
     DevicesChanged = 40,
+    IoHistory = 60,
 }
 
 /// The body of a request to another host.

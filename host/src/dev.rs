@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use xsan_cluster::events::{Events, News};
 use xsan_cluster::peers::Peers;
-use xsan_cluster::report::{Facts, NodeFacts, NodeReport, Reports};
+use xsan_cluster::report::{Facts, IoCounts, NodeFacts, NodeReport, Reports};
 use xsan_cluster::{ClusterError, Done, Member};
 use xsan_env::os_disk::Backend;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
@@ -33,6 +33,7 @@ use xsan_storage::handle::NodeHandle;
 use xsan_storage::memory::{Budget, HostMemory};
 use xsan_storage::scrub::Scrubber;
 use xsan_storage::{Storage, scrub};
+use xsan_telemetry::{Device, Source, Telemetry};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::node::{DeviceStatus, NodeApi};
 
@@ -143,6 +144,7 @@ pub struct DevCluster {
     serving: Arc<Serving>,
     scheduler: Scheduler,
     memory: LeaderState,
+    telemetry: Arc<Telemetry>,
     budget: HostMemory,
     tasks: Mutex<Vec<TaskHandle>>,
     /// Serialises stops, starts and map changes.
@@ -182,6 +184,7 @@ impl DevCluster {
             serving,
             options,
             registry,
+            telemetry: Telemetry::new(&member),
             events: Arc::default(),
             storage,
             buffers,
@@ -325,9 +328,13 @@ impl DevCluster {
         self.serving.set_gateway(gateway);
     }
 
-    /// Starts the leader's tasks, which run until the cluster is closed.
+    /// Starts the tasks of the leader and of the telemetry, which run until the cluster is closed.
     pub fn keep(self: &Arc<Self>) {
-        self.tasks.lock().expect("task lock").extend(leader::start(self));
+        let telemetry = [
+            self.env().spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
+            self.env().spawn("disk checks", Arc::clone(&self.telemetry).check_disks(Arc::<Self>::clone(self))),
+        ];
+        self.tasks.lock().expect("task lock").extend(leader::start(self).into_iter().chain(telemetry));
     }
 
     async fn facts(&self) -> Facts {
@@ -368,7 +375,8 @@ impl DevCluster {
         for node in &self.nodes {
             if let Some(Running { node: running, follower, scrubber }) = node.running() {
                 let (carries, scrub) = (follower.carries(), Some(scrubber.report()));
-                let report = NodeReport { carries, scrub, ..NodeReport::of_storage(&running).await };
+                let mut report = NodeReport { carries, scrub, ..NodeReport::of_storage(&running).await };
+                self.telemetry.fill_report(&mut report);
                 reports.nodes.insert(node.id, report);
             }
         }
@@ -530,6 +538,20 @@ impl DevCluster {
     }
 }
 
+impl Source for DevCluster {
+    fn guest_io(&self) -> IoCounts {
+        self.volumes().qos().totals().get()
+    }
+    fn open_devices(&self) -> Vec<Device> {
+        let mut devices = Vec::new();
+        for (dir, node) in self.nodes.iter().filter_map(|node| Some((&node.dir, node.running()?.node))) {
+            let device = |id| Device { id, path: dir.join("device.img"), io: IoCounts::of_device(&node, id) };
+            devices.extend(node.device_ids().into_iter().map(device));
+        }
+        devices
+    }
+}
+
 impl Leader for DevCluster {
     fn env(&self) -> &Env {
         &self.member.env
@@ -569,6 +591,9 @@ impl Cluster for DevCluster {
     }
     fn registry(&self) -> &Registry {
         &self.registry
+    }
+    fn telemetry(&self) -> Option<&Telemetry> {
+        Some(&self.telemetry)
     }
     fn view(&self) -> Arc<MetaState> {
         self.member.group.view()

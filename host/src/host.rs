@@ -42,6 +42,7 @@ use xsan_storage::memory::HostMemory;
 use xsan_storage::metadata_copy::{CopiedConsensus, Copies, CopyBarrier};
 use xsan_storage::scrub::Scrubber;
 use xsan_storage::{Devices, scrub};
+use xsan_telemetry::Telemetry;
 use xsan_types::{DeviceId, NodeId};
 use xsan_wire::node::NodeApi;
 use xsan_wire::{Endpoint, Server, ServiceId, Services};
@@ -71,6 +72,7 @@ pub struct Host {
     budget: HostMemory,
     scheduler: Scheduler,
     scrubber: Arc<Scrubber>,
+    telemetry: Arc<Telemetry>,
     server: Server,
     endpoint: Endpoint,
     tasks: Mutex<Vec<TaskHandle>>,
@@ -90,7 +92,10 @@ impl Host {
     ) -> Result<Arc<Self>, ClusterError> {
         crate::settings::check_block_cache(settings.block_cache_bytes()?)?;
         let parts = Parts::of_machine(env, dir, settings, options).await?;
-        Self::run(env, parts, options.page_cache_bytes, options.tuning)
+        let host = Self::run(env, parts, options.page_cache_bytes, options.tuning)?;
+        let checks = env.spawn("disk checks", Arc::clone(&host.telemetry).check_disks(Arc::<Self>::clone(&host)));
+        host.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(checks);
+        Ok(host)
     }
 
     /// Assembles a daemon and starts it.
@@ -139,6 +144,7 @@ impl Host {
             admitter: admitter(me, &member, &devices),
             follower: Follower::start(env, membership.identity.node, &node, &consensus, &peers),
             memory: LeaderState::default(),
+            telemetry: Telemetry::new(&member),
             budget,
             scheduler: Scheduler::new(&serving),
             scrubber: Arc::new(Scrubber::new(env, &node, serving.volumes(), Some(&dir), publisher(&member, &events))),
@@ -176,6 +182,7 @@ impl Host {
             env.spawn("events", events),
             env.spawn("disks", Arc::clone(&self.devices).run()),
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
+            env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
             env.spawn("rejoin", membership().rejoin()),
             env.spawn("introduction", membership().introduce(Arc::<Node>::clone(&self.node))),
             env.spawn("heartbeat", membership().send_heartbeats(move || Arc::clone(&host).heartbeat_state())),
@@ -370,6 +377,9 @@ impl Host {
         report.links = self.links().monitor().report(self.member.env.now());
         report.away = self.memory.away(self.member.env.now());
         self.devices.fill_report(&mut report);
+        if volumes.is_none() {
+            self.telemetry.fill_report(&mut report);
+        }
         report
     }
 
@@ -464,6 +474,9 @@ impl Cluster for Host {
     fn registry(&self) -> &Registry {
         &self.registry
     }
+    fn telemetry(&self) -> Option<&Telemetry> {
+        Some(&self.telemetry)
+    }
     fn view(&self) -> Arc<MetaState> {
         self.member.group.view()
     }
@@ -546,6 +559,9 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
         Some(host.upgrade()?.copies.any_holds(position).await)
     });
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.serve(request).await });
+    handlers.on(&host, |host, _, request: xsan_telemetry::IoHistory| async move {
+        Some(host.upgrade()?.telemetry.serve(&request))
+    });
     handlers.on(&host, |host, _, Scrub| async move {
         host.upgrade()?.scrubber.hurry();
         Some(Reply::Done)

@@ -15,6 +15,14 @@ pub(super) enum PoolCommand {
   xsan pool create fast --replicas 3                  # tolerates two host failures, uses 3x space
   xsan pool create --ec 2+1 --failure-domain rack     # tolerates one rack failure, needs three racks")]
     Create(CreatePoolArgs),
+    /// Compare the usable space and the fault tolerance of common schemes on the present disks.
+    ///
+    /// All pools share the disks. `usable` assumes that they are empty; `free` is what fits beside their present data.
+    Schemes {
+        /// Failure domain of the new pool. Default: as for `xsan pool create`.
+        #[arg(long, value_name = "DOMAIN", value_parser = failure_domain())]
+        failure_domain: Option<FailureDomain>,
+    },
     /// List pools with their redundancy and space usage.
     List,
     /// Show the settings and space usage of a pool.
@@ -112,6 +120,7 @@ pub(super) struct CreatePoolArgs {
 
 pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -> Result<(), Failure> {
     match command {
+        PoolCommand::Schemes { failure_domain } => outlook::schemes(client, failure_domain, output).await?,
         PoolCommand::List => {
             let pools = client.status().await?.pools;
             output::show(output, &pools, || output::pool_list(&pools));

@@ -137,6 +137,9 @@ pub struct NodeReport {
     /// Its disks that answer too slowly.
     #[serde(default)]
     pub slow_disks: Vec<SlowDisk>,
+    /// The health of its disks.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub disks: BTreeMap<DeviceId, DiskReport>,
     /// The paths of its devices.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub paths: BTreeMap<DeviceId, String>,

@@ -1,5 +1,6 @@
 //! The problems that `xsan health` reports: what happened, what it means for guests, and what to do.
 
+pub(crate) mod disks;
 mod domains;
 mod incomplete;
 pub mod links;
@@ -797,6 +798,7 @@ impl Found {
 pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
     let (facts, mut problems) = (seen.facts, all(seen));
     links::add_to(&mut problems, facts);
+    disks::add_to(&mut problems, seen);
     for node in &facts.nodes {
         if let Some((report, record)) = node.told().zip(facts.view.nodes.get(&node.id)) {
             problems.extend(metadata_copy::stale_copies(record.name.as_str(), report));

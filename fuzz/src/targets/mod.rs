@@ -24,6 +24,7 @@ pub mod record;
 pub mod recovery;
 pub mod settings;
 pub mod shard_header;
+pub mod smart;
 pub mod superblock;
 pub mod wire_client;
 pub mod wire_frames;
@@ -58,6 +59,7 @@ pub const ALL: &[Target] = &[
     map::TARGET,
     recovery::TARGET,
     index::TARGET,
+    smart::TARGET,
     settings::TARGET,
     identity::TARGET,
     admin_api::TARGET,

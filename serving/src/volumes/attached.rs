@@ -69,7 +69,7 @@ impl Attached {
             is_active: Arc::clone(&manager.changes.is_active),
             id: record.id,
             volume,
-            latency: Latency::new(&manager.env),
+            latency: manager.qos.totals().add_volume(&manager.env),
             qos: manager.qos.add_volume(),
             pins: Arc::default(),
             snapshot_tasks: SnapshotTasks::default(),

@@ -63,6 +63,7 @@ mod standby;
 mod strangers;
 mod support;
 mod survival;
+mod telemetry;
 mod tools;
 mod trash;
 mod upgrade;
