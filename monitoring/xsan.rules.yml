@@ -63,6 +63,14 @@ groups:
         annotations:
           summary: "A disk has failed or is missing. `xsan health` names it, and `xsan device replace DEVICE PATH` replaces it."
 
+      - alert: XsanDiskFailing
+        expr: sum by (code) (xsan_health_problems{code=~"DEVICE_FAILING|DEVICE_SLOW"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A disk predicts its failure or is very slow. `xsan health` names it."
+
       - alert: XsanTargetUnreachable
         # Covers the job "xsan", and any other job in which a target exports XSAN's metrics.
         expr: up == 0 and on (job) (up{job="xsan"} or xsan_node_up)

@@ -7,3 +7,156 @@ pub(super) fn note_change(_: &Admin) {}
 pub(super) fn routes() -> Routes {
     Routes::new()
 }
+//! The routes that consoles poll. Their requests share what is fetched from other hosts (RFC 0063).
+
+use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_volume, invalid};
+use crate::nodes::find_node;
+use crate::{clients, policies, pools, snapshots, status, trash};
+use axum::Json;
+use axum::extract::{Path, Query};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_api::{
+    Explanation, FailureDomain, History, HistoryRange, LibvirtDisk, Outlook, Overview, Role, Schemes, TrashedVolume,
+    VolumeActivity, VolumeBackups,
+};
+use xsan_cluster::ClusterError;
+use xsan_telemetry::Telemetry;
+use xsan_telemetry::snapshot::Snapshot;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/overview", Role::Viewer, "Show the shared status, with the health of disks", overview)
+        .get("/v1/overview/what-if", Role::Viewer, "Predict the loss of nodes from the shared status", what_if)
+        .get("/v1/overview/trash", Role::Viewer, "List the trash from the shared status", list_trash)
+        .get("/v1/history", Role::Viewer, "Show the guest I/O of the last hour or day", history)
+        .get("/v1/schemes", Role::Viewer, "Compare redundancy schemes for a new pool", schemes)
+        .get("/v1/volumes/{name}/activity", Role::Viewer, "Show the clients and the latency of a volume", activity)
+        .get("/v1/volumes/{name}/backups", Role::Viewer, "List the scheduled backups of a volume", backups)
+        .get("/v1/volumes/{name}/libvirt", Role::Viewer, "Show the libvirt XML of a volume", libvirt)
+}
+
+/// Lets the next request see a change that was made through this process.
+pub(super) fn note_change(admin: &Admin) {
+    admin.cluster.telemetry().inspect(|telemetry| telemetry.note_change());
+}
+
+fn telemetry(admin: &Admin) -> Result<&Telemetry, Refusal> {
+    admin.cluster.telemetry().map_or_else(|| invalid("this process records no telemetry"), Ok)
+}
+
+async fn snapshot(admin: &Admin) -> Arc<Snapshot> {
+    let cluster = &*admin.cluster;
+    let fetch = |previous: Option<Arc<Snapshot>>| async move {
+        let taken = cluster.env().now();
+        let facts = cluster.facts().await;
+        let (status, policies) = (status::of_facts(cluster, &facts, &admin.nbd).await, policies::infos(&facts.view));
+        let overview = xsan_control::status::overview(&facts, cluster.own_node(), status, policies);
+        Snapshot::new(taken, facts, overview, previous.as_deref())
+    };
+    match cluster.telemetry() {
+        Some(telemetry) => telemetry.snapshot(fetch).await,
+        None => Arc::new(fetch(None).await),
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+async fn overview(admin: Admin) -> Answer<Overview> {
+    let snapshot = snapshot(&admin).await;
+    let age_millis = millis(admin.cluster.env().now().since(snapshot.taken));
+    Ok(Json(Overview { age_millis, ..snapshot.overview.clone() }))
+}
+
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+struct WhatIfQuery {
+    /// Names of nodes, separated by commas.
+    #[serde(default)]
+    lose: String,
+}
+
+async fn what_if(admin: Admin, Query(query): Query<WhatIfQuery>) -> Answer<Outlook> {
+    let names = query.lose.split(',').filter(|name| !name.is_empty());
+    let lost: BTreeSet<_> = names.map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
+    let snapshot = snapshot(&admin).await;
+    // Placing the pools of a large cluster would delay the heartbeats of this thread.
+    Ok(Json(admin.cluster.env().blocking(move || xsan_control::what_if::outlook(&snapshot.facts, &lost)).await))
+}
+
+async fn list_trash(admin: Admin) -> Answer<Vec<TrashedVolume>> {
+    let facts = &snapshot(&admin).await.facts;
+    Ok(Json(trash::infos(&facts.view, facts, None, admin.cluster.env().wall_millis())))
+}
+
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+struct HistoryQuery {
+    /// The period.
+    #[serde(default)]
+    range: HistoryRange,
+}
+
+async fn history(admin: Admin, Query(query): Query<HistoryQuery>) -> Answer<History> {
+    let history = telemetry(&admin)?.history(query.range).await;
+    Ok(Json(History::clone(&history)))
+}
+
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+struct SchemesQuery {
+    /// `node`, `host`, `rack` or `zone`; by default that of a new pool.
+    #[schemars(with = "Option<String>")]
+    failure_domain: Option<FailureDomain>,
+}
+
+async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain }): Query<SchemesQuery>) -> Answer<Schemes> {
+    if failure_domain == Some(FailureDomain::Device) {
+        return invalid("the failure domain of a pool must be node, host, rack or zone");
+    }
+    let snapshot = snapshot(&admin).await;
+    let compare = move || xsan_control::schemes::compare(&snapshot.facts, failure_domain, pools::default_scheme);
+    Ok(Json(admin.cluster.env().blocking(compare).await))
+}
+
+async fn activity(admin: Admin, Path(name): Path<String>) -> Answer<VolumeActivity> {
+    let snapshot = snapshot(&admin).await;
+    let (facts, status, baseline) = (&snapshot.facts, &snapshot.overview.status, snapshot.baseline());
+    let volume = find_volume(&facts.view, &name)?;
+    Ok(Json(VolumeActivity {
+        clients: clients::of_volume(facts, volume.id),
+        snapshots: snapshots::routes::infos(&facts.view, volume, None),
+        latency: baseline.and_then(|(_, before)| Explanation::between(before, status, &name).ok()),
+        measured_millis: baseline.map_or(0, |(time, _)| millis(time)),
+    }))
+}
+
+async fn backups(admin: Admin, Path(name): Path<String>) -> Answer<VolumeBackups> {
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?.id;
+    // The listing serves the next request if this client does not wait for it.
+    detached(admin.clone(), async move {
+        let (telemetry, mut found) = (telemetry(&admin)?, VolumeBackups::default());
+        let Some(scheduler) = admin.cluster.scheduler() else { return invalid("this process does not run backups") };
+        for schedule in view.backup_schedules.values().filter(|it| it.settings.volumes.contains(&volume)) {
+            match &*telemetry.backups(schedule, scheduler.list(&schedule.settings)).await {
+                Ok(backups) => found.backups.extend(backups.get(&volume).into_iter().flatten().cloned()),
+                Err(error) => found.errors.push(error.clone()),
+            }
+        }
+        found.backups.sort_by(|one, other| (one.made_at_millis, &one.id).cmp(&(other.made_at_millis, &other.id)));
+        // Schedules can share a repository.
+        found.backups.dedup_by(|one, other| one.id == other.id);
+        Ok(Json(found))
+    })
+    .await
+}
+
+async fn libvirt(admin: Admin, Path(name): Path<String>) -> Answer<LibvirtDisk> {
+    let status = &snapshot(&admin).await.overview.status;
+    let volume = status.volume(&name).map_err(|_| ClusterError::NoVolume(name.clone()))?;
+    match xsan_virt::disk::nbd(status, volume, "vda") {
+        Ok(xml) => Ok(Json(LibvirtDisk { xml })),
+        Err(error) => invalid(error.to_string()),
+    }
+}

@@ -9,6 +9,7 @@ pub mod headroom;
 pub mod health;
 pub mod rebalance;
 pub mod repair;
+pub mod schemes;
 pub mod status;
 pub mod survival;
 pub mod trash;

@@ -49,6 +49,7 @@ pub mod parts;
 pub mod recover;
 pub mod settings;
 pub mod system_disk;
+mod telemetry;
 
 pub use admin::pools::{create_pool, delete_pool};
 pub use cluster::Cluster;

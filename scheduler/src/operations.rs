@@ -6,15 +6,20 @@ use crate::runner::{Destination, Runner};
 use crate::worker::Worker;
 use raft_meta::format::BACKUP_SCHEDULES_SINCE;
 use raft_meta::{BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, Node};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule};
+use std::time::Duration;
+use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::BackupProgress;
 use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::{settings, status};
 use xsan_env::runtime::TaskHandle;
 use xsan_serving::Serving;
-use xsan_types::{ErrorKind, NodeId};
+use xsan_types::{ErrorKind, NodeId, VolumeId};
+
+/// How long a listing of a repository may take.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The backup scheduler of a process.
 pub struct Scheduler {
@@ -121,6 +126,41 @@ impl Scheduler {
             return Ok((check.run(*first, &[], may_create).await?, Vec::new()));
         }
         Ok((check.run(*first, others, may_create).await?, offline.iter().map(|node| node.name.to_string()).collect()))
+    }
+
+    /// Lists the backups of this cluster's volumes in the repository of a schedule.
+    ///
+    /// # Errors
+    /// This host cannot read the repository.
+    pub async fn list(&self, settings: &BackupSettings) -> Result<BTreeMap<VolumeId, Vec<VolumeBackup>>, ApiError> {
+        let failed = |why: &str, advice| {
+            ApiError::new(ErrorKind::Unavailable, format!("cannot list {}: {why}", settings.place), advice)
+        };
+        if self.member.own().is_some_and(|own| !settings.nodes.is_empty() && !settings.nodes.contains(&own)) {
+            return Err(failed("this node does not run the schedule", "ask one of the schedule's nodes"));
+        }
+        let list = async {
+            let runner = self.runner.get().ok_or_else(|| failed("the daemon is still starting", "try again"))?;
+            let repository = runner.open(&Destination::of(settings), false).await?;
+            if repository.id() != settings.repository {
+                return Err(failed("it is not the repository that the schedule uses", "check the mount"));
+            }
+            repository.list().ok_or_else(|| failed("the repository does not support that", ""))?.await
+        };
+        let list = self.member.env.timeout(LIST_TIMEOUT, list).await;
+        let list = list.ok_or_else(|| failed("it does not respond", "check the mount or the network"))??;
+        let (cluster, mut volumes) = (self.member.view().cluster, BTreeMap::<_, Vec<_>>::new());
+        for backup in list.backups.iter().filter(|backup| backup.cluster == cluster) {
+            volumes.entry(backup.volume).or_default().push(VolumeBackup {
+                id: backup.id.to_string(),
+                place: settings.place.clone(),
+                made_at_millis: backup.made_at,
+                size: backup.bytes,
+                sent_bytes: backup.sent_bytes,
+                damaged: list.marked.contains_key(&backup.id),
+            });
+        }
+        Ok(volumes)
     }
 
     /// Requests a run, unless one is in progress: a second backup right after it would only displace an older one.

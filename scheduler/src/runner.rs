@@ -4,7 +4,7 @@ use raft_meta::BackupSettings;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use xsan_api::ApiError;
-use xsan_backup::Objects;
+use xsan_backup::{List, Objects};
 use xsan_control::backups::retention::Retention;
 use xsan_env::runtime::BoxFuture;
 
@@ -67,4 +67,8 @@ pub trait Repository: Send + Sync {
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool>;
     /// The backups of a series that a verification has marked as damaged.
     fn damage<'a>(&'a self, series: &'a str) -> Pending<'a, Option<Damage>>;
+    /// All its backups; `None` if it cannot list them.
+    fn list(&self) -> Option<Pending<'_, List>> {
+        None
+    }
 }

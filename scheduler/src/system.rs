@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Semaphore;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{ApiError, SnapshotInfo};
-use xsan_backup::{Background, BackupId, Objects, Place, Progress};
+use xsan_backup::{Background, BackupId, List, Objects, Place, Progress};
 use xsan_backup_client::{
     Location, Observer, Prune, PruneOptions, Store, back_up_snapshots, parse_place, read_key, series,
 };
@@ -160,6 +160,13 @@ impl Repository for Open {
             let backups = marked.filter(|backup| series(backup) == Some(&name)).count();
             Ok((backups > 0).then(|| Damage { backups, verify: store.commands.verify() }))
         }))
+    }
+
+    fn list(&self) -> Option<Pending<'_, List>> {
+        let store = self.store.clone();
+        Some(Box::pin(Background::run(&self.env, async move {
+            store.repository.list().await.map_err(|error| convert(store.error(&error)))
+        })))
     }
 
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool> {

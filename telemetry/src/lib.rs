@@ -1,2 +1,24 @@
-//! Performance history and the health of disks.
+//! What a host measures for consoles: the performance history and the health of its disks (RFC 0063).
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `recorder` | samples the counters of this process, and collects the history of all hosts |
+//! | `history`, `disks` | what it keeps of guest I/O and of each disk. Pure |
+//! | [`smart`], `os` | the decoder of `smartctl`'s output, and the code that runs it |
+//! | [`shared`], [`snapshot`] | results that concurrent requests share |
 #![forbid(unsafe_code)]
+
+mod disks;
+mod history;
+mod os;
+mod recorder;
+pub mod shared;
+pub mod smart;
+pub mod snapshot;
+
+pub use history::Step;
+pub use recorder::{Device, IoHistory, Listing, Source, Telemetry};
+
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

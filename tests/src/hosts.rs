@@ -384,6 +384,13 @@ impl Hosts {
         self.start_by(node, command);
     }
 
+    /// As [`Hosts::restart`], with a variable in its environment.
+    pub fn restart_with(&mut self, node: usize, variable: &str, value: &Path) {
+        let mut command = self.cluster.program_command();
+        command.env(variable, value);
+        self.start_by(node, command);
+    }
+
     /// As [`Hosts::restart`], before the upgrade of that host: with the program that the cluster began with.
     pub fn restart_before_upgrade(&mut self, node: usize) {
         let command = self.cluster.first_program_command();

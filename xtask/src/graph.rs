@@ -73,12 +73,21 @@ const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
 const COMPONENTS: [&str; 19] =
     with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
 const WITH_KEYS: [&str; 16] = with(&WITH_CLUSTER, &["xsan-keys"]);
-const SERVICES: [&str; 26] = with(
+const SERVICES: [&str; 27] = with(
     &COMPONENTS,
-    &["xsan-scheduler", "xsan-keys", "xsan-access", "xsan-audit", "xsan-https", "xsan-telemetry", "xsan-console"],
+    &[
+        "xsan-scheduler",
+        "xsan-keys",
+        "xsan-access",
+        "xsan-audit",
+        "xsan-https",
+        "xsan-telemetry",
+        "xsan-console",
+        "xsan-virt",
+    ],
 );
-const DAEMON: [&str; 27] = with(&SERVICES, &["xsan-admin"]);
-const WITH_HOST: [&str; 30] = with(&DAEMON, &["xsan-host", "xsan-virt", "xsan-bench-client"]);
+const DAEMON: [&str; 28] = with(&SERVICES, &["xsan-admin"]);
+const WITH_HOST: [&str; 30] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
 const WITH_COMMANDS: [&str; 32] = with(&WITH_HOST, &["xsan-terminal", "xsan-cli-security"]);
 const WITH_SIM: [&str; 32] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
 

@@ -48,6 +48,7 @@ const BANNED_CALLS_IN: &[&str] = &[
     "api/src/socket_alias.rs",
     "objects/src/os/",
     "backup-client/src/os",
+    "telemetry/src/os.rs",
     "serving/src/volumes/findings.rs",
     "sim/src/main.rs",
     "sim/model/src/main.rs",

@@ -1,137 +1,27 @@
 //! `xsan compliance`: whether each volume is as its pool and its policy say.
 
 use super::{Failure, Output, output};
-use serde::Serialize;
 use xsan_api::client::Client;
 use xsan_api::text::in_words;
-use xsan_api::{PolicyTerms, PoolStatus, VolumeInfo};
+use xsan_api::{Compliance, ComplianceState};
 use xsan_types::format_bytes;
 
-/// Whether a volume meets the requirements of its pool and policy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum State {
-    Compliant,
-    /// It is being moved, repaired or checked.
-    Changing,
-    NotCompliant,
-}
-
-impl State {
-    fn in_text(self) -> &'static str {
-        match self {
-            Self::Compliant => "compliant",
-            Self::Changing => "changing",
-            Self::NotCompliant => "not compliant",
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct Compliance<'a> {
-    volume: &'a str,
-    policy: Option<&'a str>,
-    pool: &'a str,
-    state: State,
-    /// Why it is not compliant, and how to correct that.
-    reason: Option<String>,
-    done_bytes: Option<u64>,
-    total_bytes: Option<u64>,
-    rate: Option<u64>,
-    eta_seconds: Option<u64>,
-}
-
-/// What is not as it should be, the worst first.
-fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTerms>) -> (State, Option<String>) {
-    let because = |state, why: String| (state, Some(why));
-    let lacks = volume.lacks.join(", ");
-    match volume.redundancy.as_str() {
-        "lost" => {
-            return because(State::NotCompliant, format!("some data is lost; see `xsan volume lost {}`", volume.name));
-        }
-        "waiting" => return because(State::NotCompliant, "I/O may be blocked; see `xsan health`".to_owned()),
-        "damaged" => return because(State::NotCompliant, format!("shards on {lacks} are damaged; see `xsan health`")),
-        "lacking" => {
-            return because(State::NotCompliant, format!("degraded: shards on {lacks} are missing; see `xsan health`"));
-        }
-        _ => {}
-    }
-    if volume.suspect.is_some() {
-        return because(State::NotCompliant, "marked as suspect; see `xsan health`".to_owned());
-    }
-    if let Some(pool) = pool.filter(|pool| pool.worst_down > 0 && volume.redundancy != "empty") {
-        let (name, away) = (&pool.name, pool.away.join(", "));
-        return because(State::NotCompliant, format!("pool {name} is degraded (missing {away}); see `xsan health`"));
-    }
-    if volume.reservation_missed {
-        return because(State::NotCompliant, format!("IOPS reservation not met; see `xsan explain {}`", volume.name));
-    }
-    if let Some(progress) = &volume.pool_move {
-        let from = progress.from.join(", ");
-        return match &progress.waits_for {
-            Some(why) => because(State::NotCompliant, format!("some data is still in pool {from}: {why}")),
-            None => because(State::Changing, format!("moving from pool {from}")),
-        };
-    }
-    if volume.borrowed_bytes.is_some_and(|bytes| bytes > 0) && !volume.borrowed_from.is_empty() {
-        let (name, from) = (&volume.name, volume.borrowed_from.join(", "));
-        let why = format!("the clone shares data in pool {from}; copy it with `xsan volume flatten {name}`");
-        return because(State::NotCompliant, why);
-    }
-    let is_wanted = |wanted: Option<&String>, is: &str| wanted.is_none_or(|wanted| wanted == is);
-    let terms = terms
-        .filter(|terms| !is_wanted(terms.pool.as_ref(), &volume.pool) || !is_wanted(terms.ack.as_ref(), &volume.ack));
-    match (terms, volume.redundancy.as_str()) {
-        (Some(_), _) => because(State::Changing, "the policy is about to be applied".to_owned()),
-        (None, "mending") => {
-            let repair = volume.repair_waits.map_or("repair is in progress", |wait| wait.reason());
-            let place = if lacks.is_empty() { String::new() } else { format!(" on {lacks}") };
-            because(State::Changing, format!("shards are missing{place}; {repair}"))
-        }
-        (None, "unchecked") => because(State::Changing, "checking for missing shards".to_owned()),
-        (None, _) => (State::Compliant, None),
-    }
-}
-
 pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> {
-    let (status, policies) = (client.status().await?, client.policies().await?);
-    let results = status.volumes.iter().map(|volume| {
-        let named = |name: &String| policies.iter().find(|policy| policy.name == *name);
-        // A pool's policy says nothing about where its volumes are.
-        let own = volume.policy.as_ref().and_then(named).map(|policy| PolicyTerms {
-            pool: policy.terms.pool.clone().filter(|_| !policy.pools.contains(&volume.pool)),
-            ..policy.terms.clone()
-        });
-        let pool = status.pools.iter().find(|pool| pool.name == volume.pool);
-        let (state, reason) = judge(volume, pool, own.as_ref());
-        let moves = volume.pool_move.as_ref();
-        Compliance {
-            volume: &volume.name,
-            policy: volume.policy.as_deref(),
-            pool: &volume.pool,
-            state,
-            reason,
-            done_bytes: moves.and_then(|progress| Some(progress.total_bytes? - progress.left_bytes?)),
-            total_bytes: moves.and_then(|progress| progress.total_bytes),
-            rate: moves.and_then(|progress| progress.rate),
-            eta_seconds: moves.and_then(|progress| progress.eta_seconds),
-        }
-    });
-    let results: Vec<Compliance<'_>> = results.collect();
+    let results = Compliance::of_all(&client.status().await?, &client.policies().await?);
     let header = ["volume", "policy", "pool", "state", "progress", "reason"];
     output::list(output, &results, "no volumes", &header, &[], row);
-    if results.iter().any(|one| one.state == State::NotCompliant) { Err(Failure::Unhealthy) } else { Ok(()) }
+    if results.iter().any(|one| one.state == ComplianceState::NotCompliant) { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 
-fn row(result: &Compliance<'_>) -> Vec<String> {
+fn row(result: &Compliance) -> Vec<String> {
     let done = result.total_bytes.filter(|total| *total > 0).map(|total| {
         let left = result.eta_seconds.map_or_else(String::new, |eta| format!(", {} left", in_words(eta)));
         format!("{} of {}{left}", format_bytes(result.done_bytes.unwrap_or(0)), format_bytes(total))
     });
     vec![
-        result.volume.to_owned(),
-        result.policy.unwrap_or("-").to_owned(),
-        result.pool.to_owned(),
+        result.volume.clone(),
+        result.policy.as_deref().unwrap_or("-").to_owned(),
+        result.pool.clone(),
         result.state.in_text().to_owned(),
         done.unwrap_or_else(|| "-".to_owned()),
         result.reason.clone().unwrap_or_default(),

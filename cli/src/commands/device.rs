@@ -7,12 +7,17 @@ use std::path::PathBuf;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::text::counted;
 use xsan_api::{AddDevice, AddedDevice, ApiError, ClusterStatus, DeviceInfo, RemoveDevice, RemovedDevice, route};
+use xsan_api::{DiskHealth, Overview, latency_in_words};
 use xsan_env::os;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DeviceCommand {
     /// List the devices of all nodes.
     List,
+    /// Show the latency and the SMART state of all disks.
+    ///
+    /// The latencies are means of the last minute. `xsan health` reports the disks that need attention.
+    Health,
     /// List this host's disks, and show which are usable.
     ///
     /// The command needs no daemon, and writes nothing to the disks. For each disk that cannot become a new device, it
@@ -67,12 +72,13 @@ pub(super) enum DeviceCommand {
 }
 
 pub(super) async fn run(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {
-    if !matches!(command, DeviceCommand::List) {
+    if !matches!(command, DeviceCommand::List | DeviceCommand::Health) {
         warnings::warn_of(client, "JOB_PAUSED", "moves").await;
     }
     match command {
         DeviceCommand::Scan(_) => unreachable!("done without a client"),
         DeviceCommand::List => list(client, output).await?,
+        DeviceCommand::Health => health(client, output).await?,
         DeviceCommand::Add { path, accept_data_loss } => {
             let added = add(client, AddDevice { path, replaces: None, accept_data_loss }).await?;
             let text = format!("device {} added; the cluster is rebalancing data onto it", added.device);
@@ -200,5 +206,21 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     let status = client.status().await?;
     let listed: Vec<_> = status.devices().map(|(node, device)| Listed { node: &node.name, device }).collect();
     output::show(output, &listed, || output::devices(&status));
+    Ok(())
+}
+
+async fn health(client: &Client, output: Output) -> Result<(), Failure> {
+    let overview: Overview = client.get("/v1/overview").await?;
+    let row = |disk: &DiskHealth| {
+        let device = disk.device.get(..8).unwrap_or(&disk.device);
+        let [read, write] = [disk.read_latency_us, disk.write_latency_us].map(|us| latency_in_words(us.unwrap_or(0)));
+        let slow = disk.slow.as_ref().map(|why| format!("slow: {why}"));
+        let remarks = slow.into_iter().chain(disk.smart.reason.clone()).collect::<Vec<_>>().join("; ");
+        [disk.node.as_str(), device, disk.kind.in_text(), &read, &write, disk.smart.state.in_text(), &remarks]
+            .map(str::to_owned)
+            .into()
+    };
+    let header = ["node", "device", "kind", "mean read", "mean write", "SMART", "remarks"];
+    output::list(output, &overview.disks, "no devices", &header, &[3, 4], row);
     Ok(())
 }

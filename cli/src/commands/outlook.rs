@@ -5,7 +5,31 @@ use serde::Serialize;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::unusable_capacity;
-use xsan_api::{ClusterStatus, CreatedPool, PoolStatus, VolumeInfo};
+use xsan_api::{ClusterStatus, CreatedPool, FailureDomain, PoolStatus, SchemeOutlook, Schemes, VolumeInfo, route};
+use xsan_types::format_bytes;
+
+/// Prints what a new pool of each common scheme would offer.
+pub(super) async fn schemes(client: &Client, domain: Option<FailureDomain>, output: Output) -> Result<(), Failure> {
+    let path =
+        domain.map_or_else(|| "/v1/schemes".to_owned(), |domain| route!("/v1/schemes?failure_domain={}", domain));
+    let found: Schemes = client.get(&path).await?;
+    let domains = |count: usize| counted(count, found.failure_domain);
+    let row = |one: &SchemeOutlook| {
+        let [usable, free] = [one.usable_bytes, one.free_bytes].map(|bytes| bytes.map_or("-".into(), format_bytes));
+        let remark = match &one.refusal {
+            Some(_) if one.scheme.width() > found.domains => format!("needs {}", domains(one.scheme.width())),
+            Some(refusal) => refusal.clone(),
+            None if one.tolerates == 0 => "no redundancy".to_owned(),
+            None if one.can_rebuild => String::new(),
+            None => format!("no spare {} to rebuild on", found.failure_domain),
+        };
+        let option = format!("{}{}", one.option, if one.recommended { " (recommended)" } else { "" });
+        vec![option, domains(one.tolerates), format!("{:.2}x", one.overhead), usable, free, remark]
+    };
+    let header = ["scheme", "tolerates", "space", "usable", "free", "remarks"];
+    output::show(output, &found, || output::table(&header, &[2, 3, 4], found.schemes.iter().map(row).collect()));
+    Ok(())
+}
 
 /// Prints what a new pool survives.
 pub(super) async fn pool_created(client: &Client, made: &CreatedPool, output: Output) -> Result<(), Failure> {

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::io::IsTerminal;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, EngineStatus, VolumeInfo};
+use xsan_api::{ClusterStatus, EngineStatus, VolumeInfo, latency_in_words as in_words};
 use xsan_env::metrics::Distribution;
 use xsan_env::os;
 use xsan_types::format_bytes;
@@ -181,13 +181,5 @@ fn print(found: &[Use<'_>], most: usize) {
     output::table(&header, &[1, 2, 3, 4, 5, 6, 7, 8, 9], found.iter().take(most).map(row).collect());
     if found.len() > most {
         output::put(&format!("and {} more", found.len() - most));
-    }
-}
-
-pub(super) fn in_words(micros: u64) -> String {
-    match micros {
-        0 => "-".to_owned(),
-        1..1000 => format!("{micros} µs"),
-        _ => format!("{:.1} ms", micros as f64 / 1000.0),
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use xsan_api::DeviceIo;
+use xsan_api::{DeviceIo, DiskKind, Smart};
 use xsan_node::Node;
 use xsan_types::{DeviceId, PoolId, VolumeId};
 use xsan_wire::node::{DeviceStatus, has_room};
@@ -116,4 +116,108 @@ pub struct SlowDisk {
     pub delay_millis: u64,
     /// What was seen.
     pub slowness: Slowness,
+}
+
+/// Completed requests of guests, or of a device.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IoCounts {
+    /// Reads.
+    pub reads: u64,
+    /// Bytes read.
+    pub read_bytes: u64,
+    /// The total latency of reads.
+    pub read_micros: u64,
+    /// Writes.
+    pub writes: u64,
+    /// Bytes written.
+    pub write_bytes: u64,
+    /// The total latency of writes.
+    pub write_micros: u64,
+    /// Flushes; counted only for devices.
+    pub flushes: u64,
+}
+
+impl IoCounts {
+    /// The counters of a device since it was opened.
+    #[must_use]
+    pub fn of_device(node: &Node, device: DeviceId) -> Self {
+        let counters = node.counters_of(device);
+        Self {
+            reads: counters.device_reads,
+            read_bytes: counters.device_read_bytes,
+            read_micros: counters.device_read_micros,
+            writes: counters.device_writes,
+            write_bytes: counters.device_write_bytes,
+            write_micros: counters.device_write_micros,
+            flushes: counters.device_flushes,
+        }
+    }
+
+    /// The sum of both.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_add)
+    }
+
+    /// The growth since `earlier`.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Self {
+        self.combine(earlier, u64::saturating_sub)
+    }
+
+    fn combine(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
+        Self {
+            reads: with(self.reads, other.reads),
+            read_bytes: with(self.read_bytes, other.read_bytes),
+            read_micros: with(self.read_micros, other.read_micros),
+            writes: with(self.writes, other.writes),
+            write_bytes: with(self.write_bytes, other.write_bytes),
+            write_micros: with(self.write_micros, other.write_micros),
+            flushes: with(self.flushes, other.flushes),
+        }
+    }
+
+    /// The mean latency of the reads in microseconds, if there are any.
+    #[must_use]
+    pub fn read_latency(&self) -> Option<u64> {
+        self.read_micros.checked_div(self.reads)
+    }
+
+    /// The same for writes.
+    #[must_use]
+    pub fn write_latency(&self) -> Option<u64> {
+        self.write_micros.checked_div(self.writes)
+    }
+}
+
+/// The health of a device's disk (RFC 0063). Fields are added, never changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskReport {
+    /// Its kind.
+    pub kind: DiskKind,
+    /// Its last SMART check.
+    pub smart: Smart,
+    /// The mean latency of its reads in the last minute.
+    pub read_latency_us: Option<u64>,
+    /// The same for writes.
+    pub write_latency_us: Option<u64>,
+    /// Its last busy minutes, oldest first.
+    pub minutes: Vec<BusyMinute>,
+}
+
+/// A minute in which a physical disk had enough requests to be compared with others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BusyMinute {
+    /// Counted from 1970.
+    pub minute: u64,
+    /// Reads and writes.
+    pub requests: u64,
+    /// Their bytes.
+    pub bytes: u64,
+    /// Flushes.
+    pub flushes: u64,
+    /// The mean latency of the reads and writes.
+    pub latency_us: u64,
 }

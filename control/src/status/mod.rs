@@ -5,6 +5,7 @@ pub mod jobs;
 mod moves;
 mod nodes;
 mod one_volume;
+mod overview;
 mod pool_moves;
 mod pools;
 mod repair;
@@ -12,6 +13,7 @@ pub mod tiers;
 mod volumes;
 
 pub use one_volume::volume_details;
+pub use overview::overview;
 pub use volumes::doubts;
 
 use crate::backups;

@@ -6,18 +6,21 @@ use crate::survival::offline::{has_too_few_shards, names_of_away, offline_device
 use xsan_api::{PoolRoom, PoolStatus, VolumeInfo};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::{Known, most_of_a_group};
-use xsan_cluster::report::Facts;
+use xsan_cluster::report::{Facts, Growth};
+
+pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
+    // A leader before this one may have measured for longer.
+    facts.reports().filter_map(|report| report.growths.get(&pool.id)).max_by_key(|growth| growth.seconds).copied()
+}
 
 pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room) -> Filling<'a> {
-    // A leader before this one may have measured for longer.
-    let growth = facts.reports().filter_map(|report| report.growths.get(&pool.id)).max_by_key(|growth| growth.seconds);
     let (taken_bytes, usable_bytes) = (room.taken_bytes(), room.usable_bytes);
     let is_used = facts.view.volumes_in(pool.id).next().is_some();
     Filling {
         pool: pool.name.as_str(),
         taken_bytes,
         usable_bytes,
-        growth: growth.copied(),
+        growth: growth(facts, pool),
         is_used,
         has_trash: facts.view.trashed().any(|(volume, _)| volume.pool == pool.id),
         keeps_garbage: room.keeps_garbage,

@@ -165,7 +165,10 @@ impl Export for VolumeExport {
         Box::pin(async move {
             let pieces = cold::read(&attached, pieces, in_flight);
             match attached.latency.of_read(pieces).await {
-                Ok(pieces) => Ok(read_pieces(pieces)),
+                Ok(pieces) => {
+                    attached.latency.add_read_bytes(length.into());
+                    Ok(read_pieces(pieces))
+                }
                 Err(error) => {
                     tracing::warn!(offset, length, %error, "read failed");
                     Err(export_error(&attached, &error))
@@ -177,10 +180,12 @@ impl Export for VolumeExport {
     fn write(&self, offset: u64, data: Buf, fua: bool) -> Outcome<()> {
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
         self.after_partial_blocks("write", offset, data.len() as u64, move || {
-            let in_flight = attached.qos.begin(data.len() as u64);
+            let bytes = data.len() as u64;
+            let in_flight = attached.qos.begin(bytes);
             Box::pin(async move {
                 let _in_flight = in_flight;
-                attached.latency.of_write(capacity::write(Arc::clone(&attached), offset, data, fua, client_left)).await
+                let write = capacity::write(Arc::clone(&attached), offset, data, fua, client_left);
+                attached.latency.of_write(write).await.inspect(|()| attached.latency.add_written_bytes(bytes))
             })
         })
     }

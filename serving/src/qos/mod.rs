@@ -48,6 +48,7 @@ pub struct Qos {
     pressure: AtomicU8,
     sources: Mutex<Sources>,
     publish: OnceLock<Box<dyn Fn(Pressure) + Send + Sync>>,
+    totals: latency::Totals,
 }
 
 impl Qos {
@@ -55,7 +56,19 @@ impl Qos {
     #[must_use]
     pub fn new(env: &Env) -> Arc<Self> {
         let (pressure, sources) = (AtomicU8::default(), Mutex::default());
-        Arc::new(Self { env: env.clone(), pressure, sources, publish: OnceLock::new() })
+        Arc::new(Self {
+            env: env.clone(),
+            pressure,
+            sources,
+            publish: OnceLock::new(),
+            totals: latency::Totals::default(),
+        })
+    }
+
+    /// The guest I/O of the process.
+    #[must_use]
+    pub fn totals(&self) -> &latency::Totals {
+        &self.totals
     }
 
     /// Sets the function that sends this process's pressure to the other nodes. Only the first call has an effect.

@@ -100,6 +100,12 @@ impl Devices {
         &self.storage
     }
 
+    /// The disks that are served, with their devices.
+    #[must_use]
+    pub fn served(&self) -> BTreeMap<PathBuf, DeviceId> {
+        lock(&self.disks).served.clone()
+    }
+
     /// The disks in the settings that are not served, with the reasons.
     #[must_use]
     pub fn unopened(&self) -> BTreeMap<PathBuf, String> {

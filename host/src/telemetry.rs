@@ -1,0 +1,16 @@
+//! The counters that the telemetry of a host samples.
+
+use crate::host::Host;
+use xsan_cluster::report::IoCounts;
+use xsan_telemetry::{Device, Source};
+
+impl Source for Host {
+    fn guest_io(&self) -> IoCounts {
+        self.volumes().qos().totals().get()
+    }
+
+    fn open_devices(&self) -> Vec<Device> {
+        let device = |(path, id)| Device { id, path, io: IoCounts::of_device(self.node(), id) };
+        self.devices().served().into_iter().map(device).collect()
+    }
+}

@@ -1,0 +1,213 @@
+//! The telemetry of one process. It records locally, and calls other hosts only when a request needs their data.
+
+use crate::disks::DiskLog;
+use crate::history::{self, Log, Step, TICK_MILLIS};
+use crate::lock;
+use crate::os::Smartctl;
+use crate::shared::Shared;
+use crate::snapshot::{self, Snapshot};
+use raft_meta::{BackupSchedule, MetaState, NodeState};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use xsan_api::{ApiError, History, HistoryRange, SmartState, VolumeBackup};
+use xsan_cluster::Member;
+use xsan_cluster::report::{IoCounts, NodeReport};
+use xsan_env::Moment;
+use xsan_types::{DeviceId, VolumeId};
+
+/// How long a host may take to send its history.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A history is fetched again when a step has ended, and after this time.
+const HISTORY_MAX_AGE: Duration = Duration::from_secs(60);
+/// How often SMART data is read...
+const CHECK_EVERY: Duration = Duration::from_secs(3600);
+/// ...unless the last attempt gave no verdict, or a warning that may be temporary.
+const RECHECK_AFTER: Duration = Duration::from_secs(300);
+/// How long requests share the listing of a backup repository.
+const LISTING_MAX_AGE: Duration = Duration::from_secs(60);
+
+/// The backups in a repository, by volume.
+pub type Listing = Result<BTreeMap<VolumeId, Vec<VolumeBackup>>, ApiError>;
+
+/// Requests the steps that a host has recorded.
+#[derive(Serialize, Deserialize)]
+pub struct IoHistory(HistoryRange);
+xsan_cluster::request!(IoHistory -> Vec<Step>);
+
+/// An open device.
+pub struct Device {
+    /// Its ID.
+    pub id: DeviceId,
+    /// Its block device or file.
+    pub path: PathBuf,
+    /// Its counters.
+    pub io: IoCounts,
+}
+
+/// The counters of a process.
+pub trait Source: Send + Sync + 'static {
+    /// The requests that it has completed for guests since it started.
+    fn guest_io(&self) -> IoCounts;
+    /// Its devices.
+    fn open_devices(&self) -> Vec<Device>;
+}
+
+/// The counters at one moment.
+struct Reading {
+    at: Moment,
+    guests: IoCounts,
+    devices: BTreeMap<DeviceId, IoCounts>,
+}
+
+/// The history, the state of the disks and the shared results of a process.
+pub struct Telemetry {
+    member: Member,
+    log: Mutex<Log>,
+    disks: Mutex<BTreeMap<DeviceId, DiskLog>>,
+    /// Counts the changes that were requested through this process.
+    changes: AtomicU64,
+    snapshot: Shared<Snapshot>,
+    hour: Shared<History>,
+    day: Shared<History>,
+    /// By the ID of the schedule.
+    listings: Mutex<BTreeMap<u32, Arc<Shared<Listing>>>>,
+}
+
+impl Telemetry {
+    /// Has recorded nothing yet.
+    #[must_use]
+    pub fn new(member: &Member) -> Arc<Self> {
+        let (log, disks, changes, snapshot, hour, day, listings) = Default::default();
+        Arc::new(Self { member: member.clone(), log, disks, changes, snapshot, hour, day, listings })
+    }
+
+    /// Serves the request of another host.
+    #[must_use]
+    pub fn serve(&self, request: &IoHistory) -> Vec<Step> {
+        lock(&self.log).steps(request.0)
+    }
+
+    /// Waits for the end of the current tick.
+    async fn next_tick(&self) {
+        let env = &self.member.env;
+        let left = TICK_MILLIS - env.wall_millis() % TICK_MILLIS;
+        // A timer that fired slightly early must not fire again at once.
+        env.sleep(Duration::from_millis(if left < TICK_MILLIS / 16 { left + TICK_MILLIS } else { left })).await;
+    }
+
+    /// Samples the counters until it is aborted.
+    pub async fn record(self: Arc<Self>, source: Arc<dyn Source>) {
+        let env = &self.member.env;
+        let read = || Reading {
+            at: env.now(),
+            guests: source.guest_io(),
+            devices: source.open_devices().into_iter().map(|device| (device.id, device.io)).collect(),
+        };
+        let mut before = read();
+        loop {
+            self.next_tick().await;
+            let now = read();
+            self.add(&before, &now);
+            before = now;
+        }
+    }
+
+    fn add(&self, before: &Reading, now: &Reading) {
+        let millis = u64::try_from(now.at.since(before.at).as_millis()).unwrap_or(u64::MAX);
+        // After a start or a freeze, the interval does not correspond to a tick. It becomes a gap.
+        if millis.abs_diff(TICK_MILLIS) > TICK_MILLIS / 2 {
+            return;
+        }
+        let number = self.member.env.wall_millis().saturating_sub(millis / 2) / TICK_MILLIS;
+        let processes = if self.member.own().is_some() { members(&self.member.view()).count() as u64 } else { 1 };
+        lock(&self.log).add(Step { number, ticks: 1, millis, processes, io: now.guests.since(before.guests) });
+        let mut disks = lock(&self.disks);
+        disks.retain(|id, _| now.devices.contains_key(id));
+        for (id, io) in &now.devices {
+            disks.entry(*id).or_default().add(number, io.since(before.devices.get(id).copied().unwrap_or_default()));
+        }
+    }
+
+    /// Reads the SMART data of the disks until it is aborted. It needs a real machine.
+    pub async fn check_disks(self: Arc<Self>, source: Arc<dyn Source>) {
+        let (env, mut smartctl) = (&self.member.env, Smartctl::from_environment());
+        let mut next_checks: BTreeMap<DeviceId, Moment> = BTreeMap::new();
+        loop {
+            let devices = source.open_devices();
+            next_checks.retain(|id, at| *at > env.now() && devices.iter().any(|device| device.id == *id));
+            let due: Vec<Device> = devices.into_iter().filter(|device| !next_checks.contains_key(&device.id)).collect();
+            for Device { id, path, .. } in due {
+                let (kind, smart) = smartctl.check(env, path).await;
+                let is_settled = matches!(smart.state, SmartState::Passed | SmartState::Failing);
+                next_checks.insert(id, env.now().after(if is_settled { CHECK_EVERY } else { RECHECK_AFTER }));
+                lock(&self.disks).entry(id).or_default().checked(kind, smart);
+            }
+            self.next_tick().await;
+        }
+    }
+
+    /// Adds the health of the disks of the devices that a report lists.
+    pub fn fill_report(&self, report: &mut NodeReport) {
+        let disks = lock(&self.disks);
+        let of = |id: DeviceId| disks.get(&id).map_or_else(|| DiskLog::default().report(), DiskLog::report);
+        report.disks = report.devices.iter().map(|device| (device.id, of(device.id))).collect();
+    }
+
+    /// Makes the next snapshot a new one, so that a client sees its own change.
+    pub fn note_change(&self) {
+        self.changes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The shared snapshot. `fetch` makes a new one from the previous one if that is too old, or if the cluster map has changed.
+    pub async fn snapshot<F>(&self, fetch: impl FnOnce(Option<Arc<Snapshot>>) -> F) -> Arc<Snapshot>
+    where
+        F: Future<Output = Snapshot>,
+    {
+        let version = self.changes.load(Ordering::Relaxed).saturating_add(self.member.view().epoch.0);
+        self.snapshot.get(&self.member.env, version, snapshot::MAX_AGE, fetch).await
+    }
+
+    /// The history of the cluster, which is fetched from all hosts once for each step.
+    pub async fn history(&self, range: HistoryRange) -> Arc<History> {
+        let env = &self.member.env;
+        let end = history::end_step(range, env.wall_millis());
+        let shared = if range == HistoryRange::Hour { &self.hour } else { &self.day };
+        shared.get(env, end, HISTORY_MAX_AGE, |_| self.collect(range, end)).await
+    }
+
+    /// The shared listing of a schedule's repository. `list` is run if that is too old, or a backup has finished since.
+    pub async fn backups(&self, schedule: &BackupSchedule, list: impl Future<Output = Listing>) -> Arc<Listing> {
+        let shared = {
+            let (view, mut listings) = (self.member.view(), lock(&self.listings));
+            listings.retain(|id, _| view.backup_schedules.values().any(|schedule| schedule.id == *id));
+            Arc::clone(listings.entry(schedule.id).or_default())
+        };
+        let version = schedule.success.map_or(0, |success| success.attempt.number);
+        shared.get(&self.member.env, version, LISTING_MAX_AGE, |_| list).await
+    }
+
+    async fn collect(&self, range: HistoryRange, end: u64) -> History {
+        let (view, request) = (self.member.view(), IoHistory(range));
+        let mut calls = Vec::new();
+        for node in members(&view).filter(|node| self.member.own().is_some_and(|own| own != node.id)) {
+            let call = self.member.call(node.id, &request, CALL_TIMEOUT);
+            calls.push(async move { call.await.ok_or_else(|| node.name.to_string()) });
+        }
+        let (mut logs, mut silent_nodes) = (vec![self.serve(&request)], Vec::new());
+        for response in futures::future::join_all(calls).await {
+            match response {
+                Ok(steps) => logs.push(steps),
+                Err(name) => silent_nodes.push(name),
+            }
+        }
+        history::merge(range, end, &logs, silent_nodes)
+    }
+}
+
+fn members(view: &MetaState) -> impl Iterator<Item = &raft_meta::Node> {
+    view.nodes.values().filter(|node| node.state != NodeState::Removed)
+}
