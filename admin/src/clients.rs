@@ -30,7 +30,11 @@ pub(super) async fn refuse_disconnected(cluster: &dyn Cluster, volume: &Volume) 
 /// Describes the connected and disconnected clients of a volume.
 pub(super) async fn describe(cluster: &dyn Cluster, name: &str) -> Vec<String> {
     let facts = cluster.facts_of(&|view| Some(view.volume_named(name)?.id)).await;
-    let Some(volume) = facts.view.volume_named(name).map(|volume| volume.id) else { return Vec::new() };
+    facts.view.volume_named(name).map_or_else(Vec::new, |volume| of_volume(&facts, volume.id))
+}
+
+/// As [`describe`], from known facts.
+pub(super) fn of_volume(facts: &xsan_cluster::Facts, volume: xsan_types::VolumeId) -> Vec<String> {
     let (disconnected, connections) =
         (facts.disconnected_clients(volume), facts.volume(volume).map_or(0, |served| served.clients));
     let recorded = facts.view.attachments.get(&volume).into_iter().flatten();

@@ -25,7 +25,10 @@ pub(super) fn routes() -> Routes {
 
 /// Asks all nodes and computes the status.
 pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterStatus {
-    let facts = &cluster.facts().await;
+    of_facts(cluster, &cluster.facts().await, nbd).await
+}
+
+pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts, nbd: &[String]) -> ClusterStatus {
     let events = &cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
     let now_millis = cluster.env().wall_millis();
     status::cluster_status(&Observation { facts, events, now_millis, nbd, nbd_socket: &nbd_socket(&facts.dir) })

@@ -95,13 +95,17 @@ async fn list(admin: Admin, Query(TrashQuery { name }): Query<TrashQuery>) -> An
         Some(name) => admin.cluster.facts_of(&|view| Some(view.trashed_named(name)?.id)).await,
         None => admin.cluster.facts().await,
     };
-    let (view, now_millis) = (admin.cluster.view(), admin.cluster.env().wall_millis());
+    Ok(Json(infos(&admin.cluster.view(), &facts, name.as_deref(), admin.cluster.env().wall_millis())))
+}
+
+/// The trashed volumes of `facts`, or the one with this name. `view` has all volumes.
+pub(super) fn infos(view: &MetaState, facts: &Facts, name: Option<&str>, now_millis: u64) -> Vec<TrashedVolume> {
     let known = Known::new(&facts.view, facts.reports());
-    let volumes = facts.view.live_volumes().filter(|it| name.as_ref().is_none_or(|name| it.name.as_str() == name));
-    let infos = volumes.filter_map(|it| Some(info(&view, &known, it, facts.view.trash.get(&it.id)?, now_millis)));
+    let volumes = facts.view.live_volumes().filter(|it| name.is_none_or(|name| it.name.as_str() == name));
+    let infos = volumes.filter_map(|it| Some(info(view, &known, it, facts.view.trash.get(&it.id)?, now_millis)));
     let mut infos: Vec<TrashedVolume> = infos.collect();
     infos.sort_by_key(|volume| volume.deleted_millis);
-    Ok(Json(infos))
+    infos
 }
 
 async fn restore_volume(

@@ -32,7 +32,7 @@ pub async fn element(client: &Client, name: &str, target: &str, use_virtio: bool
 }
 
 /// An NBD disk: at the volume's service address if it has one, otherwise at this host's socket.
-pub(crate) fn nbd(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
+pub fn nbd(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
     let host = match &volume.address {
         Some(address) => at_address(&address.uri)
             .ok_or_else(|| error(Internal, format!("the daemon reported an invalid URI: {}", address.uri), ""))?,

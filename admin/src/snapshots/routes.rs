@@ -24,7 +24,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// `held`: the bytes that only each snapshot holds, if known.
-fn infos(view: &MetaState, volume: &Volume, held: Option<&BTreeMap<u64, u64>>) -> Vec<SnapshotInfo> {
+pub(crate) fn infos(view: &MetaState, volume: &Volume, held: Option<&BTreeMap<u64, u64>>) -> Vec<SnapshotInfo> {
     let info = |(root, record, snapshot): (u64, &raft_meta::PinRecord, &raft_meta::Snapshot)| {
         let clones = view.clones_of(PinId { volume: volume.id, root }).filter_map(|clone| view.volume(clone));
         let clones: Vec<String> = clones.map(|clone| clone.name.to_string()).collect();
