@@ -1,12 +1,3 @@
-//! History and disk health.
-
-use crate::handler::{Admin, Routes};
-
-pub(super) fn note_change(_: &Admin) {}
-
-pub(super) fn routes() -> Routes {
-    Routes::new()
-}
 //! The routes that consoles poll. Their requests share what is fetched from other hosts (RFC 0063).
 
 use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_volume, invalid};
@@ -138,7 +129,9 @@ async fn backups(admin: Admin, Path(name): Path<String>) -> Answer<VolumeBackups
     detached(admin.clone(), async move {
         let (telemetry, mut found) = (telemetry(&admin)?, VolumeBackups::default());
         let Some(scheduler) = admin.cluster.scheduler() else { return invalid("this process does not run backups") };
-        for schedule in view.backup_schedules.values().filter(|it| it.settings.volumes.contains(&volume)) {
+        let schedules: Vec<_> =
+            view.backup_schedules.values().filter(|it| it.settings.volumes.contains(&volume)).collect();
+        for schedule in schedules {
             match &*telemetry.backups(schedule, scheduler.list(&schedule.settings)).await {
                 Ok(backups) => found.backups.extend(backups.get(&volume).into_iter().flatten().cloned()),
                 Err(error) => found.errors.push(error.clone()),

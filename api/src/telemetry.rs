@@ -1,4 +1,3 @@
-//! History and disk health.
 //! What consoles and dashboards poll: the shared overview, the performance history and the health of disks (RFC 0063).
 
 mod compliance;

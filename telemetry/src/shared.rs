@@ -48,6 +48,7 @@ impl<T> Shared<T> {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "a test makes its own runtime")]
 mod tests {
     use super::*;
     use std::cell::Cell;

@@ -105,7 +105,7 @@ async fn every_host_shows_the_history_and_a_failing_disk_is_replaced_as_advised(
     std::fs::File::create(&blank).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
     let command = advice.split('`').nth(1).expect("a command").split(' ').skip(1);
     let blank = blank.to_string_lossy();
-    hosts.ok(2, &command.map(|word| if word == "PATH" { &blank } else { word }).collect::<Vec<_>>());
+    hosts.ok(2, &command.map(|word| if word == "PATH" { &*blank } else { word }).collect::<Vec<_>>());
     hosts.wait_until_whole(1, 60);
 }
 
