@@ -43,6 +43,8 @@ const REQUESTS: &[(&str, &str)] = &[
     ("DELETE /v1/volumes/db.main_1", r#"{"force":true}"#),
     ("DELETE /v1/volumes/db.main_1", r#"{"with_snapshots":true,"now":true}"#),
     ("GET /v1/trash", ""),
+    ("GET /v1/overview", ""),
+    ("GET /v1/volumes/db.main_1/activity", ""),
     ("POST /v1/trash/vm1/restore", r#"{"name":"back"}"#),
     ("POST /v1/volumes/db.main_1/attach", ""),
     ("POST /v1/volumes/db.main_1/standby", ""),
