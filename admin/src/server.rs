@@ -5,20 +5,62 @@ use crate::handler::{Answer, Routes};
 use crate::{access, api_tokens, audit, backup_schedules, certificates, devices, incomplete, keys, metrics, nodes};
 use crate::{options, policies, pools, salvage, snapshots, status, telemetry, tiers, trash, volumes};
 use axum::extract::Request;
-use axum::http::Method;
+use axum::http::{HeaderMap, Method};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::{Json, Router};
 use serde_json::Value;
-use xsan_api::Role;
+use std::net::SocketAddr;
+use std::sync::Arc;
 #[doc(hidden)]
 pub use xsan_api::kind_name;
+use xsan_api::{ApiError, Caller, Role};
+use xsan_cluster::ClusterError;
 use xsan_env::net::{Listener, Stream};
-use xsan_https::{Rule, listener};
+use xsan_https::site::{Site, View};
+use xsan_https::tls::Certificate;
+pub use xsan_https::tls::Source as CertificateSource;
+use xsan_https::{Rule, listener, response, tokens};
+use xsan_types::ErrorKind;
+
+/// How often a request with a token asks for the newest metadata. Together these attempts outlast an election.
+const CONFIRMATION_ATTEMPTS: usize = 5;
 
 /// Serves the admin socket until the task is aborted.
 pub async fn serve(admin: Admin, listener: Listener) {
     listener::serve(admin.cluster.env().clone(), listener, router(admin), &listener::ADMIN).await;
+}
+
+/// Listens on TCP for the console and for API requests with a token. Returns the URL, and the server to spawn.
+///
+/// # Errors
+/// The address or the certificate cannot be used. Only a loopback address may be used without a certificate.
+pub async fn listen(
+    admin: Admin,
+    address: SocketAddr,
+    source: Option<CertificateSource>,
+) -> Result<(String, impl Future<Output = ()> + Send + 'static), ClusterError> {
+    let certificate = match source {
+        Some(source) => Some(Certificate::open(admin.cluster.env().clone(), source, view(&admin)).await?),
+        None if address.ip().is_loopback() => None,
+        None => return Err(ClusterError::Invalid(format!("{address} is not a loopback address, so it requires TLS"))),
+    };
+    let listener = Listener::tcp(address).await.map_err(ClusterError::io(format!("cannot listen on {address}")))?;
+    let scheme = if certificate.is_some() { "https" } else { "http" };
+    let url = format!("{scheme}://{}", listener.tcp_address().unwrap_or(address));
+    Ok((url, listener::serve_site(listener, site(admin), certificate)))
+}
+
+fn view(admin: &Admin) -> View {
+    let cluster = Arc::clone(&admin.cluster);
+    Arc::new(move || cluster.view())
+}
+
+/// What [`listen`] serves.
+#[must_use]
+pub fn site(admin: Admin) -> Site {
+    let env = admin.cluster.env().clone();
+    Site::new(env.clone(), view(&admin), router(admin), xsan_console::router(env))
 }
 
 /// Serves local connections that the caller has accepted, without the limits of [`serve`].
@@ -83,14 +125,36 @@ fn router(admin: Admin) -> Router {
 
 /// Lets a change see the earlier changes that were made through other nodes. Without quorum, the change itself fails.
 async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
-    if request.method() == Method::GET {
-        return next.run(request).await;
+    let (rule, caller) = (request.extensions().get::<Rule>(), request.extensions().get::<Caller>());
+    let is_change = rule.is_some_and(Rule::is_change);
+    if caller.is_some_and(|caller| caller.token.is_some()) && rule.is_some_and(|rule| rule.role > Role::Viewer) {
+        if let Err(error) = confirm_token(&admin, request.headers()).await {
+            return response::error(error);
+        }
+    } else if request.method() != Method::GET {
+        admin.cluster.catch_up().await;
     }
-    let is_change = request.extensions().get().is_some_and(Rule::is_change);
-    admin.cluster.catch_up().await;
     let response = next.run(request).await;
     if is_change {
         telemetry::note_change(&admin);
     }
     response
 }
+
+/// Checks a token against the newest metadata, because this host may have missed its revocation.
+async fn confirm_token(admin: &Admin, headers: &HeaderMap) -> Result<(), ApiError> {
+    for _ in 0..CONFIRMATION_ATTEMPTS {
+        if admin.cluster.catch_up().await {
+            let caller = tokens::authenticate(&admin.cluster.view(), headers, admin.cluster.env().wall_millis());
+            return caller.map(drop).map_err(|refusal| (&refusal).into());
+        }
+    }
+    Err(ApiError::new(
+        ErrorKind::Unavailable,
+        "this host has no quorum, so it cannot confirm the API token and allows only the requests of a viewer",
+        "see `xsan status`; use another host, or this host's admin socket",
+    ))
+}
+
+#[cfg(test)]
+mod tests;

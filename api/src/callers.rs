@@ -11,7 +11,17 @@ pub const UNAUTHENTICATED: &str = "unauthenticated";
 /// The kind of the error for a request that the caller's role does not allow.
 pub const FORBIDDEN: &str = "forbidden";
 
+/// The start of an API token. Its secret in hexadecimal, a hyphen and its name follow.
+pub const API_TOKEN_PREFIX: &str = "xsanapi1-";
+
+/// The name in the text of an API token.
+#[must_use]
+pub fn api_token_name(text: &str) -> Option<&str> {
+    text.strip_prefix(API_TOKEN_PREFIX)?.get(64..)?.strip_prefix('-')
+}
+
 /// What a caller may do. Each role includes the ones before it.
+// The records of tokens store the position of the variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -132,4 +142,11 @@ pub enum ApiTokenState {
     Expired,
     /// It was revoked.
     Revoked,
+}
+
+/// The cluster's certificate authority.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterCa {
+    /// Its certificate in PEM.
+    pub certificate: String,
 }

@@ -1,5 +1,7 @@
 //! The client of the admin API.
 
+mod remote;
+
 use crate::{ApiError, ClusterStatus, Done, Outlook, PolicyInfo, Reservable, VolumeDetails, VolumeInfo, WhatIf};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
@@ -162,7 +164,7 @@ impl Client {
         Self { on_slow_response: notify, ..self }
     }
 
-    /// The path of the socket.
+    /// The path of the socket, or the URL.
     #[must_use]
     pub fn socket(&self) -> &std::path::Path {
         &self.socket

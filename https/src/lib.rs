@@ -6,6 +6,9 @@ pub mod listener;
 pub mod openapi;
 pub mod response;
 pub mod routes;
+pub mod site;
+pub mod tls;
+pub mod tokens;
 
 pub use guard::Unauthenticated;
 pub use routes::{Routes, Rule};

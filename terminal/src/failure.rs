@@ -72,6 +72,8 @@ fn exit_code(kind: &str) -> u8 {
         "fenced" => 8,
         "corrupt" => 9,
         "closed" => 10,
+        xsan_api::UNAUTHENTICATED => 11,
+        xsan_api::FORBIDDEN => 12,
         _ => 1,
     }
 }

@@ -4,6 +4,7 @@
 
 pub mod arguments;
 pub mod consent;
+pub mod endpoint;
 pub mod failure;
 pub mod node_dir;
 pub mod output;

@@ -1,5 +1,6 @@
 //! `xsan dev`: the server.
 
+mod login;
 mod processes;
 
 use super::arguments::size;
@@ -37,6 +38,9 @@ pub(super) struct DevArgs {
     /// Serve `/metrics` for Prometheus on this TCP address. With --processes, the nodes use consecutive ports.
     #[arg(long, value_name = "ADDR:PORT")]
     pub metrics_listen: Option<SocketAddr>,
+    /// Loopback address of the web console, which uses plain HTTP. Port 0 selects a free one. With --processes, n1 serves it.
+    #[arg(long, value_name = "ADDR:PORT", default_value = "127.0.0.1:0", value_parser = loopback)]
+    pub console: SocketAddr,
     /// Run one process per node, as on separate hosts. Each has DIR/nN with `pid`, `admin.sock`, `nbd.sock` and `xsan.toml`.
     #[arg(long)]
     processes: bool,
@@ -72,6 +76,11 @@ pub(super) struct DevArgs {
     /// PEM certificates of client CAs. Only clients with a certificate from one of them can connect.
     #[arg(long, requires = "tls_cert", value_name = "FILE")]
     tls_client_ca: Option<PathBuf>,
+}
+
+fn loopback(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.parse().ok().filter(|address: &SocketAddr| address.ip().is_loopback());
+    address.ok_or("expected a loopback address and a port, for example 127.0.0.1:7480")
 }
 
 fn cache_size(text: &str) -> Result<u64, String> {
@@ -117,12 +126,15 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
         for_qemu: false,
         tcp: args.listen.map(|address| (address, tls)),
         metrics: args.metrics_listen,
+        web: vec![(args.console, None)],
     };
     let serving = sockets.serve(&env, Arc::<DevCluster>::clone(&cluster), &gateway).await?;
+    let link = login::link(&env, serving.admin_socket.clone(), &serving.urls[0]).await;
     let seconds = env.now().since(began).as_secs_f64();
     let count = cluster.nodes().len();
     output::announce!("xsan: {count} nodes ready in {seconds:.2} s ({})", cluster.backend());
     serving.introduce();
+    output::announce!("      console  {link}");
     signals.wait().await;
     tracing::info!("shutting down");
     cluster.volumes().stop_waiting_for_space();

@@ -1,4 +1,4 @@
-//! `xsan generate`: man pages and the command reference, from the definition of the command line.
+//! `xsan generate`: man pages, the command reference and the OpenAPI document, from their definitions in the code.
 
 use super::{Failure, output};
 use crate::version::VERSION;
@@ -21,6 +21,8 @@ pub(super) enum GenerateCommand {
     },
     /// Print the command reference in Markdown.
     Reference,
+    /// Print the OpenAPI document of the admin API.
+    Openapi,
 }
 
 pub(super) fn run(xsan: Command, command: GenerateCommand) -> Result<(), Failure> {
@@ -30,6 +32,7 @@ pub(super) fn run(xsan: Command, command: GenerateCommand) -> Result<(), Failure
         GenerateCommand::Man { dir } => {
             man_pages(&xsan, &dir).map_err(Failure::io(format!("cannot write to {}", dir.display())))?;
         }
+        GenerateCommand::Openapi => output::put(&format!("{:#}", xsan_host::admin::server::openapi())),
         GenerateCommand::Reference => {
             let mut blocks = vec![INTRODUCTION.trim_end().to_owned()];
             describe(&xsan, 0, &mut blocks);

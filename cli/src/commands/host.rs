@@ -109,6 +109,9 @@ pub(super) struct RunArgs {
     /// Exit when stdin is closed, so that the daemon does not outlive its parent.
     #[arg(long, hide = true)]
     until_stdin_ends: bool,
+    /// Also serve the console on this loopback address, with plain HTTP, for `xsan dev --processes`.
+    #[arg(long, hide = true)]
+    console: Option<std::net::SocketAddr>,
 }
 
 /// The result of `cluster init` and `cluster token`.
@@ -263,12 +266,14 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let is_for_qemu = settings.is_socket_for_qemu();
     let tcp = settings.nbd.map(|address| (address, Tls::off()));
     let metrics = settings.metrics_listen;
+    let https = settings.admin_listen.map(|address| (address, Some(settings.admin_certificate_source())));
+    let web = https.into_iter().chain(args.console.map(|address| (address, None))).collect();
     let limits = Limits { tcp_multi_conn: settings.nbd_multi_conn, ..Limits::default() };
     let host = Host::open(&env, &dir, settings, HostOptions::default()).await?;
     host.set_settings_file(config.clone());
     let gateway = Server::new(env.clone(), host.buffers().clone(), host.serving().clone(), limits);
     host.set_gateway(gateway.clone());
-    let sockets = Sockets { dir: dir.clone(), unix, for_qemu: is_for_qemu, tcp, metrics };
+    let sockets = Sockets { dir: dir.clone(), unix, for_qemu: is_for_qemu, tcp, metrics, web };
     let serving = sockets.serve(&env, Arc::<Host>::clone(&host), &gateway).await;
     let serving = serving.map_err(|failure| match &host.settings().socket_group {
         Some(group) if failure.error().is_some_and(|error| error.kind == "not_found") => {

@@ -35,7 +35,7 @@ pub(super) struct ReservableArgs {
     /// Benchmark a temporary volume on this host, and make half of its IOPS reservable. This takes about six seconds
     /// and slows guest I/O.
     #[arg(long, conflicts_with = "iops")]
-    measure: bool,
+    pub measure: bool,
     /// Pool to measure; choose the slowest one. Default: as for `xsan volume create`.
     #[arg(long, value_name = "NAME", value_parser = name, requires = "measure", conflicts_with = "iops")]
     pool: Option<String>,

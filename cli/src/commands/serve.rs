@@ -15,7 +15,7 @@ use xsan_gateway::tls::Tls;
 use xsan_gateway::uri;
 use xsan_host::Cluster;
 use xsan_host::admin::metrics;
-use xsan_host::admin::server::{Admin, serve};
+use xsan_host::admin::server::{Admin, CertificateSource, listen, serve};
 use xsan_scheduler::SystemRunner;
 
 /// How long clients have to finish at shutdown.
@@ -45,6 +45,8 @@ pub(super) struct Sockets {
     pub tcp: Option<(SocketAddr, Tls)>,
     /// `/metrics` over TCP.
     pub metrics: Option<SocketAddr>,
+    /// The admin API and the console over TCP; without a certificate, plain HTTP on loopback.
+    pub web: Vec<(SocketAddr, Option<CertificateSource>)>,
 }
 
 /// A server that listens.
@@ -54,7 +56,9 @@ pub(super) struct Serving {
     _listening: Vec<TaskHandle>,
     /// The tasks of backup schedules, which use the other sockets.
     backups: Vec<TaskHandle>,
-    admin_socket: PathBuf,
+    pub admin_socket: PathBuf,
+    /// The URLs of [`Sockets::web`].
+    pub urls: Vec<String>,
     nbd: Vec<String>,
 }
 
@@ -96,11 +100,19 @@ impl Sockets {
         let owner_only = UnixOptions { mode: 0o600, group: None };
         let what = format!("cannot listen on {}", admin_socket.display());
         let listener = Listener::unix(&admin_socket, &owner_only).await.map_err(ClusterError::io(what))?;
+        let admin = Admin { cluster: Arc::clone(&cluster), nbd: Arc::new(nbd.clone()) };
+        let mut urls = Vec::new();
+        for (address, certificate) in self.web {
+            let setting = if certificate.is_some() { "see the `admin_` settings" } else { "see --console" };
+            let listening = listen(admin.clone(), address, certificate).await;
+            let (url, server) = listening.map_err(|error| Failure::from(error).and(setting))?;
+            http.push(env.spawn("admin over TCP", server));
+            urls.push(url);
+        }
         let runner = Arc::new(SystemRunner::new(env, cluster.view().cluster, admin_socket.clone()));
         let backups = cluster.scheduler().map_or_else(Vec::new, |scheduler| scheduler.start(runner).into());
-        let admin = Admin { cluster, nbd: Arc::new(nbd.clone()) };
         http.push(env.spawn("admin", serve(admin, listener)));
-        Ok(Serving { http, _listening: listening, backups, admin_socket, nbd })
+        Ok(Serving { http, _listening: listening, backups, admin_socket, urls, nbd })
     }
 }
 
@@ -108,6 +120,9 @@ impl Serving {
     /// Says where to connect.
     pub(super) fn introduce(&self) {
         output::announce!("      admin  {}", self.admin_socket.display());
+        for url in &self.urls {
+            output::announce!("      API    {url}");
+        }
         for address in &self.nbd {
             output::announce!("      NBD    {address}");
         }

@@ -31,6 +31,8 @@ const REQUESTS: &[(&str, &str)] = &[
     ("GET /v1/status", ""),
     ("GET /v1/events?after=0&wait=0", ""),
     ("GET /metrics", ""),
+    ("GET /v1/whoami", ""),
+    ("POST /v1/api-tokens", r#"{"name":"alice","role":"viewer","seconds":60}"#),
     ("POST /v1/pools", r#"{"name":"fast","scheme":"replica(3)"}"#),
     ("POST /v1/pools", r#"{"name":null,"scheme":"rs(2,1)"}"#),
     ("DELETE /v1/pools/p", ""),
@@ -72,7 +74,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("POST /v1/volumes/vm1/salvage", r#"{"source":"db.main_1"}"#),
 ];
 
-fn sample(dice: &mut Dice) -> Vec<u8> {
+pub(super) fn sample(dice: &mut Dice) -> Vec<u8> {
     let mut bytes = Vec::new();
     for _ in 0..1 + dice.roll(4) {
         let (request, body) = dice.pick(REQUESTS);
@@ -83,7 +85,7 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
 }
 
 /// The last request gets the length that its body has.
-fn repair(bytes: &mut Vec<u8>) {
+pub(super) fn repair(bytes: &mut Vec<u8>) {
     let find = |what: &[u8]| bytes.windows(what.len()).rposition(|window| window == what).map(|at| at + what.len());
     let (Some(length), Some(body)) = (find(b"content-length: "), find(b"\r\n\r\n")) else { return };
     if length <= body - 4 {
@@ -93,7 +95,7 @@ fn repair(bytes: &mut Vec<u8>) {
 }
 
 /// What the golden commands make of a cluster.
-static STATE: LazyLock<MetaState> = LazyLock::new(|| {
+pub(super) static STATE: LazyLock<MetaState> = LazyLock::new(|| {
     let mut state = MetaState::new(ClusterId(7), false);
     for envelope in golden_commands() {
         state.apply(&format::decode_command(envelope, 0).expect("golden")).ok();
@@ -256,26 +258,34 @@ impl Paper {
     }
 }
 
+pub(super) fn admin(env: &Env, state: &MetaState) -> Admin {
+    let state = Mutex::new(state.clone());
+    let cluster = Paper { env: env.clone(), registry: Registry::new(), events: Events::default(), state };
+    Admin { cluster: Arc::new(cluster), nbd: Arc::default() }
+}
+
+/// Sends the requests, and returns the responses.
+pub(super) async fn exchange(stream: Stream, bytes: &[u8]) -> String {
+    stream.write_all(bytes).await.ok();
+    // Nothing here waits for time or disks: after some turns everything is answered that will be.
+    for _ in 0..100 {
+        xsan_env::yield_now().await;
+    }
+    stream.finish_writing();
+    let (mut heard, mut part) = (Vec::new(), [0; 8192]);
+    while let Ok(count @ 1..) = stream.read(&mut part).await {
+        heard.extend(&part[..count.min(HEARD_MAX - heard.len())]);
+    }
+    String::from_utf8_lossy(&heard).into_owned()
+}
+
 fn run(bytes: &[u8]) -> Outcome {
     block_on(async {
         let env = OsRuntime::current();
-        let state = Mutex::new(STATE.clone());
-        let cluster = Paper { env: env.clone(), registry: Registry::new(), events: Events::default(), state };
-        let admin = Admin { cluster: Arc::new(cluster), nbd: Arc::default() };
         let (ours, theirs) = Stream::memory_pair(1 << 20);
-        let task = env.spawn("admin connection", Connections::new(admin).serve(theirs));
-        ours.write_all(bytes).await.ok();
-        // Nothing here waits for time or disks: after some turns everything is answered that will be.
-        for _ in 0..100 {
-            xsan_env::yield_now().await;
-        }
-        ours.finish_writing();
-        let (mut heard, mut part) = (Vec::new(), [0; 8192]);
-        while let Ok(count @ 1..) = ours.read(&mut part).await {
-            heard.extend(&part[..count.min(HEARD_MAX - heard.len())]);
-        }
+        let task = env.spawn("admin connection", Connections::new(admin(&env, &STATE)).serve(theirs));
+        let text = exchange(ours, bytes).await;
         task.join().await;
-        let text = String::from_utf8_lossy(&heard);
         let codes: Vec<&str> = text.split("HTTP/1.1 ").skip(1).filter_map(|answer| answer.get(..3)).collect();
         assert!(!codes.contains(&"500"), "an internal error: {text}");
         let known: Vec<Option<()>> = codes.iter().map(|code| (*code == "200").then_some(())).collect();

@@ -8,7 +8,7 @@ pub(super) fn range(key: &str) -> Option<String> {
         "name" | "host" | "rack" | "zone" => {
             "1 to 63 letters, digits, `.`, `_` and `-`, not starting with `.` or `-`".into()
         }
-        "listen" | "nbd" | "metrics_listen" => {
+        "listen" | "nbd" | "metrics_listen" | "admin_listen" => {
             "an IP address and a port, such as `\"10.0.0.1:9000\"` or `\"[::]:9000\"`".into()
         }
         "address" => {
@@ -16,6 +16,10 @@ pub(super) fn range(key: &str) -> Option<String> {
                 .into()
         }
         "nbd_multi_conn" => "`true` or `false`".into(),
+        "admin_names" => format!("a list of up to {} host names and IP addresses", super::https::NAMES_MAX),
+        "admin_certificate" | "admin_key" => {
+            "an absolute path; `admin_certificate` and `admin_key` must be set together".into()
+        }
         "service_interface" => "an interface name of 1 to 15 bytes".into(),
         "socket_mode" => "an octal mode from `\"0\"` to `\"777\"`".into(),
         "socket_group" => "a group name or number of 1 to 255 bytes".into(),

@@ -2,7 +2,7 @@
 //!
 //! The processes end with this one: each reads from a pipe that this one holds open.
 
-use super::DevArgs;
+use super::{DevArgs, login};
 use crate::commands::host::start;
 use crate::commands::serve::Signals;
 use crate::commands::{Failure, log, output};
@@ -54,7 +54,7 @@ impl Ports {
     }
 }
 
-pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut wanted: DevArgs) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
     let mut signals = Signals::new()?;
     let began = env.now();
@@ -79,6 +79,8 @@ pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
         return Err(ClusterError::Invalid(format!("a development cluster has 1 to {NODES_MAX} nodes")).into());
     }
     let (mut children, mut ports) = (Vec::new(), Ports::default());
+    let what = format!("cannot listen on {} (--console)", wanted.console);
+    wanted.console = ports.keep(wanted.console).map_err(ClusterError::io(what))?;
     let started = tokio::select! {
         biased;
         () = signals.wait() => None,
@@ -86,15 +88,17 @@ pub(super) async fn run(wanted: DevArgs) -> Result<(), Failure> {
     };
     match started {
         Some(Ok(())) => {
+            let first = node_dir(&dir, 1);
+            let link = login::link(&env, first.join("admin.sock"), &format!("http://{}", wanted.console)).await;
             let seconds = env.now().since(began).as_secs_f64();
             output::announce!("xsan: {count} processes ready in {seconds:.2} s");
             for number in 1..=count {
                 output::announce!("      n{number}  {}", node_dir(&dir, number).display());
             }
-            let first = node_dir(&dir, 1);
             output::announce!("      any of them: xsan --admin {} status", shell(first.join("admin.sock")));
             output::announce!("      NBD          {}", uri::unix("VOLUME", &nbd_socket(&first)));
-            watch(&dir, &mut signals, &mut children).await;
+            output::announce!("      console  {link}");
+            watch(&dir, wanted.console, &mut signals, &mut children).await;
         }
         Some(Err(failure)) => {
             end(&env, children).await;
@@ -151,7 +155,7 @@ async fn make(
         }
         // If it is taken, the node ends and says so.
         let _ = ports.keep(settings.listen);
-        children.push(spawn(dir, number)?);
+        children.push(spawn(dir, number, wanted.console)?);
     }
     for number in 1..=members.max(1) {
         unless_one_ends(dir, children, start::wait_until(env, &node_dir(dir, number), |_| true)).await?;
@@ -169,7 +173,7 @@ async fn make(
         let peer = Settings::read(&node_dir(dir, 1).join(settings::FILE))?.address;
         for number in members.max(1) + 1..=count {
             join::join(env, &place(number, ports)?, &token, std::slice::from_ref(&peer), false).await?;
-            children.push(spawn(dir, number)?);
+            children.push(spawn(dir, number, wanted.console)?);
         }
     }
     let up = |status: &ClusterStatus| status.nodes.iter().filter(|node| node.state == "up" && node.answers).count();
@@ -217,8 +221,10 @@ fn new_settings(number: usize, count: usize, wanted: &DevArgs, ports: &mut Ports
     Ok(settings)
 }
 
-fn spawn(dir: &Path, number: usize) -> Result<Process, Failure> {
-    let child = start::daemon_command(&node_dir(dir, number))?.arg("--until-stdin-ends").stdin(Stdio::piped()).spawn();
+fn spawn(dir: &Path, number: usize, console: SocketAddr) -> Result<Process, Failure> {
+    let mut command = start::daemon_command(&node_dir(dir, number))?;
+    let console = (number == 1).then(|| format!("--console={console}"));
+    let child = command.arg("--until-stdin-ends").args(console).stdin(Stdio::piped()).spawn();
     let mut child = child.map_err(Failure::io("cannot start a node"))?;
     let pipe = child.stdin.take();
     Ok(Process { number, child, pipe })
@@ -249,7 +255,7 @@ async fn unless_one_ends(
 }
 
 /// Until a signal; tells of processes that end before.
-async fn watch(dir: &Path, signals: &mut Signals, children: &mut Vec<Process>) {
+async fn watch(dir: &Path, console: SocketAddr, signals: &mut Signals, children: &mut Vec<Process>) {
     loop {
         let (ended, how) = tokio::select! {
             biased;
@@ -257,7 +263,8 @@ async fn watch(dir: &Path, signals: &mut Signals, children: &mut Vec<Process>) {
             end = next_end(children) => end,
         };
         let config = shell(node_dir(dir, ended).join(settings::FILE));
-        output::announce!("xsan: n{ended} has exited ({how}); to restart it: xsan node run --config {config}");
+        let console = if ended == 1 { format!(" --console {}", shell(console.to_string())) } else { String::new() };
+        output::announce!("xsan: n{ended} has exited ({how}); to restart it: xsan node run --config {config}{console}");
         children.retain(|process| process.number != ended);
         if children.is_empty() {
             signals.wait().await;

@@ -1,0 +1,188 @@
+//! Every route with every role, in one process.
+
+use super::*;
+use crate::cluster::Cluster;
+use raft_meta::{MetaState, Transaction};
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+use tokio::sync::watch;
+use xsan_api::client::{Client, ClientError};
+use xsan_api::{CreateApiToken, FORBIDDEN, Origin, UNAUTHENTICATED};
+use xsan_cluster::report::Reports;
+use xsan_cluster::{Events, Facts};
+use xsan_env::runtime::BoxFuture;
+use xsan_env::{Env, OsRuntime, Registry};
+use xsan_types::ClusterId;
+
+/// The lowest role of each route, written independently of the declarations.
+const EXPECTED: &str = include_str!("roles.txt");
+const ROLES: [Role; 3] = [Role::Viewer, Role::Operator, Role::Admin];
+
+/// A host of an empty cluster.
+struct Host {
+    env: Env,
+    registry: Registry,
+    events: Events,
+    replica: Mutex<Arc<MetaState>>,
+    /// The newest metadata; `None`: there is no quorum.
+    quorum: Mutex<Option<Arc<MetaState>>>,
+}
+
+impl Cluster for Host {
+    fn env(&self) -> &Env {
+        &self.env
+    }
+    fn registry(&self) -> &Registry {
+        &self.registry
+    }
+    fn view(&self) -> Arc<MetaState> {
+        Arc::clone(&self.replica.lock().expect("locked"))
+    }
+    fn changes(&self) -> watch::Receiver<u64> {
+        watch::channel(0).1
+    }
+    fn events(&self) -> &Events {
+        &self.events
+    }
+    fn told_here(&self) -> BoxFuture<'_, Reports> {
+        Box::pin(async { Reports::default() })
+    }
+    fn facts(&self) -> BoxFuture<'_, Facts> {
+        let (view, nodes, dir) = (self.view(), Vec::new(), "/run/xsan".into());
+        Box::pin(async { Facts { view, metadata_answers: true, nodes, unplaced: None, io_backend: "threads", dir } })
+    }
+    fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async { Vec::new() })
+    }
+    fn catch_up(&self) -> BoxFuture<'_, bool> {
+        let newest = self.quorum.lock().expect("locked").clone();
+        let is_current = newest.map(|newest| *self.replica.lock().expect("locked") = newest).is_some();
+        Box::pin(async move { is_current })
+    }
+}
+
+impl Host {
+    /// Returns the host, and a client without a token.
+    fn start() -> (Arc<Self>, Client) {
+        let state = Arc::new(MetaState::new(ClusterId(1), false));
+        let (replica, quorum) = (Mutex::new(Arc::clone(&state)), Mutex::new(Some(state)));
+        let (env, registry, events) = (OsRuntime::current(), Registry::new(), Events::default());
+        let host = Arc::new(Self { env, registry, events, replica, quorum });
+        let client = site(Admin { cluster: host.clone(), nbd: Arc::default() }).client(Origin::default());
+        (host, client)
+    }
+
+    /// Commits a change that this host's replica has not received yet.
+    fn commit<T>(&self, decide: impl FnOnce(&MetaState, &mut Transaction) -> Result<T, ClusterError>) -> T {
+        let (mut quorum, mut transaction) = (self.quorum.lock().expect("locked"), Transaction::default());
+        let state = Arc::make_mut(quorum.as_mut().expect("a quorum"));
+        let outcome = decide(state, &mut transaction).expect("decided");
+        state.apply(&transaction.into()).expect("applied");
+        outcome
+    }
+
+    /// A token that is valid for a day from `now_millis`.
+    async fn token(&self, name: &str, role: Role, now_millis: u64) -> String {
+        let request = CreateApiToken { name: name.into(), role, seconds: 86_400 };
+        let created =
+            self.commit(|view, changes| tokens::create(view, changes, &request, &Caller::local(None), now_millis));
+        self.catch_up().await;
+        created.token
+    }
+}
+
+/// The kind of the error, or an empty string.
+async fn outcome(client: &Client, route: &str, body: &Value) -> String {
+    let (method, path) = route.split_once(' ').expect("a route");
+    match client.call::<Value>(method.parse().expect("a method"), &path.replace(['{', '}'], ""), body).await {
+        Err(ClientError::Refused(error)) => error.kind,
+        Err(ClientError::Older) => panic!("{route} is not served"),
+        // Text in place of JSON comes from the handler or its extractors, so the request was permitted.
+        _ => String::new(),
+    }
+}
+
+fn expected() -> impl Iterator<Item = (Role, &'static str)> {
+    let rows = EXPECTED.lines().filter(|line| !line.is_empty()).map(|line| line.split_once(' ').expect("a row"));
+    rows.map(|(role, route)| (role.parse().expect("a role"), route))
+}
+
+#[tokio::test]
+async fn every_route_admits_exactly_its_roles() {
+    let declared: BTreeSet<String> = routes().rules().map(|rule| format!("{} {}", rule.method, rule.path)).collect();
+    let listed: BTreeSet<String> = expected().map(|(_, route)| route.to_owned()).collect();
+    let unmatched: Vec<_> = declared.symmetric_difference(&listed).collect();
+    assert!(unmatched.is_empty(), "roles.txt must list exactly the declared routes: {unmatched:#?}");
+
+    let (host, anonymous) = Host::start();
+    let (now, empty) = (host.env.wall_millis(), json!({}));
+    let (expired, revoked) =
+        (host.token("expired", Role::Admin, 0).await, host.token("revoked", Role::Admin, now).await);
+    host.commit(|view, changes| tokens::revoke(view, changes, "revoked"));
+    for role in ROLES {
+        let client = anonymous.with_token(&host.token(&role.to_string(), role, now).await);
+        for (lowest, route) in expected() {
+            let kind = outcome(&client, route, &empty).await;
+            assert!(kind != UNAUTHENTICATED && (kind == FORBIDDEN) == (role < lowest), "{role}: {route}: {kind:?}");
+        }
+    }
+    let forged = revoked.replace("-revoked", "-admin");
+    for client in [&expired, &revoked, &forged].map(|token| anonymous.with_token(token)).iter().chain([&anonymous]) {
+        for (_, route) in expected() {
+            assert_eq!(outcome(client, route, &empty).await, UNAUTHENTICATED, "{route}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn some_requests_to_operator_routes_need_an_admin() {
+    let (host, anonymous) = Host::start();
+    let requests = [
+        ("DELETE /v1/volumes/a", json!({ "now": true })),
+        ("PATCH /v1/volumes/a", json!({ "size": 4096, "shrink": true })),
+        ("POST /v1/volumes", json!({ "name": "a", "size": 4096, "address": { "address": "10.0.0.1/24" } })),
+        ("PATCH /v1/options/pool/a", json!({})),
+        ("PATCH /v1/options/policy/a", json!({})),
+    ];
+    for role in [Role::Operator, Role::Admin] {
+        let client = anonymous.with_token(&host.token(&role.to_string(), role, host.env.wall_millis()).await);
+        for (route, body) in &requests {
+            assert_eq!(outcome(&client, route, body).await == FORBIDDEN, role == Role::Operator, "{role}: {route}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_host_that_missed_a_revocation_allows_only_viewing() {
+    let (host, anonymous) = Host::start();
+    let client = anonymous.with_token(&host.token("a", Role::Admin, host.env.wall_millis()).await);
+    host.commit(|view, changes| tokens::revoke(view, changes, "a"));
+    let (newest, empty) = (host.quorum.lock().expect("locked").take(), json!({}));
+    assert!(client.status().await.is_ok());
+    for (_, route) in expected().filter(|(role, _)| *role > Role::Viewer) {
+        assert_eq!(outcome(&client, route, &empty).await, "unavailable", "{route}");
+    }
+    *host.quorum.lock().expect("locked") = newest;
+    for route in ["POST /v1/scrub", "GET /v1/status"] {
+        assert_eq!(outcome(&client, route, &empty).await, UNAUTHENTICATED, "{route}");
+    }
+}
+
+#[test]
+fn the_openapi_document_has_every_route_and_type() {
+    let (document, mut ids) = (openapi(), BTreeSet::new());
+    for (role, route) in expected() {
+        let (method, path) = route.split_once(' ').expect("a route");
+        let operation = &document["paths"][path][method.to_lowercase()];
+        assert_eq!(operation["x-role"], json!(role), "{route}");
+        assert!(ids.insert(operation["operationId"].to_string()), "{route}");
+    }
+    for reference in document.to_string().split(r##""$ref":"#"##).skip(1).filter_map(|rest| rest.split('"').next()) {
+        assert!(document.pointer(reference).is_some(), "{reference}");
+    }
+    let body = &document["paths"]["/v1/volumes"]["post"]["requestBody"]["content"]["application/json"];
+    assert_eq!(body["schema"]["$ref"], "#/components/schemas/CreateVolume");
+    assert_eq!(document["components"]["schemas"]["CreateVolume"]["required"], json!(["name", "size"]));
+    assert_eq!(document["paths"]["/v1/events"]["get"]["parameters"][0]["name"], "after");
+}

@@ -1,0 +1,95 @@
+//! `xsan api-token`: tokens for the admin API over HTTPS and for the console.
+
+use clap::Subcommand;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use xsan_api::client::Client;
+use xsan_api::text::time_of;
+use xsan_api::{ApiTokenInfo, ApiTokenState, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done, Role, route};
+use xsan_terminal::arguments::{name, seconds};
+use xsan_terminal::{Failure, Output, output};
+
+/// The subcommands of `xsan api-token`.
+#[derive(Debug, Subcommand)]
+pub enum TokenCommand {
+    /// Create a token and print it.
+    ///
+    /// The cluster stores only a hash, so the token cannot be shown again.
+    #[command(after_help = "Example:
+  (umask 077; xsan api-token create alice --role operator --for 90d > alice.token)")]
+    Create {
+        /// Name of its user or program, as the audit log shows it.
+        #[arg(value_parser = name)]
+        name: String,
+        /// A viewer reads the status. An operator also manages volumes, snapshots and maintenance. An admin may do everything.
+        #[arg(long, value_parser = role())]
+        role: Role,
+        /// How long it is valid, at most 1825d.
+        #[arg(long = "for", value_name = "DURATION", default_value = "30d", value_parser = seconds)]
+        seconds: u32,
+    },
+    /// List tokens, including expired and revoked ones.
+    List,
+    /// Revoke a token, which also ends its console sessions.
+    Revoke {
+        /// Name of the token.
+        #[arg(value_parser = token_name)]
+        name: String,
+    },
+    /// Show the name and the role with which this command is run.
+    Whoami,
+    /// Print the certificate of the cluster's CA, for --admin-ca and for browsers.
+    Ca,
+}
+
+fn role() -> impl TypedValueParser<Value = Role> {
+    PossibleValuesParser::new(["viewer", "operator", "admin"]).try_map(|text| text.parse::<Role>())
+}
+
+/// Accepts the token itself too, and keeps its secret out of the request's path, which is logged.
+fn token_name(text: &str) -> Result<String, String> {
+    name(xsan_api::api_token_name(text).unwrap_or(text))
+}
+
+/// Runs a subcommand.
+pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        TokenCommand::Create { name, role, seconds } => {
+            let request = CreateApiToken { name, role, seconds: seconds.into() };
+            let created: CreatedApiToken = client.post("/v1/api-tokens", &request).await?;
+            output::show(output, &created, || {
+                let (name, expiry) = (&request.name, time_of(created.info.expires_millis));
+                output::remark(&format!("API token {name} ({role}) expires {expiry}; it cannot be shown again"));
+                output::put(&created.token);
+            });
+        }
+        TokenCommand::List => {
+            let tokens: Vec<ApiTokenInfo> = client.get("/v1/api-tokens").await?;
+            let header = ["name", "role", "state", "expires", "created", "created by"];
+            output::list(output, &tokens, "no API tokens; see `xsan api-token create`", &header, &[], row);
+        }
+        TokenCommand::Revoke { name } => {
+            let done: Done = client.delete(&route!("/v1/api-tokens/{}", name), &Done {}).await?;
+            output::done(output, &done, &format!("API token {name} revoked"));
+        }
+        TokenCommand::Whoami => {
+            let caller: Caller = client.get("/v1/whoami").await?;
+            let expiry = caller.expires_millis.map(|millis| format!(", expires {}", time_of(millis)));
+            output::done(output, &caller, &format!("{caller}, role {}{}", caller.role, expiry.unwrap_or_default()));
+        }
+        TokenCommand::Ca => {
+            let ca: ClusterCa = client.get("/v1/ca").await?;
+            output::done(output, &ca, ca.certificate.trim_end());
+        }
+    }
+    Ok(())
+}
+
+fn row(token: &ApiTokenInfo) -> Vec<String> {
+    let state = match token.state {
+        ApiTokenState::Valid => "valid",
+        ApiTokenState::Expired => "expired",
+        ApiTokenState::Revoked => "revoked",
+    };
+    let (expires, created) = (time_of(token.expires_millis), time_of(token.created_millis));
+    vec![token.name.clone(), token.role.to_string(), state.into(), expires, created, token.created_by.clone()]
+}
