@@ -1,2 +1,4 @@
 //! The commands for clients, grants, tokens, certificates, keys and the audit log.
 #![forbid(unsafe_code)]
+
+pub mod token;

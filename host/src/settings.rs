@@ -2,6 +2,7 @@
 
 pub mod changes;
 pub(crate) mod devices;
+mod https;
 mod reference;
 
 use raft_meta::Name;
@@ -55,6 +56,18 @@ pub struct Settings {
     /// Where Prometheus finds `/metrics`, and nothing else, over TCP; on `admin.sock` in any case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics_listen: Option<SocketAddr>,
+    /// Where the admin API and the console are served over HTTPS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admin_listen: Option<SocketAddr>,
+    /// Further names for the certificate that the cluster's CA issues for `admin_listen`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub admin_names: Vec<String>,
+    /// A PEM certificate chain to use in place of that certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admin_certificate: Option<PathBuf>,
+    /// The PEM private key of `admin_certificate`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admin_key: Option<PathBuf>,
     /// The interface that service addresses are put on, if their volume names none; by default the one in their subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_interface: Option<String>,
@@ -96,6 +109,10 @@ impl Settings {
             nbd: None,
             nbd_multi_conn: false,
             metrics_listen: None,
+            admin_listen: None,
+            admin_names: Vec::new(),
+            admin_certificate: None,
+            admin_key: None,
             service_interface: None,
             socket_mode: default_socket_mode(),
             socket_group: None,
@@ -155,6 +172,7 @@ impl Settings {
         if let Some(path) = self.devices.iter().flatten().find(|path| !(1..4096).contains(&path.as_os_str().len())) {
             return Err(out_of_range("devices", &format!("[{path:?}]")));
         }
+        self.check_https()?;
         self.mode()?;
         self.memory_budget_bytes()?;
         self.block_cache_bytes().map(drop)
@@ -308,6 +326,10 @@ mod tests {
             nbd: None,
             nbd_multi_conn: false,
             metrics_listen: Some("127.0.0.1:7401".parse().expect("an address")),
+            admin_listen: Some("127.0.0.1:7443".parse().expect("an address")),
+            admin_names: vec!["h1.example.org".into()],
+            admin_certificate: Some("/etc/xsan/chain.pem".into()),
+            admin_key: Some("/etc/xsan/key.pem".into()),
             service_interface: Some("eth1".into()),
             socket_mode: "660".into(),
             socket_group: None,
@@ -342,6 +364,8 @@ mod tests {
             ("rack", "'a b'".to_owned()),
             ("block_cache", format!("'{long}'")),
             ("memory_budget", "'64MiB'".to_owned()),
+            ("admin_names", "['n1.0.xsan.internal']".to_owned()),
+            ("admin_key", "'/without/a/certificate'".to_owned()),
             ("service_interface", "''".to_owned()),
             ("devices", format!("[{}]", "'a',".repeat(DEVICES_MAX + 1))),
             ("devices", format!("['{long}']")),

@@ -21,6 +21,7 @@ mod outlook;
 mod output;
 mod policy;
 mod pool;
+mod remote;
 mod reservable;
 mod salvage;
 mod serve;
@@ -38,19 +39,15 @@ mod warnings;
 
 use self::arguments::name;
 use self::device::DeviceCommand;
-use self::failure::{Failure, no_admin, refused};
+use self::failure::{Failure, refused};
 use self::node::NodeCommand;
 use self::output::Output;
 use clap::{CommandFactory, Parser, Subcommand};
 use std::io::IsTerminal;
-use std::path::PathBuf;
 use std::process::ExitCode;
-use xsan_api::client::Client;
 use xsan_env::os;
+use xsan_terminal::endpoint::{Endpoint, GLOBAL};
 use xsan_terminal::{arguments, consent, failure, node_dir};
-
-/// Heading that keeps the options of all commands apart from those of one command.
-const GLOBAL: &str = "Global options";
 
 /// XSAN pools the disks of Linux hosts into fault-tolerant virtual disks for KVM guests.
 #[derive(Debug, Parser)]
@@ -71,9 +68,8 @@ Values:
   Counts     500, 10k, 1.5M. Here k is 1000 and M is 1000000."
 )]
 struct Cli {
-    /// Admin socket of the daemon. Default: /var/lib/xsan/admin.sock.
-    #[arg(long, global = true, help_heading = GLOBAL, env = "XSAN_ADMIN", value_name = "SOCKET")]
-    admin: Option<PathBuf>,
+    #[command(flatten)]
+    endpoint: Endpoint,
     /// Output format. JSON has stable field names.
     #[arg(long, global = true, help_heading = GLOBAL, value_enum, default_value_t = Output::Text, value_name = "FORMAT")]
     output: Output,
@@ -174,6 +170,9 @@ enum Command {
     /// Create a cluster, manage join tokens and recover quorum.
     #[command(subcommand)]
     Cluster(host::ClusterCommand),
+    /// Create, list and revoke tokens for the console and the admin API over HTTPS.
+    #[command(subcommand)]
+    ApiToken(xsan_cli_security::token::TokenCommand),
     /// Add, inspect, maintain and remove nodes.
     #[command(subcommand)]
     Node(NodeCommand),
@@ -249,13 +248,10 @@ fn init_logs(filter: Option<&str>, server: bool) {
 }
 
 async fn dispatch(cli: Cli) -> Result<(), Failure> {
-    let admin = cli.admin;
-    let client = || -> Result<Client, Failure> {
-        let socket = admin.clone().or_else(node_dir::installed_socket).ok_or_else(no_admin)?;
-        let is_waiting =
-            || output::remark("still waiting for the daemon; `xsan health` shows whether the cluster is blocked");
-        Ok(Client::new(os::OsRuntime::current(), socket).on_slow_response(is_waiting))
-    };
+    if let Some(resource) = remote::local_resource(&cli.command) {
+        cli.endpoint.require_local(resource)?;
+    }
+    let client = || cli.endpoint.client();
     match cli.command {
         Command::Dev(args) => dev::run(args).await,
         Command::Completions { shell } => {
@@ -265,7 +261,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
             Ok(())
         }
         Command::Debug(command) => debug::run(command, cli.output).await,
-        Command::SupportBundle(args) => support::run(args, admin.clone(), cli.output).await,
+        Command::SupportBundle(args) => support::run(args, cli.endpoint.admin.clone(), cli.output).await,
         Command::Generate(command) => generate::run(Cli::command(), command),
         Command::Status => status::status(&client()?, cli.output).await,
         Command::Health => status::health(&client()?, cli.output).await,
@@ -287,6 +283,10 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Snapshot(command) => snapshot::run(&client()?, command, cli.output).await,
         Command::Backup(command) => backup::run(client(), command, cli.output).await,
         Command::Virt(command) => virt::run(client(), command, cli.output).await,
+        Command::ApiToken(command) => xsan_cli_security::token::run(&client()?, command, cli.output).await,
+        Command::Cluster(command @ host::ClusterCommand::Token { .. }) => {
+            host::cluster(command, Some(client()?), cli.output).await
+        }
         Command::Cluster(command) => host::cluster(command, client().ok(), cli.output).await,
         Command::Node(NodeCommand::Join(args)) => host::join(*args, cli.output).await,
         Command::Node(NodeCommand::Run(args)) => host::run(args).await,

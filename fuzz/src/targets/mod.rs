@@ -2,6 +2,7 @@
 #![allow(clippy::ptr_arg, reason = "a repair may make its input longer, and all of them have one type")]
 
 pub mod admin_api;
+pub mod admin_site;
 pub mod batch;
 pub mod compressed;
 pub mod device;
@@ -37,6 +38,7 @@ use crate::Target;
 pub const ALL: &[Target] = &[
     nbd_server::TARGET,
     nbd_client::TARGET,
+    admin_site::TARGET,
     join::TARGET,
     wire_frames::TARGET,
     wire_server::TARGET,

@@ -50,6 +50,7 @@ mod policies;
 mod power;
 mod recover;
 mod reference;
+mod remote;
 mod replicas;
 mod returns;
 mod room;
