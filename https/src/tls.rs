@@ -154,7 +154,7 @@ fn server_config(pem: &Pem) -> Result<ServerConfig, Box<dyn Error>> {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "the administrator's files are real files")]
+#[allow(clippy::disallowed_methods, reason = "it builds a runtime and writes real files")]
 mod tests {
     use super::*;
     use crate::site::Site;

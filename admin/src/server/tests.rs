@@ -1,4 +1,5 @@
 //! Every route with every role, in one process.
+#![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
 
 use super::*;
 use crate::cluster::Cluster;

@@ -8,6 +8,7 @@ pub const TARGET: Target = Target { name: "settings", sample, run, ..Target::PLA
 
 fn sample(dice: &mut Dice) -> Vec<u8> {
     let optional = |dice: &mut Dice, text: &str| (dice.roll(2) == 0).then(|| text.to_owned());
+    let has_files = dice.roll(2) == 0;
     let settings = Settings {
         nbd_multi_conn: true,
         name: "n1".into(),
@@ -18,6 +19,10 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
         address: "h1:7400".into(),
         nbd: (dice.roll(2) == 0).then(|| "[fd00::1]:10809".parse().expect("an address")),
         metrics_listen: (dice.roll(2) == 0).then(|| "127.0.0.1:7401".parse().expect("an address")),
+        admin_listen: (dice.roll(2) == 0).then(|| "[::]:7443".parse().expect("an address")),
+        admin_names: vec!["h1.example.org".into(); dice.roll(3)],
+        admin_certificate: has_files.then(|| "/etc/xsan/chain.pem".into()),
+        admin_key: has_files.then(|| "/etc/xsan/key.pem".into()),
         service_interface: optional(dice, "eth1"),
         socket_mode: "660".into(),
         socket_group: optional(dice, "kvm"),

@@ -1,4 +1,5 @@
 //! The limits of a site, over loopback.
+#![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
 
 use super::*;
 use crate::Routes;
@@ -11,7 +12,7 @@ use xsan_types::ClusterId;
 
 const REQUEST: &str = "GET /v1/a HTTP/1.1\r\n";
 
-async fn handler(_: Caller) -> Result<Json<Done>, Infallible> {
+async fn handler(_: axum::Extension<Caller>) -> Result<Json<Done>, Infallible> {
     Ok(Json(Done {}))
 }
 

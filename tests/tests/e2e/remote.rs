@@ -63,6 +63,6 @@ fn a_remote_command_line_has_the_rights_of_its_token() {
 
     hosts.kill(1);
     hosts.kill(3);
-    assert!(remote(&viewer, "health", 3).json().to_string().contains("QUORUM"));
+    assert!(remote(&viewer, "health", 3).json().to_string().contains("METADATA_SILENT"));
     assert!(remote(&admin, "api-token list", 7).stderr.contains("no quorum"));
 }
