@@ -1,7 +1,7 @@
 //! The NBD gateway: connections, negotiation, requests. It knows volumes only as [`export::Export`].
 //!
 //! Reading order: [`export`] (what is served), [`server`] (who serves), [`sessions`] (who is connected, P12),
-//! [`admission`] (how much is under way), [`nbd`] (the protocol), [`tls`], [`vhost`] (the same volumes as virtio disks).
+//! [`gate`] (who may), [`admission`] (how much is under way), [`nbd`] (the protocol), [`tls`], [`vhost`] (the same volumes as virtio disks).
 //! [`memory_export`] and [`client`] are the two
 //! ends for tests and measurements. docs/protocol/nbd.md tells what of the specification is built.
 #![forbid(unsafe_code)]
@@ -9,6 +9,7 @@
 pub mod admission;
 pub mod client;
 pub mod export;
+pub mod gate;
 mod load;
 pub mod memory_export;
 pub mod nbd;

@@ -5,12 +5,13 @@
 
 use crate::admission::Admission;
 use crate::export::{Export, Exports, Transport};
+use crate::gate::{Gate, Origin};
 use crate::nbd::{connection, refusal};
 use crate::observer::Observer;
 use crate::sessions::{ClientInfo, Guard, Order, Peer, Sessions, Turned};
 use crate::tls::Tls;
 use crate::vhost;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
@@ -75,6 +76,7 @@ pub(crate) struct Shared {
     pub(crate) admission: Admission,
     sessions: Sessions,
     refusals: Arc<Semaphore>,
+    gate: Arc<OnceLock<Arc<dyn Gate>>>,
 }
 
 impl Shared {
@@ -114,6 +116,7 @@ impl Server {
             admission: Admission::new(limits.gateway_bytes_max),
             sessions: Sessions::new(limits.connections_max),
             refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
+            gate: Arc::default(),
         }))
     }
 
@@ -121,10 +124,30 @@ impl Server {
     /// shared, so that P12 holds among all of them.
     #[must_use]
     pub fn with_exports(&self, exports: Arc<dyn Exports>) -> Self {
+        self.with(exports, Arc::clone(&self.0.gate))
+    }
+
+    /// As [`Server::with_exports`], for a listener with other rules of access.
+    #[must_use]
+    pub fn with_gate(&self, gate: Arc<dyn Gate>) -> Self {
+        self.with(self.exports(), Arc::new(gate.into()))
+    }
+
+    fn with(&self, exports: Arc<dyn Exports>, gate: Arc<OnceLock<Arc<dyn Gate>>>) -> Self {
         let Shared { env, pool, limits, admission, sessions, refusals, .. } = &*self.0;
         let (env, pool, limits) = (env.clone(), pool.clone(), *limits);
         let (admission, sessions, refusals) = (admission.clone(), sessions.clone(), Arc::clone(refusals));
-        Self(Arc::new(Shared { env, pool, exports, limits, admission, sessions, refusals }))
+        Self(Arc::new(Shared { env, pool, exports, limits, admission, sessions, refusals, gate }))
+    }
+
+    /// Subjects the later connections of all listeners to `gate`. Only the first call has an effect.
+    pub fn set_gate(&self, gate: Arc<dyn Gate>) {
+        let _ = self.0.gate.set(gate);
+    }
+
+    /// Closes the connections that have lost a permission. Call it after the rules have changed.
+    pub fn review_access(&self) {
+        self.0.sessions.review();
     }
 
     /// Reports the clients of all listeners to `observer`. Only the first call has an effect.
@@ -218,7 +241,11 @@ impl Server {
         };
         let peer = Peer { transport, address: stream.peer() };
         stream.keep_alive(KEEP_ALIVE);
-        self.admit(peer, watch)
+        let guard = self.admit(peer, watch)?;
+        if let Some(pass) = self.0.gate.get().and_then(|gate| gate.admit(Origin::of(stream))) {
+            guard.set_pass(pass);
+        }
+        Ok(guard)
     }
 
     fn admit(&self, peer: Peer, watch: Option<Watch>) -> Result<Arc<Guard>, Refused> {
@@ -229,7 +256,7 @@ impl Server {
         })
     }
 
-    /// Serves one connection to its end, in the caller's task.
+    /// Serves one connection to its end, in the caller's task. The caller vouches for the client: the gate is not asked.
     pub async fn serve<S>(&self, stream: S, peer: Peer, tls: &Tls)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send,

@@ -5,6 +5,9 @@
 //! change behind its back. [`Guard::claim`] makes it a writer: one client at a time is. Owner: the server; each
 //! connection's task owns its [`Guard`].
 
+mod access;
+
+pub use self::access::UNAUTHORIZED_MAX;
 use crate::export::{Export, ExportError, Transport};
 use crate::observer::{Connection, Departure, Observer};
 use futures::task::AtomicWaker;
@@ -19,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::net::Watch;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, descriptors};
 
 /// How often a client that waits for a writer to leave looks at it, within its patience.
 const LOOKS: u32 = 10;
@@ -109,6 +112,7 @@ pub(crate) struct Session {
     /// Its client has closed or reset the connection, or has announced that.
     is_closed_by_client: AtomicBool,
     watch: Mutex<Option<Watch>>,
+    access: access::Access,
     requests: AtomicU64,
     read_bytes: AtomicU64,
     written_bytes: AtomicU64,
@@ -130,6 +134,7 @@ impl Session {
             ended: AtomicBool::new(false),
             is_closed_by_client: AtomicBool::new(false),
             watch: Mutex::new(watch),
+            access: access::Access::default(),
             requests: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
@@ -266,6 +271,8 @@ struct Entry {
 struct Table {
     next: u64,
     open: BTreeMap<u64, Entry>,
+    /// The TCP connections that have not been permitted to open an export.
+    unauthorized: BTreeMap<u64, Arc<Session>>,
     stopping: bool,
 }
 
@@ -421,6 +428,11 @@ impl Sessions {
         table.next += 1;
         let session = Arc::new(Session::new(table.next, peer, watch, now));
         table.open.insert(session.id, Entry { session: Arc::clone(&session), place: None });
+        if matches!(session.peer.transport, Transport::Tcp { .. }) && table.add_unauthorized(&session) {
+            drop(table);
+            descriptors::CLIENTS
+                .record(&format!("more than {UNAUTHORIZED_MAX} TCP connections are in their handshake"));
+        }
         Ok(Arc::new(Guard { sessions: self.clone(), session, observed: OnceLock::new() }))
     }
 
@@ -558,20 +570,6 @@ impl Guard {
         .await
     }
 
-    /// Opens an export, unless the observer refuses this client.
-    pub(crate) async fn open(
-        &self,
-        exports: &dyn crate::Exports,
-        name: &str,
-    ) -> Result<Arc<dyn Export>, crate::OpenError> {
-        if let Some(observer) = self.sessions.observer.get().cloned()
-            && let Some(why) = observer.refusal(name, self.peer()).await
-        {
-            return Err(crate::OpenError::Unavailable(why));
-        }
-        exports.open(name, self.peer().transport).await
-    }
-
     /// Reports to the observer that the connection has opened an export. Returns false if it must open the export again.
     ///
     /// # Errors
@@ -677,7 +675,10 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        self.sessions.lock().open.remove(&self.session.id);
+        let mut table = self.sessions.lock();
+        table.open.remove(&self.session.id);
+        table.unauthorized.remove(&self.session.id);
+        drop(table);
         self.sessions.left.notify_waiters();
     }
 }

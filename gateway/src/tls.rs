@@ -1,12 +1,12 @@
 //! Certificates of the gateway: STARTTLS through rustls, TLS 1.2 and 1.3 only.
 //!
-//! NBD has no other way to know a client than its certificate (libvirt offers nothing else), so verification of client
-//! certificates is what access control will build on.
+//! NBD has no other way to know a client than its certificate (libvirt offers nothing else). A listener without
+//! certificates of its own uses those of the [`Gate`](crate::gate::Gate).
 
 use crate::nbd::handshake::TlsMode;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::{RootCertStore, ServerConfig};
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// No TLS: STARTTLS is refused.
+    /// No certificates: STARTTLS is refused, unless the gate offers TLS.
     #[must_use]
     pub fn off() -> Self {
         Self::default()
@@ -108,6 +108,29 @@ pub fn server_config(
         }
     };
     Ok(Arc::new(builder.with_single_cert(chain, key)?))
+}
+
+/// The server's side of TLS for a [`Pass`](crate::gate::Pass). A client presents no certificate, or one that `client_ca` signed.
+///
+/// # Errors
+/// [`TlsError`]: the CA's certificate is not usable.
+pub fn gate_config(
+    env: &Env,
+    certificates: Arc<dyn ResolvesServerCert>,
+    client_ca: CertificateDer<'static>,
+) -> Result<Arc<ServerConfig>, TlsError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut roots = RootCertStore::empty();
+    roots.add(client_ca)?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
+    let mut config = ServerConfig::builder_with_details(provider, Arc::new(Clock(env.clone())))
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(verifier.allow_unauthenticated().build()?)
+        .with_cert_resolver(certificates);
+    // Every connection proves its certificate again.
+    config.send_tls13_tickets = 0;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    Ok(Arc::new(config))
 }
 
 fn parse_certificates(pem: &[u8], what: &'static str) -> Result<Vec<CertificateDer<'static>>, TlsError> {

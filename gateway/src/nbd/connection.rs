@@ -5,7 +5,7 @@
 //! that came over TLS. Against abuse it is bounded in time, in options and in bytes ([`crate::Limits`]).
 
 use super::handshake::{Absent, Handshake, InfoQuery, Step, greeting};
-use super::proto::{OPTION_HEADER_BYTES, OptionHeader};
+use super::proto::{OPTION_HEADER_BYTES, OptionHeader, option};
 use super::request::Rules;
 use super::transmission::{End, Transmission};
 use crate::export::{Export, ExportInfo, OpenError};
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use xsan_env::{Moment, Stream};
 
@@ -100,17 +101,27 @@ where
         state: Handshake::new(tls.mode.clone()),
         deadline: shared.env.now().after(shared.limits.handshake_for),
         options: 0,
+        acceptor: tls.acceptor.clone(),
     };
     match haggling.greet(&mut stream).await {
         Ok(Agreed::Serve(export, rules)) => Some(Negotiated { channel: Channel::Plain(stream), export, rules }),
         Ok(Agreed::StartTls) => {
-            let acceptor = tls.acceptor.as_ref()?;
-            let left = haggling.deadline.since(shared.env.now());
-            let stream = BufReader::with_capacity(TLS_AHEAD_BYTES, stream);
-            let Some(Ok(mut stream)) = shared.env.timeout(left, acceptor.accept(stream)).await else {
-                tracing::info!(peer = guard.peer().address, "TLS handshake failed");
-                return None;
+            let accept = haggling.acceptor.as_ref()?.accept(BufReader::with_capacity(TLS_AHEAD_BYTES, stream));
+            // Certificates of the listener's own CA mean nothing to the gate.
+            let pass = guard.pass().await.filter(|_| tls.acceptor.is_none());
+            let mut stream = match haggling.bounded(accept).await.ok()? {
+                Ok(stream) => stream,
+                Err(error) => {
+                    match pass {
+                        Some(pass) => pass.tls_failed(&error.to_string()),
+                        None => tracing::info!(peer = guard.peer().address, %error, "TLS handshake failed"),
+                    }
+                    return None;
+                }
             };
+            if let (Some(pass), Some([certificate, ..])) = (pass, stream.get_ref().1.peer_certificates()) {
+                pass.identify(certificate);
+            }
             guard.session().set_encrypted();
             haggling.state.tls_started();
             let Ok(Agreed::Serve(export, rules)) = haggling.haggle(&mut stream).await else { return None };
@@ -155,6 +166,7 @@ struct Haggling<'a> {
     /// The client must be through with its options by then.
     deadline: Moment,
     options: u32,
+    acceptor: Option<TlsAcceptor>,
 }
 
 impl Haggling<'_> {
@@ -185,7 +197,7 @@ impl Haggling<'_> {
                     return Ok(Agreed::StartTls);
                 }
                 Step::List => {
-                    let names = self.shared.exports.list().await;
+                    let names = self.guard.list(&*self.shared.exports).await;
                     let bytes = self.state.list_reply(&names);
                     self.send(stream, &bytes).await?;
                 }
@@ -239,6 +251,14 @@ impl Haggling<'_> {
         }
         let mut data = vec![0; length as usize];
         self.receive(stream, &mut data).await?;
+        if code == option::STARTTLS
+            && self.acceptor.is_none()
+            && let Some(pass) = self.guard.pass().await
+            && let Some(config) = self.bounded(pass.tls()).await?
+        {
+            self.acceptor = Some(config.into());
+            self.state.offer_tls();
+        }
         Ok(self.state.option(code, &data))
     }
 
@@ -315,7 +335,7 @@ impl Haggling<'_> {
 
     async fn look_up(&self, name: &str) -> Option<ExportInfo> {
         let name = self.resolve(name).await?;
-        self.shared.exports.info(&name, self.guard.peer().transport).await
+        self.guard.info(&*self.shared.exports, &name).await
     }
 
     /// The empty name means the default export: the only one there is.
@@ -323,7 +343,7 @@ impl Haggling<'_> {
         if !name.is_empty() {
             return Some(name.to_owned());
         }
-        let mut names = self.shared.exports.list().await;
+        let mut names = self.guard.list(&*self.shared.exports).await;
         (names.len() == 1).then(|| names.remove(0).0)
     }
 

@@ -153,6 +153,11 @@ impl Handshake {
         self.encrypted
     }
 
+    /// Makes STARTTLS possible on a listener without TLS of its own.
+    pub(crate) fn offer_tls(&mut self) {
+        self.tls = TlsMode::Selective(Arc::default());
+    }
+
     /// TLS is up: everything negotiated before it is forgotten.
     pub fn tls_started(&mut self) {
         self.encrypted = true;

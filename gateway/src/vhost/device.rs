@@ -110,6 +110,7 @@ struct Device {
     account: Account,
     load: Load,
     incoming: Incoming,
+    is_read_only: bool,
     features: u64,
     protocol_features: u64,
     cache: CacheMode,
@@ -159,6 +160,7 @@ async fn transmit(shared: Arc<Shared>, mut stream: Stream, export: Arc<dyn Expor
     let mut device = Device {
         account: shared.admission.account(),
         size: export.info().size,
+        is_read_only: export.info().read_only,
         stream,
         export,
         guard: Arc::clone(&guard),
@@ -320,6 +322,10 @@ impl Device {
     where
         F: FnOnce(&dyn Export) -> xsan_env::runtime::BoxFuture<'static, Result<(), ExportError>> + Send + 'static,
     {
+        if self.is_read_only {
+            // It must not become the writer, for whom others would wait.
+            return Work::Change(Box::pin(std::future::ready(Err(ExportError::ReadOnly))));
+        }
         let patience = self.shared.limits.writer_leaves_within;
         Work::Change(self.guard.change(&self.shared.env, patience, &self.export, change))
     }

@@ -2,6 +2,7 @@
 #![allow(missing_docs, reason = "test code")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests make their own runtime")]
 
+mod gate;
 mod handshake;
 mod hostile;
 mod interop;

@@ -204,7 +204,7 @@ impl World {
         self.dial_as(Peer { transport: Transport::Unix, address: "test".into() }, tls)
     }
 
-    fn dial_as(&self, peer: Peer, tls: Tls) -> Stream {
+    pub fn dial_as(&self, peer: Peer, tls: Tls) -> Stream {
         let (ours, theirs) = Stream::memory_pair(256 << 10);
         let server = self.server.clone();
         drop(self.env.spawn("test server", async move { server.serve(theirs, peer, &tls).await }));

@@ -20,6 +20,7 @@ const RANGE_SECTORS_MAX: u32 = (1 << 30) / SECTOR as u32;
 mod feature {
     pub(super) const SEGMENTS: u64 = 1 << 2;
     pub(super) const BLOCK_SIZE: u64 = 1 << 6;
+    pub(super) const READ_ONLY: u64 = 1 << 5;
     pub(super) const FLUSH: u64 = 1 << 9;
     pub(super) const TOPOLOGY: u64 = 1 << 10;
     /// Not offered: see [`super::super::cache_mode`].
@@ -89,7 +90,10 @@ impl Device {
 
     fn follow(&mut self, header: Header, request: Request, mut files: Vec<SharedFile>) -> Result<(), End> {
         match request {
-            Request::GetFeatures => return self.reply(&header, &feature::ALL.to_ne_bytes(), None),
+            Request::GetFeatures => {
+                let features = feature::ALL | if self.is_read_only { feature::READ_ONLY } else { 0 };
+                return self.reply(&header, &features.to_ne_bytes(), None);
+            }
             Request::GetProtocolFeatures => return self.reply(&header, &PROTOCOL_FEATURES.to_ne_bytes(), None),
             Request::CountQueues => return self.reply(&header, &(QUEUES_MAX as u64).to_ne_bytes(), None),
             Request::GetConfig { offset, bytes } => return self.describe(&header, offset, bytes),

@@ -1,0 +1,110 @@
+//! Applies the rules of a [`Gate`](crate::gate::Gate) to connections, and bounds those that are not authorized yet (RFC 0057).
+
+use super::{Guard, Order, Session, Sessions, Table};
+use crate::export::{Export, ExportInfo, Exports, OpenError};
+use crate::gate::{Pass, Permission};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+/// TCP connections that have not been permitted to open an export.
+pub const UNAUTHORIZED_MAX: usize = 256;
+
+/// The rules for a connection, and what they have permitted.
+#[derive(Default)]
+pub(super) struct Access {
+    pass: OnceLock<Arc<dyn Pass>>,
+    /// The key of the open export.
+    opened: Mutex<Option<(String, Permission)>>,
+}
+
+impl Access {
+    fn opened(&self) -> MutexGuard<'_, Option<(String, Permission)>> {
+        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_revoked(&self) -> bool {
+        let Some(pass) = self.pass.get() else { return false };
+        self.opened().as_ref().is_some_and(|(key, permission)| pass.permission_by_key(key) < Some(*permission))
+    }
+}
+
+impl Table {
+    /// Counts a new connection as unauthorized. At the limit, the machine with the most loses its oldest, so that a flood from
+    /// one machine does not lock out the others. Returns whether one was closed.
+    pub(super) fn add_unauthorized(&mut self, session: &Arc<Session>) -> bool {
+        self.unauthorized.insert(session.id, Arc::clone(session));
+        if self.unauthorized.len() <= UNAUTHORIZED_MAX {
+            return false;
+        }
+        let mut machines = BTreeMap::<&str, (usize, u64)>::new();
+        for session in self.unauthorized.values() {
+            machines.entry(session.peer.client()).or_insert((0, session.id)).0 += 1;
+        }
+        let oldest = machines.into_values().max_by_key(|&(count, id)| (count, std::cmp::Reverse(id)));
+        oldest.and_then(|(_, id)| self.unauthorized.remove(&id)).is_some_and(|session| session.give(Order::Cut))
+    }
+}
+
+impl Sessions {
+    /// Closes the connections that have lost a permission.
+    pub(crate) fn review(&self) {
+        let sessions: Vec<_> = self.lock().open.values().map(|entry| Arc::clone(&entry.session)).collect();
+        for session in sessions.iter().filter(|session| session.access.is_revoked()) {
+            if session.give(Order::Cut) {
+                tracing::warn!(peer = session.peer.address, "closing a connection whose access was revoked");
+                self.left.notify_waiters();
+            }
+        }
+    }
+}
+
+impl Guard {
+    pub(crate) fn set_pass(&self, pass: Arc<dyn Pass>) {
+        let _ = self.session.access.pass.set(pass);
+    }
+
+    /// The connection's rules, brought up to date; `None` if it may do everything.
+    pub(crate) async fn pass(&self) -> Option<&dyn Pass> {
+        let pass = self.session.access.pass.get()?;
+        pass.refresh().await;
+        Some(&**pass)
+    }
+
+    /// The exports that this client may see.
+    pub(crate) async fn list(&self, exports: &dyn Exports) -> Vec<(String, String)> {
+        let pass = self.pass().await;
+        let mut all = exports.list().await;
+        all.retain(|(name, _)| pass.is_none_or(|pass| pass.permission(name).is_some()));
+        all
+    }
+
+    /// Looks an export up, if this client may see it.
+    pub(crate) async fn info(&self, exports: &dyn Exports, name: &str) -> Option<ExportInfo> {
+        let permission = self.pass().await.map_or(Some(Permission::ReadWrite), |pass| pass.permission(name))?;
+        exports.info(name, self.peer().transport).await.map(|info| permission.limit_info(info))
+    }
+
+    /// Opens an export, unless the rules or the observer refuse this client.
+    pub(crate) async fn open(&self, exports: &dyn Exports, name: &str) -> Result<Arc<dyn Export>, OpenError> {
+        let pass = self.pass().await;
+        if let Some(pass) = pass {
+            // First: the observer's refusal describes the volume, and opening it can move it to this host.
+            pass.check_open(name).await?;
+        }
+        self.sessions.lock().unauthorized.remove(&self.session.id);
+        if let Some(observer) = self.sessions.observer.get().cloned()
+            && let Some(why) = observer.refusal(name, self.peer()).await
+        {
+            return Err(OpenError::Unavailable(why));
+        }
+        let export = exports.open(name, self.peer().transport).await?;
+        let Some(pass) = pass else { return Ok(export) };
+        // The name may belong to another export by now. Under this lock, a concurrent review either sees the export or precedes
+        // the decision.
+        let (key, mut opened) = (export.key(), self.session.access.opened());
+        let permission = pass.permission_by_key(&key).ok_or(OpenError::NotFound)?;
+        // A client that cannot write loses nothing by a downgrade.
+        *opened = Some((key, if export.info().read_only { Permission::ReadOnly } else { permission }));
+        Ok(permission.limit(export))
+    }
+}
