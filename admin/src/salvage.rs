@@ -149,6 +149,7 @@ async fn salvage(
     if attached.volume.live_bytes() > 0 {
         return invalid(format!("volume {name} is not empty"));
     }
+    crate::access::restrict_copy(cluster, source.id, &name).await?;
     let report = salvage.run(&attached.volume, &progress).await.map_err(|error| match error {
         VolumeError::TimedOut => ClusterError::Unread { name: request.source.clone(), why: error.to_string() },
         error => error.into(),

@@ -31,7 +31,10 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
 pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts, nbd: &[String]) -> ClusterStatus {
     let events = &cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
     let now_millis = cluster.env().wall_millis();
-    status::cluster_status(&Observation { facts, events, now_millis, nbd, nbd_socket: &nbd_socket(&facts.dir) })
+    let observation = Observation { facts, events, now_millis, nbd, nbd_socket: &nbd_socket(&facts.dir) };
+    let mut status = status::cluster_status(&observation);
+    status.problems.splice(..0, crate::access::notices(facts, nbd));
+    status
 }
 
 async fn status(admin: Admin) -> Answer<ClusterStatus> {

@@ -62,6 +62,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/capacity.md",
     },
     HealthCode {
+        code: "CLIENTS_INVALID",
+        severities: &["info"],
+        stalls: false,
+        meaning: "A cluster recovery has invalidated the certificates of these NBD clients, so they cannot connect.",
+        action: "Run `xsan client rotate NAME` for each, install the new files, and restart its guests.",
+        page: "use/access.md",
+    },
+    HealthCode {
         code: "DATA_DAMAGED",
         severities: &["error"],
         stalls: true,
@@ -180,6 +188,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
              full.",
         action: "Bring offline nodes back, add capacity, or delete data.",
         page: "operate/rebuild.md",
+    },
+    HealthCode {
+        code: "NBD_OPEN",
+        severities: &["info"],
+        stalls: false,
+        meaning: "Anyone who reaches an NBD port or a service address can read and overwrite these volumes.",
+        action: "Admit the clients with `xsan grant add`, then run `xsan grant default deny`.",
+        page: "use/access.md",
     },
     HealthCode {
         code: "NEARFULL",

@@ -2,3 +2,6 @@
 #![forbid(unsafe_code)]
 
 pub mod token;
+
+pub mod client;
+pub mod grant;

@@ -325,6 +325,8 @@ impl DevCluster {
 
     /// Sets the gateway whose clients are counted and disconnected.
     pub fn set_gateway(&self, gateway: Gateway) {
+        let access = crate::access::enforce(self, &gateway, self.dir());
+        self.tasks.lock().expect("task lock").extend(access);
         self.serving.set_gateway(gateway);
     }
 

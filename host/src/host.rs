@@ -312,6 +312,8 @@ impl Host {
 
     /// Sets the gateway whose clients are counted and disconnected.
     pub fn set_gateway(&self, gateway: xsan_gateway::server::Server) {
+        let access = crate::access::enforce(self, &gateway, &self.dir);
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(access);
         self.serving.set_gateway(gateway);
     }
 
@@ -367,6 +369,7 @@ impl Host {
     async fn report_on(&self, volumes: Option<&[xsan_types::VolumeId]>) -> NodeReport {
         let mut report = NodeReport::of_storage(&self.node).await;
         self.serving.add_selected_to(&mut report, volumes);
+        report.nbd_tcp = self.settings.nbd;
         report.nbd_socket = Some(xsan_api::socket_alias::nbd_socket(&self.dir));
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());

@@ -39,6 +39,7 @@ pub mod cluster {
     #[doc(hidden)]
     pub use xsan_admin::pools::{create_pool, delete_pool};
 }
+mod access;
 pub mod dev;
 pub mod events;
 pub mod host;

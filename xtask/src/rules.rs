@@ -46,6 +46,8 @@ const BANNED_CALLS_IN: &[&str] = &[
     "virt/",
     "storage/",
     "api/src/socket_alias.rs",
+    "access/src/sockets.rs",
+    "cli-security/src/client/files.rs",
     "objects/src/os/",
     "backup-client/src/os",
     "telemetry/src/os.rs",

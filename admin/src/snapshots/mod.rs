@@ -209,7 +209,8 @@ pub async fn make_clone(cluster: &dyn Cluster, which: &Which, name: &str) -> Res
     if cluster.view().volume_named(name).is_some() {
         return Err(ClusterError::VolumeExists(name.to_owned()));
     }
-    propose(cluster, SnapshotCommand::Clone { volume, snapshot, name: name.parse()? }).await.map(drop)
+    let command = SnapshotCommand::Clone { volume, snapshot, name: name.parse()? };
+    crate::access::create_clone(cluster, volume, name, propose(cluster, command)).await
 }
 
 /// Has a clone copy all that it reads of others.

@@ -39,6 +39,7 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
         cluster.catch_up().await;
     }
     let new = find_volume(&cluster.view(), &name)?.id;
+    crate::access::copy_grants(cluster, old, new).await?;
     for command in move_settings(&view, old, new) {
         cluster.propose(command).await?;
     }

@@ -164,6 +164,12 @@ enum Command {
     /// Back up volumes to an S3 bucket or a directory, and restore them.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
+    /// Create, rotate and revoke the certificates of NBD clients.
+    #[command(subcommand)]
+    Client(xsan_cli_security::client::ClientCommand),
+    /// Decide who may open a volume.
+    #[command(subcommand)]
+    Grant(xsan_cli_security::grant::GrantCommand),
     /// Attach volumes to libvirt guests.
     #[command(subcommand)]
     Virt(virt::VirtCommand),
@@ -282,6 +288,8 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Volume(command) => volume::run(&client()?, command, cli.output).await,
         Command::Snapshot(command) => snapshot::run(&client()?, command, cli.output).await,
         Command::Backup(command) => backup::run(client(), command, cli.output).await,
+        Command::Client(command) => xsan_cli_security::client::run(&client()?, command, cli.output).await,
+        Command::Grant(command) => xsan_cli_security::grant::run(&client()?, command, cli.output).await,
         Command::Virt(command) => virt::run(client(), command, cli.output).await,
         Command::ApiToken(command) => xsan_cli_security::token::run(&client()?, command, cli.output).await,
         Command::Cluster(command @ host::ClusterCommand::Token { .. }) => {

@@ -86,6 +86,9 @@ pub struct NodeReport {
     /// Where it serves NBD to clients of its host.
     #[serde(default)]
     pub nbd_socket: Option<std::path::PathBuf>,
+    /// Where it serves NBD over TCP. Older releases report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nbd_tcp: Option<std::net::SocketAddr>,
     /// Its devices.
     pub devices: Vec<DeviceReport>,
     /// Volumes that it serves.

@@ -1,6 +1,7 @@
 //! One target a file. A new one is listed in [`ALL`] and in the README's table.
 #![allow(clippy::ptr_arg, reason = "a repair may make its input longer, and all of them have one type")]
 
+pub mod access;
 pub mod admin_api;
 pub mod admin_site;
 pub mod batch;
@@ -64,6 +65,7 @@ pub const ALL: &[Target] = &[
     smart::TARGET,
     settings::TARGET,
     identity::TARGET,
+    access::TARGET,
     admin_api::TARGET,
     words::TARGET,
 ];

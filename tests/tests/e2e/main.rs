@@ -11,6 +11,7 @@
 )]
 
 mod absence;
+mod access;
 mod addresses;
 mod attachments;
 mod backup_schedules;
