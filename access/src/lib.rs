@@ -1,2 +1,34 @@
-//! Who may connect to a volume: clients, their certificates, and grants.
+//! Who may connect to a volume: clients, their certificates, and grants (RFC 0057).
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`network`], [`records`] | what the metadata stores (docs/format/access.md) |
+//! | `authority` | issues the certificates of clients and hosts |
+//! | `rules` | decides about a connection. Pure |
+//! | [`clients`], [`grants`], [`health`] | the administrative operations and notices. Pure |
+//! | `gate`, `sockets`, `enforce` | apply the rules to a gateway |
 #![forbid(unsafe_code)]
+
+mod authority;
+pub mod clients;
+mod enforce;
+mod gate;
+pub mod grants;
+pub mod health;
+pub mod network;
+pub mod records;
+mod rules;
+mod sockets;
+#[cfg(test)]
+mod tests;
+
+pub use authority::{create_if_missing as ensure_authority, parse_public_key};
+pub use enforce::enforce;
+pub use gate::Refusal;
+
+use xsan_cluster::ClusterError;
+use xsan_types::ErrorKind;
+
+fn refused(kind: ErrorKind, message: String, next_step: &str) -> ClusterError {
+    ClusterError::Refused { kind, message, next_step: next_step.to_owned() }
+}

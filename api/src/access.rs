@@ -1,1 +1,156 @@
-//! NBD clients and grants.
+//! NBD clients, and grants of access to volumes (RFC 0057).
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The folder of the sockets of single volumes, in a node's directory.
+pub const VOLUME_SOCKETS_FOLDER: &str = "volumes";
+
+/// The socket of one volume in a node's directory. It exists while the volume has a [`Grantee::Socket`].
+#[must_use]
+pub fn volume_socket(dir: &std::path::Path, volume: &str) -> std::path::PathBuf {
+    dir.join(VOLUME_SOCKETS_FOLDER).join(format!("{volume}.sock"))
+}
+
+/// Creates an NBD client with its first certificate.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CreateClient {
+    /// Its name.
+    pub name: String,
+    /// Its ECDSA P-256 public key, in PEM (`PUBLIC KEY`).
+    pub public_key: String,
+}
+
+/// Issues another certificate for an NBD client.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RotateClient {
+    /// The new ECDSA P-256 public key, in PEM (`PUBLIC KEY`).
+    pub public_key: String,
+}
+
+/// A new certificate of an NBD client.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct IssuedCertificate {
+    /// The certificate, in PEM.
+    pub certificate: String,
+    /// The certificate of the authority that signs the hosts' NBD certificates, in PEM.
+    pub authority: String,
+    /// The client, including this certificate.
+    pub client: ClientInfo,
+}
+
+/// An NBD client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ClientInfo {
+    /// Its name.
+    pub name: String,
+    /// `active`; `revoked`; or `invalid` if a cluster recovery has invalidated its certificates.
+    pub state: String,
+    /// Its valid certificates, oldest first.
+    pub certificates: Vec<ClientCertificate>,
+}
+
+/// A valid certificate of an NBD client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ClientCertificate {
+    /// Its SHA-256, in hexadecimal.
+    pub fingerprint: String,
+    /// When it was issued, in milliseconds since 1970.
+    pub issued_millis: u64,
+}
+
+/// Whom a grant admits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum Grantee {
+    /// TLS connections with a certificate of this client.
+    Client {
+        /// The client's name.
+        name: String,
+    },
+    /// TCP connections from a network, with or without TLS.
+    Network {
+        /// `ADDRESS/PREFIX`, or one address.
+        network: String,
+    },
+    /// Everyone who may open `nbd.sock` or the vhost-user sockets of a host.
+    Local,
+    /// One user of each host, through a socket that serves only this volume.
+    Socket {
+        /// The user's name or ID.
+        user: String,
+    },
+}
+
+impl fmt::Display for Grantee {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Client { name } => write!(f, "client {name}"),
+            Self::Network { network } => write!(f, "network {network}"),
+            Self::Local => f.write_str("the shared sockets"),
+            Self::Socket { user } => write!(f, "the socket of user {user}"),
+        }
+    }
+}
+
+/// Access to a volume and its snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Grant {
+    /// Whom it admits.
+    pub grantee: Grantee,
+    /// Whether writes are refused.
+    #[serde(default)]
+    pub read_only: bool,
+}
+
+/// Who may open a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct VolumeAccess {
+    /// The volume's name.
+    pub volume: String,
+    /// Whether only the grants give access. Otherwise everyone who reaches a socket or port may read and write.
+    pub restricted: bool,
+    /// Its grants.
+    pub grants: Vec<Grant>,
+}
+
+/// What applies to volumes that have never had a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DefaultAccess {
+    /// Everyone who reaches a socket or port may read and write.
+    Allow,
+    /// Only root and the daemon's user may, on the hosts.
+    Deny,
+}
+
+/// Changes the cluster's default access.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SetDefaultAccess {
+    /// The new default.
+    pub default: DefaultAccess,
+}
+
+/// Who may open the volumes of the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterAccess {
+    /// The cluster's default.
+    pub default: DefaultAccess,
+    /// All volumes, by name.
+    pub volumes: Vec<VolumeAccess>,
+}
+
+/// The ID of a user of this host, who is given by a number or by a name in `/etc/passwd`.
+///
+/// # Errors
+/// There is no such user.
+pub fn user_id(user: &str) -> std::io::Result<u32> {
+    if let Ok(id) = user.parse() {
+        return Ok(id);
+    }
+    let users = xsan_env::input::read_to_string("/etc/passwd", 64 << 20)?;
+    let id = users.lines().find_map(|line| line.strip_prefix(user)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok());
+    let unknown = || format!("user {user:?} is not in /etc/passwd; create it, or use its numeric ID");
+    id.ok_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, unknown()))
+}

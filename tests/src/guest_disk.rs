@@ -34,10 +34,23 @@ impl GuestDisk {
     /// It cannot be opened.
     #[must_use]
     pub fn open(network: &Network, host: usize, address: &str, export: &str) -> Self {
-        let options = format!(
+        Self::open_as(network, host, address, export, None)
+    }
+
+    /// As [`GuestDisk::open`], over TLS with the files in `certificates`, if given.
+    ///
+    /// # Panics
+    /// It cannot be opened.
+    #[must_use]
+    pub fn open_as(network: &Network, host: usize, address: &str, export: &str, certificates: Option<&Path>) -> Self {
+        let mut options = format!(
             "driver=nbd,server.type=inet,server.host={address},server.port=10809,export={export},reconnect-delay=60"
         );
         let mut command = network.on(host, Path::new("qemu-io"));
+        if let Some(dir) = certificates {
+            command.arg("--object").arg(format!("tls-creds-x509,id=tls,endpoint=client,dir={}", dir.display()));
+            options.push_str(",tls-creds=tls");
+        }
         command.args(["--image-opts", &options]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit());
         let mut child = command.spawn().expect("qemu-io");
         let (input, mut pipe) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));

@@ -3,7 +3,8 @@
 use crate::disk::{Socket, parse_virtio_socket};
 use crate::error::{Error, error};
 use roxmltree::{Document, Node};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use xsan_api::VOLUME_SOCKETS_FOLDER;
 use xsan_types::ErrorKind::Invalid;
 
 /// A disk of a guest.
@@ -13,7 +14,7 @@ pub(crate) struct Disk {
     pub target: String,
     /// The name of the volume or NBD export. That of a vhost-user socket that is named by ID is not in the definition.
     pub export: Option<String>,
-    /// The unix socket of an NBD disk.
+    /// The unix socket of an NBD disk. For a volume's own socket, it is the shared one of the same node.
     pub nbd_socket: Option<PathBuf>,
     /// The server of an NBD disk over TCP.
     pub nbd_host: Option<String>,
@@ -57,7 +58,7 @@ pub(crate) fn disks(xml: &str) -> Result<Vec<Disk>, Error> {
             target: child(disk, "target")?.attribute("dev")?.to_owned(),
             export: nbd.and_then(|source| source.attribute("name")).or(vhost_name).map(str::to_owned),
             nbd_host: nbd.and_then(|source| child(source, "host")?.attribute("name")).map(str::to_owned),
-            nbd_socket: nbd.and_then(|source| child(source, "host")?.attribute("socket")).map(PathBuf::from),
+            nbd_socket: nbd.and_then(|source| child(source, "host")?.attribute("socket")).map(shared_socket),
             vhost_socket,
             is_removable: matches!(disk.attribute("device"), Some("cdrom" | "floppy")),
             volume_id: serial.or(alias).and_then(|serial| serial.strip_prefix("xsan-")?.parse().ok()),
@@ -66,6 +67,13 @@ pub(crate) fn disks(xml: &str) -> Result<Vec<Disk>, Error> {
     };
     let devices = child(document.root_element(), "devices").into_iter().flat_map(|devices| devices.children());
     Ok(devices.filter(|device| device.has_tag_name("disk")).filter_map(disk).collect())
+}
+
+fn shared_socket(socket: &str) -> PathBuf {
+    let folder = Path::new(socket).parent().filter(|folder| folder.ends_with(VOLUME_SOCKETS_FOLDER));
+    // A node's directory may have the name of that folder.
+    let folder = folder.filter(|folder| !folder.join("admin.sock").exists());
+    folder.map_or_else(|| socket.into(), |folder| folder.with_file_name("nbd.sock"))
 }
 
 /// Whether the guest shares its memory with other processes, which a vhost-user disk requires.
@@ -99,6 +107,7 @@ mod tests {
         assert!(!other.is_volume("vm1") && disk.is_volume("vm1"));
         assert_eq!((&*disk.target, disk.volume_id, &*disk.xml), ("vdb", Some(7), volume));
         assert_eq!(disk.nbd_socket, Some("/a&b/nbd.sock".into()));
+        assert_eq!(shared_socket("/a&b/volumes/vm1.sock"), Path::new("/a&b/nbd.sock"));
         assert!(disks("<domain>").is_err());
     }
 }

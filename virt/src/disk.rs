@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, VolumeInfo, socket_alias};
+use xsan_api::client::{Client, ClientError};
+use xsan_api::{ClusterStatus, Grantee, VolumeAccess, VolumeInfo, route, socket_alias, volume_socket};
 use xsan_env::{os, quote};
 use xsan_gateway::vhost::QUEUES_MAX;
 use xsan_types::ErrorKind::{Internal, Invalid, Unavailable};
@@ -28,17 +28,65 @@ const SOCKET_APPEARS_WITHIN: Duration = Duration::from_secs(2);
 pub async fn element(client: &Client, name: &str, target: &str, use_virtio: bool) -> Result<String, Error> {
     let status = client.status().await?;
     let volume = status.volume(name)?;
-    if use_virtio { virtio(&status, volume, target).await } else { nbd(&status, volume, target) }
+    let access = access(client, name).await?;
+    if use_virtio { virtio(&status, volume, &access, target).await } else { nbd(&status, volume, &access, target) }
 }
 
-/// An NBD disk: at the volume's service address if it has one, otherwise at this host's socket.
-pub fn nbd(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
-    let host = match &volume.address {
-        Some(address) => at_address(&address.uri)
+/// Who may open a volume. A daemon of an older release admits everyone.
+pub(crate) async fn access(client: &Client, name: &str) -> Result<VolumeAccess, Error> {
+    match client.get(&route!("/v1/volumes/{}/grants", name)).await {
+        Err(ClientError::Older) => Ok(VolumeAccess { volume: name.to_owned(), ..VolumeAccess::default() }),
+        access => Ok(access?),
+    }
+}
+
+/// How a guest reaches its volume, in rising order of preference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Way {
+    SharedSocket,
+    Address,
+    AddressWithTls,
+    OwnSocket,
+}
+
+/// The best of the `possible` ways that is granted, and whether it is read-only. A way that can write is better than any other.
+fn choose(access: &VolumeAccess, possible: impl Fn(Way) -> bool) -> Result<(Way, bool), Error> {
+    if !access.restricted {
+        return Ok((if possible(Way::Address) { Way::Address } else { Way::SharedSocket }, false));
+    }
+    let granted = access.grants.iter().map(|grant| {
+        let way = match grant.grantee {
+            Grantee::Local => Way::SharedSocket,
+            Grantee::Network { .. } => Way::Address,
+            Grantee::Client { .. } => Way::AddressWithTls,
+            Grantee::Socket { .. } => Way::OwnSocket,
+        };
+        (way, grant.read_only)
+    });
+    granted.filter(|(way, _)| possible(*way)).max_by_key(|&(way, read_only)| (!read_only, way)).ok_or_else(|| {
+        let name = &access.volume;
+        let next = format!("run `xsan grant add {name} --local`, or see docs/use/access.md for stricter grants");
+        error(Invalid, format!("volume {name} is restricted, and has no grant that such a disk can use"), &next)
+    })
+}
+
+/// An NBD disk: at the volume's own socket, at its service address, or at this host's shared socket, as its grants allow.
+pub fn nbd(status: &ClusterStatus, volume: &VolumeInfo, access: &VolumeAccess, target: &str) -> Result<String, Error> {
+    let is_possible = |way| volume.address.is_some() || matches!(way, Way::SharedSocket | Way::OwnSocket);
+    let (way, read_only) = choose(access, is_possible)?;
+    let host = match (way, &volume.address) {
+        (Way::Address | Way::AddressWithTls, Some(address)) => at_address(&address.uri)
             .ok_or_else(|| error(Internal, format!("the daemon reported an invalid URI: {}", address.uri), ""))?,
-        None => at_socket(&nbd_socket(status)?)?,
+        (Way::OwnSocket, _) => at_socket(&volume_socket(&node_dir(status)?, &volume.name))?,
+        _ => at_socket(&nbd_socket(status)?)?,
     };
-    Ok(disk(volume, &host, target))
+    Ok(disk(volume, &host, target, way, read_only))
+}
+
+fn node_dir(status: &ClusterStatus) -> Result<PathBuf, Error> {
+    let mut dir = nbd_socket(status)?;
+    dir.pop();
+    Ok(dir)
 }
 
 /// The absolute path of this host's NBD socket. QEMU has another working directory.
@@ -58,20 +106,22 @@ fn at_address(uri: &str) -> Option<String> {
     Some(format!("<host name='{}' port='{}'/>", address.ip(), address.port()))
 }
 
-fn disk(volume: &VolumeInfo, host: &str, target: &str) -> String {
+fn disk(volume: &VolumeInfo, host: &str, target: &str, way: Way, read_only: bool) -> String {
     let VolumeInfo { name, id, shared, .. } = volume;
     // Guests find it as /dev/disk/by-id/virtio-xsan-…, whatever it is called.
     let shareable = if *shared { "  <shareable/>\n" } else { "" };
+    let tls = if way == Way::AddressWithTls { " tls='yes'" } else { "" };
+    let read_only = if read_only { "  <readonly/>\n" } else { "" };
     format!(
         "<disk type='network' device='disk'>
   <driver name='qemu' type='raw' discard='unmap' error_policy='stop'/>
-  <source protocol='nbd' name='{name}'>
+  <source protocol='nbd' name='{name}'{tls}>
     {host}
     <reconnect delay='{RECONNECT_SECONDS}'/>
   </source>
   <target dev='{target}' bus='virtio'/>
   <serial>xsan-{id}</serial>
-{shareable}</disk>
+{read_only}{shareable}</disk>
 "
     )
 }
@@ -104,9 +154,15 @@ pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
 }
 
 /// A vhost-user disk at this host's socket. Like an NBD disk, it selects the volume by name. The guest must share its memory.
-pub(crate) async fn virtio(status: &ClusterStatus, volume: &VolumeInfo, target: &str) -> Result<String, Error> {
-    let mut dir = nbd_socket(status)?;
-    dir.pop();
+pub(crate) async fn virtio(
+    status: &ClusterStatus,
+    volume: &VolumeInfo,
+    access: &VolumeAccess,
+    target: &str,
+) -> Result<String, Error> {
+    // The daemon itself tells the guest that a disk is read-only.
+    choose(access, |way| way == Way::SharedSocket)?;
+    let dir = node_dir(status)?;
     let socket = virtio_socket(&dir, VolumeId(volume.id));
     let link = dir.join(VIRTIO_FOLDER).join(NAMES_FOLDER).join(&volume.name);
     // A daemon of an older release creates no links.
@@ -176,6 +232,17 @@ mod tests {
         assert_eq!(at_address("nbd://10.0.0.50:10809/vm1").as_deref(), Some("<host name='10.0.0.50' port='10809'/>"));
         assert_eq!(at_address("nbd://[fd00::50]:10809/vm1").as_deref(), Some("<host name='fd00::50' port='10809'/>"));
         assert_eq!(at_address("nbd+unix:///vm1?socket=/s"), None);
+    }
+
+    #[test]
+    fn a_disk_uses_a_grant_that_can_write_before_a_stricter_one_that_cannot() {
+        let grant = |grantee, read_only| xsan_api::Grant { grantee, read_only };
+        let backup = grant(Grantee::Client { name: "backup".into() }, true);
+        let mut access = VolumeAccess { volume: "vm1".into(), restricted: true, grants: vec![backup] };
+        assert_eq!(choose(&access, |_| true).ok(), Some((Way::AddressWithTls, true)));
+        assert!(choose(&access, |way| way == Way::SharedSocket).is_err());
+        access.grants.push(grant(Grantee::Local, false));
+        assert_eq!(choose(&access, |_| true).ok(), Some((Way::SharedSocket, false)));
     }
 
     #[test]

@@ -212,18 +212,19 @@ pub async fn attach(
     let target = target.ok_or_else(|| error(Invalid, "the guest has too many disks", ""))?;
     // libvirt 9.0 drops `<reconnect>` from a vhost-user disk that it hot-plugs, so that happens only on request.
     let scope = or_both(scope, !virtio && libvirt.state(domain).await?.is_active());
+    let access = disk::access(client, name).await?;
     let xml = if virtio {
         require_shared_memory(libvirt, domain, scope).await?;
-        disk::virtio(&status, volume, &target).await?
+        disk::virtio(&status, volume, &access, &target).await?
     } else {
-        disk::nbd(&status, volume, &target)?
+        disk::nbd(&status, volume, &access, &target)?
     };
     match libvirt.attach_device(domain, &xml, scope).await {
         // QEMU does not pass the daemon's reason on.
         Err(cause) if cause.to_string().contains("Requested export not available") => Err(error(
             Unavailable,
             format!("volume {name} is currently unavailable on this host: {cause}"),
-            "`xsan volume list` shows which node serves it and how many clients it has",
+            "`xsan volume list` shows which node serves it and how many clients it has; see also `xsan grant list`",
         )),
         attached => attached.map(|()| Attached { xml, target, live: scope.live }),
     }

@@ -54,7 +54,8 @@ pub(super) enum VirtCommand {
     },
     /// Print the libvirt `<disk>` element for a volume.
     ///
-    /// The element uses the volume's service address if it has one, otherwise this host's socket.
+    /// The element uses the volume's service address if it has one, otherwise this host's socket. For a restricted volume,
+    /// it follows the grants, and uses the volume's own socket or TLS.
     #[command(after_help = "Run `virsh edit GUEST` and paste the output under <devices>.")]
     Xml {
         /// The volume.

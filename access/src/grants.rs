@@ -1,0 +1,191 @@
+//! Lists and changes the grants of volumes. Changes are added to a transaction.
+
+use crate::records::{Client, Grant, Grantee, Grants, SINGLE, Settings};
+use crate::{clients, refused};
+use raft_meta::{MetaState, Transaction};
+use std::collections::BTreeMap;
+use xsan_api::{self as api, ClusterAccess, DefaultAccess, VolumeAccess};
+use xsan_cluster::ClusterError;
+use xsan_types::ErrorKind::{Invalid, NotFound};
+use xsan_types::VolumeId;
+
+/// Grants of a volume.
+pub const GRANTS_MAX: usize = 256;
+
+/// The names of the clients, by ID.
+struct Names<'a>(BTreeMap<u64, &'a str>);
+
+impl<'a> Names<'a> {
+    fn of(view: &'a MetaState) -> Result<Self, ClusterError> {
+        let names = view.records::<Client>(None).map(|(name, client)| client.map(|client| (client.id, name)));
+        Ok(Self(names.collect::<Result<_, _>>()?))
+    }
+
+    /// `None` for the grant of a deleted client.
+    fn show(&self, grant: &Grant) -> Option<api::Grant> {
+        let grantee = match &grant.grantee {
+            Grantee::Client(id) => api::Grantee::Client { name: (*self.0.get(id)?).to_owned() },
+            Grantee::Network(network) => api::Grantee::Network { network: network.to_string() },
+            Grantee::Local => api::Grantee::Local,
+            Grantee::Socket(user) => api::Grantee::Socket { user: user.to_string() },
+        };
+        Some(api::Grant { grantee, read_only: grant.read_only })
+    }
+
+    fn describe(&self, volume: &str, grants: Option<&Grants>) -> VolumeAccess {
+        let shown = grants.iter().flat_map(|grants| &grants.0).filter_map(|grant| self.show(grant)).collect();
+        VolumeAccess { volume: volume.to_owned(), restricted: grants.is_some(), grants: shown }
+    }
+}
+
+fn find_volume(view: &MetaState, name: &str) -> Result<VolumeId, ClusterError> {
+    view.volume_named(name).map(|volume| volume.id).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
+}
+
+fn resolve(view: &MetaState, grantee: &api::Grantee) -> Result<Grantee, ClusterError> {
+    Ok(match grantee {
+        api::Grantee::Client { name } => Grantee::Client(clients::find(view, name)?.id),
+        api::Grantee::Network { network } => Grantee::Network(network.parse().map_err(ClusterError::Invalid)?),
+        api::Grantee::Local => Grantee::Local,
+        api::Grantee::Socket { user } => Grantee::Socket(user.parse()?),
+    })
+}
+
+/// Who may open a volume.
+///
+/// # Errors
+/// It does not exist; a record is damaged.
+pub fn describe(view: &MetaState, volume: &str) -> Result<VolumeAccess, ClusterError> {
+    Ok(Names::of(view)?.describe(volume, Grants::in_force(view, find_volume(view, volume)?)?.as_ref()))
+}
+
+/// Who may open each volume.
+///
+/// # Errors
+/// A record is damaged.
+pub fn describe_all(view: &MetaState) -> Result<ClusterAccess, ClusterError> {
+    let names = Names::of(view)?;
+    let default = if Settings::of(view)?.deny_by_default { DefaultAccess::Deny } else { DefaultAccess::Allow };
+    let mut volumes = Vec::new();
+    for (name, id) in &view.volume_names {
+        volumes.push(names.describe(name.as_str(), Grants::in_force(view, *id)?.as_ref()));
+    }
+    Ok(ClusterAccess { default, volumes })
+}
+
+/// Sets the access to volumes that have never had a grant.
+pub fn set_default(view: &MetaState, changes: &mut Transaction, default: DefaultAccess) {
+    changes.put(view, None, SINGLE, &Settings { deny_by_default: default == DefaultAccess::Deny });
+}
+
+fn edit(
+    view: &MetaState,
+    changes: &mut Transaction,
+    volume: &str,
+    change: impl FnOnce(&mut Vec<Grant>) -> Result<(), ClusterError>,
+) -> Result<VolumeAccess, ClusterError> {
+    let (id, names) = (find_volume(view, volume)?, Names::of(view)?);
+    let mut grants: Grants = view.record(Some(id), SINGLE)?.unwrap_or_default();
+    grants.0.retain(|grant| names.show(grant).is_some());
+    change(&mut grants.0)?;
+    changes.put(view, Some(id), SINGLE, &grants);
+    changes.delete::<Grants>(view, None, volume);
+    Ok(names.describe(volume, Some(&grants)))
+}
+
+/// Adds a grant, or replaces that of the same grantee. The volume is restricted from then on.
+///
+/// # Errors
+/// The volume or the client does not exist; the grantee is invalid; a limit is reached.
+pub fn add(
+    view: &MetaState,
+    changes: &mut Transaction,
+    volume: &str,
+    grant: &api::Grant,
+) -> Result<VolumeAccess, ClusterError> {
+    edit(view, changes, volume, |grants| {
+        let grantee = resolve(view, &grant.grantee)?;
+        grants.retain(|other| other.grantee != grantee);
+        for other in grants.iter() {
+            if let (Grantee::Socket(user), Grantee::Socket(_)) = (&other.grantee, &grantee) {
+                let next = format!("run `xsan grant remove {volume} --socket {user}` first");
+                return Err(refused(Invalid, format!("the socket of volume {volume} belongs to user {user}"), &next));
+            }
+        }
+        if grants.len() >= GRANTS_MAX {
+            let message = format!("a volume can have at most {GRANTS_MAX} grants");
+            return Err(refused(Invalid, message, "remove some with `xsan grant remove`"));
+        }
+        grants.push(Grant { grantee, read_only: grant.read_only });
+        Ok(())
+    })
+}
+
+/// Removes a grant. The volume stays restricted.
+///
+/// # Errors
+/// The volume or the grant does not exist.
+pub fn remove(
+    view: &MetaState,
+    changes: &mut Transaction,
+    volume: &str,
+    grantee: &api::Grantee,
+) -> Result<VolumeAccess, ClusterError> {
+    edit(view, changes, volume, |grants| {
+        let stored = resolve(view, grantee)?;
+        let position = grants.iter().position(|grant| grant.grantee == stored).ok_or_else(|| {
+            let next = format!("see `xsan grant list {volume}`");
+            refused(NotFound, format!("volume {volume} has no grant for {grantee}"), &next)
+        })?;
+        grants.remove(position);
+        Ok(())
+    })
+}
+
+/// Removes all grants, so that the cluster's default applies to the volume again.
+///
+/// # Errors
+/// The volume does not exist.
+pub fn reset(view: &MetaState, changes: &mut Transaction, volume: &str) -> Result<VolumeAccess, ClusterError> {
+    changes.delete::<Grants>(view, Some(find_volume(view, volume)?), SINGLE);
+    changes.delete::<Grants>(view, None, volume);
+    Ok(VolumeAccess { volume: volume.to_owned(), restricted: Settings::of(view)?.deny_by_default, grants: Vec::new() })
+}
+
+/// Restricts a volume that gets the data of a restricted one. If it does not exist yet, call this again once it does, or else
+/// [`forget_copy`].
+///
+/// # Errors
+/// A record is damaged.
+pub fn restrict_copy(view: &MetaState, changes: &mut Transaction, copy: &str) -> Result<(), ClusterError> {
+    if view.volume_named(copy).is_none() {
+        changes.put(view, None, copy, &Grants::default());
+    } else {
+        edit(view, changes, copy, |_| Ok(()))?;
+    }
+    Ok(())
+}
+
+/// Releases the name of a copy that was not created.
+pub fn forget_copy(view: &MetaState, changes: &mut Transaction, copy: &str) {
+    if view.volume_named(copy).is_none() {
+        changes.delete::<Grants>(view, None, copy);
+    }
+}
+
+/// Whether a volume is restricted regardless of the cluster's default.
+#[must_use]
+pub fn has_grants(view: &MetaState, volume: VolumeId) -> bool {
+    Grants::of(view, volume) != Ok(None)
+}
+
+/// Gives the grants of `old` to the volume that replaces it.
+///
+/// # Errors
+/// The record is damaged.
+pub fn copy(view: &MetaState, changes: &mut Transaction, old: VolumeId, new: VolumeId) -> Result<(), ClusterError> {
+    if let Some(grants) = Grants::of(view, old)? {
+        changes.put(view, Some(new), SINGLE, &grants);
+    }
+    Ok(())
+}

@@ -1,0 +1,121 @@
+//! The records of access control (docs/format/access.md). A changed field is a changed format.
+
+use crate::network::Network;
+use raft_meta::{MetaError, MetaState, Name, Record, Table};
+use serde::{Deserialize, Serialize};
+use xsan_types::VolumeId;
+
+/// The name of a record of which the cluster, or a volume, has only one.
+pub(crate) const SINGLE: &str = "";
+
+/// A SHA-256.
+pub type Fingerprint = [u8; 32];
+
+pub(crate) fn fingerprint(bytes: &[u8]) -> Fingerprint {
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    digest.as_ref().try_into().expect("a SHA-256 has 32 bytes")
+}
+
+/// The cluster's settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// Whether volumes without [`Grants`] are restricted too.
+    pub deny_by_default: bool,
+}
+
+impl Record for Settings {
+    const TABLE: Table = Table::AccessSettings;
+}
+
+impl Settings {
+    pub(crate) fn of(view: &MetaState) -> Result<Self, MetaError> {
+        Ok(view.record(None, SINGLE)?.unwrap_or_default())
+    }
+}
+
+/// An NBD client, stored under its name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Client {
+    /// Random. Grants refer to it, so that a later client of the same name inherits none.
+    pub id: u64,
+    /// Oldest first; empty after a revocation.
+    pub certificates: Vec<Certificate>,
+}
+
+impl Record for Client {
+    const TABLE: Table = Table::Clients;
+}
+
+impl Client {
+    /// The certificates that the current authority issued.
+    pub(crate) fn valid(&self, view: &MetaState) -> impl Iterator<Item = &Certificate> + use<'_> {
+        let current = current_authority(view);
+        self.certificates.iter().filter(move |certificate| Some(certificate.authority) == current)
+    }
+}
+
+/// Identifies the cluster's CA, which a recovery replaces.
+pub(crate) fn current_authority(view: &MetaState) -> Option<Fingerprint> {
+    view.hosts.authority.as_ref().map(|authority| fingerprint(authority.certificate.as_bytes()))
+}
+
+/// A certificate that has not been revoked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// Of its DER encoding.
+    pub fingerprint: Fingerprint,
+    /// Of the PEM text of the cluster's CA certificate when it was issued.
+    pub authority: Fingerprint,
+    /// Milliseconds since 1970.
+    pub issued_millis: u64,
+}
+
+/// The grants of a volume. The record restricts the volume, even if it is empty.
+///
+/// While a restricted volume is cloned, an empty record of the cluster, under the clone's name, stands in for the clone's own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grants(pub Vec<Grant>);
+
+impl Record for Grants {
+    const TABLE: Table = Table::Grants;
+}
+
+impl Grants {
+    /// The record that restricts a volume, if any.
+    pub(crate) fn of(view: &MetaState, volume: VolumeId) -> Result<Option<Self>, MetaError> {
+        match (view.record(Some(volume), SINGLE)?, view.volume(volume)) {
+            (None, Some(volume)) => view.record(None, volume.name.as_str()),
+            (own, _) => Ok(own),
+        }
+    }
+
+    /// The grants that apply to a volume; `None` if it is open.
+    pub(crate) fn in_force(view: &MetaState, volume: VolumeId) -> Result<Option<Self>, MetaError> {
+        match Self::of(view, volume)? {
+            Some(grants) => Ok(Some(grants)),
+            None => Ok(Settings::of(view)?.deny_by_default.then(Self::default)),
+        }
+    }
+}
+
+/// Access to a volume and its snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// Whom it admits.
+    pub grantee: Grantee,
+    /// Whether writes are refused.
+    pub read_only: bool,
+}
+
+/// Whom a grant admits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Grantee {
+    /// The client with this [ID](Client::id).
+    Client(u64),
+    /// TCP connections from a network.
+    Network(Network),
+    /// Connections to the shared sockets.
+    Local,
+    /// Connections to the volume's own socket, which belongs to this user.
+    Socket(Name),
+}

@@ -1,0 +1,234 @@
+//! The rules, the certificates and the stored bytes, on a metadata state without a cluster.
+
+use crate::authority::Authority;
+use crate::network::Network;
+use crate::records::{self, Certificate, Client, Grants, SINGLE, Settings, fingerprint};
+use crate::rules::{Credential, Source, permission};
+use crate::{clients, grants, health};
+use raft_meta::{AckPolicy, Command, MetaState, NodeState, Record, Table, Transaction};
+use rcgen::KeyPair;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_api::{CreateClient, DefaultAccess, Grant, Grantee, IssuedCertificate};
+use xsan_cluster::ClusterError;
+use xsan_gateway::gate::Permission::{self, ReadOnly, ReadWrite};
+use xsan_types::{ClusterId, DeviceId, NodeId, PoolId, VolumeId};
+use xsan_wire::Ca;
+
+const CLUSTER: ClusterId = ClusterId(7);
+const VM1: VolumeId = VolumeId(1);
+const VM2: VolumeId = VolumeId(2);
+
+fn new_authority() -> Option<raft_meta::hosts::Authority> {
+    let ca = Ca::new(CLUSTER).unwrap();
+    Some(raft_meta::hosts::Authority { certificate: ca.certificate_pem().to_owned(), key: ca.key_pem() })
+}
+
+fn create_volume(state: &mut MetaState, name: &str) {
+    state
+        .apply(&Command::CreateVolume { name: name.parse().unwrap(), pool: PoolId(1), size: 1 << 30, ack: None })
+        .unwrap();
+}
+
+/// Three nodes, and the volumes vm1 and vm2.
+fn cluster() -> MetaState {
+    let mut state = MetaState::new(CLUSTER, false);
+    for number in 1..=3 {
+        let (node, name) = (NodeId(number), format!("n{number}").parse::<raft_meta::Name>().unwrap());
+        state.apply(&Command::AddNode { name: name.clone(), host: name, rack: None, zone: None }).unwrap();
+        state.apply(&Command::AddDevice { device: DeviceId(number.into()), node, capacity: 100 << 30 }).unwrap();
+        state.apply(&Command::SetNodeState { node, state: NodeState::Up }).unwrap();
+    }
+    let (name, scheme, ack) = ("p".parse().unwrap(), "2+1".parse().unwrap(), AckPolicy::Replicated);
+    state.apply(&Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(32), ack }).unwrap();
+    create_volume(&mut state, "vm1");
+    create_volume(&mut state, "vm2");
+    state.hosts.authority = new_authority();
+    state
+}
+
+fn change<T>(state: &mut MetaState, decide: impl FnOnce(&MetaState, &mut Transaction) -> Result<T, ClusterError>) -> T {
+    let mut changes = Transaction::default();
+    let decision = decide(state, &mut changes).unwrap();
+    state.apply(&changes.into()).unwrap();
+    decision
+}
+
+fn grant(state: &mut MetaState, grantee: Grantee, read_only: bool) {
+    change(state, |view, changes| grants::add(view, changes, "vm1", &Grant { grantee, read_only }));
+}
+
+fn public_key() -> String {
+    KeyPair::generate().unwrap().public_key_pem()
+}
+
+fn create_client(state: &mut MetaState, id: u64) -> IssuedCertificate {
+    let request = CreateClient { name: "hv1".into(), public_key: public_key() };
+    change(state, |view, changes| clients::create(view, changes, &request, id, 0))
+}
+
+fn rotate(state: &mut MetaState) -> IssuedCertificate {
+    change(state, |view, changes| clients::rotate(view, changes, "hv1", &public_key(), 0))
+}
+
+fn der(pem: &str) -> CertificateDer<'static> {
+    CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
+}
+
+fn tcp(address: &str) -> Source {
+    Source::Tcp(address.parse().unwrap())
+}
+
+fn with(state: &MetaState, issued: &IssuedCertificate, volume: VolumeId) -> Option<Permission> {
+    let credential = Credential::new(state, fingerprint(&der(&issued.certificate)));
+    permission(state, &tcp("10.0.0.1"), Some(&credential), volume)
+}
+
+#[test]
+fn a_volume_admits_only_its_strongest_matching_grant_and_never_reopens_by_itself() {
+    let mut state = cluster();
+    let own = |user: &str| Source::VolumeSocket(VM1, user.parse().unwrap());
+    let sources = [tcp("10.0.0.1"), tcp("10.0.0.2"), tcp("10.0.1.1"), Source::SharedSocket, own("qemu"), own("other")];
+    let all = |state: &MetaState, volume| sources.each_ref().map(|source| permission(state, source, None, volume));
+    let open = [Some(ReadWrite), Some(ReadWrite), Some(ReadWrite), Some(ReadWrite), None, None];
+    assert_eq!(all(&state, VM1), open);
+    grant(&mut state, Grantee::Local, false);
+    change(&mut state, |view, changes| grants::remove(view, changes, "vm1", &Grantee::Local));
+    assert_eq!(all(&state, VM1), [None; 6]);
+    grant(&mut state, Grantee::Network { network: "10.0.0.1".into() }, false);
+    grant(&mut state, Grantee::Network { network: "10.0.0.0/24".into() }, true);
+    grant(&mut state, Grantee::Socket { user: "qemu".into() }, false);
+    state.apply(&Command::RenameVolume { volume: VM1, name: "renamed".parse().unwrap() }).unwrap();
+    assert_eq!(all(&state, VM1), [Some(ReadWrite), Some(ReadOnly), None, None, Some(ReadWrite), None]);
+    assert_eq!(all(&state, VM2), open);
+    assert!(health::notices(&state, &[]).is_empty());
+    assert!(health::notices(&state, &["n1"])[0].message.ends_with("1 volume (vm2)"));
+    let mut changes = Transaction::default();
+    grants::set_default(&state, &mut changes, DefaultAccess::Deny);
+    state.apply(&changes.into()).unwrap();
+    assert_eq!(all(&state, VM2), [None; 6]);
+    assert!(health::notices(&state, &["n1"]).is_empty());
+}
+
+#[test]
+fn a_copy_is_restricted_from_its_creation() {
+    let mut state = cluster();
+    change(&mut state, |view, changes| grants::restrict_copy(view, changes, "copy"));
+    create_volume(&mut state, "copy");
+    let copy = state.volume_named("copy").unwrap().id;
+    assert_eq!(permission(&state, &Source::SharedSocket, None, copy), None);
+    change(&mut state, |view, changes| grants::restrict_copy(view, changes, "copy"));
+    state.apply(&Command::RenameVolume { volume: copy, name: "renamed".parse().unwrap() }).unwrap();
+    create_volume(&mut state, "copy");
+    let restricted = ["renamed", "copy"].map(|name| grants::describe(&state, name).unwrap().restricted);
+    assert_eq!(restricted, [true, false]);
+}
+
+#[test]
+fn a_certificate_is_valid_until_it_is_retired_or_revoked_or_the_cluster_is_recovered() {
+    let mut state = cluster();
+    let first = create_client(&mut state, 1);
+    grant(&mut state, Grantee::Client { name: "hv1".into() }, false);
+    let second = rotate(&mut state);
+    assert_eq!([&first, &second].map(|issued| with(&state, issued, VM1)), [Some(ReadWrite); 2]);
+    change(&mut state, |view, changes| clients::revoke(view, changes, "hv1", 1));
+    assert_eq!([&first, &second].map(|issued| with(&state, issued, VM1)), [None, Some(ReadWrite)]);
+    assert_eq!(with(&state, &first, VM2), None, "not even an open volume");
+
+    state.hosts.authority = new_authority();
+    assert_eq!(with(&state, &second, VM1), None);
+    assert_eq!(health::notices(&state, &[])[0].code, "CLIENTS_INVALID");
+    let third = rotate(&mut state);
+    assert_eq!((with(&state, &third, VM1), health::notices(&state, &[]).len()), (Some(ReadWrite), 0));
+
+    change(&mut state, |view, changes| clients::delete(view, changes, "hv1"));
+    let namesake = create_client(&mut state, 2);
+    assert_eq!([&third, &namesake].map(|issued| with(&state, issued, VM1)), [None; 2]);
+    assert_eq!(grants::describe(&state, "vm1").unwrap().grants, []);
+}
+
+#[test]
+fn a_damaged_record_admits_nobody() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Damaged(u8);
+    impl Record for Damaged {
+        const TABLE: Table = Table::AccessSettings;
+    }
+    let (mut state, mut changes) = (cluster(), Transaction::default());
+    changes.put(&state, None, SINGLE, &Damaged(2));
+    state.apply(&changes.into()).unwrap();
+    assert_eq!(permission(&state, &Source::SharedSocket, None, VM1), None);
+}
+
+/// Hosts of every release verify their peers as `as_client` does.
+#[test]
+fn a_client_is_neither_a_node_nor_a_server_and_a_node_is_no_client() {
+    let mut state = cluster();
+    let issued = create_client(&mut state, 1);
+    let stored = state.hosts.authority.clone().unwrap();
+    let ca = Ca::from_pem(CLUSTER, &stored.key, &stored.certificate).unwrap();
+    let node = der(&ca.issue(NodeId(1), KeyPair::generate().unwrap().public_key_raw()).unwrap());
+    let (cluster_ca, client) = (der(&stored.certificate), der(&issued.certificate));
+    // Not the copy that the client got: every host derives its own.
+    let nbd_ca = Authority::of(&state).unwrap().certificate.der().clone();
+    let roots = |ca: &CertificateDer<'static>| {
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(ca.clone()).unwrap();
+        Arc::new(roots)
+    };
+    let (provider, now) =
+        (Arc::new(rustls::crypto::ring::default_provider()), UnixTime::since_unix_epoch(Duration::from_secs(1 << 30)));
+    let chain = [nbd_ca.clone(), cluster_ca.clone()];
+    let as_client = |ca, certificate| {
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots(ca), Arc::clone(&provider)).build().unwrap();
+        verifier.verify_client_cert(certificate, &chain, now).is_ok()
+    };
+    assert!(as_client(&nbd_ca, &client) && as_client(&cluster_ca, &node));
+    assert!(!as_client(&cluster_ca, &client) && !as_client(&nbd_ca, &node));
+    let servers = WebPkiServerVerifier::builder_with_provider(roots(&nbd_ca), Arc::clone(&provider)).build().unwrap();
+    assert!(servers.verify_server_cert(&client, &[], &ServerName::try_from("hv1").unwrap(), &[], now).is_err());
+}
+
+#[test]
+fn networks_match_by_prefix_and_ambiguous_ones_are_refused() {
+    let contains =
+        |network: &str, address: &str| network.parse::<Network>().unwrap().contains(address.parse().unwrap());
+    assert!(
+        contains("0.0.0.0/0", "9.9.9.9") && contains("fd00::/64", "fd00::1") && contains("10.0.0.128/25", "10.0.0.255")
+    );
+    assert!(
+        !contains("::/0", "9.9.9.9") && !contains("fd00::/64", "fd00:1::1") && !contains("10.0.0.128/25", "10.0.0.127")
+    );
+    for wrong in ["", "10.0.0.5/24", "10.0.0.0/33", "10.0.0.0/", "::ffff:10.0.0.1", "h1"] {
+        assert!(wrong.parse::<Network>().is_err(), "{wrong}");
+    }
+}
+
+/// The examples of docs/format/access.md.
+#[test]
+fn records_keep_their_bytes() {
+    fn check<R: Record + PartialEq + std::fmt::Debug>(record: &R, bytes: &[u8]) {
+        assert_eq!(postcard::to_allocvec(record).unwrap(), bytes);
+        assert_eq!(&postcard::from_bytes::<R>(bytes).unwrap(), record);
+    }
+    check(&Settings { deny_by_default: true }, &[1]);
+    let certificates = vec![Certificate { fingerprint: [0xaa; 32], authority: [0xbb; 32], issued_millis: 1000 }];
+    check(&Client { id: 300, certificates }, &[&[0xac, 2, 1][..], &[0xaa; 32], &[0xbb; 32], &[0xe8, 7]].concat());
+    let network = |text: &str| records::Grantee::Network(text.parse().unwrap());
+    let grantees = [
+        (records::Grantee::Client(300), false),
+        (network("10.0.5.0/24"), true),
+        (network("::1"), false),
+        (records::Grantee::Local, false),
+        (records::Grantee::Socket("qemu".parse().unwrap()), false),
+    ];
+    let grants = Grants(grantees.map(|(grantee, read_only)| records::Grant { grantee, read_only }).into());
+    let parts: [&[u8]; 7] =
+        [&[5], &[0, 0xac, 2, 0], &[1, 0, 10, 0, 5, 0, 24, 1], &[1, 1], &[0; 15], &[1, 128, 0, 2, 0], b"\x03\x04qemu\0"];
+    check(&grants, &parts.concat());
+}

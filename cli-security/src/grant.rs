@@ -1,0 +1,214 @@
+//! `xsan grant …`: who may open a volume.
+
+use clap::{Args, Subcommand, ValueEnum};
+use xsan_api::client::Client;
+use xsan_api::text::names;
+use xsan_api::{ClusterAccess, DefaultAccess, Done, Grant, Grantee, SetDefaultAccess, VolumeAccess, VolumeInfo, route};
+use xsan_terminal::arguments::name;
+use xsan_terminal::consent::confirm;
+use xsan_terminal::{Failure, Output, output};
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub enum GrantCommand {
+    /// Admit a client, a network or a local user to a volume and its snapshots.
+    ///
+    /// From its first grant on, a volume admits nobody else, except root and the daemon's user on the hosts. Repeat the
+    /// command to change between read-only and read-write.
+    #[command(after_help = "Examples:
+  xsan grant add vm1 --client hv1
+  xsan grant add vm1 --network 10.0.5.0/24 --read-only
+  xsan grant add vm2 --socket vm2-qemu")]
+    Add {
+        /// The volume.
+        #[arg(value_parser = name)]
+        volume: String,
+        /// Whom to admit.
+        #[command(flatten)]
+        who: Who,
+        /// Refuse writes.
+        #[arg(long)]
+        read_only: bool,
+        /// Do not ask for confirmation if this restricts a volume that is in use.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Remove a grant, and close the connections that depend on it.
+    ///
+    /// The volume stays restricted, even if this was its last grant.
+    Remove {
+        /// The volume.
+        #[arg(value_parser = name)]
+        volume: String,
+        /// Whose grant.
+        #[command(flatten)]
+        who: Who,
+    },
+    /// Show who may open the volumes.
+    List {
+        /// Show only this volume.
+        #[arg(value_parser = name)]
+        volume: Option<String>,
+    },
+    /// Remove all grants of a volume, so that the cluster's default applies to it.
+    Reset {
+        /// The volume.
+        #[arg(value_parser = name)]
+        volume: String,
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Show or set the access to volumes that have never had a grant.
+    Default {
+        /// The new default.
+        #[arg(value_enum)]
+        access: Option<Access>,
+        /// Do not ask for confirmation if this restricts volumes that are in use.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// The cluster's default.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Access {
+    /// Everyone who reaches a socket or an NBD port may read and write.
+    Allow,
+    /// Only root and the daemon's user on the hosts may.
+    Deny,
+}
+
+/// A grantee.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+pub struct Who {
+    /// TLS connections with a certificate from `xsan client create`.
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    client: Option<String>,
+    /// TCP connections from a network such as 10.0.5.0/24, or from one address.
+    #[arg(long, value_name = "ADDRESS[/PREFIX]")]
+    network: Option<String>,
+    /// All guests of the hosts, through nbd.sock and the vhost-user sockets.
+    #[arg(long)]
+    local: bool,
+    /// One user of the hosts, through the socket volumes/VOLUME.sock in the node's directory.
+    #[arg(long, value_name = "USER", value_parser = name)]
+    socket: Option<String>,
+}
+
+impl From<Who> for Grantee {
+    fn from(who: Who) -> Self {
+        match (who.client, who.network, who.socket) {
+            (Some(name), ..) => Self::Client { name },
+            (_, Some(network), _) => Self::Network { network },
+            (.., Some(user)) => Self::Socket { user },
+            (None, None, None) => Self::Local,
+        }
+    }
+}
+
+/// Runs a command.
+///
+/// # Errors
+/// The daemon refused it, or it was not confirmed.
+pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Result<(), Failure> {
+    let path = |volume: &str| route!("/v1/volumes/{}/grants", volume);
+    match command {
+        GrantCommand::Add { volume, who, read_only, yes } => {
+            let before: VolumeAccess = client.get(&path(&volume)).await?;
+            if !yes && !before.restricted && is_in_use(&client.volume(&volume).await?) {
+                confirm(yes, &format!("Volume {volume} is in use. Its first grant disconnects all other clients."))?;
+            }
+            let grant = Grant { grantee: who.into(), read_only };
+            let access: VolumeAccess = client.post(&path(&volume), &grant).await?;
+            let text = format!("granted {} access to volume {volume} for {}", mode(&grant), grant.grantee);
+            output::done(output, &access, &text);
+            if let Grantee::Socket { user } = &grant.grantee
+                && let Err(error) = xsan_api::user_id(user)
+            {
+                output::remark(&format!("a host creates the socket only once it has that user; here: {error}"));
+            }
+        }
+        GrantCommand::Remove { volume, who } => {
+            let grantee = Grantee::from(who);
+            let access: VolumeAccess = client.delete(&path(&volume), &grantee).await?;
+            output::done(output, &access, &format!("removed the grant of volume {volume} for {grantee}"));
+        }
+        GrantCommand::List { volume: Some(volume) } => {
+            let access: VolumeAccess = client.get(&path(&volume)).await?;
+            output::show(output, &access, || table(std::slice::from_ref(&access)));
+        }
+        GrantCommand::List { volume: None } => {
+            let access: ClusterAccess = client.get("/v1/access").await?;
+            output::show(output, &access, || {
+                table(&access.volumes);
+                output::put(describe(access.default));
+            });
+        }
+        GrantCommand::Reset { volume, yes } => {
+            confirm(
+                yes,
+                &format!("Volume {volume} will lose its grants. Unless the default is deny, it will be open."),
+            )?;
+            let access: VolumeAccess = client.post(&route!("/v1/volumes/{}/grants/reset", volume), &Done {}).await?;
+            let state = if access.restricted { "has no grants" } else { "is open to everyone" };
+            output::done(output, &access, &format!("volume {volume} {state}"));
+        }
+        GrantCommand::Default { access, yes } => {
+            let before: ClusterAccess = client.get("/v1/access").await?;
+            let default = match access {
+                None => before.default,
+                Some(Access::Allow) => DefaultAccess::Allow,
+                Some(Access::Deny) => DefaultAccess::Deny,
+            };
+            let request = SetDefaultAccess { default };
+            if access.is_some() {
+                if default == DefaultAccess::Deny && !yes {
+                    confirm_denial(client, &before).await?;
+                }
+                let _: Done = client.patch("/v1/access", &request).await?;
+            }
+            output::done(output, &request, describe(default));
+        }
+    }
+    Ok(())
+}
+
+fn is_in_use(volume: &VolumeInfo) -> bool {
+    volume.clients > 0 || !volume.disconnected_clients.is_empty()
+}
+
+async fn confirm_denial(client: &Client, access: &ClusterAccess) -> Result<(), Failure> {
+    let status = client.status().await?;
+    let is_open = |name: &&str| access.volumes.iter().any(|volume| volume.volume == *name && !volume.restricted);
+    let in_use = status.volumes.iter().filter(|volume| is_in_use(volume)).map(|volume| volume.name.as_str());
+    let affected: Vec<&str> = in_use.filter(is_open).collect();
+    let question =
+        format!("Volumes without grants are in use ({}). Their clients will be disconnected.", names(&affected));
+    confirm(affected.is_empty(), &question)
+}
+
+fn describe(default: DefaultAccess) -> &'static str {
+    match default {
+        DefaultAccess::Allow => "the default is allow: a volume is open to everyone until its first grant",
+        DefaultAccess::Deny => "the default is deny: only root and the daemon's user on the hosts need no grant",
+    }
+}
+
+fn mode(grant: &Grant) -> &'static str {
+    if grant.read_only { "read-only" } else { "read-write" }
+}
+
+fn table(volumes: &[VolumeAccess]) {
+    let mut rows = Vec::new();
+    for access in volumes {
+        let mut row = |who: String, mode: &str| rows.push(vec![access.volume.clone(), who, mode.to_owned()]);
+        match (access.restricted, access.grants.as_slice()) {
+            (false, _) => row("everyone".to_owned(), "read-write"),
+            (true, []) => row("nobody".to_owned(), "-"),
+            (true, grants) => grants.iter().for_each(|grant| row(grant.grantee.to_string(), mode(grant))),
+        }
+    }
+    output::table(&["volume", "granted to", "access"], &[], rows);
+}
