@@ -148,7 +148,8 @@ async fn backups(admin: Admin, Path(name): Path<String>) -> Answer<VolumeBackups
 async fn libvirt(admin: Admin, Path(name): Path<String>) -> Answer<LibvirtDisk> {
     let status = &snapshot(&admin).await.overview.status;
     let volume = status.volume(&name).map_err(|_| ClusterError::NoVolume(name.clone()))?;
-    match xsan_virt::disk::nbd(status, volume, "vda") {
+    let access = xsan_access::grants::describe(&admin.cluster.view(), &name)?;
+    match xsan_virt::disk::nbd(status, volume, &access, "vda") {
         Ok(xml) => Ok(Json(LibvirtDisk { xml })),
         Err(error) => invalid(error.to_string()),
     }
