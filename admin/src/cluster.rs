@@ -61,6 +61,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn telemetry(&self) -> Option<&xsan_telemetry::Telemetry> {
         None
     }
+    /// This process's copy of the audit log; `None` in a test double.
+    fn audit(&self) -> Option<&Arc<xsan_audit::AuditLog>> {
+        None
+    }
     /// The attached volumes of this process.
     fn volume_manager(&self) -> Option<&VolumeManager> {
         self.serving().map(Serving::volumes)

@@ -5,3 +5,6 @@ pub mod token;
 
 pub mod client;
 pub mod grant;
+
+pub mod audit;
+pub mod certificate;

@@ -7,8 +7,10 @@ use tokio::sync::watch;
 use xsan_api::Event;
 use xsan_env::Env;
 
-/// Events that a process remembers; older ones are forgotten.
+/// The most events that [`Events::after`] returns.
 const EVENTS_MAX: usize = 1000;
+/// Events that a process keeps; older ones are dropped.
+pub const HISTORY_MAX: usize = 10_000;
 
 /// The events of a process.
 pub struct Events {
@@ -23,6 +25,31 @@ impl Default for Events {
 }
 
 impl Events {
+    /// Continues a stored history. It skips events whose numbers do not increase.
+    #[must_use]
+    pub fn restore(stored: Vec<Event>) -> Self {
+        let (mut known, mut newest) = (VecDeque::new(), 0);
+        for event in stored {
+            if event.number > newest {
+                newest = event.number;
+                known.push_back(event);
+            }
+        }
+        known.drain(..known.len().saturating_sub(HISTORY_MAX));
+        Self { known: Mutex::new(known), newest: watch::Sender::new(newest) }
+    }
+
+    /// The number of the newest event, and its changes.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.newest.subscribe()
+    }
+
+    /// Calls `read` with all events, the oldest first.
+    pub fn inspect<T>(&self, read: impl FnOnce(&VecDeque<Event>) -> T) -> T {
+        read(&self.known.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     /// Takes down what happened: kind, subject, message.
     pub fn add(&self, at_millis: u64, happened: Vec<(impl Into<String>, String, String)>) {
         if happened.is_empty() {
@@ -31,23 +58,24 @@ impl Events {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut number = *self.newest.borrow();
         for (kind, subject, message) in happened {
-            number += 1;
+            number = number.saturating_add(1);
             let kind = kind.into();
             tracing::info!(kind, subject, "{message}");
             known.push_back(Event { number, at_millis, kind, subject, message });
         }
-        let surplus = known.len().saturating_sub(EVENTS_MAX);
+        let surplus = known.len().saturating_sub(HISTORY_MAX);
         known.drain(..surplus);
         self.newest.send_replace(number);
     }
 
-    /// Events after number `after`; waits up to `patience` for the first one.
+    /// The newest 1000 events after number `after`; waits up to `patience` for the first one.
     pub async fn after(&self, env: &Env, after: u64, patience: Duration) -> Vec<Event> {
         let mut newest = self.newest.subscribe();
         // Late or never: what is there is told.
         let _ = env.timeout(patience, newest.wait_for(|newest| *newest > after)).await;
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known.iter().filter(|event| event.number > after).cloned().collect()
+        let recent = known.range(known.len().saturating_sub(EVENTS_MAX)..);
+        recent.filter(|event| event.number > after).cloned().collect()
     }
 }
 

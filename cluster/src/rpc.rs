@@ -41,6 +41,7 @@ pub enum Operation {
     Clients = 30,
     DevicesChanged = 40,
     IoHistory = 60,
+    Audit = 59,
 }
 
 /// The body of a request to another host.

@@ -289,6 +289,7 @@ fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, to
                 false => ("volume_restored", name.clone(), format!("volume {name} was restored from the trash")),
             });
         }
+        snapshots(before, now, volume.id, &name, told);
         if old.name != volume.name {
             told.push(("volume_renamed", name.clone(), format!("volume {} was renamed to {name}", old.name)));
         }
@@ -328,6 +329,18 @@ fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, to
                 None => format!("volume {name} is no longer served"),
             };
             told.push(("volume_served", name, text));
+        }
+    }
+}
+
+fn snapshots(before: &MetaState, now: &MetaState, volume: VolumeId, name: &str, told: &mut Vec<Happened>) {
+    for (kind, what, with, without) in
+        [("snapshot_made", "created", now, before), ("snapshot_removed", "removed", before, now)]
+    {
+        let others: BTreeSet<u64> = without.snapshots_of(volume).map(|(root, ..)| root).collect();
+        for (_, _, snapshot) in with.snapshots_of(volume).filter(|(root, ..)| !others.contains(root)) {
+            let scheduled = if snapshot.is_scheduled { "scheduled " } else { "" };
+            told.push((kind, name.to_owned(), format!("{scheduled}snapshot {name}@{} was {what}", snapshot.name)));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `xsan dev`: a whole cluster in one process, on directories of one machine. The same nodes, pools, volumes and gateway as
 //! on real hosts; only the calls between them are direct.
 //!
-//! Layout of the directory: `lock`, `meta/` (metadata), `nN/device.img` and `nN/index/` per node, `admin.sock`, `nbd.sock`.
+//! Layout of the directory: `lock`, `meta/` (metadata), `log/`, `nN/device.img` and `nN/index/` per node, `admin.sock`, `nbd.sock`.
 
 use crate::join::Mute;
 use crate::leader::{Leader, LeaderState};
@@ -12,6 +12,7 @@ use raft_meta::{Command, Consensus, FormatError, GroupOptions, MetaState, NodeSt
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use xsan_audit::{AuditLog, Logs};
 use xsan_cluster::events::{Events, News};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{Facts, IoCounts, NodeFacts, NodeReport, Reports};
@@ -136,6 +137,7 @@ pub struct DevCluster {
     options: DevOptions,
     registry: Registry,
     events: Arc<Events>,
+    logs: Logs,
     buffers: BufPool,
     storage: Storage,
     member: Member,
@@ -179,13 +181,15 @@ impl DevCluster {
         );
         let pools = Pools::new(env, &registry, &buffers, &member.peers, &volumes, system_opener(env));
         let serving = Serving::new(&member, volumes, pools, AddressSettings::default(), &options.dir);
+        let logs = Logs::new(&member, events::open(env, &options.dir).await?);
         let mut cluster = Self {
             scheduler: Scheduler::new(&serving),
             serving,
             options,
             registry,
             telemetry: Telemetry::new(&member),
-            events: Arc::default(),
+            events: Arc::clone(&logs.events),
+            logs,
             storage,
             buffers,
             member,
@@ -209,6 +213,7 @@ impl DevCluster {
         let mut tasks = cluster.serving.start();
         let events = events::follow(env.clone(), Arc::clone(&cluster.member.consensus), Arc::clone(&cluster.events));
         tasks.push(env.spawn("events", events));
+        tasks.extend(cluster.logs.start());
         cluster.tasks = Mutex::new(tasks);
         Ok(cluster)
     }
@@ -406,6 +411,7 @@ impl DevCluster {
                 node.close().await;
             }
         }
+        self.logs.close().await;
         for task in self.tasks.lock().expect("task lock").drain(..) {
             task.abort();
         }
@@ -602,6 +608,9 @@ impl Cluster for DevCluster {
     }
     fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
         self.member.group.subscribe()
+    }
+    fn audit(&self) -> Option<&Arc<AuditLog>> {
+        Some(&self.logs.audit)
     }
     fn events(&self) -> &Events {
         &self.events

@@ -11,7 +11,7 @@ use crate::parts::Parts;
 use crate::recover::fence::FenceService;
 use crate::settings::Settings;
 use crate::settings::devices::SettingsFile;
-use crate::{Cluster, events, leader};
+use crate::{Cluster, certificates, events, leader};
 use lsm_block::Tuning;
 use raft_meta::detector::Options;
 use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
+use xsan_audit::{AuditLog, Logs, Stored};
 use xsan_cluster::connectivity::LinkProber;
 use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
 use xsan_cluster::events::{Events, News};
@@ -61,6 +62,7 @@ pub struct Host {
     settings: Settings,
     registry: Registry,
     events: Arc<Events>,
+    logs: Logs,
     buffers: BufPool,
     copies: Arc<Copies>,
     settings_file: Arc<SettingsFile>,
@@ -92,17 +94,28 @@ impl Host {
     ) -> Result<Arc<Self>, ClusterError> {
         crate::settings::check_block_cache(settings.block_cache_bytes()?)?;
         let parts = Parts::of_machine(env, dir, settings, options).await?;
-        let host = Self::run(env, parts, options.page_cache_bytes, options.tuning)?;
+        let stored = events::open(env, dir).await?;
+        let host = Self::run_with_logs(env, parts, stored, options.page_cache_bytes, options.tuning)?;
         let checks = env.spawn("disk checks", Arc::clone(&host.telemetry).check_disks(Arc::<Self>::clone(&host)));
         host.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(checks);
         Ok(host)
     }
 
-    /// Assembles a daemon and starts it.
+    /// Assembles a daemon and starts it. Its audit log and its events are kept only in memory.
     ///
     /// # Errors
     /// A pool of the metadata cannot be served.
     pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
+        Self::run_with_logs(env, parts, Stored::in_memory(), page_cache_bytes, tuning)
+    }
+
+    fn run_with_logs(
+        env: &Env,
+        parts: Parts,
+        stored: Stored,
+        page_cache_bytes: usize,
+        tuning: Tuning,
+    ) -> Result<Arc<Self>, ClusterError> {
         let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
         endpoint.set_peers(peer_count(&group.view(), &identity));
         let copies = Copies::new(env, &group, &node);
@@ -139,7 +152,8 @@ impl Host {
         let (beats, heard) = Beats::new();
         let (address, instance) = (settings.address.clone(), endpoint.instance());
         let membership = Arc::new(Membership { member: member.clone(), links, identity, address, instance, beats });
-        let events = Arc::<Events>::default();
+        let logs = Logs::new(&member, stored);
+        let events = Arc::clone(&logs.events);
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
             admitter: admitter(me, &member, &devices),
             follower: Follower::start(env, membership.identity.node, &node, &consensus, &peers),
@@ -157,6 +171,7 @@ impl Host {
             settings,
             registry,
             events,
+            logs,
             copies,
             settings_file,
             devices,
@@ -180,6 +195,7 @@ impl Host {
             env.spawn("metadata", follow(Arc::clone(self))),
             env.spawn("metadata copy", Arc::clone(&self.copies).run()),
             env.spawn("events", events),
+            env.spawn("quorum", events::follow_quorum(env.clone(), self.group().clone(), Arc::clone(&self.events))),
             env.spawn("disks", Arc::clone(&self.devices).run()),
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
             env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
@@ -191,6 +207,12 @@ impl Host {
             env.spawn("replicas", membership().add_replicas()),
             env.spawn("gate", gate::raise_version_when_supported(self.member.clone())),
         ];
+        tasks.extend(self.logs.start());
+        if let Some(tls) = self.endpoint.tls().cloned() {
+            let (member, identity, dir) = (self.member.clone(), self.identity().clone(), self.dir.clone());
+            let rotator = certificates::Rotator { member, tls, identity, dir };
+            tasks.push(env.spawn("certificate", rotator.run(publisher(&self.member, &self.events))));
+        }
         tasks.extend(self.serving.start());
         tasks.extend(leader::start(self));
         *self.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
@@ -226,7 +248,7 @@ impl Host {
         &self.settings
     }
 
-    /// Its identity.
+    /// Its identity when it started. A rotation replaces the key and the certificate.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.membership.identity
@@ -348,6 +370,9 @@ impl Host {
 
     fn learn(&self, view: &MetaState) {
         self.membership.learn(view);
+        if let Some(tls) = self.endpoint.tls() {
+            certificates::enforce(tls, self.identity(), view);
+        }
         self.endpoint.set_peers(peer_count(view, self.identity()));
         for node in view.nodes.values().filter(|node| node.state == NodeState::Removed) {
             self.membership.links.forget(node.id);
@@ -402,6 +427,7 @@ impl Host {
     /// Hands the volumes over, notifies the leader, and stops.
     pub async fn close(&self) {
         self.serving.close().await;
+        self.logs.close().await;
         self.devices.stamp_at_stop().await;
         self.membership.transfer_leadership().await;
         self.copies.any_holds(self.member.group.position()).await;
@@ -486,6 +512,9 @@ impl Cluster for Host {
     fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
         self.member.group.subscribe()
     }
+    fn audit(&self) -> Option<&Arc<AuditLog>> {
+        Some(&self.logs.audit)
+    }
     fn events(&self) -> &Events {
         &self.events
     }
@@ -565,6 +594,7 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on(&host, |host, _, request: xsan_telemetry::IoHistory| async move {
         Some(host.upgrade()?.telemetry.serve(&request))
     });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.logs.audit.serve(request).await });
     handlers.on(&host, |host, _, Scrub| async move {
         host.upgrade()?.scrubber.hurry();
         Some(Reply::Done)

@@ -40,6 +40,7 @@ pub mod cluster {
     pub use xsan_admin::pools::{create_pool, delete_pool};
 }
 mod access;
+mod certificates;
 pub mod dev;
 pub mod events;
 pub mod host;

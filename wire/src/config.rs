@@ -122,6 +122,12 @@ impl Endpoint {
         self
     }
 
+    /// Its certificate and those that it accepts; `None` without TLS.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Arc<Tls>> {
+        self.tls.as_ref()
+    }
+
     /// Other limits.
     #[must_use]
     pub fn with_limits(mut self, limits: Limits) -> Self {

@@ -95,6 +95,12 @@ pub enum Refusal {
     /// The hello made no sense.
     #[error("the peer did not understand the handshake: check that both hosts run XSAN")]
     Malformed,
+    /// The client's certificate was replaced by a rotation.
+    #[error(
+        "the peer refuses this node's certificate because it was rotated: if the node's directory was restored from a \
+         backup, join the host again with `xsan node join --replace`"
+    )]
+    Retired,
     /// A reason of a newer release.
     #[error("the peer refused for a reason (number {0}) that this release does not know")]
     Other(u16),
@@ -111,6 +117,7 @@ impl Refusal {
             Self::Busy => (6, 0, 0),
             Self::Stopping => (7, 0, 0),
             Self::Malformed => (8, 0, 0),
+            Self::Retired => (9, 0, 0),
             Self::Other(number) => (number, 0, 0),
         }
     }
@@ -126,6 +133,7 @@ impl Refusal {
             6 => Self::Busy,
             7 => Self::Stopping,
             8 => Self::Malformed,
+            9 => Self::Retired,
             other => Self::Other(other),
         }
     }

@@ -8,6 +8,9 @@
 //! Certificates do not expire: a storage cluster that stops after some years because nobody renewed a file, or
 //! because a host booted with a wrong clock, has lost more than it won. A node's trust ends when the membership
 //! removes it ([`crate::service::Services::with_admission`]).
+//!
+//! A rotated certificate has a second name, `g3.n7.CLUSTER.xsan.internal`, with its generation. Peers refuse generations below
+//! a minimum (RFC 0060).
 
 use crate::join::JOIN_ALPN;
 use rcgen::{
@@ -22,8 +25,10 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_types::{ClusterId, ErrorKind, NodeId};
@@ -64,6 +69,9 @@ pub enum IdentityError {
     /// A certificate without a node's name in it.
     #[error("the certificate does not belong to a node of this cluster")]
     NoNode,
+    /// A certificate of an earlier generation.
+    #[error("the peer's certificate was replaced by a rotation")]
+    Retired,
 }
 
 impl IdentityError {
@@ -149,10 +157,22 @@ impl Ca {
     /// # Errors
     /// [`IdentityError::PublicKey`], [`IdentityError::Make`].
     pub fn issue(&self, node: NodeId, public_key: &[u8]) -> Result<String, IdentityError> {
+        self.issue_generation(node, public_key, 0)
+    }
+
+    /// As [`Ca::issue`], for a node that has rotated its certificate `generation` times.
+    ///
+    /// # Errors
+    /// [`IdentityError::PublicKey`], [`IdentityError::Make`].
+    pub fn issue_generation(&self, node: NodeId, public_key: &[u8], generation: u64) -> Result<String, IdentityError> {
         if public_key.len() != PUBLIC_KEY_BYTES || public_key[0] != 4 {
             return Err(IdentityError::PublicKey);
         }
-        let mut params = CertificateParams::new(vec![node_name(self.cluster, node)])?;
+        let mut names = vec![node_name(self.cluster, node)];
+        if generation > 0 {
+            names.push(format!("g{generation}.{}", names[0]));
+        }
+        let mut params = CertificateParams::new(names)?;
         let mut name = DistinguishedName::new();
         name.push(DnType::CommonName, format!("XSAN node {}", node.0));
         params.distinguished_name = name;
@@ -220,6 +240,20 @@ impl TimeProvider for Clock {
 /// Both sides of TLS for one node: mutual, 1.3 only, one CA.
 pub struct Tls {
     cluster: ClusterId,
+    state: Mutex<State>,
+    /// Increases with every change of `state`, so that connections need not lock it.
+    revision: AtomicU64,
+}
+
+struct State {
+    configs: Configs,
+    minimum_generations: BTreeMap<NodeId, u64>,
+}
+
+/// The configurations for one certificate of this node.
+#[derive(Clone)]
+pub(crate) struct Configs {
+    pub(crate) generation: u64,
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
     /// For hosts that have no certificate yet.
@@ -249,7 +283,7 @@ impl Tls {
         let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(pem("certificate"))?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(pem("private key"))?;
         // A wrong file is found here, not by the first peer.
-        certified_node(&certificate, cluster)?;
+        let (_, generation) = certified(&certificate, cluster)?;
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone())?;
         let roots = Arc::new(roots);
@@ -266,7 +300,39 @@ impl Tls {
         join.alpn_protocols = vec![JOIN_ALPN.to_vec()];
         let members = WebPkiClientVerifier::builder_with_provider(roots, provider).build()?;
         let server = server_config(env, members, vec![certificate], key)?;
-        Ok(Arc::new(Self { cluster, client: Arc::new(client), server: Arc::new(server), join: Arc::new(join) }))
+        let configs = Configs { generation, client: Arc::new(client), server: Arc::new(server), join: Arc::new(join) };
+        let state = Mutex::new(State { configs, minimum_generations: BTreeMap::new() });
+        Ok(Arc::new(Self { cluster, state, revision: AtomicU64::new(1) }))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn configs(&self) -> Configs {
+        self.state().configs.clone()
+    }
+
+    /// The generation of this node's certificate.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.state().configs.generation
+    }
+
+    /// Uses the certificate and key of `new` from now on. Links connect again before they send anything else.
+    pub fn replace_certificate(&self, new: &Self) {
+        let configs = new.configs();
+        self.state().configs = configs;
+        self.revision.fetch_add(1, Ordering::Release);
+    }
+
+    /// Refuses the earlier certificates of these nodes, also on connections that are already open.
+    pub fn set_minimum_generations(&self, minimums: BTreeMap<NodeId, u64>) {
+        let mut state = self.state();
+        if state.minimum_generations != minimums {
+            state.minimum_generations = minimums;
+            self.revision.fetch_add(1, Ordering::Release);
+        }
     }
 
     /// The name that the certificate of `node` must have.
@@ -274,16 +340,67 @@ impl Tls {
         server_name(self.cluster, node)
     }
 
-    /// The node that a verified certificate belongs to.
-    pub(crate) fn node_of(&self, certificates: Option<&[CertificateDer<'_>]>) -> Result<NodeId, IdentityError> {
+    /// The credentials of a connection that was made with `own`, and whose peer showed these verified certificates.
+    pub(crate) fn credentials(
+        self: &Arc<Self>,
+        own: &Configs,
+        certificates: Option<&[CertificateDer<'_>]>,
+    ) -> Result<Credentials, IdentityError> {
         let certificate = certificates.and_then(<[_]>::first).ok_or(IdentityError::NoNode)?;
-        certified_node(certificate, self.cluster)
+        let (peer, peer_generation) = certified(certificate, self.cluster)?;
+        let (tls, own_generation) = (Arc::clone(self), own.generation);
+        Ok(Credentials { tls, peer, peer_generation, own_generation, checked: (0, Validity::Current) })
+    }
+}
+
+/// The certificates with which a connection was made.
+pub(crate) struct Credentials {
+    tls: Arc<Tls>,
+    pub(crate) peer: NodeId,
+    peer_generation: u64,
+    own_generation: u64,
+    /// The last result, and the revision for which it holds.
+    checked: (u64, Validity),
+}
+
+/// What rotations mean for a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Validity {
+    Current,
+    /// This node has a newer certificate.
+    OwnReplaced,
+    /// The peer's certificate is refused.
+    PeerRetired,
+}
+
+impl Credentials {
+    pub(crate) fn validity(&mut self) -> Validity {
+        let revision = self.tls.revision.load(Ordering::Acquire);
+        if self.checked.0 != revision {
+            let state = self.tls.state();
+            let validity = match state.minimum_generations.get(&self.peer) {
+                Some(minimum) if self.peer_generation < *minimum => Validity::PeerRetired,
+                _ if self.own_generation != state.configs.generation => Validity::OwnReplaced,
+                _ => Validity::Current,
+            };
+            self.checked = (revision, validity);
+        }
+        self.checked.1
     }
 }
 
 pub(crate) fn certified_node(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Result<NodeId, IdentityError> {
+    certified(certificate, cluster).map(|(node, _)| node)
+}
+
+/// The node and the generation that a certificate names.
+fn certified(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Result<(NodeId, u64), IdentityError> {
     let certificate = webpki::EndEntityCert::try_from(certificate).map_err(|_| IdentityError::NoNode)?;
-    certificate.valid_dns_names().find_map(|name| named_node(name, cluster)).ok_or(IdentityError::NoNode)
+    let node = certificate.valid_dns_names().find_map(|name| named_node(name, cluster)).ok_or(IdentityError::NoNode)?;
+    let suffix = format!(".{}", node_name(cluster, node));
+    let generation = |name: &str| name.strip_suffix(&suffix)?.strip_prefix('g')?.parse::<u64>().ok();
+    let generation = certificate.valid_dns_names().find_map(generation);
+    Ok((node, generation.unwrap_or(0)))
 }
 
 /// What every configuration is made of.
@@ -347,6 +464,17 @@ mod tests {
         assert!(certified_node(&der, other).is_err());
         let ca_der = CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).expect("a certificate");
         assert!(certified_node(&ca_der, cluster).is_err(), "the CA is no node");
+    }
+
+    #[test]
+    fn the_generation_is_a_second_name_of_the_certificate() {
+        let (ca, key) = (Ca::new(ClusterId(1)).expect("made"), NodeKey::new().expect("made"));
+        let pem = ca.issue_generation(NodeId(7), key.public(), 3).expect("issued");
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
+        assert_eq!(certified(&der, ClusterId(1)).expect("named"), (NodeId(7), 3));
+        let parsed = webpki::EndEntityCert::try_from(&der).expect("a certificate");
+        let name = format!("n7.{}.xsan.internal", ClusterId(1));
+        assert_eq!(parsed.valid_dns_names().collect::<Vec<_>>(), [name.clone(), format!("g3.{name}")]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use crate::config::Endpoint;
 use crate::error::ConnectError;
 use crate::frame::{Bounds, FrameError, Header, Input, Kind, Output};
 use crate::handshake::{Class, Hello, Refusal, Welcome};
+use crate::identity::Validity;
 use crate::join::{self, JOIN_FOR, JOINS_MAX};
 use crate::payload::Payload;
 use crate::service::{PeerInfo, Services};
@@ -344,7 +345,9 @@ impl Shared {
             Arrival::Joiner(stream) => return Ok(Shaken::Joiner(stream, address)),
         };
         let mut input = Input::new(self.endpoint.pool.clone(), Bounds::HANDSHAKE, transport.is_buffered());
+        let is_retired = transport.validity() == Validity::PeerRetired;
         let judged = match transport.receive_frame(&mut input).await {
+            Ok(_) if is_retired => Err(Refusal::Retired),
             Ok(frame) if frame.header.kind == Kind::Hello => {
                 self.judge(entry, &Hello::get(frame.meta).ok(), certified, address)
             }

@@ -4,6 +4,7 @@ use crate::codec::WireVersion;
 use crate::config::Endpoint;
 use crate::error::ConnectError;
 use crate::frame::{Frame, Input, Output, PayloadCheck};
+use crate::identity::{Credentials, IdentityError, Validity};
 use crate::join::JOIN_ALPN;
 use rustls::server::Acceptor;
 use std::future::poll_fn;
@@ -49,6 +50,7 @@ pub(crate) struct Transport {
     coalescer: Coalescer,
     /// Bytes may remain in TLS after they left the output.
     unflushed: bool,
+    credentials: Option<Credentials>,
 }
 
 /// What is left of one poll of the connection's task.
@@ -66,6 +68,10 @@ impl Turn {
 /// Whether a turn with `bytes_left` is over. The task is then woken after the others have run.
 fn is_over(context: &mut Context<'_>, bytes_left: usize) -> bool {
     bytes_left == 0 && pin!(xsan_env::yield_now()).poll(context).is_pending()
+}
+
+fn invalid(error: IdentityError) -> ConnectError {
+    ConnectError::Tls(io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 enum Pipe {
@@ -86,9 +92,14 @@ impl Transport {
     pub(crate) async fn client(endpoint: &Endpoint, stream: Stream, target: NodeId) -> Result<Self, ConnectError> {
         let Some(tls) = &endpoint.tls else { return Ok(Self::new(Pipe::Plain(stream))) };
         let name = tls.name_of(target).ok_or_else(|| ConnectError::Tls(io::ErrorKind::InvalidInput.into()))?;
-        let connector = TlsConnector::from(Arc::clone(&tls.client));
+        let configs = tls.configs();
+        let connector = TlsConnector::from(Arc::clone(&configs.client));
         let stream = connector.connect(name, ReadAhead::new(stream, endpoint)).await.map_err(ConnectError::Tls)?;
-        Ok(Self::tls(stream.into()))
+        let mut credentials = tls.credentials(&configs, stream.get_ref().1.peer_certificates()).map_err(invalid)?;
+        if credentials.validity() == Validity::PeerRetired {
+            return Err(invalid(IdentityError::Retired));
+        }
+        Ok(Self::tls(stream.into(), credentials))
     }
 
     /// The server's side: who comes says in the first message of TLS whether it wants to join.
@@ -99,28 +110,33 @@ impl Transport {
         let hello = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream, endpoint));
         let start = hello.await.map_err(ConnectError::Tls)?;
         let joins = start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == JOIN_ALPN));
-        let config = if joins { &tls.join } else { &tls.server };
+        let configs = tls.configs();
+        let config = if joins { &configs.join } else { &configs.server };
         let stream = start.into_stream(Arc::clone(config)).await.map_err(ConnectError::Tls)?;
         if joins {
             return Ok(Arrival::Joiner(Box::new(stream.into())));
         }
-        let node = tls
-            .node_of(stream.get_ref().1.peer_certificates())
-            .map_err(|error| ConnectError::Tls(io::Error::new(io::ErrorKind::InvalidData, error)))?;
-        Ok(Arrival::Peer(Self::tls(stream.into()), Some(node)))
+        let credentials = tls.credentials(&configs, stream.get_ref().1.peer_certificates()).map_err(invalid)?;
+        let node = credentials.peer;
+        Ok(Arrival::Peer(Self::tls(stream.into(), credentials), Some(node)))
     }
 
     fn new(pipe: Pipe) -> Self {
-        Self { pipe, turn: Turn::FULL, coalescer: Coalescer::default(), unflushed: false }
+        Self { pipe, turn: Turn::FULL, coalescer: Coalescer::default(), unflushed: false, credentials: None }
     }
 
-    fn tls(mut stream: TlsStream<ReadAhead>) -> Self {
+    fn tls(mut stream: TlsStream<ReadAhead>, credentials: Credentials) -> Self {
         // One system call for a turn; the default is one for every 64 KiB.
         match &mut stream {
             TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(TURN_BYTES)),
             TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(TURN_BYTES)),
         }
-        Self::new(Pipe::Tls(Box::new(stream)))
+        Self { credentials: Some(credentials), ..Self::new(Pipe::Tls(Box::new(stream))) }
+    }
+
+    /// Whether a certificate of this connection has been rotated.
+    pub(crate) fn validity(&mut self) -> Validity {
+        self.credentials.as_mut().map_or(Validity::Current, Credentials::validity)
     }
 
     /// Must be called in each poll of the owner's task, before anything is sent or received.

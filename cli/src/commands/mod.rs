@@ -97,12 +97,21 @@ enum Command {
     Health,
     /// Show recent cluster events.
     ///
-    /// Shows the events that this node has seen since its daemon started. Times are in UTC.
+    /// Shows the newest 1000 events of this node. With a filter, it searches the node's entire history. Times are in UTC.
     Events {
         /// Keep printing new events until interrupted.
         #[arg(long, short)]
         follow: bool,
+        #[command(flatten)]
+        filter: xsan_cli_security::audit::EventFilter,
     },
+    /// Show who changed the cluster, and which requests were refused.
+    ///
+    /// Shows the requests that any node has received, the oldest first. Times are in UTC.
+    Audit(xsan_cli_security::audit::AuditArgs),
+    /// List and rotate the certificates of nodes.
+    #[command(subcommand)]
+    Certificate(xsan_cli_security::certificate::CertificateCommand),
     /// Show the IOPS, throughput and latency of active volumes.
     ///
     /// On a terminal, the table is refreshed every second until interrupted.
@@ -276,7 +285,9 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Compliance => compliance::run(&client()?, cli.output).await,
         Command::Top(args) => top::run(&client()?, args, cli.output).await,
         Command::WhatIf { lose } => status::what_if(&client()?, lose, cli.output).await,
-        Command::Events { follow } => status::events(&client()?, follow, cli.output).await,
+        Command::Events { follow, filter } => status::events(&client()?, follow, filter, cli.output).await,
+        Command::Audit(args) => xsan_cli_security::audit::run(&client()?, args, cli.output).await,
+        Command::Certificate(command) => xsan_cli_security::certificate::run(&client()?, command, cli.output).await,
         Command::Device(DeviceCommand::Scan(args)) => host::scan::run(args, client().ok(), cli.output).await,
         Command::Device(command) => device::run(&client()?, command, cli.output).await,
         Command::Job(command) => jobs::job(&client()?, command, cli.output).await,

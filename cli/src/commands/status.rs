@@ -3,6 +3,7 @@
 use super::{Failure, Output, output};
 use xsan_api::client::Client;
 use xsan_api::{Event, route};
+use xsan_cli_security::audit::EventFilter;
 
 pub(super) async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let status = client.status().await?;
@@ -26,19 +27,22 @@ pub(super) async fn what_if(client: &Client, mut lose: Vec<String>, output: Outp
     if outlook.survives == Some(true) { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-pub(super) async fn events(client: &Client, follow: bool, output: Output) -> Result<(), Failure> {
+pub(super) async fn events(client: &Client, follow: bool, filter: EventFilter, output: Output) -> Result<(), Failure> {
+    let print = |event: &Event| match output {
+        // One document per line, because the stream has no end.
+        Output::Json => output::put(&serde_json::to_string(event).unwrap_or_default()),
+        Output::Text => output::event(event),
+    };
+    if let Some(events) = filter.search(client).await? {
+        events.iter().for_each(print);
+        return Ok(());
+    }
     // A slow response is expected here.
     let client = &client.clone().on_slow_response(|| {});
     let (mut after, wait) = (0, if follow { 30 } else { 0 });
     loop {
         let events: Vec<Event> = client.get(&route!("/v1/events?after={}&wait={}", after, wait)).await?;
-        for event in &events {
-            match output {
-                // One document per line, because the stream has no end.
-                Output::Json => output::put(&serde_json::to_string(event).unwrap_or_default()),
-                Output::Text => output::event(event),
-            }
-        }
+        events.iter().for_each(print);
         if !follow {
             return Ok(());
         }

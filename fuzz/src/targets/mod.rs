@@ -11,6 +11,7 @@ pub mod footer;
 pub mod identity;
 pub mod index;
 pub mod join;
+pub mod logs;
 pub mod map;
 pub mod meta_commands;
 pub mod meta_log;
@@ -63,6 +64,7 @@ pub const ALL: &[Target] = &[
     recovery::TARGET,
     index::TARGET,
     smart::TARGET,
+    logs::TARGET,
     settings::TARGET,
     identity::TARGET,
     access::TARGET,

@@ -100,10 +100,17 @@ async fn check(
         let is_nearly_short = taken.values().any(|percent| *percent >= NEARLY_PERCENT);
         return Ok(if is_nearly_short { SHORT_INTERVAL } else { INTERVAL });
     };
-    let (name, percent) = (volume.name.as_str(), taken.get(&volume.pool));
-    tracing::info!(volume = name, percent, "permanently deleted a volume from the trash");
+    let trashed = view.trash.get(&volume.id).filter(|trashed| !trashed.is_given_up);
+    let reason = trashed.map(|trashed| match trashed.left_seconds {
+        0 => "its retention has expired".to_owned(),
+        _ => format!("its pool is {} % full", taken.get(&volume.pool).unwrap_or(&100)),
+    });
     let now_millis = process.env().wall_millis();
     process.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await?;
+    if let Some(reason) = reason {
+        let message = format!("volume {} is deleted permanently from the trash because {reason}", volume.name);
+        process.tell(vec![("trash_emptied".to_owned(), volume.name.to_string(), message)]);
+    }
     process.volumes().delete(volume.id).await?;
     // The next check shows whether that freed enough space.
     Ok(SHORT_INTERVAL)

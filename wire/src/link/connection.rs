@@ -6,6 +6,7 @@ use crate::codec::{Reader, WireVersion};
 use crate::error::{CallError, ConnectError};
 use crate::frame::{Frame, FrameError, Header, Input, Kind, Output};
 use crate::handshake::{Class, Welcome};
+use crate::identity::Validity;
 use crate::message::{NodeAnswer, get_error, operation};
 use crate::node::NodeError;
 use crate::payload::Payload;
@@ -38,6 +39,7 @@ pub(super) async fn run(
         version,
         window: Window { requests: welcome.requests_max.max(1), bytes: welcome.bytes_max },
         leaving: false,
+        reconnect_by: None,
         silence: None,
         unproved: false,
         pinged_at: shared.endpoint.env.now(),
@@ -50,7 +52,8 @@ pub(super) async fn run(
         // A server that does not take it is gone anyway.
         let _: Option<std::io::Result<()>> = shared.endpoint.env.timeout(GOODBYE_FOR, goodbye).await;
     }
-    end.err()
+    // After a rotation the server may close first. Queued calls must still go over the next connection.
+    end.err().filter(|_| connection.reconnect_by.is_none())
 }
 
 /// Watches for signs of life while something is unanswered.
@@ -68,8 +71,10 @@ struct Connection<'a> {
     output: Output,
     version: WireVersion,
     window: Window,
-    /// The server said goodbye: nothing new is sent here.
+    /// The server said goodbye, or a certificate was rotated: nothing new is sent here.
     leaving: bool,
+    /// After a rotation, when outstanding requests are given up so that new ones can proceed.
+    reconnect_by: Option<Moment>,
     /// `None` when nothing was unanswered for a while: an idle connection costs nothing.
     silence: Option<Silence>,
     /// Nothing was heard since a ping followed a one-way message.
@@ -87,6 +92,7 @@ impl Connection<'_> {
         self.shared.task.register(context.waker());
         self.transport.begin_turn();
         loop {
+            let is_overdue = self.follow_rotation();
             let (moved, unanswered) = {
                 let mut state = self.shared.state();
                 if state.closed {
@@ -96,7 +102,7 @@ impl Connection<'_> {
                     if self.leaving { Moved::default() } else { state.outbox.take(self.window, &mut self.output) };
                 (moved, state.outbox.unanswered())
             };
-            if self.leaving && unanswered == 0 {
+            if is_overdue || self.leaving && unanswered == 0 {
                 return Poll::Ready(Ok(()));
             }
             if moved.one_way {
@@ -117,6 +123,21 @@ impl Connection<'_> {
                 return Poll::Pending;
             }
         }
+    }
+
+    /// Leaves the connection once one of its certificates was rotated (RFC 0060). Returns whether it has waited long enough for
+    /// outstanding requests. While there are any, the timer of `silence` repeats this check.
+    fn follow_rotation(&mut self) -> bool {
+        if self.transport.validity() == Validity::Current {
+            return false;
+        }
+        let endpoint = &self.shared.endpoint;
+        // Heartbeats wait behind the requests of a control connection.
+        let is_control = self.shared.class == Class::Control;
+        let grace = if is_control { endpoint.limits.silence_for } else { endpoint.limits.bulk_silence_for };
+        let now = endpoint.env.now();
+        self.leaving = true;
+        now >= *self.reconnect_by.get_or_insert(now.after(grace))
     }
 
     /// Nobody would notice that one-way messages are lost. A ping in the same write does not wake the peer again, and its

@@ -8,6 +8,7 @@ use super::{Entry, Order, Shared};
 use crate::error::ConnectError;
 use crate::frame::{FrameError, Header, Input, Kind, Output};
 use crate::handshake::Class;
+use crate::identity::Validity;
 use crate::payload::Payload;
 use crate::service::{PeerInfo, Status};
 use crate::timer::Timer;
@@ -98,7 +99,10 @@ impl Session<'_> {
         self.entry.task.register(context.waker());
         self.transport.begin_turn();
         loop {
-            let order = if self.entry.is_cut() { Order::Cut } else { self.shared.order() };
+            let mut order = if self.entry.is_cut() { Order::Cut } else { self.shared.order() };
+            if self.transport.validity() == Validity::PeerRetired {
+                order = order.max(Order::Drain);
+            }
             if order == Order::Cut {
                 return Poll::Ready(Ok(()));
             }
@@ -210,6 +214,7 @@ impl Session<'_> {
                         }
                     }
                 }
+                Kind::OneWay if self.transport.validity() == Validity::PeerRetired => {}
                 Kind::OneWay => dispatch::message(&self.shared.services, &self.peer, &frame),
                 Kind::Ping => {
                     self.output.push(&Header::of(Kind::Pong), Payload::None, |_| {});

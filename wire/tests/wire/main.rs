@@ -13,6 +13,7 @@ mod lanes;
 mod losses;
 mod real;
 mod releases;
+mod rotation;
 mod services;
 mod strangers;
 mod support;

@@ -1,0 +1,75 @@
+//! The audit log and the events outlive restarts, outages and hosts.
+
+use serde_json::Value;
+use xsan_tests::{Hosts, eventually};
+
+/// The result and the request of each entry.
+fn requests(log: &Value) -> Vec<String> {
+    let text = |entry: &Value| format!("{} {}", entry["result"], entry["request"]).replace('"', "");
+    log.as_array().expect("entries").iter().map(text).collect()
+}
+
+#[test]
+fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_have_crashed() {
+    let mut hosts = Hosts::started(3);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
+    let token = hosts.ok(1, &["cluster", "token"])["token"].as_str().expect("a token").to_owned();
+    let api_token = hosts.ok(1, &["api-token", "create", "deploy", "--role", "viewer"]);
+    let api_token = api_token["token"].as_str().expect("a token").to_owned();
+    // A user pastes a token where a name belongs.
+    assert_ne!(hosts.run(1, &["api-token", "revoke", &api_token]).code, 0);
+    hosts.ok(1, &["volume", "delete", "vm1", "--yes"]);
+    eventually(30, "n2 sees the deletion", || match hosts.run(2, &["events"]).stdout {
+        events if events.contains("volume_trashed") => Ok(()),
+        events => Err(events),
+    });
+
+    // Without a quorum, and while n3 is offline.
+    hosts.kill(3);
+    hosts.kill(1);
+    std::fs::remove_dir_all(hosts.dir(1).join("log")).expect("n1 loses its logs");
+    assert_ne!(hosts.run(2, &["job", "pause", "scrub"]).code, 0);
+    let alone = hosts.run(2, &["audit"]);
+    assert!(alone.stderr.contains("entries may be missing"), "{alone:?}");
+    eventually(30, "n2 stores the outage", || {
+        let events = std::fs::read_to_string(hosts.dir(2).join("log/events-1.log")).expect("its events");
+        if events.contains("quorum_lost") { Ok(()) } else { Err(events) }
+    });
+    hosts.kill(2);
+
+    hosts.restart(2);
+    hosts.restart(3);
+    eventually(30, "n3 has fetched what it missed", || match hosts.run(3, &["audit"]) {
+        outcome if outcome.stdout.contains("/v1/jobs/scrub") => Ok(()),
+        outcome => Err(format!("{outcome:?}")),
+    });
+    let expected = hosts.ok(3, &["audit", "--since", "1h"]);
+    assert_eq!(expected, alone.json());
+    let all = requests(&expected);
+    assert!(all.ends_with(&["ok DELETE /v1/volumes/vm1".into(), "failed PATCH /v1/jobs/scrub".into()]), "{all:?}");
+    let found = hosts.ok(3, &["audit", "--search", "vm1", "--result", "ok", "--limit", "1"]);
+    let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(hosts.dir(3)).expect("its directory"));
+    assert_eq!(requests(&found), ["ok DELETE /v1/volumes/vm1"]);
+    assert!(found[0]["actor"] == format!("uid {uid}") && found[0]["node"] == "n1", "{found}");
+
+    hosts.restart(1);
+    eventually(30, "n1 has the log again without being asked", || {
+        let log = std::fs::read_to_string(hosts.dir(1).join("log/audit-1.log")).unwrap_or_default();
+        if log.contains("DELETE /v1/volumes/vm1") { Ok(()) } else { Err(log) }
+    });
+    hosts.wait_until_whole(2, 60);
+    let events = hosts.run(2, &["events"]).stdout;
+    for once in ["volume_made", "volume_trashed", "after an unclean shutdown"] {
+        assert_eq!(events.matches(once).count(), 1, "{once}: {events}");
+    }
+    assert_eq!(hosts.ok(2, &["events", "--kind", "volume_trashed"])["subject"], "vm1");
+    for (node, file) in
+        (1..=3).flat_map(|node| ["log/audit-1.log", "log/events-1.log", "xsan.log"].map(|file| (node, file)))
+    {
+        let text = std::fs::read_to_string(hosts.dir(node).join(file)).expect("a log");
+        assert!(
+            [&token, &api_token].iter().all(|secret| !text.contains(&secret[secret.len() - 16..])),
+            "n{node}: {file}"
+        );
+    }
+}
