@@ -66,7 +66,8 @@ impl Guard {
     /// The connection's rules, brought up to date; `None` if it may do everything.
     pub(crate) async fn pass(&self) -> Option<&dyn Pass> {
         let pass = self.session.access.pass.get()?;
-        pass.refresh().await;
+        // A connection that is being closed must not linger; nothing more is sent to it.
+        let _ = self.unless_ended(pass.refresh()).await;
         Some(&**pass)
     }
 

@@ -4,10 +4,11 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use xsan_env::Stream;
-use xsan_gateway::client::{Client, Connect};
+use xsan_gateway::client::{Client, Connect, Negotiation};
+use xsan_gateway::nbd::proto::option;
 use xsan_tests::cluster::outcome;
 use xsan_tests::tools::{installed, name, skipped, succeed, tool};
-use xsan_tests::{Cluster, GuestDisk, Hosts, Outcome, eventually};
+use xsan_tests::{Cluster, GuestDisk, Hosts, Outcome, eventually, within};
 
 const NOBODY: u32 = 65_534;
 
@@ -105,6 +106,11 @@ async fn only_granted_clients_see_and_open_a_volume() {
     assert!(writer.write(0, &[8; 512], 0).await.is_err());
     let mut reader = connect().await.expect("granted");
     assert!(reader.write(0, &[8; 512], 0).await.is_err());
+    let mut stranger = Negotiation::start(Stream::connect_tcp(address).await.expect("TCP"), 3).await.expect("NBD");
+    stranger.must(option::STARTTLS, &[]).await.expect("TLS is offered");
+    stranger.stream().write_all(&[22, 3, 1, 0, 4, 1, 0xff, 0xff, 0xff]).await.expect("a ClientHello of 16 MiB begins");
+    let closed = async { while matches!(stranger.stream().read(&mut [0; 64]).await, Ok(1..)) {} };
+    within(20, "an oversized TLS handshake is refused", closed).await;
     assert_eq!(reader.read(0, 512).await.expect("read"), [7; 512]);
     cluster.guest("secret").await.write(0, &[1; 512], 0).await.expect("the daemon's user needs no grant");
 
