@@ -3,7 +3,7 @@
 use crate::index::IndexError;
 use crate::segment::FooterError;
 use crate::store::StoreError;
-use xsan_types::{DeviceId, ErrorKind, Generation, RegisterError, SegmentName};
+use xsan_types::{DeviceId, ErrorKind, Generation, RegisterError, SegmentName, VolumeId};
 
 /// Why a request or an open failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -71,6 +71,22 @@ pub enum VolumeError {
         /// All members.
         members: usize,
     },
+    /// The data is encrypted, and this host does not have the key. Nothing is lost.
+    #[error("the encryption key of volume {volume} is not available on this host; the data is intact")]
+    MissingKey {
+        /// The volume itself, or one that it is a clone of.
+        volume: VolumeId,
+    },
+    /// A block has the right checksum, but was not written with the volume's key.
+    #[error(
+        "the block at byte {offset} of volume {volume} fails authentication: the key is wrong, or the block was altered"
+    )]
+    Unauthentic {
+        /// The volume that was read.
+        volume: VolumeId,
+        /// Where.
+        offset: u64,
+    },
 }
 
 impl VolumeError {
@@ -80,13 +96,17 @@ impl VolumeError {
         match self {
             Self::Invalid => ErrorKind::Invalid,
             Self::NoSpace | Self::QuotaReached => ErrorKind::NoSpace,
-            Self::TimedOut | Self::Written | Self::ReplicaGone { .. } => ErrorKind::Unavailable,
+            Self::TimedOut | Self::Written | Self::ReplicaGone { .. } | Self::MissingKey { .. } => {
+                ErrorKind::Unavailable
+            }
             Self::Fenced(_) => ErrorKind::Fenced,
             Self::Closed => ErrorKind::Closed,
             Self::Store(error) => error.kind(),
             Self::Index(error) => error.kind(),
             Self::Register(error) => error.kind(),
-            Self::Footer { .. } | Self::JournalLost { .. } | Self::ReplicaDamaged { .. } => ErrorKind::Corrupt,
+            Self::Footer { .. } | Self::JournalLost { .. } | Self::ReplicaDamaged { .. } | Self::Unauthentic { .. } => {
+                ErrorKind::Corrupt
+            }
         }
     }
 }

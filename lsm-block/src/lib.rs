@@ -6,6 +6,7 @@
 
 mod block_cache;
 mod compat;
+pub mod encryption;
 pub mod error;
 pub mod index;
 pub mod memory_store;
@@ -14,6 +15,7 @@ pub mod store;
 pub mod volume;
 
 pub use block_cache::BlockCache;
+pub use encryption::{Encryption, EncryptionStatus, Keys, VolumeKey};
 pub use error::VolumeError;
 pub use store::{
     Check, Cooling, HeldShard, Holes, NewMember, Registers, RowWriter, SegmentRead, SegmentStore, StoreError,

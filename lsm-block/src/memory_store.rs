@@ -87,6 +87,8 @@ struct Inner {
     shortages: watch::Sender<u64>,
     coolings: watch::Sender<u64>,
     faults: Mutex<Faults>,
+    /// See [`MemoryStore::record_writes`].
+    writes: Mutex<Option<Vec<(SegmentName, Buf)>>>,
 }
 
 #[derive(Default)]
@@ -141,6 +143,7 @@ impl MemoryStore {
             shortages: watch::Sender::new(0),
             coolings: watch::Sender::new(0),
             faults: Mutex::default(),
+            writes: Mutex::default(),
         }))
     }
 
@@ -303,6 +306,30 @@ impl MemoryStore {
         body[offset as usize] ^= 1;
         sealed.body = Buf::copied(&body);
         state.bucket.replace(segment, &body);
+    }
+
+    /// Replaces the bytes of a sealed segment on all devices.
+    ///
+    /// # Panics
+    /// When there is no such segment.
+    pub fn replace_body(&self, segment: SegmentName, body: &[u8]) {
+        self.state().segments.get_mut(&segment).expect("a segment that exists").body = Buf::copied(body);
+    }
+
+    /// From now on, keeps the bytes of all appends, seals, rows and uploads.
+    pub fn record_writes(&self) {
+        *self.0.writes.lock().expect("writes lock") = Some(Vec::new());
+    }
+
+    /// What was recorded since the last call.
+    pub fn take_writes(&self) -> Vec<(SegmentName, Buf)> {
+        self.0.writes.lock().expect("writes lock").as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    fn record(&self, segment: SegmentName, bytes: &Buf) {
+        if let Some(writes) = self.0.writes.lock().expect("writes lock").as_mut() {
+            writes.push((segment, bytes.clone()));
+        }
     }
 
     /// Names of all segments of a volume with at least one shard somewhere.
@@ -534,6 +561,7 @@ impl SegmentStore for MemoryStore {
     }
 
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
+        self.record(segment, &data);
         self.call(Some(member.device), move |state| state.append(member, segment, offset, data))
     }
 
@@ -598,6 +626,7 @@ impl SegmentStore for MemoryStore {
         assert!(rest.iter().all(|piece| piece.len().is_multiple_of(BLOCK_BYTES as usize)), "whole blocks but the last");
         let body = concat(&body);
         assert!(body.len() as u64 <= SEGMENT_BYTES_MAX, "{segment} is too large");
+        self.record(segment, &body);
         self.call(None, move |state| state.seal(segment, body))
     }
 
@@ -638,7 +667,9 @@ impl SegmentStore for MemoryStore {
     }
 
     fn store_cold(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> {
-        self.call(None, move |state| state.store_cold(segment, concat(&body)))
+        let body = concat(&body);
+        self.record(segment, &body);
+        self.call(None, move |state| state.store_cold(segment, body))
     }
 
     fn free_shards(&self, segments: Vec<SegmentName>) -> StoreResult<()> {

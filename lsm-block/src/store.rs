@@ -5,6 +5,7 @@ pub mod stand_ins;
 #[doc(hidden)]
 pub use crate::compat::Turn;
 
+use crate::encryption::Keys;
 use crate::segment::Band;
 use stand_ins::StandIn;
 use std::collections::BTreeMap;
@@ -545,5 +546,10 @@ pub trait Registers: Send + Sync + 'static {
     /// store the mark.
     fn mark_suspect(&self, _volume: VolumeId, _reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
         Box::pin(async { Err(RegisterError::Invalid) })
+    }
+
+    /// The keys of encrypted volumes. See [`VolumeConfig::with_keys`](crate::VolumeConfig::with_keys).
+    fn keys(&self) -> Option<Arc<dyn Keys>> {
+        None
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! *Leaves* are nearly all of an index, and are kept in two queues (2Q). A leaf enters *recent*, a FIFO of a quarter of the bytes.
 //! Only one that is read again after it left (its key is remembered for a while) enters *hot*, a clock. A scan touches each leaf
-//! many times in a short while, so a hit in *recent* means nothing.
+//! many times in a short while, so a hit in *recent* means nothing. Pages with the tags of encrypted blocks count as leaves.
 //!
 //! Everything else is *resident*: inner pages, summaries of the leaves of runs, tables of compressed segments, and maps of packs.
 //! These take precedence over leaves, so that a read misses at most one leaf even if few leaves fit.
@@ -51,6 +51,7 @@ enum Kind {
     Summary,
     Table,
     Map,
+    Tags,
 }
 
 type Key = (Kind, PageKey);
@@ -365,6 +366,18 @@ impl PageCache {
     pub(crate) fn insert_maps(&self, key: PageKey, page: &[u8]) -> Arc<Vec<u8>> {
         let page = Arc::new(page.to_vec());
         self.put(Kind::Map, key, Value::Bytes(Arc::clone(&page)), Class::Resident);
+        page
+    }
+
+    /// A page with the tags of encrypted blocks.
+    pub(crate) fn tags(&self, key: &PageKey) -> Option<Arc<Vec<u8>>> {
+        let Value::Bytes(page) = self.find(Kind::Tags, key)? else { return None };
+        Some(page)
+    }
+
+    pub(crate) fn insert_tags(&self, key: PageKey, page: &[u8]) -> Arc<Vec<u8>> {
+        let page = Arc::new(page.to_vec());
+        self.put(Kind::Tags, key, Value::Bytes(Arc::clone(&page)), Class::Recent);
         page
     }
 }

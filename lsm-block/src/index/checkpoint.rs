@@ -353,8 +353,12 @@ impl Index {
         let holds = list.lines.iter().any(|line| line.held > 0);
         let has_ages = list.lines.iter().any(|line| line.touched > 0);
         let has_packs = list.lines.iter().any(|line| line.pack > 0);
-        let root =
-            Root { border, horizon, segments: kept, trees, live, holds, has_ages, has_packs, origins: Vec::new() };
+        let (is_encrypted, clean_from) = {
+            let segments = &self.state().segments;
+            (segments.is_encrypted, segments.next_clean_from(&list.lines, border))
+        };
+        let root = Root { border, horizon, segments: kept, trees, live, ..Root::default() };
+        let root = Root { holds, has_ages, has_packs, is_encrypted, clean_from, ..root };
         let root = Root { origins: self.origins_of(&root, &list), ..root };
         let replaced = std::mem::take(&mut writer.replaced);
         let (root, at) = write_root(root, writer).await?;

@@ -6,6 +6,7 @@
 use super::entry::{LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError};
 use super::origins::{ORIGINS_MAX, Origin, Origins};
 use super::packed::Packed;
+use crate::segment::tags::Protection;
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{Crc32c, Generation, SEGMENT_BYTES_MAX, SegmentName, Sequence, Version, VolumeId, crc32c};
 
@@ -40,7 +41,7 @@ pub const LIVE_COLUMNS: usize = 13;
 pub type LeafRow = [u64; LEAF_COLUMNS];
 /// Row of an inner page: first, number, offset / 4096, bytes, crc, blocks.
 pub type InnerRow = [u64; INNER_COLUMNS];
-/// Row of the live list: number, generation, pool, group, bytes, footer offset, footer CRC, live blocks, holes (bit per
+/// Row of the live list: number, generation, pool, group, bytes, footer offset, footer CRC and protection, live blocks, holes (bit per
 /// position), when it was touched, whether it is cold, the last pin that needs it, and its pack.
 pub type LiveRow = [u64; LIVE_COLUMNS];
 
@@ -386,7 +387,8 @@ impl Page {
         (0..self.rows()).all(|row| {
             let [number, _, pool, group, bytes, footer, crc, ..] = self.live_row(row);
             let sound = before < Some(number)
-                && [pool, group, crc].into_iter().all(|value| value <= u64::from(u32::MAX))
+                && [pool, group].into_iter().all(|value| value <= u64::from(u32::MAX))
+                && crc >> 32 <= Protection::Mixed as u64
                 // A compressed segment is shorter than its blocks.
                 && footer <= bytes.max(SEGMENT_BYTES_MAX);
             before = Some(number);
@@ -523,6 +525,10 @@ pub struct Root {
     pub has_ages: bool,
     /// …and in which pack they are.
     pub has_packs: bool,
+    /// The volume is encrypted, and lines of the live list say which of their blocks are.
+    pub is_encrypted: bool,
+    /// Index segments from this number on have no checksum of a plain block. 0: any of them may.
+    pub clean_from: u64,
 }
 
 const ROOT_COMPRESSION_AT: usize = 6;
@@ -540,7 +546,8 @@ const ROOT_LIVE_AT: usize = 72;
 /// Counts of tables that no release has written.
 const ROOT_UNUSED_AT: std::ops::Range<usize> = 76..88;
 const ROOT_ORIGINS_AT: usize = 88;
-const ROOT_RESERVED_AT: std::ops::Range<usize> = 92..124;
+const ROOT_CLEAN_FROM_AT: usize = 92;
+const ROOT_RESERVED_AT: std::ops::Range<usize> = 100..124;
 const ROOT_CRC_AT: usize = 124;
 /// Flag: segments are kept for pins, or are another volume's. Releases without snapshots refuse such a root.
 const FLAG_PINS: u64 = 1;
@@ -548,6 +555,8 @@ const FLAG_PINS: u64 = 1;
 const FLAG_AGES: u64 = 2;
 /// Flag: the live list has packs. Releases before feature version 20 refuse such a root.
 const FLAG_PACKS: u64 = 4;
+/// Flag: the volume is encrypted. Releases before feature version 22 refuse such a root.
+const FLAG_ENCRYPTED: u64 = 8;
 /// Bytes of a root's fixed part.
 pub const ROOT_HEADER_BYTES: usize = 128;
 /// Bytes of a line of the root's tables.
@@ -608,7 +617,9 @@ impl Root {
         let has_pins = self.holds || !self.origins.is_empty() || self.segments.iter().any(|one| one.held > 0);
         let flags = (u64::from(has_pins) * FLAG_PINS)
             | (u64::from(self.has_ages) * FLAG_AGES)
-            | (u64::from(self.has_packs) * FLAG_PACKS);
+            | (u64::from(self.has_packs) * FLAG_PACKS)
+            | (u64::from(self.is_encrypted) * FLAG_ENCRYPTED);
+        put(&mut out, ROOT_CLEAN_FROM_AT, &self.clean_from.to_le_bytes());
         put(&mut out, ROOT_FLAGS_AT, &flags.to_le_bytes());
         for segment in &self.segments {
             out.extend_from_slice(&segment.name.to_bytes());
@@ -659,7 +670,9 @@ impl Root {
             found => return Err(PageError::Version(found.unwrap_or(0))),
         }
         let flags = u64_of(ROOT_FLAGS_AT)?;
-        let is_known = flags & !(FLAG_PINS | FLAG_AGES | FLAG_PACKS) == 0;
+        let (is_encrypted, clean_from) = (flags & FLAG_ENCRYPTED != 0, u64_of(ROOT_CLEAN_FROM_AT)?);
+        let is_known =
+            flags & !(FLAG_PINS | FLAG_AGES | FLAG_PACKS | FLAG_ENCRYPTED) == 0 && (is_encrypted || clean_from == 0);
         let known = bytes[ROOT_COMPRESSION_AT] == 0 && bytes[ROOT_ENCRYPTION_AT] == 0 && is_known;
         let mut unused = bytes[ROOT_UNUSED_AT].iter().chain(&bytes[ROOT_RESERVED_AT]);
         if !known || unused.any(|&byte| byte != 0) {
@@ -682,7 +695,9 @@ impl Root {
             sequence: Sequence(u64_of(ROOT_HORIZON_AT + 8)?),
         };
         let [holds, has_ages, has_packs] = [FLAG_PINS, FLAG_AGES, FLAG_PACKS].map(|flag| flags & flag != 0);
-        let mut root = Self { border: u64_of(ROOT_BORDER_AT)?, horizon, holds, has_ages, has_packs, ..Self::default() };
+        let border = u64_of(ROOT_BORDER_AT)?;
+        let mut root =
+            Self { border, horizon, holds, has_ages, has_packs, is_encrypted, clean_from, ..Self::default() };
         let mut at_byte = ROOT_HEADER_BYTES;
         for _ in 0..segments {
             root.segments.push(index_segment_at(bytes, at_byte).ok_or(PageError::Length)?);

@@ -11,7 +11,7 @@
 //! - A segment below the border holds nothing that was first applied after the freeze. (Checked; replay would miss it.)
 //!
 //! Reading order: [`entry`], [`delta`], [`pins`], [`origins`], [`segments`], [`mod@format`], [`pages`], [`lookup`], [`overlay`],
-//! [`build`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`], [`packs`], [`needed`], [`usage`].
+//! [`build`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`], [`packs`], [`needed`], [`usage`], [`plain`].
 
 mod build;
 mod cache;
@@ -34,6 +34,7 @@ mod packed;
 mod packs;
 mod pages;
 mod pins;
+mod plain;
 mod rewrite;
 mod rollback;
 mod segments;
@@ -60,6 +61,7 @@ pub(crate) use packs::Forward;
 pub use packs::{MapRef, SegmentLocation};
 pub use unwanted::Elsewhere;
 
+use crate::segment::tags::Protection;
 use crate::store::SegmentStore;
 use checkpoint::Built;
 use damage::Damage;
@@ -387,7 +389,12 @@ impl Index {
 
     /// A data segment entered the live list. Idempotent: a listed one stays as it is.
     pub fn segment_sealed(&self, sealed: SealedSegment, holes: Vec<ShardIndex>) {
-        self.state().segments.sealed(&sealed, &holes);
+        self.list_segment(sealed, &holes, Protection::Plain);
+    }
+
+    /// The same for one that may have encrypted blocks.
+    pub(crate) fn list_segment(&self, sealed: SealedSegment, holes: &[ShardIndex], protection: Protection) {
+        self.state().segments.sealed(&sealed, holes, protection);
     }
 
     /// A listed segment that is stored under its name. See [`Index::locate`] for the members of packs.
@@ -586,6 +593,7 @@ impl Index {
         let Built { roots, list, dead, damage, replaced } =
             state.built.take().expect("a checkpoint is built before it is installed");
         let border = roots.root.border;
+        state.segments.clean_from = roots.root.clean_from;
         state.segments.install(&list, roots.segments.clone());
         let mut gone = list.dropped;
         gone.extend(dead);

@@ -2,6 +2,7 @@
 
 use super::Index;
 use super::segments::{Line, first_of};
+use crate::segment::tags::Protection;
 use std::collections::BTreeSet;
 use xsan_types::{Crc32c, SealedSegment, SegmentName, ShardIndex};
 
@@ -28,6 +29,8 @@ pub struct SegmentLocation {
     pub is_cold: bool,
     /// `None`: it is stored under its own name.
     pub map: Option<MapRef>,
+    /// Which blocks of `stored` are encrypted.
+    pub protection: Protection,
 }
 
 /// A member of a new pack.
@@ -122,8 +125,14 @@ impl Index {
     }
 
     /// Lists a pack. The next checkpoint forwards its members to it, and until then they are read where they are.
-    pub(crate) fn pack_sealed(&self, sealed: SealedSegment, holes: &[ShardIndex], members: &[Forward]) {
-        self.state().segments.pack_sealed(&sealed, holes, members);
+    pub(crate) fn pack_sealed(
+        &self,
+        sealed: SealedSegment,
+        holes: &[ShardIndex],
+        protection: Protection,
+        members: &[Forward],
+    ) {
+        self.state().segments.pack_sealed(&sealed, holes, protection, members);
     }
 
     /// Whether the checkpoint that is built next will be pinned.

@@ -11,7 +11,9 @@ use super::missing::{Missing, holes_of, mask_of};
 use super::origins::Origins;
 use super::packs::{Forward, MapRef, SegmentLocation};
 use super::pins::Pins;
+use super::plain::Plain;
 use super::unwanted::Elsewhere;
+use crate::segment::tags::Protection;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::{BLOCK_BYTES, Crc32c, Generation, PgId, PoolId, SealedSegment, SegmentName, ShardIndex};
 
@@ -31,6 +33,7 @@ pub(super) struct Line {
     pub footer_offset: u64,
     /// Of a member: the checksum of the page that has its map.
     footer_crc: Crc32c,
+    pub protection: Protection,
     /// The number of the pack that it is in, or is; else 0.
     pub pack: u64,
     /// Of a member: the position of that page in the pack.
@@ -137,6 +140,7 @@ struct Sums {
     /// The same of segments whose live blocks no checkpoint has counted.
     fresh: Saved,
     elsewhere: Elsewhere,
+    plain: Plain,
 }
 
 /// Every listed segment.
@@ -149,6 +153,10 @@ pub(super) struct Segments {
     /// Members of packs that no installed checkpoint forwards to yet, by number.
     leaving: BTreeMap<u64, Forward>,
     pub index: BTreeMap<u64, IndexSegment>,
+    /// See [`Root::is_encrypted`].
+    pub is_encrypted: bool,
+    /// That of the installed root.
+    pub clean_from: u64,
     sums: Sums,
     missing: Missing,
 }
@@ -178,13 +186,23 @@ pub(super) fn first_of<'a>(lines: impl Iterator<Item = &'a Line>, bytes_max: u64
 impl Segments {
     pub fn new(origins: Origins) -> Self {
         let (sums, missing, leaving) = Default::default();
-        Self { origins, home: None, lines: Vec::new(), leaving, index: BTreeMap::new(), sums, missing }
+        Self {
+            origins,
+            home: None,
+            lines: Vec::new(),
+            leaving,
+            index: BTreeMap::new(),
+            is_encrypted: false,
+            clean_from: 0,
+            sums,
+            missing,
+        }
     }
 
     /// From the pages of a root, whose rows are in order and checked. The first release wrote other things where pins and
     /// ages stand now: `root` says what counts.
     pub fn load(origins: Origins, root: &Root, rows: &[LiveRow]) -> Self {
-        let mut segments = Self::new(origins);
+        let mut segments = Self { is_encrypted: root.is_encrypted, clean_from: root.clean_from, ..Self::new(origins) };
         for row in rows {
             let [number, generation, pool, group, bytes, footer_offset, crc, live, holes, touched, cold, held, pack] =
                 *row;
@@ -201,6 +219,11 @@ impl Segments {
                 bytes,
                 footer_offset,
                 footer_crc: Crc32c(crc as u32),
+                protection: match crc >> 32 {
+                    0 => Protection::Plain,
+                    1 => Protection::Encrypted,
+                    _ => Protection::Mixed,
+                },
                 pack,
                 map_position,
                 surveyed: 0,
@@ -252,8 +275,30 @@ impl Segments {
                 sums.fresh.add(line);
             }
         }
-        sums.elsewhere = self.count_elsewhere();
+        (sums.elsewhere, sums.plain) = (self.count_elsewhere(), self.count_plain());
         self.sums = sums;
+    }
+
+    pub fn plain(&self) -> Plain {
+        self.sums.plain
+    }
+
+    /// Returns whether that is new.
+    pub fn set_encrypted(&mut self) -> bool {
+        let is_new = !std::mem::replace(&mut self.is_encrypted, true);
+        if is_new {
+            self.sums.plain = self.count_plain();
+        }
+        is_new
+    }
+
+    pub fn set_protection(&mut self, number: u64, protection: Protection) {
+        if protection != Protection::Plain
+            && let Some(line) = self.line_mut(number)
+        {
+            (line.protection, line.stored) = (protection, false);
+            self.set_encrypted();
+        }
     }
 
     fn count_elsewhere(&self) -> Elsewhere {
@@ -281,14 +326,20 @@ impl Segments {
         self.home.is_some_and(|home| pg.pool != home) && self.origins.is_own(number)
     }
 
-    /// Whether the volume may move the blocks of a segment to a pack. Pinned data stays in a former pool (RFC 0020).
+    /// Whether the volume may move the blocks of a segment to a pack. Pinned data stays in a former pool (RFC 0020), and
+    /// pinned plaintext is not spread further.
     pub fn is_packable(&self, line: &Line) -> bool {
-        self.is_own(line.number) && self.stored_line(line).is_some_and(|it| !self.is_elsewhere(it.number, it.pg))
+        self.is_own(line.number) && self.stored_line(line).is_some_and(|it| !self.is_unwanted_data(it, false))
     }
 
     /// See [`super::unwanted`].
     pub fn is_unwanted(&self, number: u64, pg: PgId, flattens: bool) -> bool {
         self.is_elsewhere(number, pg) || (flattens && !self.origins.is_own(number))
+    }
+
+    /// The same for a data segment, which is also unwanted if it is the volume's own and must be encrypted.
+    pub fn is_unwanted_data(&self, line: &Line, flattens: bool) -> bool {
+        self.is_unwanted(line.number, line.pg, flattens) || (self.is_plain(line) && self.is_own(line.number))
     }
 
     /// Entries of the installed trees.
@@ -346,7 +397,7 @@ impl Segments {
             line.pg.index.into(),
             line.bytes,
             line.footer_offset,
-            line.footer_crc.0.into(),
+            (line.protection as u64) << 32 | u64::from(line.footer_crc.0),
             line.live,
             holes,
             if line.touched > 0 { line.touched } else { UNKNOWN },
@@ -415,7 +466,13 @@ impl Segments {
         let line = self.line(number)?;
         let stored = self.stored_line(line)?;
         let map = line.is_member().then_some(MapRef { position: line.map_position, crc: line.footer_crc });
-        Some(SegmentLocation { name: self.name(line), stored: self.sealed_of(stored), is_cold: stored.is_cold, map })
+        Some(SegmentLocation {
+            name: self.name(line),
+            stored: self.sealed_of(stored),
+            is_cold: stored.is_cold,
+            map,
+            protection: stored.protection,
+        })
     }
 
     fn sealed_of(&self, line: &Line) -> SealedSegment {
@@ -450,7 +507,7 @@ impl Segments {
     }
 
     /// A data segment is sealed. What is listed already stays as it is.
-    pub fn sealed(&mut self, sealed: &SealedSegment, holes: &[ShardIndex]) {
+    pub fn sealed(&mut self, sealed: &SealedSegment, holes: &[ShardIndex], protection: Protection) {
         let name = sealed.name;
         let Err(at) = self.position(name.number) else { return };
         let line = Line {
@@ -460,6 +517,7 @@ impl Segments {
             bytes: sealed.bytes,
             footer_offset: sealed.footer_offset,
             footer_crc: sealed.footer_crc,
+            protection,
             pack: 0,
             map_position: 0,
             surveyed: 0,
@@ -477,11 +535,20 @@ impl Segments {
         self.sums.fresh.add(&line);
         self.sums.elsewhere.segments += u64::from(self.is_elsewhere(name.number, name.pg));
         self.missing.set(name.number, name.pg, mask_of(holes));
+        if protection != Protection::Plain {
+            self.set_encrypted();
+        }
     }
 
     /// A pack is sealed. The next checkpoint forwards its members to it.
-    pub fn pack_sealed(&mut self, sealed: &SealedSegment, holes: &[ShardIndex], members: &[Forward]) {
-        self.sealed(sealed, holes);
+    pub fn pack_sealed(
+        &mut self,
+        sealed: &SealedSegment,
+        holes: &[ShardIndex],
+        protection: Protection,
+        members: &[Forward],
+    ) {
+        self.sealed(sealed, holes, protection);
         if let Some(line) = self.line_mut(sealed.name.number) {
             line.pack = line.number;
         }

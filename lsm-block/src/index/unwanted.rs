@@ -1,7 +1,8 @@
 //! Segments from which all that is alive is to be copied: those of other volumes while a clone is flattened, and the volume's own
-//! in pools that are not its home any more (RFC 0020).
+//! in pools that are not its home any more (RFC 0020), or with plain blocks once it is encrypted (RFC 0061).
 
 use super::Index;
+use super::format::IndexSegment;
 use super::pages::Roots;
 use super::segments::{Line, first_of};
 use std::collections::BTreeSet;
@@ -44,8 +45,10 @@ impl Index {
         let Elsewhere { live_bytes, page_bytes, .. } = state.segments.elsewhere();
         let (borrowed, borrowed_pages) = if state.flattens { state.segments.borrowed_bytes() } else { (0, 0) };
         // Pages move with checkpoints that read all they can.
-        let has_pages = !state.reads_less && state.damage.is_empty() && (page_bytes > 0 || borrowed_pages > 0);
-        live_bytes > page_bytes || borrowed > 0 || has_pages
+        let moves_pages = !state.reads_less && state.damage.is_empty();
+        let plain = state.segments.plain();
+        let has_pages = page_bytes > 0 || borrowed_pages > 0 || plain.page_bytes > 0;
+        live_bytes > page_bytes || borrowed > 0 || plain.live_bytes > 0 || (has_pages && moves_pages)
     }
 
     /// Whether the next checkpoints read no more than they must: one has failed.
@@ -57,7 +60,7 @@ impl Index {
     #[must_use]
     pub fn unwanted(&self, skipped: &BTreeSet<u64>, bytes_max: u64) -> Vec<u64> {
         let state = self.state();
-        let is_unwanted = |line: &&Line| state.segments.is_unwanted(line.number, line.pg, state.flattens);
+        let is_unwanted = |line: &&Line| state.segments.is_unwanted_data(line, state.flattens);
         let lines = state.segments.lines().filter(is_unwanted);
         first_of(lines.filter(|line| !skipped.contains(&line.number)), bytes_max)
     }
@@ -80,9 +83,10 @@ impl Index {
         if state.reads_less {
             return BTreeSet::new();
         }
-        let live = roots.segments.values().filter(|one| one.live > 0).map(|one| one.name);
-        live.filter(|name| state.segments.is_unwanted(name.number, name.pg, state.flattens))
-            .map(|name| name.number)
+        let (segments, live) = (&state.segments, roots.segments.values().filter(|one| one.live > 0));
+        let is_plain = |one: &IndexSegment| segments.plain().page_bytes > 0 && segments.has_plain_checksums(one);
+        live.filter(|one| segments.is_unwanted(one.name.number, one.name.pg, state.flattens) || is_plain(one))
+            .map(|one| one.name.number)
             .collect()
     }
 }

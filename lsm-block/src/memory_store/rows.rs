@@ -234,6 +234,7 @@ impl RowWriter for MemoryRows {
             *next = band.shard_blocks().end;
         }
         let segment = self.segment;
+        self.store.record(segment, &data);
         self.store.call(None, move |state| state.append_rows(segment, band, data))
     }
 
@@ -255,6 +256,7 @@ impl RowWriter for MemoryRows {
     fn finish(&self, footer: Buf) -> StoreResult<()> {
         let blocks = *self.next.lock().expect("rows lock");
         let segment = self.segment;
+        self.store.record(segment, &footer);
         self.store.call(None, move |state| state.finish_rows(segment, blocks, &footer))
     }
 }

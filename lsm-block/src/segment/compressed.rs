@@ -118,7 +118,7 @@ fn put(pages: &mut [u8], mut at: usize, mut bytes: &[u8]) -> Option<usize> {
 }
 
 /// Ends a page so that its CRC is [`page_crc`], whatever its payload is.
-fn prove(segment: SegmentName, number: u32, page: &mut [u8]) {
+pub(super) fn prove(segment: SegmentName, number: u32, page: &mut [u8]) {
     let (payload, proof) = page.split_at_mut(PAYLOAD);
     proof.copy_from_slice(&(crc32c(payload).0 ^ tag(segment, number)).to_le_bytes());
 }

@@ -3,6 +3,7 @@
 
 use super::codec::Reader;
 use super::record::EntryKind;
+use super::tags::{self, Tags};
 use crate::index::LBA_MAX;
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{BLOCK_BYTES, Crc32c, Generation, Lba, SegmentName, Sequence, Version, crc32c};
@@ -13,6 +14,8 @@ pub const FOOTER_MAGIC: u32 = u32::from_le_bytes(*b"XFTR");
 pub const FOOTER_VERSION: u16 = 1;
 /// The version of a footer that tells of unused positions.
 pub const FOOTER_VERSION_UNUSED: u16 = 2;
+/// The version of a footer that begins with the tags of encrypted blocks.
+pub const FOOTER_VERSION_TAGS: u16 = 3;
 const FIXED_BYTES: usize = 64;
 const ENTRY_BYTES: usize = 32;
 const CRC_BYTES: usize = 4;
@@ -94,16 +97,47 @@ impl Footer {
         out
     }
 
+    /// The same for a segment whose blocks have these tags.
+    #[must_use]
+    pub fn encode_tagged(&self, tags: &Tags) -> Vec<u8> {
+        if tags.is_empty() {
+            return self.encode();
+        }
+        let mut out = tags::encode_pages(self.segment, self.crcs.len() as u32, tags);
+        out.extend(self.encode());
+        let length = out.len();
+        out[length - TRAILER_BYTES..][..4].copy_from_slice(&(length as u32).to_le_bytes());
+        let crc = crc32c(&out[..length - CRC_BYTES]);
+        out[length - CRC_BYTES..].copy_from_slice(&crc.0.to_le_bytes());
+        out
+    }
+
     /// Decodes and verifies a whole footer of `segment`.
     ///
     /// # Errors
     /// [`FooterError`].
     pub fn decode(bytes: &[u8], segment: SegmentName) -> Result<Self, FooterError> {
-        let (version, footer) = Self::fields(bytes).ok_or(FooterError::Damaged)?;
-        if version != FOOTER_VERSION && version != FOOTER_VERSION_UNUSED {
-            return Err(FooterError::Version(version));
+        Self::decode_tagged(bytes, segment).map(|(footer, _)| footer)
+    }
+
+    /// The same, with the tags of its blocks.
+    ///
+    /// # Errors
+    /// [`FooterError`].
+    pub fn decode_tagged(bytes: &[u8], segment: SegmentName) -> Result<(Self, Tags), FooterError> {
+        if bytes.split_last_chunk().is_none_or(|(body, crc)| crc32c(body).0 != u32::from_le_bytes(*crc)) {
+            return Err(FooterError::Damaged);
         }
-        if footer.segment == segment { Ok(footer) } else { Err(FooterError::Damaged) }
+        let (pages, rest) = tags::split_pages(bytes).unwrap_or((&[], bytes));
+        let (version, footer) = Self::fields(rest).ok_or(FooterError::Damaged)?;
+        let tags = match version {
+            FOOTER_VERSION | FOOTER_VERSION_UNUSED if pages.is_empty() => Some(Tags::default()),
+            FOOTER_VERSION | FOOTER_VERSION_UNUSED => tags::decode_pages(pages, footer.crcs.len()),
+            FOOTER_VERSION_TAGS => None,
+            _ => return Err(FooterError::Version(version)),
+        };
+        let tags = tags.filter(|_| footer.segment == segment).ok_or(FooterError::Damaged)?;
+        Ok((footer, tags))
     }
 
     /// Where the footer starts in the last `bytes` of a segment, if it ends exactly there.
@@ -117,10 +151,6 @@ impl Footer {
     }
 
     fn fields(bytes: &[u8]) -> Option<(u16, Self)> {
-        let body = bytes.len().checked_sub(4)?;
-        if crc32c(bytes.get(..body)?).0 != Reader::new(bytes.get(body..)?).u32()? {
-            return None;
-        }
         let mut reader = Reader::new(bytes);
         if reader.u32()? != FOOTER_MAGIC {
             return None;
@@ -205,6 +235,17 @@ mod tests {
         let bytes = footer.encode();
         assert_eq!((&bytes[4..6], crc32c(&bytes[..bytes.len() - 4])), (&[2, 0][..], Crc32c(4_036_948_840)));
         assert_eq!(Footer::decode(&bytes, footer.segment), Ok(footer));
+    }
+
+    #[test]
+    fn tags_precede_the_footer_in_version_3_whose_bytes_stay_as_they_are() {
+        let (footer, tags) = (sample(), Tags::from_iter([tags::BlockTag::default(), tags::BlockTag([7; 32])]));
+        let bytes = footer.encode_tagged(&tags);
+        // A page's CRC does not depend on its payload.
+        assert_eq!([crc32c(&bytes[..4092]).0, crc32c(&bytes[4092..bytes.len() - 4]).0], [1_557_507_360, 1_771_580_725]);
+        assert_eq!(Footer::find_at_end(&bytes), Some(0));
+        assert_eq!(Footer::fields(&bytes).map(|(version, _)| version), Some(3), "what older releases see, and refuse");
+        assert_eq!(Footer::decode_tagged(&bytes, footer.segment), Ok((footer, tags)));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Bytes of a volume's log: journal records of open segments, footers of sealed ones, their compression, and the maps of packs. Specified in
+//! Bytes of a volume's log: journal records of open segments, footers of sealed ones, their compression, the maps of packs, and the tags of encrypted blocks. Specified in
 //! `docs/format/segment.md`.
 
 pub mod band;
@@ -7,6 +7,7 @@ pub mod compressed;
 pub mod footer;
 pub mod map;
 pub mod record;
+pub mod tags;
 
 pub use band::Band;
 pub use footer::{Footer, FooterEntry, FooterError};

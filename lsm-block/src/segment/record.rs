@@ -5,6 +5,7 @@
 //! lie in a band of a row segment instead (P9, [`RowsRef`]).
 
 use super::codec::Reader;
+use super::tags::{TAG_BYTES, Tags};
 use crate::index::{LBA_MAX, NUMBER_MAX};
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{BLOCK_BYTES, Crc32c, Lba, PgId, PoolId, SegmentName, Sequence, crc32c};
@@ -15,12 +16,16 @@ pub const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"XREC");
 pub const RECORD_VERSION: u16 = 1;
 /// The version of a record whose band is not whole rows.
 pub const RECORD_VERSION_BANDS: u16 = 2;
+/// The version of a record that has the tags of encrypted blocks.
+pub const RECORD_VERSION_TAGS: u16 = 3;
 /// Flag: the blocks lie in rows of another segment; a [`RowsRef`] follows the fixed part.
 pub const FLAG_ROWS: u16 = 1;
 /// Flag: see [`Durability::follows_rows`].
 const FLAG_FOLLOWS_ROWS: u16 = 2;
 /// Flag: the header carries a [`FlushMark`].
 const FLAG_MARK: u16 = 4;
+/// Flag of version 3: its band is whole rows.
+const FLAG_WHOLE_ROWS: u16 = 8;
 
 const FIXED_BYTES: usize = 96;
 const CRC_AT: usize = 88;
@@ -162,16 +167,24 @@ impl RecordHeader {
     /// # Errors
     /// [`RecordError::Absent`] for anything that is not exactly this record; `Version` for a newer format.
     pub fn parse(bytes: &[u8], segment: SegmentName, offset: u64) -> Result<Self, RecordError> {
+        Self::parse_tagged(bytes, segment, offset).map(|(header, _)| header)
+    }
+
+    /// The same, with the tags of its blocks.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn parse_tagged(bytes: &[u8], segment: SegmentName, offset: u64) -> Result<(Self, Tags), RecordError> {
         let length = Self::peek_header_bytes(bytes).ok_or(RecordError::Absent)?;
         let bytes = bytes.get(..length).ok_or(RecordError::Absent)?;
-        let (version, header) = Self::fields(bytes).ok_or(RecordError::Absent)?;
-        if version != RECORD_VERSION && version != RECORD_VERSION_BANDS {
+        let (version, header, tags) = Self::fields(bytes).ok_or(RecordError::Absent)?;
+        if !(RECORD_VERSION..=RECORD_VERSION_TAGS).contains(&version) {
             return Err(RecordError::Version(version));
         }
         if header.segment != segment || header.offset != offset {
             return Err(RecordError::Absent);
         }
-        Ok(header)
+        Ok((header, tags))
     }
 
     /// Whether `bytes` begin with the header of this record, intact or not. Two of magic, name and offset must match.
@@ -183,11 +196,11 @@ impl RecordHeader {
             [has(0, &RECORD_MAGIC.to_le_bytes()), has(24, &segment.to_bytes()), has(56, &offset.to_le_bytes())];
         let intact = || Self::fields(bytes.get(..Self::peek_header_bytes(bytes)?)?);
         matches.into_iter().filter(|matches| *matches).count() >= 2
-            && intact().is_none_or(|(_, header)| (header.segment, header.offset) == (segment, offset))
+            && intact().is_none_or(|(_, header, _)| (header.segment, header.offset) == (segment, offset))
     }
 
     /// All fields, the CRC checked before anything is believed.
-    fn fields(bytes: &[u8]) -> Option<(u16, Self)> {
+    fn fields(bytes: &[u8]) -> Option<(u16, Self, Tags)> {
         let stored = Reader::new(bytes.get(CRC_AT..)?).u32()?;
         let mut unsigned = bytes.to_vec();
         unsigned.get_mut(CRC_AT..CRC_AT + 4)?.fill(0);
@@ -223,7 +236,8 @@ impl RecordHeader {
                 number: reader.u64().filter(|number| *number <= NUMBER_MAX)?,
                 pg: PgId { pool: PoolId(reader.u32()?), index: reader.u32()? },
                 first_block: reader.u32()?,
-                is_whole_rows: version == RECORD_VERSION,
+                is_whole_rows: version == RECORD_VERSION
+                    || (version == RECORD_VERSION_TAGS && flags & FLAG_WHOLE_ROWS != 0),
             };
             reader.take(ROWS_BYTES - 20)?;
             Some(rows)
@@ -247,7 +261,9 @@ impl RecordHeader {
             return None;
         }
         let crcs = (0..block_count).map(|_| reader.u32().map(Crc32c)).collect::<Option<Vec<_>>>()?;
-        Some((version, Self { segment, offset, header_bytes, first_block, rows, durability, entries, crcs }))
+        let tags =
+            Tags::decode(reader.take(if version == RECORD_VERSION_TAGS { block_count * TAG_BYTES } else { 0 })?);
+        Some((version, Self { segment, offset, header_bytes, first_block, rows, durability, entries, crcs }, tags))
     }
 }
 
@@ -256,6 +272,12 @@ impl RecordHeader {
 pub fn header_bytes(entries: usize, blocks: usize, rows: bool, sector: u32) -> usize {
     let bytes = FIXED_BYTES + if rows { ROWS_BYTES } else { 0 } + entries * ENTRY_BYTES + blocks * CRC_BYTES;
     bytes.next_multiple_of(sector as usize)
+}
+
+/// The same if its blocks are encrypted.
+#[must_use]
+pub fn tagged_header_bytes(entries: usize, blocks: usize, rows: bool, sector: u32) -> usize {
+    (header_bytes(entries, blocks, rows, 1) + blocks * TAG_BYTES).next_multiple_of(sector as usize)
 }
 
 /// Writes record headers.
@@ -285,16 +307,37 @@ impl RecordBuilder {
     /// # Panics
     /// As there.
     pub fn encode_with(&self, durability: Durability, entries: &[Entry], crcs: &[Crc32c], out: &mut [u8]) {
+        self.encode_tagged(durability, entries, crcs, &Tags::default(), out);
+    }
+
+    /// As [`RecordBuilder::encode_with`]. If there are tags, `out` is [`tagged_header_bytes`] long.
+    ///
+    /// # Panics
+    /// As there.
+    pub fn encode_tagged(
+        &self,
+        durability: Durability,
+        entries: &[Entry],
+        crcs: &[Crc32c],
+        tags: &Tags,
+        out: &mut [u8],
+    ) {
         let length = u32::try_from(out.len()).expect("a header is small");
         let base = entries.iter().map(|entry| entry.sequence.0).min().unwrap_or(0);
         out.fill(0);
         put(out, 0, &RECORD_MAGIC.to_le_bytes());
         let is_known_to_all = self.rows.is_none_or(|rows| rows.is_whole_rows);
-        put(out, 4, &if is_known_to_all { RECORD_VERSION } else { RECORD_VERSION_BANDS }.to_le_bytes());
+        let version = match (tags.is_empty(), is_known_to_all) {
+            (true, true) => RECORD_VERSION,
+            (true, false) => RECORD_VERSION_BANDS,
+            (false, _) => RECORD_VERSION_TAGS,
+        };
+        put(out, 4, &version.to_le_bytes());
         let flag = |is_set: bool, flag: u16| if is_set { flag } else { 0 };
         let flags = flag(self.rows.is_some(), FLAG_ROWS)
             | flag(durability.follows_rows, FLAG_FOLLOWS_ROWS)
-            | flag(durability.mark.is_some(), FLAG_MARK);
+            | flag(durability.mark.is_some(), FLAG_MARK)
+            | flag(!tags.is_empty() && self.rows.is_some_and(|rows| rows.is_whole_rows), FLAG_WHOLE_ROWS);
         put(out, 6, &flags.to_le_bytes());
         put(out, 8, &length.to_le_bytes());
         put(out, 12, &(entries.len() as u32).to_le_bytes());
@@ -328,6 +371,9 @@ impl RecordBuilder {
         for crc in crcs {
             put(out, at, &crc.0.to_le_bytes());
             at += CRC_BYTES;
+        }
+        if !tags.is_empty() {
+            (0..crcs.len()).for_each(|block| put(out, at + block * TAG_BYTES, &tags.get(block as u32).0));
         }
         let crc = crc32c(out);
         put(out, CRC_AT, &crc.0.to_le_bytes());
@@ -402,6 +448,17 @@ mod tests {
         let (_, _, bytes) = sample_of(false);
         assert_eq!((&bytes[4..6], crc32c(&bytes)), (&[2, 0][..], Crc32c(3_164_802_776)));
         assert!(!RecordHeader::parse(&bytes, name(), 8192).unwrap().rows.unwrap().is_whole_rows);
+    }
+
+    #[test]
+    fn tags_follow_the_checksums_in_version_3_whose_bytes_stay_as_they_are() {
+        let header = RecordHeader::parse(&sample().2, name(), 8192).unwrap();
+        let tags: Tags = (1..=3).map(|byte| crate::segment::tags::BlockTag([byte; 32])).collect();
+        let mut bytes = vec![0; tagged_header_bytes(3, 3, true, 512)];
+        let builder = RecordBuilder { segment: name(), offset: 8192, first_block: 9, rows: header.rows };
+        builder.encode_tagged(header.durability, &header.entries, &header.crcs, &tags, &mut bytes);
+        assert_eq!((&bytes[4..8], crc32c(&bytes)), (&[3, 0, 9, 0][..], Crc32c(1_361_781_051)));
+        assert_eq!(RecordHeader::parse_tagged(&bytes, name(), 8192), Ok((header, tags)));
     }
 
     #[test]

@@ -34,6 +34,7 @@ mod tier;
 mod write;
 
 use crate::BlockCache;
+use crate::encryption::{Cipher, EncryptionStatus, Keys, WithKeys};
 use crate::error::VolumeError;
 use crate::index::{Held, Index, IndexError, LBA_MAX, PageCache, Policy, StatusRun, Upkeep};
 use crate::store::{Registers, SegmentStore};
@@ -147,6 +148,17 @@ pub struct VolumeConfig {
 }
 
 impl VolumeConfig {
+    /// With the keys of encrypted volumes (RFC 0061). They are attached to `registers`, which must not be replaced afterwards.
+    #[must_use]
+    pub fn with_keys(self, keys: Arc<dyn Keys>) -> Self {
+        Self { registers: Arc::new(WithKeys { registers: self.registers, keys }), ..self }
+    }
+
+    /// `is_encrypted`: the index says so.
+    fn cipher(&self, is_encrypted: bool) -> Cipher {
+        Cipher::new(self.id, self.env.clone(), self.buffers.clone(), self.registers.keys(), is_encrypted)
+    }
+
     async fn open_index(&self, volume: VolumeId, root: CheckpointRef) -> Result<Index, IndexError> {
         Index::open(volume, Arc::clone(&self.store), Arc::clone(&self.cache), root).await
     }
@@ -365,6 +377,22 @@ impl Volume {
     /// Whether segments are compressed from now on. Those that are sealed stay as they are.
     pub fn set_compression(&self, compresses: bool) {
         self.shared.compresses.store(compresses, Ordering::Relaxed);
+    }
+
+    /// Asks its [`Keys`] again. If they say that it is encrypted, all later writes are, and the cleaner converts the plain data.
+    /// Every host that may take the volume over must support that.
+    pub fn refresh_encryption(&self) {
+        self.shared.cipher.refresh();
+        if self.shared.cipher.is_enabled() {
+            self.shared.index.set_encrypted();
+            self.shared.wake_cleaner();
+        }
+    }
+
+    /// Whether it is encrypted, and what is still plain.
+    #[must_use]
+    pub fn encryption(&self) -> EncryptionStatus {
+        self.shared.encryption()
     }
 
     /// Small writes may go as bands from now on (RFC 0025). Every host that may take the volume over must know them.

@@ -4,6 +4,7 @@
 //! The order of the calls in this file is significant: it is part of the protocol, and the simulator's seeds depend on it.
 
 use super::checkpoint::Checkpointer;
+use super::checkpoint::conversion::Conversion;
 use super::checkpoint::reclaim::Reclaimer;
 use super::clean::{self, Cleaner};
 use super::context::{Context, Event};
@@ -22,6 +23,7 @@ use crate::error::VolumeError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
+use std::time::Duration;
 use xsan_types::{ErrorKind, RegisterChange, RegisterView, SegmentName};
 
 /// Why the loop woke up.
@@ -31,7 +33,7 @@ enum Wakeup {
     Requests,
     /// A reader suspects a journal member.
     Suspects,
-    /// A guest has read from the cold tier, or packs are permitted now.
+    /// A guest has read from the cold tier, packs are permitted now, or encryption has changed.
     Cleaner,
     Stop,
 }
@@ -42,6 +44,7 @@ pub(super) struct Owner {
     register: RegisterClient,
     checkpoints: Checkpointer,
     reclaimer: Reclaimer,
+    conversion: Conversion,
     reconciler: Reconciler,
     cleaner: Cleaner,
     tiering: Tiering,
@@ -59,6 +62,7 @@ impl Owner {
             register: RegisterClient::new(recovered.register),
             checkpoints: Checkpointer::default(),
             reclaimer: Reclaimer::new(recovered.dead),
+            conversion: Conversion::default(),
             reconciler: Reconciler::default(),
             cleaner: Cleaner::default(),
             tiering: Tiering::default(),
@@ -105,6 +109,9 @@ impl Owner {
         self.repair.start_pass(cx);
         self.checkpoints.schedule_upkeep(cx);
         self.cleaner.start(cx);
+        if self.shared.encryption().is_converting {
+            self.shared.wake_cleaner();
+        }
         self.check_tiering();
         self.reclaimer.reclaim(&self.writer.cx);
         self.reconciler.schedule(&self.writer.cx);
@@ -312,7 +319,14 @@ impl Owner {
         self.check_tiering();
     }
 
+    fn advance_conversion(&mut self) {
+        if self.conversion.update(&self.shared) {
+            self.checkpoints.schedule(&self.writer.cx, Duration::ZERO);
+        }
+    }
+
     fn wake_cleaner(&mut self) {
+        self.advance_conversion();
         self.cleaner.wake(&mut handles(&self.writer, &mut self.checkpoints));
     }
 
@@ -411,6 +425,8 @@ impl Owner {
         self.cleaner.checkpoint_ended(&mut handles(&self.writer, &mut self.checkpoints));
         // The checkpoint's own segments may have been sealed with missing shards, which nothing else reports.
         self.repair.add_new_segments(cx);
+        self.conversion.note_border(border);
+        self.advance_conversion();
         self.checkpoints.take_waiters().for_each(|done| done.send(Ok(())));
     }
 

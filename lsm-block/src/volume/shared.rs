@@ -12,8 +12,10 @@ use super::segments::open::OpenSegments;
 use super::segments::reader::SegmentReader;
 use super::{AckPolicy, Outcome, Tuning, VolumeConfig};
 use crate::BlockCache;
+use crate::encryption::{Cipher, EncryptionStatus};
 use crate::error::VolumeError;
 use crate::index::{Cold, Elsewhere, Index};
+use crate::segment::tags::tag_page_bytes;
 use crate::store::{Registers, SegmentStore, StoreError};
 use futures::task::AtomicWaker;
 use std::collections::{BTreeSet, VecDeque};
@@ -289,6 +291,9 @@ pub(super) struct Shared {
     pub compresses: AtomicBool,
     /// See [`super::Volume::allow_bands`].
     pub bands: AtomicBool,
+    pub cipher: Cipher,
+    /// The volume is encrypted, and a checkpoint has counted all the plain data that guests wrote before.
+    pub is_plain_listed: AtomicBool,
     pub decompressor: Arc<Decompressor>,
     pub reader: Arc<SegmentReader>,
     /// See [`VolumeStatus::is_settled`].
@@ -347,7 +352,13 @@ impl Shared {
     pub(super) fn new(config: VolumeConfig, recovered: &Recovered) -> Arc<Self> {
         let is_empty = recovered.index.segment_count() == 0;
         let losses = Losses::default();
+        let cipher = config.cipher(recovered.index.is_encrypted());
+        if cipher.is_enabled() {
+            recovered.index.set_encrypted();
+        }
         Arc::new(Self {
+            is_plain_listed: AtomicBool::new(cipher.is_enabled()),
+            cipher,
             reader: SegmentReader::for_owner(&config, losses.clone()),
             is_settled: AtomicBool::new(false),
             bands: AtomicBool::new(false),
@@ -403,6 +414,33 @@ impl Shared {
 
     pub(super) fn compresses(&self) -> bool {
         self.compresses.load(Ordering::Relaxed)
+    }
+
+    /// What the tags of so many blocks add to a new segment.
+    pub(super) fn tag_bytes(&self, blocks: usize) -> usize {
+        if self.cipher.is_enabled() { tag_page_bytes(blocks) } else { 0 }
+    }
+
+    /// The size of a new segment without its tags.
+    pub(super) fn untagged_segment_bytes(&self) -> u64 {
+        let bytes = self.tuning.segment_bytes;
+        bytes.saturating_sub(self.tag_bytes((bytes / BLOCK_BYTES) as usize) as u64)
+    }
+
+    pub(super) fn encryption(&self) -> EncryptionStatus {
+        // Before the figures: it is set after the checkpoint that brings them.
+        let is_listed = self.is_plain_listed.load(Ordering::SeqCst);
+        let (is_enabled, plain) = (self.cipher.is_enabled(), self.index.plain());
+        let has_plain = plain.live_bytes > 0 || plain.dead_segments > 0 || plain.page_bytes > 0;
+        EncryptionStatus {
+            is_enabled,
+            lacks_key: self.cipher.check_key().is_err(),
+            needs_own_key: plain.needs_own_key,
+            is_converting: is_enabled && (!is_listed || has_plain),
+            plain_bytes: plain.live_bytes,
+            snapshot_plain_bytes: plain.held_bytes,
+            borrowed_plain_bytes: plain.borrowed_bytes,
+        }
     }
 
     pub(super) fn set_size(&self, size: u64) {

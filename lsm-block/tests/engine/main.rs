@@ -14,6 +14,7 @@ mod clock;
 mod cold;
 mod compression;
 mod contradictions;
+mod encryption;
 mod fragments;
 mod full;
 mod lost;

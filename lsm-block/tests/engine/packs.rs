@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use lsm_block::index::{Policy, SegmentKind};
 use lsm_block::store::Cooling;
 use lsm_block::volume::salvage::Salvage;
-use lsm_block::{AckPolicy, Snapshot, Tuning, Volume, VolumeConfig};
+use lsm_block::{AckPolicy, Encryption, Snapshot, Tuning, Volume, VolumeConfig};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -375,6 +375,10 @@ fn random_histories_keep_every_block_that_is_needed() {
             world.volume.allow_packing();
             let mut clones: Vec<(Arc<Volume>, CheckpointRef, Image)> = Vec::new();
             for step in 0..80 {
+                if step == 20 && seed % 3 > 0 {
+                    world.rig.keys.set(Encryption::On);
+                    world.volume.refresh_encryption();
+                }
                 let any = world.rig.dice.below(world.pins.len().max(1) as u64) as usize;
                 let pin = world.pins.get(any).cloned();
                 match (world.rig.dice.below(20), pin) {

@@ -3,8 +3,8 @@
 use futures::future::join_all;
 use lsm_block::index::PageCache;
 use lsm_block::memory_store::{Fault, MemoryConfig, MemoryRegisters, MemoryStore};
-use lsm_block::{AckPolicy, Piece, Tuning, Volume, VolumeConfig, VolumeStatus};
-use std::sync::Arc;
+use lsm_block::{AckPolicy, Encryption, Keys, Piece, Tuning, Volume, VolumeConfig, VolumeKey, VolumeStatus};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_env::{Buf, BufPool, Env};
 use xsan_types::{BLOCK_BYTES, DeviceId, Scheme, VolumeId};
@@ -118,10 +118,45 @@ impl Oracle {
     }
 }
 
+/// All volumes are encrypted alike, each with a key of its own.
+pub struct TestKeys {
+    encryption: Mutex<Encryption>,
+    /// All keys follow from it.
+    secret: Mutex<Option<u8>>,
+    deleted: Mutex<Option<VolumeId>>,
+}
+
+impl TestKeys {
+    pub fn set(&self, encryption: Encryption) {
+        *self.encryption.lock().unwrap() = encryption;
+    }
+
+    pub fn set_secret(&self, secret: Option<u8>) {
+        *self.secret.lock().unwrap() = secret;
+    }
+
+    pub fn delete(&self, volume: VolumeId) {
+        *self.deleted.lock().unwrap() = Some(volume);
+    }
+}
+
+impl Keys for TestKeys {
+    fn encryption(&self, _volume: VolumeId) -> Encryption {
+        *self.encryption.lock().unwrap()
+    }
+
+    fn key(&self, volume: VolumeId) -> Option<VolumeKey> {
+        let mut bytes = [(*self.secret.lock().unwrap())?; 32];
+        bytes[0] = volume.0 as u8;
+        (*self.deleted.lock().unwrap() != Some(volume)).then(|| VolumeKey::new(&bytes))
+    }
+}
+
 pub struct Rig {
     pub env: Env,
     pub store: MemoryStore,
     pub registers: MemoryRegisters,
+    pub keys: Arc<TestKeys>,
     pub cache: Arc<PageCache>,
     pub buffers: BufPool,
     pub ack: AckPolicy,
@@ -153,6 +188,11 @@ impl Rig {
             env: env.clone(),
             store,
             registers,
+            keys: Arc::new(TestKeys {
+                encryption: Mutex::default(),
+                secret: Mutex::new(Some(1)),
+                deleted: Mutex::default(),
+            }),
             cache: Arc::new(PageCache::new(1 << 20)),
             buffers: BufPool::new(0, 1 << 20),
             ack,
@@ -209,6 +249,7 @@ impl Rig {
             ack: self.ack,
             tuning,
         }
+        .with_keys(self.keys.clone())
     }
 
     /// A few changes at once, over different sectors.

@@ -57,6 +57,8 @@ fn root() -> Root {
         holds: false,
         has_ages: false,
         has_packs: false,
+        is_encrypted: false,
+        clean_from: 0,
     }
 }
 
@@ -74,6 +76,10 @@ fn root_with_ages() -> Root {
     Root { has_ages: true, ..root() }
 }
 
+fn root_with_encryption() -> Root {
+    Root { is_encrypted: true, clean_from: 0x0102, ..root() }
+}
+
 fn written() -> BTreeMap<String, Vec<u8>> {
     let pages = [
         ("inner", encode(PageKind::Inner, 1, AT, &inner())),
@@ -83,6 +89,7 @@ fn written() -> BTreeMap<String, Vec<u8>> {
         ("root with pins", root_with_pins().encode(AT)),
         ("root with ages", root_with_ages().encode(AT)),
         ("root with packs", Root { has_packs: true, ..root() }.encode(AT)),
+        ("root with encryption", root_with_encryption().encode(AT)),
     ];
     pages.into_iter().map(|(kind, bytes)| (kind.to_owned(), bytes)).collect()
 }
@@ -162,6 +169,7 @@ fn pages_and_roots_of_version_1_are_read_and_still_written_alike() {
     assert_eq!(Root::parse(&bytes["root"], AT).unwrap(), root());
     assert_eq!(Root::parse(&bytes["root with pins"], AT).unwrap(), root_with_pins());
     assert_eq!(Root::parse(&bytes["root with ages"], AT).unwrap(), root_with_ages());
+    assert_eq!(Root::parse(&bytes["root with encryption"], AT).unwrap(), root_with_encryption());
     assert!(bytes == written(), "the layout of version 1 has changed: make it version 2");
 }
 
@@ -197,7 +205,7 @@ fn what_is_wrong_with_a_page_is_said() {
         assert_eq!(changed(4, 2), Err(PageError::Version(2)), "{kind}");
         let (compression, flags) = if kind.starts_with("root") { (6, 16) } else { (34, 36) };
         assert_eq!(changed(compression, 1), Err(PageError::Feature), "{kind}");
-        assert_eq!(changed(flags, 8), Err(PageError::Feature), "{kind}");
+        assert_eq!(changed(flags, 16), Err(PageError::Feature), "{kind}");
         if !kind.starts_with("root") {
             assert_eq!(changed(7, 5), Err(PageError::Misplaced), "{kind} of another level");
             // No rows; a column nine bytes wide.

@@ -1,6 +1,7 @@
 //! Checkpoints (P7): cut the log, wait until everything before the cut is sealed, build the index, and register it.
 //! [`reclaim`] then deletes the segments that the checkpoint does not list.
 
+pub mod conversion;
 pub mod reclaim;
 mod target_pool;
 

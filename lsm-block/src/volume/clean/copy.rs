@@ -1,11 +1,13 @@
 //! The I/O of a cleaning pass (RFC 0013): finds the live blocks of the victims, and writes them to a new segment.
 
+use super::encrypt::Draft;
 use super::pack::{self, Candidate, Member, SURVEYED_AT_ONCE};
 use crate::error::VolumeError;
 use crate::index::{Change, Forward, Found, Index, IndexError, Place, SegmentLocation};
 use crate::segment::Footer;
 use crate::segment::compressed::Saving;
 use crate::segment::map::{BlockMap, MEMBER_POSITIONS_MAX};
+use crate::segment::tags::{Protection, Tags};
 use crate::store::{Holes, Permit, StoreError, WantedBy, Work};
 use crate::volume::read::confirm;
 use crate::volume::segments::compression::compress;
@@ -40,6 +42,7 @@ pub struct Victim {
     map: Option<BlockMap>,
     /// Of all stored blocks, dead ones too.
     crcs: Arc<[Crc32c]>,
+    tags: Arc<Tags>,
     /// Verified blocks for the next copy, by their logical position.
     prefetched: Mutex<BTreeMap<u32, Buf>>,
 }
@@ -159,7 +162,15 @@ async fn read_members(
         let blocks = contents.blocks();
         let Contents { location: found, stored, map } = contents;
         read.push((
-            Victim { emptied, listed, found, map, crcs: Arc::clone(&stored.crcs), prefetched: Mutex::default() },
+            Victim {
+                emptied,
+                listed,
+                found,
+                map,
+                crcs: Arc::clone(&stored.crcs),
+                tags: Arc::clone(&stored.tags),
+                prefetched: Mutex::default(),
+            },
             blocks,
         ));
         *known = Some(stored);
@@ -170,8 +181,8 @@ async fn read_members(
 
 /// Those blocks that the index finds where they are, in the order of their addresses.
 async fn alive(index: &Index, mut blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, IndexError> {
-    // A block that was written twice lies there twice: only the newer one can be alive.
-    blocks.sort_unstable_by_key(|block| (block.lba, std::cmp::Reverse(block.version)));
+    // A block that was written twice lies there twice: only the newer one can be alive, or the later one of equal versions.
+    blocks.sort_unstable_by_key(|block| (block.lba, std::cmp::Reverse((block.version, block.place.position))));
     blocks.dedup_by_key(|block| block.lba);
     let mut alive = Vec::with_capacity(blocks.len());
     let mut found = Vec::new();
@@ -194,6 +205,7 @@ async fn alive(index: &Index, mut blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>
 pub struct Copy {
     pub sealed: SealedSegment,
     pub holes: Holes,
+    pub protection: Protection,
     /// The new places of copied blocks.
     pub changes: Vec<Change>,
     /// If it is a pack, its members.
@@ -217,33 +229,40 @@ pub(super) async fn copy(
     if blocks.is_empty() {
         return Ok(None);
     }
-    let body = read_blocks(shared, victims, &blocks).await?;
+    let draft = draft(shared, victims, blocks).await?;
     drop(reading);
-    let (footer, changes) = describe_moved(name, &blocks);
-    let (sealed, holes) = seal(shared, victims, &blocks, &footer, body).await?;
-    Ok(Some(Copy { sealed, holes, changes, forwards: Vec::new() }))
+    seal_moved(shared, name, draft).await.map(Some)
 }
 
-/// Seals `body`, which has these `blocks` of the victims, with its footer.
-pub(super) async fn seal(
+/// Reads blocks of the victims, with their tags. The caller holds a read token.
+pub(super) async fn draft(
     shared: &Shared,
     victims: &BTreeMap<u64, Victim>,
-    blocks: &[BlockRef],
-    footer: &Footer,
-    body: Vec<Buf>,
-) -> Result<(SealedSegment, Holes), VolumeError> {
-    let is_compressed = blocks.iter().any(|block| victims[&block.place.number].found.stored.is_compressed());
-    seal_body(shared, is_compressed, footer, body).await
+    blocks: Vec<BlockRef>,
+) -> Result<Draft, VolumeError> {
+    let body = read_blocks(shared, victims, &blocks).await?;
+    let (mut tags, mut is_compressed) = (Tags::default(), false);
+    for (at, block) in (0..).zip(&blocks) {
+        let victim = &victims[&block.place.number];
+        is_compressed |= victim.found.stored.is_compressed();
+        if !victim.tags.is_empty() {
+            tags.set(at, victim.tags.get(victim.position(block.place)));
+        }
+    }
+    Ok(Draft { blocks, tags, body, is_compressed })
 }
 
-/// Seals the blocks of a copy with their footer. `is_compressed`: one of its sources is.
-pub(super) async fn seal_body(
-    shared: &Shared,
-    is_compressed: bool,
-    footer: &Footer,
-    mut body: Vec<Buf>,
-) -> Result<(SealedSegment, Holes), VolumeError> {
-    let (tail, sealed) = encode_footer(shared, footer);
+/// Seals blocks whose index entries move to segment `name`.
+pub(super) async fn seal_moved(shared: &Shared, name: SegmentName, mut draft: Draft) -> Result<Copy, VolumeError> {
+    draft.encrypt(shared).await?;
+    let (footer, changes) = describe_moved(name, &draft.blocks);
+    Ok(Copy { changes, ..seal(shared, &footer, draft).await? })
+}
+
+/// Seals a copy or a pack with its footer.
+pub(super) async fn seal(shared: &Shared, footer: &Footer, draft: Draft) -> Result<Copy, VolumeError> {
+    let Draft { blocks, tags, mut body, is_compressed } = draft;
+    let (tail, sealed) = encode_footer(shared, footer, &tags);
     body.push(tail);
     let (sealed, body) = match is_compressed {
         // What is compressed stays so: else a copy could take more space than its sources free.
@@ -251,7 +270,11 @@ pub(super) async fn seal_body(
         false if shared.compresses() => compress(shared, Saving::Eighth, sealed, body).await,
         false => (sealed, body),
     };
-    Ok((sealed, shared.store.seal_if_room(sealed.name, body).await?))
+    // A pack that has only maps must not count as plain data.
+    let has_only_maps = blocks.is_empty() && shared.cipher.is_enabled();
+    let protection = if has_only_maps { Protection::Encrypted } else { Protection::of(footer, &tags) };
+    let holes = shared.store.seal_if_room(sealed.name, body).await?;
+    Ok(Copy { sealed, holes, protection, changes: Vec::new(), forwards: Vec::new() })
 }
 
 /// Reads cold blocks into their victims, where [`read_blocks`] finds them. Returns the permit under which they were read.
@@ -276,7 +299,7 @@ pub(super) async fn prefetch(
 }
 
 /// The verified bytes of blocks of the victims, one piece per block. The caller holds a read token.
-pub(super) async fn read_blocks(
+async fn read_blocks(
     shared: &Shared,
     victims: &BTreeMap<u64, Victim>,
     blocks: &[BlockRef],

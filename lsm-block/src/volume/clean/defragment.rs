@@ -2,13 +2,15 @@
 //! other (P7); only the choice of its blocks differs. Their old places become garbage.
 
 use super::copy::{self, Copy};
+use super::encrypt::Draft;
 use super::{Cleaner, Handles, blocks_of_copy};
 use crate::error::VolumeError;
 use crate::index::Found;
 use crate::store::WantedBy;
 use crate::volume::read::fragments::{REGION_BLOCKS, is_fragmented};
+use crate::volume::read::tags::{Fetched, TagPlan};
 use crate::volume::read::{Stored, confirm, fetch, plan};
-use crate::volume::segments::footers::{BlockRef, describe_moved};
+use crate::volume::segments::footers::BlockRef;
 use crate::volume::shared::{Piece, Shared};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,40 +51,42 @@ pub(super) async fn rewrite(
 ) -> Result<Option<Copy>, VolumeError> {
     // An owner that has a successor would write in vain.
     confirm(shared).await?;
-    let (mut blocks, mut body, mut is_compressed) = (Vec::new(), Vec::new(), false);
-    let capacity = blocks_of_copy(shared.tuning.segment_bytes);
+    let mut draft = Draft::default();
+    let capacity = blocks_of_copy(shared.untagged_segment_bytes());
     for region in regions.into_iter().rev() {
         // What the index refers to is not deleted while the token is held (R5).
         let _reading = shared.read_token();
         let mut movable = movable_blocks(shared, region).await?;
-        movable.truncate(capacity - blocks.len());
+        movable.truncate(capacity - draft.blocks.len());
         let found: Vec<Found> =
             movable.iter().map(|block| Found::Data { place: block.place, version: block.version }).collect();
         let runs = plan(&shared.index, &BTreeMap::new(), &found);
-        let Some(runs) = runs.filter(|runs| is_fragmented(movable.len() as u64, runs)) else { continue };
+        let runs = runs.filter(|runs| is_fragmented(movable.len() as u64, runs));
+        let tags = TagPlan::new(&shared.cipher, &shared.index, &BTreeMap::new(), &found, WantedBy::Background);
+        let Some((runs, tags)) = runs.zip(tags) else { continue };
         let read = |mut run: Stored| {
             run.blocks.wanted_by = WantedBy::Background;
             run.read(&shared.reader)
         };
         // A copy: the pieces would hold the larger buffers that they were read with.
         let (mut bytes, mut at) = (shared.buffers.get(movable.len() * BLOCK_BYTES as usize), 0);
-        for piece in fetch(runs, &read).await? {
+        let Fetched { pieces, tags } = fetch(runs, &read, tags, &shared.reader).await?;
+        (draft.blocks.len() as u32..).zip(tags).for_each(|(position, tag)| draft.tags.set(position, tag));
+        for piece in pieces {
             let Piece::Data(data) = piece else { unreachable!("holes are not copied") };
             bytes[at..at + data.len()].copy_from_slice(&data);
             at += data.len();
         }
-        body.push(bytes.freeze());
-        is_compressed |= movable.iter().any(|block| {
+        draft.body.push(bytes.freeze());
+        draft.is_compressed |= movable.iter().any(|block| {
             shared.index.locate(block.place.number).is_some_and(|location| location.stored.is_compressed())
         });
-        blocks.extend(movable);
+        draft.blocks.extend(movable);
     }
-    if blocks.is_empty() {
+    if draft.blocks.is_empty() {
         return Ok(None);
     }
-    let (footer, changes) = describe_moved(name, &blocks);
-    let (sealed, holes) = copy::seal_body(shared, is_compressed, &footer, body).await?;
-    Ok(Some(Copy { sealed, holes, changes, forwards: Vec::new() }))
+    copy::seal_moved(shared, name, draft).await.map(Some)
 }
 
 /// The blocks of a region that lie on devices, below the border of the registered checkpoint.

@@ -1,5 +1,6 @@
 //! Chooses the segments that the cleaner copies because they are in the wrong place, and not to free space: those in other pools
-//! (RFC 0020), those of other volumes (RFC 0016), those in the bucket (RFC 0018), and sparse members of packs (RFC 0046).
+//! (RFC 0020), those of other volumes (RFC 0016), those in the bucket (RFC 0018), sparse members of packs (RFC 0046),
+//! and those that must be encrypted (RFC 0061).
 
 use super::Cleaner;
 use crate::store::Cooling;
@@ -23,10 +24,15 @@ pub(super) enum Migration {
     Nothing,
 }
 
+fn waits_for_key(shared: &Shared) -> bool {
+    shared.cipher.check_key().is_err() && shared.index.plain().live_bytes > 0
+}
+
 impl Cleaner {
     /// Chooses the next migration, or publishes why it has to wait. `skipped`: segments that are emptied or unreadable.
     pub(super) fn plan_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
         let why = match (self.is_urgent(), self.may_copy(shared)) {
+            _ if waits_for_key(shared) => "its encryption key is not available",
             (true, _) => "its pool has too little free space",
             (false, false) => "hosts are offline",
             (false, true) => "a shard could not be read or written; retrying",
@@ -38,7 +44,7 @@ impl Cleaner {
     }
 
     fn next_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
-        if std::mem::take(&mut self.migration_failed) || !self.may_copy(shared) {
+        if std::mem::take(&mut self.migration_failed) || !self.may_copy(shared) || waits_for_key(shared) {
             return Migration::Nothing;
         }
         let (index, store) = (&shared.index, &shared.store);

@@ -9,6 +9,7 @@
 
 mod copy;
 mod defragment;
+mod encrypt;
 mod migrate;
 mod pack;
 
@@ -413,7 +414,7 @@ impl Cleaner {
         }
         if self.survivors.is_empty() && self.members.is_empty() && self.regions.is_empty() {
             self.end_pass(volume, !self.is_partial);
-        } else if let Some(blocks) = self.blocks_to_prefetch(volume.cx.shared.tuning.segment_bytes) {
+        } else if let Some(blocks) = self.blocks_to_prefetch(volume.cx.shared.untagged_segment_bytes()) {
             // Checkpoints wait for a copy, so a copy must not wait for a bucket.
             self.stage = Stage::Preparing;
             let (shared, victims) = (Arc::clone(&volume.cx.shared), Arc::clone(&self.victims));
@@ -455,7 +456,7 @@ impl Cleaner {
             return self.copy_next(volume);
         }
         let (shared, victims) = (Arc::clone(&volume.cx.shared), Arc::clone(&self.victims));
-        let (segment_bytes, name) = (shared.tuning.segment_bytes, shared.new_name());
+        let (segment_bytes, name) = (shared.untagged_segment_bytes(), shared.new_name());
         let survivors = self.survivors.split_off(self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes)));
         let members = if survivors.is_empty() && self.regions.is_empty() {
             pack::next_members(&mut self.members, segment_bytes)
@@ -586,16 +587,16 @@ impl Cleaner {
 }
 
 /// Lists a copy or a pack.
-fn enter(shared: &Shared, Copy { sealed, holes, changes, forwards }: Copy) {
+fn enter(shared: &Shared, Copy { sealed, holes, protection, changes, forwards }: Copy) {
     if forwards.is_empty() {
         count(&shared.counters.copied_blocks, changes.len() as u64);
         // Nothing may come between these two: a checkpoint would drop a listed segment that nothing refers to.
-        shared.index.segment_sealed(sealed, holes.0);
+        shared.index.list_segment(sealed, &holes.0, protection);
         shared.index.apply(&changes);
     } else {
         count(&shared.counters.packed_blocks, forwards.iter().map(|member| u64::from(member.blocks)).sum());
         count(&shared.counters.packed_segments, forwards.len() as u64);
-        shared.index.pack_sealed(sealed, &holes.0, &forwards);
+        shared.index.pack_sealed(sealed, &holes.0, protection, &forwards);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Packing (RFC 0046): finds the blocks of pinned segments that are still needed, and writes them to a pack.
 
-use super::copy::{Copy, Survey, Victim, read_blocks, seal};
+use super::copy::{Copy, Survey, Victim, draft, seal};
 use crate::error::VolumeError;
 use crate::index::{Forward, IndexError, MapRef};
 use crate::segment::footer::footer_bytes;
@@ -110,11 +110,12 @@ pub(super) async fn pack(
         maps.push(BlockMap::new(member.number, blocks.len() as u32, positions));
         blocks.extend(&member.blocks);
     }
-    let mut body = read_blocks(shared, victims, &blocks).await?;
+    // Index entries keep the checksums of these blocks, so plain ones stay plain.
+    let mut draft = draft(shared, victims, blocks).await?;
     drop(reading);
     let (mut forwards, mut page_crcs, mut rest) = (Vec::new(), Vec::new(), members.iter());
     for (page, count) in encode_maps(&maps) {
-        let map = MapRef { position: body.len() as u32, crc: crc32c(&page) };
+        let map = MapRef { position: draft.body.len() as u32, crc: crc32c(&page) };
         let forward = |member: &Member| Forward {
             number: member.number,
             pack: name.number,
@@ -123,9 +124,8 @@ pub(super) async fn pack(
         };
         forwards.extend(rest.by_ref().take(count).map(forward));
         page_crcs.push(map.crc);
-        body.push(shared.buffers.copy_of(&page));
+        draft.body.push(shared.buffers.copy_of(&page));
     }
-    let footer = describe_pack(name, &blocks, &page_crcs);
-    let (sealed, holes) = seal(shared, victims, &blocks, &footer, body).await?;
-    Ok(Some(Copy { sealed, holes, changes: Vec::new(), forwards }))
+    let footer = describe_pack(name, &draft.blocks, &page_crcs);
+    Ok(Some(Copy { forwards, ..seal(shared, &footer, draft).await? }))
 }

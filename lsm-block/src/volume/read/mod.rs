@@ -5,20 +5,23 @@ pub mod fragments;
 pub mod readahead;
 mod spans;
 mod streams;
+pub mod tags;
 
 use crate::error::VolumeError;
 use crate::index::{Found, Index, Place, SegmentLocation};
+use crate::segment::tags::Protection;
 use crate::store::{StoreError, StoreResult, WantedBy};
 use crate::volume::segments::open::OpenSegment;
 use crate::volume::segments::reader::{Blocks, SegmentReader};
 use crate::volume::shared::{Piece, ServingSet, Shared, count};
-use futures::future::{join_all, try_join_all};
+use futures::future::{join_all, try_join, try_join_all};
 use spans::Span;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tags::{Fetched, TagPlan};
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SealedSegment, SegmentName, Version};
 
@@ -57,7 +60,9 @@ impl Stored {
     /// One block of an open row segment.
     fn of_rows(name: SegmentName, bytes: u64, place: &Place) -> Self {
         let stored = SealedSegment { name, bytes, footer_offset: bytes, footer_crc: Crc32c(0), holes: 0 };
-        let mut run = Self::of(SegmentLocation { name, stored, is_cold: false, map: None }, place);
+        // It has no footer yet: its tags are in memory.
+        let location = SegmentLocation { name, stored, is_cold: false, map: None, protection: Protection::Plain };
+        let mut run = Self::of(location, place);
         run.blocks.is_thorough = false;
         run
     }
@@ -112,8 +117,11 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
                 shared.wake_cleaner();
             }
         };
-        match try_planned(shared, range, &mut found, &read, planned).await {
-            Ok(Some(pieces)) => return Ok((found, pieces)),
+        match try_planned(shared, range, &mut found, &read, WantedBy::Guest, planned).await {
+            Ok(Some(fetched)) => {
+                let pieces = fetched.decrypt(&shared.cipher, &shared.index, range.start, &found)?;
+                return Ok((found, pieces));
+            }
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if waits(&error) => {
                 if shared.env.now() >= deadline && !waits_for_long(&error) {
@@ -130,14 +138,14 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
     }
 }
 
-/// One try. `None`: a segment was sealed or packed between two look-ups.
+/// One try, which needs no key. `None`: a segment was sealed or packed between two look-ups.
 pub(super) async fn try_range(
     shared: &Arc<Shared>,
     range: BlockRange,
     found: &mut Vec<Found>,
     read: ReadStored<'_>,
-) -> Result<Option<Vec<Piece>>, VolumeError> {
-    try_planned(shared, range, found, read, |_| ()).await
+) -> Result<Option<Fetched>, VolumeError> {
+    try_planned(shared, range, found, read, WantedBy::Background, |_| ()).await
 }
 
 /// The same; `planned` sees the runs before they are read.
@@ -146,8 +154,9 @@ async fn try_planned(
     range: BlockRange,
     found: &mut Vec<Found>,
     read: ReadStored<'_>,
+    tags_wanted_by: WantedBy,
     planned: impl FnOnce(&[Run]),
-) -> Result<Option<Vec<Piece>>, VolumeError> {
+) -> Result<Option<Fetched>, VolumeError> {
     // Names found under this token are not deleted while it is held (R5).
     let _token = shared.read_token();
     let checkpoints = || shared.counters.checkpoints.load(Ordering::Relaxed);
@@ -157,8 +166,11 @@ async fn try_planned(
         found.clear();
         shared.index.lookup(range, found).await?;
     }
-    match shared.open.look(moves, |open| plan(&shared.index, open, found)).flatten().inspect(|runs| planned(runs)) {
-        Some(runs) => match fetch(runs, read).await {
+    let plans = shared.open.look(moves, |open| {
+        plan(&shared.index, open, found).zip(TagPlan::new(&shared.cipher, &shared.index, open, found, tags_wanted_by))
+    });
+    match plans.flatten().inspect(|(runs, _)| planned(runs)) {
+        Some((runs, tags)) => match fetch(runs, read, tags, &shared.reader).await {
             // A block was overwritten after its look-up, and the pack of its segment does not have it.
             Err(VolumeError::Store(StoreError::NotFound)) if checkpoints() != checkpoints_before => Ok(None),
             result => result.map(Some),
@@ -252,8 +264,22 @@ pub(super) fn read_cold(shared: &Shared, run: Stored) -> StoreResult<Buf> {
     run.read(&shared.reader)
 }
 
-/// The bytes of runs. `read` begins to get those that are stored.
-pub(super) async fn fetch(runs: Vec<Run>, read: ReadStored<'_>) -> Result<Vec<Piece>, VolumeError> {
+/// The bytes of runs, and their tags. `read` begins to get those that are stored.
+pub(super) async fn fetch(
+    runs: Vec<Run>,
+    read: ReadStored<'_>,
+    tags: TagPlan,
+    reader: &Arc<SegmentReader>,
+) -> Result<Fetched, VolumeError> {
+    if tags.is_empty() {
+        return Ok(Fetched { pieces: fetch_blocks(runs, read).await?, tags: Vec::new() });
+    }
+    // Tags that are not cached are read at the same time as their blocks.
+    let (pieces, tags) = Box::pin(try_join(fetch_blocks(runs, read), tags.fetch(reader))).await?;
+    Ok(Fetched { pieces, tags })
+}
+
+async fn fetch_blocks(runs: Vec<Run>, read: ReadStored<'_>) -> Result<Vec<Piece>, VolumeError> {
     let start = |run: Run| match run {
         Run::Hole(blocks) => Ok(Piece::Hole(blocks * BLOCK_BYTES)),
         Run::Memory(bytes) => Ok(Piece::Data(bytes)),

@@ -6,6 +6,7 @@ use super::close::Journal;
 use super::replay::{self, Replayed, Source};
 use crate::error::VolumeError;
 use crate::segment::footer::footer_bytes;
+use crate::segment::tags::{Protection, Tags, tag_page_bytes};
 use crate::segment::{Footer, FooterEntry, RecordHeader};
 use crate::store::Holes;
 use crate::volume::segments::compression::Decompressor;
@@ -25,10 +26,10 @@ impl Recovery<'_> {
         listed.retain(|&number, _| number >= border);
         for sealed in listed.values() {
             self.largest_number = self.largest_number.max(sealed.name.number);
-            let footer = self.read_footer(sealed).await?;
+            let (footer, tags) = self.read_footer(sealed).await?;
             self.index.apply(&changes_of(&footer));
             // What was missing at its seal may have been filled since; filling a position that is there changes nothing.
-            self.index.segment_sealed(*sealed, sealed.missing());
+            self.index.list_segment(*sealed, &sealed.missing(), Protection::of(&footer, &tags));
         }
         let open: BTreeSet<SegmentName> = journal
             .members
@@ -52,15 +53,15 @@ impl Recovery<'_> {
                 })
                 .collect();
             let mut scan = replay::Scan::new(self.config, name, sources);
-            while let Some(Replayed { header, data }) = self.next_record(journal, &mut scan).await? {
+            while let Some(Replayed { header, tags, data }) = self.next_record(journal, &mut scan).await? {
                 bands.marks.extend(header.durability.mark);
                 match header.rows {
-                    None => self.keep(&mut resealed, &header, vec![data]).await?,
+                    None => self.keep(&mut resealed, &header, &tags, vec![data]).await?,
                     // The footer of a sealed row segment has told it already.
                     Some(rows) if listed.contains_key(&rows.number) => {}
                     Some(rows) => {
                         self.largest_number = self.largest_number.max(rows.number);
-                        bands.records.push((header, rows));
+                        bands.records.push((header, tags, rows));
                     }
                 }
             }
@@ -71,13 +72,13 @@ impl Recovery<'_> {
         Ok(!listed.is_empty() || self.index.delta_bytes() > 0)
     }
 
-    async fn read_footer(&self, sealed: &SealedSegment) -> Result<Footer, VolumeError> {
+    async fn read_footer(&self, sealed: &SealedSegment) -> Result<(Footer, Tags), VolumeError> {
         let decompressor = Decompressor::new(self.config);
         loop {
             match footers::read_footer(&decompressor, sealed, false).await {
                 // Fewer than k shards: wait, never skip (C11).
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
-                result => return result.map(|(footer, _)| footer),
+                result => return result.map(|(footer, tags, _)| (footer, tags)),
             }
         }
     }
@@ -87,12 +88,13 @@ impl Recovery<'_> {
         &mut self,
         resealed: &mut Resealer,
         header: &RecordHeader,
+        tags: &Tags,
         data: Vec<Buf>,
     ) -> Result<(), VolumeError> {
         if resealed.would_overflow(header, self.config.tuning.segment_bytes) {
             self.reseal(std::mem::take(resealed)).await?;
         }
-        resealed.push(header, data);
+        resealed.push(header, tags, data);
         Ok(())
     }
 
@@ -103,7 +105,7 @@ impl Recovery<'_> {
         }
         let name = self.new_name();
         let footer = Footer { segment: name, entries: content.footer, crcs: content.crcs };
-        let bytes = footer.encode();
+        let bytes = footer.encode_tagged(&content.tags);
         let sealed = sealed_line(&footer, &bytes);
         let mut body = content.body;
         body.push(self.config.buffers.copy_of(&bytes));
@@ -114,7 +116,7 @@ impl Recovery<'_> {
             }
         };
         self.index.apply(&changes_of(&footer));
-        self.index.segment_sealed(sealed, holes);
+        self.index.list_segment(sealed, &holes, Protection::of(&footer, &content.tags));
         Ok(())
     }
 }
@@ -130,19 +132,22 @@ pub(super) struct Resealer {
     pub body: Vec<Buf>,
     pub footer: Vec<FooterEntry>,
     pub crcs: Vec<xsan_types::Crc32c>,
+    pub tags: Tags,
 }
 
 impl Resealer {
     fn would_overflow(&self, header: &RecordHeader, segment_bytes: u64) -> bool {
         let blocks = self.crcs.len() + header.crcs.len();
-        let footer = footer_bytes(self.footer.len() + header.entries.len(), blocks) as u64;
+        let tags = if self.tags.is_empty() { 0 } else { tag_page_bytes(blocks) };
+        let footer = (footer_bytes(self.footer.len() + header.entries.len(), blocks) + tags) as u64;
         !self.footer.is_empty() && blocks as u64 * BLOCK_BYTES + footer > segment_bytes
     }
 
-    fn push(&mut self, header: &RecordHeader, data: Vec<Buf>) {
+    fn push(&mut self, header: &RecordHeader, tags: &Tags, data: Vec<Buf>) {
         let blocks = data.iter().flat_map(|piece| piece.chunks(BLOCK_BYTES as usize));
         debug_assert!(blocks.map(crc32c).eq(header.crcs.iter().copied()));
         self.body.extend(data.into_iter().filter(|piece| !piece.is_empty()));
+        self.tags.insert(self.crcs.len() as u32.., tags);
         self.crcs.extend_from_slice(&header.crcs);
         self.footer.extend(entries_of(header));
     }

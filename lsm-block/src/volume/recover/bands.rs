@@ -5,6 +5,7 @@ use super::apply::{Resealer, entries_of};
 use super::suspect::ROWS_MISSING;
 use crate::error::VolumeError;
 use crate::index::Place;
+use crate::segment::tags::{BlockTag, Protection, Tags};
 use crate::segment::{Band, FlushMark, Footer, RecordHeader, RowsRef};
 use crate::store::{GroupLoss, SegmentRead, StoreError, WantedBy};
 use crate::volume::repair::lost_rows::{OpenRows, list_as_lost};
@@ -16,7 +17,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, ErrorKind, SegmentName};
 /// What the journal says about unsealed rows. They are read last, because a mark follows the records that it covers.
 #[derive(Default)]
 pub(super) struct Bands {
-    pub records: Vec<(RecordHeader, RowsRef)>,
+    pub records: Vec<(RecordHeader, Tags, RowsRef)>,
     pub marks: Vec<FlushMark>,
 }
 
@@ -28,13 +29,13 @@ enum Found {
     /// It is gone, and may have been acknowledged.
     Doubtful,
     /// It was flushed, or more than m of its disks were marked lost. Reads must fail.
-    Lost(Vec<LostBlock>),
+    Lost(OpenRows, Vec<BlockRef>),
     /// Devices that are offline may have it.
     Unreachable(StoreError),
 }
 
 /// A block of a lost band. Its own shard may be left.
-type LostBlock = (OpenRows, BlockRef);
+type LostBlock = (OpenRows, BlockRef, BlockTag);
 
 impl Recovery<'_> {
     /// Adds the bands to `resealed` and seals it. `is_intact`: a journal member has kept its power.
@@ -46,13 +47,15 @@ impl Recovery<'_> {
     ) -> Result<(), VolumeError> {
         let (mut lost, mut doubtful) = (Vec::new(), Vec::new());
         // The newest first: it may supersede older ones.
-        for (header, rows) in bands.records.iter().rev() {
+        for (header, tags, rows) in bands.records.iter().rev() {
             while !self.is_superseded(header) {
                 match self.read_band(header, *rows, &bands.marks, is_intact).await? {
-                    Found::Blocks(data) => self.keep(&mut resealed, header, data).await?,
+                    Found::Blocks(data) => self.keep(&mut resealed, header, tags, data).await?,
                     Found::Absent => {}
                     Found::Doubtful => doubtful.push(header),
-                    Found::Lost(blocks) => lost.extend(blocks),
+                    Found::Lost(rows, blocks) => {
+                        lost.extend((0..).zip(blocks).map(|(at, block)| (rows, block, tags.get(at))))
+                    }
                     Found::Unreachable(why) => {
                         if resealed.footer.is_empty() {
                             self.wait(why.to_string()).await?;
@@ -104,13 +107,16 @@ impl Recovery<'_> {
             Err(StoreError::Corrupt { .. } | StoreError::NotFound) => match store.group_loss(rows.pg).await {
                 GroupLoss::Tolerated if !is_flushed() => Found::Doubtful,
                 GroupLoss::Failed(device) => Found::Unreachable(StoreError::Unavailable { device }),
-                GroupLoss::Tolerated | GroupLoss::GivenUp => Found::Lost(blocks_of(header, segment, band)),
+                GroupLoss::Tolerated | GroupLoss::GivenUp => Found::Lost(
+                    OpenRows { name: segment, bytes: band.segment_bytes() },
+                    blocks_of(header, segment, band),
+                ),
             },
             Err(error) => return Err(error.into()),
         };
         let is_absent = match header.durability.follows_rows {
             // It was never flushed, and a power loss explains that it is gone.
-            true => !is_intact && !is_flushed() && !matches!(found, Found::Lost(_)),
+            true => !is_intact && !is_flushed() && !matches!(found, Found::Lost(..)),
             // An older release sent the record together with the rows, and wrote no marks.
             false => store.lacks_band(segment, band).await,
         };
@@ -125,12 +131,14 @@ impl Recovery<'_> {
         // Half a segment leaves space for any footer.
         for some in blocks.chunks((self.config.tuning.segment_bytes / BLOCK_BYTES / 2) as usize) {
             let (mut body, mut left, mut lost) = (Vec::new(), Vec::new(), Vec::new());
-            for &(rows, block) in some {
+            let mut tags = Tags::default();
+            for &(rows, block, tag) in some {
                 if self.index.supersedes(BlockRange { start: block.lba, count: 1 }, block.version) {
                     continue;
                 }
                 let bytes = self.rescue(rows, block).await?;
                 if bytes.is_some() {
+                    tags.set(left.len() as u32, tag);
                     left.push(block)
                 } else {
                     lost.push(block)
@@ -140,9 +148,12 @@ impl Recovery<'_> {
             let name = self.new_name();
             if !lost.is_empty() {
                 self.index.apply(&list_as_lost(&self.index, &*self.config.store, name, &lost));
+                if some.iter().all(|(.., tag)| !tag.is_plain()) {
+                    self.index.set_protection(name.number, Protection::Encrypted);
+                }
             }
             let (Footer { entries, crcs, .. }, _) = describe_moved(name, &left);
-            self.reseal(Resealer { body, footer: entries, crcs }).await?;
+            self.reseal(Resealer { body, footer: entries, crcs, tags }).await?;
         }
         Ok(())
     }
@@ -158,9 +169,8 @@ impl Recovery<'_> {
 }
 
 /// The blocks of a record, at their positions in its band of segment `name`.
-fn blocks_of(header: &RecordHeader, name: SegmentName, band: Band) -> Vec<LostBlock> {
+fn blocks_of(header: &RecordHeader, name: SegmentName, band: Band) -> Vec<BlockRef> {
     let dense = Footer { segment: name, ..footer_of_record(header) };
-    let rows = OpenRows { name, bytes: band.segment_bytes() };
     let blocks = changes_of(&dense).into_iter().filter_map(BlockRef::of).zip(band.positions());
-    blocks.map(|(block, position)| (rows, BlockRef { place: Place { position, ..block.place }, ..block })).collect()
+    blocks.map(|(block, position)| BlockRef { place: Place { position, ..block.place }, ..block }).collect()
 }

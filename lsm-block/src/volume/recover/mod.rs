@@ -220,6 +220,9 @@ impl<'a> Recovery<'a> {
         let mut is_retry = false;
         loop {
             self.open_index().await?;
+            if self.config.cipher(false).is_enabled() {
+                self.index.set_encrypted();
+            }
             let journal = match self.register.set.clone() {
                 Some(set) => self.close_members(&set, is_retry).await?,
                 None => Journal::default(),

@@ -2,6 +2,7 @@
 //! ends where none has.
 
 use crate::error::VolumeError;
+use crate::segment::tags::Tags;
 use crate::segment::{RecordError, RecordHeader};
 use crate::store::StoreError;
 use crate::volume::VolumeConfig;
@@ -26,6 +27,7 @@ pub struct Source {
 /// A verified record.
 pub struct Replayed {
     pub header: RecordHeader,
+    pub tags: Tags,
     /// Its inline blocks; empty for rows.
     pub data: Buf,
 }
@@ -120,8 +122,8 @@ impl<'a> Scan<'a> {
         let Some(first) = self.bytes(source, self.offset, SECTOR_BYTES).await? else { return Ok(None) };
         let Some(header_bytes) = RecordHeader::peek_header_bytes(&first) else { return Ok(None) };
         let Some(header) = self.bytes(source, self.offset, header_bytes as u64).await? else { return Ok(None) };
-        let header = match RecordHeader::parse(&header, self.segment, self.offset) {
-            Ok(header) => header,
+        let (header, tags) = match RecordHeader::parse_tagged(&header, self.segment, self.offset) {
+            Ok(parsed) => parsed,
             Err(RecordError::Absent) => return Ok(None),
             Err(error @ RecordError::Version(_)) => {
                 tracing::error!(segment = %self.segment, %error, "refusing to recover over a newer format");
@@ -131,11 +133,11 @@ impl<'a> Scan<'a> {
         let start = self.offset + u64::from(header.header_bytes);
         let length = u64::from(header.inline_blocks()) * BLOCK_BYTES;
         if length == 0 {
-            return Ok(Some(Replayed { header, data: Buf::new() }));
+            return Ok(Some(Replayed { header, tags, data: Buf::new() }));
         }
         let Some(data) = self.bytes(source, start, length).await? else { return Ok(None) };
         let whole = data.chunks(BLOCK_BYTES as usize).zip(&header.crcs).all(|(block, &crc)| crc32c(block) == crc);
-        Ok(whole.then_some(Replayed { header, data }))
+        Ok(whole.then_some(Replayed { header, tags, data }))
     }
 
     /// Bytes of a source; `None` if it does not have them.

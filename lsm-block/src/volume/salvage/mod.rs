@@ -14,8 +14,10 @@ pub use report::{DoubtfulRanges, SalvageProgress, SalvageReport};
 use super::segments::reader::{Blocks, SegmentReader};
 use super::snapshot::with_retries;
 use super::{Volume, VolumeConfig};
+use crate::encryption::Cipher;
 use crate::error::VolumeError;
-use crate::index::{Change, NewestChanges};
+use crate::index::{Change, NewestChanges, SegmentLocation};
+use crate::segment::tags::BlockTag;
 use crate::store::WantedBy;
 use choice::{Answers, Choice, Spot, choose};
 use futures::future::try_join_all;
@@ -27,7 +29,7 @@ use std::sync::Arc;
 use survey::{Content, Survey};
 use tokio::sync::watch;
 use xsan_env::{Buf, yield_now};
-use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef};
+use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, Lba, VolumeId};
 
 /// Blocks that are looked up and copied together.
 const CHUNK_BLOCKS: u64 = 1 << 14;
@@ -57,7 +59,7 @@ impl Salvage {
     /// Dropping the future stops it.
     ///
     /// # Errors
-    /// `TimedOut` if offline hosts may have something that is needed; those of the register and of `target`.
+    /// `TimedOut` if offline hosts may have something that is needed; `MissingKey`; those of the register and of `target`.
     pub async fn run(
         &self,
         target: &Volume,
@@ -66,12 +68,13 @@ impl Salvage {
         let (reader, end) = (Reader::new(&self.source), target.size() / BLOCK_BYTES);
         let mut survey = Survey::take(self, &reader, end, progress).await?;
         let (mut report, listed) = (SalvageReport::default(), SegmentReader::for_salvage(&self.source));
+        let cipher = self.source.cipher(false);
         let weight = |versions: u64| versions.saturating_mul(BLOCK_BYTES);
         let total = weight(survey.versions.values().sum::<u64>() + end.div_ceil(CHUNK_BLOCKS));
         progress.send_replace(SalvageProgress { is_copying: true, done_bytes: 0, total_bytes: total });
         for window in windows(&survey.versions, self.versions_max, end) {
             let newest = collect(&reader, &mut survey, &window).await?;
-            let copier = Copier { reader: &reader, listed: &listed, survey: &survey, target };
+            let copier = Copier { reader: &reader, listed: &listed, cipher: &cipher, survey: &survey, target };
             for start in window.clone().step_by(CHUNK_BLOCKS as usize) {
                 let chunk = BlockRange::between(start, window.end.min(start + CHUNK_BLOCKS));
                 copier.copy_chunk(chunk, &newest, &mut report).await?;
@@ -135,6 +138,7 @@ struct Copier<'a> {
     reader: &'a Reader<'a>,
     /// Reads what checkpoints list.
     listed: &'a Arc<SegmentReader>,
+    cipher: &'a Cipher,
     survey: &'a Survey,
     target: &'a Volume,
 }
@@ -201,30 +205,46 @@ impl Copier<'_> {
 
     /// `false`: they cannot all be read.
     async fn copy(&self, lba: u64, spots: &[Spot]) -> Result<bool, VolumeError> {
-        let Some(data) = self.read(spots).await? else { return Ok(false) };
+        let Some((owner, tags, data)) = self.read(spots).await? else { return Ok(false) };
+        let data = match self.cipher.decrypt(owner, Lba(lba), &tags, data) {
+            Err(VolumeError::Unauthentic { .. }) => return Ok(false),
+            data => data?,
+        };
         self.target.write(lba * BLOCK_BYTES, data, false).await?;
         Ok(true)
     }
 
-    async fn read(&self, spots: &[Spot]) -> Result<Option<Buf>, VolumeError> {
+    /// The blocks as they are stored, with the volume whose key they need and their tags.
+    async fn read(&self, spots: &[Spot]) -> Result<Option<(VolumeId, Vec<BlockTag>, Buf)>, VolumeError> {
         let Spot { checkpoint, place } = spots[0];
         let (position, crcs) = (place.position, spots.iter().map(|spot| spot.place.crc).collect());
-        let stored = match checkpoint {
-            Some(at) => {
-                let Some(location) = self.survey.checkpoints[at].index.locate(place.number) else { return Ok(None) };
-                let blocks = Blocks { position, crcs, wanted_by: WantedBy::Background, is_thorough: true };
-                return self.reader.unless_lost(|| self.listed.read(location, blocks.clone())).await;
+        let blocks = Blocks { position, crcs, wanted_by: WantedBy::Background, is_thorough: true };
+        let (reader, listed, positions) = (self.reader, self.listed, position..position + spots.len() as u32);
+        if let Some(at) = checkpoint {
+            let Some(location) = self.survey.checkpoints[at].index.locate(place.number) else { return Ok(None) };
+            let Some(data) = reader.unless_lost(|| listed.read(location, blocks.clone())).await? else {
+                return Ok(None);
+            };
+            let tags = reader.unless_lost(|| listed.tags(location, blocks.clone())).await?;
+            return Ok(tags.map(|tags| (location.name.volume, tags, data)));
+        }
+        let (tags, data) = match &self.survey.sources[place.number as usize].content {
+            &Content::Segment(stored, protection) => {
+                let at = SegmentLocation { name: stored.name, stored, is_cold: false, map: None, protection };
+                let tags = reader.unless_lost(|| listed.stored_tags(&at, &at, blocks.clone())).await?;
+                (tags, reader.blocks(Stored::sealed(&stored), position, blocks.crcs).await?)
             }
-            None => match &self.survey.sources[place.number as usize].content {
-                Content::Segment(sealed) => Stored::sealed(sealed),
-                Content::Rows(stored, _) => *stored,
-                // Replay has verified them.
-                Content::Inline(data, _) => {
-                    let start = place.position as usize * BLOCK_BYTES as usize;
-                    return Ok(Some(data.slice(start..start + spots.len() * BLOCK_BYTES as usize)));
-                }
-            },
+            Content::Rows(stored, band, tags, _) => {
+                let tags = positions.map(|position| Some(tags.get(band.ordinal(position)?))).collect();
+                (tags, reader.blocks(*stored, position, blocks.crcs).await?)
+            }
+            // Replay has verified them.
+            Content::Inline(data, tags, _) => {
+                let bytes = |position: u32| position as usize * BLOCK_BYTES as usize;
+                let data = data.slice(bytes(positions.start)..bytes(positions.end));
+                (Some(positions.map(|position| tags.get(position)).collect()), Some(data))
+            }
         };
-        self.reader.blocks(stored, position, crcs).await
+        Ok(tags.zip(data).map(|(tags, data)| (reader.config.id, tags, data)))
     }
 }

@@ -6,6 +6,7 @@ use super::survey::list_shards;
 use crate::error::VolumeError;
 use crate::index::MapRef;
 use crate::segment::map::decode_maps;
+use crate::segment::tags::Protection;
 use crate::segment::{EntryKind, Footer};
 use crate::store::StoreError;
 use crate::volume::VolumeConfig;
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 use xsan_types::{SealedSegment, SegmentName};
 
 /// The pack of each member, by the member's number.
-pub type FoundPacks = BTreeMap<u64, (SealedSegment, MapRef)>;
+pub type FoundPacks = BTreeMap<u64, (SealedSegment, Protection, MapRef)>;
 
 /// Any pack that has a member has all of its needed blocks. The newest one is taken, because older ones may be partly deleted.
 pub async fn find_packs(config: &VolumeConfig) -> Result<FoundPacks, VolumeError> {
@@ -28,8 +29,8 @@ pub async fn find_packs(config: &VolumeConfig) -> Result<FoundPacks, VolumeError
     for some in segments.chunks(FOOTERS_AT_ONCE) {
         let reads: Vec<_> = some.iter().map(|&(name, shard_bytes)| reader.identify(name, shard_bytes)).collect();
         for kind in try_join_all(reads).await? {
-            if let Kind::Data(sealed, footer) = kind {
-                add_members(&reader, sealed, &footer, &mut found).await?;
+            if let Kind::Data(sealed, footer, protection) = kind {
+                add_members(&reader, sealed, &footer, protection, &mut found).await?;
             }
         }
     }
@@ -40,6 +41,7 @@ async fn add_members(
     reader: &Reader<'_>,
     sealed: SealedSegment,
     footer: &Footer,
+    protection: Protection,
     found: &mut FoundPacks,
 ) -> Result<(), VolumeError> {
     // No guest data lies at unused positions. Those at the end of a row segment hold zeroes.
@@ -48,7 +50,7 @@ async fn add_members(
         let map = MapRef { position: position as u32, crc: footer.crcs[position] };
         let Some(page) = reader.blocks(Stored::sealed(&sealed), map.position, vec![map.crc]).await? else { continue };
         let Ok(maps) = decode_maps(&page, |_| true) else { break };
-        found.extend(maps.iter().map(|member| (member.number, (sealed, map))));
+        found.extend(maps.iter().map(|member| (member.number, (sealed, protection, map))));
     }
     Ok(())
 }

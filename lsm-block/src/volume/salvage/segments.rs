@@ -5,6 +5,7 @@ use crate::index::begins_index_segment;
 use crate::segment::Footer;
 use crate::segment::compressed::{Table, page_crc};
 use crate::segment::footer::FOOTER_MAGIC;
+use crate::segment::tags::Protection;
 use crate::store::{Check, SegmentRead, WantedBy};
 use crate::volume::VolumeConfig;
 use crate::volume::segments::compression::Decompressor;
@@ -36,7 +37,7 @@ impl Stored {
 
 /// What a segment turns out to be.
 pub(super) enum Kind {
-    Data(SealedSegment, Footer),
+    Data(SealedSegment, Footer, Protection),
     Index,
     Unreadable,
 }
@@ -90,14 +91,20 @@ impl<'a> Reader<'a> {
         self.unless_lost(|| self.decompressor.read(read.clone(), stored.is_compressed)).await
     }
 
-    pub async fn footer(&self, sealed: &SealedSegment) -> Result<Option<Footer>, VolumeError> {
+    pub async fn footer(&self, sealed: &SealedSegment) -> Result<Option<(Footer, Protection)>, VolumeError> {
         let read = self.unless_lost(|| footers::read_footer(&self.decompressor, sealed, true)).await?;
-        Ok(read.map(|(footer, _)| footer))
+        Ok(read.map(|(footer, tags, _)| {
+            let protection = Protection::of(&footer, &tags);
+            (footer, protection)
+        }))
     }
 
     /// A segment that a checkpoint or a manifest describes.
     pub async fn described(&self, sealed: SealedSegment) -> Result<Kind, VolumeError> {
-        Ok(self.footer(&sealed).await?.map_or(Kind::Unreadable, |footer| Kind::Data(sealed, footer)))
+        Ok(self
+            .footer(&sealed)
+            .await?
+            .map_or(Kind::Unreadable, |(footer, protection)| Kind::Data(sealed, footer, protection)))
     }
 
     /// A segment that nothing describes.

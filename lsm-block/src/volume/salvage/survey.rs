@@ -5,6 +5,7 @@ use super::{CHUNK_BLOCKS, FOOTERS_AT_ONCE, Salvage, SalvageProgress};
 use crate::error::VolumeError;
 use crate::index::{Change, Index, SegmentKind};
 use crate::segment::Band;
+use crate::segment::tags::{Protection, Tags};
 use crate::store::stand_ins;
 use crate::volume::VolumeConfig;
 use crate::volume::recover::replay::{self, Replayed};
@@ -43,19 +44,19 @@ pub(super) struct Source {
 
 pub(super) enum Content {
     /// Its footer is read again when it is needed.
-    Segment(SealedSegment),
+    Segment(SealedSegment, Protection),
     /// A record and its blocks.
-    Inline(Buf, Vec<Change>),
-    /// A record whose blocks lie in rows.
-    Rows(Stored, Vec<Change>),
+    Inline(Buf, Tags, Vec<Change>),
+    /// A record whose blocks lie in a band of rows.
+    Rows(Stored, Band, Tags, Vec<Change>),
 }
 
 impl Source {
     /// `None`: the footer cannot be read any more.
     pub async fn changes(&self, reader: &Reader<'_>) -> Result<Option<Vec<Change>>, VolumeError> {
         Ok(match &self.content {
-            Content::Segment(sealed) => reader.footer(sealed).await?.as_ref().map(changes_of),
-            Content::Inline(_, changes) | Content::Rows(_, changes) => Some(changes.clone()),
+            Content::Segment(sealed, _) => reader.footer(sealed).await?.map(|(footer, _)| changes_of(&footer)),
+            Content::Inline(.., changes) | Content::Rows(.., changes) => Some(changes.clone()),
         })
     }
 }
@@ -163,7 +164,7 @@ impl Survey {
 
     /// The footer of a source was readable, and is no longer.
     pub fn source_vanished(&mut self, at: usize) {
-        if matches!(self.sources[at].content, Content::Segment(sealed) if self.may_be_newer(sealed.name)) {
+        if matches!(self.sources[at].content, Content::Segment(sealed, _) if self.may_be_newer(sealed.name)) {
             self.doubt("a segment became unreadable during the salvage".into());
         }
     }
@@ -291,7 +292,11 @@ impl Survey {
         let mut changes = changes_of(&footer_of_record(header));
         let Some(rows) = header.rows else {
             let blocks = self.count(&changes);
-            self.sources.push(Source { content: Content::Inline(record.data, changes), generation, blocks });
+            self.sources.push(Source {
+                content: Content::Inline(record.data, record.tags, changes),
+                generation,
+                blocks,
+            });
             return Ok(());
         };
         let name = SegmentName { number: rows.number, pg: rows.pg, ..header.segment };
@@ -320,7 +325,7 @@ impl Survey {
         });
         places.zip(band.positions()).for_each(|(place, position)| place.position = position);
         let blocks = self.count(&changes);
-        self.sources.push(Source { content: Content::Rows(stored, changes), generation, blocks });
+        self.sources.push(Source { content: Content::Rows(stored, band, record.tags, changes), generation, blocks });
         Ok(())
     }
 
@@ -362,10 +367,10 @@ impl Survey {
             let reads: Vec<_> = some.iter().map(|(name, known)| examine(reader, *name, known)).collect();
             for (&(name, _), kind) in some.iter().zip(try_join_all(reads).await?) {
                 match kind {
-                    Kind::Data(sealed, footer) => {
+                    Kind::Data(sealed, footer, protection) => {
                         let blocks = self.count(&changes_of(&footer));
                         self.sources.push(Source {
-                            content: Content::Segment(sealed),
+                            content: Content::Segment(sealed, protection),
                             generation: name.generation,
                             blocks,
                         });

@@ -3,6 +3,7 @@
 use super::compression::Decompressor;
 use crate::error::VolumeError;
 use crate::index::{Change, Place};
+use crate::segment::tags::Tags;
 use crate::segment::{Entry, EntryKind, Footer, FooterEntry, FooterError, RecordHeader};
 use crate::store::SegmentRead;
 use crate::volume::shared::Shared;
@@ -101,8 +102,8 @@ pub fn newest_by_address(footer: &Footer) -> Vec<BlockRef> {
 }
 
 /// The footer's bytes and the manifest line of a segment whose blocks it describes.
-pub fn encode_footer(shared: &Shared, footer: &Footer) -> (Buf, SealedSegment) {
-    let bytes = footer.encode();
+pub fn encode_footer(shared: &Shared, footer: &Footer, tags: &Tags) -> (Buf, SealedSegment) {
+    let bytes = footer.encode_tagged(tags);
     let sealed = sealed_line(footer, &bytes);
     (shared.buffers.copy_of(&bytes), sealed)
 }
@@ -119,12 +120,12 @@ pub fn sealed_line(footer: &Footer, bytes: &[u8]) -> SealedSegment {
     }
 }
 
-/// Reads the footer of a sealed segment, and as it stands there. Nothing is waited for.
+/// Reads the footer of a sealed segment, its tags, and its bytes. Nothing is waited for.
 pub async fn read_footer(
     decompressor: &Arc<Decompressor>,
     sealed: &SealedSegment,
     may_be_cold: bool,
-) -> Result<(Footer, Buf), VolumeError> {
+) -> Result<(Footer, Tags, Buf), VolumeError> {
     let wrong = |error| VolumeError::Footer { segment: sealed.name, error };
     let length = u32::try_from(sealed.bytes.saturating_sub(sealed.footer_offset));
     let length = length.map_err(|_| wrong(FooterError::Damaged))?;
@@ -134,10 +135,10 @@ pub async fn read_footer(
         true => decompressor.read_rest(&read).await?,
         false => decompressor.read(read, false).await?,
     };
-    let footer = Footer::decode(&bytes, sealed.name).map_err(wrong)?;
+    let (footer, tags) = Footer::decode_tagged(&bytes, sealed.name).map_err(wrong)?;
     // The blocks that it describes lie before it: nobody reads beyond the segment because of it.
     let lies_behind = footer.crcs.len() as u64 * BLOCK_BYTES <= sealed.footer_offset;
-    if lies_behind { Ok((footer, bytes)) } else { Err(wrong(FooterError::Damaged)) }
+    if lies_behind { Ok((footer, tags, bytes)) } else { Err(wrong(FooterError::Damaged)) }
 }
 
 /// Index changes that a footer stands for.

@@ -2,6 +2,7 @@
 
 use crate::index::Place;
 use crate::segment::Band;
+use crate::segment::tags::{BlockTag, Tags};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -25,17 +26,23 @@ pub struct RecordMemory {
 /// Where readers find the blocks of a segment that is not sealed yet.
 pub enum OpenSegment {
     /// In memory, by record.
-    Journal { records: Vec<RecordMemory> },
+    Journal { records: Vec<RecordMemory>, tags: Tags },
     /// On the devices, in rows (P9). Bands of small writes are `kept` in memory as well, in their order.
     /// It is `stranded` from when its seal fails to read it back.
-    Rows { name: SegmentName, segment_bytes: u64, kept: Vec<(Band, Buf)>, stranded: Option<Moment> },
+    Rows { name: SegmentName, segment_bytes: u64, kept: Vec<(Band, Buf)>, stranded: Option<Moment>, tags: Tags },
 }
 
 impl OpenSegment {
+    /// Those of all its blocks, in memory or not.
+    pub fn tags(&self) -> &Tags {
+        let (Self::Journal { tags, .. } | Self::Rows { tags, .. }) = self;
+        tags
+    }
+
     /// Bytes of it so far.
     fn bytes(&self) -> u64 {
         match self {
-            Self::Journal { records } => records.last().map_or(0, |last| last.offset + last.bytes.len() as u64),
+            Self::Journal { records, .. } => records.last().map_or(0, |last| last.offset + last.bytes.len() as u64),
             Self::Rows { segment_bytes, .. } => *segment_bytes,
         }
     }
@@ -43,7 +50,7 @@ impl OpenSegment {
     /// The memory of a block, if it is held there.
     pub fn block(&self, position: u32) -> Option<Buf> {
         let (bytes, start) = match self {
-            Self::Journal { records } => {
+            Self::Journal { records, .. } => {
                 let record =
                     &records[records.partition_point(|record| record.first_block <= position).checked_sub(1)?];
                 (&record.bytes, record.header_bytes as usize + (position - record.first_block) as usize * BLOCK)
@@ -74,15 +81,17 @@ impl OpenSegments {
         self.segments().insert(number, segment);
     }
 
-    pub fn push_record(&self, number: u64, record: RecordMemory) {
-        if let Some(OpenSegment::Journal { records }) = self.segments().get_mut(&number) {
+    pub fn push_record(&self, number: u64, record: RecordMemory, of_record: &Tags) {
+        if let Some(OpenSegment::Journal { records, tags }) = self.segments().get_mut(&number) {
+            tags.insert(record.first_block.., of_record);
             records.push(record);
         }
     }
 
     /// A row segment reaches to the end of this band now. `bytes`: its blocks, if they stay in memory.
-    pub fn push_band(&self, number: u64, band: Band, bytes: Option<Buf>) {
-        if let Some(OpenSegment::Rows { segment_bytes, kept, .. }) = self.segments().get_mut(&number) {
+    pub fn push_band(&self, number: u64, band: Band, bytes: Option<Buf>, of_band: &Tags) {
+        if let Some(OpenSegment::Rows { segment_bytes, kept, tags, .. }) = self.segments().get_mut(&number) {
+            tags.insert(band.positions(), of_band);
             *segment_bytes = band.segment_bytes();
             kept.extend(bytes.map(|bytes| (band, bytes)));
         }
@@ -137,6 +146,18 @@ impl OpenSegments {
     /// The memory of a block, if it is held there.
     pub fn block(&self, place: &Place) -> Option<Buf> {
         self.segments().get(&place.number)?.block(place.position)
+    }
+
+    /// The same with its tag.
+    pub fn tagged_block(&self, place: &Place) -> Option<(Buf, BlockTag)> {
+        let segments = self.segments();
+        let segment = segments.get(&place.number)?;
+        Some((segment.block(place.position)?, segment.tags().get(place.position)))
+    }
+
+    /// The tags of a frozen segment.
+    pub fn tags(&self, number: u64) -> Tags {
+        self.segments().get(&number).map(|segment| segment.tags().clone()).unwrap_or_default()
     }
 
     /// How many there are, and their bytes.

@@ -6,8 +6,10 @@
 use super::compression::Decompressor;
 use super::footers::{BlockRef, changes_of, read_footer};
 use crate::error::VolumeError;
-use crate::index::{Index, MapRef, PageKey, Place, SegmentLocation};
+use crate::index::{Index, MapRef, POSITIONS_MAX, PageKey, Place, SegmentLocation};
+use crate::segment::compressed::page_crc;
 use crate::segment::map::{BlockMap, MapError, decode_maps};
+use crate::segment::tags::{BlockTag, PAGE_TAGS, Protection, Tags, tags_on_page};
 use crate::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use crate::volume::VolumeConfig;
 use crate::volume::repair::losses::Losses;
@@ -39,6 +41,7 @@ pub struct Description {
     name: SegmentName,
     /// Of all positions.
     pub crcs: Arc<[Crc32c]>,
+    pub tags: Arc<Tags>,
     blocks: Vec<BlockRef>,
 }
 
@@ -75,12 +78,15 @@ impl List {
         match self {
             Self::Registered(index) => index.locate(name.number).filter(|location| location.name == name),
             Self::Found(packs, _) => {
-                let &(stored, map) = packs.get(&name.number)?;
-                Some(SegmentLocation { name, stored, is_cold: false, map: Some(map) })
+                let &(stored, protection, map) = packs.get(&name.number)?;
+                Some(SegmentLocation { name, stored, is_cold: false, map: Some(map), protection })
             }
         }
     }
 }
+
+/// Reads something of blocks by their positions in the stored segment. The locations are the listed one, and the one to try.
+type ReadStored<T> = fn(&Arc<SegmentReader>, &SegmentLocation, &SegmentLocation, Blocks) -> StoreResult<T>;
 
 /// The result of the last refresh of a list, and the last request that it answers.
 type Refreshed = (u64, Result<(), StoreError>);
@@ -125,13 +131,75 @@ impl SegmentReader {
 
     /// Begins to read verified blocks. `NotFound` also means that they were dropped from a pack as unneeded.
     pub fn read(self: &Arc<Self>, listed: SegmentLocation, blocks: Blocks) -> StoreResult<Buf> {
+        self.follow(listed, blocks, |this, listed, at, blocks| this.read_stored(listed, at, blocks))
+    }
+
+    /// Begins to read the tags of blocks.
+    pub fn tags(self: &Arc<Self>, listed: SegmentLocation, blocks: Blocks) -> StoreResult<Vec<BlockTag>> {
+        match listed.protection {
+            // Packing encrypts nothing, so its location does not matter.
+            Protection::Plain => self.stored_tags(&listed, &listed, blocks),
+            _ => self.follow(listed, blocks, Self::stored_tags),
+        }
+    }
+
+    /// Reads tags by the positions of the stored segment of `at`, from the pages of its footer. Only guests use the cache:
+    /// a check for lost data must ask the devices.
+    pub fn stored_tags(
+        self: &Arc<Self>,
+        listed: &SegmentLocation,
+        at: &SegmentLocation,
+        blocks: Blocks,
+    ) -> StoreResult<Vec<BlockTag>> {
+        let (this, listed, at) = (Arc::clone(self), *listed, *at);
+        Box::pin(async move {
+            let (first, count) = (blocks.position, blocks.crcs.len());
+            if at.protection == Protection::Plain {
+                return Ok(vec![BlockTag::default(); count]);
+            }
+            let (segment, positions) = (at.stored.name, at.stored.blocks().min(POSITIONS_MAX.into()) as u32);
+            let numbers = positions + first / PAGE_TAGS..positions + (first + count as u32).div_ceil(PAGE_TAGS);
+            let damaged = StoreError::Corrupt { segment, offset: u64::from(numbers.start) * BLOCK_BYTES };
+            if !at.stored.is_compressed() && u64::from(numbers.end) * BLOCK_BYTES > at.stored.bytes {
+                return Err(damaged);
+            }
+            let (cache, key) =
+                (&this.config.cache, |number| PageKey::of_block(segment, number, page_crc(segment, number)));
+            let is_cached = blocks.wanted_by == WantedBy::Guest;
+            let mut pages: Vec<_> =
+                numbers.clone().map_while(|number| is_cached.then(|| cache.tags(&key(number)))?).collect();
+            let missing = numbers.start + pages.len() as u32..numbers.end;
+            if !missing.is_empty() {
+                let crcs = missing.clone().map(|number| page_crc(segment, number)).collect();
+                let read = this.read_stored(&listed, &at, Blocks { position: missing.start, crcs, ..blocks }).await?;
+                let read = missing.zip(read.chunks(BLOCK_BYTES as usize));
+                pages.extend(read.map(|(number, page)| match is_cached {
+                    true => cache.insert_tags(key(number), page),
+                    false => Arc::new(page.to_vec()),
+                }));
+            }
+            let tag = |index: usize| {
+                let (page, slot) = (index / PAGE_TAGS as usize, index % PAGE_TAGS as usize);
+                Some(BlockTag(tags_on_page(pages.get(page)?)?[slot]))
+            };
+            ((first % PAGE_TAGS) as usize..).take(count).map(tag).collect::<Option<Vec<_>>>().ok_or(damaged)
+        })
+    }
+
+    /// Reads from wherever the segment is now.
+    fn follow<T: Send + 'static>(
+        self: &Arc<Self>,
+        listed: SegmentLocation,
+        blocks: Blocks,
+        how: ReadStored<T>,
+    ) -> StoreResult<T> {
         let mut location = self.newest_known(listed);
         if self.is_current(&listed) || !blocks.is_thorough {
-            return self.read_at(&listed, location, blocks);
+            return self.read_at(&listed, location, blocks, how);
         }
         // The bucket may hang, so it is not asked for a segment that may have moved.
         let mut is_thorough = location.is_cold;
-        let mut read = self.read_at(&listed, location, Blocks { is_thorough, ..blocks.clone() });
+        let mut read = self.read_at(&listed, location, Blocks { is_thorough, ..blocks.clone() }, how);
         let this = Arc::clone(self);
         Box::pin(async move {
             loop {
@@ -141,7 +209,7 @@ impl SegmentReader {
                     Err(_) => Box::pin(this.last_known(location)).await,
                 };
                 is_thorough = true;
-                read = this.read_at(&listed, location, blocks.clone());
+                read = this.read_at(&listed, location, blocks.clone(), how);
             }
         })
     }
@@ -174,13 +242,19 @@ impl SegmentReader {
         Box::pin(async move { read.await.ok() })
     }
 
-    fn read_at(self: &Arc<Self>, listed: &SegmentLocation, at: SegmentLocation, blocks: Blocks) -> StoreResult<Buf> {
-        let Some(map) = at.map else { return self.read_stored(listed, &at, blocks) };
+    fn read_at<T: Send + 'static>(
+        self: &Arc<Self>,
+        listed: &SegmentLocation,
+        at: SegmentLocation,
+        blocks: Blocks,
+        how: ReadStored<T>,
+    ) -> StoreResult<T> {
+        let Some(map) = at.map else { return how(self, listed, &at, blocks) };
         let (this, listed) = (Arc::clone(self), *listed);
         Box::pin(async move {
             let map = this.map(&listed, &at, map, &blocks).await?;
             let position = map.translate(blocks.position, blocks.crcs.len() as u32).ok_or(StoreError::NotFound)?;
-            this.read_stored(&listed, &at, Blocks { position, ..blocks }).await
+            how(&this, &listed, &at, Blocks { position, ..blocks }).await
         })
     }
 
@@ -244,9 +318,9 @@ impl SegmentReader {
         let stored = match known.filter(|known| known.name == location.stored.name) {
             Some(known) => known,
             None => {
-                let (footer, _) = read_footer(&self.decompressor, &location.stored, true).await?;
+                let (footer, tags, _) = read_footer(&self.decompressor, &location.stored, true).await?;
                 let blocks = changes_of(&footer).into_iter().filter_map(BlockRef::of).collect();
-                Arc::new(Description { name: footer.segment, crcs: footer.crcs.into(), blocks })
+                Arc::new(Description { name: footer.segment, crcs: footer.crcs.into(), tags: Arc::new(tags), blocks })
             }
         };
         let how = Blocks { position: 0, crcs: Vec::new(), wanted_by: WantedBy::Background, is_thorough: true };

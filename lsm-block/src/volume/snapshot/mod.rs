@@ -6,8 +6,11 @@
 pub mod barrier;
 pub mod pins;
 
+use crate::encryption::Cipher;
 use crate::error::VolumeError;
-use crate::index::{ChangedRun, Index, StatusRun};
+use crate::index::{ChangedRun, Found, Index, StatusRun};
+use crate::store::WantedBy;
+use crate::volume::read::tags::{Fetched, TagPlan};
 use crate::volume::read::{fetch, plan, trim, waits, waits_for_long};
 use crate::volume::segments::reader::SegmentReader;
 use crate::volume::shared::Piece;
@@ -25,6 +28,7 @@ pub struct Snapshot {
     config: VolumeConfig,
     reader: Arc<SegmentReader>,
     index: Index,
+    cipher: Cipher,
     size: u64,
 }
 
@@ -36,7 +40,8 @@ impl Snapshot {
     pub async fn open(config: VolumeConfig, pinned: CheckpointRef, size: u64) -> Result<Arc<Self>, VolumeError> {
         let reader = SegmentReader::for_checkpoint(&config);
         let index = with_retries(&config, || config.open_index(pinned.segment.volume, pinned)).await?;
-        Ok(Arc::new(Self { config, reader, index, size }))
+        let cipher = config.cipher(index.is_encrypted());
+        Ok(Arc::new(Self { config, reader, index, cipher, size }))
     }
 
     /// Bytes.
@@ -53,20 +58,23 @@ impl Snapshot {
             if length == 0 {
                 return Ok(Vec::new());
             }
-            let pieces = with_retries(&snapshot.config, || snapshot.read_blocks(range)).await?;
+            let (found, fetched) = with_retries(&snapshot.config, || snapshot.read_blocks(range)).await?;
+            let pieces = fetched.decrypt(&snapshot.cipher, &snapshot.index, range.start, &found)?;
             Ok(trim(pieces, offset % BLOCK_BYTES, length))
         })
     }
 
-    async fn read_blocks(&self, range: BlockRange) -> Result<Vec<Piece>, VolumeError> {
+    async fn read_blocks(&self, range: BlockRange) -> Result<(Vec<Found>, Fetched), VolumeError> {
         let mut found = Vec::with_capacity(range.count as usize);
         if !self.index.try_lookup(range, &mut found) {
             found.clear();
             self.index.lookup(range, &mut found).await?;
         }
         // Its index lists whatever it refers to.
-        let runs = plan(&self.index, &BTreeMap::new(), &found).ok_or(crate::StoreError::NotFound)?;
-        fetch(runs, &|run| run.read(&self.reader)).await
+        let tags = TagPlan::new(&self.cipher, &self.index, &BTreeMap::new(), &found, WantedBy::Guest);
+        let (runs, tags) = plan(&self.index, &BTreeMap::new(), &found).zip(tags).ok_or(crate::StoreError::NotFound)?;
+        let fetched = fetch(runs, &|run| run.read(&self.reader), tags, &self.reader).await?;
+        Ok((found, fetched))
     }
 
     /// Allocation map in whole blocks, from the block of `offset`.

@@ -3,7 +3,7 @@
 use super::extents::{Content, Extent, Extents, INLINE_BLOCKS_MAX, ROWS_BLOCKS_MAX};
 use super::{WriteEvent, Writer};
 use crate::error::VolumeError;
-use crate::index::{Change, Found};
+use crate::index::{Change, Found, Place};
 use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::compressed::shrinks;
 use crate::volume::context::{Context, Event};
@@ -75,6 +75,9 @@ impl Writer {
             *requests_left = requests_left.saturating_sub(1);
             let is_outside = |offset: u64, length| !beyond_end && offset.saturating_add(length) > self.shared.size();
             match request.operation {
+                _ if self.lacks_key_for(&request.operation) => {
+                    request.done.send(Err(VolumeError::MissingKey { volume: self.shared.id }))
+                }
                 Operation::Write { .. } if self.shared.store.is_full() => {
                     self.space.push(Queued { request, base, beyond_end })
                 }
@@ -102,6 +105,16 @@ impl Writer {
             }
         }
         None
+    }
+
+    /// Whether an operation may write blocks that cannot be encrypted.
+    fn lacks_key_for(&self, operation: &Operation) -> bool {
+        let writes_blocks = match operation {
+            Operation::Write { .. } => true,
+            Operation::Zero { offset, length, .. } => !(offset | length).is_multiple_of(BLOCK_BYTES),
+            _ => false,
+        };
+        writes_blocks && self.shared.cipher.check_key().is_err()
     }
 
     /// Sends the batch. Returns `false` if it is empty.
@@ -258,7 +271,7 @@ impl Writer {
             return Old::Unknown;
         }
         match (found.first(), base) {
-            (Some(Found::Data { place, version }), base) => match self.shared.open.block(place) {
+            (Some(Found::Data { place, version }), base) => match self.open_plaintext(lba, place) {
                 Some(data) => Old::Known(Some(data)),
                 None => match base {
                     Some(base) if base.lba == lba && base.version == Some(*version) => Old::Known(Some(base.data)),
@@ -282,10 +295,16 @@ impl Writer {
             (_, Change::Zero { .. }) => Old::Known(None),
             (batch, Change::Data { place, .. }) => {
                 let rows = batch.rows.as_ref().filter(|rows| rows.number == place.number);
-                let data = rows.and_then(|rows| rows.block(place.position)).or_else(|| self.shared.open.block(place));
-                Old::Known(Some(data.expect("bytes in flight are in memory")))
+                let data = rows.and_then(|rows| rows.block(place.position)).or_else(|| self.open_plaintext(lba, place));
+                data.map_or(Old::Unknown, |data| Old::Known(Some(data)))
             }
         })
+    }
+
+    /// A block of an open segment, if it is in memory. One that fails to decrypt is left to a read, which reports that.
+    fn open_plaintext(&self, lba: Lba, place: &Place) -> Option<Buf> {
+        let (block, tag) = self.shared.open.tagged_block(place)?;
+        self.shared.cipher.decrypt(self.shared.id, lba, &[tag], block).ok()
     }
 
     /// `old` with `length` bytes at `within` replaced.

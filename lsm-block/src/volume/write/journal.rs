@@ -1,6 +1,7 @@
 //! The state of unsealed segments, and of the batches in flight.
 
 use crate::index::Change;
+use crate::segment::tags::{Protection, Tags};
 use crate::segment::{Band, Entry, FooterEntry};
 use crate::store::{Holes, RowWriter};
 use crate::volume::request::Done;
@@ -22,6 +23,7 @@ pub(super) enum Stage {
     Manifest {
         sealed: SealedSegment,
         holes: Holes,
+        protection: Protection,
         /// Index changes of blocks that stand elsewhere now (rows that failed); applied when the name counts.
         changes: Vec<Change>,
         /// Members that have answered, of the current set.
@@ -138,11 +140,12 @@ pub(super) struct BatchRows {
     pub number: u64,
     /// Where in it.
     pub band: Band,
-    /// The blocks, concatenated; kept until acknowledged so that they can be written elsewhere.
+    /// The blocks as guests wrote them, concatenated; kept until acknowledged so that they can be written elsewhere.
     pub pieces: Vec<Buf>,
     /// What its record lists.
     pub entries: Vec<Entry>,
     pub crcs: Vec<Crc32c>,
+    pub tags: Tags,
     /// All k+m positions have them.
     pub is_written: bool,
 }

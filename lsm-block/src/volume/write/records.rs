@@ -3,10 +3,12 @@
 use super::extents::{Content, ENTRIES_MAX, Extent, Extents, INLINE_BLOCKS_MAX};
 use super::journal::{Batch, BatchRows, Segment};
 use super::{WriteEvent, Writer};
+use crate::encryption::Encryptor;
 use crate::index::{Change, Place};
 use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::footer::footer_bytes;
-use crate::segment::record::header_bytes;
+use crate::segment::record::{header_bytes, tagged_header_bytes};
+use crate::segment::tags::Tags;
 use crate::segment::{Band, Durability, Entry, FlushMark, RecordBuilder, RowsRef};
 use crate::volume::context::Event;
 use crate::volume::request::Done;
@@ -23,9 +25,9 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// What a record carries besides its entries.
-#[derive(Clone, Copy)]
-enum Payload<'a> {
-    Inline(&'a [&'a Buf]),
+enum Payload {
+    /// The memory of the record, with its blocks in place.
+    Inline(BufMut),
     Rows(RowsRef),
     Mark(FlushMark),
 }
@@ -77,32 +79,32 @@ impl Writer {
     /// `is_kept`: its blocks stay in memory until the seal, as those of the journal do.
     fn send_band(&mut self, band: Band, extents: Vec<Extent>, is_kept: bool, requests: Vec<(Done, bool)>) {
         let number = self.rows.expect("rows were ready");
+        let mut pieces: Vec<Buf> = data_of(&extents).cloned().collect();
+        let (stored, tags) = match self.shared.cipher.encryptor(band.blocks() as u16) {
+            Some(encryptor) => self.encrypt_band(encryptor, &extents, is_kept),
+            None => {
+                if is_kept {
+                    pieces = vec![self.keep(&extents).freeze()];
+                }
+                (pieces.clone(), Tags::default())
+            }
+        };
+        let crcs: Vec<Crc32c> = stored.iter().flat_map(|piece| piece.chunks(BLOCK)).map(crc32c).collect();
+        let (entries, changes) = describe(&extents, self.shared.generation, number, band.positions(), &crcs);
         let rows = self.row_segments.get_mut(&number).expect("the open row segment");
         let writer = Arc::clone(&rows.writer);
-        let (entries, crcs, changes) = describe(&extents, self.shared.generation, number, band.positions());
         rows.pending += 1;
         rows.last = band;
         rows.held.add(if is_kept { crcs.len() * BLOCK } else { 0 });
-        let mut pieces: Vec<Buf> = extents
-            .into_iter()
-            .map(|extent| match extent.content {
-                Content::Blocks(data) => data,
-                Content::Zeroes => unreachable!("rows are data"),
-            })
-            .collect();
-        let kept = is_kept.then(|| self.keep(&pieces));
-        if let Some(kept) = &kept {
-            pieces = vec![kept.clone()];
-        }
-        self.shared.open.push_band(number, band, kept);
+        self.shared.open.push_band(number, band, is_kept.then(|| stored[0].clone()), &tags);
         count(&self.shared.counters.row_bytes, crcs.len() as u64 * BLOCK_BYTES);
         self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
-        let append = writer.append(band, pieces.clone());
+        let append = writer.append(band, stored);
         let id = self.next_batch;
         self.cx.push(async move { Event::Write(WriteEvent::RowsWritten { batch: id, result: append.await }) });
         // The segment is chosen now, so that the batch stays on its side of a checkpoint's cut.
         let journal = self.segment_for_rows(number, entries.len());
-        let extent = BatchRows { number, band, pieces, entries, crcs, is_written: false };
+        let extent = BatchRows { number, band, pieces, entries, crcs, tags, is_written: false };
         self.push_batch(journal, None, changes, requests, Some(extent));
     }
 
@@ -115,6 +117,7 @@ impl Writer {
                 return;
             }
             let (entries, crcs) = (std::mem::take(&mut rows.entries), std::mem::take(&mut rows.crcs));
+            let tags = std::mem::take(&mut rows.tags);
             let reference = RowsRef {
                 number: rows.number,
                 pg: self.row_segments[&rows.number].name.pg,
@@ -122,7 +125,8 @@ impl Writer {
                 is_whole_rows: rows.band.is_whole_rows(),
             };
             let number = batch.number;
-            self.in_flight[index].end = Some(self.append_record(number, &entries, &crcs, Payload::Rows(reference)));
+            self.in_flight[index].end =
+                Some(self.append_record(number, &entries, &crcs, &tags, Payload::Rows(reference)));
         }
     }
 
@@ -130,7 +134,7 @@ impl Writer {
     pub(super) fn append_mark(&mut self, mark: FlushMark) -> (u64, u64) {
         let number = self.segment_for_rows(mark.number, 0);
         self.segments.get_mut(&number).expect("current segment").pending += 1;
-        (number, self.append_record(number, &[], &[], Payload::Mark(mark)))
+        (number, self.append_record(number, &[], &[], &Tags::default(), Payload::Mark(mark)))
     }
 
     /// The journal segment for a record about the row segment `rows`. It is not sealed before that one.
@@ -170,38 +174,45 @@ impl Writer {
         self.ensure_open(extents.len(), blocks);
         let segment = self.current_segment();
         let (number, first_block) = (segment.name.number, segment.blocks);
-        let (entries, crcs, changes) = describe(extents, self.shared.generation, number, first_block..);
-        let data: Vec<&Buf> = extents
-            .iter()
-            .filter_map(|extent| match &extent.content {
-                Content::Blocks(data) => Some(data),
-                Content::Zeroes => None,
-            })
-            .collect();
+        let encryptor = self.shared.cipher.encryptor(blocks as u16);
+        let header = self.header_bytes(extents.len(), blocks, false, encryptor.is_some());
+        let mut memory = self.record_memory(number, header + blocks * BLOCK);
+        copy_together(data_of(extents), &mut memory[header..]);
+        let compresses = self.shared.compresses();
+        let tags = encryptor.map(|it| encrypt(it, extents, memory[header..].chunks_mut(BLOCK), compresses));
+        let crcs: Vec<Crc32c> = memory[header..].chunks(BLOCK).map(crc32c).collect();
+        let (entries, changes) = describe(extents, self.shared.generation, number, first_block.., &crcs);
         self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
-        let end = self.append_record(number, &entries, &crcs, Payload::Inline(&data));
+        let end = self.append_record(number, &entries, &crcs, &tags.unwrap_or_default(), Payload::Inline(memory));
         self.push_batch(number, Some(end), changes, requests, None);
     }
 
-    /// Writes one record into the memory of segment `number` and appends it to every member. Returns its end.
-    fn append_record(&mut self, number: u64, entries: &[Entry], crcs: &[Crc32c], payload: Payload) -> u64 {
-        let (data, rows, mark) = match payload {
-            Payload::Inline(data) => (data, None, None),
-            Payload::Rows(rows) => (&[][..], Some(rows), None),
-            Payload::Mark(mark) => (&[][..], None, Some(mark)),
-        };
-        let header = header_bytes(entries.len(), crcs.len(), rows.is_some(), self.sector);
-        let inline: usize = data.iter().map(|data| data.len()).sum();
-        let mut memory = match self.current == Some(number) {
-            true => carve(&mut self.chunk, &self.shared.buffers, header + inline),
+    fn header_bytes(&self, entries: usize, blocks: usize, has_rows: bool, has_tags: bool) -> usize {
+        let bytes = if has_tags { tagged_header_bytes } else { header_bytes };
+        bytes(entries, blocks, has_rows, self.sector)
+    }
+
+    fn record_memory(&mut self, number: u64, bytes: usize) -> BufMut {
+        match self.current == Some(number) {
+            true => carve(&mut self.chunk, &self.shared.buffers, bytes),
             // A new chunk would stay allocated while the volume is idle.
-            false => self.shared.buffers.get(header + inline),
+            false => self.shared.buffers.get(bytes),
+        }
+    }
+
+    /// Writes one record into the memory of segment `number` and appends it to every member. Returns its end.
+    fn append_record(&mut self, number: u64, entries: &[Entry], crcs: &[Crc32c], tags: &Tags, payload: Payload) -> u64 {
+        let header =
+            self.header_bytes(entries.len(), crcs.len(), matches!(payload, Payload::Rows(_)), !tags.is_empty());
+        let (mut memory, rows, mark) = match payload {
+            Payload::Inline(memory) => (memory, None, None),
+            Payload::Rows(rows) => (self.record_memory(number, header), Some(rows), None),
+            Payload::Mark(mark) => (self.record_memory(number, header), None, Some(mark)),
         };
         let segment = self.segments.get_mut(&number).expect("a batch's segment is unsealed");
         let builder = RecordBuilder { segment: segment.name, offset: segment.end, first_block: segment.blocks, rows };
         let durability = Durability { follows_rows: rows.is_some(), flushed_bytes: segment.flushed as u32, mark };
-        builder.encode_with(durability, entries, crcs, &mut memory[..header]);
-        copy_together(data.iter().copied(), &mut memory[header..]);
+        builder.encode_tagged(durability, entries, crcs, tags, &mut memory[..header]);
         let bytes = memory.freeze();
         let offset = segment.end;
         let record =
@@ -214,8 +225,8 @@ impl Writer {
             segment.entries.extend(footer_entries(entries, self.shared.generation));
             segment.crcs.extend_from_slice(crcs);
         }
-        let (name, end) = (segment.name, segment.end);
-        self.shared.open.push_record(number, record);
+        let (name, end, none) = (segment.name, segment.end, Tags::default());
+        self.shared.open.push_record(number, record, if rows.is_none() { tags } else { &none });
         count(&self.shared.counters.journal_bytes, bytes.len() as u64);
         self.append_to_members(name, offset, &bytes);
         end
@@ -299,7 +310,7 @@ impl Writer {
             // Records that only point to rows fill no block: bound the journal's own length too.
             let long = segment.end + (entries as u64 + 1) * 512 > 2 * self.shared.tuning.segment_bytes;
             let is_large = segment.end >= SMALL_SEGMENT_BYTES && self.shared.memory.is_short();
-            if (dense + footer) as u64 > self.shared.tuning.segment_bytes || long || is_large {
+            if (dense + footer) as u64 > self.shared.untagged_segment_bytes() || long || is_large {
                 self.rotate();
             }
         }
@@ -311,7 +322,7 @@ impl Writer {
             let name = self.shared.new_name();
             let segment = Segment::new(name, self.set.members.len(), MemoryCharge::new(&self.shared.memory));
             self.segments.insert(name.number, segment);
-            self.shared.open.insert(name.number, OpenSegment::Journal { records: Vec::new() });
+            self.shared.open.insert(name.number, OpenSegment::Journal { records: Vec::new(), tags: Tags::default() });
             self.current = Some(name.number);
         }
     }
@@ -321,12 +332,48 @@ impl Writer {
     }
 
     /// One copy of a band's blocks: a guest's buffers may be extents of much larger ones.
-    fn keep(&mut self, pieces: &[Buf]) -> Buf {
-        let mut memory =
-            carve(&mut self.rows_chunk, &self.shared.buffers, pieces.iter().map(|piece| piece.len()).sum());
-        copy_together(pieces, &mut memory);
-        memory.freeze()
+    fn keep(&mut self, extents: &[Extent]) -> BufMut {
+        let bytes = data_of(extents).map(|piece| piece.len()).sum();
+        let mut memory = carve(&mut self.rows_chunk, &self.shared.buffers, bytes);
+        copy_together(data_of(extents), &mut memory);
+        memory
     }
+
+    /// An encrypted copy of a band's blocks, in one piece if it `is_kept`. Rows are never compressed.
+    fn encrypt_band(&mut self, encryptor: Encryptor, extents: &[Extent], is_kept: bool) -> (Vec<Buf>, Tags) {
+        let mut copies = if is_kept {
+            vec![self.keep(extents)]
+        } else {
+            let copy = |piece: &[u8]| {
+                let mut memory = self.shared.buffers.get(piece.len());
+                memory.copy_from_slice(piece);
+                memory
+            };
+            // Larger buffers are not pooled.
+            data_of(extents).flat_map(|piece| piece.chunks(CHUNK_BYTES)).map(copy).collect()
+        };
+        let tags = encrypt(encryptor, extents, copies.iter_mut().flat_map(|copy| copy.chunks_mut(BLOCK)), false);
+        (copies.into_iter().map(BufMut::freeze).collect(), tags)
+    }
+}
+
+fn data_of(extents: &[Extent]) -> impl Iterator<Item = &Buf> {
+    extents.iter().filter_map(|extent| match &extent.content {
+        Content::Blocks(data) => Some(data),
+        Content::Zeroes => None,
+    })
+}
+
+/// Encrypts `blocks`, which are a copy of the data of the extents.
+fn encrypt<'a>(
+    mut encryptor: Encryptor,
+    extents: &[Extent],
+    blocks: impl Iterator<Item = &'a mut [u8]>,
+    compresses: bool,
+) -> Tags {
+    let data = extents.iter().filter(|extent| matches!(extent.content, Content::Blocks(_)));
+    let addresses = data.flat_map(|extent| extent.lba.0..extent.lba.0 + extent.count);
+    addresses.zip(blocks).map(|(lba, block)| encryptor.encrypt(Lba(lba), block, compresses)).collect()
 }
 
 /// Whether one of the extents has a row's blocks by itself.
@@ -348,14 +395,15 @@ fn copy_together<'a>(pieces: impl IntoIterator<Item = &'a Buf>, into: &mut [u8])
     }
 }
 
-/// Entries, block checksums and index changes of extents whose blocks lie at `positions` of segment `number`.
+/// Entries and index changes of extents whose blocks lie at `positions` of segment `number`, and have these checksums there.
 fn describe(
     extents: &[Extent],
     generation: xsan_types::Generation,
     number: u64,
-    mut positions: impl Iterator<Item = u32>,
-) -> (Vec<Entry>, Vec<Crc32c>, Vec<Change>) {
-    let mut crcs = Vec::new();
+    positions: impl Iterator<Item = u32>,
+    crcs: &[Crc32c],
+) -> (Vec<Entry>, Vec<Change>) {
+    let mut places = positions.zip(crcs).map(|(position, &crc)| Place { number, position, crc });
     let mut changes = Vec::with_capacity(extents.len());
     for extent in extents {
         let version = Version { generation, sequence: extent.sequence };
@@ -364,16 +412,12 @@ fn describe(
                 let range = BlockRange { start: extent.lba, count: extent.count };
                 changes.push(Change::Zero { range, version, number });
             }
-            Content::Blocks(data) => {
-                for (i, block) in data.chunks(BLOCK).enumerate() {
-                    let crc = crc32c(block);
-                    let position = positions.next().expect("a position for each block");
-                    crcs.push(crc);
-                    let lba = Lba(extent.lba.0 + i as u64);
-                    changes.push(Change::Data { lba, version, place: Place { number, position, crc } });
+            Content::Blocks(_) => {
+                for lba in (extent.lba.0..extent.lba.0 + extent.count).map(Lba) {
+                    changes.push(Change::Data { lba, version, place: places.next().expect("a place for each block") });
                 }
             }
         }
     }
-    (extents.iter().map(Extent::entry).collect(), crcs, changes)
+    (extents.iter().map(Extent::entry).collect(), changes)
 }

@@ -7,20 +7,22 @@ use crate::index::Change;
 use crate::segment::Band;
 use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::footer::footer_bytes;
+use crate::segment::tags::Tags;
 use crate::store::{RowWriter, StoreError};
 use crate::volume::context::Event;
 use crate::volume::segments::memory::{MemoryCharge, SMALL_SEGMENT_BYTES};
 use crate::volume::segments::open::OpenSegment;
+use crate::volume::shared::Shared;
 use std::sync::Arc;
 use xsan_types::{BLOCK_BYTES, FlushRequest, SegmentName, UNIT_BYTES};
 
 /// Rows that fit a segment together with the largest footer they can have.
-fn rows_max(row_bytes: u64, segment_bytes: u64) -> u64 {
-    let row_blocks = (row_bytes / BLOCK_BYTES) as usize;
+fn rows_max(shared: &Shared, row_bytes: u64) -> u64 {
+    let (row_blocks, segment_bytes) = ((row_bytes / BLOCK_BYTES) as usize, shared.tuning.segment_bytes);
     let mut rows = segment_bytes / row_bytes;
     while rows > 1 {
         let blocks = rows as usize * row_blocks;
-        let footer = footer_bytes(blocks, blocks) as u64;
+        let footer = (footer_bytes(blocks, blocks) + shared.tag_bytes(blocks)) as u64;
         if rows * row_bytes + footer <= segment_bytes {
             break;
         }
@@ -38,7 +40,7 @@ impl Writer {
     /// Blocks that the open row segment still takes.
     pub(super) fn rows_capacity(&self) -> usize {
         let capacity = |last: Band| {
-            let rows = rows_max(u64::from(last.k()) * UNIT_BYTES, self.shared.tuning.segment_bytes) as u32;
+            let rows = rows_max(&self.shared, u64::from(last.k()) * UNIT_BYTES) as u32;
             (rows * UNIT_BLOCKS).saturating_sub(last.shard_blocks().end) * last.k()
         };
         self.last_band().map_or(0, capacity) as usize
@@ -113,7 +115,13 @@ impl Writer {
     /// Readers learn of a row segment, before anything is written to it.
     fn publish_rows(&self, number: u64) {
         let Some(rows) = self.row_segments.get(&number) else { return };
-        let open = OpenSegment::Rows { name: rows.name, segment_bytes: 0, kept: Vec::new(), stranded: None };
+        let open = OpenSegment::Rows {
+            name: rows.name,
+            segment_bytes: 0,
+            kept: Vec::new(),
+            stranded: None,
+            tags: Tags::default(),
+        };
         self.shared.open.insert(number, open);
     }
 

@@ -4,6 +4,7 @@ use super::journal::Stage;
 use super::{WriteEvent, Writer};
 use crate::index::Change;
 use crate::segment::compressed::Saving;
+use crate::segment::tags::{Protection, Tags};
 use crate::segment::{Band, EntryKind, Footer};
 use crate::store::{GroupLoss, Holes, RowWriter, StoreError};
 use crate::volume::context::Event;
@@ -11,7 +12,7 @@ use crate::volume::repair::lost_rows::{OpenRows, list_as_lost};
 use crate::volume::segments::compression::compress;
 use crate::volume::segments::footers::{BlockRef, describe_moved, describe_rows, encode_footer, newest_by_address};
 use crate::volume::segments::memory::MemoryCharge;
-use crate::volume::segments::open::{OpenSegment, RecordMemory};
+use crate::volume::segments::open::OpenSegment;
 use crate::volume::shared::{Shared, count};
 use futures::FutureExt;
 use std::collections::BTreeSet;
@@ -39,6 +40,7 @@ pub struct SealOutcome {
 pub struct Written {
     pub sealed: SealedSegment,
     pub holes: Holes,
+    pub protection: Protection,
     /// Where its blocks stand now, if that is not where they stood.
     pub changes: Vec<Change>,
     /// Blocks of rows that were lost before. It has zeroes in their place, which fail their checksums.
@@ -62,17 +64,17 @@ impl Writer {
                 entries: std::mem::take(&mut segment.entries),
                 crcs: std::mem::take(&mut segment.crcs),
             };
-            let records = segment.records.clone();
+            let memory = OpenSegment::Journal { records: segment.records.clone(), tags: self.shared.open.tags(number) };
             let shared = Arc::clone(&self.shared);
             self.spawn_seal(number, async move {
-                let Body { pieces, sealed, changes } = sealed_body(&shared, footer, records);
+                let Body { pieces, sealed, protection, changes } = sealed_body(&shared, footer, memory);
                 let (sealed, pieces) = if shared.compresses() {
                     compress(&shared, Saving::Eighth, sealed, pieces).await
                 } else {
                     (sealed, pieces)
                 };
                 let holes = seal_until_done(&shared, sealed.name, &pieces).await?;
-                Some(Written { sealed, holes, changes, lost: Vec::new() })
+                Some(Written { sealed, holes, protection, changes, lost: Vec::new() })
             });
         }
         let ready: Vec<u64> = self.row_segments.iter().filter(|(_, s)| s.can_seal()).map(|(&n, _)| n).collect();
@@ -90,6 +92,7 @@ impl Writer {
             shared: Arc::clone(&self.shared),
             name: rows.name,
             last: rows.last,
+            tags: self.shared.open.tags(number),
             writer: Arc::clone(&rows.writer),
             blocks: std::mem::take(&mut rows.acknowledged).into_iter().filter_map(BlockRef::of).collect(),
         };
@@ -110,10 +113,10 @@ impl Writer {
 
     /// Shards of `number` are there: enter the name in the manifests (P6).
     pub(super) fn shards_written(&mut self, number: u64, written: Written) {
-        let Written { mut sealed, holes, changes, lost } = written;
+        let Written { mut sealed, holes, protection, changes, lost } = written;
         count(&self.shared.counters.seals, 1);
         sealed.holes = holes.0.iter().fold(0, |bits, index| bits | 1 << index.0);
-        let stage = Stage::Manifest { sealed, holes, changes, answered: 0 };
+        let stage = Stage::Manifest { sealed, holes, protection, changes, answered: 0 };
         if let Some(segment) = self.segments.get_mut(&number) {
             segment.stage = stage;
         } else if let Some(rows) = self.row_segments.get_mut(&number) {
@@ -166,14 +169,16 @@ impl Writer {
                 (rows.stage, rows.lost, replaces)
             }
         };
-        let Stage::Manifest { sealed, holes, mut changes, .. } = stage else {
+        let Stage::Manifest { sealed, holes, protection, mut changes, .. } = stage else {
             unreachable!("sealed after its manifests")
         };
         let is_degraded = !holes.0.is_empty() || !lost.is_empty();
         // First the live list, then the open table: a reader that misses it here finds it there.
-        self.shared.index.segment_sealed(sealed, holes.0);
+        self.shared.index.list_segment(sealed, &holes.0, protection);
         if !lost.is_empty() {
-            changes.extend(list_as_lost(&self.shared.index, &*self.shared.store, self.shared.new_name(), &lost));
+            let name = self.shared.new_name();
+            changes.extend(list_as_lost(&self.shared.index, &*self.shared.store, name, &lost));
+            self.shared.index.set_protection(name.number, protection);
         }
         match changes.as_slice() {
             [] => self.shared.open.remove(number),
@@ -189,13 +194,14 @@ struct Body {
     /// Dense blocks, then the footer.
     pieces: Vec<Buf>,
     sealed: SealedSegment,
+    protection: Protection,
     /// Where its blocks stand now, if that is not where they stood.
     changes: Vec<Change>,
 }
 
 /// Blocks are sorted by address, so that neighbours are read together. A block that was written again in the same segment is left
 /// out: whoever has the segment has the newer one.
-fn sealed_body(shared: &Shared, journal: Footer, records: Vec<RecordMemory>) -> Body {
+fn sealed_body(shared: &Shared, journal: Footer, memory: OpenSegment) -> Body {
     let blocks = newest_by_address(&journal);
     count(&shared.counters.replaced_blocks, (journal.crcs.len() - blocks.len()) as u64);
     let (mut footer, mut changes) = describe_moved(journal.segment, &blocks);
@@ -203,7 +209,7 @@ fn sealed_body(shared: &Shared, journal: Footer, records: Vec<RecordMemory>) -> 
     if blocks.iter().map(|block| block.place.position).eq(0..journal.crcs.len() as u32) {
         changes.clear();
     }
-    let (memory, mut pieces) = (OpenSegment::Journal { records }, Vec::<Buf>::new());
+    let mut pieces = Vec::<Buf>::new();
     for block in &blocks {
         let bytes = memory.block(block.place.position).expect("a record has each block of its segment");
         match pieces.last_mut() {
@@ -214,9 +220,10 @@ fn sealed_body(shared: &Shared, journal: Footer, records: Vec<RecordMemory>) -> 
             None => pieces.push(bytes),
         }
     }
-    let (tail, sealed) = encode_footer(shared, &footer);
+    let tags = memory.tags().select(blocks.iter().map(|block| block.place.position));
+    let (tail, sealed) = encode_footer(shared, &footer, &tags);
     pieces.push(tail);
-    Body { pieces, sealed, changes }
+    Body { pieces, sealed, protection: Protection::of(&footer, &tags), changes }
 }
 
 /// Repeats what a seal needs until it is done, for as long as it takes: too few positions can be reached or there is no space,
@@ -257,6 +264,7 @@ struct RowSeal {
     shared: Arc<Shared>,
     name: SegmentName,
     last: Band,
+    tags: Tags,
     writer: Arc<dyn RowWriter>,
     /// Those that are acknowledged.
     blocks: Vec<BlockRef>,
@@ -270,9 +278,7 @@ impl RowSeal {
         self.blocks.sort_by_key(|block| block.place.position);
         if !failed {
             match self.finish().await {
-                Ok(sealed) => {
-                    return Some(Written { sealed, holes: Holes::default(), changes: Vec::new(), lost: Vec::new() });
-                }
+                Ok(written) => return Some(written),
                 Err(error) => tracing::warn!(segment = %self.name, %error, "finishing rows failed"),
             }
         }
@@ -280,15 +286,17 @@ impl RowSeal {
     }
 
     /// Fills the last row with zeroes, and puts the footer behind it.
-    async fn finish(&self) -> Result<SealedSegment, StoreError> {
+    async fn finish(&self) -> Result<Written, StoreError> {
         let rest = self.last.rest_of_row();
         if rest.blocks() > 0 {
             let zeroes = self.shared.buffers.get_zeroed(rest.blocks() as usize * BLOCK).freeze();
             self.writer.append(rest, vec![zeroes]).await?;
         }
         let footer = describe_rows(self.name, &self.blocks, (self.last.segment_bytes() / BLOCK_BYTES) as u32);
-        let (tail, sealed) = encode_footer(&self.shared, &footer);
-        self.writer.finish(tail).await.map(|()| sealed)
+        let (tail, sealed) = encode_footer(&self.shared, &footer, &self.tags);
+        self.writer.finish(tail).await?;
+        let protection = Protection::of(&footer, &self.tags);
+        Ok(Written { sealed, holes: Holes::default(), protection, changes: Vec::new(), lost: Vec::new() })
     }
 
     /// Takes what is acknowledged from memory, or reads it back, and seals it under a new name, versions kept.
@@ -316,10 +324,11 @@ impl RowSeal {
             }
         }
         let (footer, changes) = describe_moved(name, &self.blocks);
-        let (tail, sealed) = encode_footer(&self.shared, &footer);
+        let tags = self.tags.select(self.blocks.iter().map(|block| block.place.position));
+        let (tail, sealed) = encode_footer(&self.shared, &footer, &tags);
         body.push(tail);
         let holes = seal_until_done(&self.shared, name, &body).await?;
-        Some(Written { sealed, holes, changes, lost })
+        Some(Written { sealed, holes, protection: Protection::of(&footer, &tags), changes, lost })
     }
 
     fn rows(&self) -> OpenRows {

@@ -1,0 +1,101 @@
+//! What an encrypted volume still has in plain (RFC 0061): data segments, and index segments with the checksums of their blocks.
+
+use super::Index;
+use super::format::IndexSegment;
+use super::segments::{Line, Segments};
+use crate::segment::tags::Protection;
+use xsan_types::{BLOCK_BYTES, VolumeId};
+
+/// Sums over the list of the last checkpoint. All are 0 unless the volume is encrypted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plain {
+    /// Live data in the volume's own segments that have plain blocks.
+    pub live_bytes: u64,
+    /// The same in those of other volumes.
+    pub borrowed_bytes: u64,
+    /// Bytes of own segments that only pins need.
+    pub held_bytes: u64,
+    /// Own data segments that nothing needs. The next checkpoint drops them.
+    pub dead_segments: u64,
+    /// Live pages in own index segments that may have checksums of plain blocks. They count once no such block is live.
+    pub page_bytes: u64,
+    /// Own segments have encrypted blocks.
+    pub needs_own_key: bool,
+}
+
+impl Segments {
+    /// Whether the volume is encrypted, and a stored segment has plain blocks.
+    pub fn is_plain(&self, line: &Line) -> bool {
+        self.is_encrypted && line.protection != Protection::Encrypted && line.footer_offset > 0
+    }
+
+    /// Whether an index segment of the volume may have checksums of plain blocks, in live pages or in replaced ones.
+    pub fn has_plain_checksums(&self, segment: &IndexSegment) -> bool {
+        self.is_own(segment.name.number) && (self.clean_from == 0 || segment.name.number < self.clean_from)
+    }
+
+    /// See [`Root::clean_from`](super::format::Root::clean_from): its value for a checkpoint with these lines.
+    pub fn next_clean_from(&self, lines: &[Line], border: u64) -> u64 {
+        let is_live = |line: &Line| !line.is_member() && line.live > 0 && self.is_plain(line);
+        match self.clean_from {
+            _ if !self.is_encrypted || lines.iter().any(is_live) => 0,
+            0 => border,
+            from => from,
+        }
+    }
+
+    pub fn count_plain(&self) -> Plain {
+        let mut plain = Plain::default();
+        if !self.is_encrypted {
+            return plain;
+        }
+        let has_ciphertext = |line: &Line| !line.is_pack() && line.protection != Protection::Plain;
+        plain.needs_own_key = self.all_lines().iter().any(|line| has_ciphertext(line) && self.is_own(line.number));
+        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
+        for line in self.lines().filter(|line| self.is_plain(line)) {
+            let live = line.live.saturating_mul(BLOCK_BYTES);
+            match (self.is_own(line.number), live, line.held) {
+                (false, ..) => add(&mut plain.borrowed_bytes, live),
+                (true, 0, 0) => plain.dead_segments += 1,
+                (true, 0, _) => add(&mut plain.held_bytes, line.bytes),
+                (true, ..) => add(&mut plain.live_bytes, live),
+            }
+        }
+        for segment in self.index.values().filter(|segment| self.has_plain_checksums(segment)) {
+            if segment.held > 0 {
+                add(&mut plain.held_bytes, segment.bytes);
+            } else if plain.live_bytes == 0 && plain.borrowed_bytes == 0 {
+                add(&mut plain.page_bytes, segment.live);
+            }
+        }
+        plain
+    }
+}
+
+impl Index {
+    /// The volume is encrypted from now on, and its plain segments are unwanted. The next root records that for ever.
+    pub(crate) fn set_encrypted(&self) {
+        let mut state = self.state();
+        if state.segments.set_encrypted() {
+            state.update_usage();
+        }
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.state().segments.is_encrypted
+    }
+
+    pub(crate) fn plain(&self) -> Plain {
+        self.state().segments.plain()
+    }
+
+    /// Corrects the line of a segment that has just been listed without its tags.
+    pub(crate) fn set_protection(&self, number: u64, protection: Protection) {
+        self.state().segments.set_protection(number, protection);
+    }
+
+    /// The volume that a segment belongs to, and whose key its blocks need.
+    pub(crate) fn owner(&self, number: u64) -> VolumeId {
+        self.origins.owner(number)
+    }
+}
