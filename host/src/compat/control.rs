@@ -1,7 +1,6 @@
 //! The released paths of what is now in [`xsan_api`], [`xsan_cluster`], [`xsan_control`] and [`crate::leader`].
 #![allow(missing_docs, reason = "hidden aliases")]
 
-pub use xsan_admin::pools::{create_pool, delete_pool};
 pub use xsan_cluster::{error, peers};
 
 pub mod report {

@@ -218,8 +218,7 @@ impl Findings {
     pub fn retained(&self, view: &MetaState) -> Vec<Finding> {
         let mut last = lock(&self.last);
         last.retain(|_, finding| !finding.is_outdated(view));
-        let valid_since = self.env.wall_millis().saturating_sub(self.valid_for.as_millis() as u64);
-        for finding in last.values_mut().filter(|finding| finding.noted_millis < Some(valid_since)) {
+        for finding in last.values_mut().filter(|finding| self.has_expired(finding)) {
             // Its space usage remains valid.
             (finding.asked, finding.silent) = (None, None);
         }
@@ -229,9 +228,14 @@ impl Findings {
     /// As [`Findings::retained`], for one volume.
     pub(crate) fn retained_of(&self, view: &MetaState, volume: VolumeId) -> Option<Finding> {
         let finding = lock(&self.last).get(&volume).filter(|finding| !finding.is_outdated(view))?.clone();
+        Some(if self.has_expired(&finding) { Finding { asked: None, silent: None, ..finding } } else { finding })
+    }
+
+    /// A volume with a fault is reopened after a backoff instead. If its finding expired meanwhile, a rebuild might never see all
+    /// volumes checked at the same time.
+    fn has_expired(&self, finding: &Finding) -> bool {
         let valid_since = self.env.wall_millis().saturating_sub(self.valid_for.as_millis() as u64);
-        let has_expired = finding.noted_millis < Some(valid_since);
-        Some(if has_expired { Finding { asked: None, silent: None, ..finding } } else { finding })
+        finding.fault.is_none() && finding.noted_millis < Some(valid_since)
     }
 
     /// Loads the findings that the previous process saved. Without them, idle volumes are checked again.
@@ -304,6 +308,9 @@ mod tests {
         assert!(told(Some(now - 9 * minute)).asked.is_some());
         let old = told(Some(now - 11 * minute));
         assert_eq!((old.asked, old.space), (None, Some(Default::default())));
+        let fault = Some(Fault { is_lost: true, why: String::new() });
+        findings.note(Finding { fault, ..finding(Some(now - 11 * minute)) });
+        assert!(findings.retained(&state)[0].asked.is_some(), "the backoff decides when it is checked again");
     }
 
     #[tokio::test]

@@ -154,12 +154,12 @@ async fn a_host_that_dies_with_data_on_its_way_to_it_holds_up_nothing() {
     let ledger = Arc::new(Mutex::new(Ledger::new(128 << 20)));
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 3, 96 << 20).await;
     hosts.wait_until_whole(1, 60);
+    // The move cannot finish without n8. Otherwise it could start and finish between two checks.
+    hosts.signal(8, "STOP");
     hosts.ok(1, &["node", "drain", "n7", "--no-wait"]);
     eventually(30, "data leaves n7", || {
-        match hosts.status(1)["moves"].as_array().is_some_and(|moves| !moves.is_empty()) {
-            true => Ok(()),
-            false => Err(hosts.status(1)["moves"].to_string()),
-        }
+        let moves = &hosts.status(1)["moves"];
+        if moves.as_array().is_some_and(|moves| !moves.is_empty()) { Ok(()) } else { Err(moves.to_string()) }
     });
     hosts.kill(8);
     hosts.ok(1, &["node", "drain", "n8", "--no-wait"]);
