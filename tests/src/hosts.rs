@@ -246,6 +246,12 @@ impl Hosts {
         }
     }
 
+    /// What `xsan dev` has printed.
+    #[must_use]
+    pub fn log(&self) -> String {
+        self.cluster.log()
+    }
+
     /// A node's directory.
     #[must_use]
     pub fn dir(&self, node: usize) -> PathBuf {

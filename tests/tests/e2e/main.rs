@@ -23,6 +23,7 @@ mod certificates;
 mod clients;
 mod cold;
 mod commands;
+mod console;
 mod crash;
 mod damage;
 mod devices;
