@@ -1,7 +1,15 @@
-//! The web console.
+//! The web console (docs/operate/console.md).
+//!
+//! Pages are rendered on the server from the admin API, which is called with the user's own token. The console therefore
+//! has no privileges and no state of its own.
 #![forbid(unsafe_code)]
 
-/// The pages of the console.
-pub fn router(_: xsan_env::Env) -> axum::Router {
-    axum::Router::new()
-}
+mod actions;
+mod context;
+mod fields;
+mod pages;
+mod server;
+mod session;
+mod view;
+
+pub use server::router;

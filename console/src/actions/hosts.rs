@@ -1,0 +1,240 @@
+//! Maintenance, draining, and adding, replacing and removing disks.
+
+use super::plan::{Action, Command, Loss, Plan, Planned, done};
+use crate::context::Context;
+use crate::fields::{self, invalid};
+use crate::view::form::{Input, checkbox};
+use crate::view::layout::Section;
+use crate::view::widgets::{Tone, callout, loaded};
+use crate::view::{outlook, words};
+use maud::{Markup, html};
+use std::path::PathBuf;
+use xsan_api::client::ClientError;
+use xsan_api::text::names;
+use xsan_api::{
+    AddDevice, AddedDevice, ApiError, AtRisk, DeviceInfo, Done, DrainNode, Maintenance, NodeStatus, Outlook,
+    RemoveDevice, RemovedDevice, Role, route,
+};
+
+pub(crate) const BEGIN_MAINTENANCE: Action = Action {
+    name: "begin-maintenance",
+    label: "Begin maintenance",
+    role: Role::Operator,
+    section: Section::Hosts,
+    plan: |cx| Box::pin(begin_maintenance(cx)),
+};
+pub(crate) const END_MAINTENANCE: Action = Action {
+    name: "end-maintenance",
+    label: "End maintenance",
+    plan: |cx| Box::pin(end_maintenance(cx)),
+    ..BEGIN_MAINTENANCE
+};
+pub(crate) const DRAIN: Action =
+    Action { name: "drain", label: "Drain", plan: |cx| Box::pin(drain(cx, false)), ..BEGIN_MAINTENANCE };
+pub(crate) const CANCEL_DRAIN: Action =
+    Action { name: "cancel-drain", label: "Cancel drain", plan: |cx| Box::pin(drain(cx, true)), ..DRAIN };
+pub(crate) const ADD_DISK: Action =
+    Action { name: "add-disk", label: "Add disk", role: Role::Admin, plan: |cx| Box::pin(add_disk(cx)), ..DRAIN };
+pub(crate) const REPLACE_DISK: Action =
+    Action { name: "replace-disk", label: "Replace disk", plan: |cx| Box::pin(replace_disk(cx)), ..ADD_DISK };
+pub(crate) const REMOVE_DISK: Action =
+    Action { name: "remove-disk", label: "Remove disk", plan: |cx| Box::pin(remove_disk(cx)), ..ADD_DISK };
+
+fn page_of(node: &str) -> String {
+    route!("/hosts/{}", node)
+}
+
+async fn begin_maintenance(cx: &Context) -> Planned<'_> {
+    let (name, time) = (&cx.status.node(cx.fields.text("node"))?.name, cx.fields.or("time", "30m"));
+    let effect: Result<Outlook, _> = cx.client.get(&route!("/v1/overview/what-if?lose={}", name)).await;
+    Ok(Plan {
+        title: format!("Begin maintenance of {name}"),
+        form: html! {
+            p { "Volumes with a service address move to other nodes. Maintenance ends when the node has been down and is up again." }
+            (loaded(&effect, |effect| outlook::render(&cx.status, &[name], effect)))
+            (Input::required("time", "Duration", "How long the node may be offline before its data is rebuilt.").or("30m").render(&cx.fields))
+        },
+        loss: None,
+        command: Command::new("node maintenance").argument(name).flag("for", true).input(time, "TIME"),
+        back: page_of(name),
+        run: Box::pin(async move {
+            let request = Maintenance { seconds: fields::seconds("duration", time)? };
+            let _: Done = cx.client.post(&route!("/v1/nodes/{}/maintenance", name), &request).await?;
+            // That page shows whether it can be stopped, and keeps the answer current.
+            done(
+                format!("node {name} is in maintenance mode; check the effect below before you stop it"),
+                page_of(name),
+            )
+        }),
+    })
+}
+
+async fn end_maintenance(cx: &Context) -> Planned<'_> {
+    let name = &cx.status.node(cx.fields.text("node"))?.name;
+    Ok(Plan {
+        title: format!("End maintenance of {name}"),
+        form: html! { p { "If the node is offline, its data is rebuilt after the delay that its pools set." } },
+        loss: None,
+        command: Command::new("node maintenance").argument(name).flag("end", true),
+        back: page_of(name),
+        run: Box::pin(async move {
+            let _: Done =
+                cx.client.post(&route!("/v1/nodes/{}/maintenance", name), &Maintenance { seconds: 0 }).await?;
+            done(format!("node {name} is no longer in maintenance mode"), page_of(name))
+        }),
+    })
+}
+
+async fn drain(cx: &Context, cancel: bool) -> Planned<'_> {
+    let name = &cx.status.node(cx.fields.text("node"))?.name;
+    let stranded = outlook::stranded(&cx.status, &[name]);
+    Ok(Plan {
+        title: if cancel { format!("Cancel the drain of {name}") } else { format!("Drain {name}") },
+        form: html! {
+            @if cancel {
+                p { "The cluster rebalances data back onto the node." }
+            } @else {
+                p { "All data moves to other nodes with full redundancy. You can cancel the drain at any time." }
+                @if !stranded.is_empty() {
+                    (callout(Tone::Warning, html! { p { "Before you stop the node, migrate the guests of " (names(&stranded)) "." } }))
+                }
+            }
+        },
+        loss: None,
+        command: Command::new("node drain").argument(name).flag("cancel", cancel).flag("no-wait", !cancel),
+        back: page_of(name),
+        run: Box::pin(async move {
+            let _: Done = cx.client.post(&route!("/v1/nodes/{}/drain", name), &DrainNode { cancel }).await?;
+            done(format!("node {name} is {}draining", if cancel { "no longer " } else { "" }), page_of(name))
+        }),
+    })
+}
+
+/// The API adds a disk only to the host that receives the request.
+fn require_local(cx: &Context, node: &str, command: &str) -> Result<(), ClientError> {
+    match &cx.node {
+        Some(own) if own == node => Ok(()),
+        Some(own) => Err(invalid(
+            format!("this console runs on node {own}, and can open only the disks of that host"),
+            &format!("use the console of node {node}, or run `{command}` there"),
+        )),
+        None => {
+            Err(invalid("the nodes of this cluster share one process", "to change disks, use `xsan dev --processes`"))
+        }
+    }
+}
+
+fn path_field(cx: &Context) -> Markup {
+    let hint = "A blank block device or file on this host. To list the usable disks, run xsan device scan.";
+    Input::required("path", "Path of the new disk", hint).render(&cx.fields)
+}
+
+async fn add(cx: &Context, replaces: Option<String>) -> Result<String, ClientError> {
+    let path = PathBuf::from(cx.fields.text("path"));
+    if !path.is_absolute() {
+        return Err(invalid("the path is not absolute", "use a path such as /dev/nvme1n1"));
+    }
+    let added: AddedDevice =
+        cx.client.post("/v1/devices", &AddDevice { path, replaces, accept_data_loss: false }).await?;
+    Ok(added.device)
+}
+
+async fn add_disk(cx: &Context) -> Planned<'_> {
+    let name = &cx.status.node(cx.fields.text("node"))?.name;
+    require_local(cx, name, "xsan device add PATH")?;
+    Ok(Plan {
+        title: format!("Add a disk to {name}"),
+        form: path_field(cx),
+        loss: None,
+        command: Command::new("device add").input(cx.fields.text("path"), "PATH"),
+        back: page_of(name),
+        run: Box::pin(async move {
+            done(
+                format!("device {} added; the cluster is rebalancing data onto it", add(cx, None).await?),
+                page_of(name),
+            )
+        }),
+    })
+}
+
+/// The removal of the selected device.
+struct Removal<'a> {
+    node: &'a NodeStatus,
+    device: &'a DeviceInfo,
+    request: RemoveDevice,
+    form: Markup,
+    loss: Option<Loss>,
+}
+
+impl<'a> Removal<'a> {
+    async fn of(cx: &'a Context) -> Result<Self, ClientError> {
+        let id = cx.fields.text("device");
+        let found = cx.status.devices().find(|(_, device)| device.id == id);
+        let (node, device) = found.ok_or_else(|| ApiError::not_found("device", id))?;
+        let at_risk: Vec<AtRisk> = match device.missing || device.failed {
+            true => cx.client.get(&route!("/v1/devices/{}/data-loss", id)).await?,
+            false => Vec::new(),
+        };
+        let is_pending = !at_risk.is_empty() && at_risk.iter().all(|volume| volume.is_pending);
+        let risk = AtRisk::describe(&at_risk).filter(|_| !is_pending);
+        let loss = match (&risk, device.missing) {
+            (Some(risk), _) => Some(format!("{}. This cannot be undone.", words::capitalized(risk))),
+            (None, true) => Some(
+                "The missing disk is marked as lost, and the cluster never accepts it again. Its data is rebuilt from the other disks.".to_owned(),
+            ),
+            (None, false) => None,
+        };
+        let form = html! {
+            @if loss.is_none() { p { "Its data moves to other disks first. Keep the disk connected until it is removed." } }
+            @if is_pending { (callout(Tone::Busy, html! { p { "Volumes are being checked for data that only this disk holds." } })) }
+            @if risk.is_some() { (checkbox(&cx.fields, "accept", "Accept the loss of this data")) }
+        };
+        let request =
+            RemoveDevice { lost: device.missing, accept_data_loss: risk.is_some() && cx.fields.is_set("accept") };
+        Ok(Self { node, device, request, form, loss: loss.map(|text| Loss::new(words::device(id), text)) })
+    }
+}
+
+async fn remove(cx: &Context, id: &str, request: RemoveDevice) -> Result<String, ClientError> {
+    let removed: RemovedDevice = cx.client.delete(&route!("/v1/devices/{}", id), &request).await?;
+    Ok(match removed {
+        RemovedDevice::Removed => format!("device {} removed", words::device(id)),
+        RemovedDevice::Leaving => {
+            format!("device {} is being evacuated; when it is, select Remove to finish", words::device(id))
+        }
+    })
+}
+
+async fn remove_disk(cx: &Context) -> Planned<'_> {
+    let Removal { node, device, request, form, loss } = Removal::of(cx).await?;
+    let command = Command::new("device remove").argument(&device.id).flag("no-wait", true);
+    Ok(Plan {
+        title: format!("Remove disk {} from {}", words::device(&device.id), node.name),
+        form,
+        loss,
+        command: command.flag("accept-data-loss", request.accept_data_loss),
+        back: page_of(&node.name),
+        run: Box::pin(async move { done(remove(cx, &device.id, request).await?, page_of(&node.name)) }),
+    })
+}
+
+async fn replace_disk(cx: &Context) -> Planned<'_> {
+    let Removal { node, device, request, form, loss } = Removal::of(cx).await?;
+    require_local(cx, &node.name, &format!("xsan device replace {} PATH", device.id))?;
+    let command = Command::new("device replace").argument(&device.id).input(cx.fields.text("path"), "PATH");
+    Ok(Plan {
+        title: format!("Replace disk {} of {}", words::device(&device.id), node.name),
+        form: html! { (path_field(cx)) (form) },
+        loss,
+        command: command.flag("no-wait", true).flag("accept-data-loss", request.accept_data_loss),
+        back: page_of(&node.name),
+        run: Box::pin(async move {
+            // Consent to the loss of a failed disk's data can be given only with its removal.
+            let added = add(cx, (!(device.failed && request.accept_data_loss)).then(|| device.id.clone())).await?;
+            let removed = remove(cx, &device.id, request).await.unwrap_or_else(|error| {
+                format!("the old device is not removed yet ({error}); select Remove to finish")
+            });
+            done(format!("device {} added; {removed}", words::device(&added)), page_of(&node.name))
+        }),
+    })
+}

@@ -1,0 +1,64 @@
+//! What every page of a session starts from.
+
+use crate::fields::Fields;
+use xsan_api::client::{Client, ClientError};
+use xsan_api::{ApiError, Caller, DiskHealth, Overview, Role};
+use xsan_env::Env;
+
+/// A request with its user, and the [`Overview`] that it dereferences to.
+pub(crate) struct Context {
+    pub env: Env,
+    /// Calls the API with the user's token.
+    pub client: Client,
+    pub caller: Caller,
+    /// The value that forms must send.
+    pub csrf: String,
+    pub fields: Fields,
+    /// The script sent the request to update an open page.
+    pub is_refresh: bool,
+    pub now_millis: u64,
+    overview: Overview,
+}
+
+impl std::ops::Deref for Context {
+    type Target = Overview;
+
+    fn deref(&self) -> &Overview {
+        &self.overview
+    }
+}
+
+impl Context {
+    pub(crate) async fn load(
+        env: &Env,
+        client: Client,
+        csrf: String,
+        fields: Fields,
+        is_refresh: bool,
+    ) -> Result<Self, ClientError> {
+        let caller = client.get("/v1/whoami").await?;
+        let overview = client.get("/v1/overview").await?;
+        Ok(Self { env: env.clone(), client, caller, csrf, fields, is_refresh, now_millis: env.wall_millis(), overview })
+    }
+
+    pub(crate) fn require(&self, role: Role) -> Result<(), ClientError> {
+        if self.caller.role >= role {
+            return Ok(());
+        }
+        let message = format!("this needs the role {role}, and your token has the role {}", self.caller.role);
+        Err(ApiError { kind: "forbidden".to_owned(), message, next_step: Some("log in with another token".to_owned()) }
+            .into())
+    }
+
+    pub(crate) fn disk(&self, device: &str) -> Option<&DiskHealth> {
+        self.disks.iter().find(|disk| disk.device == device)
+    }
+
+    pub(crate) fn pool_names(&self) -> Vec<String> {
+        self.status.pools.iter().map(|pool| pool.name.clone()).collect()
+    }
+
+    pub(crate) fn policy_names(&self) -> Vec<String> {
+        self.policies.iter().map(|policy| policy.name.clone()).collect()
+    }
+}

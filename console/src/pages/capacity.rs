@@ -1,0 +1,48 @@
+//! The space usage of a pool.
+
+use crate::context::Context;
+use crate::view::widgets::bar;
+use crate::view::words::{bytes, percent};
+use maud::{Markup, html};
+use xsan_api::PoolStatus;
+use xsan_api::text::in_words;
+use xsan_types::format_bytes;
+
+pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
+    let room = &pool.room;
+    let elsewhere = room.saved_bytes.unwrap_or(0).saturating_add(room.cold_bytes.unwrap_or(0));
+    let parts = [
+        ("live", "Live", room.live_bytes.map(|live| live.saturating_sub(elsewhere))),
+        ("snapshots", "Snapshots", room.snapshot_bytes),
+        ("garbage", "Garbage", room.garbage_bytes),
+        ("trash", "Trash", room.trash_bytes),
+    ];
+    let amounts = parts.map(|(class, _, amount)| (class, amount.unwrap_or(0)));
+    let forecast = cx.forecasts.iter().find(|forecast| forecast.pool == pool.name);
+    html! {
+        p.usage {
+            @match (room.usable_bytes, room.free_bytes) {
+                (Some(usable), Some(free)) => {
+                    span { strong { (format_bytes(free)) } " free of " (format_bytes(usable)) }
+                    span.muted { (percent(usable.saturating_sub(free), usable)) " % used" }
+                },
+                (usable, _) => span { strong { (bytes(usable)) } " usable; the free space is unknown while a disk is offline" },
+            }
+        }
+        (bar(&amounts, room.usable_bytes.unwrap_or(u64::MAX)))
+        ul.legend {
+            @for (class, label, amount) in parts { li { span.swatch.(class) {} span.muted { (label) } (bytes(amount)) } }
+            li { span.swatch {} span.muted { "Free" } (bytes(room.free_bytes)) }
+        }
+        p.muted.small {
+            @match forecast {
+                Some(forecast) => {
+                    @if let Some(seconds) = forecast.full_in_seconds { strong { "Full in " (in_words(seconds)) ". " } }
+                    "It grew by " (format_bytes(forecast.bytes_per_day)) " per day over the last " (in_words(forecast.measured_seconds)) "."
+                },
+                None => "No growth measured, so there is no forecast.",
+            }
+            @if elsewhere > 0 { " Compression and the cold tier save " (format_bytes(elsewhere)) " of live data." }
+        }
+    }
+}

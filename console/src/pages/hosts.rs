@@ -1,0 +1,197 @@
+//! The map of racks, hosts and disks, and the page of one node.
+
+use crate::actions::hosts as actions;
+use crate::context::Context;
+use crate::view::layout::{Page, Section};
+use crate::view::widgets::{badge, bar, card, command, empty, facts, loaded, table};
+use crate::view::{outlook, states, words};
+use maud::{Markup, html};
+use std::collections::BTreeMap;
+use xsan_api::client::ClientError;
+use xsan_api::text::{counted, in_words};
+use xsan_api::{DeviceInfo, DiskHealth, NodeStatus, Outlook, Rebuild, route};
+use xsan_env::quote::shell;
+use xsan_types::format_bytes;
+
+/// The effect of losing nodes, with the command that predicts it.
+async fn what_if(cx: &Context, nodes: &[&str]) -> Markup {
+    let list = nodes.join(",");
+    let effect: Result<Outlook, _> = cx.client.get(&route!("/v1/overview/what-if?lose={}", list)).await;
+    html! {
+        div.pad {
+            (loaded(&effect, |effect| outlook::render(&cx.status, nodes, effect)))
+            (command(&format!("xsan what-if --lose {}", shell(&list))))
+        }
+    }
+}
+
+pub(super) async fn map(cx: &Context) -> Page {
+    let selected: Vec<&str> = cx.fields.all("lose").collect();
+    let effect = match selected.is_empty() {
+        true => html! { p.pad.muted { "Select hosts to see what their loss would mean. Nothing is changed." } },
+        false => what_if(cx, &selected).await,
+    };
+    let mut racks: BTreeMap<String, Vec<&NodeStatus>> = BTreeMap::new();
+    for node in &cx.status.nodes {
+        racks.entry(rack_of(cx, node)).or_default().push(node);
+    }
+    racks.values_mut().for_each(|nodes| nodes.sort_by_key(|node| &node.host));
+    let body = html! {
+        form #map method="get" action="/hosts" data-live {
+            @for (rack, nodes) in &racks {
+                section.rack data-key=(rack) {
+                    h2 { (rack) " " span.muted { (counted(nodes.len(), "node")) } }
+                    div.hosts { @for node in nodes { (tile(cx, node, selected.contains(&node.name.as_str()))) } }
+                }
+            }
+            div #effect aria-live="polite" class=[(!selected.is_empty()).then_some("pinned")] {
+                (card("what-if", "What if they fail?", html! { button.without-script { "Predict" } }, effect))
+            }
+        }
+    };
+    Page { section: Section::Hosts, title: "Hosts and disks".to_owned(), tools: html! {}, body }
+}
+
+fn rack_of(cx: &Context, node: &NodeStatus) -> String {
+    let location = cx.locations.iter().find(|location| location.node == node.name);
+    match location.map_or((&None, &None), |location| (&location.zone, &location.rack)) {
+        (Some(zone), Some(rack)) => format!("Zone {zone}, rack {rack}"),
+        (Some(zone), None) => format!("Zone {zone}"),
+        (None, Some(rack)) => format!("Rack {rack}"),
+        (None, None) => "Without a rack".to_owned(),
+    }
+}
+
+fn tile(cx: &Context, node: &NodeStatus, is_selected: bool) -> Markup {
+    let state = states::node(node);
+    html! {
+        article.card.host.(state.0.class()) id={ "node-" (node.name) } {
+            div.line {
+                input type="checkbox" name="lose" value=(node.name) checked[is_selected] aria-label={ "Predict the loss of " (node.name) };
+                h3.grow { a href=(route!("/hosts/{}", node.name)) { (node.name) } }
+                (badge(state))
+            }
+            p.muted.small { (node.host) @if let Some(role) = node.metadata { " · metadata " (role.to_string()) } }
+            @for device in &node.devices {
+                @let health = cx.disk(&device.id);
+                div.disk data-key=(device.id) {
+                    div.line.small {
+                        span.grow.code { (short_name(device)) }
+                        (badge(states::device(node, device, health)))
+                    }
+                    (usage_bar(node, device))
+                    p.usage.muted.small { span { (usage(node, device)) } span { (latency(health)) } }
+                }
+            }
+            @if let Some(rebuild) = &node.rebuild { p.small { (rebuild_text(rebuild)) } }
+        }
+    }
+}
+
+fn short_name(device: &DeviceInfo) -> &str {
+    device.path.as_deref().and_then(|path| path.rsplit('/').next()).unwrap_or(words::device(&device.id))
+}
+
+fn is_measured(node: &NodeStatus, device: &DeviceInfo) -> bool {
+    node.answers && !device.missing
+}
+
+fn usage_bar(node: &NodeStatus, device: &DeviceInfo) -> Markup {
+    bar(&[("live", if is_measured(node, device) { device.used } else { 0 })], device.capacity)
+}
+
+fn usage(node: &NodeStatus, device: &DeviceInfo) -> String {
+    let used = words::bytes(is_measured(node, device).then_some(device.used));
+    format!("{used} of {}", format_bytes(device.capacity))
+}
+
+fn latency(health: Option<&DiskHealth>) -> String {
+    let both = health.map_or([("read", None), ("write", None)], |disk| {
+        [("read", disk.read_latency_us), ("write", disk.write_latency_us)]
+    });
+    let known: Vec<String> =
+        both.into_iter().filter_map(|(kind, us)| Some(format!("{kind} {}", words::micros(us?)))).collect();
+    known.join(", ")
+}
+
+fn rebuild_text(rebuild: &Rebuild) -> Markup {
+    words::sentence(&match rebuild {
+        Rebuild::Waits { seconds } => format!("the rebuild starts in {}", in_words(*seconds)),
+        Rebuild::Runs => "its data is being rebuilt".to_owned(),
+        Rebuild::Done => "its data has been rebuilt".to_owned(),
+        Rebuild::ByHand { reason } => format!("no automatic rebuild: {reason}"),
+    })
+}
+
+pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> {
+    let node = cx.status.node(name)?;
+    let (subject, effect) = (&[("node", name)], what_if(cx, &[name]).await);
+    let served = cx.status.volumes.iter().filter(|volume| volume.node.as_deref() == Some(name)).count();
+    let mut details = vec![
+        ("State", html! { (node.state) " since " (words::relative(node.since_millis, cx.now_millis)) }),
+        ("Host", html! { (node.host) }),
+        ("Location", html! { (rack_of(cx, node)) }),
+        ("Serves", html! { a href=(route!("/volumes?node={}", name)) { (counted(served, "volume")) } }),
+        ("Version", html! { (node.version.as_deref().unwrap_or("unknown")) }),
+    ];
+    details.extend(
+        Some(&node.address).filter(|address| !address.is_empty()).map(|address| ("Address", html! { (address) })),
+    );
+    details.extend(node.metadata.map(|role| ("Metadata", html! { (role.to_string()) })));
+    details.extend(
+        node.maintenance_seconds.map(|seconds| ("Maintenance", html! { "may be offline for " (in_words(seconds)) })),
+    );
+    details.extend(node.rebuild.as_ref().map(|rebuild| ("Rebuild", rebuild_text(rebuild))));
+    let maintenance =
+        if node.maintenance_seconds.is_some() { actions::END_MAINTENANCE } else { actions::BEGIN_MAINTENANCE };
+    let drain = if node.state == "draining" { actions::CANCEL_DRAIN } else { actions::DRAIN };
+    Ok(Page {
+        section: Section::Hosts,
+        title: format!("Node {name}"),
+        tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) (drain.button(cx, subject)) },
+        body: html! {
+            div #upper .split {
+                (card("details", "Details", html! {}, facts(&details)))
+                (card("what-if", "What if it stops?", html! {}, effect))
+            }
+            (card("disks", "Disks", actions::ADD_DISK.button(cx, subject), disks(cx, node)))
+        },
+    })
+}
+
+fn disks(cx: &Context, node: &NodeStatus) -> Markup {
+    let rows = html! {
+        @for device in &node.devices {
+            @let (health, subject) = (cx.disk(&device.id), &[("device", device.id.as_str())]);
+            tr data-key=(device.id) {
+                td {
+                    p.code.path { (device.path.as_deref().unwrap_or("unknown path")) }
+                    p.muted.small { (words::device(&device.id)) @if let Some(health) = health { " · " (health.kind.in_text()) } }
+                }
+                td {
+                    (badge(states::device(node, device, health)))
+                    @if let Some(reason) = health.and_then(|health| health.slow.as_deref()) { p.small { (words::sentence(reason)) } }
+                    @for moved in cx.status.moves.iter().filter(|moved| moved.device == device.id) {
+                        p.muted.small {
+                            "Pool " (moved.pool) ": " (words::percent(moved.done_bytes, moved.total_bytes)) " % moved"
+                            @if let Some(seconds) = moved.eta_seconds { ", " (in_words(seconds)) " left" }
+                            @if let Some(reason) = &moved.waits_for { "; " (words::prose(reason)) }
+                        }
+                    }
+                }
+                td.meter { (usage_bar(node, device)) p.small.nowrap { (usage(node, device)) } }
+                td.small { @let text = latency(health); @if text.is_empty() { span.muted { "not measured" } } @else { (text) } }
+                td.small {
+                    (health.map_or("not checked", |health| health.smart.state.in_text()))
+                    @if let Some(reason) = health.and_then(|health| health.smart.reason.as_deref()) { p.muted { (words::sentence(reason)) } }
+                }
+                td.actions { (actions::REPLACE_DISK.in_row(cx, "Replace", subject)) (actions::REMOVE_DISK.in_row(cx, "Remove", subject)) }
+            }
+        }
+    };
+    let columns = [("Disk", ""), ("State", ""), ("Usage", ""), ("Latency", ""), ("SMART", ""), ("Actions", "actions")];
+    html! {
+        @if node.devices.is_empty() { (empty("No disks", "This node stores no data.", html! {})) } @else { (table("Disks", &columns, rows)) }
+        @for disk in &node.unopened { p.foot.small { "Cannot open " code { (disk.path.display().to_string()) } ": " (words::prose(&disk.why)) } }
+    }
+}

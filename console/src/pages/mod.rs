@@ -1,0 +1,32 @@
+//! The pages that show the cluster. They change nothing.
+
+mod capacity;
+mod hosts;
+mod logs;
+mod overview;
+mod pools;
+mod volume;
+mod volumes;
+
+use crate::context::Context;
+use crate::view::layout::Page;
+use xsan_api::ApiError;
+use xsan_api::client::ClientError;
+use xsan_types::ErrorKind;
+
+pub(crate) async fn serve(cx: &Context, path: &str) -> Result<Page, ClientError> {
+    // Names have no characters that an address must escape.
+    let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+    match segments[..] {
+        [] => Ok(overview::page(cx).await),
+        ["hosts"] => Ok(hosts::map(cx).await),
+        ["hosts", name] => hosts::node(cx, name).await,
+        ["volumes"] => Ok(volumes::list(cx)),
+        ["volumes", name] => volume::page(cx, name).await,
+        ["trash"] => volumes::trash(cx).await,
+        ["pools"] => Ok(pools::page(cx)),
+        ["events"] => logs::events(cx).await,
+        ["audit"] => logs::audit(cx).await,
+        _ => Err(ApiError::new(ErrorKind::NotFound, "this page does not exist", "").into()),
+    }
+}

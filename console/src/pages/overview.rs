@@ -1,0 +1,213 @@
+//! Whether the data is safe, and what to do next.
+
+use super::capacity;
+use crate::actions;
+use crate::context::Context;
+use crate::view::chart::Chart;
+use crate::view::layout::{Page, Section};
+use crate::view::widgets::{Tone, badge, bar, card, empty, loaded, tabs};
+use crate::view::{states, words};
+use maud::{Markup, html};
+use std::cmp::Reverse;
+use xsan_api::text::{counted, in_words};
+use xsan_api::{History, HistoryPoint, JobStatus, Overview, Problem, Tolerance};
+
+/// Problems and jobs beyond this number are only counted.
+const LISTED_MAX: usize = 20;
+
+pub(super) async fn page(cx: &Context) -> Page {
+    let is_day = cx.fields.text("range") == "day";
+    let history = cx.client.get(if is_day { "/v1/history?range=day" } else { "/v1/history?range=hour" }).await;
+    let ranges = tabs("Period", &[("Last hour", "/", !is_day), ("Last day", "/?range=day", is_day)]);
+    let body = html! {
+        (summary(cx))
+        @if !cx.status.problems.is_empty() { (card("problems", "Problems", html! {}, problems(&cx.status.problems))) }
+        (card("performance", "Guest I/O", ranges, loaded(&history, charts)))
+        div #lower .split {
+            (card("capacity", "Capacity", html! {}, pools(cx)))
+            (card("jobs", "Jobs", html! {}, jobs(&cx.status.jobs)))
+        }
+    };
+    Page { section: Section::Overview, title: "Overview".to_owned(), tools: html! {}, body }
+}
+
+/// The headline and its qualifications.
+fn verdict(overview: &Overview) -> (Tone, String, Vec<String>) {
+    let (status, tone) = (&overview.status, states::cluster(overview).0);
+    let Tolerance { pool, failure_domain, data, quorum } = &overview.tolerance;
+    if !overview.has_quorum {
+        return (
+            Tone::Bad,
+            "The state of the data is unknown".to_owned(),
+            vec!["The metadata has no quorum.".to_owned()],
+        );
+    }
+    let (Some(pool), Some(domain)) = (pool, failure_domain) else {
+        let tone = if tone == Tone::Good { Tone::Neutral } else { tone };
+        return (
+            tone,
+            "There is no pool yet".to_owned(),
+            vec!["A pool sets how many failures its volumes survive.".to_owned()],
+        );
+    };
+    let (tone, headline) = match data {
+        _ if status.volumes.iter().any(|volume| volume.redundancy == "lost") => {
+            (Tone::Bad, "Some data is lost".to_owned())
+        }
+        _ if status.health == "stalled" => (Tone::Bad, "Some I/O is blocked".to_owned()),
+        None => (tone.max(Tone::Busy), "Checking how many failures the data survives".to_owned()),
+        Some(0) => (tone.max(Tone::Warning), format!("The data does not survive another {domain} failure")),
+        Some(count) => (tone, format!("The data survives {}", counted(*count, format!("more {domain} failure")))),
+    };
+    let design = status.pool(pool).ok().map(|pool| {
+        let (name, scheme) = (&pool.name, words::scheme(pool.scheme).to_lowercase());
+        let weakest = if status.pools.len() > 1 { "The weakest pool, " } else { "Pool " };
+        let comma = if status.pools.len() > 1 { "," } else { "" };
+        format!("{weakest}{name} ({scheme}){comma} tolerates {} when healthy.", pool.tolerates)
+    });
+    let limit = quorum.filter(|quorum| data.is_none_or(|data| *quorum < data)).map(|quorum| match quorum {
+        0 => format!("The next {domain} failure can stop the cluster, because the metadata may lose its quorum."),
+        _ => format!("The metadata keeps its quorum through only {quorum}; more failures can stop the cluster."),
+    });
+    let shared = (status.single_host && status.nodes.len() > 1).then(|| "All nodes run on one machine.".to_owned());
+    (tone, headline, [design, limit, shared].into_iter().flatten().collect())
+}
+
+fn summary(cx: &Context) -> Markup {
+    let ((tone, headline, notes), status) = (verdict(cx), &cx.status);
+    let nodes: Vec<Tone> = status.nodes.iter().map(|node| states::node(node).0).collect();
+    let disks: Vec<Tone> =
+        status.devices().map(|(node, device)| states::device(node, device, cx.disk(&device.id)).0).collect();
+    let volumes: Vec<Tone> = status.volumes.iter().map(|volume| states::volume(volume).0).collect();
+    let tiles = [("Nodes", "/hosts", nodes), ("Disks", "/hosts", disks), ("Volumes", "/volumes?sort=state", volumes)];
+    html! {
+        section #summary .card.summary {
+            div.verdict.if-current.(tone.class()) { (tone.symbol()) div { h2 { (headline) } p.muted { (notes.join(" ")) } } }
+            div.verdict.if-disconnected.warning {
+                (Tone::Warning.symbol())
+                div { h2 { "The current state is unknown" } p.muted { "Last known: " (headline) "." } }
+            }
+            @for (label, href, tones) in tiles {
+                @let worst = tones.iter().max().copied().unwrap_or(Tone::Neutral);
+                @let affected = tones.iter().filter(|tone| **tone >= worst.min(Tone::Warning)).count();
+                a.tile href=(href) data-key=(label) {
+                    span.muted { (label) }
+                    strong { (tones.len()) }
+                    @match worst {
+                        _ if tones.is_empty() => span.muted.small { "none yet" },
+                        Tone::Neutral | Tone::Good => (badge((Tone::Good, "OK"))),
+                        Tone::Busy => (badge((worst, &format!("{affected} busy")))),
+                        Tone::Warning | Tone::Bad => (badge((worst, &format!("{affected} affected")))),
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn more(count: usize, command: &str) -> Markup {
+    html! { @if count > LISTED_MAX { li.muted { (count - LISTED_MAX) " more; see " code { (command) } } } }
+}
+
+fn problems(problems: &[Problem]) -> Markup {
+    let mut sorted: Vec<&Problem> = problems.iter().collect();
+    sorted.sort_by_key(|problem| Reverse(states::problem(problem).0));
+    html! {
+        ul.rows {
+            @for problem in sorted.iter().take(LISTED_MAX) {
+                li.problem data-key={ (problem.code) (problem.subject) } {
+                    (badge(states::problem(problem)))
+                    div {
+                        p { strong { (words::sentence(&problem.message)) } }
+                        p.muted { (words::sentence(&problem.advice)) }
+                    }
+                    span.code.muted.wide { (problem.code) }
+                }
+            }
+            (more(problems.len(), "xsan health"))
+        }
+    }
+}
+
+fn charts(history: &History) -> Markup {
+    let step_millis = history.step_seconds.saturating_mul(1000);
+    let chart = |title, format: fn(u64) -> String, base, values: fn(&HistoryPoint) -> [Option<u64>; 2]| {
+        let samples =
+            history.points.iter().map(|point| (point.at_millis.saturating_add(step_millis), values(point))).collect();
+        let span = history.from_millis..history.to_millis.max(history.from_millis);
+        Chart { title, format, base, span, step_millis, samples }.render()
+    };
+    let partial = history.points.iter().filter(|point| point.partial).count();
+    html! {
+        div.charts {
+            (chart("IOPS", words::count, 1000, |point| [Some(point.read_iops), Some(point.write_iops)]))
+            (chart("Throughput", words::rate, 1024, |point| [Some(point.read_bytes_per_second), Some(point.write_bytes_per_second)]))
+            (chart("Latency", words::micros, 1000, |point| [point.read_latency_us, point.write_latency_us]))
+        }
+        @if partial > 0 {
+            p.foot.muted.small {
+                (partial) " of " (history.points.len()) " samples lack the data of some nodes, and may be too low."
+                @if !history.silent_nodes.is_empty() { " No response from " (history.silent_nodes.join(", ")) "." }
+            }
+        }
+    }
+}
+
+fn pools(cx: &Context) -> Markup {
+    if cx.status.pools.is_empty() {
+        return empty(
+            "No pools",
+            "A pool turns the disks into redundant space.",
+            actions::pools::CREATE.primary(cx, &[]),
+        );
+    }
+    html! {
+        ul.rows {
+            @for pool in &cx.status.pools {
+                li data-key=(pool.name) {
+                    div.line {
+                        h3 { a href={ "/pools#pool-" (pool.name) } { (pool.name) } }
+                        span.muted.grow { (words::scheme(pool.scheme)) }
+                        (badge(states::pool(pool)))
+                    }
+                    (capacity::render(cx, pool))
+                }
+            }
+        }
+    }
+}
+
+fn jobs(jobs: &[JobStatus]) -> Markup {
+    if jobs.is_empty() {
+        return empty("No jobs are running", "Repairs, rebalancing, scrubs and backups appear here.", html! {});
+    }
+    html! {
+        ul.rows {
+            @for job in jobs.iter().take(LISTED_MAX) {
+                li data-key={ (job.job) (job.subject) } {
+                    div.line {
+                        h3 { (words::capitalized(&job.job)) }
+                        span.muted.grow { (job.subject) }
+                        (badge(match job.state.as_str() {
+                            "runs" => (Tone::Busy, "Running"),
+                            "paused" => (Tone::Warning, "Paused"),
+                            _ => (Tone::Neutral, "Waiting"),
+                        }))
+                    }
+                    @if let (Some(done), Some(total @ 1..)) = (job.done_bytes, job.total_bytes) {
+                        (bar(&[("live", done)], total))
+                        p.usage.small {
+                            span {
+                                (words::bytes(Some(done))) " of " (words::bytes(Some(total)))
+                                @if let Some(rate) = job.rate { " at " (words::rate(rate)) }
+                            }
+                            @if let Some(seconds) = job.eta_seconds { strong { (in_words(seconds)) " left" } }
+                        }
+                    }
+                    @if let Some(reason) = &job.reason { p.muted.small { (words::sentence(reason)) } }
+                }
+            }
+            (more(jobs.len(), "xsan job list"))
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Pools, policies and compliance.
+
+use super::capacity;
+use crate::actions::pools as actions;
+use crate::context::Context;
+use crate::view::layout::{Page, Section};
+use crate::view::widgets::{Tone, badge, card, empty, facts, paged, table};
+use crate::view::{states, words};
+use maud::{Markup, html};
+use xsan_api::text::{counted, exact_duration, in_words};
+use xsan_api::{Compliance, ComplianceState, PoolStatus, route};
+
+pub(super) fn page(cx: &Context) -> Page {
+    let body = html! {
+        @if cx.status.pools.is_empty() {
+            section #none .card { (empty("No pools yet", "A pool sets how many failures its volumes survive.", actions::CREATE.button(cx, &[]))) }
+        }
+        @for one in &cx.status.pools { (pool(cx, one)) }
+        (card("policies", "Policies", actions::CREATE_POLICY.button(cx, &[]), policies(cx)))
+        (compliance(cx))
+    };
+    Page {
+        section: Section::Pools,
+        title: "Pools and policies".to_owned(),
+        tools: actions::CREATE.primary(cx, &[]),
+        body,
+    }
+}
+
+fn pool(cx: &Context, pool: &PoolStatus) -> Markup {
+    let subject = &[("of-pool", pool.name.as_str())];
+    let tools = html! {
+        span.grow { (badge(states::pool(pool))) }
+        (actions::SET_POLICY.in_row(cx, "Set policy", subject))
+        @if pool.volumes == 0 { (actions::DELETE.in_row(cx, "Delete", subject)) }
+    };
+    let healthy = counted(pool.tolerates, format!("{} failure", pool.failure_domain));
+    let survives = match pool.survives.filter(|_| cx.has_quorum) {
+        Some(count) if count == pool.tolerates => healthy,
+        Some(count) => format!("{count} now; {healthy} when healthy"),
+        None => format!("unknown now; {healthy} when healthy"),
+    };
+    let rebuild = pool.rebuild_after_seconds.map(|seconds| format!("after {} offline", exact_duration(seconds)));
+    let mut all = vec![
+        ("Scheme", html! { (words::scheme(pool.scheme)) }),
+        ("Survives", html! { (survives) }),
+        (
+            "Volumes",
+            html! {
+                a href=(route!("/volumes?q={}", pool.name)) { (counted(pool.volumes, "volume")) }
+                @if let Some(percent) = pool.room.committed_percent { " " span.muted { (percent) " % of the space provisioned" } }
+            },
+        ),
+        ("Default policy", html! { (pool.policy.as_deref().unwrap_or("none")) }),
+        ("Rebuild", html! { (rebuild.as_deref().unwrap_or("manual")) }),
+    ];
+    all.extend((!pool.away.is_empty()).then(|| ("Offline", html! { (pool.away.join(", ")) })));
+    let body = html! { div.halves { (facts(&all)) div.pad { (capacity::render(cx, pool)) } } };
+    card(&format!("pool-{}", pool.name), &format!("Pool {}", pool.name), tools, body)
+}
+
+fn policies(cx: &Context) -> Markup {
+    if cx.policies.is_empty() {
+        return empty(
+            "No policies",
+            "A policy sets the pool, I/O limits and compression of many volumes at once.",
+            html! {},
+        );
+    }
+    let rows = html! {
+        @for policy in &cx.policies {
+            @let subject = &[("of-policy", policy.name.as_str())];
+            tr data-key=(policy.name) {
+                th scope="row" { (policy.name) }
+                td { (words::capitalized(&words::terms(&policy.terms))) }
+                td.number { (policy.volumes.len()) }
+                td.wide { @if policy.pools.is_empty() { "–" } @else { (policy.pools.join(", ")) } }
+                td.actions { (actions::CHANGE_POLICY.in_row(cx, "Change", subject)) (actions::DELETE_POLICY.in_row(cx, "Delete", subject)) }
+            }
+        }
+    };
+    table(
+        "Policies",
+        &[("Name", ""), ("Settings", ""), ("Volumes", "number"), ("Default of", "wide"), ("Actions", "actions")],
+        rows,
+    )
+}
+
+fn compliance(cx: &Context) -> Markup {
+    let mut open = Compliance::of_all(&cx.status, &cx.policies);
+    let total = open.len();
+    open.retain(|one| one.state != ComplianceState::Compliant);
+    open.sort_by_key(|one| one.state != ComplianceState::NotCompliant);
+    let (page, pager) = paged(&open, cx.fields.text("page"), "/pools", &[]);
+    let rows = html! {
+        @for one in page {
+            tr data-key=(one.volume) {
+                th scope="row" { a href=(route!("/volumes/{}", one.volume)) { (one.volume) } }
+                td { (badge(states::compliance(one.state))) }
+                td.wide { (one.policy.as_deref().unwrap_or("–")) }
+                td {
+                    (words::sentence(one.reason.as_deref().unwrap_or_default()))
+                    @if let Some(seconds) = one.eta_seconds { " " (in_words(seconds)) " left." }
+                }
+            }
+        }
+    };
+    let tone = open.first().map_or(Tone::Good, |one| states::compliance(one.state).0);
+    let summary = html! { @if total > 0 { (badge((tone, &format!("{} of {total} compliant", total - open.len())))) } };
+    let body = match (total, open.len()) {
+        (0, _) => empty("No volumes", "Volumes that do not meet their pool or policy appear here.", html! {}),
+        (_, 0) => html! { p.pad.muted { "Every volume meets the requirements of its pool and its policy." } },
+        _ => {
+            html! { (table("Compliance", &[("Volume", ""), ("State", ""), ("Policy", "wide"), ("Reason", "")], rows)) (pager) }
+        }
+    };
+    card("compliance", "Compliance", summary, body)
+}

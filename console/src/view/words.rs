@@ -1,0 +1,116 @@
+//! Numbers, times and messages as text.
+
+use maud::{Markup, html};
+use xsan_api::PolicyTerms;
+use xsan_api::text::{exact_duration, in_words, time_of};
+use xsan_types::{Scheme, format_bytes};
+
+/// A size that may be unknown.
+pub(crate) fn bytes(value: Option<u64>) -> String {
+    value.map_or_else(|| "unknown".to_owned(), format_bytes)
+}
+
+/// `950`, `1.2k`, `3M`.
+pub(crate) fn count(value: u64) -> String {
+    scaled(value, &[(1_000_000, "M"), (1000, "k"), (1, "")])
+}
+
+/// `250 µs`, `1.2 ms`.
+pub(crate) fn micros(value: u64) -> String {
+    scaled(value, &[(1_000_000, " s"), (1000, " ms"), (1, " µs")])
+}
+
+pub(crate) fn rate(value: u64) -> String {
+    format!("{}/s", format_bytes(value))
+}
+
+fn scaled(value: u64, units: &[(u64, &str)]) -> String {
+    let (scale, unit) = *units.iter().find(|(scale, _)| value.max(1) >= *scale).expect("the last unit is 1");
+    match (value / scale, value % scale * 10 / scale) {
+        (whole @ ..100, tenth @ 1..) => format!("{whole}.{tenth}{unit}"),
+        (whole, _) => format!("{whole}{unit}"),
+    }
+}
+
+pub(crate) fn percent(part: u64, total: u64) -> u64 {
+    (u128::from(part.min(total)) * 100).checked_div(total.into()).unwrap_or(0) as u64
+}
+
+/// `Erasure coding 4+2`, `3 replicas`.
+pub(crate) fn scheme(scheme: Scheme) -> String {
+    match scheme.is_replica() {
+        true => xsan_api::text::counted(scheme.width(), "replica"),
+        false => format!("Erasure coding {}+{}", scheme.k(), scheme.tolerates()),
+    }
+}
+
+/// The start of a device's ID, which commands also accept.
+pub(crate) fn device(id: &str) -> &str {
+    id.get(..8).unwrap_or(id)
+}
+
+/// The settings of a policy.
+pub(crate) fn terms(terms: &PolicyTerms) -> String {
+    let all = [
+        terms.pool.as_ref().map(|pool| format!("pool {pool}")),
+        terms.min_iops.map(|iops| format!("{iops} IOPS reserved")),
+        terms.max_iops.map(|iops| format!("at most {iops} IOPS")),
+        terms.max_bandwidth.map(|bytes| format!("at most {}", rate(bytes))),
+        terms.burst_seconds.map(|seconds| format!("bursts of {}", exact_duration(seconds))),
+        terms.ack.as_ref().map(|ack| format!("acknowledged when {ack}")),
+        terms.compress.filter(|is_on| *is_on).map(|_| "compressed".to_owned()),
+    ];
+    let set: Vec<String> = all.into_iter().flatten().collect();
+    if set.is_empty() { "none".to_owned() } else { set.join(", ") }
+}
+
+/// `2026-01-31 23:59:00 UTC`.
+pub(crate) fn date(millis: u64) -> String {
+    time_of(millis).replace('Z', " UTC")
+}
+
+/// `5 min ago` or `in 3 hours`, with the date as its tooltip.
+pub(crate) fn relative(millis: u64, now_millis: u64) -> Markup {
+    let span = in_words(millis.abs_diff(now_millis) / 1000);
+    html! {
+        time datetime=(time_of(millis)) title=(date(millis)) {
+            @if millis > now_millis.saturating_add(2000) { "in " (span) } @else { (span) " ago" }
+        }
+    }
+}
+
+/// A message of the API, with its `commands` as code.
+pub(crate) fn prose(text: &str) -> Markup {
+    html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
+}
+
+/// The same as a sentence.
+pub(crate) fn sentence(text: &str) -> Markup {
+    // A message may begin with a name, whose case matters.
+    let is_word = text.split(' ').next().is_some_and(|word| word.chars().all(|c| c.is_ascii_lowercase()));
+    let text = if is_word { capitalized(text) } else { text.to_owned() };
+    html! { (prose(&text)) @if !text.is_empty() && !text.ends_with(['.', '?', '!']) { "." } }
+}
+
+pub(crate) fn capitalized(text: &str) -> String {
+    let mut characters = text.chars();
+    characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn markup_in_a_message_stays_text() {
+        let html = sentence("see <b>x</b> and `rm \"<i>\"`").into_string();
+        assert_eq!(html, "See &lt;b&gt;x&lt;/b&gt; and <code>rm &quot;&lt;i&gt;&quot;</code>.");
+    }
+
+    #[test]
+    fn numbers_are_short() {
+        assert_eq!([0, 999, 1250, 123_456, u64::MAX].map(count), ["0", "999", "1.2k", "123k", "18446744073709M"]);
+        assert_eq!([0, 1500, 2_000_000].map(micros), ["0 µs", "1.5 ms", "2 s"]);
+        assert_eq!([percent(1, 0), percent(1, 3), percent(u64::MAX, 5)], [0, 33, 100]);
+    }
+}
