@@ -3,6 +3,9 @@
 
 # Programs for cargo, packed by Astral.
 CARGO_TOOLS=(deny==0.20.2 nextest==0.9.148)
+# What checks the web console. These versions run on Node.js 18, which Debian 12 and Ubuntu 24.04 have.
+WEB_TOOLS=(axe-core@4.14.1 eslint@9.39.1 typescript@5.9.3)
+PLAYWRIGHT=playwright-core@1.56.1
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Where cargo puts what it builds.
 BUILT=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -120,6 +123,65 @@ ensure_garage() {
   note "no garage on this machine: tests with an S3 server are not run. $how"
 }
 
+# ensure_web_tools: axe-core, ESLint and tsc, below the target folder. Sets XSAN_AXE, and adds the programs to PATH.
+ensure_web_tools() {
+  local dir=$BUILT/web
+  PATH=$dir/node_modules/.bin:$dir/node/bin:$PATH
+  if [[ $(cat "$dir/installed" 2>/dev/null) != "${WEB_TOOLS[*]}" ]]; then
+    ensure_packages node:nodejs npm:npm
+    if ! has_recent_node && command -v micromamba >/dev/null; then
+      say "installing Node.js (micromamba, into $dir/node)"
+      micromamba create --quiet --yes --prefix "$dir/node" --override-channels --channel conda-forge nodejs </dev/null >/dev/null || true
+      hash -r
+    fi
+    say "installing ${WEB_TOOLS[*]} (npm, into $dir)"
+    mkdir -p "$dir"
+    if ! has_recent_node || ! npm install --prefix "$dir" --silent --ignore-scripts --no-audit --no-fund --save-exact "${WEB_TOOLS[@]}" </dev/null; then
+      [[ -z ${CI:-} ]] || die "CI must check the web console, and its tools could not be installed" "They need Node.js 18 or later, and npm."
+      note "the tools for the web console need Node.js 18 or later, and npm: the console is not checked"
+      return 0
+    fi
+    printf '%s' "${WEB_TOOLS[*]}" >"$dir/installed"
+  fi
+  export XSAN_AXE=$dir/node_modules/axe-core/axe.min.js
+}
+
+has_recent_node() { node -e 'process.exit(parseInt(process.versions.node) < 18 ? 1 : 0)' 2>/dev/null; }
+
+# find_browser: sets XSAN_BROWSER to a Chromium that is not a snap. A snap cannot write to the tests' folders.
+find_browser() {
+  local name path
+  for name in ${XSAN_BROWSER:+"$XSAN_BROWSER"} chromium google-chrome "$BUILT/web/chromium"; do
+    path=$(command -v "$name") || continue
+    if [[ $path != /snap/* ]] && "$path" --version >/dev/null 2>&1; then
+      export XSAN_BROWSER=$path
+      return 0
+    fi
+  done
+  return 1
+}
+
+# ensure_browser: Debian's Chromium. Ubuntu has it only as a snap, so Playwright's build is downloaded there.
+ensure_browser() {
+  local dir=$BUILT/web program
+  find_browser && return 0
+  if grep -qsE '^ID(_LIKE)?=.*ubuntu' /etc/os-release; then
+    say "installing Chromium ($PLAYWRIGHT, into $dir)"
+    if PLAYWRIGHT_BROWSERS_PATH=$dir/browsers npx --yes "$PLAYWRIGHT" install --with-deps --only-shell chromium </dev/null >/dev/null; then
+      program=$(find "$dir/browsers" -type f -name '*headless?shell' | head -n 1)
+      # Ubuntu lets only packaged browsers create their sandbox. This one loads nothing but the console.
+      printf '#!/usr/bin/env bash\nexec %q --no-sandbox "$@"\n' "$program" >"$dir/chromium"
+      chmod +x "$dir/chromium"
+    fi
+  elif command -v apt-get >/dev/null; then
+    ensure_packages chromium:chromium
+  fi
+  find_browser && return 0
+  unset XSAN_BROWSER
+  [[ -z ${CI:-} ]] || die "CI must test the web console, and there is no browser" "Install Chromium, or set XSAN_BROWSER to its path."
+  note "no Chromium on this machine: the web console is not tested. Install it, or set XSAN_BROWSER to its path."
+}
+
 # ensure_what_tests_need: for all tests and lints.
 ensure_what_tests_need() {
   ensure_packages cc:build-essential git:git fio:fio nbdcopy:libnbd-bin nbdfuse:nbdfuse nbdkit:nbdkit qemu-io:qemu-utils \
@@ -127,6 +189,8 @@ ensure_what_tests_need() {
     setsid:util-linux ip:iproute2 xz:xz-utils zstd:zstd bzip2:bzip2 lz4:lz4 \
     pkg-config:pkg-config /usr/include/libvirt/libvirt.h:libvirt-dev
   ensure_garage
+  ensure_web_tools
+  ensure_browser
   ensure_rust -- rustfmt clippy
   ensure_cargo_tools
 }

@@ -1,0 +1,190 @@
+//! The web console in a real browser.
+
+mod browser;
+
+use browser::{Browser, STEP_SECONDS};
+use serde_json::json;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use xsan_tests::cluster::{outcome, program};
+use xsan_tests::{Cluster, Hosts, eventually, tools};
+
+const HOSTILE: &str = r#"<img id=injected src=x>'"; $(id)"#;
+
+/// Follows the link that `xsan dev` has printed, and returns its token.
+fn log_in(browser: &mut Browser, log: impl Fn() -> String) -> String {
+    let link = || log().lines().find_map(|line| Some(line.trim().strip_prefix("console ")?.trim().to_owned()));
+    eventually(STEP_SECONDS, "the link is printed", || link().map(drop).ok_or_else(&log));
+    let link = link().expect("printed");
+    browser.open(&link);
+    browser.wait_for("h1", "Overview");
+    link.split_once("token=").expect("a token").1.to_owned()
+}
+
+/// Opens the form of an action, fills it in, checks its command and submits it.
+fn submit(browser: &mut Browser, action: &str, fields: &[(&str, &str)], command: &str) {
+    browser.press(&format!("a[href^='/actions/{action}']"));
+    fields.iter().for_each(|(name, text)| browser.fill(name, text));
+    browser.wait_for("#command", command);
+    // Without a daemon the command cannot succeed, but it connects only if its arguments are valid.
+    let shown = browser.text("#command pre");
+    let script = format!(r#"xsan() {{ "$0" --admin /dev/null/admin.sock "$@"; }}; {shown}"#);
+    let parsed = outcome(Command::new("sh").args(["-c", &script]).arg(program()));
+    assert!(parsed.stderr.contains("cannot reach") || shown.contains("injected"), "{shown}: {parsed:?}");
+    browser.press("#submit");
+}
+
+fn act(browser: &mut Browser, action: &str, fields: &[(&str, &str)], command: &str) {
+    submit(browser, action, fields, command);
+    assert!(browser.text("#notice[role=status]").contains(command), "{command}: {}", browser.text("main"));
+}
+
+/// Whether any badge or headline is green.
+fn is_green(browser: &mut Browser) -> bool {
+    let script =
+        "[...document.querySelectorAll('.badge, .verdict .icon')].filter(one => one.checkVisibility()).some(one => {
+        const [red, green, blue] = getComputedStyle(one).color.match(/\\d+/g).map(Number);
+        return green > red + 30 && green > blue + 30; })";
+    browser.evaluate(script) == true
+}
+
+#[test]
+fn the_console_follows_a_failure_and_is_never_green_when_stale() {
+    let mut hosts = Hosts::started(3);
+    let Some(mut browser) = Browser::start(hosts.dir(1).parent().expect("the cluster's directory")) else { return };
+    let browser = &mut browser;
+    let token = log_in(browser, || hosts.log());
+    assert!(!browser.call("Page.getNavigationHistory", json!({})).to_string().contains(&token));
+    assert_eq!(browser.evaluate("document.cookie"), "");
+
+    browser.press("nav a[href='/volumes']");
+    act(browser, "create-volume", &[("name", "vm1"), ("size", "1 GiB")], "xsan volume create vm1 --size '1 GiB'");
+    let uri = hosts.ok(1, &["volume", "stat", "vm1"])["uri"].as_str().expect("a URI").to_owned();
+    tools::succeed("qemu-io", &["-f", "raw", "-c", "write 0 4M", &uri]);
+    act(browser, "create-snapshot", &[("name", "first")], "xsan snapshot create vm1 --name first");
+    assert_eq!(hosts.ok(1, &["snapshot", "list", "vm1"])[0]["name"], "first");
+    browser.wait_for("#timeline", "first");
+    browser.wait_for("#libvirt", "<disk");
+
+    browser.open("/hosts/n1");
+    act(browser, "begin-maintenance", &[("time", "1h")], "xsan node maintenance n1 --for 1h");
+    act(browser, "end-maintenance", &[], "xsan node maintenance n1 --end");
+    submit(browser, "drain", &[], "xsan node drain n1 --no-wait");
+    assert!(!browser.text("#notice[role=alert]").is_empty(), "two nodes cannot hold a pool of 2+1");
+    browser.open("/hosts");
+    browser.evaluate("['n2', 'n3'].forEach(node => document.querySelector(`[value=${node}]`).click())");
+    browser.wait_for("#what-if", "Without n2, n3, the cluster is not fully available");
+
+    // A loaded machine may miss the limit once, but a console that is too slow misses it every time.
+    browser.open("/");
+    let is_quick = (0..3).any(|_| {
+        browser.wait_for("#summary", "The data survives 1 more node failure");
+        browser.wait_for("#health", "Healthy");
+        hosts.kill(3);
+        let killed = Instant::now();
+        browser.wait_for("#health", "Degraded");
+        let delay = killed.elapsed();
+        println!("degraded after {delay:.1?}");
+        browser.wait_for("#summary", "The data does not survive another node failure");
+        browser.wait_for("#problems", "n3");
+        browser.assert_accessible();
+        hosts.restart(3);
+        delay <= Duration::from_secs(5)
+    });
+    assert!(is_quick, "the failure is shown within 5 s");
+    browser.wait_for("#health", "Healthy");
+    assert!(is_green(browser));
+
+    // A frozen host accepts connections and never responds.
+    hosts.signal(1, "STOP");
+    browser.wait_for("#stale", "This page is stale");
+    assert!(!is_green(browser) && !browser.text("#health").contains("Healthy"));
+    browser.assert_accessible();
+    hosts.signal(1, "CONT");
+    browser.wait_for("#health", "Healthy");
+
+    hosts.kill(2);
+    hosts.kill(3);
+    browser.wait_for("#stale", "no quorum");
+    assert!(!is_green(browser));
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+#[test]
+fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
+    let cluster = Cluster::started();
+    let Some(mut browser) = Browser::start(&cluster.dir()) else { return };
+    let browser = &mut browser;
+    log_in(browser, || cluster.log());
+    let volumes = || cluster.ok(&["volume", "list"]).as_array().expect("a list").len();
+
+    browser.open("/pools");
+    act(browser, "create-pool", &[("name", "second")], "xsan pool create second --ec");
+    act(browser, "create-policy", &[("name", "gold"), ("max-iops", "10k")], "xsan policy create gold --max-iops 10k");
+    act(browser, "change-policy", &[("compress", "on")], "xsan policy set gold --compress");
+    act(browser, "set-pool-policy?of-pool=second", &[("policy", "gold")], "xsan pool set second --policy gold");
+    act(browser, "delete-pool?of-pool=second", &[("confirm", "second")], "xsan pool delete second");
+    browser.open("/volumes");
+    act(browser, "create-volume", &[("name", "vm1"), ("size", "2G")], "xsan volume create vm1 --size 2G");
+    act(browser, "set-volume-policy", &[("policy", "gold")], "xsan volume set vm1 --policy gold");
+    act(browser, "create-snapshot", &[("name", "first")], "xsan snapshot create vm1 --name first");
+    act(browser, "resize-volume", &[("size", "1G"), ("confirm", "vm1")], "xsan volume resize vm1 --size 1G --shrink");
+    act(browser, "roll-back", &[("confirm", "vm1")], "xsan snapshot rollback vm1@first");
+    assert_eq!(cluster.ok(&["volume", "stat", "vm1"])["size"], 2u64 << 30);
+    act(browser, "clone-volume?volume=vm1&source=first", &[("name", "vm2")], "xsan volume clone vm1@first vm2");
+    submit(browser, "delete-volume", &[("confirm", "vm1")], "xsan volume delete vm2");
+    assert_eq!((browser.text("#notice").contains("Not confirmed"), volumes()), (true, 2));
+    browser.assert_accessible();
+    browser.open("/volumes/vm2");
+    act(browser, "delete-volume", &[("confirm", "vm2")], "xsan volume delete vm2");
+    browser.open("/trash");
+    act(browser, "restore-volume", &[("name", "vm3")], "xsan volume restore vm2 --as vm3");
+    act(browser, "delete-volume", &[("confirm", "vm3")], "xsan volume delete vm3");
+    browser.open("/trash");
+    act(browser, "purge-volume", &[("confirm", "vm3")], "xsan volume delete vm3 --now");
+
+    // Hostile text reaches the command, the API's error and the audit log.
+    browser.open("/volumes/vm1");
+    submit(browser, "create-snapshot", &[("name", HOSTILE)], "--name \"<img id=injected");
+    assert_eq!(browser.evaluate("[document.querySelector('#name').value, !!window.injected]"), json!([HOSTILE, false]));
+    browser.open("/audit");
+    browser.wait_for("#list", "<img id=injected src=x>");
+    assert_eq!(browser.evaluate("!!window.injected"), false);
+
+    // A refresh adds a row, and keeps the focus and the typed text.
+    browser.open("/volumes");
+    browser.fill("q", "vm");
+    cluster.create_volume("vm0", "1GiB");
+    browser.wait_for("#list", "vm0");
+    assert_eq!(browser.evaluate("document.activeElement.value"), "vm");
+
+    let pages = ["/", "/hosts?lose=n1", "/hosts/n1", "/volumes", "/volumes/vm1", "/trash", "/pools", "/events"];
+    for page in pages.into_iter().chain(["/audit", "/actions/create-pool", "/login"]) {
+        browser.open(page);
+        browser.assert_accessible();
+    }
+
+    let create = |csrf: &str| {
+        format!(
+            "fetch('/actions/create-volume', {{method: 'POST', body: new URLSearchParams({{name: 'x', size: '1G', csrf: {csrf}}})}})
+                .then(response => response.status)"
+        )
+    };
+    browser.open("/");
+    assert_eq!(browser.evaluate(&create("'wrong'")), 403);
+    browser.press(".user button");
+    browser.open("/volumes");
+    let viewer = cluster.ok(&["api-token", "create", "guest", "--role", "viewer"]);
+    browser.fill("token", viewer["token"].as_str().expect("a token"));
+    browser.press("button");
+    for page in pages {
+        browser.open(page);
+        assert_eq!(browser.text(".role"), "viewer");
+        assert_eq!(browser.evaluate("document.querySelectorAll('[href^=\"/actions\"], #notice').length"), 0, "{page}");
+    }
+    assert_eq!(browser.evaluate(&create("document.querySelector('[name=csrf]').value")), 403);
+    assert_eq!(volumes(), 2);
+    cluster.ok(&["api-token", "revoke", "guest"]);
+    browser.wait_for("main", "Your session has ended");
+    assert_eq!(browser.errors, [""; 0]);
+}
