@@ -6,11 +6,11 @@ use serde_json::Value;
 pub const WITHHELD: &str = "(withheld)";
 
 /// The fields whose text is recorded, besides options. A new field is withheld until it is listed.
-const PUBLIC_FIELDS: &str = "access ack address client clients default failure_domain id interface key_file name network \
+const PUBLIC_FIELDS: &str = "ack address client clients default failure_domain id interface key_file kind name network \
                              node nodes on_full operation path place policy pool replaces role scheme snapshot source to \
-                             unprotected_writes volume volumes";
+                             unprotected_writes user volume volumes";
 /// How join tokens and API tokens begin. Users may paste them where a name belongs.
-const TOKEN_PREFIXES: [&str; 2] = ["xsan1-", "xsanapi1-"];
+const TOKEN_PREFIXES: [&str; 2] = ["xsan1-", xsan_api::API_TOKEN_PREFIX];
 /// A token has at least this many characters.
 const TOKEN_BYTES_MIN: usize = 40;
 
@@ -60,6 +60,10 @@ fn reduce(value: &mut Value, is_listed: bool) -> bool {
         Value::Object(fields) => {
             // Null resets an option. In other requests it is the same as an omitted field.
             fields.retain(|name, value| !value.is_null() || is_option(name));
+            // The token of an import is a number.
+            if let Some(token) = fields.get_mut("token") {
+                *token = WITHHELD.into();
+            }
             fields.iter_mut().map(|(name, value)| reduce(value, is_public(name))).filter(|is| *is).count() > 0
         }
         Value::String(_) | Value::Array(_) => {
@@ -100,6 +104,7 @@ mod tests {
         for secret in [
             json!({"passphrase": "777"}),
             json!({"key": [7, 7, 7]}),
+            json!({"incomplete": {"token": 777}}),
             json!({"name": {"nested": "777"}}),
             json!({"volumes": ["a", token]}),
             json!({"place": "s3://id:777@bucket/prefix"}),
