@@ -3,14 +3,20 @@
 use std::path::Path;
 use xsan_access::Refusal;
 use xsan_admin::cluster::Cluster;
+use xsan_api::AuditResult;
+use xsan_audit::Attempt;
 use xsan_env::runtime::TaskHandle;
 use xsan_gateway::Server;
 
 /// See [`xsan_access::enforce`]. It must precede every listener, including those of service addresses.
 pub(crate) fn enforce(cluster: &dyn Cluster, gateway: &Server, dir: &Path) -> Option<TaskHandle> {
+    let log = cluster.audit().cloned();
     let report = move |Refusal { who, address, export, reason }| {
+        let Some(log) = &log else { return };
         let address = address.map(|address| address.to_string());
-        tracing::info!(who, address, export, reason, "refused an NBD client");
+        let result = if who == "anonymous" { AuditResult::Unauthenticated } else { AuditResult::Denied };
+        let request = export.map_or_else(|| "connect".to_owned(), |export| format!("open {export}"));
+        log.record_refusal(Attempt { via: "nbd", actor: who, address, request, ..Attempt::default() }, result, &reason);
     };
     Some(xsan_access::enforce(cluster.serving()?.member(), gateway, dir, report))
 }
