@@ -1,7 +1,55 @@
-//! Encryption keys.
+//! The cluster key (RFC 0062). No route reads or sets a key, or names its source.
 
-use crate::handler::Routes;
+use crate::cluster::Cluster;
+use crate::handler::{Admin, Answer, Routes};
+use axum::Json;
+use raft_meta::options::{Changes, ENCRYPT, POLICY_ENCRYPT, POOL_ENCRYPT, Target};
+use raft_meta::{MetaState, Volume};
+use std::sync::Arc;
+use xsan_api::{KeyRotation, KeyStatus, Role, RotateKey};
+use xsan_cluster::ClusterError;
+use xsan_keys::Keyring;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
+        // Not for viewers: it runs the key command on every host.
+        .get("/v1/keys", Role::Admin, "Check which cluster keys the hosts have", status)
+        .post("/v1/keys/rotate", Role::Admin, "Rotate the cluster key", rotate)
+}
+
+fn keyring(cluster: &dyn Cluster) -> Result<&Arc<Keyring>, ClusterError> {
+    let keyring = cluster.serving().map(xsan_serving::Serving::keys);
+    keyring.ok_or_else(|| ClusterError::Invalid("this process does not serve volumes".into()))
+}
+
+async fn status(admin: Admin) -> Answer<KeyStatus> {
+    admin.cluster.catch_up().await;
+    Ok(Json(keyring(&*admin.cluster)?.status().await?))
+}
+
+async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {
+    let to = request.to.map(|id| id.parse()).transpose().map_err(|why: &str| ClusterError::Invalid(why.into()))?;
+    Ok(Json(keyring(&*admin.cluster)?.rotate(to).await?))
+}
+
+/// Refuses changes that turn encryption on while a host lacks the cluster key: writes of its guests would wait.
+pub(super) async fn check_changes(cluster: &dyn Cluster, changes: &Changes) -> Result<(), ClusterError> {
+    let enables = [ENCRYPT, POOL_ENCRYPT, POLICY_ENCRYPT].iter().any(|tag| matches!(changes.get(tag), Some(Some(_))));
+    if enables { keyring(cluster)?.enable().await } else { Ok(()) }
+}
+
+/// Checks that this host can read the source of a copy, and encrypts the target if the source is encrypted.
+pub(super) async fn prepare_copy(
+    cluster: &dyn Cluster,
+    view: &MetaState,
+    source: &Volume,
+    target: &Volume,
+) -> Result<(), ClusterError> {
+    if view.encrypts(source.id) {
+        keyring(cluster)?.check(source.id).await?;
+        for command in view.option_commands(Target::Volume(target.id), [(ENCRYPT, Some(1))].into()) {
+            cluster.propose(command).await?;
+        }
+    }
+    Ok(())
 }

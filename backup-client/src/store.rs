@@ -50,6 +50,7 @@ pub struct Store {
     /// The commands that messages about it suggest.
     pub commands: Commands,
     pub(crate) env: Env,
+    pub(crate) is_encrypted: bool,
 }
 
 impl Location {
@@ -100,7 +101,9 @@ impl Location {
 
     fn store(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {
         let repository = opened.map_err(|cause| describe(&self.place, &self.commands, &cause))?;
-        Ok(Store { place: self.place.clone(), repository, commands: self.commands.clone(), env: self.env.clone() })
+        // A repository opens with a key only if it is encrypted.
+        let (place, is_encrypted) = (self.place.clone(), self.has_key());
+        Ok(Store { place, repository, commands: self.commands.clone(), env: self.env.clone(), is_encrypted })
     }
 }
 

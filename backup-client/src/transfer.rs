@@ -74,6 +74,12 @@ impl<'a> Transfer<'a> {
             return Ok(backup);
         }
         let volume = self.status.volume(&snapshot.volume)?;
+        if volume.encryption.is_on() && !self.store.is_encrypted {
+            self.observer.notice(&format!(
+                "warning: volume {} is encrypted, but its backup at {} is not; use a new repository with --key-file",
+                volume.name, self.store.place
+            ));
+        }
         let base = if whole { None } else { self.base(snapshot, snapshots::list(self.client).await?) };
         let has_base = base.is_some();
         let sent = match self.send(volume, snapshot, base).await? {

@@ -6,6 +6,7 @@
 )]
 
 pub mod cluster;
+pub mod devices;
 pub mod fio;
 pub mod load;
 pub mod process;

@@ -217,6 +217,13 @@ impl<'a> Known<'a> {
         self.view.leaving.contains_key(&volume.id) && has_work()
     }
 
+    /// Whether an idle volume has plain data to encrypt, or has none left and nobody has recorded that.
+    #[must_use]
+    pub fn needs_encryption(&self, volume: &Volume) -> bool {
+        let word = || self.last_word(volume).and_then(|word| word.space?.plain);
+        self.view.is_converting(volume.id) && word().is_none_or(|plain| !plain.is_held(self.view, volume))
+    }
+
     /// Whether an idle volume has garbage that an owner would reclaim.
     #[must_use]
     pub fn needs_cleaning(&self, volume: &Volume) -> bool {

@@ -206,7 +206,8 @@ pub fn candidates(
     let is_to_cool =
         |volume: &Volume| view.tiers.get(&volume.pool).is_some_and(|tier| known.cools(volume, tier, now_millis));
     let has_work = |volume: &Volume| {
-        wants_owner(view, volume.id) || is_to_cool(volume) || known.changes_pool(volume) || known.needs_cleaning(volume)
+        let rewrites = known.changes_pool(volume) || known.needs_encryption(volume) || known.needs_cleaning(volume);
+        wants_owner(view, volume.id) || is_to_cool(volume) || rewrites
     };
     let wants_one = |volume: &Volume| !known.is_served(volume) && has_work(volume);
     let needs_one = |volume: &Volume| known.needs_owner(volume) || wants_one(volume);

@@ -1,2 +1,21 @@
-//! The cluster key and the volume keys that it wraps.
+//! The cluster key and the volume keys that it wraps (RFC 0062).
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`key`] | cluster keys, their text form, and wrapping. Pure |
+//! | [`records`] | what the metadata stores about keys. Pure |
+//! | [`source`] | reads keys from a file or a command |
+//! | `keyring` | [`Keyring`]: the keys that this process holds |
+//! | `rotation` | its operations on all hosts: status, first use and rotation |
 #![forbid(unsafe_code)]
+
+pub mod key;
+mod keyring;
+pub mod records;
+mod rotation;
+pub mod source;
+
+pub use key::{ClusterKey, KeyId, VolumeKey};
+pub use keyring::{KeyHost, Keyring};
+pub use rotation::CheckKeys;
+pub use source::Source;

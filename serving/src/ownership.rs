@@ -118,6 +118,8 @@ impl Ownership {
     /// can connect.
     pub async fn attach(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
         let (id, owner) = self.locate(name).await?;
+        // Its owner must not release it to a host that cannot serve it.
+        self.volumes.check_key(id).await?;
         if let Some(owner) = owner {
             let answer =
                 self.unless_gone(id, owner, self.member.call(owner, &Prepare { volume: id }, PREPARE_FOR)).await;
@@ -156,6 +158,7 @@ impl Ownership {
         if let Some(attached) = self.claim(id) {
             return Ok(attached);
         }
+        self.volumes.check_key(id).await?;
         if !is_wanted() {
             return Err(ClusterError::Left);
         }
@@ -192,6 +195,7 @@ impl Ownership {
         if let Some(attached) = self.claim(id) {
             return Ok(attached);
         }
+        self.volumes.check_key(id).await?;
         let since = self.env().now();
         loop {
             let known = self.wait_for_release(id, name, since).await?;

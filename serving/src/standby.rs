@@ -59,6 +59,7 @@ impl Standby {
             return Err(ClusterError::Invalid(reason.into()));
         }
         let (volume, _) = self.ownership.locate(name).await?;
+        self.ownership.volumes.check_key(volume).await?;
         tracing::info!(volume = name, "on standby for a live migration to this node");
         lock(&self.grants).insert(volume, Arc::new(Grant { since: member.env.now(), is_used: AtomicBool::new(false) }));
         Ok(())

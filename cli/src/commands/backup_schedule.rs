@@ -164,6 +164,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     };
     let set: BackupScheduleSet = client.post(&route!("/v1/backup-schedules/{}", args.name), &request).await?;
     output::show(output, &set, || show(&set.schedule));
+    super::warnings::warn_of(client, "BACKUP_UNENCRYPTED", &args.name).await;
     if !set.unchecked_nodes.is_empty() {
         let (nodes, name) = (set.unchecked_nodes.join(", "), args.name);
         output::remark(&format!(

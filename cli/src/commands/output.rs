@@ -288,6 +288,9 @@ pub(super) fn pool(pool: &PoolStatus) {
     line!("volumes    {} (total size {})", pool.volumes, known(room.volume_bytes));
     line!("committed  {} of the usable space", committed(pool));
     line!("on full    {}", pool.on_full);
+    if pool.encrypt {
+        line!("encryption required for all its volumes; see `xsan compliance`");
+    }
     line!("outages    unprotected writes: {}", pool.unprotected_writes);
     if let Some(policy) = &pool.policy {
         line!("policy     {policy} (default for volumes without their own)");
@@ -413,6 +416,7 @@ pub(super) fn volume(volume: &VolumeInfo) {
         let why = progress.waits_for.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
         line!("            {}still in {}{why}", left.unwrap_or_default(), progress.from.join(", "));
     }
+    line!("encryption  {}", volume.encryption);
     line!("ack         {}", volume.ack);
     line!("state       {}", volume_state(volume));
     if let Some(mark) = &volume.incomplete {

@@ -7,7 +7,8 @@ use clap::{Args, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, PolicyInfo, PolicyTerms, PoolStatus, SetPolicy, route,
+    CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, KeyStatus, PolicyInfo, PolicyTerms, PoolStatus,
+    SetPolicy, route,
 };
 use xsan_types::{Scheme, format_bytes};
 
@@ -89,6 +90,12 @@ pub(super) struct TermArgs {
     /// Stop compressing new data. Existing data stays compressed until it is rewritten.
     #[arg(long, conflicts_with = "compress")]
     no_compress: bool,
+    /// Encrypt the policy's volumes. Existing data is encrypted online. Needs a cluster key: see `xsan key`.
+    #[arg(long)]
+    encrypt: bool,
+    /// Stop encrypting further volumes. Encrypted volumes stay encrypted.
+    #[arg(long, conflicts_with = "encrypt")]
+    no_encrypt: bool,
     /// IOPS reserved for each volume, for example 2k, or `none`. See `xsan policy reservable`.
     #[arg(long, value_name = "NUMBER", value_parser = number_or_none)]
     min_iops: Option<u64>,
@@ -135,6 +142,7 @@ impl TermArgs {
             // A host of an older release would leave it out without a word. It refuses this question.
             client.reservable().await?;
         }
+        check_can_encrypt(client, self.encrypt).await?;
         let copies = self.replicas.map(Scheme::replica).transpose();
         let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
         let pool = match (scheme, self.failure_domain) {
@@ -152,7 +160,19 @@ impl TermArgs {
             pool,
             ack: self.ack,
             compress: (self.compress || self.no_compress).then_some(self.compress),
+            encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
         })
+    }
+}
+
+/// Refuses a daemon of an older release, which would ignore a request to encrypt.
+pub(super) async fn check_can_encrypt(client: &Client, encrypt: bool) -> Result<(), Failure> {
+    if !encrypt {
+        return Ok(());
+    }
+    match client.get::<KeyStatus>("/v1/keys").await {
+        Err(error) => Err(Failure::from(error).and("--encrypt needs a daemon that supports encryption")),
+        Ok(_) => Ok(()),
     }
 }
 
@@ -207,7 +227,9 @@ fn in_text(terms: &PolicyTerms) -> String {
     let pool = terms.pool.as_ref().map(|pool| format!("in pool {pool}"));
     let ack = terms.ack.as_ref().map(|ack| format!("writes are acknowledged when they are {ack}"));
     let compress = (terms.compress == Some(true)).then(|| "new data is compressed".to_owned());
-    let told: Vec<String> = [pool, compress, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
+    let encrypt = (terms.encrypt == Some(true)).then(|| "volumes are encrypted".to_owned());
+    let told: Vec<String> =
+        [pool, compress, encrypt, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
     if told.is_empty() { "no settings".to_owned() } else { told.join(", ") }
 }
 
@@ -217,13 +239,14 @@ fn list(policies: &[PolicyInfo]) {
     }
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let row = |policy: &PolicyInfo| {
-        let PolicyTerms { min_iops, max_iops, max_bandwidth, burst_seconds, pool, ack, compress } =
+        let PolicyTerms { min_iops, max_iops, max_bandwidth, burst_seconds, pool, ack, compress, encrypt } =
             policy.terms.clone();
         vec![
             policy.name.clone(),
             or_none(pool),
             or_none(ack),
             or_none(compress.filter(|compress| *compress).map(|_| "yes".to_owned())),
+            or_none(encrypt.filter(|encrypt| *encrypt).map(|_| "yes".to_owned())),
             or_none(min_iops.map(|least| least.to_string())),
             or_none(max_iops.map(|most| most.to_string())),
             or_none(max_bandwidth.map(|most| format!("{}/s", format_bytes(most)))),
@@ -237,6 +260,7 @@ fn list(policies: &[PolicyInfo]) {
         "pool",
         "ack",
         "compress",
+        "encrypt",
         "min IOPS",
         "max IOPS",
         "max bandwidth",
@@ -244,7 +268,7 @@ fn list(policies: &[PolicyInfo]) {
         "default for",
         "volumes",
     ];
-    output::table(&header, &[4, 5, 6, 7, 9], policies.iter().map(row).collect());
+    output::table(&header, &[5, 6, 7, 8, 10], policies.iter().map(row).collect());
 }
 
 fn show(policy: &PolicyInfo) {

@@ -13,6 +13,7 @@ pub(super) enum PoolCommand {
     #[command(after_help = "Examples:
   xsan pool create --ec 4+2                           # tolerates two host failures, uses 1.5x space
   xsan pool create fast --replicas 3                  # tolerates two host failures, uses 3x space
+  xsan pool create --ec 4+2 --encrypt                 # needs a cluster key: see `xsan key`
   xsan pool create --ec 2+1 --failure-domain rack     # tolerates one rack failure, needs three racks")]
     Create(CreatePoolArgs),
     /// Compare the usable space and the fault tolerance of common schemes on the present disks.
@@ -37,6 +38,7 @@ pub(super) enum PoolCommand {
         override_usage = "xsan pool set <OPTIONS> <NAME>",
         group = ArgGroup::new("change").required(true).multiple(true).args([
             "on_full", "unprotected_writes", "rebuild_after", "tier", "cold_after", "no_tier", "policy", "no_policy",
+            "encrypt", "no_encrypt",
         ]),
         after_help = "Examples:
   xsan pool set default --on-full wait           # block writes while the pool is full
@@ -77,6 +79,12 @@ pub(super) enum PoolCommand {
         /// Remove the pool's default policy.
         #[arg(long, conflicts_with = "policy")]
         no_policy: bool,
+        /// Encrypt all volumes in the pool. Existing data is encrypted online. Needs a cluster key: see `xsan key`.
+        #[arg(long)]
+        encrypt: bool,
+        /// Stop encrypting new volumes. Encrypted volumes stay encrypted.
+        #[arg(long, conflicts_with = "encrypt")]
+        no_encrypt: bool,
     },
     /// Delete a pool that has no volumes.
     Delete {
@@ -116,6 +124,9 @@ pub(super) struct CreatePoolArgs {
     /// Default: 10m.
     #[arg(long, value_name = "TIME", value_parser = seconds_or_never)]
     rebuild_after: Option<u32>,
+    /// Encrypt all volumes in the pool. Needs a cluster key: see `xsan key`.
+    #[arg(long)]
+    encrypt: bool,
 }
 
 pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -> Result<(), Failure> {
@@ -136,10 +147,18 @@ pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -
                 (None, Some(n)) => Scheme::replica(n).map_err(|error| Failure::Usage(error.to_string(), None))?,
                 (None, None) => return Err(Failure::Usage("specify --ec K+M or --replicas N".into(), None)),
             };
-            let CreatePoolArgs { name, failure_domain, on_full, unprotected_writes, .. } = args;
+            let CreatePoolArgs { name, failure_domain, on_full, unprotected_writes, encrypt, .. } = args;
+            policy::check_can_encrypt(client, encrypt).await?;
             let rebuild_after_seconds = args.rebuild_after;
-            let request =
-                CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds };
+            let request = CreatePool {
+                name,
+                scheme,
+                failure_domain,
+                on_full,
+                unprotected_writes,
+                rebuild_after_seconds,
+                encrypt,
+            };
             let made: CreatedPool = client.post("/v1/pools", &request).await?;
             outlook::pool_created(client, &made, output).await?;
         }
@@ -153,8 +172,12 @@ pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -
             no_tier,
             policy,
             no_policy,
+            encrypt,
+            no_encrypt,
         } => {
-            let request = ChangePool { on_full, unprotected_writes, rebuild_after_seconds: rebuild_after };
+            policy::check_can_encrypt(client, encrypt).await?;
+            let encrypt = (encrypt || no_encrypt).then_some(encrypt);
+            let request = ChangePool { on_full, unprotected_writes, rebuild_after_seconds: rebuild_after, encrypt };
             let done: Done = client.patch(&route!("/v1/pools/{}", name), &request).await?;
             let cold = match no_tier || place.is_some() || cold_after.is_some() {
                 true => Some(tier::set(client, &name, place, cold_after.filter(|_| !no_tier), no_tier).await?),
@@ -176,7 +199,13 @@ pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -
                 ),
             });
             let unprotected = unprotected_writes.map(|to| format!("unprotected writes: {to}"));
-            let told: Vec<String> = full.into_iter().chain(unprotected).chain(away).chain(cold).chain(held).collect();
+            let encrypted = encrypt.map(|encrypt| match encrypt {
+                true => {
+                    "volumes are encrypted from now on; `xsan job list` shows the progress for existing data".to_owned()
+                }
+                false => "encryption is no longer required; encrypted volumes stay encrypted".to_owned(),
+            });
+            let told: Vec<String> = [full, unprotected, away, cold, held, encrypted].into_iter().flatten().collect();
             output::done(output, &done, &format!("pool {name}: {}", told.join("; ")));
         }
         PoolCommand::Delete { name, yes: _ } => {

@@ -54,14 +54,55 @@ pub struct Space {
     /// There is too little to reclaim to open the volume for it. Older releases do not report it.
     #[serde(default)]
     pub is_settled: bool,
+    /// Its data that is not encrypted; `None` if its owner does not encrypt new data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plain: Option<PlainData>,
+}
+
+/// What an encrypted volume has left of its plain data (RFC 0062).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlainData {
+    /// Live data that its owner has yet to convert.
+    pub live_bytes: u64,
+    /// Live data that it reads from a parent.
+    pub borrowed_bytes: u64,
+    /// Some is kept for snapshots.
+    pub is_in_snapshots: bool,
+    /// Its owner has work left.
+    pub is_converting: bool,
+    /// Its owner does not have the key.
+    pub lacks_key: bool,
+}
+
+impl PlainData {
+    /// What an engine reports; `None` if it does not encrypt.
+    #[must_use]
+    pub fn of(engine: &Engine) -> Option<Self> {
+        let status = engine.encryption();
+        status.is_enabled.then_some(Self {
+            live_bytes: status.plain_bytes,
+            borrowed_bytes: status.borrowed_plain_bytes,
+            is_in_snapshots: status.snapshot_plain_bytes > 0,
+            is_converting: status.is_converting,
+            lacks_key: status.lacks_key,
+        })
+    }
+
+    /// Whether an owner can do nothing more about it: snapshots or a parent keep the rest.
+    #[must_use]
+    pub fn is_held(&self, view: &MetaState, volume: &Volume) -> bool {
+        let is_pinned = self.is_in_snapshots && !volume.register().pins.is_empty();
+        self.live_bytes == 0 && !self.is_converting && (is_pinned || view.plain_parent(volume.id).is_some())
+    }
 }
 
 impl Space {
-    /// Adds [`Space::unclassified_bytes`], which the engine's status does not include.
+    /// Adds [`Space::unclassified_bytes`] and [`Space::plain`], which the engine's status does not include.
     #[must_use]
     pub fn with_unclassified(self, engine: &Engine, size: u64) -> Self {
         let counted = engine.index().live_blocks().saturating_mul(BLOCK_BYTES);
-        Self { unclassified_bytes: counted.saturating_sub(size), ..self }
+        Self { unclassified_bytes: counted.saturating_sub(size), plain: PlainData::of(engine), ..self }
     }
 
     /// The bytes and live bytes in the bucket of one of the volume's pools. Never too few: data that is not known to be in
@@ -122,6 +163,7 @@ impl std::iter::Sum for Space {
             elsewhere_segments: sum.elsewhere_segments + one.elsewhere_segments,
             elsewhere_bytes: sum.elsewhere_bytes + one.elsewhere_bytes,
             is_settled: sum.is_settled && one.is_settled,
+            plain: None,
         })
     }
 }
@@ -174,6 +216,7 @@ pub fn space(status: &VolumeStatus) -> Space {
         elsewhere_segments: elsewhere.segments,
         elsewhere_bytes: elsewhere.live_bytes,
         is_settled: false,
+        plain: None,
     };
     // The engine judges by the limits for a busy volume if it is closed right after writes.
     let has_much_garbage = space.garbage_bytes() > stored_bytes / MUCH_GARBAGE_DIVISOR + MUCH_GARBAGE_BYTES;

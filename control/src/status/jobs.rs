@@ -32,6 +32,7 @@ pub fn all(
     let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
     let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
     let changes = volumes.iter().filter_map(super::pool_moves::job).chain(volumes.iter().filter_map(flatten));
+    let changes = changes.chain(volumes.iter().filter_map(super::encryption::job));
     let changes = changes.chain(tiers.iter().filter_map(|tier| recall(tier, volumes)));
     moves
         .chain(rebuilds)

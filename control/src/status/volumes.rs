@@ -1,5 +1,6 @@
 //! The status of volumes: their redundancy, who serves them, and why one is not served.
 
+use super::encryption::encryption;
 use super::pool_moves::pool_move;
 use super::repair::RepairFacts;
 use crate::survival::offline::{Away, names_of_away, names_of_nodes, offline_devices};
@@ -218,6 +219,7 @@ pub(super) fn volume_infos(
             engine: told.map(|told| told.engine.clone()),
             latency_us: told.map(|told| told.latency_us.clone()),
             compress: view.compresses(volume.id),
+            encryption: encryption(facts, known, volume),
             reserved_iops: view.reservation(volume.id),
             reservation_missed: told.is_some_and(|told| told.reservation_missed),
             name,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use xsan_cluster::changes::Cursor;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
-use xsan_cluster::report::{Detail, Finding, Versions, space};
+use xsan_cluster::report::{Detail, Finding, PlainData, Versions, space};
 use xsan_control::events::Watch;
 use xsan_control::repair::{
     BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates, check_spacing,
@@ -214,8 +214,10 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         let is_held = |volume| space(&status).is_held_elsewhere(volume);
         let moves = view.leaving.contains_key(&id) && !view.volume(id).is_some_and(is_held);
         let cleans = space(&status).needs_cleaning(&view) && status.segments_lost == 0;
-        let has_work = status.cooling_bytes > 0 || moves || cleans || wants_owner(&view, id);
-        let left = status.borrowed_bytes + status.cooling_bytes + status.elsewhere.live_bytes;
+        let plain = PlainData::of(&attached.volume).unwrap_or_default();
+        let encrypts = view.is_converting(id) && !view.volume(id).is_some_and(|volume| plain.is_held(&view, volume));
+        let has_work = status.cooling_bytes > 0 || moves || encrypts || cleans || wants_owner(&view, id);
+        let left = status.borrowed_bytes + status.cooling_bytes + status.elsewhere.live_bytes + plain.live_bytes;
         let work_left = if has_work { left } else { 0 };
         let missing = status.segments_with_holes as u64 + work_left;
         let finding = volumes.findings().of(&attached, false);

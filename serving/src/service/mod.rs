@@ -26,6 +26,7 @@ use xsan_env::runtime::{BoxFuture, TaskHandle};
 
 use xsan_gateway::server::Server;
 use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
+use xsan_keys::Keyring;
 use xsan_types::{ErrorKind, VolumeId};
 
 /// Serves the volumes of one process: a host's daemon, or `xsan dev`, which has no remote peers.
@@ -35,6 +36,7 @@ pub struct Serving {
     pools: Arc<Pools>,
     addresses: Arc<ServiceAddresses>,
     standby: Arc<Standby>,
+    keys: Arc<Keyring>,
     paused: PausedVolumes,
     announcer: Arc<Announcer>,
     report_version: Mutex<VersionCounter>,
@@ -55,12 +57,15 @@ impl Serving {
         volumes.findings().load(dir);
         let others = member.clone();
         volumes.qos().publish_with(move |pressure| others.broadcast(Operation::Pressure, &pressure));
+        let keys = Keyring::new(member);
+        volumes.set_keyring(&keys);
         let ownership = Arc::new(Ownership::new(member.clone(), volumes));
         Arc::new(Self {
             attachments: Attachments::new(member),
             pools: Arc::new(pools),
             addresses: ServiceAddresses::new(&ownership, addresses),
             standby: Standby::new(&ownership),
+            keys,
             paused: PausedVolumes::default(),
             announcer: Arc::default(),
             report_version: Mutex::default(),
@@ -76,6 +81,7 @@ impl Serving {
         let mut tasks = vec![
             env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
             env.spawn("attachments", Arc::clone(&self.attachments).maintain()),
+            env.spawn("keys", Arc::clone(&self.keys).follow()),
             env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
             env.spawn("snapshots", snapshots::follow(env.clone(), self.volumes().clone(), Arc::clone(consensus))),
         ];
@@ -101,6 +107,12 @@ impl Serving {
     #[must_use]
     pub fn volumes(&self) -> &VolumeManager {
         &self.ownership.volumes
+    }
+
+    /// The cluster keys.
+    #[must_use]
+    pub fn keys(&self) -> &Arc<Keyring> {
+        &self.keys
     }
 
     /// The pools.

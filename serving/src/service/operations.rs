@@ -61,6 +61,7 @@ impl Serving {
             this.pools.devices_changed(from);
             Some(())
         });
+        handlers.on(&self.keys, |keys, _, request| async move { Some(keys.check_here(request).await) });
         let qos = Arc::clone(self.volumes().qos());
         handlers.on_message(Operation::Pressure, move |from, pressure| qos.receive(from.node, pressure));
     }

@@ -2,6 +2,7 @@
 
 use super::Inner;
 use super::capacity::Limits;
+use super::encryption::VolumeKeys;
 use super::migration::Migration;
 use super::pins::Pins;
 use crate::qos::VolumeQos;
@@ -44,6 +45,7 @@ pub struct Attached {
     pub(super) meta: Arc<dyn Consensus>,
     pub(super) store: Arc<HomeStore>,
     pub(super) migration: Migration,
+    pub(super) keys: Arc<VolumeKeys>,
     pub(super) limits: Limits,
     pub(super) name: RwLock<String>,
     /// Cleared under the lock of the map of attached volumes.
@@ -61,6 +63,7 @@ impl Attached {
         env: Env,
         record: &raft_meta::Volume,
         store: Arc<HomeStore>,
+        keys: Arc<VolumeKeys>,
         volume: Arc<Volume>,
         for_repair: bool,
     ) -> Self {
@@ -76,6 +79,7 @@ impl Attached {
             env,
             meta: Arc::clone(&manager.meta),
             store,
+            keys,
             migration: Migration::default(),
             limits: Limits::new(&manager.env, &manager.waiting),
             name: RwLock::new(record.name.to_string()),

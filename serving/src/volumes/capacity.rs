@@ -1,4 +1,4 @@
-//! Capacity limits on writes: waiting while the pool is full, and quotas.
+//! Limits on writes: quotas, and waiting while the pool is full or the key is missing.
 //!
 //! A quota limits live data. Between two checkpoints every write counts as new data, so a volume that appears to have reached its
 //! quota is recounted before a write is refused. Overwrites, trims and reads are never delayed for long.
@@ -83,18 +83,41 @@ pub async fn write(
     let mut waits = None;
     loop {
         let outcome = attached.volume.write(offset, data.clone(), fua).await;
-        let is_refused = matches!(outcome, Err(VolumeError::NoSpace));
-        let may_wait = attached.on_full() == OnFull::Wait && !attached.limits.waiting.0.is_closed();
-        if !is_refused || !may_wait || client_left.load(Ordering::Relaxed) {
+        let lacks_key = matches!(outcome, Err(VolumeError::MissingKey { .. }));
+        let lacks_space = matches!(outcome, Err(VolumeError::NoSpace)) && attached.on_full() == OnFull::Wait;
+        if !(lacks_key || lacks_space) || must_end(&attached, &client_left) {
             return outcome;
         }
-        // Retry until there is free space, or the setting changes.
+        // Retry until there is free space or a key, or the setting changes.
         if waits.is_none() {
             let blocks = u32::try_from(data.len() as u64 / BLOCK_BYTES + 1).unwrap_or(u32::MAX);
             let Ok(permit) = attached.limits.waiting.0.try_acquire_many(blocks) else { return outcome };
             waits = Some(permit);
         }
+        if lacks_key {
+            attached.wait_for_key().await;
+        }
     }
+}
+
+/// Zeroes a range. Partial blocks at its ends are written, so it waits for the key as [`write`] does.
+pub(crate) async fn zero(
+    attached: Arc<Attached>,
+    offset: u64,
+    length: u64,
+    fua: bool,
+    client_left: Arc<AtomicBool>,
+) -> Result<(), VolumeError> {
+    loop {
+        match attached.volume.zero(offset, length, fua).await {
+            Err(VolumeError::MissingKey { .. }) if !must_end(&attached, &client_left) => attached.wait_for_key().await,
+            outcome => return outcome,
+        }
+    }
+}
+
+fn must_end(attached: &Attached, client_left: &AtomicBool) -> bool {
+    client_left.load(Ordering::Relaxed) || attached.limits.waiting.0.is_closed()
 }
 
 /// Admits a write if it fits into the quota.

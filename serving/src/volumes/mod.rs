@@ -4,6 +4,7 @@
 mod attached;
 pub mod capacity;
 mod changes;
+mod encryption;
 pub mod findings;
 mod migration;
 pub(crate) mod pins;
@@ -14,20 +15,21 @@ pub use self::attached::Attached;
 pub(crate) use self::changes::VolumeCursor;
 
 use self::capacity::WaitingWrites;
+use self::encryption::VolumeKeys;
 use self::findings::Findings;
 use self::registers::{MetaRegisters, follow_pool};
 use crate::lock;
 use crate::qos::{Qos, Reservation};
 use lsm_block::index::PageCache;
 use lsm_block::{
-    AckPolicy, BlockCache, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
+    AckPolicy, BlockCache, Keys, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
     WaitReason,
 };
 use raft_meta::format::{BANDS_SINCE, COMPACTION_SINCE};
 use raft_meta::{Consensus, MetaError, MetaState, RegisterClient};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, RwLock as AsyncRwLock, watch};
 use xsan_cluster::growth::Growths;
@@ -35,6 +37,7 @@ use xsan_cluster::report::{Finding, Growth};
 use xsan_cluster::{ClusterError, PoolAccess};
 use xsan_env::workers::Work;
 use xsan_env::{BufPool, Env, Moment};
+use xsan_keys::Keyring;
 use xsan_pool::{HomeStore, Pool, Pools};
 use xsan_types::{ChangeToken, CheckpointRef, ErrorKind, Generation, PoolId, RegisterChange, RegisterView, VolumeId};
 
@@ -115,6 +118,8 @@ struct Inner {
     growths: Growths,
     waiting: Arc<WaitingWrites>,
     qos: Arc<Qos>,
+    keyring: OnceLock<Arc<Keyring>>,
+    keys: OnceLock<Arc<dyn Keys>>,
 }
 
 /// The attached volumes of this process; cheap to clone.
@@ -160,7 +165,29 @@ impl VolumeManager {
             changes: changes::Changes::default(),
             growths: Growths::default(),
             waiting: Arc::default(),
+            keyring: OnceLock::new(),
+            keys: OnceLock::new(),
         }))
+    }
+
+    /// Provides the keys of encrypted volumes. Only the first call has an effect.
+    pub(crate) fn set_keyring(&self, keyring: &Arc<Keyring>) {
+        let _ = self.0.keyring.set(Arc::clone(keyring));
+    }
+
+    /// Replaces the keys in the metadata, for a simulation that has no cluster key. Only the first call has an effect.
+    pub fn set_keys(&self, keys: Arc<dyn Keys>) {
+        let _ = self.0.keys.set(keys);
+    }
+
+    /// Fails if a volume is encrypted and this process lacks the cluster key.
+    pub(crate) async fn check_key(&self, id: VolumeId) -> Result<(), ClusterError> {
+        let Some(keyring) = self.0.keyring.get() else { return Ok(()) };
+        keyring.check(id).await
+    }
+
+    fn has_key(&self, id: VolumeId) -> bool {
+        self.0.keyring.get().is_none_or(|keyring| keyring.can_open(id))
     }
 
     /// The metadata as this process knows it.
@@ -238,6 +265,9 @@ impl VolumeManager {
             return Err(ClusterError::Closing);
         }
         let _guard = self.lock_of(id).lock_owned().await;
+        if !for_repair {
+            self.check_key(id).await?;
+        }
         // Another task may have attached, renamed or deleted it meanwhile.
         let view = self.view();
         let record = view.volume(id).filter(|_| for_repair || !view.is_trashed(id));
@@ -252,7 +282,8 @@ impl VolumeManager {
         }
         let store = self.store(record)?;
         let worker = self.0.env.assign(Work::Volume);
-        let mut config = VolumeConfig { env: worker.clone(), ..self.config(record, Arc::clone(&store)) };
+        let keys = self.keys_of(id);
+        let mut config = VolumeConfig { env: worker.clone(), ..self.config(record, Arc::clone(&store), &keys) };
         if for_repair {
             // No guest is starting, so the check need not wait.
             config.tuning.reconcile_after = CHECK_AFTER;
@@ -266,7 +297,11 @@ impl VolumeManager {
             opened = opening => opened.map_err(|error| self.not_opened(record, error))?,
         };
         tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
-        let attached = Arc::new(Attached::new(&self.0, worker, record, store, volume, for_repair));
+        let attached = Arc::new(Attached::new(&self.0, worker, record, store, keys, volume, for_repair));
+        // The takeover may have revealed that it is encrypted.
+        if !for_repair && let Err(error) = self.check_key(id).await {
+            return self.hand_over(&attached).await.and(Err(error));
+        }
         lock(&self.0.attached).insert(record.id, Arc::clone(&attached));
         // Its settings may have changed during the takeover.
         self.follow_one(&attached, &self.view());
@@ -297,8 +332,12 @@ impl VolumeManager {
         Ok(Arc::new(HomeStore::new(self.0.pools.clone(), pool, self.view().epoch)))
     }
 
-    fn config(&self, record: &raft_meta::Volume, store: Arc<HomeStore>) -> VolumeConfig {
-        VolumeConfig {
+    fn keys_of(&self, id: VolumeId) -> Arc<VolumeKeys> {
+        VolumeKeys::new(id, &self.0.meta, self.0.keyring.get().cloned())
+    }
+
+    fn config(&self, record: &raft_meta::Volume, store: Arc<HomeStore>, keys: &Arc<VolumeKeys>) -> VolumeConfig {
+        let config = VolumeConfig {
             id: record.id,
             env: self.0.env.clone(),
             buffers: self.0.buffers.clone(),
@@ -314,7 +353,8 @@ impl VolumeManager {
             memory: Arc::clone(&self.0.memory),
             ack: ack_of(record),
             tuning: self.0.tuning,
-        }
+        };
+        config.with_keys(self.0.keys.get().cloned().unwrap_or_else(|| Arc::<VolumeKeys>::clone(keys)))
     }
 
     /// The configuration with which a volume or one of its snapshots is opened.
@@ -322,7 +362,7 @@ impl VolumeManager {
     /// # Errors
     /// Its pool is not open.
     pub fn config_of(&self, volume: &raft_meta::Volume) -> Result<VolumeConfig, ClusterError> {
-        Ok(self.config(volume, self.store(volume)?))
+        Ok(self.config(volume, self.store(volume)?, &self.keys_of(volume.id)))
     }
 
     /// Opens a snapshot for reading.
@@ -333,6 +373,7 @@ impl VolumeManager {
         let view = self.view();
         let record = view.volume(volume).ok_or_else(|| ClusterError::NoVolume(volume.to_string()))?;
         let (pin, pinned) = view.snapshot_named(volume, name).ok_or(MetaError::NoSnapshot)?;
+        self.check_key(volume).await?;
         Ok(lsm_block::Snapshot::open(self.config_of(record)?, pin, pinned.size).await?)
     }
 
@@ -376,7 +417,7 @@ impl VolumeManager {
         error
     }
 
-    /// Applies each volume's pool, acknowledgement policy, compression and reservation from the metadata.
+    /// Applies each volume's pool, acknowledgement policy, compression, encryption and reservation from the metadata.
     pub fn follow(&self, view: &MetaState) {
         let served: Vec<_> = lock(&self.0.attached).values().cloned().collect();
         served.iter().for_each(|attached| self.follow_one(attached, view));
@@ -388,6 +429,7 @@ impl VolumeManager {
     }
 
     fn follow_one(&self, attached: &Arc<Attached>, view: &MetaState) {
+        encryption::follow(attached, view);
         // Two tasks call this, so `view` may be older than one that was already applied.
         let is_old = view.epoch.0 < attached.store.home().change;
         let Some(record) = view.volume(attached.id).filter(|_| !is_old) else { return };
@@ -426,10 +468,12 @@ impl VolumeManager {
         ids.into_iter().filter_map(|id| self.serving(id)).collect()
     }
 
-    /// As [`VolumeManager::serving`], for a client or a command: the volume is no longer attached only for repair.
+    /// As [`VolumeManager::serving`], for a client or a command: the volume is no longer attached only for repair. Repair
+    /// needs no key, but a client does.
     #[must_use]
     pub fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
-        self.serving(id).filter(|_| !self.view().is_trashed(id))?;
+        let is_usable = |attached: &Arc<Attached>| !attached.is_for_repair() || self.has_key(id);
+        self.serving(id).filter(is_usable).filter(|_| !self.view().is_trashed(id))?;
         let claim =
             |attached: &Arc<Attached>| (Arc::clone(attached), attached.for_repair.swap(false, Ordering::Relaxed));
         let (attached, was_for_repair) = lock(&self.0.attached).get(&id).map(claim)?;

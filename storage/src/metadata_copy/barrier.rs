@@ -70,12 +70,16 @@ impl CopiedConsensus {
     }
 }
 
-/// Whether guests write to another journal set after this command. A recovery that missed it would lose those writes.
-fn registers_set(command: &Command) -> bool {
-    matches!(
-        command,
-        Command::ChangeRegister { change: RegisterChange::Set(Some(_)) | RegisterChange::Commit { .. }, .. }
-    )
+/// Whether guests write to another journal set, or under a new key, after this command. A recovery that missed it would lose those
+/// writes.
+fn precedes_writes(command: &Command) -> bool {
+    match command {
+        Command::ChangeRegister { change, .. } => {
+            matches!(change, RegisterChange::Set(Some(_)) | RegisterChange::Commit { .. })
+        }
+        Command::Records(transaction) => transaction.names(raft_meta::Table::VolumeKeys),
+        _ => false,
+    }
 }
 
 /// Repeats `is_held` until it is true. If no disk takes the copy, it ends after the nodes have freed the former journal set, which a
@@ -89,13 +93,13 @@ async fn wait_for_first_copy<F: Future<Output = bool>>(env: &Env, mut is_held: i
 
 impl Consensus for CopiedConsensus {
     fn propose(&self, command: Command) -> BoxFuture<'static, Result<Outcome, MetaError>> {
-        let registers_set = registers_set(&command);
+        let precedes_writes = precedes_writes(&command);
         let (this, proposed) = (self.clone(), self.group.propose(command));
         Box::pin(async move {
             let outcome = proposed.await?;
             let position = this.group.position();
             // Before that version, hosts of an older release may be the only ones with disks.
-            if registers_set && this.group.view().version() >= SAFEGUARDS_SINCE {
+            if precedes_writes && this.group.view().version() >= SAFEGUARDS_SINCE {
                 wait_for_first_copy(&this.env, || this.wait_for_hosts(position)).await;
             } else {
                 this.wait_for_hosts(position).await;

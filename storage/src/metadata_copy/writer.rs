@@ -148,6 +148,17 @@ impl Copies {
         holds(&self.progress_of_devices())
     }
 
+    /// Waits until the copies hold all that the replica has applied, and returns the devices whose copy does.
+    pub async fn current(&self) -> Vec<DeviceId> {
+        let position = self.group.position();
+        self.all_hold(position).await;
+        lock(&self.progress)
+            .iter()
+            .filter(|(_, progress)| progress.position >= position)
+            .map(|(device, _)| *device)
+            .collect()
+    }
+
     /// Waits until every device that takes writes holds `position`. A full disk must not prevent freeing its space.
     pub(super) async fn all_hold(&self, position: Position) {
         let is_done = |devices: &[Progress], now: Moment| {

@@ -1,5 +1,6 @@
 //! `xsan cluster recover`, by docs/recover/quorum.md: hosts whose data disks lie outside of their directories lose the directories.
 
+use crate::encryption::{add_setting, generate_key};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -462,4 +463,29 @@ async fn every_write_and_every_snapshot_survives_the_loss_of_all_node_directorie
     // The new group has three voters.
     site.kill(&[3]);
     site.check(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_volume_is_recovered_with_the_data_disks_and_the_rotated_key() {
+    let mut site = Site::new(2, ["--replicas", "2"]);
+    let key = site.path("cluster.key");
+    let name_key = |site: &Site| (1..=2).for_each(|host| add_setting(&site.dir(host), &format!("key_file = {key:?}")));
+    generate_key(&key);
+    name_key(&site);
+    site.ok(1, &["pool", "set", "p", "--encrypt"]);
+    site.write(1).await;
+    generate_key(&key);
+    assert_eq!(site.ok(2, &["key", "rotate"])["rewrapped"], 1);
+    site.kill(&[1, 2]);
+    site.lose_directories(&[1, 2]);
+    std::fs::write(&key, site.text("cluster.key").lines().last().expect("the new key")).expect("written");
+
+    site.recover(&[1, 2], &["--yes"]);
+    site.start(&[1, 2]);
+    let refused = site.run(1, &["volume", "attach", "v"]);
+    assert!(refused.code == 7 && refused.stderr.contains("lacks the cluster key"), "{refused:?}");
+    name_key(&site);
+    site.ok(1, &["key", "status"]);
+    site.check(2).await;
+    assert_eq!(site.ok(1, &["volume", "stat", "v"])["encryption"]["state"], "encrypted");
 }

@@ -1,7 +1,6 @@
 //! The measurements behind the rows. Each one gets a new cluster, so that it pays for no work of another.
 
 use crate::Options;
-use crate::devices::{Device, Kind};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use xsan_benches::cluster::{Cluster, items, number};
 use xsan_benches::cpu_seconds;
+use xsan_benches::devices::{Device, Kind};
 use xsan_benches::fio::{Done, fio};
 use xsan_benches::process::{Background, Result, Scratch, pause, retry, run};
 

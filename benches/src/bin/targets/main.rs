@@ -5,7 +5,6 @@
     reason = "a measurement reads the real clock and the real disk"
 )]
 
-mod devices;
 mod jobs;
 mod table;
 
@@ -18,6 +17,7 @@ use std::process::{Command, ExitCode};
 use std::time::Instant;
 use table::{ROWS, Row, Samples};
 use xsan_benches::cluster::Program;
+use xsan_benches::devices;
 use xsan_benches::process::{self, Result, check_interrupted, run};
 
 /// Measure six daemons (4+2, TLS) against qemu-nbd, and print the results beside the targets.

@@ -151,7 +151,11 @@ pub(super) async fn accept(client: &Client, name: &str, output: Output) -> Resul
 
 pub(super) async fn export(client: &Client, args: ExportArgs, output: Output) -> Result<(), Failure> {
     let ExportArgs { volume, file, format, force, live } = args;
+    let name = volume.split('@').next().unwrap_or_default().to_owned();
     let export = Export::prepare(client, ExportOptions { volume, file, format, force, live }).await?;
+    if client.volume(&name).await?.encryption.is_on() {
+        output::remark(&format!("warning: volume {name} is encrypted, but the exported image is not"));
+    }
     let progress = Progress::new(export.data_bytes());
     let copying = async { Ok(export.copy(client, |bytes| progress.add(bytes)).await?) };
     let made = unless_interrupted(progress.during(copying)).await?;

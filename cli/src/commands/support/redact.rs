@@ -58,6 +58,8 @@ impl Redactor {
         text = redact_after(&text, "xsan1-", join_token);
         text = redact_after(&text, "-----begin ", private_key);
         text = redact_after(&text, "://", url_credentials);
+        text = redact_after(&text, "key_command", command_arguments);
+        text = redact_after(&text, "key", cluster_key);
         SECRET_NAMES.iter().fold(text, |text, name| redact_after(&text, name, assigned_value))
     }
 
@@ -110,6 +112,21 @@ fn private_key(rest: &str) -> Found {
     label.ends_with("PRIVATE KEY").then(|| label.len()..end())
 }
 
+/// The list in `key_command = [...]`, which may span lines.
+fn command_arguments(rest: &str) -> Found {
+    let list = rest.trim_start().strip_prefix('=')?.trim_start().strip_prefix('[')?;
+    let start = rest.len() - list.len();
+    // An argument may contain a bracket too, but not at the end of a line.
+    let ends_line = |(at, _): &(usize, &str)| list[at + 1..].trim_start_matches([' ', '\r']).starts_with(['\n', '#']);
+    Some(start..start + list.match_indices(']').find(ends_line).map_or(list.len(), |(at, _)| at))
+}
+
+/// A cluster key that was pasted in place of a path.
+fn cluster_key(rest: &str) -> Found {
+    let near = &rest.as_bytes()[..rest.len().min(96)];
+    near.windows(64).position(|digits| digits.iter().all(u8::is_ascii_hexdigit)).map(|at| at..at + 64)
+}
+
 fn url_credentials(rest: &str) -> Found {
     rest[..length_until(rest, |c| c == '/' || c.is_whitespace())].rfind('@').map(|at| 0..at)
 }
@@ -147,6 +164,8 @@ mod tests {
             ("{\"token\": \"a\", \"b\": 1}", "{\"token\": \"[redacted]\", \"b\": 1}"),
             ("?X-Amz-Signature=a&b=c", "?X-Amz-Signature=[redacted]&b=c"),
             ("<AWSAccessKeyId>a</AWSAccessKeyId><b>", "<AWSAccessKeyId>[redacted]</AWSAccessKeyId><b>"),
+            ("key_command = [\n 'a]',\n 'b',\n]\nc = []", "key_command = [[redacted]]\nc = []"),
+            (&format!("key_file = '{}'", "a1".repeat(32)), "key_file = '[redacted]'"),
             ("http://a:b@c/d", "http://[redacted]@c/d"),
             ("-----BEGIN PRIVATE KEY-----\nYWJj ö", "-----BEGIN PRIVATE KEY[redacted] ö"),
         ];

@@ -1,15 +1,16 @@
 //! The devices below the daemons and below qemu-nbd. Each one is created for the run, and removed when it is dropped.
 
+use crate::process::{Result, Scratch, retry, run};
 use std::fs::OpenOptions;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use xsan_benches::process::{Result, Scratch, retry, run};
 
 const CHUNK_BYTES: u64 = 4 << 20;
 const ZRAM_CONTROL: &str = "/sys/class/zram-control";
 
+/// What a device is made of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
     /// Files without holes, which behave most like disks.
@@ -22,7 +23,9 @@ pub enum Kind {
     Zram,
 }
 
+/// A device that exists until it is dropped.
 pub struct Device {
+    /// The file or block device to use.
     pub path: PathBuf,
     kind: Kind,
     /// The file that holds the data, or the zram device itself.
@@ -31,6 +34,7 @@ pub struct Device {
 }
 
 impl Device {
+    /// Creates it. Call [`Device::reset`] before each use.
     pub fn create(kind: Kind, dir: &Scratch, name: &str, bytes: u64) -> Result<Self> {
         let bytes = bytes.next_multiple_of(CHUNK_BYTES);
         if kind == Kind::Zram {

@@ -1,0 +1,136 @@
+//! `xsan key …`
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it writes the user's key file")]
+
+use clap::Subcommand;
+use serde::Serialize;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use xsan_api::client::Client;
+use xsan_api::text::counted;
+use xsan_api::{HostKeys, KeyRotation, KeyStatus, RotateKey};
+use xsan_keys::key::KEYS_MAX;
+use xsan_keys::source::TEXT_BYTES_MAX;
+use xsan_keys::{ClusterKey, KeyId};
+use xsan_terminal::output::{self, line};
+use xsan_terminal::{Failure, Output};
+
+/// Manages the cluster key.
+#[derive(Debug, Subcommand)]
+pub enum KeyCommand {
+    /// Add a new random key to a key file.
+    ///
+    /// The file is created if necessary, readable only by its owner. Existing keys are kept. No daemon is needed.
+    #[command(after_help = "Example:
+  xsan key generate /etc/xsan/cluster.key      # then copy it to all hosts, and set key_file in each xsan.toml")]
+    Generate {
+        /// The key file.
+        file: PathBuf,
+    },
+    /// Show the current cluster key, and check which keys each host has.
+    ///
+    /// Every host reads its key file or runs its key command. Exits with 3 if a host is not known to have a needed key.
+    Status,
+    /// Make another key the cluster key, without downtime.
+    ///
+    /// All hosts must be online and have both keys. Volume keys are rewrapped; no data is rewritten. Repeat the command if
+    /// it was interrupted. Exits with 3 if the old key must still be kept.
+    #[command(after_help = "Example:
+  xsan key generate /etc/xsan/cluster.key      # add a key; copy the file to all hosts
+  xsan key rotate                              # then remove the old key from the files")]
+    Rotate {
+        /// ID of the new key. Default: the last key of this host.
+        #[arg(long, value_name = "ID")]
+        to: Option<KeyId>,
+    },
+}
+
+#[derive(Serialize)]
+struct Generated<'a> {
+    id: String,
+    file: &'a Path,
+}
+
+/// Runs the command. `client` is called only if it needs a daemon.
+///
+/// # Errors
+/// Why it failed.
+pub async fn run(
+    client: impl FnOnce() -> Result<Client, Failure>,
+    command: KeyCommand,
+    output: Output,
+) -> Result<(), Failure> {
+    let is_fine = match command {
+        KeyCommand::Generate { file } => {
+            let id = generate(&file).map_err(Failure::io(format!("cannot add a key to {}", file.display())))?;
+            let text = format!(
+                "key {id} added to {}; keep a copy in a safe place, because encrypted data is lost without it",
+                file.display()
+            );
+            output::done(output, &Generated { id: id.to_string(), file: &file }, &text);
+            true
+        }
+        KeyCommand::Status => {
+            let status: KeyStatus = client()?.get("/v1/keys").await?;
+            output::show(output, &status, || print_status(&status));
+            status.current.is_none() || status.hosts.iter().all(|host| host.problem.is_none())
+        }
+        KeyCommand::Rotate { to } => {
+            let request = RotateKey { to: to.map(|id| id.to_string()) };
+            let rotation: KeyRotation = client()?.post("/v1/keys/rotate", &request).await?;
+            output::show(output, &rotation, || print_rotation(&rotation));
+            rotation.retiring.is_empty()
+        }
+    };
+    if is_fine { Ok(()) } else { Err(Failure::Unhealthy) }
+}
+
+fn generate(path: &Path) -> io::Result<KeyId> {
+    let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+    let mut file = File::options().read(true).append(true).create(true).mode(0o600).open(path)?;
+    if !file.metadata()?.is_file() {
+        return Err(invalid("it is not a regular file".into()));
+    }
+    let mut old = Vec::new();
+    (&file).take(TEXT_BYTES_MAX as u64).read_to_end(&mut old)?;
+    if !old.is_empty() && ClusterKey::parse_all(&old).map_err(invalid)?.len() == KEYS_MAX {
+        return Err(invalid(format!("it already has {KEYS_MAX} keys")));
+    }
+    if old.last().is_some_and(|last| *last != b'\n') {
+        file.write_all(b"\n")?;
+    }
+    let key = ClusterKey::generate();
+    file.write_all(key.text().as_bytes())?;
+    file.sync_all()?;
+    File::open(std::fs::canonicalize(path)?.parent().unwrap_or(Path::new("/")))?.sync_all()?;
+    Ok(key.id())
+}
+
+fn print_status(status: &KeyStatus) {
+    match &status.current {
+        Some(key) => line!("current key {key}, for {}", counted(status.encrypted_volumes, "encrypted volume")),
+        None => line!("no key is in use: encryption has never been turned on"),
+    }
+    if !status.retiring.is_empty() {
+        line!("keep key {}: its rotation is incomplete; run `xsan key rotate` again", status.retiring.join(", "));
+    }
+    let row = |host: &HostKeys| {
+        let keys = if host.keys.is_empty() { "-".to_owned() } else { host.keys.join(", ") };
+        vec![host.node.clone(), keys, host.problem.clone().unwrap_or_default()]
+    };
+    output::table(&["node", "keys", "problem"], &[], status.hosts.iter().map(row).collect());
+}
+
+fn print_rotation(rotation: &KeyRotation) {
+    let KeyRotation { current, rewrapped, retired, retiring, waits_for } = rotation;
+    if retired.is_empty() && retiring.is_empty() {
+        return line!("key {current} is already the cluster key; add a new one with `xsan key generate FILE`");
+    }
+    line!("key {current} is the cluster key; {} rewrapped", counted(*rewrapped, "volume key"));
+    if retiring.is_empty() {
+        return line!("key {} is no longer needed: remove it from all hosts and destroy it", retired.join(", "));
+    }
+    line!("keep key {}: a recovery from the metadata on {} could need it", retiring.join(", "), waits_for.join(", "));
+    line!("bring these back or replace them, and run `xsan key rotate --to {current}`");
+}

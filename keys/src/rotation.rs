@@ -1,0 +1,257 @@
+//! Operations on the keys of all hosts: status, first use and rotation.
+
+use crate::key::KeyId;
+use crate::keyring::{Keyring, Loaded, lack};
+use crate::records::{KeysInUse, NAME, wrapping_keys};
+use futures::future::join_all;
+use raft_meta::{MetaError, MetaState, NodeState, Transaction};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_api::{HostKeys, KeyRotation, KeyStatus};
+use xsan_cluster::ClusterError;
+use xsan_cluster::maps::answers;
+use xsan_types::{DeviceId, ErrorKind, VolumeId};
+
+/// Covers a read of the source that has to wait for another one, and the wait for the metadata copies.
+const CHECK_WITHIN: Duration = Duration::from_secs(40);
+/// How many volume keys one transaction rewraps.
+const BATCH: usize = 256;
+
+/// Asks a host to read its source.
+#[derive(Serialize, Deserialize)]
+pub struct CheckKeys {
+    /// Also check the metadata copies on its disks.
+    copies: bool,
+}
+xsan_cluster::request!(CheckKeys -> Checked);
+
+/// The response to [`CheckKeys`].
+#[derive(Serialize, Deserialize)]
+pub struct Checked {
+    loaded: Loaded,
+    /// Its devices whose metadata copy has every change that preceded the request.
+    current_copies: Vec<DeviceId>,
+}
+
+/// One host in a survey.
+struct Host {
+    name: String,
+    is_own: bool,
+    /// `None`: it did not respond.
+    checked: Option<Checked>,
+}
+
+/// The key that this host's source lists last.
+fn newest(hosts: &[Host]) -> Result<KeyId, ClusterError> {
+    let own = hosts.iter().find(|host| host.is_own).and_then(|host| host.checked.as_ref());
+    let loaded = own.map_or(Ok(&[][..]), |checked| checked.loaded.as_deref());
+    let why = loaded.err().map_or("it is not a member of the cluster", String::as_str);
+    loaded.ok().and_then(<[KeyId]>::last).copied().ok_or_else(|| ClusterError::Refused {
+        kind: ErrorKind::Invalid,
+        message: format!("this host has no cluster key: {why}"),
+        next_step:
+            "create a key with `xsan key generate FILE`, copy it to all hosts, and set key_file or key_command in \
+                    each xsan.toml; for `xsan dev`, pass --key-file. See docs/use/encryption.md"
+                .to_owned(),
+    })
+}
+
+/// Refuses to continue if a host that has responded lacks one of `needed`.
+fn require(hosts: &[Host], needed: &BTreeSet<KeyId>) -> Result<(), ClusterError> {
+    let problem = |host: &Host| {
+        let loaded = &host.checked.as_ref()?.loaded;
+        let missing = needed.iter().find(|id| !loaded.as_ref().is_ok_and(|ids| ids.contains(id)))?;
+        Some(format!("{}: {}", host.name, lack(loaded, *missing)))
+    };
+    let problems: Vec<String> = hosts.iter().filter_map(problem).collect();
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(ClusterError::Refused {
+        kind: ErrorKind::Invalid,
+        message: format!("not all hosts have the cluster key. {}", problems.join(". ")),
+        next_step: "give all hosts the same keys, check with `xsan key status`, and try again".to_owned(),
+    })
+}
+
+fn texts<'a>(ids: impl IntoIterator<Item = &'a KeyId>) -> Vec<String> {
+    ids.into_iter().map(ToString::to_string).collect()
+}
+
+impl Keyring {
+    /// Handles [`CheckKeys`].
+    pub async fn check_here(self: Arc<Self>, request: CheckKeys) -> Checked {
+        let loaded = self.load(Duration::ZERO).await;
+        let current_copies = match self.host.get() {
+            Some(host) if request.copies && self.member.newest_view().await.is_ok() => host.current_copies().await,
+            _ => Vec::new(),
+        };
+        Checked { loaded, current_copies }
+    }
+
+    async fn survey(self: &Arc<Self>, copies: bool) -> Vec<Host> {
+        let here = || Arc::clone(self).check_here(CheckKeys { copies });
+        if self.member.own().is_none() {
+            return vec![Host { name: "xsan dev".to_owned(), is_own: true, checked: Some(here().await) }];
+        }
+        let (view, mut checks) = (self.member.view(), Vec::new());
+        for node in view.nodes.values().filter(|node| node.state != NodeState::Removed) {
+            let (name, id, is_online) = (node.name.to_string(), node.id, answers(node.state));
+            checks.push(async move {
+                let is_own = self.member.is(id);
+                let checked = match (is_own, is_online) {
+                    (true, _) => Some(here().await),
+                    (false, true) => self.member.call(id, &CheckKeys { copies }, CHECK_WITHIN).await,
+                    (false, false) => None,
+                };
+                Host { name, is_own, checked }
+            });
+        }
+        join_all(checks).await
+    }
+
+    /// The keys in use, and those that the source of each host provides now.
+    ///
+    /// # Errors
+    /// The record of the keys is damaged.
+    pub async fn status(self: &Arc<Self>) -> Result<KeyStatus, ClusterError> {
+        let hosts = self.survey(false).await;
+        let view = self.member.view();
+        let in_use = KeysInUse::of(&view)?;
+        let needed = in_use.as_ref().map(|keys| keys.needed(&view)).unwrap_or_default();
+        let host = |Host { name, checked, .. }: Host| {
+            let loaded = checked.map_or_else(|| Err("it does not respond".to_owned()), |checked| checked.loaded);
+            let missing = loaded.as_ref().ok().and_then(|ids| needed.iter().find(|id| !ids.contains(id)));
+            HostKeys {
+                node: name,
+                keys: texts(loaded.iter().flatten()),
+                problem: missing.map(|id| format!("it lacks key {id}")).or(loaded.err()),
+            }
+        };
+        Ok(KeyStatus {
+            current: in_use.as_ref().map(|keys| keys.current.to_string()),
+            retiring: texts(in_use.iter().flat_map(|keys| &keys.retiring)),
+            encrypted_volumes: view.live_volumes().filter(|volume| view.encrypts(volume.id)).count(),
+            hosts: hosts.into_iter().map(host).collect(),
+        })
+    }
+
+    /// Must precede turning encryption on: checks that all online hosts have the cluster key. The first call chooses that key.
+    ///
+    /// # Errors
+    /// A host lacks the key or runs an older release; there is no quorum.
+    pub async fn enable(self: &Arc<Self>) -> Result<(), ClusterError> {
+        self.member.check_all_know(raft_meta::format::RECORDS_SINCE).await?;
+        let hosts = self.survey(false).await;
+        let choose = |view: &MetaState, transaction: &mut Transaction| {
+            if let Some(keys) = KeysInUse::of(view)? {
+                return require(&hosts, &keys.needed(view));
+            }
+            let current = newest(&hosts)?;
+            transaction.put(view, None, NAME, &KeysInUse { current, retiring: BTreeSet::new() });
+            require(&hosts, &[current].into())
+        };
+        self.member.transact(choose).await
+    }
+
+    /// Makes `to` the current key, by default the last one of this host's source, and rewraps all volume keys. After an
+    /// interruption, the same call continues.
+    ///
+    /// # Errors
+    /// A host is offline or lacks a key; there is no quorum.
+    pub async fn rotate(self: &Arc<Self>, to: Option<KeyId>) -> Result<KeyRotation, ClusterError> {
+        let hosts = self.survey(false).await;
+        let silent: Vec<&str> = hosts.iter().filter(|host| host.checked.is_none()).map(|host| &*host.name).collect();
+        if !silent.is_empty() {
+            return Err(ClusterError::Refused {
+                kind: ErrorKind::Unavailable,
+                message: format!("cannot check that these hosts have the new key: {}", silent.join(", ")),
+                next_step: "bring them online or remove them from the cluster, and try again".to_owned(),
+            });
+        }
+        let new = to.map_or_else(|| newest(&hosts), Ok)?;
+        let switch = |view: &MetaState, transaction: &mut Transaction| {
+            let unused =
+                || ClusterError::Invalid("the cluster does not use encryption, so it has no key to rotate".into());
+            let KeysInUse { current, mut retiring } = KeysInUse::of(view)?.ok_or_else(unused)?;
+            require(&hosts, &wrapping_keys(view).map(|(_, key)| key).chain([new]).collect())?;
+            retiring.insert(current);
+            retiring.remove(&new);
+            let keys = KeysInUse { current: new, retiring };
+            transaction.put(view, None, NAME, &keys);
+            Ok(keys)
+        };
+        let keys = self.member.transact(switch).await?;
+        let rewrapped = self.rewrap_all(&keys).await?;
+        let waits_for = if keys.retiring.is_empty() { Vec::new() } else { self.stale_copies().await };
+        let (current, former) = (new.to_string(), texts(&keys.retiring));
+        if !waits_for.is_empty() {
+            return Ok(KeyRotation { current, rewrapped, retired: Vec::new(), retiring: former, waits_for });
+        }
+        let finish = |view: &MetaState, transaction: &mut Transaction| {
+            require_same(view, &keys)?;
+            transaction.put(view, None, NAME, &KeysInUse { current: new, retiring: BTreeSet::new() });
+            Ok(())
+        };
+        self.member.transact(finish).await?;
+        Ok(KeyRotation { current, rewrapped, retired: former, retiring: Vec::new(), waits_for })
+    }
+
+    /// Returns how many keys it has rewrapped. Keys that are created meanwhile already use the current key.
+    async fn rewrap_all(&self, keys: &KeysInUse) -> Result<usize, ClusterError> {
+        let view = self.member.newest_view().await?;
+        let old: Vec<VolumeId> =
+            wrapping_keys(&view).filter(|(_, key)| *key != keys.current).map(|(id, _)| id).collect();
+        for batch in old.chunks(BATCH) {
+            let rewrap = |view: &MetaState, transaction: &mut Transaction| {
+                require_same(view, keys)?;
+                transaction.require::<KeysInUse>(view, None, NAME);
+                for &volume in batch {
+                    if let Some(key) = self.volume_key(view, volume)? {
+                        transaction.put(
+                            view,
+                            Some(volume),
+                            NAME,
+                            &self.held(keys.current)?.wrap(&key, view.cluster, volume),
+                        );
+                    }
+                }
+                Ok(())
+            };
+            loop {
+                match self.member.transact(rewrap).await {
+                    // The next view lacks the volume that was deleted.
+                    Err(ClusterError::Meta(MetaError::NoVolume(_))) => {}
+                    outcome => break outcome?,
+                }
+            }
+        }
+        Ok(old.len())
+    }
+
+    /// The hosts and devices from whose metadata a recovery could still need a former key.
+    async fn stale_copies(self: &Arc<Self>) -> Vec<String> {
+        // `xsan dev` in one process has no copies.
+        if self.member.own().is_none() {
+            return Vec::new();
+        }
+        let (hosts, view) = (self.survey(true).await, self.member.view());
+        let checked = hosts.iter().filter_map(|host| host.checked.as_ref());
+        let current: BTreeSet<DeviceId> = checked.flat_map(|checked| checked.current_copies.iter().copied()).collect();
+        let stale =
+            view.devices.values().filter(|device| !current.contains(&device.id) && !view.is_given_up(device.id));
+        let devices =
+            stale.filter_map(|device| Some(format!("device {} of {}", device.id, view.node(device.node)?.name)));
+        let silent = hosts.iter().filter(|host| host.checked.is_none()).map(|host| format!("node {}", host.name));
+        silent.chain(devices).collect()
+    }
+}
+
+fn require_same(view: &MetaState, keys: &KeysInUse) -> Result<(), ClusterError> {
+    match KeysInUse::of(view)?.as_ref() == Some(keys) {
+        true => Ok(()),
+        false => Err(ClusterError::Invalid("another rotation ran at the same time; see `xsan key status`".into())),
+    }
+}
