@@ -90,12 +90,14 @@ pub(super) fn parsed(tag: Tag, text: &str, view: &MetaState) -> Result<(Tag, Opt
 
 /// Checks that all hosts support these options, before an object is created for them.
 pub(super) async fn check_supported(cluster: &dyn Cluster, changes: &Changes) -> Result<(), ClusterError> {
+    crate::keys::check_changes(cluster, changes).await?;
     cluster.check_all_know(changes.keys().map(|tag| tag.definition().since).max().unwrap_or(0)).await
 }
 
 /// Changes options of one object.
 pub(super) async fn set(cluster: &dyn Cluster, target: Target, mut changes: Changes) -> Result<(), ClusterError> {
     let view = cluster.view();
+    crate::keys::check_changes(cluster, &changes).await?;
     let mut unshared = None;
     match target {
         Target::Policy(_) => complete_limits(&view, &target, &mut changes)?,

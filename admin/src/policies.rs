@@ -5,7 +5,7 @@ use super::options;
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::options::{
-    ACK, BURST, COMPRESS, Changes, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, POOL, Target, changed_terms,
+    ACK, BURST, COMPRESS, Changes, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, POLICY_ENCRYPT, POOL, Target, changed_terms,
 };
 use raft_meta::{MetaState, Name, PolicyCommand, Terms};
 pub use xsan_api::{CreatePolicy, NO_TERM, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
@@ -35,6 +35,7 @@ fn terms_of(view: &MetaState, name: &Name) -> PolicyTerms {
         pool: text(POOL),
         ack: text(ACK),
         compress: (number(COMPRESS) == Some(1)).then_some(true),
+        encrypt: (number(POLICY_ENCRYPT) == Some(1)).then_some(true),
         min_iops: number(MIN_IOPS),
         max_iops: number(MAX_IOPS),
         max_bandwidth: number(MAX_BANDWIDTH),
@@ -50,6 +51,7 @@ fn changes_of(view: &MetaState, request: PolicyTerms) -> Result<Changes, Cluster
         (MAX_BANDWIDTH, request.max_bandwidth),
         (BURST, request.burst_seconds),
         (COMPRESS, request.compress.map(u64::from)),
+        (POLICY_ENCRYPT, request.encrypt.map(u64::from)),
     ];
     let number =
         |(tag, value): (_, Option<u64>)| value.map(|value| options::checked(tag, (value > 0).then_some(value)));
@@ -82,7 +84,14 @@ async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Done>
     let mut changes = changes_of(&view, request.terms)?;
     options::complete_limits(&view, &Target::Policy(name.clone()), &mut changes)?;
     let terms = changed_terms(Terms::new(), &changes);
-    done(admin.cluster.propose(PolicyCommand::Create { name, terms }.into()).await)
+    // This option is not a term, so it needs a second command.
+    changes.retain(|tag, value| *tag == POLICY_ENCRYPT && value.is_some());
+    options::check_supported(&*admin.cluster, &changes).await?;
+    admin.cluster.propose(PolicyCommand::Create { name: name.clone(), terms }.into()).await?;
+    for command in view.option_commands(Target::Policy(name), changes) {
+        admin.cluster.propose(command).await?;
+    }
+    Ok(Json(Done {}))
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<PolicyTerms>) -> Answer<Done> {

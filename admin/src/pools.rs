@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::format::ABSENCE_SINCE;
-use raft_meta::options::{Changes, ON_FULL, REBUILD_AFTER, Target, UNPROTECTED_WRITES};
+use raft_meta::options::{Changes, ON_FULL, POOL_ENCRYPT, REBUILD_AFTER, Target, UNPROTECTED_WRITES};
 use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome};
 use std::collections::BTreeSet;
 use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, Role};
@@ -27,18 +27,20 @@ fn changes_of(request: ChangePool) -> Result<Changes, ClusterError> {
         (ON_FULL, request.on_full.map(|choice| choice as u64)),
         (UNPROTECTED_WRITES, request.unprotected_writes.map(|choice| choice as u64)),
         (REBUILD_AFTER, request.rebuild_after_seconds.map(u64::from)),
+        (POOL_ENCRYPT, request.encrypt.map(u64::from)),
     ];
     values.into_iter().filter(|(_, value)| value.is_some()).map(|(tag, value)| options::checked(tag, value)).collect()
 }
 
 async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<CreatedPool> {
-    let CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds } = request;
+    let CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds, .. } = request;
     if failure_domain == Some(FailureDomain::Device) {
         // A lost host would take several shards of a segment with it.
         return invalid("the failure domain of a pool must be node, host, rack or zone");
     }
     let name = name.unwrap_or_else(|| default_name(&admin.cluster.view(), scheme, failure_domain));
-    let mut changes = changes_of(ChangePool { on_full: Some(on_full), unprotected_writes, rebuild_after_seconds })?;
+    let (on_full, encrypt) = (Some(on_full), Some(request.encrypt));
+    let mut changes = changes_of(ChangePool { on_full, unprotected_writes, rebuild_after_seconds, encrypt })?;
     // Older hosts need not support an option that keeps its default. They never rebuild by default, though.
     changes.retain(|tag, value| value.is_some() || *tag == REBUILD_AFTER);
     create_with_options(&*admin.cluster, &name, scheme, failure_domain, changes).await?;

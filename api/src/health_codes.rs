@@ -45,6 +45,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/backup-schedules.md",
     },
     HealthCode {
+        code: "BACKUP_UNENCRYPTED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A backup schedule without a key file backs up an encrypted volume.",
+        action: "Use a new, encrypted repository: `xsan backup schedule set NAME --to PLACE --key-file FILE`.",
+        page: "use/encryption.md",
+    },
+    HealthCode {
         code: "BACKUP_VOLUME_SKIPPED",
         severities: &["warning"],
         stalls: false,
@@ -153,6 +161,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         meaning: "The newest writes of a volume have fewer journal copies than its scheme requires.",
         action: "Bring the offline hosts back.",
         page: "recover/host.md",
+    },
+    HealthCode {
+        code: "KEY_MISSING",
+        severities: &["warning", "error"],
+        stalls: false,
+        meaning: "A host lacks the cluster key or has a wrong one, and cannot serve encrypted volumes. It is an error if \
+             no online host has the key.",
+        action: "Restore the key file, or correct key_file or key_command in xsan.toml. Check with `xsan key status`.",
+        page: "use/encryption.md",
     },
     HealthCode {
         code: "LINK_BROKEN",

@@ -22,6 +22,8 @@ pub struct PolicyTerms {
     pub ack: Option<String>,
     /// Whether new data is compressed.
     pub compress: Option<bool>,
+    /// Whether its volumes must be encrypted. Encrypted volumes stay encrypted.
+    pub encrypt: Option<bool>,
 }
 
 /// Creates a policy.

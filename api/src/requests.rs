@@ -41,6 +41,9 @@ pub struct CreatePool {
     /// How long a node or disk may be offline before its data is rebuilt. 0: no automatic rebuild; `None`: 600, if all hosts support
     /// it.
     pub rebuild_after_seconds: Option<u32>,
+    /// Encrypt all its volumes.
+    #[serde(default)]
+    pub encrypt: bool,
 }
 
 impl CreatePool {
@@ -48,7 +51,8 @@ impl CreatePool {
     #[must_use]
     pub fn new(name: Option<String>, scheme: Scheme, failure_domain: Option<FailureDomain>) -> Self {
         let on_full = OnFull::default();
-        Self { name, scheme, failure_domain, on_full, unprotected_writes: None, rebuild_after_seconds: None }
+        let (unprotected_writes, rebuild_after_seconds) = (None, None);
+        Self { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds, encrypt: false }
     }
 }
 
@@ -62,6 +66,8 @@ pub struct ChangePool {
     /// What happens to writes during an outage if there is no space for their redundancy.
     #[schemars(with = "Option<crate::schema::UnprotectedWrites>")]
     pub unprotected_writes: Option<UnprotectedWrites>,
+    /// Whether all its volumes must be encrypted. Encrypted volumes stay encrypted.
+    pub encrypt: Option<bool>,
     /// See [`CreatePool::rebuild_after_seconds`].
     pub rebuild_after_seconds: Option<u32>,
 }

@@ -204,6 +204,9 @@ pub struct PoolStatus {
     #[serde(default)]
     #[schemars(with = "crate::schema::UnprotectedWrites")]
     pub unprotected_writes: UnprotectedWrites,
+    /// All its volumes must be encrypted. Their own status says whether they are.
+    #[serde(default)]
+    pub encrypt: bool,
     /// The default policy of its volumes; null: none.
     pub policy: Option<String>,
     /// How long a node or disk may be offline before its data is rebuilt; null: no automatic rebuild.

@@ -111,6 +111,9 @@ pub struct VolumeInfo {
     /// Its policy compresses new data.
     #[serde(default)]
     pub compress: bool,
+    /// Whether its data is encrypted at rest.
+    #[serde(default)]
+    pub encryption: crate::Encryption,
     /// The IOPS that its policy reserves.
     pub reserved_iops: Option<u64>,
     /// It has recently received less than its reservation, although all other volumes were throttled.

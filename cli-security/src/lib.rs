@@ -8,3 +8,5 @@ pub mod grant;
 
 pub mod audit;
 pub mod certificate;
+
+pub mod key;

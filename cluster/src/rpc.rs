@@ -38,6 +38,7 @@ pub enum Operation {
     CopyBarrier = 24,
     Rejoin = 25,
     PartialReport = 26,
+    CheckKeys = 27,
     Clients = 30,
     DevicesChanged = 40,
     IoHistory = 60,

@@ -59,6 +59,8 @@ pub struct DevOptions {
     pub block_cache_bytes: u64,
     /// Bounds of volumes.
     pub tuning: Tuning,
+    /// The file with the cluster key.
+    pub key_file: Option<PathBuf>,
 }
 
 impl DevOptions {
@@ -75,6 +77,7 @@ impl DevOptions {
             page_cache_bytes: usize::MAX,
             block_cache_bytes: 0,
             tuning: Tuning::default(),
+            key_file: None,
         }
     }
 }
@@ -182,6 +185,7 @@ impl DevCluster {
         let pools = Pools::new(env, &registry, &buffers, &member.peers, &volumes, system_opener(env));
         let serving = Serving::new(&member, volumes, pools, AddressSettings::default(), &options.dir);
         let logs = Logs::new(&member, events::open(env, &options.dir).await?);
+        serving.keys().set_host(Arc::new(crate::keys::OfDev(options.key_file.clone())));
         let mut cluster = Self {
             scheduler: Scheduler::new(&serving),
             serving,

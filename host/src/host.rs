@@ -145,6 +145,7 @@ impl Host {
         let serving = Serving::new(&member, volumes, pools, addresses, &dir);
         let settings_file =
             Arc::new(SettingsFile { name: settings.name.clone(), dir: dir.clone(), path: OnceLock::new() });
+        serving.keys().set_host(crate::keys::OfHost::new(&settings, &settings_file, &copies));
         let (pools, file) = (Arc::clone(serving.pools()), Arc::<SettingsFile>::clone(&settings_file));
         let devices =
             Devices::new(&member, storage, &node, (parts.disks, parts.opened), file, move || pools.poll_soon());

@@ -45,6 +45,7 @@ pub mod dev;
 pub mod events;
 pub mod host;
 pub mod join;
+mod keys;
 pub mod leader;
 pub mod membership;
 pub mod parts;

@@ -80,6 +80,12 @@ pub struct Settings {
     /// Block devices or files for data; not named: `device.img` in the node's directory. An empty list: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices: Option<Vec<PathBuf>>,
+    /// The file with the cluster key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_file: Option<PathBuf>,
+    /// A program that prints the cluster key, and its arguments.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_command: Option<Vec<String>>,
     /// Threads that serve I/O; 0 is one for each available CPU.
     #[serde(default)]
     pub workers: usize,
@@ -117,6 +123,8 @@ impl Settings {
             socket_mode: default_socket_mode(),
             socket_group: None,
             devices: None,
+            key_file: None,
+            key_command: None,
             workers: 0,
             block_cache: None,
             memory_budget: None,
@@ -173,6 +181,14 @@ impl Settings {
             return Err(out_of_range("devices", &format!("[{path:?}]")));
         }
         self.check_https()?;
+        // These values are not quoted, because they may be secret.
+        if self.key_file.as_ref().is_some_and(|path| !path.is_absolute() || path.as_os_str().len() >= 4096) {
+            return Err(out_of_range("key_file", "…"));
+        }
+        let is_command = |words: &Vec<String>| words.first().is_some_and(|program| (1..4096).contains(&program.len()));
+        if self.key_command.as_ref().is_some_and(|words| !is_command(words) || self.key_file.is_some()) {
+            return Err(out_of_range("key_command", "[…]"));
+        }
         self.mode()?;
         self.memory_budget_bytes()?;
         self.block_cache_bytes().map(drop)
@@ -334,6 +350,8 @@ mod tests {
             socket_mode: "660".into(),
             socket_group: None,
             devices: Some(vec!["/dev/sdb".into()]),
+            key_file: Some("/etc/xsan/cluster.key".into()),
+            key_command: None,
             workers: 2,
             block_cache: Some("1GiB".into()),
             memory_budget: Some("2GiB".into()),
@@ -362,6 +380,8 @@ mod tests {
             ("workers", "-1".to_owned()),
             ("workers", format!("'{long}'")),
             ("rack", "'a b'".to_owned()),
+            ("key_file", "'cluster.key'".to_owned()),
+            ("key_command", "[]".to_owned()),
             ("block_cache", format!("'{long}'")),
             ("memory_budget", "'64MiB'".to_owned()),
             ("admin_names", "['n1.0.xsan.internal']".to_owned()),

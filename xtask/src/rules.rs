@@ -42,6 +42,7 @@ const BANNED_CALLS_IN: &[&str] = &[
     "benches/",
     "fuzz/",
     "cli/",
+    "cli-security/src/key.rs",
     "host/",
     "virt/",
     "storage/",

@@ -61,6 +61,9 @@ pub(super) struct DevArgs {
     /// Memory budget of each process, for indexes and open segments, for example 4GiB. Default: derived from RAM.
     #[arg(long, value_parser = budget_size, value_name = "SIZE")]
     pub memory_budget: Option<u64>,
+    /// File with the cluster key, for encrypted volumes. Create it with `xsan key generate FILE`.
+    #[arg(long, value_name = "FILE", value_parser = |path: &str| std::path::absolute(path))]
+    pub key_file: Option<PathBuf>,
     /// File mode of the NBD socket, in octal. Default: 660.
     #[arg(long, value_parser = octal)]
     pub socket_mode: Option<u32>,
@@ -110,6 +113,7 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     let began = env.now();
     let mut options = DevOptions::new(&args.dir);
     options.nodes = args.nodes;
+    options.key_file.clone_from(&args.key_file);
     options.device_bytes = args.device_size;
     options.block_cache_bytes = args.block_cache.unwrap_or(options.block_cache_bytes);
     options.memory_budget_bytes = args.memory_budget;

@@ -161,6 +161,9 @@ enum Command {
     /// Manage storage policies: redundancy, compression and QoS.
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
+    /// Create, check and rotate the cluster key for encryption at rest.
+    #[command(subcommand)]
+    Key(xsan_cli_security::key::KeyCommand),
     /// Create, list, change and delete volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -294,6 +297,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Scrub(command) => jobs::scrub(&client()?, command, cli.output).await,
         Command::Pool(command) => pool::run(&client()?, command, cli.output).await,
         Command::Policy(command) => policy::run(&client()?, command, cli.output).await,
+        Command::Key(command) => xsan_cli_security::key::run(client(), command, cli.output).await,
         Command::Option(command) => option::run(&client()?, command, cli.output).await,
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
         Command::Volume(command) => volume::run(&client()?, command, cli.output).await,

@@ -3,6 +3,7 @@
 pub(crate) mod disks;
 mod domains;
 mod incomplete;
+mod keys;
 pub mod links;
 mod metadata_copy;
 mod outage;
@@ -129,6 +130,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.tiers(seen.tiers);
     found.late_snapshots(seen.volumes);
     found.0.extend(crate::backups::status::problems(&seen.facts.view, seen.now_millis));
+    found.0.extend(keys::problems(&seen.facts.view));
     found.addresses(seen.volumes);
     found.redundancy(seen);
     found.0.extend(domains::shared_domains(&seen.facts.view));

@@ -1,5 +1,6 @@
 //! The status of a cluster, computed from the facts on every request. Nothing is repeated from an earlier answer.
 
+mod encryption;
 mod incomplete;
 pub mod jobs;
 mod moves;

@@ -82,6 +82,7 @@ pub(super) fn pool_statuses(
             needed_back: verdict.needed_back,
             on_full: view.on_full(pool.id),
             unprotected_writes: view.unprotected_writes(pool.id),
+            encrypt: view.flag(raft_meta::options::Target::Pool(pool.id), raft_meta::options::POOL_ENCRYPT),
             policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
             room: pool_room(pool, room, &own, trash_bytes),

@@ -12,6 +12,7 @@ pub mod identity;
 pub mod index;
 pub mod join;
 pub mod logs;
+pub mod keys;
 pub mod map;
 pub mod meta_commands;
 pub mod meta_log;
@@ -68,6 +69,8 @@ pub const ALL: &[Target] = &[
     settings::TARGET,
     identity::TARGET,
     access::TARGET,
+    keys::FILE,
+    keys::RECORDS,
     admin_api::TARGET,
     words::TARGET,
 ];

@@ -27,6 +27,8 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
         socket_mode: "660".into(),
         socket_group: optional(dice, "kvm"),
         devices: (dice.roll(2) == 0).then(|| vec!["/dev/sdb".into(); dice.roll(3)]),
+        key_file: None,
+        key_command: (dice.roll(2) == 0).then(|| vec!["cat".into(), "/etc/xsan/cluster.key".into()]),
         workers: dice.roll(9),
         block_cache: optional(dice, "1.5GiB"),
         memory_budget: optional(dice, "2GiB"),

@@ -24,6 +24,8 @@ pub(super) fn range(key: &str) -> Option<String> {
         "socket_mode" => "an octal mode from `\"0\"` to `\"777\"`".into(),
         "socket_group" => "a group name or number of 1 to 255 bytes".into(),
         "devices" => format!("a list of up to {DEVICES_MAX} paths"),
+        "key_file" => "an absolute path".into(),
+        "key_command" => "a list of a program and its arguments, and only if `key_file` is not set".into(),
         "workers" => format!("a number from 0 to {WORKERS_MAX}, where 0 means one for each available CPU"),
         "block_cache" => "a size such as `\"4GiB\"`, either 0 or from 1 MiB to half of the host's memory".into(),
         "memory_budget" => {

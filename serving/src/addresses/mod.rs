@@ -543,7 +543,7 @@ pub async fn assign_owners(this: Arc<ServiceAddresses>) {
             if !is_free || is_asked {
                 continue;
             }
-            if let Some(node) = choose_server(&view, |node| asked.contains_key(&(id, node))) {
+            if let Some(node) = choose_server(&view, id, |node| asked.contains_key(&(id, node))) {
                 asked.insert((id, node), now);
                 let this = Arc::clone(&this);
                 drop(

@@ -25,10 +25,12 @@ fn is_staying(view: &MetaState, node: &Node) -> bool {
     node.state == NodeState::Up && !is_leaving(view, node)
 }
 
-/// The online node that serves the fewest volumes. One that was asked recently is chosen only if there is no other.
-pub(super) fn choose_server(view: &MetaState, was_asked: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+/// The online node that serves the fewest volumes, among those that have the key of an encrypted volume. One that was asked
+/// recently is chosen only if there is no other.
+pub(super) fn choose_server(view: &MetaState, id: VolumeId, was_asked: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     let serves = |node: NodeId| view.hosts.served.values().filter(|served| served.node == node).count();
     let up = view.nodes.values().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
+    let up = up.filter(|node| !view.encrypts(id) || view.missing_key(Some(node.id)).is_none());
     up.map(|node| (was_asked(node.id), !is_staying(view, node), serves(node.id), node.id)).min().map(|best| best.3)
 }
 
@@ -36,6 +38,33 @@ pub(super) fn choose_server(view: &MetaState, was_asked: impl Fn(NodeId) -> bool
 mod tests {
     use super::*;
     use raft_meta::Command;
+
+    fn choose_server(view: &MetaState, was_asked: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        super::choose_server(view, VolumeId(1), was_asked)
+    }
+
+    #[test]
+    fn a_node_without_the_key_is_not_chosen_for_an_encrypted_volume() {
+        let mut view = MetaState::new(xsan_types::ClusterId(1), true);
+        let (name, node): (raft_meta::Name, _) = ("n".parse().expect("a name"), NodeId(1));
+        let (scheme, ack) = (xsan_types::Scheme::replica(1).expect("a scheme"), raft_meta::AckPolicy::Replicated);
+        let mut missing = raft_meta::Transaction::default();
+        missing.put(&view, None, &raft_meta::MissingKey::name(Some(node)), &raft_meta::MissingKey(String::new()));
+        let commands = [
+            Command::AddNode { name: name.clone(), host: name.clone(), rack: None, zone: None },
+            Command::AddDevice { device: xsan_types::DeviceId(1), node, capacity: 1 << 30 },
+            Command::SetNodeState { node, state: NodeState::Up },
+            Command::CreatePool { name: name.clone(), scheme, failure_domain: None, pg_count: Some(1), ack },
+            Command::CreateVolume { name, pool: xsan_types::PoolId(1), size: 4096, ack: None },
+            missing.into(),
+        ];
+        commands.iter().for_each(|command| drop(view.apply(command).expect("applied")));
+        assert_eq!(choose_server(&view, |_| false), Some(node));
+        let target = raft_meta::options::Target::Volume(VolumeId(1));
+        let changes = [(raft_meta::options::ENCRYPT, Some(1))].into();
+        view.apply(&Command::SetOptions { target, changes }).expect("applied");
+        assert_eq!(choose_server(&view, |_| false), None);
+    }
 
     #[test]
     fn the_node_that_serves_least_and_was_not_asked_is_chosen() {

@@ -199,8 +199,8 @@ impl Export for VolumeExport {
     }
 
     fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {
-        let volume = Arc::clone(&self.attached.volume);
-        self.after_partial_blocks("zero", offset, length, move || volume.zero(offset, length, fua))
+        let zero = capacity::zero(Arc::clone(&self.attached), offset, length, fua, Arc::clone(&self.client_left));
+        self.after_partial_blocks("zero", offset, length, move || Box::pin(zero))
     }
 
     fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {

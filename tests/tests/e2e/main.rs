@@ -28,6 +28,7 @@ mod crash;
 mod damage;
 mod devices;
 mod disks;
+mod encryption;
 mod file_systems;
 mod full;
 mod guest_backups;

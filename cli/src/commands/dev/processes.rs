@@ -203,6 +203,9 @@ impl DevArgs {
         if let Some(bytes) = self.memory_budget {
             settings.memory_budget = Some(format!("{}KiB", bytes >> 10));
         }
+        if self.key_file.is_some() {
+            (settings.key_file, settings.key_command) = (self.key_file.clone(), None);
+        }
         if let Some(mode) = self.socket_mode {
             settings.socket_mode = format!("{mode:o}");
         }
