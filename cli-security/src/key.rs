@@ -52,15 +52,11 @@ struct Generated<'a> {
     file: &'a Path,
 }
 
-/// Runs the command. `client` is called only if it needs a daemon.
+/// Runs the command. `generate` needs no `client`.
 ///
 /// # Errors
 /// Why it failed.
-pub async fn run(
-    client: impl FnOnce() -> Result<Client, Failure>,
-    command: KeyCommand,
-    output: Output,
-) -> Result<(), Failure> {
+pub async fn run(client: Result<Client, Failure>, command: KeyCommand, output: Output) -> Result<(), Failure> {
     let is_fine = match command {
         KeyCommand::Generate { file } => {
             let id = generate(&file).map_err(Failure::io(format!("cannot add a key to {}", file.display())))?;
@@ -72,13 +68,13 @@ pub async fn run(
             true
         }
         KeyCommand::Status => {
-            let status: KeyStatus = client()?.get("/v1/keys").await?;
+            let status: KeyStatus = client?.get("/v1/keys").await?;
             output::show(output, &status, || print_status(&status));
             status.current.is_none() || status.hosts.iter().all(|host| host.problem.is_none())
         }
         KeyCommand::Rotate { to } => {
             let request = RotateKey { to: to.map(|id| id.to_string()) };
-            let rotation: KeyRotation = client()?.post("/v1/keys/rotate", &request).await?;
+            let rotation: KeyRotation = client?.post("/v1/keys/rotate", &request).await?;
             output::show(output, &rotation, || print_rotation(&rotation));
             rotation.retiring.is_empty()
         }

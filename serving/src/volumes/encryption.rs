@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use xsan_cluster::ClusterError;
 use xsan_keys::Keyring;
 use xsan_keys::records::wrapping_key;
-use xsan_types::VolumeId;
+use xsan_types::{ErrorKind, VolumeId};
 
 /// How often a running conversion, or a key that could not be stored, is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -68,6 +68,7 @@ impl Attached {
     /// # Errors
     /// This host lacks the cluster key, or there is no quorum.
     pub async fn prepare_key(&self) -> Result<(), ClusterError> {
+        self.refuse_lost_key()?;
         let VolumeKeys { keyring, is_stored, stored, .. } = &*self.keys;
         let Some(keyring) = keyring.as_ref().filter(|_| self.meta.view().encrypts(self.id)) else { return Ok(()) };
         match is_stored.load(Ordering::Acquire) {
@@ -78,6 +79,20 @@ impl Attached {
         self.volume.refresh_encryption();
         stored.notify_waiters();
         Ok(())
+    }
+
+    /// Fails if a recovery has restored metadata that is older than the volume's key. A new key would only hide that.
+    pub(super) fn refuse_lost_key(&self) -> Result<(), ClusterError> {
+        if !self.volume.encryption().needs_own_key || wrapping_key(&self.meta.view(), self.id).is_some() {
+            return Ok(());
+        }
+        Err(ClusterError::Refused {
+            kind: ErrorKind::Unavailable,
+            message: format!("volume {} has encrypted data, but the recovered metadata lacks its key", self.name()),
+            next_step: "the hosts and disks that were left out of the recovery may have the key: do not wipe them. \
+                        Otherwise, restore the volume from a backup"
+                .into(),
+        })
     }
 
     /// Waits briefly before a write that has found no key is repeated.

@@ -186,6 +186,10 @@ impl VolumeManager {
         keyring.check(id).await
     }
 
+    fn refuse_lost_key(&self, attached: &Attached) -> Result<(), ClusterError> {
+        if self.0.keys.get().is_some() { Ok(()) } else { attached.refuse_lost_key() }
+    }
+
     fn has_key(&self, id: VolumeId) -> bool {
         self.0.keyring.get().is_none_or(|keyring| keyring.can_open(id))
     }
@@ -299,7 +303,7 @@ impl VolumeManager {
         tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
         let attached = Arc::new(Attached::new(&self.0, worker, record, store, keys, volume, for_repair));
         // The takeover may have revealed that it is encrypted.
-        if !for_repair && let Err(error) = self.check_key(id).await {
+        if !for_repair && let Err(error) = self.check_key(id).await.and_then(|()| self.refuse_lost_key(&attached)) {
             return self.hand_over(&attached).await.and(Err(error));
         }
         lock(&self.0.attached).insert(record.id, Arc::clone(&attached));
