@@ -109,6 +109,12 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     if volume.reservation_missed {
         return because(State::NotCompliant, format!("IOPS reservation not met; see `xsan explain {}`", volume.name));
     }
+    if volume.encryption.state == crate::EncryptionState::Encrypting {
+        return match &volume.encryption.waits_for {
+            Some(why) => because(State::NotCompliant, format!("not fully encrypted: {why}")),
+            None => because(State::Changing, volume.encryption.to_string()),
+        };
+    }
     if let Some(progress) = &volume.pool_move {
         let from = progress.from.join(", ");
         return match &progress.waits_for {
