@@ -28,7 +28,7 @@ async fn status(admin: Admin) -> Answer<KeyStatus> {
 }
 
 async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {
-    let to = request.to.map(|id| id.parse()).transpose().map_err(|why: &str| ClusterError::Invalid(why.into()))?;
+    let to = request.key_id.map(|id| id.parse()).transpose().map_err(|why: &str| ClusterError::Invalid(why.into()))?;
     Ok(Json(keyring(&*admin.cluster)?.rotate(to).await?))
 }
 

@@ -88,7 +88,7 @@ pub struct HostKeys {
 #[serde(default)]
 pub struct RotateKey {
     /// The ID of the new key; `None`: the last key of the host that receives the request.
-    pub to: Option<String>,
+    pub key_id: Option<String>,
 }
 
 /// The response to [`RotateKey`].

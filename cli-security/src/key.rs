@@ -73,7 +73,7 @@ pub async fn run(client: Result<Client, Failure>, command: KeyCommand, output: O
             status.current.is_none() || status.hosts.iter().all(|host| host.problem.is_none())
         }
         KeyCommand::Rotate { to } => {
-            let request = RotateKey { to: to.map(|id| id.to_string()) };
+            let request = RotateKey { key_id: to.map(|id| id.to_string()) };
             let rotation: KeyRotation = client?.post("/v1/keys/rotate", &request).await?;
             output::show(output, &rotation, || print_rotation(&rotation));
             rotation.retiring.is_empty()
