@@ -1,29 +1,42 @@
-//! The links of one class to one peer (RFC 0052). A thread always uses the same one, so its calls keep their order.
+//! The links of one class to one peer (RFC 0052). A thread uses the same one for as long as the peer's process runs, so its calls
+//! keep their order.
 
 use crate::config::Endpoint;
 use crate::handshake::Class;
-use crate::link::{Link, LinkState};
+use crate::link::{Link, LinkState, Siblings};
 use crate::transport::Connect;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use xsan_types::NodeId;
 
-/// The connections that a host receives from all peers together. Older hosts accept 1,024; the rest allows for growth.
+/// The connections that a host receives from all peers together.
 const CONNECTIONS: usize = 768;
 /// Guest calls, small reads and bulk calls.
 const CONNECTIONS_PER_LANE: usize = 3;
+/// The windows of all guest and bulk connections from a host add up to this, and so do those of the connections to it.
+const WINDOWS_BYTES: u64 = 1 << 30;
 
 pub(crate) struct Lanes {
     endpoint: Endpoint,
     target: NodeId,
     class: Class,
     connect: Arc<dyn Connect>,
+    siblings: Siblings,
     /// Their number is fixed at the first call. Each is created by its own first call.
     links: OnceLock<Box<[OnceLock<Link>]>>,
 }
 
 impl Lanes {
-    pub(crate) fn new(endpoint: &Endpoint, target: NodeId, class: Class, connect: &Arc<dyn Connect>) -> Self {
-        Self { endpoint: endpoint.clone(), target, class, connect: Arc::clone(connect), links: OnceLock::new() }
+    pub(crate) fn new(
+        endpoint: &Endpoint,
+        target: NodeId,
+        class: Class,
+        connect: &Arc<dyn Connect>,
+        accepts_lanes: &Arc<AtomicBool>,
+    ) -> Self {
+        let siblings = Siblings { accepts_lanes: Arc::clone(accepts_lanes), queued_bytes: Arc::default() };
+        let (endpoint, connect) = (endpoint.clone(), Arc::clone(connect));
+        Self { endpoint, target, class, connect, siblings, links: OnceLock::new() }
     }
 
     /// The link of the calling thread.
@@ -35,12 +48,16 @@ impl Lanes {
             .links
             .get_or_init(|| (0..lane_count(workers, self.endpoint.peers())).map(|_| OnceLock::new()).collect());
         let peer = self.target.0 as usize;
-        let lane = lane_of(env.current_worker().unwrap_or(peer) % workers, links.len(), workers);
+        // A peer of wire version 1 may be limited to 1,024 open files, so all workers share one lane. The choice changes only
+        // before a process of the peer has answered anything, and every append follows such an answer.
+        let worker = env.current_worker().filter(|_| self.siblings.accepts_lanes.load(Ordering::Relaxed));
+        let lane = lane_of(worker.unwrap_or(peer) % workers, links.len(), workers);
         links[lane].get_or_init(|| {
             let mut endpoint = self.endpoint.clone();
             endpoint.env =
                 if is_control { env.on_control() } else { env.on_worker(worker_of(lane, links.len(), workers, peer)) };
-            Link::new(&endpoint, self.target, self.class, &self.connect)
+            let window_bytes = if is_control { u64::MAX } else { window_bytes_per_cluster(links.len()) };
+            Link::new(&endpoint, self.target, self.class, &self.connect, &self.siblings, window_bytes)
         })
     }
 
@@ -69,6 +86,11 @@ fn lane_count(workers: usize, peers: usize) -> usize {
     ((CONNECTIONS / peers.max(1)).saturating_sub(1) / CONNECTIONS_PER_LANE).clamp(1, workers)
 }
 
+/// The sum of one lane's windows over all peers. Each link divides it by their current number.
+fn window_bytes_per_cluster(lanes: usize) -> u64 {
+    WINDOWS_BYTES / (lanes * CONNECTIONS_PER_LANE) as u64
+}
+
 /// Consecutive workers share a lane, because they are on the same NUMA node.
 fn lane_of(worker: usize, lanes: usize, workers: usize) -> usize {
     worker * lanes / workers
@@ -86,7 +108,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn lanes_use_all_workers_and_fit_the_connection_limit_of_older_hosts() {
+    fn lanes_use_all_workers_and_need_a_bounded_number_of_connections() {
         for (workers, peers, expected) in [(1, 5, 1), (32, 5, 32), (64, 16, 15), (64, 100, 2), (256, 250, 1)] {
             let lanes = lane_count(workers, peers);
             assert_eq!(lanes, expected);

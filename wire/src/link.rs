@@ -22,6 +22,7 @@ use outbox::{Outbox, Request};
 pub(crate) use outbox::{SMALL_BYTES_MAX, Waiting};
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -50,6 +51,14 @@ pub enum LinkState {
     },
 }
 
+/// What a link shares with the other links to its peer.
+pub(crate) struct Siblings {
+    /// The latest handshake of any class agreed on wire version 2 or later.
+    pub(crate) accepts_lanes: Arc<AtomicBool>,
+    /// The bytes in the queues of all lanes of the link's class.
+    pub(crate) queued_bytes: Arc<AtomicU64>,
+}
+
 /// What the task and the callers share.
 struct State {
     outbox: Outbox,
@@ -71,6 +80,10 @@ struct Shared {
     /// Number of this link, the same for all its connections.
     number: u64,
     connect: Arc<dyn Connect>,
+    /// See [`Siblings::accepts_lanes`].
+    accepts_lanes: Arc<AtomicBool>,
+    /// Divided by the number of peers, it limits the window that the server offers.
+    window_bytes: u64,
     state: Mutex<State>,
     task: AtomicWaker,
 }
@@ -100,9 +113,16 @@ pub(crate) struct Call {
 }
 
 impl Link {
-    pub(crate) fn new(endpoint: &Endpoint, target: NodeId, class: Class, connect: &Arc<dyn Connect>) -> Self {
+    pub(crate) fn new(
+        endpoint: &Endpoint,
+        target: NodeId,
+        class: Class,
+        connect: &Arc<dyn Connect>,
+        siblings: &Siblings,
+        window_bytes: u64,
+    ) -> Self {
         let state = State {
-            outbox: Outbox::new(&endpoint.limits),
+            outbox: Outbox::new(&endpoint.limits, Arc::clone(&siblings.queued_bytes)),
             link: LinkState::Idle,
             failures: 0,
             is_older: false,
@@ -115,6 +135,8 @@ impl Link {
             class,
             number: endpoint.env.random(),
             connect: Arc::clone(connect),
+            accepts_lanes: Arc::clone(&siblings.accepts_lanes),
+            window_bytes,
             state: Mutex::new(state),
             task: AtomicWaker::new(),
         }))
@@ -170,6 +192,7 @@ impl Link {
         }
         let request =
             Request { waiting: call.waiting, deadline: now.after(call.patience), answer_bytes: call.answer_bytes };
+        state.outbox.limit_window(shared.window_bytes / shared.endpoint.peers().max(1) as u64);
         state.outbox.push(header, call.payload, request, meta)?;
         let start = !std::mem::replace(&mut state.running, true);
         drop(state);
@@ -285,7 +308,8 @@ impl Shared {
         if welcome.node != self.target {
             return Err(ConnectError::WrongNode { wanted: self.target, found: welcome.node });
         }
-        WireVersion::from_number(welcome.version).ok_or(ConnectError::Version(welcome.version))?;
+        let version = WireVersion::from_number(welcome.version).ok_or(ConnectError::Version(welcome.version))?;
+        self.accepts_lanes.store(version >= WireVersion::V2, Ordering::Relaxed);
         input.set_bounds(Bounds::PEERS);
         Ok((transport, input, welcome))
     }

@@ -41,8 +41,9 @@ impl Peer {
     /// The node `node`, reached by `connect`. Nothing is connected yet.
     #[must_use]
     pub fn new(endpoint: &Endpoint, node: NodeId, connect: &Arc<dyn Connect>) -> Arc<Self> {
-        let links = Class::ALL.map(|class| Lanes::new(endpoint, node, class, connect));
-        let bypass = Lanes::new(endpoint, node, Class::Guest, connect);
+        let accepts_lanes = Arc::default();
+        let lanes = |class| Lanes::new(endpoint, node, class, connect, &accepts_lanes);
+        let (links, bypass) = (Class::ALL.map(lanes), lanes(Class::Guest));
         Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated: AtomicBool::new(false) })
     }
 

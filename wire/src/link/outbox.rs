@@ -8,6 +8,8 @@ use crate::message::NodeAnswer;
 use crate::node::NodeError;
 use crate::payload::Payload;
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::oneshot;
 use xsan_env::Moment;
 
@@ -69,7 +71,8 @@ pub(crate) struct Moved {
 /// Bounded by [`Limits`]: what waits for its turn; by [`Window`]: what waits for its answer.
 pub(crate) struct Outbox {
     queue: VecDeque<Queued>,
-    queued_bytes: u64,
+    /// The cost of what is queued here and in the other lanes of the class, which share one limit.
+    queued_bytes: Arc<AtomicU64>,
     heads: Vec<u8>,
     heads_taken: usize,
     slots: Vec<Slot>,
@@ -82,13 +85,14 @@ pub(crate) struct Outbox {
     earliest: Option<Moment>,
     requests_max: usize,
     bytes_max: u64,
+    window_bytes_max: u64,
 }
 
 impl Outbox {
-    pub(crate) fn new(limits: &Limits) -> Self {
+    pub(crate) fn new(limits: &Limits, queued_bytes: Arc<AtomicU64>) -> Self {
         Self {
             queue: VecDeque::new(),
-            queued_bytes: 0,
+            queued_bytes,
             heads: Vec::new(),
             heads_taken: 0,
             slots: Vec::new(),
@@ -99,7 +103,13 @@ impl Outbox {
             earliest: None,
             requests_max: limits.queue_requests_max,
             bytes_max: limits.queue_bytes_max,
+            window_bytes_max: u64::MAX,
         }
+    }
+
+    /// Uses at most so much of the server's window.
+    pub(crate) fn limit_window(&mut self, bytes: u64) {
+        self.window_bytes_max = bytes;
     }
 
     pub(crate) fn has_queued(&self) -> bool {
@@ -130,7 +140,8 @@ impl Outbox {
         meta: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), CallError> {
         let bytes = payload.bytes();
-        if self.queue.len() >= self.requests_max || self.queued_bytes.saturating_add(bytes as u64) > self.bytes_max {
+        let queued_bytes = self.queued_bytes.load(Ordering::Relaxed);
+        if self.queue.len() >= self.requests_max || queued_bytes.saturating_add(bytes as u64) > self.bytes_max {
             return Err(CallError::Full);
         }
         let slot = match &request.waiting {
@@ -150,7 +161,7 @@ impl Outbox {
             let is_large = bytes > SMALL_BYTES_MAX as usize || request.answer_bytes > SMALL_BYTES_MAX;
             self.take_slot(index, request, cost, is_large);
         }
-        self.queued_bytes += cost;
+        self.queued_bytes.fetch_add(cost, Ordering::Relaxed);
         self.queue.push_back(Queued { slot, head, payload, cost });
         Ok(())
     }
@@ -170,6 +181,7 @@ impl Outbox {
     /// Moves frames to `output` in order, as far as the window allows. A single request always goes when nothing else
     /// is on its way.
     pub(crate) fn take(&mut self, window: Window, output: &mut Output) -> Moved {
+        let window = Window { bytes: window.bytes.min(self.window_bytes_max), ..window };
         let mut moved = Moved::default();
         // One-way messages are in no window: what a stuck socket does not take stays in the queue, which is bounded.
         while let Some(next) = self.queue.front()
@@ -182,7 +194,7 @@ impl Outbox {
                 break;
             }
             let Some(Queued { slot, head, payload, cost }) = self.queue.pop_front() else { break };
-            self.queued_bytes -= cost;
+            self.queued_bytes.fetch_sub(cost, Ordering::Relaxed);
             let from = self.heads_taken;
             self.heads_taken += head;
             match slot.map(|index| (index, &mut self.slots[index as usize])) {
@@ -235,7 +247,7 @@ impl Outbox {
     }
 
     /// Takes out those whose deadline has passed. A request that was sent keeps its place in the window until its answer
-    /// comes: the server still works on it.
+    /// comes: the server still works on it. One that is queued releases its payload, which its caller no longer accounts for.
     #[must_use]
     pub(crate) fn expire(&mut self, now: Moment) -> Vec<Waiting> {
         let mut expired = Vec::new();
@@ -248,14 +260,19 @@ impl Outbox {
                 self.earliest = Some(earliest);
             }
         }
+        for queued in &mut self.queue {
+            if queued.slot.is_some_and(|index| self.slots[index as usize].waiting.is_none()) {
+                queued.payload = Payload::None;
+                self.queued_bytes.fetch_sub(std::mem::take(&mut queued.cost), Ordering::Relaxed);
+            }
+        }
         expired
     }
 
     /// Forgets everything; the caller drops those who waited.
     #[must_use]
     pub(crate) fn fail_all(&mut self) -> Failed {
-        self.queue.clear();
-        self.queued_bytes = 0;
+        self.queued_bytes.fetch_sub(self.queue.drain(..).map(|queued| queued.cost).sum(), Ordering::Relaxed);
         self.tidy_heads();
         self.free.clear();
         (self.sent, self.sent_bytes, self.large_bytes, self.earliest) = (0, 0, 0, None);
@@ -279,4 +296,35 @@ impl Outbox {
 /// Requests that get no answer; dropping them tells their callers.
 pub(crate) struct Failed {
     _slots: Vec<Slot>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frame::Kind;
+    use xsan_env::Buf;
+
+    /// Queues a request with 4 KiB of payload.
+    fn push(outbox: &mut Outbox, deadline: u64) -> Result<(), CallError> {
+        let waiting = Some(Waiting::Service(oneshot::channel().0));
+        let request = Request { waiting, deadline: Moment(deadline), answer_bytes: 0 };
+        outbox.push(Header::of(Kind::Request), Payload::One(Buf::copied(&[1; 4096])), request, |_| {})
+    }
+
+    #[test]
+    fn lanes_share_one_queue_limit_of_which_expired_requests_take_nothing() {
+        let (limits, queued) = (Limits { queue_bytes_max: 10_000, ..Limits::default() }, Arc::new(AtomicU64::new(0)));
+        let [mut first, mut second] = [(); 2].map(|()| Outbox::new(&limits, Arc::clone(&queued)));
+        assert!(push(&mut first, 1).is_ok() && push(&mut first, 2).is_ok());
+        assert!(matches!(push(&mut second, 2), Err(CallError::Full)));
+        assert_eq!(first.expire(Moment(1)).len(), 1);
+        assert_eq!(first.queue[0].payload.bytes(), 0);
+        assert!(push(&mut second, 2).is_ok());
+
+        let mut output = Output::default();
+        first.take(Window { requests: 8, bytes: 1 << 20 }, &mut output);
+        assert_eq!((first.unanswered(), output.bytes()), (1, HEADER_BYTES + 4096));
+        drop(second.fail_all());
+        assert_eq!(queued.load(Ordering::Relaxed), 0);
+    }
 }

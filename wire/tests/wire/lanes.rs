@@ -1,11 +1,12 @@
 //! Connections of a process with several workers.
 
-use crate::support::{PATIENCE, SERVER, endpoint, run};
+use crate::support::{CLIENT, PATIENCE, SERVER, endpoint, member, pair_of, pattern, run, segment};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Listener, Stream, workers};
 use xsan_types::NodeId;
+use xsan_wire::node::{NodeApi, Room};
 use xsan_wire::{Class, Connect, Peer, PeerInfo, Server, Service, ServiceError, ServiceId, Services};
 
 /// Responds with the number of the worker that serves the request, or with nothing on the control thread.
@@ -44,10 +45,10 @@ fn each_worker_has_its_own_connection_and_control_traffic_needs_no_worker() {
             let request = async move { peer.request(class, ServiceId::PROBE, 1, &[], PATIENCE).await };
             from.run("request", request).await.expect("a response")
         };
+        assert!(served_by(env.on_worker(0), Class::Control).await.is_empty());
         for worker in [0, 1, 0, 1] {
             assert_eq!(served_by(env.on_worker(worker.into()), Class::Guest).await, [worker]);
         }
-        assert!(served_by(env.on_worker(0), Class::Control).await.is_empty());
         assert_eq!(server.connections(), 3);
 
         let block = |worker| {
@@ -59,5 +60,26 @@ fn each_worker_has_its_own_connection_and_control_traffic_needs_no_worker() {
         assert_eq!(served_by(env.on_worker(1), Class::Guest).await, [1]);
         let _second = block(1);
         assert!(served_by(env.on_control(), Class::Control).await.is_empty());
+    });
+}
+
+#[test]
+fn windows_shrink_as_the_cluster_grows() {
+    run(|env| async move {
+        let client = endpoint(&env, CLIENT);
+        let pair = pair_of(&client, &endpoint(&env, SERVER));
+        pair.remote.confirm(member()).await.expect("connected");
+        // A window of 3.4 MiB.
+        client.set_peers(100);
+        pair.node.held.send_replace(true);
+        let append = |number| pair.remote.append(member(), segment(number), 0, pattern(1 << 20), Room::Free);
+        let appends = futures::future::try_join_all((0..5).map(append));
+        pair.node.begun(1 + 3).await;
+        for _ in 0..1000 {
+            xsan_env::yield_now().await;
+        }
+        assert_eq!(pair.node.asked(), 1 + 3);
+        pair.node.held.send_replace(false);
+        appends.await.expect("the others have waited");
     });
 }

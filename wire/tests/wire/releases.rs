@@ -4,6 +4,7 @@ use crate::support::*;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -73,6 +74,33 @@ fn a_node_of_the_first_release_gets_the_calls_that_it_knows() {
         }
         // Each connection learns it once: bytes are not sent twice for ever.
         assert_eq!(*lock(&asked), [21, 3, 18, 23, 11, 3, 18, 11]);
+    });
+}
+
+#[test]
+fn all_workers_share_one_connection_to_a_node_of_version_1_until_it_is_upgraded() {
+    run(|_| async move {
+        let env = xsan_env::workers::start(3).expect("workers");
+        let (old, new) = (connector(&env, &Asked::default()), pair(&env).direct.connector());
+        let (is_upgraded, made) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (upgraded, count) = (Arc::clone(&is_upgraded), Arc::clone(&made));
+        let connect: Arc<dyn Connect> = Arc::new(move || -> BoxFuture<'static, std::io::Result<Stream>> {
+            count.fetch_add(1, Ordering::Relaxed);
+            if upgraded.load(Ordering::Relaxed) { new.connect() } else { old.connect() }
+        });
+        let remote = RemoteNode::new(Peer::new(&endpoint(&env, CLIENT), SERVER, &connect));
+        let connections_after_appends = async || {
+            for worker in 0..3 {
+                let remote = remote.clone();
+                let append = async move { remote.append(member(), segment(1), 0, pattern(4096), Room::Free).await };
+                assert_eq!(env.on_worker(worker).run("append", append).await, Ok(4096));
+            }
+            made.load(Ordering::Relaxed)
+        };
+        assert_eq!(connections_after_appends().await, 1);
+        is_upgraded.store(true, Ordering::Relaxed);
+        remote.devices().await.expect("an answer on a new bulk connection");
+        assert_eq!(connections_after_appends().await, 1 + 3);
     });
 }
 
