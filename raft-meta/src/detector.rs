@@ -121,8 +121,8 @@ impl fmt::Display for Reason {
             Self::Silent(time) => write!(f, "nothing heard for {} s", time.as_secs()),
             Self::Disk(time) => write!(f, "its disk has not answered for {} s", time.as_secs()),
             Self::Unreachable { by, of } => write!(f, "{by} of {of} other nodes cannot reach it"),
-            Self::Left => f.write_str("it left in order"),
-            Self::HeardAgain => f.write_str("heard again"),
+            Self::Left => f.write_str("it shut down cleanly"),
+            Self::HeardAgain => f.write_str("it is responding again"),
             Self::Joined => f.write_str("it has joined"),
         }
     }

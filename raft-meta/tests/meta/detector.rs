@@ -554,8 +554,8 @@ fn reasons_are_for_people() {
         (Reason::Silent(millis(3001)), "nothing heard for 3 s"),
         (Reason::Disk(millis(4000)), "its disk has not answered for 4 s"),
         (Reason::Unreachable { by: 3, of: 4 }, "3 of 4 other nodes cannot reach it"),
-        (Reason::Left, "it left in order"),
-        (Reason::HeardAgain, "heard again"),
+        (Reason::Left, "it shut down cleanly"),
+        (Reason::HeardAgain, "it is responding again"),
         (Reason::Joined, "it has joined"),
     ];
     for (reason, text) in texts {
