@@ -319,6 +319,16 @@ impl Core {
         !(self.is_alone() && self.is_leader())
     }
 
+    /// How many of the next ticks only count a follower's time, provided that no proposal or read waits. They end at half of the
+    /// election timeout, so that a stalled process that catches up on them does not start an election.
+    pub(super) fn quiet_ticks(&self) -> u32 {
+        let raft = &self.node.raft;
+        if raft.state != StateRole::Follower || !self.outgoing.is_empty() {
+            return 0;
+        }
+        u32::try_from((raft.election_timeout() / 2).saturating_sub(raft.election_elapsed + 1)).unwrap_or(0)
+    }
+
     /// Messages that may be sent now.
     pub fn take_outbox(&mut self) -> Vec<(ReplicaId, Vec<u8>)> {
         std::mem::take(&mut self.outbox)

@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Directory, Env};
+use xsan_env::{Directory, Env, Moment};
 use xsan_types::{ClusterId, NodeId};
 
 /// Requests that wait for the task; further callers wait for a place.
@@ -425,16 +425,27 @@ enum Event {
 impl Shell {
     async fn run(mut self) {
         let mut timer: Option<BoxFuture<'static, ()>> = None;
+        // When the next tick is due, and when the timer fires.
+        let (mut due, mut armed): (Option<Moment>, Option<Moment>) = (None, None);
         let mut ended = false;
         while !ended && self.closing.is_none() {
-            if !self.core.needs_ticks() {
-                timer = None;
-            } else if timer.is_none() {
-                timer = Some(self.env.sleep(self.options.tick));
+            let (now, tick) = (self.env.now(), self.options.tick);
+            due = self.core.needs_ticks().then(|| due.unwrap_or(now.after(tick)));
+            // Quiet ticks are counted at the next event, so that an idle follower wakes only for the leader's heartbeats.
+            let quiet = if self.waiting.is_empty() { self.core.quiet_ticks() } else { 0 };
+            let wake_at = due.map(|due| due.after(tick * quiet));
+            if wake_at != armed {
+                (timer, armed) = (wake_at.map(|at| self.env.sleep(at.since(now))), wake_at);
             }
-            match self.next(&mut timer).await {
+            let event = self.next(&mut timer).await;
+            for _ in 0..quiet {
+                let Some(passed) = due.filter(|due| *due <= self.env.now()) else { break };
+                self.core.tick();
+                due = Some(passed.after(tick));
+            }
+            match event {
                 Event::Tick => {
-                    timer = None;
+                    (timer, due, armed) = (None, None, None);
                     self.core.tick();
                 }
                 Event::Stored(stored) => self.stored(stored).await,
