@@ -4,6 +4,7 @@
 mod copies;
 mod locations;
 mod metadata_copy;
+mod repeats;
 mod room;
 mod scheduler;
 mod scrub;
@@ -103,6 +104,13 @@ impl Bench {
 fn run<F: Future<Output = ()>>(test: impl FnOnce(Env) -> F) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async { test(OsRuntime::current()).await });
+}
+
+/// Lets background tasks finish. The disks of these tests have no latency.
+async fn settle() {
+    for _ in 0..200 {
+        tokio::task::yield_now().await;
+    }
 }
 
 fn boot(id: u128) -> Env {

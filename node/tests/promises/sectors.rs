@@ -7,14 +7,18 @@ use xsan_node::Assignment;
 use xsan_types::{Epoch, ShardId};
 
 /// Counts the writes that cover only a part of a physical sector.
-struct Emulated(Arc<dyn Disk>, AtomicU64);
+pub(super) struct Emulated(Arc<dyn Disk>, AtomicU64);
 
 impl Emulated {
+    pub(super) fn new(disk: &MemoryDisk) -> Arc<Self> {
+        Arc::new(Self(disk.open(), AtomicU64::new(0)))
+    }
+
     fn count(&self, offset: u64, bytes: usize) {
         self.1.fetch_add(u64::from(!(offset | bytes as u64).is_multiple_of(4096)), Ordering::Relaxed);
     }
 
-    fn take_partial_writes(&self) -> u64 {
+    pub(super) fn take_partial_writes(&self) -> u64 {
         self.1.swap(0, Ordering::Relaxed)
     }
 }
@@ -68,7 +72,7 @@ impl Disk for Emulated {
 #[test]
 fn a_512e_disk_is_written_in_physical_sectors_once_all_hosts_allow_it() {
     run(|env| async move {
-        let emulated = Arc::new(Emulated(MemoryDisk::new(256 << 20, 512).open(), AtomicU64::new(0)));
+        let emulated = Emulated::new(&MemoryDisk::new(256 << 20, 512));
         let disk: Arc<dyn Disk> = emulated.clone();
         let identity = DeviceIdentity { cluster: ClusterId(1), node: NodeId(1), device: DEVICE };
         Node::format(&env, &disk, identity).await.expect("formatted");

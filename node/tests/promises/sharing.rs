@@ -1,5 +1,6 @@
 //! Volumes share device writes, flushes and log frames (RFC 0051).
 
+use super::sectors::Emulated;
 use super::*;
 use futures::future::{join_all, try_join_all};
 use xsan_node::Assignment;
@@ -7,6 +8,7 @@ use xsan_node::format::{SUPERBLOCK_BYTES, Superblock};
 
 const RECORD: u64 = 4608;
 
+/// The map of a cluster that allows shared writes and physical sectors.
 struct Upgraded;
 
 impl Assignment for Upgraded {
@@ -18,6 +20,9 @@ impl Assignment for Upgraded {
     }
     fn is_given_up(&self, _: DeviceId) -> bool {
         false
+    }
+    fn allows_physical_sectors(&self) -> bool {
+        true
     }
     fn allows_shared_writes(&self) -> bool {
         true
@@ -99,13 +104,6 @@ impl Guests {
             }
         }
         Ok(())
-    }
-}
-
-/// Lets background tasks finish. The disks of these tests have no latency.
-async fn settle() {
-    for _ in 0..200 {
-        tokio::task::yield_now().await;
     }
 }
 
@@ -322,5 +320,35 @@ fn a_torn_batch_never_hides_a_flushed_copy() {
         guests.node.kill().await;
         bench.disk.power_off(Keep::Nothing);
         guests.check(&*bench.open(&boot(2)).await, guests.flushed).await;
+    });
+}
+
+#[test]
+fn shared_writes_on_a_512e_disk_cover_physical_sectors_and_survive_a_power_loss() {
+    run(|_| async move {
+        let bench = Bench::new(&boot(1), 64 << 20).await;
+        let open = async |env: Env| {
+            let disk = Emulated::new(&bench.disk);
+            let handle = DeviceHandle { disk: Arc::<Emulated>::clone(&disk), index: Box::new(bench.index.clone()) };
+            let config = NodeConfig::new(ClusterId(1), NodeId(1), BufPool::new(0, 1 << 20));
+            (Node::open(&env, config, vec![handle]).await.expect("the device opens"), disk)
+        };
+        let (node, disk) = open(boot(1)).await;
+        let mut guests = Guests::new(&node, 4, 40 << 10).await;
+        disk.take_partial_writes();
+        guests.write(3).await.unwrap();
+        guests.flush().await.unwrap();
+        assert_eq!((node.counters().shared_writes, disk.take_partial_writes()), (3, 0));
+
+        // A member that was created with 512-byte sectors still appends them, and these are not shared.
+        let small =
+            |at: &MemberRef| node.append(*at, name(at.volume.0), guests.acknowledged, bytes(1, 512), Room::Free);
+        try_join_all(guests.members.iter().map(small)).await.unwrap();
+        assert_eq!(node.counters().shared_writes, 3);
+
+        // The chunk is still open, so its batches are found by their headers.
+        node.kill().await;
+        bench.disk.power_off(Keep::Nothing);
+        guests.check(&open(boot(2)).await.0, guests.flushed).await;
     });
 }

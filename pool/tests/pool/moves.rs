@@ -1,7 +1,7 @@
 //! While positions move: written at the new place, read there and then at the old one (P11, RFC 0006).
 
 use crate::cluster::{Cluster, Dice, device, schemes, segment};
-use lsm_block::store::{Holes, SegmentStore, StoreError};
+use lsm_block::store::{GroupLoss, Holes, SegmentStore, StoreError};
 use xsan_types::{DeviceId, PgId, PoolId, Scheme, SegmentName, ShardId, ShardIndex, VolumeId};
 
 fn shard(name: SegmentName, index: usize) -> ShardId {
@@ -220,4 +220,24 @@ async fn devices_that_are_emptied_carry_no_new_sets_and_do_not_count() {
     assert_eq!(cluster.pool.plan_set(VolumeId(1), &[]).map(|set| set.len()), Ok(2));
     leave(&mut cluster, &[5]);
     assert_eq!(cluster.pool.plan_set(VolumeId(1), &[]), Err(StoreError::TooFew { found: 1, needed: 2 }));
+}
+
+#[tokio::test]
+async fn a_map_from_before_a_split_finds_a_new_group_at_the_holders_of_its_parent() {
+    let (scheme, mut dice) = (Scheme::rs(4, 2).unwrap(), Dice(2));
+    let (mut cluster, body) = (Cluster::to_move(scheme), dice.bytes(300_000));
+    let groups = cluster.view.table.len();
+    let pg = PgId { pool: PoolId(1), index: 3 * groups as u32 };
+    let name = SegmentName { pg, ..segment(1) };
+    cluster.update(|view| view.table = vec![view.table.clone(); 4].concat());
+    assert_eq!(cluster.seal(name, &body).await, Ok(Holes::default()));
+
+    cluster.update(|view| view.table.truncate(groups));
+    cluster.check_reads(name, &body, &mut dice, 1, "at rest").await;
+    cluster.begin_move();
+    (0..3).for_each(|index| cluster.carry(name, index, scheme.width()));
+    cluster.check_reads(name, &body, &mut dice, 1, "half moved").await;
+    assert_eq!(cluster.pool.group_loss(pg).await, GroupLoss::Tolerated);
+    cluster.update(|view| view.given_up = (0..3).map(|index| (0, index)).collect());
+    assert_eq!(cluster.pool.group_loss(pg).await, GroupLoss::GivenUp);
 }
