@@ -138,12 +138,13 @@ impl DiskProbe {
     }
 }
 
-/// Probes until it is aborted. It issues one request at a time, so that none pile up on a disk that hangs.
+/// Probes until it is aborted. A round begins only after the previous one has ended, so that no requests pile up on a disk that hangs.
 pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
     loop {
         probe.note(Some(probe.env.now()));
-        node.set_unreadable(device, !probe.finds_superblock().await);
-        node.check_stamp(device).await;
+        // Together, so that both reads share the wake-ups of the disk's worker and of this thread.
+        let check_superblock = async { node.set_unreadable(device, !probe.finds_superblock().await) };
+        futures::future::join(check_superblock, node.check_stamp(device)).await;
         if let Some(delay) = probe.excessive_delay(&node, device) {
             *lock(&probe.delayed) = Some((delay, probe.env.now()));
         }
