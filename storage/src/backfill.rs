@@ -380,3 +380,43 @@ impl Backfill {
         lock(&self.reports).retain(|key, _| of.contains(key));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{POOL, TestNode, metadata, shard};
+    use xsan_env::OsRuntime;
+    use xsan_env::memory::{Fault, Operation};
+
+    struct OnePeer(Arc<Node>);
+
+    impl Peers for OnePeer {
+        fn storage_of(&self, _: NodeId) -> Arc<dyn NodeApi> {
+            Arc::<Node>::clone(&self.0)
+        }
+
+        fn renew(&self, _: NodeId) {}
+    }
+
+    #[tokio::test]
+    async fn a_source_keeps_its_shard_until_the_target_has_verified_the_copy() {
+        let env = OsRuntime::current();
+        let (source, target) = (TestNode::new(&env, 1).await, TestNode::new(&env, 2).await);
+        let meta = metadata(&env).await;
+        let view = meta.view();
+        let is_targets = |shard: &ShardId| place(&view, shard.segment.pg, shard.index) == Some(target.device);
+        let moved = [shard(0), shard(1)].into_iter().find(is_targets).expect("each device has a position");
+        source.put(moved).await;
+        let peers = Arc::new(OnePeer(Arc::clone(&target.node)));
+        let backfill = Backfill::new(env, NodeId(1), Arc::clone(&source.node), meta, peers);
+        let of_source = DeviceBackfill { backfill: &backfill, view: &view, pool: POOL, device: source.device };
+
+        target.disk.fault_nth(Operation::Write, 1, Fault::Lost);
+        assert!(of_source.free().await.is_err_and(|reason| reason.contains("corrupt on its target")));
+        assert!(source.has(moved).await);
+
+        assert_eq!(of_source.free().await, Ok(()));
+        assert!(!source.has(moved).await);
+        assert_eq!(target.node.verify_shard(target.device, moved).await, Ok(()));
+    }
+}

@@ -8,6 +8,7 @@ use raft_meta::{Consensus, MetaState};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::CarryReport;
 use xsan_env::Env;
@@ -18,6 +19,9 @@ use xsan_wire::NodeApi;
 
 /// How many failed registers are passed again with each change, in rotation. With a failed device, all of them fail.
 const RETRIES_MAX: usize = 16;
+/// The pause before the data of deleted volumes is looked for again after a failure. It doubles up to the maximum.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 /// A storage node that follows the metadata.
 pub struct Follower {
@@ -35,6 +39,7 @@ impl Follower {
             env.spawn("map", follow_map(env.clone(), Arc::clone(node), Arc::clone(meta))),
             // Apart from the map: its disks may hang while pools go on.
             env.spawn("registers", follow_registers(Arc::clone(node), Arc::clone(meta))),
+            env.spawn("deleted volumes", follow_devices(env.clone(), Arc::clone(node), Arc::clone(meta))),
             env.spawn("backfill", backfill::run(Arc::clone(&backfill))),
         ];
         Self { backfill, tasks: Mutex::new(tasks) }
@@ -92,17 +97,43 @@ async fn follow_registers(node: Arc<Node>, meta: Arc<dyn Consensus>) {
     }
 }
 
-/// Passes the node all registers that may concern it. Returns the volumes for which that failed.
-pub(crate) async fn free_outdated(node: &Node, meta: &dyn Consensus, view: &MetaState) -> BTreeSet<VolumeId> {
-    let mut volumes: BTreeSet<VolumeId> = view.volumes.keys().copied().collect();
-    // Compacted tombstones can be very many, so only those with data here are passed.
-    for device in node.device_ids().into_iter().filter(|_| view.has_compacted_tombstones()) {
-        match node.volumes_on(device).await {
-            Ok(held) => volumes.extend(held),
-            Err(error) => tracing::warn!(%device, %error, "cannot look for data of deleted volumes"),
+/// Frees the data of volumes that were deleted while a device was closed, and repeats that until it succeeds.
+async fn follow_devices(env: Env, node: Arc<Node>, meta: Arc<dyn Consensus>) {
+    let (mut added, mut pause) = (node.device_changes(), PAUSE_MIN);
+    loop {
+        added.borrow_and_update();
+        if free_deleted(&node, &*meta).await {
+            pause = PAUSE_MIN;
+            if added.changed().await.is_err() {
+                return;
+            }
+        } else {
+            env.timeout(pause, added.changed()).await;
+            pause = PAUSE_MAX.min(pause * 2);
         }
     }
-    pass_registers(node, meta, view, volumes).await
+}
+
+/// Returns whether it succeeded. Compacted tombstones can be very many, so it starts from the volumes that have data here.
+async fn free_deleted(node: &Node, meta: &dyn Consensus) -> bool {
+    let Ok(devices) = node.devices().await else { return false };
+    let (view, mut deleted, mut is_complete) = (meta.view(), BTreeSet::new(), true);
+    // Nothing can be freed on a failed device.
+    for device in devices.iter().filter(|status| !status.failed).map(|status| status.device) {
+        match node.volumes_on(device).await {
+            Ok(held) => deleted.extend(held.into_iter().filter(|id| view.is_deleted(*id))),
+            Err(error) => {
+                tracing::warn!(%device, %error, "cannot look for data of deleted volumes; retrying");
+                is_complete = false;
+            }
+        }
+    }
+    pass_registers(node, meta, &view, deleted).await.is_empty() && is_complete
+}
+
+/// Passes the node the registers of all volumes that have a record. Returns the volumes for which that failed.
+pub(crate) async fn free_outdated(node: &Node, meta: &dyn Consensus, view: &MetaState) -> BTreeSet<VolumeId> {
+    pass_registers(node, meta, view, view.volumes.keys().copied().collect()).await
 }
 
 /// Returns the volumes for which it failed.
@@ -128,4 +159,36 @@ async fn pass_registers(
 /// What the node may free by. The disks of a held volume are newer than its register, and one that was never owned has no data.
 fn register_view(view: &MetaState, id: VolumeId) -> Option<RegisterView> {
     view.register_view(id).filter(|register| !view.is_held(id) && register.generation > Generation::default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TestNode, VOLUME, metadata, shard};
+    use raft_meta::Command;
+    use std::sync::atomic::Ordering;
+    use xsan_env::OsRuntime;
+    use xsan_types::{ChangeToken, RegisterChange};
+
+    #[tokio::test]
+    async fn a_deleted_volume_is_freed_although_its_device_cannot_be_listed_at_first() {
+        let env = OsRuntime::current();
+        let (meta, test) = (metadata(&env).await, TestNode::new(&env, 1).await);
+        test.put(shard(0)).await;
+        for (version, change) in [(0, RegisterChange::Take), (1, RegisterChange::Retire)] {
+            let (generation, token) = (Generation(1), ChangeToken(u128::from(version) + 1));
+            let command = Command::ChangeRegister { volume: VOLUME, generation, version, token, change };
+            meta.propose(command).await.expect("accepted");
+        }
+        test.failing_pages.store(2, Ordering::Relaxed);
+        let task = env.spawn("deleted volumes", follow_devices(env.clone(), Arc::clone(&test.node), meta));
+        let freed = async {
+            while test.has(shard(0)).await {
+                env.sleep(Duration::from_millis(5)).await;
+            }
+        };
+        env.timeout(Duration::from_secs(60), freed).await.expect("the shard is freed");
+        assert_eq!(test.failing_pages.load(Ordering::Relaxed), 0);
+        task.abort();
+    }
 }

@@ -32,6 +32,8 @@ pub mod memory;
 pub mod metadata_copy;
 pub mod probe;
 pub mod scrub;
+#[cfg(test)]
+mod testing;
 
 pub use devices::Devices;
 pub use disks::Storage;
