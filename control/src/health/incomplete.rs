@@ -1,19 +1,44 @@
-//! Volumes that an import, a restore or a salvage has not finished writing.
+//! Volumes that an import, a restore or a salvage has not finished writing, and the temporary volumes of benchmarks.
 
-use xsan_api::{Problem, VolumeInfo};
+use super::subject;
+use std::collections::BTreeMap;
+use xsan_api::text::counted;
+use xsan_api::{BENCHMARK, BENCHMARK_SETUP, IncompleteInfo, Problem, VolumeInfo};
 
-/// A note for each running operation, and a warning for each abandoned one.
-pub fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> {
-    volumes.iter().filter_map(|volume| {
-        let (name, mark) = (&volume.name, volume.incomplete.as_ref()?);
-        let (code, severity) =
-            if mark.running == Some(true) { ("VOLUME_IMPORTING", "info") } else { ("VOLUME_INCOMPLETE", "warning") };
-        Some(Problem {
-            code: code.to_owned(),
-            severity: severity.to_owned(),
-            subject: name.clone(),
-            message: mark.describe(name),
-            advice: mark.advice(name),
-        })
-    })
+/// Whether it is a temporary volume of `xsan bench`, which no guest uses.
+pub(super) fn is_benchmarks(volume: &VolumeInfo) -> bool {
+    volume.incomplete.as_ref().is_some_and(|mark| [BENCHMARK, BENCHMARK_SETUP].contains(&mark.operation.as_str()))
+}
+
+/// A note for each running operation, and a warning for each abandoned one. Benchmark volumes in the same state share one.
+pub fn problems(volumes: &[VolumeInfo]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut benchmarks: BTreeMap<(&str, bool), Vec<&VolumeInfo>> = BTreeMap::new();
+    for volume in volumes {
+        let (name, Some(mark)) = (&volume.name, &volume.incomplete) else { continue };
+        match mark {
+            IncompleteInfo { operation, running: Some(running), .. }
+                if operation == BENCHMARK || *running && operation == BENCHMARK_SETUP =>
+            {
+                benchmarks.entry((volume.pool.as_str(), *running)).or_default().push(volume);
+            }
+            _ => problems.push(problem(mark.running == Some(true), name, mark.describe(name), mark.advice(name))),
+        }
+    }
+    for ((pool, is_running), group) in benchmarks {
+        let volumes = counted(group.len(), "temporary volume");
+        let (message, advice) = match is_running {
+            true => (format!("a benchmark is using {volumes} in pool {pool}"), "wait for the benchmark to finish"),
+            false => {
+                (format!("an interrupted benchmark has left {volumes} in pool {pool}"), "run `xsan bench --clean`")
+            }
+        };
+        problems.push(problem(is_running, subject(&group), message, advice.to_owned()));
+    }
+    problems
+}
+
+fn problem(is_running: bool, subject: &str, message: String, advice: String) -> Problem {
+    let (code, severity) = if is_running { ("VOLUME_IMPORTING", "info") } else { ("VOLUME_INCOMPLETE", "warning") };
+    Problem { code: code.to_owned(), severity: severity.to_owned(), subject: subject.to_owned(), message, advice }
 }

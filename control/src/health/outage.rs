@@ -108,8 +108,6 @@ impl Seen<'_> {
     }
 }
 
-const RESTART: &str = "restart the node (`systemctl restart xsan` on its host)";
-
 /// What to do about a node that is down. It names only commands that would be accepted now.
 pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     let name = &node.name;
@@ -117,17 +115,22 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if node.address.is_empty() {
         return format!("run `xsan node start {name}`");
     }
+    // Only `xsan dev --processes` runs all nodes on one host.
+    let restart = match seen.facts.view.single_host {
+        true => "restart the node (`xsan node run --config FILE`, with the xsan.toml in its directory)",
+        false => "restart the node (`systemctl restart xsan` on its host)",
+    };
     if !seen.metadata_answers {
-        return format!("{RESTART}; it cannot be replaced or removed while the metadata has no quorum");
+        return format!("{restart}; it cannot be replaced or removed while the metadata has no quorum");
     }
     if holds_nothing(node) || node.rebuild == Some(Rebuild::Done) {
-        return format!("{RESTART}; if it will not return, run `xsan node remove {name}`");
+        return format!("{restart}; if it will not return, run `xsan node remove {name}`");
     }
     let (devices, replace) = (seen.devices_of(node), seen.replace_command(node));
     let at_risk = data_loss(seen.facts, &devices);
     if let Some(loss) = AtRisk::describe(&at_risk) {
         return format!(
-            "{RESTART}, and keep its data disks; if its system disk is lost, join again with those disks: \
+            "{restart}, and keep its data disks; if its system disk is lost, join again with those disks: \
              {replace}. Do not use blank disks instead: {loss}"
         );
     }
@@ -138,7 +141,7 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     } else {
         String::new()
     };
-    format!("{RESTART}; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}")
+    format!("{restart}; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}")
 }
 
 /// What to do while the metadata has no quorum.
