@@ -67,12 +67,6 @@ impl MetaState {
         self.volumes.contains_key(&id) || self.is_deleted(id)
     }
 
-    /// Whether any deleted volume is missing from [`MetaState::volumes`].
-    #[must_use]
-    pub fn has_compacted_tombstones(&self) -> bool {
-        !self.tombstones.ranges.is_empty()
-    }
-
     /// As [`crate::Volume::register_view`], for any volume that exists or was deleted.
     #[must_use]
     pub fn register_view(&self, id: VolumeId) -> Option<RegisterView> {

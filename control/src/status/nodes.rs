@@ -51,6 +51,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         scrub: node.report.as_ref().and_then(|report| report.scrub.clone()),
         maintenance_seconds: facts.view.maintenance(node.id).map(|time| time.as_secs()),
         memory: node.told().and_then(|report| report.memory),
+        workers: node.told().and_then(|report| report.workers),
         version: node.told().and_then(|report| report.version.clone()),
         devices,
     }

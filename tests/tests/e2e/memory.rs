@@ -6,10 +6,12 @@ use xsan_tests::cluster::connect;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_shows_the_budget_and_its_use_and_too_small_a_budget_is_refused() {
     for processes in [&[][..], &["--processes"]] {
-        let mut cluster = Cluster::new(&[&["--nodes", "1", "--memory-budget", "200MiB"], processes].concat());
+        let mut cluster =
+            Cluster::new(&[&["--nodes", "1", "--memory-budget", "200MiB", "--workers", "3"], processes].concat());
         cluster.start();
         let memory = |field: &str| cluster.status()["nodes"][0]["memory"][field].as_u64().expect(field);
         assert_eq!((memory("budget_bytes"), memory("index_cache_bytes")), (200 << 20, 0));
+        assert_eq!(cluster.status()["nodes"][0]["workers"], 3);
         cluster.create_volume("vm1", "64MiB");
         let dir = if processes.is_empty() { cluster.dir() } else { cluster.dir().join("n1") };
         let mut guest = connect(&dir, "vm1").await.expect("a connection");
