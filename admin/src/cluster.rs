@@ -196,7 +196,8 @@ pub trait Cluster: Send + Sync + 'static {
     }
 }
 
-const ONLY_DEV: &str = "this command works only with `xsan dev` in a single process. On a host, run `systemctl stop xsan` or \
+const ONLY_DEV: &str = "this command works only with `xsan dev` in a single process. With --processes, kill the process in \
+                        DIR/nN/pid, or run `xsan node run --config DIR/nN/xsan.toml`. On a host, run `systemctl stop xsan` or \
                         `systemctl start xsan`; without systemd, see docs/operate/daemon.md";
 const ONLY_HOSTS: &str =
     "`xsan dev` runs all nodes in one process; this command requires a cluster of hosts or `xsan dev --processes`";

@@ -101,6 +101,8 @@ pub struct NodeStatus {
     pub version: Option<String>,
     /// The memory budget of its daemon; null if it is not reported. Of nodes that share a process, only the first reports it.
     pub memory: Option<MemoryStatus>,
+    /// The number of its daemon's I/O threads; null if it is not reported. Of nodes that share a process, only the first reports it.
+    pub workers: Option<usize>,
 }
 
 /// The state of the rebuild of an offline node or disk (RFC 0014).

@@ -396,6 +396,7 @@ impl DevCluster {
         let report = first.unwrap_or(&mut serving);
         self.serving.add_selected_to(report, volumes);
         report.memory = Some(self.budget.status());
+        report.workers = Some(self.member.env.workers().max(1));
         report.backups = self.scheduler.progress();
         report.away = self.memory.away(self.member.env.now());
         if reports.nodes.is_empty() {

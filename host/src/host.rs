@@ -402,6 +402,7 @@ impl Host {
         report.system_disk = crate::system_disk::examine(&self.member, &self.dir).await;
         report.backups = self.scheduler.progress();
         report.memory = Some(self.budget.status());
+        report.workers = Some(self.member.env.workers().max(1));
         report.stale_copies = self.copies.stale();
         report.links = self.links().monitor().report(self.member.env.now());
         report.away = self.memory.away(self.member.env.now());

@@ -13,6 +13,12 @@ pub fn size(text: &str) -> Result<u64, String> {
     with_unit(text, parse_bytes(text).map_err(|error| error.to_string())?, "GiB")
 }
 
+/// An amount of memory, for example `512MiB` or `4GiB`.
+pub fn memory_size(text: &str) -> Result<u64, String> {
+    let bytes = parse_bytes(text).map_err(|error| error.to_string())?;
+    with_unit(text, bytes, if bytes < 128 { "GiB" } else { "MiB" })
+}
+
 /// Bytes per second, for example `100MB/s`.
 pub fn rate(text: &str) -> Result<u64, String> {
     with_unit(text, parse_rate(text).map_err(|error| error.to_string())?, "MiB/s")

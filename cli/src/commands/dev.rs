@@ -3,7 +3,7 @@
 mod login;
 mod processes;
 
-use super::arguments::size;
+use super::arguments::{memory_size, size};
 use super::serve::{Signals, Sockets, start_workers};
 use super::{Failure, output};
 use clap::Args;
@@ -92,7 +92,7 @@ fn cache_size(text: &str) -> Result<u64, String> {
 }
 
 fn budget_size(text: &str) -> Result<u64, String> {
-    let bytes = size(text)?;
+    let bytes = memory_size(text)?;
     xsan_host::settings::check_memory_budget(bytes).map(|()| bytes).map_err(|error| error.to_string())
 }
 

@@ -83,7 +83,7 @@ pub(super) fn nodes(nodes: &[NodeStatus]) {
         let memory = node.memory.as_ref().map_or_else(|| "-".to_owned(), memory_use);
         vec![node.name.clone(), state, used, shards, journals, memory, metadata, version(node).to_owned()]
     };
-    let header = ["node", "state", "used", "shards", "journals", "memory", "metadata", "version"];
+    let header = ["node", "state", "used", "shards", "journals", "memory budget", "metadata", "version"];
     table(&header, &[2, 3, 4, 5], nodes.iter().map(row).collect());
 }
 
@@ -157,7 +157,10 @@ pub(super) fn node(node: &NodeStatus) {
     }
     if let Some(memory) = &node.memory {
         let uses = memory.uses().map(|(name, bytes)| format!("{} {}", name.replace('_', " "), format_bytes(bytes)));
-        line!("memory    {}: {}", memory_use(memory), uses.join(", "));
+        line!("memory    {} budget in use (not the resident size): {}", memory_use(memory), uses.join(", "));
+    }
+    if let Some(workers) = node.workers {
+        line!("workers   {workers}");
     }
     if let Some(seconds) = node.maintenance_seconds {
         line!("mode      maintenance: its data is not rebuilt until it has been offline for {}", duration(seconds));

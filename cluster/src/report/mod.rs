@@ -158,6 +158,9 @@ pub struct NodeReport {
     /// Its memory budget. Release 8acb475 and older report none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<xsan_api::MemoryStatus>,
+    /// The number of its workers. Release 8acb475 and older report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workers: Option<usize>,
 }
 
 impl Facts {

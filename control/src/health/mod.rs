@@ -691,7 +691,7 @@ impl Found {
     fn unserved(&mut self, seen: &Seen<'_>) {
         let mut groups: BTreeMap<(&str, bool), Vec<&VolumeInfo>> = BTreeMap::new();
         for volume in seen.volumes.iter().filter(|volume| volume.state == "idle" && volume.redundancy == "unchecked") {
-            if let Some(reason) = &volume.reason {
+            if let Some(reason) = volume.reason.as_ref().filter(|_| !incomplete::is_benchmarks(volume)) {
                 groups.entry((reason, !volume.disconnected_clients.is_empty())).or_default().push(volume);
             }
         }

@@ -81,7 +81,7 @@ fn closed_because(condition: &Condition) -> Option<String> {
 /// What the take-over of a volume waits for. Its guests wait too, long before it gives up.
 fn take_over_fault(facts: &Facts, volume: &raft_meta::Volume) -> Option<Fault> {
     let why = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume.id))?;
-    Some(Fault { is_lost: false, why: format!("failover is delayed: {why}") })
+    Some(Fault { is_lost: false, why: format!("opening it is delayed: {why}") })
 }
 
 /// What a clone shares with a volume that has lost data.
@@ -121,7 +121,7 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
     let report = |node: NodeId| facts.nodes.iter().find(|one| one.id == node).and_then(NodeFacts::told);
     let is_taking = |node: NodeId| report(node).is_some_and(|report| report.taking.contains(&volume.id));
     known.lost_its_server(volume).then(|| match server {
-        Some(server) if is_taking(server.id) => format!("failover to {} is in progress", server.name),
+        Some(server) if is_taking(server.id) => format!("opening on {} is in progress", server.name),
         Some(server) if report(server.id).is_none() => format!("the serving host {} is not responding", server.name),
         Some(server) => format!("{} stopped serving without a handover", server.name),
         None => "the serving process stopped without a handover".to_owned(),

@@ -186,6 +186,13 @@ async fn make(
     Ok(())
 }
 
+/// A size in the largest unit that expresses it exactly.
+fn size_setting(bytes: u64) -> String {
+    let mut units = [("GiB", 30), ("MiB", 20), ("KiB", 10)].into_iter();
+    let (unit, shift) = units.find(|(_, shift)| bytes.trailing_zeros() >= *shift).unwrap_or(("B", 0));
+    format!("{}{unit}", bytes >> shift)
+}
+
 impl DevArgs {
     /// Enters what is asked for into a node's settings, and tells whether that changed them; what is left out stays as it was.
     fn change(&self, number: usize, settings: &mut Settings) -> bool {
@@ -198,10 +205,10 @@ impl DevArgs {
         settings.metrics_listen = metrics.or(old.metrics_listen);
         settings.workers = self.workers.unwrap_or(old.workers);
         if let Some(bytes) = self.block_cache {
-            settings.block_cache = Some(format!("{}KiB", bytes >> 10));
+            settings.block_cache = Some(size_setting(bytes));
         }
         if let Some(bytes) = self.memory_budget {
-            settings.memory_budget = Some(format!("{}KiB", bytes >> 10));
+            settings.memory_budget = Some(size_setting(bytes));
         }
         if self.key_file.is_some() {
             (settings.key_file, settings.key_command) = (self.key_file.clone(), None);

@@ -163,11 +163,11 @@ impl<'a> Recovery<'a> {
     /// Waits for nodes, until the deadline, or until somebody else has taken the volume: what nodes say then is for that one.
     async fn wait(&self, reason: String) -> Result<(), VolumeError> {
         if self.config.env.now() >= self.deadline {
-            tracing::warn!(volume = %self.config.id, %reason, "failover timed out");
+            tracing::warn!(volume = %self.config.id, %reason, "opening the volume timed out");
             return Err(VolumeError::TimedOut);
         }
         if self.told.send_replace(Some(reason.clone())).as_ref() != Some(&reason) {
-            tracing::info!(volume = %self.config.id, %reason, "failover is waiting");
+            tracing::info!(volume = %self.config.id, %reason, "opening the volume is delayed");
         }
         let mut changes = self.config.store.changes();
         self.config.env.timeout(RETRY_AFTER, changes.changed()).await;
