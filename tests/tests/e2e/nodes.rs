@@ -186,7 +186,7 @@ async fn a_volume_that_waits_for_nodes_keeps_no_other_one_and_no_shutdown_waitin
     let dir = cluster.dir();
     let waiting = tokio::spawn(async move { connect(&dir, "coded").await });
     eventually(20, "the take-over of the coded volume has begun", || {
-        cluster.log().contains("failover is waiting").then_some(()).ok_or_else(|| cluster.log())
+        cluster.log().contains("opening the volume is delayed").then_some(()).ok_or_else(|| cluster.log())
     });
     let mut guest = cluster.guest("mirrored").await;
     assert_eq!(guest.read(0, 1 << 20).await.expect("a read"), bytes);
