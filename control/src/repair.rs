@@ -56,8 +56,8 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub struct RepairQueue {
     waiting: BTreeMap<VolumeId, Entry>,
-    /// Volumes that are being repaired.
-    running: BTreeSet<VolumeId>,
+    /// Volumes that are being repaired, and the map that was known when each repair began.
+    running: BTreeMap<VolumeId, Epoch>,
     epoch: Epoch,
 }
 
@@ -97,7 +97,7 @@ impl Ownership {
 impl RepairQueue {
     /// Replaces the set of queued volumes, as seen in map `epoch`.
     pub fn learn(&mut self, now: Moment, epoch: Epoch, candidates: &BTreeMap<VolumeId, Candidate>) {
-        self.waiting.retain(|id, _| candidates.contains_key(id) || self.running.contains(id));
+        self.waiting.retain(|id, _| candidates.contains_key(id) || self.running.contains_key(id));
         // A device that has returned may make the repair possible.
         let is_changed = std::mem::replace(&mut self.epoch, epoch) != epoch;
         let soon = now.after(IDLE_FOR);
@@ -105,7 +105,7 @@ impl RepairQueue {
             let first = Entry { due: soon, pause: BACKOFF, need, left_at: None };
             let entry = self.waiting.entry(*id).or_insert(first);
             // Another process has owned it since, so the backoff of earlier attempts does not apply.
-            if entry.left_at.is_some_and(|left_at| need.seen.generation > left_at) && !self.running.contains(id) {
+            if entry.left_at.is_some_and(|left_at| need.seen.generation > left_at) && !self.running.contains_key(id) {
                 *entry = first;
             }
             entry.need = need;
@@ -117,27 +117,27 @@ impl RepairQueue {
 
     /// The next volume to repair, if one is due: least redundancy first, unless others have waited long.
     pub fn next(&mut self, now: Moment) -> Option<(VolumeId, Ownership)> {
-        let due = self.waiting.iter_mut().filter(|(id, entry)| entry.due <= now && !self.running.contains(id));
+        let due = self.waiting.iter_mut().filter(|(id, entry)| entry.due <= now && !self.running.contains_key(id));
         let first = due.min_by_key(|(_, entry)| entry.due.after(OVERTAKEN_FOR * entry.need.survives as u32));
         let (&id, entry) = first.filter(|_| self.running.len() < CONCURRENT_MAX)?;
-        self.running.insert(id);
+        self.running.insert(id, self.epoch);
         entry.left_at = Some(entry.need.seen.generation.next());
         Some((id, entry.need.seen))
     }
 
-    /// Ends a repair. A volume that stays queued backs off, unless the repair `made_progress`.
+    /// Ends a repair. A volume that stays queued backs off, unless the repair `made_progress` or the map has changed meanwhile.
     pub fn ended(&mut self, now: Moment, id: VolumeId, made_progress: bool) {
-        self.running.remove(&id);
+        let is_outdated = self.running.remove(&id) != Some(self.epoch);
         if let Some(entry) = self.waiting.get_mut(&id) {
             entry.pause = if made_progress { BACKOFF } else { entry.pause };
-            entry.due = now.after(entry.pause);
+            entry.due = now.after(if is_outdated { IDLE_FOR } else { entry.pause });
             entry.pause = (entry.pause * 2).min(BACKOFF_MAX);
         }
     }
 
     /// When the next queued volume is due.
     fn next_due(&self) -> Option<Moment> {
-        let waiting = self.waiting.iter().filter(|(id, _)| !self.running.contains(id));
+        let waiting = self.waiting.iter().filter(|(id, _)| !self.running.contains_key(id));
         waiting.map(|(_, entry)| entry.due).min()
     }
 
@@ -262,7 +262,7 @@ mod tests {
         let need = |id| (VolumeId(id), Candidate { survives: if id == 0 { 2 } else { 0 }, ..Candidate::default() });
         let (mut queue, candidates) = (RepairQueue::default(), (0..=200).map(need).collect());
         let has_its_turn = |second| {
-            queue.running.clone().into_iter().for_each(|id| queue.ended(at(second), id, false));
+            queue.running.clone().into_keys().for_each(|id| queue.ended(at(second), id, false));
             queue.learn(at(second), Epoch(1), &candidates);
             std::iter::from_fn(|| queue.next(at(second))).any(|(id, _)| id == VolumeId(0))
         };
@@ -283,6 +283,16 @@ mod tests {
         assert_eq!(due, [5, 35, 95, 215, 455]);
         queue.learn(at(600), Epoch(2), &candidates);
         assert_eq!(queue.next(at(605)), Some((VolumeId(1), Ownership::default())));
+    }
+
+    #[test]
+    fn a_map_that_changes_during_a_repair_ends_the_backoff() {
+        let (mut queue, candidates) = (RepairQueue::default(), BTreeMap::from([(VolumeId(1), Candidate::default())]));
+        queue.learn(at(0), Epoch(1), &candidates);
+        let (id, _) = queue.next(at(5)).expect("it is due");
+        queue.learn(at(6), Epoch(2), &candidates);
+        queue.ended(at(7), id, false);
+        assert_eq!(queue.next_due(), Some(at(7).after(IDLE_FOR)));
     }
 
     #[test]
