@@ -31,8 +31,6 @@ pub enum Table {
     ClusterKeys,
     /// Wrapped volume keys.
     VolumeKeys,
-    /// The audit and event log.
-    Audit,
     /// Encrypted volumes that may still have plain data.
     Conversions,
     /// Hosts that lack the cluster key.
