@@ -43,7 +43,7 @@ pub fn compare(facts: &Facts, requested: Option<FailureDomain>, recommend: fn(us
             usable_bytes: room.as_ref().ok().map(|room| room.usable_bytes),
             free_bytes: room.as_ref().ok().filter(|room| room.all_answer).map(|room| room.free_bytes),
             can_rebuild: room.is_ok() && scheme.tolerates() > 0 && domains > scheme.width(),
-            recommended: room.is_ok() && scheme == recommend(domains),
+            recommended: room.is_ok() && scheme.tolerates() > 0 && scheme == recommend(domains),
             refusal: room.err().map(|error| error.to_string()),
         }
     };

@@ -26,7 +26,7 @@ pub(super) async fn schemes(client: &Client, domain: Option<FailureDomain>, outp
         let option = format!("{}{}", one.option, if one.recommended { " (recommended)" } else { "" });
         vec![option, domains(one.tolerates), format!("{:.2}x", one.overhead), usable, free, remark]
     };
-    let header = ["scheme", "tolerates", "space", "usable", "free", "remarks"];
+    let header = ["scheme", "data survives", "space", "usable", "free", "remarks"];
     output::show(output, &found, || output::table(&header, &[2, 3, 4], found.schemes.iter().map(row).collect()));
     Ok(())
 }
