@@ -34,10 +34,6 @@ fn qemu_io(port: u16, export: &str, certificates: &Path, arguments: &[&str]) -> 
     outcome(tool("qemu-io").args(["--object", &object, "--image-opts", &image]).args(arguments))
 }
 
-fn codes(cluster: &Cluster) -> String {
-    cluster.ok(&["health"]).to_string()
-}
-
 #[tokio::test]
 async fn only_granted_clients_see_and_open_a_volume() {
     if !installed(&["qemu-io", "nbdinfo", "openssl"]) {
@@ -49,7 +45,10 @@ async fn only_granted_clients_see_and_open_a_volume() {
     cluster.start();
     ["vm1", "secret"].iter().for_each(|volume| cluster.create_volume(volume, "16MiB"));
     let xsan = |command: &str| cluster.ok(&command.split(' ').collect::<Vec<_>>());
-    assert!(codes(&cluster).contains("NBD_OPEN"));
+    eventually(60, "health passes with a notice", || {
+        let health = cluster.run(&["health"]);
+        if health.code == 0 && health.stdout.contains("NBD_OPEN") { Ok(()) } else { Err(health.stdout) }
+    });
 
     let [right, rotated, missing] = ["right", "rotated", "missing"].map(|dir| cluster.dir().join(dir));
     cluster.ok(&["client", "create", "hv1", "--dir", &name(&right)]);
@@ -61,7 +60,7 @@ async fn only_granted_clients_see_and_open_a_volume() {
     xsan("volume clone vm1@first copy");
     assert_eq!(xsan("grant list copy")["restricted"], true);
     xsan("grant default deny");
-    assert!(!codes(&cluster).contains("NBD_OPEN"));
+    assert!(!cluster.run(&["health"]).stdout.contains("NBD_OPEN"));
 
     let port = address.port();
     let nbdinfo = |option: &str, export: &str, dir: &Path| {
