@@ -31,8 +31,9 @@ pub fn has_secret(text: &str) -> bool {
     text.split(|c| !is_word(c)).any(is_token) || text.split_once("://").is_some_and(|(_, url)| url.contains(['@', '?']))
 }
 
+/// The characters of tokens. An API token includes its name.
 fn is_word(c: char) -> bool {
-    c.is_ascii_alphanumeric() || c == '-' || c == '_'
+    c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
 }
 
 /// A JSON body without its secrets, and whether anything was withheld.
@@ -59,7 +60,9 @@ fn reduce(value: &mut Value, is_listed: bool) -> bool {
         }
         Value::Object(fields) => {
             // Null resets an option. In other requests it is the same as an omitted field.
-            fields.retain(|name, value| !value.is_null() || is_option(name));
+            if !fields.keys().all(|name| is_option(name)) {
+                fields.retain(|_, value| !value.is_null());
+            }
             // The token of an import is a number.
             if let Some(token) = fields.get_mut("token") {
                 *token = WITHHELD.into();
@@ -117,7 +120,7 @@ mod tests {
 
     #[test]
     fn text_is_one_bounded_line_without_tokens() {
-        let path = format!("DELETE /v1/tokens/xsan1-{}/x", "7".repeat(64));
+        let path = format!("DELETE /v1/tokens/xsanapi1-ci.prod-{}/x", "7".repeat(64));
         assert_eq!(clean(&path, 256), "DELETE /v1/tokens/(withheld)/x");
         assert_eq!(clean("a\n\u{1b}[2Jb", 256), "a  [2Jb");
         assert_eq!(clean("ééé", 5), "éé…");

@@ -1,6 +1,8 @@
 //! The audit log and the events outlive restarts, outages and hosts.
 
 use serde_json::Value;
+use std::io::Write;
+use std::os::unix::net::UnixStream;
 use xsan_tests::{Hosts, eventually};
 
 /// The result and the request of each entry.
@@ -16,8 +18,10 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
     let token = hosts.ok(1, &["cluster", "token"])["token"].as_str().expect("a token").to_owned();
     let api_token = hosts.ok(1, &["api-token", "create", "deploy", "--role", "viewer"]);
     let api_token = api_token["token"].as_str().expect("a token").to_owned();
-    // A user pastes a token where a name belongs.
-    assert_ne!(hosts.run(1, &["api-token", "revoke", &api_token]).code, 0);
+    // A script sends a token where a name belongs, and the error quotes it.
+    let mut stream = UnixStream::connect(hosts.dir(1).join("admin.sock")).expect("the admin socket");
+    write!(stream, "DELETE /v1/nodes/{api_token} HTTP/1.1\r\nhost: xsan\r\nconnection: close\r\n\r\n").expect("sent");
+    assert!(std::io::read_to_string(stream).expect("a response").contains(&api_token));
     hosts.ok(1, &["volume", "delete", "vm1", "--yes"]);
     eventually(30, "n2 sees the deletion", || match hosts.run(2, &["events"]).stdout {
         events if events.contains("volume_trashed") => Ok(()),
@@ -47,6 +51,7 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
     assert_eq!(expected, alone.json());
     let all = requests(&expected);
     assert!(all.ends_with(&["ok DELETE /v1/volumes/vm1".into(), "failed PATCH /v1/jobs/scrub".into()]), "{all:?}");
+    assert!(all.contains(&"failed DELETE /v1/nodes/(withheld)".into()), "{all:?}");
     let found = hosts.ok(3, &["audit", "--search", "vm1", "--result", "ok", "--limit", "1"]);
     let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(hosts.dir(3)).expect("its directory"));
     assert_eq!(requests(&found), ["ok DELETE /v1/volumes/vm1"]);
