@@ -15,7 +15,7 @@ use axum::http::{HeaderValue, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use http_body_util::BodyExt;
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
@@ -346,17 +346,18 @@ impl Shared {
 
     /// Copies the body, because each of its pieces would keep an entire receive buffer in memory.
     async fn receive(&self, body: &mut Incoming) -> Result<Vec<u8>, (StatusCode, String)> {
-        let (mut bytes, limit) = (Vec::new(), self.limits.body_bytes_max as u64);
-        loop {
-            if body.size_hint().lower().saturating_add(bytes.len() as u64) > limit {
-                let message = format!("the request is larger than the limit of {}", format_bytes(limit));
-                return Err((StatusCode::PAYLOAD_TOO_LARGE, message));
-            }
-            let Some(frame) = body.frame().await else { return Ok(bytes) };
+        let (mut bytes, limit) = (Vec::new(), self.limits.body_bytes_max);
+        while let Some(frame) = body.frame().await {
             let frame =
                 frame.map_err(|error| (StatusCode::BAD_REQUEST, format!("cannot read the request: {error}")))?;
-            bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
+            let Some(data) = frame.data_ref() else { continue };
+            if bytes.len() + data.len() > limit {
+                let message = format!("the request is larger than the limit of {}", format_bytes(limit as u64));
+                return Err((StatusCode::PAYLOAD_TOO_LARGE, message));
+            }
+            bytes.extend_from_slice(data);
         }
+        Ok(bytes)
     }
 
     fn too_many_requests(&self) -> Response {

@@ -45,7 +45,7 @@ async fn response(mut stream: Stream) -> String {
 async fn oversized_and_excess_requests_are_refused() {
     let address = start(&SITE).await;
     let refused = [
-        (format!("{REQUEST}content-length: 65537\r\n\r\n"), " 413 "),
+        (format!("{REQUEST}content-length: 65537\r\n\r\n{}", "a".repeat(65537)), " 413 "),
         (format!("{REQUEST}transfer-encoding: chunked\r\n\r\n{}", "1\r\na\r\n".repeat(65537)), " 413 "),
         (format!("{REQUEST}a: {}", "a".repeat(64 << 10)), " 431 "),
         (format!("{REQUEST}connection: close\r\ncontent-length: 65536\r\n\r\n{}", "a".repeat(65536)), " 401 "),
