@@ -22,6 +22,9 @@ use xsan_types::ErrorKind;
 /// How long a page may wait for the cluster.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// The page after a login. After a redirect, the tab's history still has the login link; this page replaces that entry.
+const ENTRY: &str = "/login/done";
+
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
@@ -96,6 +99,10 @@ impl Visit {
         if path == "/login" {
             return self.log_in(&fields).await;
         }
+        if path == ENTRY {
+            let page = layout::plain("Logging in", html! { a.button href="/" { "Continue" } });
+            return Ok(([(header::REFRESH, "0; url=/")], Html(page.into_string())).into_response());
+        }
         let Some(token) = self.jar.get(Slot::Session) else { return Ok(self.refuse("/login")) };
         let csrf = session::csrf_token(&token);
         if self.is_post && !session::is_csrf_token(&csrf, fields.text("csrf")) {
@@ -139,7 +146,7 @@ impl Visit {
         Ok(response)
     }
 
-    /// Every request with a token is redirected, so that the token does not stay in the address bar or the tab's history.
+    /// Every request with a token is redirected, so that the token does not stay in the address bar.
     async fn log_in(&self, fields: &Fields) -> Result<Response, ClientError> {
         let token = fields.text("token");
         if token.is_empty() {
@@ -149,7 +156,7 @@ impl Visit {
             return Ok(Redirect::to("/login?reason=foreign").into_response());
         }
         Ok(match self.client.with_token(token).get::<Caller>("/v1/whoami").await {
-            Ok(_) => self.redirect("/", Slot::Session, token),
+            Ok(_) => self.redirect(ENTRY, Slot::Session, token),
             Err(error) if status_of(&error) == StatusCode::SERVICE_UNAVAILABLE => {
                 Redirect::to("/login?reason=unavailable").into_response()
             }

@@ -4,7 +4,7 @@ use super::plan::{Action, Command, Loss, Plan, Planned, done};
 use super::volumes::NAME_HINT;
 use crate::context::Context;
 use crate::fields::{self, address, labelled};
-use crate::view::form::{Input, select, select_name};
+use crate::view::form::{Input, checkbox, select, select_name};
 use crate::view::layout::Section;
 use crate::view::widgets::{Tone, badge, table};
 use crate::view::words;
@@ -60,14 +60,16 @@ async fn create(cx: &Context) -> Planned<'_> {
             (Input::optional("name", "Name", "The default is derived from the scheme.").render(input))
             (select("domain", "Failure domain", domain, &domains))
             (comparison(&schemes, scheme))
+            (checkbox(input, "encrypt", "Encrypt all its volumes. Every host needs the cluster key."))
         },
         loss: None,
-        command: command.option("failure-domain", domain),
+        command: command.option("failure-domain", domain).flag("encrypt", input.is_set("encrypt")),
         back: POOLS.to_owned(),
         run: Box::pin(async move {
             let scheme = scheme.ok_or_else(|| fields::invalid("no scheme is selected", "select a scheme"))?;
             let request =
                 CreatePool::new(input.optional("name"), scheme, (!domain.is_empty()).then_some(failure_domain));
+            let request = CreatePool { encrypt: input.is_set("encrypt"), ..request };
             let created: CreatedPool = cx.client.post("/v1/pools", &request).await?;
             done(format!("pool {} created", created.name), POOLS)
         }),
@@ -78,7 +80,8 @@ fn comparison(schemes: &Schemes, chosen: Option<Scheme>) -> Markup {
     let rows = html! {
         @for one in &schemes.schemes {
             @let value = one.scheme.to_string();
-            tr data-key=(value) class=[one.refusal.as_ref().map(|_| "muted")] {
+            // Another failure domain replaces the rows, so that the selection matches the command.
+            tr data-key={ (schemes.failure_domain.to_string()) (value) } class=[one.refusal.as_ref().map(|_| "muted")] {
                 td {
                     label.check {
                         input type="radio" name="scheme" value=(value) checked[chosen == Some(one.scheme)] disabled[one.refusal.is_some()];
@@ -152,6 +155,9 @@ const LIMITS: [(&str, &str, &str); 4] = [
     ("burst", "Burst", "How long unused allowance accumulates, for example 60s."),
 ];
 
+/// The settings of a policy that are on or off, with their labels.
+const SWITCHES: [(&str, &str); 2] = [("compress", "Compression"), ("encrypt", "Encryption")];
+
 /// The controls for a policy's settings, and `command` with their options. An empty control sends nothing.
 fn terms_form(cx: &Context, unset: &str, command: Command) -> (Markup, Command) {
     let input = &cx.fields;
@@ -162,15 +168,15 @@ fn terms_form(cx: &Context, unset: &str, command: Command) -> (Markup, Command) 
             @for (name, label, hint) in LIMITS { (Input::optional(name, label, hint).render(input)) }
             (select_name("pool", "Pool", input.text("pool"), unset, &pools))
             (select_name("ack", "Acknowledge writes when", input.text("ack"), unset, &acks))
-            (select("compress", "Compression", input.text("compress"), &[("", unset), ("on", "On"), ("off", "Off")]))
+            @for (name, label) in SWITCHES { (select(name, label, input.text(name), &[("", unset), ("on", "On"), ("off", "Off")])) }
         }
     };
     let options = LIMITS.map(|(name, ..)| name).into_iter().chain(["pool", "ack"]);
     let command = options.fold(command, |command, name| command.option(name, input.text(name)));
-    (
-        form,
-        command.flag("compress", input.text("compress") == "on").flag("no-compress", input.text("compress") == "off"),
-    )
+    let switch = |command: Command, (name, _): (&str, &str)| {
+        command.flag(name, input.text(name) == "on").flag(&format!("no-{name}"), input.text(name) == "off")
+    };
+    (form, SWITCHES.into_iter().fold(command, switch))
 }
 
 fn terms(cx: &Context) -> Result<PolicyTerms, ClientError> {
@@ -179,18 +185,15 @@ fn terms(cx: &Context) -> Result<PolicyTerms, ClientError> {
         NO_TERM => Ok(Some(0)),
         text => parse(text).map(Some),
     };
-    let limits = PolicyTerms {
+    let terms = PolicyTerms {
         min_iops: limit("min-iops", |text| labelled("reserved IOPS", parse_count(text)))?,
         max_iops: limit("max-iops", |text| labelled("IOPS limit", parse_count(text)))?,
         max_bandwidth: limit("max-bandwidth", |text| labelled("throughput limit", parse_rate(text)))?,
         burst_seconds: limit("burst", |text| fields::seconds("burst", text).map(u64::from))?,
-        ..PolicyTerms::default()
-    };
-    let terms = PolicyTerms {
         pool: cx.fields.optional("pool"),
         ack: cx.fields.optional("ack"),
         compress: cx.fields.optional("compress").map(|text| text == "on"),
-        ..limits
+        encrypt: cx.fields.optional("encrypt").map(|text| text == "on"),
     };
     if terms == PolicyTerms::default() {
         return Err(fields::invalid("no setting was given", "fill in at least one setting"));

@@ -38,13 +38,13 @@ pub(super) async fn map(cx: &Context) -> Page {
     racks.values_mut().for_each(|nodes| nodes.sort_by_key(|node| &node.host));
     let body = html! {
         form #map method="get" action="/hosts" data-live {
-            @for (rack, nodes) in &racks {
+            div #racks { @for (rack, nodes) in &racks {
                 section.rack data-key=(rack) {
                     h2 { (rack) " " span.muted { (counted(nodes.len(), "node")) } }
                     div.hosts { @for node in nodes { (tile(cx, node, selected.contains(&node.name.as_str()))) } }
                 }
-            }
-            div #effect aria-live="polite" class=[(!selected.is_empty()).then_some("pinned")] {
+            } }
+            div #effect role="region" aria-label="Prediction" aria-live="polite" tabindex="0" class=[(!selected.is_empty()).then_some("pinned")] {
                 (card("what-if", "What if they fail?", html! { button.without-script { "Predict" } }, effect))
             }
         }
@@ -128,7 +128,7 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     let (subject, effect) = (&[("node", name)], what_if(cx, &[name]).await);
     let served = cx.status.volumes.iter().filter(|volume| volume.node.as_deref() == Some(name)).count();
     let mut details = vec![
-        ("State", html! { (node.state) " since " (words::relative(node.since_millis, cx.now_millis)) }),
+        ("State", html! { (node.state) " for " (in_words(cx.now_millis.saturating_sub(node.since_millis) / 1000)) }),
         ("Host", html! { (node.host) }),
         ("Location", html! { (rack_of(cx, node)) }),
         ("Serves", html! { a href=(route!("/volumes?node={}", name)) { (counted(served, "volume")) } }),

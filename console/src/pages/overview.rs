@@ -14,6 +14,8 @@ use xsan_api::{History, HistoryPoint, JobStatus, Overview, Problem, Tolerance};
 
 /// Problems and jobs beyond this number are only counted.
 const LISTED_MAX: usize = 20;
+/// The shortest time axis.
+const STEPS_MIN: u64 = 30;
 
 pub(super) async fn page(cx: &Context) -> Page {
     let is_day = cx.fields.text("range") == "day";
@@ -131,11 +133,13 @@ fn problems(problems: &[Problem]) -> Markup {
 
 fn charts(history: &History) -> Markup {
     let step_millis = history.step_seconds.saturating_mul(1000);
+    // A short history fills the chart.
+    let first = history.points.first().map_or(history.from_millis, |point| point.at_millis);
+    let start = first.min(history.to_millis.saturating_sub(step_millis.saturating_mul(STEPS_MIN)));
     let chart = |title, format: fn(u64) -> String, base, values: fn(&HistoryPoint) -> [Option<u64>; 2]| {
         let samples =
             history.points.iter().map(|point| (point.at_millis.saturating_add(step_millis), values(point))).collect();
-        let span = history.from_millis..history.to_millis.max(history.from_millis);
-        Chart { title, format, base, span, step_millis, samples }.render()
+        Chart { title, format, base, span: start..history.to_millis, step_millis, samples }.render()
     };
     let partial = history.points.iter().filter(|point| point.partial).count();
     html! {

@@ -48,10 +48,11 @@ fn pool(cx: &Context, pool: &PoolStatus) -> Markup {
             "Volumes",
             html! {
                 a href=(route!("/volumes?q={}", pool.name)) { (counted(pool.volumes, "volume")) }
-                @if let Some(percent) = pool.room.committed_percent { " " span.muted { (percent) " % of the space provisioned" } }
+                @if let Some(percent) = pool.room.committed_percent { " " span.muted { "(" (percent) " % of the space is provisioned)" } }
             },
         ),
         ("Default policy", html! { (pool.policy.as_deref().unwrap_or("none")) }),
+        ("Encryption", html! { @if pool.encrypt { "required for all volumes" } @else { "not required" } }),
         ("Rebuild", html! { (rebuild.as_deref().unwrap_or("manual")) }),
     ];
     all.extend((!pool.away.is_empty()).then(|| ("Offline", html! { (pool.away.join(", ")) })));

@@ -66,6 +66,7 @@ fn details(cx: &Context, volume: &VolumeInfo, activity: &VolumeActivity) -> Mark
                 @if let Some(reason) = &compliance.reason { p.muted.small { (words::sentence(reason)) } }
             },
         ),
+        ("Encryption", html! { (words::prose(&volume.encryption.to_string())) }),
         ("Clients", clients),
     ];
     let node = volume.node.as_deref().and_then(|name| cx.status.node(name).ok());

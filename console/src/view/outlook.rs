@@ -28,7 +28,10 @@ pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) 
     let lists = [
         ("Volumes that would lose data", with_fate(Fate::Lost)),
         ("Volumes whose I/O would wait", with_fate(Fate::Waits)),
-        ("Volumes that would fail over", outlook.moves.iter().map(String::as_str).collect()),
+        (
+            "Volumes that would fail over",
+            outlook.moves.iter().map(String::as_str).filter(|name| !stranded.contains(name)).collect(),
+        ),
         ("Volumes whose guests must be migrated first", stranded),
     ];
     let body = html! {

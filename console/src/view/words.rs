@@ -59,6 +59,7 @@ pub(crate) fn terms(terms: &PolicyTerms) -> String {
         terms.burst_seconds.map(|seconds| format!("bursts of {}", exact_duration(seconds))),
         terms.ack.as_ref().map(|ack| format!("acknowledged when {ack}")),
         terms.compress.filter(|is_on| *is_on).map(|_| "compressed".to_owned()),
+        terms.encrypt.filter(|is_on| *is_on).map(|_| "encrypted".to_owned()),
     ];
     let set: Vec<String> = all.into_iter().flatten().collect();
     if set.is_empty() { "none".to_owned() } else { set.join(", ") }
@@ -87,7 +88,7 @@ pub(crate) fn prose(text: &str) -> Markup {
 /// The same as a sentence.
 pub(crate) fn sentence(text: &str) -> Markup {
     // A message may begin with a name, whose case matters.
-    let is_word = text.split(' ').next().is_some_and(|word| word.chars().all(|c| c.is_ascii_lowercase()));
+    let is_word = text.split(' ').next().is_some_and(|word| word.chars().all(|c| c.is_ascii_lowercase() || c == ':'));
     let text = if is_word { capitalized(text) } else { text.to_owned() };
     html! { (prose(&text)) @if !text.is_empty() && !text.ends_with(['.', '?', '!']) { "." } }
 }

@@ -54,7 +54,8 @@ fn the_console_follows_a_failure_and_is_never_green_when_stale() {
     let Some(mut browser) = Browser::start(hosts.dir(1).parent().expect("the cluster's directory")) else { return };
     let browser = &mut browser;
     let token = log_in(browser, || hosts.log());
-    assert!(!browser.call("Page.getNavigationHistory", json!({})).to_string().contains(&token));
+    let history = browser.call("Page.getNavigationHistory", json!({})).to_string();
+    assert!(!history.contains(&token), "{history}");
     assert_eq!(browser.evaluate("document.cookie"), "");
 
     browser.press("nav a[href='/volumes']");
@@ -177,6 +178,7 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     let viewer = cluster.ok(&["api-token", "create", "guest", "--role", "viewer"]);
     browser.fill("token", viewer["token"].as_str().expect("a token"));
     browser.press("button");
+    browser.wait_for("h1", "Overview");
     for page in pages {
         browser.open(page);
         assert_eq!(browser.text(".role"), "viewer");
