@@ -166,6 +166,9 @@ pub(super) fn volume_infos(
                 .and_then(|report| report.volumes.get(&volume.id))
                 .is_some_and(|v| v.state != "closed" && !v.in_care)
         });
+        // The engine also lacks the key for the moment in which it is created.
+        let lacks_key = told.and(space).and_then(|space| space.plain).is_some_and(|plain| plain.lacks_key)
+            && view.missing_key(server.map(|node| node.id)).or_else(|| view.missing_key(None)).is_some();
         let served_at = server.and_then(|node| node.told()?.nbd_socket.as_deref());
         VolumeInfo {
             id: volume.id.0,
@@ -197,8 +200,9 @@ pub(super) fn volume_infos(
             quota_bytes: view.quota(volume.id),
             policy: view.policy_of(volume.id).map(|(name, _)| name.to_string()),
             ack: volume.ack.to_string(),
-            state: told.map_or("idle", |told| told.state.as_str()).to_owned(),
+            state: told.map_or("idle", |told| if lacks_key { "waiting" } else { told.state.as_str() }).to_owned(),
             reason: match told {
+                Some(_) if lacks_key => Some("its host lacks the cluster key".to_owned()),
                 Some(told) if redundancy != "lost" => told.reason.clone(),
                 Some(_) => closed_because(&condition),
                 None => idle_because(facts, known, volume, &condition),

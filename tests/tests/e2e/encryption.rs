@@ -43,6 +43,14 @@ fn content(random: &mut Random, text: &str, bytes: usize) -> Vec<u8> {
     content
 }
 
+async fn check(cluster: &Cluster, contents: &[(String, Vec<u8>)]) {
+    for (name, data) in contents {
+        let mut guest = cluster.guest(name).await;
+        assert!(guest.read(0, data.len() as u64).await.expect("a read") == *data, "{name}");
+        guest.disconnect().await.expect("disconnected");
+    }
+}
+
 fn wait_for(what: &str, get: impl Fn() -> Value, holds: impl Fn(&Value) -> bool) {
     eventually(SECONDS, what, || {
         Some(get()).filter(|found| !holds(found)).map_or(Ok(()), |found| Err(found.to_string()))
@@ -90,8 +98,16 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     cluster.ok(&["node", "start", "n3"]);
     cluster.wait_until_whole(SECONDS);
 
+    check(&cluster, &contents).await;
+    let purge = ["volume", "delete", "secret", "--now", "--with-snapshots", "--force", "--yes"];
+    assert_eq!(cluster.run(&purge).code, 2, "its clone needs its key");
+    cluster.ok(&["volume", "salvage", "secret-clone", "rescued"]);
+    contents.push(("rescued".into(), contents[2].1.clone()));
+
     // The cleaner copies all live data, into a pool that does not encrypt, and from there to the bucket.
-    cluster.ok(&["volume", "flatten", "secret-clone"]);
+    for clone in ["secret-clone", "public-clone"] {
+        cluster.ok(&["volume", "flatten", clone]);
+    }
     cluster.ok(&["volume", "set", "secret", "--pool", "other", "--no-policy"]);
     wait_for("the clone is flattened", || stat("secret-clone"), |volume| volume["flattens"] == false);
     wait_for("the volume has moved", || stat("secret"), |volume| !volume["pool_move"]["waits_for"].is_null());
@@ -105,12 +121,11 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     }
     assert!(files_with(&cluster.dir().join("bucket"), PUBLIC).contains("bucket"));
     assert_eq!(files_with(&cluster.dir().join("bucket"), SECRET), "");
-    for (name, data) in &contents {
-        assert!(cluster.guest(name).await.read(0, data.len() as u64).await.expect("a read") == *data, "{name}");
-    }
+    check(&cluster, &contents).await;
 
     assert_eq!(cluster.run(&["option", "set", "volume", "secret", "encrypt=false"]).code, 2);
     let (image, backups) = (outside.path().join("secret.raw"), outside.path().join("backups"));
+    std::fs::create_dir(&backups).expect("a directory");
     let export = cluster.run(&["volume", "export", "secret@first", &image.to_string_lossy()]);
     let backup = cluster.run(&["backup", "create", "secret@first", "--to", &backups.to_string_lossy()]);
     for copy in [export, backup] {
@@ -122,6 +137,11 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     let key = std::fs::read_to_string(key).expect("the key");
     assert!(files_with(&all, PUBLIC).contains("device.img"));
     assert_eq!(files_with(&all, &format!("{SECRET}\n{}", key.lines().last().expect("a line"))), "");
+
+    // The flattened clone no longer needs its parent's key.
+    cluster.start();
+    cluster.ok(&purge);
+    check(&cluster, &contents[2..3]).await;
 }
 
 fn key_file(hosts: &Hosts, node: usize) -> PathBuf {
