@@ -238,14 +238,22 @@ mod tests {
     }
 
     #[test]
-    fn encrypted_blocks_keep_their_bytes_and_are_bound_to_their_address() {
-        let mut encryptor = encryptor();
-        for (compresses, golden) in [(false, [939_262_915, 2_228_911_380]), (true, [0, 0])] {
-            let mut block = [5; BLOCK];
-            let tag = encryptor.encrypt(Lba(6), &mut block, compresses);
-            assert_eq!([crc32c(&tag.0).0, crc32c(&block).0], golden);
-            assert_eq!(decrypt(&encryptor.subkey, Lba(7), &tag, &mut block.clone()), None);
-            assert_eq!((decrypt(&encryptor.subkey, Lba(6), &tag, &mut block), block), (Some(()), [5; BLOCK]));
-        }
+    fn an_encrypted_block_keeps_its_bytes_and_is_bound_to_its_address() {
+        let (mut encryptor, mut block) = (encryptor(), [5; BLOCK]);
+        let tag = encryptor.encrypt(Lba(6), &mut block, false);
+        assert_eq!([crc32c(&tag.0).0, crc32c(&block).0], [939_262_915, 2_228_911_380]);
+        assert_eq!(decrypt(&encryptor.subkey, Lba(7), &tag, &mut block.clone()), None);
+        assert_eq!((decrypt(&encryptor.subkey, Lba(6), &tag, &mut block), block), (Some(()), [5; BLOCK]));
+    }
+
+    #[test]
+    fn the_golden_compressed_block_is_read() {
+        let ciphertext =
+            b"\x0e\x85\x4f\x36\x4b\xd1\x84\x48\xe5\x70\x99\xce\x83\x78\xaa\x09\x4a\x1c\x59\x3b\x6d\xde\xfa\x79\xa8\x85";
+        let mac = b"\x62\xe5\x35\xc3\x03\x99\x3d\xa7\xd5\xdb\xcf\xbe\x98\x84\xa3\x0f";
+        let (tag, mut block) = (BlockTag::new(Encoding::Compressed, 5, [2; 12]).with_mac(mac), [0; BLOCK]);
+        block[..ciphertext.len()].copy_from_slice(ciphertext);
+        block[LENGTH_AT] = ciphertext.len() as u8;
+        assert_eq!((decrypt(&encryptor().subkey, Lba(6), &tag, &mut block), block), (Some(()), [5; BLOCK]));
     }
 }

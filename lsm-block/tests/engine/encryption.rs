@@ -356,15 +356,20 @@ fn salvage_decrypts_segments_rows_and_records_and_stops_without_the_key() {
 }
 
 #[test]
-fn a_block_costs_one_read_once_its_tags_are_cached() {
+fn concurrent_reads_share_the_read_of_their_tags_and_later_ones_need_none() {
     in_jumping_time(async |env| {
-        let rig = rig(&env, Encryption::Strict);
-        let volume = rig.open().await;
+        let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), true, AckPolicy::Replicated);
+        rig.keys.set(Encryption::Strict);
+        let volume = rig.open_tuned(Tuning { read_window: Duration::from_secs(1), ..Rig::tuning() }).await;
         volume.write(0, Buf::copied(&block().repeat(100)), false).await.expect("a write");
         volume.checkpoint().await.expect("a checkpoint");
-        volume.read(0, BLOCK_BYTES).await.expect("a read");
+        // This confirms the journal set.
+        volume.allocation(0, SIZE, 1).await.expect("a map");
+        let read = |block| volume.read(block * BLOCK_BYTES, BLOCK_BYTES);
         let before = rig.store.calls();
-        volume.read(37 * BLOCK_BYTES, BLOCK_BYTES).await.expect("a read");
-        assert_eq!(rig.store.calls(), before + 1);
+        try_join_all([3, 71, 20].map(read)).await.expect("reads");
+        assert_eq!(rig.store.calls(), before + 4);
+        read(37).await.expect("a read");
+        assert_eq!(rig.store.calls(), before + 5);
     });
 }

@@ -5,3 +5,4 @@ pub mod footers;
 pub mod memory;
 pub mod open;
 pub mod reader;
+mod tag_pages;

@@ -5,11 +5,11 @@
 
 use super::compression::Decompressor;
 use super::footers::{BlockRef, changes_of, read_footer};
+use super::tag_pages::TagPages;
 use crate::error::VolumeError;
-use crate::index::{Index, MapRef, POSITIONS_MAX, PageKey, Place, SegmentLocation};
-use crate::segment::compressed::page_crc;
+use crate::index::{Index, MapRef, PageKey, Place, SegmentLocation};
 use crate::segment::map::{BlockMap, MapError, decode_maps};
-use crate::segment::tags::{BlockTag, PAGE_TAGS, Protection, Tags, tags_on_page};
+use crate::segment::tags::{BlockTag, Protection, Tags};
 use crate::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use crate::volume::VolumeConfig;
 use crate::volume::repair::losses::Losses;
@@ -95,6 +95,7 @@ type Refreshed = (u64, Result<(), StoreError>);
 pub struct SegmentReader {
     config: VolumeConfig,
     decompressor: Arc<Decompressor>,
+    tag_pages: TagPages,
     /// The volume that the caller owns: the locations of its segments are current.
     owned: Option<VolumeId>,
     losses: Losses,
@@ -125,8 +126,18 @@ impl SegmentReader {
 
     fn new(config: &VolumeConfig, owned: Option<VolumeId>, losses: Losses) -> Self {
         let (lists, requests, refreshed) = Default::default();
-        let decompressor = Decompressor::new(config);
-        Self { config: config.clone(), decompressor, owned, losses, lists, confirmed: None, requests, refreshed }
+        let (decompressor, tag_pages) = (Decompressor::new(config), TagPages::new(&config.cache));
+        Self {
+            config: config.clone(),
+            decompressor,
+            tag_pages,
+            owned,
+            losses,
+            lists,
+            confirmed: None,
+            requests,
+            refreshed,
+        }
     }
 
     /// Begins to read verified blocks. `NotFound` also means that they were dropped from a pack as unneeded.
@@ -153,36 +164,14 @@ impl SegmentReader {
     ) -> StoreResult<Vec<BlockTag>> {
         let (this, listed, at) = (Arc::clone(self), *listed, *at);
         Box::pin(async move {
-            let (first, count) = (blocks.position, blocks.crcs.len());
+            let Blocks { position, ref crcs, wanted_by, is_thorough } = blocks;
             if at.protection == Protection::Plain {
-                return Ok(vec![BlockTag::default(); count]);
+                return Ok(vec![BlockTag::default(); crcs.len()]);
             }
-            let (segment, positions) = (at.stored.name, at.stored.blocks().min(POSITIONS_MAX.into()) as u32);
-            let numbers = positions + first / PAGE_TAGS..positions + (first + count as u32).div_ceil(PAGE_TAGS);
-            let damaged = StoreError::Corrupt { segment, offset: u64::from(numbers.start) * BLOCK_BYTES };
-            if !at.stored.is_compressed() && u64::from(numbers.end) * BLOCK_BYTES > at.stored.bytes {
-                return Err(damaged);
-            }
-            let (cache, key) =
-                (&this.config.cache, |number| PageKey::of_block(segment, number, page_crc(segment, number)));
-            let is_cached = blocks.wanted_by == WantedBy::Guest;
-            let mut pages: Vec<_> =
-                numbers.clone().map_while(|number| is_cached.then(|| cache.tags(&key(number)))?).collect();
-            let missing = numbers.start + pages.len() as u32..numbers.end;
-            if !missing.is_empty() {
-                let crcs = missing.clone().map(|number| page_crc(segment, number)).collect();
-                let read = this.read_stored(&listed, &at, Blocks { position: missing.start, crcs, ..blocks }).await?;
-                let read = missing.zip(read.chunks(BLOCK_BYTES as usize));
-                pages.extend(read.map(|(number, page)| match is_cached {
-                    true => cache.insert_tags(key(number), page),
-                    false => Arc::new(page.to_vec()),
-                }));
-            }
-            let tag = |index: usize| {
-                let (page, slot) = (index / PAGE_TAGS as usize, index % PAGE_TAGS as usize);
-                Some(BlockTag(tags_on_page(pages.get(page)?)?[slot]))
-            };
-            ((first % PAGE_TAGS) as usize..).take(count).map(tag).collect::<Option<Vec<_>>>().ok_or(damaged)
+            let read =
+                |position, crcs| this.read_stored(&listed, &at, Blocks { position, crcs, wanted_by, is_thorough });
+            let positions = position..position + crcs.len() as u32;
+            this.tag_pages.tags(at.stored, positions, wanted_by == WantedBy::Guest, read).await
         })
     }
 
