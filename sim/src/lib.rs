@@ -18,6 +18,7 @@ mod clones;
 mod compression;
 pub mod daemons;
 pub mod disk;
+mod encryption;
 pub mod executor;
 mod full;
 pub mod gateway;

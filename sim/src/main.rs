@@ -29,6 +29,7 @@ xsan-sim: deterministic simulation of an XSAN cluster
   --snapshots      Also create snapshots and clones
   --homes          Also move volumes between pools
   --compress       Also switch compression on and off
+  --encrypt        Also encrypt all volumes, from the start or online
   --daemons        Simulate complete daemons, including membership and failover; with --beyond, hosts also
                    lose system disks, and a simulated operator follows the advice of `xsan health`
   --scale H V      Count the calls, bytes and memory of idling, a restart and a lost host, with H hosts
@@ -92,6 +93,7 @@ fn parse() -> Result<Arguments, String> {
             "--beyond" => arguments.options.beyond = true,
             "--snapshots" => arguments.options.snapshots = true,
             "--compress" => arguments.options.compress = true,
+            "--encrypt" => arguments.options.encrypt = true,
             "--homes" => arguments.options.homes = true,
             "--trace" => arguments.options.print = true,
             "--logs" => arguments.logs = true,
@@ -229,13 +231,14 @@ fn main() -> ExitCode {
             Err(failure) => {
                 failures += 1;
                 println!(
-                    "FAILED {failure}\n  to reproduce: xsan-sim --seed {seed:#x} --faults {}{}{}{}{}{} --trace",
+                    "FAILED {failure}\n  to reproduce: xsan-sim --seed {seed:#x} --faults {}{}{}{}{}{}{} --trace",
                     least_faults(run, seed, arguments.options),
                     if arguments.daemons { " --daemons" } else { "" },
                     if arguments.options.beyond { " --beyond" } else { "" },
                     if arguments.options.snapshots { " --snapshots" } else { "" },
                     if arguments.options.homes { " --homes" } else { "" },
-                    if arguments.options.compress { " --compress" } else { "" }
+                    if arguments.options.compress { " --compress" } else { "" },
+                    if arguments.options.encrypt { " --encrypt" } else { "" }
                 );
                 if !arguments.keep_going {
                     break;

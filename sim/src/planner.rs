@@ -482,6 +482,9 @@ impl Planner {
         if may_lose && !(self.lose_for_long().await && self.lose_for_good().await && self.return_late().await) {
             return;
         }
+        if !self.world.beyond {
+            crate::encryption::check_converted(&self.world).await;
+        }
         self.world.quiet.store(true, Ordering::Relaxed);
         operations::delete_rest(&self.world).await;
         if may_lose {

@@ -4,6 +4,7 @@ use crate::bucket;
 use crate::canary::Canary;
 use crate::clones;
 use crate::compression;
+use crate::encryption;
 use crate::executor::{Dice, Executor, Limits};
 use crate::homes;
 use crate::planner::Planner;
@@ -29,6 +30,8 @@ pub struct Options {
     pub homes: bool,
     /// Switch compression on and off.
     pub compress: bool,
+    /// Encrypt all volumes.
+    pub encrypt: bool,
     /// Tell the story on standard error as it happens.
     pub print: bool,
 }
@@ -54,6 +57,7 @@ impl Default for Options {
             snapshots: false,
             homes: false,
             compress: false,
+            encrypt: false,
             print: false,
         }
     }
@@ -176,6 +180,9 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     if options.compress {
         let dice = Dice::new(!seed);
         drop(world.env.spawn("compression", compression::run(Arc::clone(&world), dice)));
+    }
+    if let Some(keys) = world.keys.clone() {
+        drop(world.env.spawn("encryption", encryption::run(Arc::clone(&world), keys, Dice::new(seed.rotate_left(32)))));
     }
     planner.run(options.faults).await;
     planner.finish().await;

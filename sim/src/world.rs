@@ -4,6 +4,7 @@
 use crate::bucket::Bucket;
 use crate::canary::{Canary, Liar};
 use crate::disk::HostStorage;
+use crate::encryption::SimKeys;
 use crate::executor::{Dice, Executor, Owner, WORLD};
 use crate::gateway::Gateway;
 use crate::heartbeat::{Listeners, Speaker};
@@ -183,6 +184,8 @@ pub struct World {
     pub canary: Canary,
     /// Snapshots are made as well.
     pub has_snapshots: bool,
+    /// `None`: nothing is encrypted.
+    pub keys: Option<Arc<SimKeys>>,
     /// Nodes take orders. Else owners rebuild alone, as in `xsan dev` and beside older hosts.
     has_helpers: bool,
     /// Those that were made.
@@ -257,6 +260,7 @@ impl World {
             meta,
             env,
             has_snapshots: options.has_snapshots() && !beyond,
+            keys: options.encrypt.then(|| SimKeys::new(dice.clone())),
             has_helpers,
             shape,
             volumes,
@@ -644,6 +648,9 @@ impl World {
         let caches = CacheSizes { page_bytes: 1 << 20, block_bytes: if self.has_snapshots { 512 << 10 } else { 0 } };
         let (meta, peers) = self.reach(owner);
         let manager = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&meta), self.shape.tuning);
+        if let Some(keys) = self.keys.clone() {
+            manager.set_keys(keys);
+        }
         let of_snapshots = Arc::clone(&meta);
         let served = Arc::new(Pools::new(&env, &Registry::new(), &buffers, &peers, &manager, self.bucket.reach()));
         served.follow(&meta.view()).expect("maps that fit");

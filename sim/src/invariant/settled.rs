@@ -5,10 +5,11 @@ use super::Broken;
 use crate::world::World;
 use lsm_block::VolumeConfig;
 use lsm_block::index::{Found, Index, IndexError, SegmentKind};
+use lsm_block::segment::tags::Protection;
 use raft_meta::{Consensus, Volume};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_types::{BLOCK_BYTES, BlockRange};
+use xsan_types::{BLOCK_BYTES, BlockRange, SegmentName};
 
 /// The data segments of each volume take at most 1.3 times the needed blocks, plus what is not worth a pass of the cleaner.
 /// Overwritten blocks that the unmerged runs of a large index hide count as needed, because the cleaner does not know of them.
@@ -30,9 +31,11 @@ pub async fn holds(world: &World) -> Result<(), Broken> {
             .map_err(|error| format!("{}: {error}", volume.name))?;
         let segments = engine.index().segments();
         let data = segments.iter().filter(|segment| segment.kind == SegmentKind::Data && !segment.is_cold);
-        // What pins keep in a former pool is not packed.
-        let (own, former): (Vec<_>, Vec<_>) =
-            data.map(|one| one.sealed).partition(|one| one.name.pg.pool == record.pool);
+        // What pins keep in a former pool is not packed, and neither is the plain data of an encrypted volume.
+        let is_plain = |number| engine.index().locate(number).is_some_and(|it| it.protection != Protection::Encrypted);
+        let is_packed =
+            |name: SegmentName| name.pg.pool == record.pool && !(world.keys.is_some() && is_plain(name.number));
+        let (own, former): (Vec<_>, Vec<_>) = data.map(|one| one.sealed).partition(|one| is_packed(one.name));
         let [stored, former] = [own, former].map(|segments| segments.iter().map(|one| one.bytes).sum::<u64>());
         let pins = record.register().pins.len();
         let seen = format!(
