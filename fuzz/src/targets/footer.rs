@@ -1,6 +1,6 @@
 //! Footers of sealed segments. docs/format/segment.md, "Footer".
 
-use super::record::entries;
+use super::record::{entries, tags};
 use crate::crc::seal_end;
 use crate::{Dice, Outcome, Target};
 use lsm_block::segment::{Footer, FooterEntry};
@@ -26,7 +26,8 @@ pub fn footer(segment: SegmentName, dice: &mut Dice) -> Footer {
 }
 
 fn sample(dice: &mut Dice) -> Vec<u8> {
-    footer(SEGMENT, dice).encode()
+    let footer = footer(SEGMENT, dice);
+    footer.encode_tagged(&tags(footer.crcs.len(), dice))
 }
 
 /// Right at its end: the length, the magic and the CRC.
@@ -39,10 +40,10 @@ pub fn repair(bytes: &mut Vec<u8>) {
 }
 
 fn run(bytes: &[u8]) -> Outcome {
-    let read = Footer::decode(bytes, SEGMENT);
+    let read = Footer::decode_tagged(bytes, SEGMENT);
     assert!(Footer::find_at_end(bytes).is_none_or(|start| start <= bytes.len()));
-    if let Ok(footer) = &read {
-        assert_eq!(Footer::decode(&footer.encode(), SEGMENT).as_ref(), Ok(footer));
+    if let Ok((footer, tags)) = &read {
+        assert_eq!(Footer::decode_tagged(&footer.encode_tagged(tags), SEGMENT), read);
     }
     Outcome::of(&read)
 }

@@ -2,8 +2,9 @@
 
 use crate::crc::{seal, u32_at};
 use crate::{Dice, Outcome, Target};
-use lsm_block::segment::record::{RECORD_BLOCKS_MAX, header_bytes};
-use lsm_block::segment::{Entry, EntryKind, RecordBuilder, RecordHeader, RowsRef};
+use lsm_block::segment::record::{RECORD_BLOCKS_MAX, tagged_header_bytes};
+use lsm_block::segment::tags::{BlockTag, Tags};
+use lsm_block::segment::{Durability, Entry, EntryKind, RecordBuilder, RecordHeader, RowsRef};
 use xsan_types::{Crc32c, Generation, Lba, PgId, PoolId, SegmentName, Sequence, VolumeId};
 
 /// See the module.
@@ -27,14 +28,25 @@ pub fn entries(dice: &mut Dice) -> (Vec<Entry>, usize) {
     (entries, blocks)
 }
 
+/// The tags of so many blocks. Half of the time all are plain.
+pub fn tags(blocks: usize, dice: &mut Dice) -> Tags {
+    let tagged = dice.roll(2) * blocks;
+    (0..tagged).map(|_| BlockTag([dice.roll(3) as u8; 32])).collect()
+}
+
 fn sample(dice: &mut Dice) -> Vec<u8> {
     let (entries, blocks) = entries(dice);
     let rows = RowsRef { number: dice.number(), pg: SEGMENT.pg, first_block: 64, is_whole_rows: dice.roll(2) == 0 };
     let rows = (dice.roll(4) == 0).then_some(rows);
-    let mut bytes = vec![0; header_bytes(entries.len(), blocks, rows.is_some(), 512)];
+    let mut bytes = vec![0; tagged_header_bytes(entries.len(), blocks, rows.is_some(), 512)];
     let crcs = vec![Crc32c(dice.roll(9) as u32); blocks];
-    RecordBuilder { segment: SEGMENT, offset: OFFSET, first_block: dice.roll(999) as u32, rows }
-        .encode(&entries, &crcs, &mut bytes);
+    RecordBuilder { segment: SEGMENT, offset: OFFSET, first_block: dice.roll(999) as u32, rows }.encode_tagged(
+        Durability::default(),
+        &entries,
+        &crcs,
+        &tags(blocks, dice),
+        &mut bytes,
+    );
     bytes
 }
 
@@ -46,13 +58,13 @@ fn repair(bytes: &mut Vec<u8>) {
 }
 
 fn run(bytes: &[u8]) -> Outcome {
-    let read = RecordHeader::parse(bytes, SEGMENT, OFFSET);
-    if let Ok(header) = &read {
+    let read = RecordHeader::parse_tagged(bytes, SEGMENT, OFFSET);
+    if let Ok((header, tags)) = &read {
         assert!(header.crcs.len() <= RECORD_BLOCKS_MAX && header.record_bytes() >= 96);
         let mut again = vec![0; header.header_bytes as usize];
         RecordBuilder { segment: SEGMENT, offset: OFFSET, first_block: header.first_block, rows: header.rows }
-            .encode_with(header.durability, &header.entries, &header.crcs, &mut again);
-        assert_eq!(RecordHeader::parse(&again, SEGMENT, OFFSET).as_ref(), Ok(header));
+            .encode_tagged(header.durability, &header.entries, &header.crcs, tags, &mut again);
+        assert_eq!(RecordHeader::parse_tagged(&again, SEGMENT, OFFSET), read);
     }
     Outcome::of(&read)
 }
