@@ -9,6 +9,7 @@ const SMALL: Options = Options {
     snapshots: false,
     homes: false,
     compress: false,
+    encrypt: false,
     print: false,
 };
 
@@ -55,6 +56,15 @@ fn snapshots_and_clones_hold_whatever_happens() {
         Err(failure) => panic!("{failure}\nagain: cargo xtask sim --snapshots --seed {seed:#x} --faults 4 --trace"),
     };
     assert!((300..302).map(run).sum::<u64>() > 0, "no pinned segment was packed");
+}
+
+#[test]
+fn encrypted_data_holds_whatever_happens() {
+    for seed in 410..412 {
+        if let Err(failure) = simulate(seed, Options { encrypt: true, snapshots: true, ..SMALL }) {
+            panic!("{failure}\nagain: cargo xtask sim --encrypt --snapshots --seed {seed:#x} --faults 4");
+        }
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ pub mod admin_site;
 pub mod batch;
 pub mod compressed;
 pub mod device;
+pub mod encrypted;
 pub mod footer;
 pub mod identity;
 pub mod index;
@@ -62,6 +63,7 @@ pub const ALL: &[Target] = &[
     footer::TARGET,
     compressed::TARGET,
     map::TARGET,
+    encrypted::TARGET,
     recovery::TARGET,
     index::TARGET,
     smart::TARGET,
