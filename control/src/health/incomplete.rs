@@ -3,7 +3,7 @@
 use super::subject;
 use std::collections::BTreeMap;
 use xsan_api::text::counted;
-use xsan_api::{BENCHMARK, BENCHMARK_SETUP, IncompleteInfo, Problem, VolumeInfo};
+use xsan_api::{BENCHMARK, BENCHMARK_SETUP, Problem, VolumeInfo};
 
 /// Whether it is a temporary volume of `xsan bench`, which no guest uses.
 pub(super) fn is_benchmarks(volume: &VolumeInfo) -> bool {
@@ -14,15 +14,16 @@ pub(super) fn is_benchmarks(volume: &VolumeInfo) -> bool {
 pub fn problems(volumes: &[VolumeInfo]) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut benchmarks: BTreeMap<(&str, bool), Vec<&VolumeInfo>> = BTreeMap::new();
+    let is_running = |volume: &VolumeInfo| volume.incomplete.as_ref().is_some_and(|mark| mark.running == Some(true));
+    let has_benchmark = volumes.iter().any(|volume| is_benchmarks(volume) && is_running(volume));
     for volume in volumes {
         let (name, Some(mark)) = (&volume.name, &volume.incomplete) else { continue };
-        match mark {
-            IncompleteInfo { operation, running: Some(running), .. }
-                if operation == BENCHMARK || *running && operation == BENCHMARK_SETUP =>
-            {
-                benchmarks.entry((volume.pool.as_str(), *running)).or_default().push(volume);
-            }
-            _ => problems.push(problem(mark.running == Some(true), name, mark.describe(name), mark.advice(name))),
+        let mut share = |is_running| benchmarks.entry((volume.pool.as_str(), is_running)).or_default().push(volume);
+        match (mark.operation.as_str(), mark.running) {
+            (BENCHMARK, Some(is_running)) => share(is_running),
+            // A benchmark connects to each volume after creating it.
+            (BENCHMARK_SETUP, _) if has_benchmark => share(true),
+            _ => problems.push(problem(is_running(volume), name, mark.describe(name), mark.advice(name))),
         }
     }
     for ((pool, is_running), group) in benchmarks {
