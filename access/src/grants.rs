@@ -89,7 +89,6 @@ fn edit(
     grants.0.retain(|grant| names.show(grant).is_some());
     change(&mut grants.0)?;
     changes.put(view, Some(id), SINGLE, &grants);
-    changes.delete::<Grants>(view, None, volume);
     Ok(names.describe(volume, Some(&grants)))
 }
 
@@ -148,29 +147,15 @@ pub fn remove(
 /// The volume does not exist.
 pub fn reset(view: &MetaState, changes: &mut Transaction, volume: &str) -> Result<VolumeAccess, ClusterError> {
     changes.delete::<Grants>(view, Some(find_volume(view, volume)?), SINGLE);
-    changes.delete::<Grants>(view, None, volume);
     Ok(VolumeAccess { volume: volume.to_owned(), restricted: Settings::of(view)?.deny_by_default, grants: Vec::new() })
 }
 
-/// Restricts a volume that gets the data of a restricted one. If it does not exist yet, call this again once it does, or else
-/// [`forget_copy`].
+/// Restricts a volume that gets the data of a restricted one.
 ///
 /// # Errors
 /// A record is damaged.
 pub fn restrict_copy(view: &MetaState, changes: &mut Transaction, copy: &str) -> Result<(), ClusterError> {
-    if view.volume_named(copy).is_none() {
-        changes.put(view, None, copy, &Grants::default());
-    } else {
-        edit(view, changes, copy, |_| Ok(()))?;
-    }
-    Ok(())
-}
-
-/// Releases the name of a copy that was not created.
-pub fn forget_copy(view: &MetaState, changes: &mut Transaction, copy: &str) {
-    if view.volume_named(copy).is_none() {
-        changes.delete::<Grants>(view, None, copy);
-    }
+    edit(view, changes, copy, |_| Ok(())).map(drop)
 }
 
 /// Whether a volume is restricted regardless of the cluster's default.

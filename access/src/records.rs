@@ -71,8 +71,6 @@ pub struct Certificate {
 }
 
 /// The grants of a volume. The record restricts the volume, even if it is empty.
-///
-/// While a restricted volume is cloned, an empty record of the cluster, under the clone's name, stands in for the clone's own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grants(pub Vec<Grant>);
 
@@ -83,10 +81,7 @@ impl Record for Grants {
 impl Grants {
     /// The record that restricts a volume, if any.
     pub(crate) fn of(view: &MetaState, volume: VolumeId) -> Result<Option<Self>, MetaError> {
-        match (view.record(Some(volume), SINGLE)?, view.volume(volume)) {
-            (None, Some(volume)) => view.record(None, volume.name.as_str()),
-            (own, _) => Ok(own),
-        }
+        view.record(Some(volume), SINGLE)
     }
 
     /// The grants that apply to a volume; `None` if it is open.

@@ -116,13 +116,11 @@ fn a_volume_admits_only_its_strongest_matching_grant_and_never_reopens_by_itself
 }
 
 #[test]
-fn a_copy_is_restricted_from_its_creation() {
+fn a_copy_stays_restricted_under_another_name() {
     let mut state = cluster();
-    change(&mut state, |view, changes| grants::restrict_copy(view, changes, "copy"));
     create_volume(&mut state, "copy");
-    let copy = state.volume_named("copy").unwrap().id;
-    assert_eq!(permission(&state, &Source::SharedSocket, None, copy), None);
     change(&mut state, |view, changes| grants::restrict_copy(view, changes, "copy"));
+    let copy = state.volume_named("copy").unwrap().id;
     state.apply(&Command::RenameVolume { volume: copy, name: "renamed".parse().unwrap() }).unwrap();
     create_volume(&mut state, "copy");
     let restricted = ["renamed", "copy"].map(|name| grants::describe(&state, name).unwrap().restricted);

@@ -11,7 +11,7 @@ use xsan_api::{
     SetDefaultAccess, VolumeAccess,
 };
 use xsan_cluster::{ClusterError, Facts, Member};
-use xsan_types::{ErrorKind, VolumeId};
+use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -110,33 +110,6 @@ pub(crate) async fn restrict_copy(cluster: &dyn Cluster, origin: VolumeId, copy:
         return Ok(());
     }
     transact(cluster, |view, changes| grants::restrict_copy(view, changes, copy)).await
-}
-
-/// Runs `create`, which creates the clone `name`, so that the clone of a volume with grants is never open.
-pub(crate) async fn create_clone<T: Send>(
-    cluster: &dyn Cluster,
-    origin: VolumeId,
-    name: &str,
-    create: impl Future<Output = Result<T, ClusterError>> + Send,
-) -> Result<(), ClusterError> {
-    if !grants::has_grants(&cluster.view(), origin) {
-        return create.await.map(drop);
-    }
-    restrict_copy(cluster, origin, name).await?;
-    match create.await {
-        Ok(_) => restrict_copy(cluster, origin, name).await,
-        // The clone may still appear.
-        Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
-        Err(error) => {
-            let forgotten = transact(cluster, |view, changes| {
-                grants::forget_copy(view, changes, name);
-                Ok(())
-            });
-            // If this fails, the next volume of that name starts restricted.
-            let _ = forgotten.await;
-            Err(error)
-        }
-    }
 }
 
 /// Gives the grants of `old` to the volume that replaces it.

@@ -1,5 +1,6 @@
 //! Records requests in the audit log, and serves that log and the history of events (RFC 0059).
 
+use percent_encoding::percent_decode_str;
 use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;
 use axum::body::Body;
@@ -80,7 +81,7 @@ fn attempt(request: &Request) -> Attempt {
         via,
         actor: actor.unwrap_or_else(|| "anonymous".to_owned()),
         address: origin.and_then(|origin| origin.address).map(|address| address.to_string()),
-        request: format!("{} {}", request.method(), request.uri().path()),
+        request: format!("{} {}", request.method(), percent_decode_str(request.uri().path()).decode_utf8_lossy()),
         parameters: String::new(),
     }
 }

@@ -9,8 +9,10 @@ use xsan_api::{Done, MarkComplete, MarkIncomplete, Role};
 use xsan_cluster::error::ClusterError;
 use xsan_types::VolumeId;
 
+const OPERATION_BYTES_MAX: usize = 32;
+
 pub(super) fn routes() -> Routes {
-    Routes::new().post("/v1/volumes/{name}/incomplete", Role::Operator, "Mark a volume as incomplete", mark).delete(
+    Routes::new().post("/v1/volumes/{name}/incomplete", Role::Admin, "Mark a volume as incomplete", mark).delete(
         "/v1/volumes/{name}/incomplete",
         Role::Operator,
         "Mark a volume as complete",
@@ -24,6 +26,10 @@ pub(super) async fn supported(
     asked: Option<MarkIncomplete>,
 ) -> Result<Option<Incomplete>, ClusterError> {
     let Some(MarkIncomplete { token, operation, .. }) = asked else { return Ok(None) };
+    // It becomes part of the advice in health.
+    if operation.len() > OPERATION_BYTES_MAX || !operation.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, ' ' | '-')) {
+        return invalid(format!("an operation has at most {OPERATION_BYTES_MAX} letters, digits, spaces and hyphens"));
+    }
     match admin.cluster.check_all_know(INCOMPLETE_SINCE).await {
         Err(ClusterError::OlderHosts(_) | ClusterError::SilentHosts(_)) => Ok(None),
         checked => checked.map(|()| Some(Incomplete { token, operation })),

@@ -1,12 +1,12 @@
 //! Nodes, and the tokens that let new ones join.
 
-use super::handler::{Admin, Answer, Routes, detached, done, invalid};
+use super::handler::{require, Admin, Answer, Routes, detached, done, invalid};
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::{Command, Name, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{CreateToken, Done, DrainNode, JoinToken, Maintenance, RenameNode, Role, StopNode, TokenInfo};
+use xsan_api::{Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, RenameNode, Role, StopNode, TokenInfo};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_control::headroom;
@@ -66,10 +66,15 @@ async fn remove_node(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     done(admin.cluster.propose(Command::SetNodeState { node, state: NodeState::Removed }).await)
 }
 
-async fn drain_node(admin: Admin, Path(name): Path<String>, Json(request): Json<DrainNode>) -> Answer<Done> {
+async fn drain_node(admin: Admin, caller: Caller, Path(name): Path<String>, Json(request): Json<DrainNode>) -> Answer<Done> {
     let node = find_node(&admin, &name)?;
     let devices: BTreeSet<DeviceId> = admin.cluster.view().devices_of(node).map(|device| device.id).collect();
-    if !request.cancel {
+    if request.cancel {
+        let states: Vec<DeviceState> = admin.cluster.view().devices_of(node).map(|device| device.state).collect();
+        if states.contains(&DeviceState::In) && states.contains(&DeviceState::Out) {
+            require(&caller, Role::Admin, "cancel the removal of a disk")?;
+        }
+    } else {
         let facts = admin.cluster.facts().await;
         headroom::check_without(&facts, &devices)?;
         failed_device::check_drain(&facts, &devices)?;

@@ -143,13 +143,13 @@ async fn salvage(
     }
     let progress = running.begin(target)?;
     let salvage = prepare(cluster, &view, source, target).await?;
-    crate::keys::prepare_copy(cluster, &view, source, target).await?;
     cluster.attach(name.clone()).await?;
     let attached = cluster.volume_manager().and_then(|volumes| volumes.serving(target.id));
     let attached = attached.ok_or(VolumeError::Closed)?;
     if attached.volume.live_bytes() > 0 {
         return invalid(format!("volume {name} is not empty"));
     }
+    crate::keys::prepare_copy(cluster, &view, source, target).await?;
     crate::access::restrict_copy(cluster, source.id, &name).await?;
     attached.prepare_key().await?;
     let report = salvage.run(&attached.volume, &progress).await.map_err(|error| match error {

@@ -59,7 +59,9 @@ async fn events(admin: Admin, Query(query): Query<EventsQuery>) -> Answer<Vec<Ev
 
 async fn what_if(admin: Admin, Json(request): Json<WhatIf>) -> Answer<Outlook> {
     let lost: BTreeSet<NodeId> = request.lose.iter().map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
-    Ok(Json(outlook(&admin.cluster.facts().await, &lost)))
+    let facts = admin.cluster.facts().await;
+    // Placing the pools of a large cluster would delay the heartbeats of this thread.
+    Ok(Json(admin.cluster.env().blocking(move || outlook(&facts, &lost)).await))
 }
 
 async fn start_scrub(admin: Admin) -> Answer<ScrubStarted> {

@@ -6,13 +6,15 @@ use serde_json::Value;
 pub const WITHHELD: &str = "(withheld)";
 
 /// The fields whose text is recorded, besides options. A new field is withheld until it is listed.
-const PUBLIC_FIELDS: &str = "ack address client clients default failure_domain id interface key_file kind name network \
+const PUBLIC_FIELDS: &str = "ack address client clients default failure_domain id interface kind name network \
                              node nodes on_full operation path place policy pool replaces role scheme snapshot source to \
                              unprotected_writes user volume volumes";
 /// How join tokens and API tokens begin. Users may paste them where a name belongs.
 const TOKEN_PREFIXES: [&str; 2] = ["xsan1-", xsan_api::API_TOKEN_PREFIX];
 /// A token has at least this many characters.
 const TOKEN_BYTES_MIN: usize = 40;
+/// The fields of a shorter request stay in alphabetical order.
+const SORTED_BYTES_MAX: usize = 512;
 
 fn is_public(field: &str) -> bool {
     PUBLIC_FIELDS.split(' ').any(|public| public == field) || is_option(field)
@@ -43,10 +45,25 @@ pub fn parameters(body: &[u8]) -> (String, bool) {
         Ok(Value::Object(fields)) => {
             let mut value = Value::Object(fields);
             let is_reduced = reduce(&mut value, false);
-            (Some(value.to_string()).filter(|text| text != "{}").unwrap_or_default(), is_reduced)
+            (text_of(&value), is_reduced)
         }
         _ if body.is_empty() => (String::new(), false),
         _ => (WITHHELD.to_owned(), true),
+    }
+}
+
+/// The log cuts long text and the API ignores unknown fields, so in a long request the listed fields come first.
+fn text_of(value: &Value) -> String {
+    let text = value.to_string();
+    match value.as_object() {
+        Some(fields) if fields.is_empty() => String::new(),
+        Some(fields) if text.len() > SORTED_BYTES_MAX => {
+            let mut fields: Vec<_> = fields.iter().collect();
+            fields.sort_by_key(|(name, _)| (!is_public(name), name.len()));
+            let fields: Vec<_> = fields.iter().map(|(name, value)| format!("{}:{value}", Value::from(name.as_str()))).collect();
+            format!("{{{}}}", fields.join(","))
+        }
+        _ => text,
     }
 }
 
@@ -116,6 +133,12 @@ mod tests {
             let (text, is_reduced) = recorded(secret);
             assert!(is_reduced && text.contains(WITHHELD) && !text.contains('7'), "{text}");
         }
+    }
+
+    #[test]
+    fn padding_does_not_displace_the_parameters() {
+        let body = json!({"a".repeat(2000): 0, "name": "vm1", "now": true});
+        assert!(parameters(body.to_string().as_bytes()).0.starts_with(r#"{"name":"vm1","now":true,"#));
     }
 
     #[test]

@@ -79,7 +79,8 @@ pub static METRICS: Limits = Limits {
 static SITE: Limits = Limits {
     connections_max: 256,
     files_divisor: 16,
-    requests_max: 48,
+    // More than the connections of one source, so that its long polls cannot occupy all.
+    requests_max: 192,
     head_bytes_max: 16 << 10,
     body_bytes_max: 64 << 10,
     idle_timeout: Duration::from_secs(15),

@@ -74,6 +74,6 @@ mod tests {
         assert_eq!(postcard::to_allocvec(&MissingKey("no".into())).unwrap(), b"\x02no");
         assert_eq!(postcard::to_allocvec(&[Conversion::Running, Conversion::Complete]).unwrap(), [0, 1]);
         let tables = [KeysInUse::TABLE, WrappedKey::TABLE, Conversion::TABLE, MissingKey::TABLE];
-        assert_eq!(postcard::to_allocvec(&tables).unwrap(), [5, 6, 8, 9]);
+        assert_eq!(postcard::to_allocvec(&tables).unwrap(), [5, 6, 7, 8]);
     }
 }

@@ -37,7 +37,8 @@ impl Source {
     fn describe(&self) -> String {
         match self {
             Self::File(path) => format!("key file {}", path.display()),
-            Self::Command(words) => format!("key command {}", words.first().map_or("", String::as_str)),
+            // Arguments may be secret, also if they were written into the first word by mistake.
+            Self::Command(words) => format!("key command {}", words.first().and_then(|word| word.split(' ').next()).unwrap_or("")),
         }
     }
 

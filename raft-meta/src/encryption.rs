@@ -100,7 +100,7 @@ impl MetaState {
                 self.volume(*volume).into_iter().collect()
             }
             (Command::SetOptions { target: Target::Pool(_) | Target::Policy(_), .. }, _)
-            | (Command::Policy(PolicyCommand::Change { .. } | PolicyCommand::OfPool { .. }), _) => {
+            | (Command::Policy(PolicyCommand::Change { .. } | PolicyCommand::OfPool { .. } | PolicyCommand::Delete { .. }), _) => {
                 self.live_volumes().collect()
             }
             _ => return,

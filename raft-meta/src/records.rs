@@ -170,6 +170,14 @@ impl MetaState {
         self.records.insert(key::<R>(volume, name), encode(value));
     }
 
+    /// Gives a new clone an empty list of grants if its parent has a list, so that it is never open (RFC 0057).
+    pub(crate) fn restrict_clone(&mut self, parent: VolumeId, clone: VolumeId) {
+        let grants = |volume| RecordKey { volume: Some(volume), table: Table::Grants, name: String::new() };
+        if self.records.contains_key(&grants(parent)) {
+            self.records.insert(grants(clone), vec![0]);
+        }
+    }
+
     pub(crate) fn remove_records(&mut self, volume: VolumeId) {
         let first = RecordKey { volume: Some(volume), table: Table::AccessSettings, name: String::new() };
         let keys = self.records.range(first..).map(|(key, _)| key).take_while(|key| key.volume == Some(volume));

@@ -311,6 +311,7 @@ impl MetaState {
         let id = self.new_volume(|id| Volume { id, name: name.clone(), pool, ack, register })?;
         self.clones.extend(origins.iter().map(|pin| ((*pin, id), ())));
         self.origins.insert(id, origins);
+        self.restrict_clone(parent, id);
         if let Some(reason) = self.suspicion(parent) {
             self.mark_suspect(id, &format!("it was cloned from a suspect volume: {reason}"));
         }

@@ -143,6 +143,7 @@ async fn some_requests_to_operator_routes_need_an_admin() {
         ("DELETE /v1/volumes/a", json!({ "now": true })),
         ("PATCH /v1/volumes/a", json!({ "size": 4096, "shrink": true })),
         ("POST /v1/volumes", json!({ "name": "a", "size": 4096, "address": { "address": "10.0.0.1/24" } })),
+        ("POST /v1/volumes/a/snapshots/s/lock", json!({ "seconds": 91 * 86_400 })),
         ("PATCH /v1/options/pool/a", json!({})),
         ("PATCH /v1/options/policy/a", json!({})),
     ];

@@ -209,8 +209,7 @@ pub async fn make_clone(cluster: &dyn Cluster, which: &Which, name: &str) -> Res
     if cluster.view().volume_named(name).is_some() {
         return Err(ClusterError::VolumeExists(name.to_owned()));
     }
-    let command = SnapshotCommand::Clone { volume, snapshot, name: name.parse()? };
-    crate::access::create_clone(cluster, volume, name, propose(cluster, command)).await
+    propose(cluster, SnapshotCommand::Clone { volume, snapshot, name: name.parse()? }).await.map(drop)
 }
 
 /// Has a clone copy all that it reads of others.

@@ -1,14 +1,16 @@
 //! The routes of snapshots and clones.
 
-use crate::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid};
+use crate::handler::{Refusal, require, Admin, Answer, Routes, detached, done, find_volume, invalid};
 use crate::snapshots::{self, Kept, Wanted, Which};
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::{MetaState, PinId, Schedule, Volume};
 use std::collections::BTreeMap;
-use xsan_api::{
+use xsan_api::{Caller, 
     CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack, SetSchedule, SnapshotInfo,
 };
+
+const OPERATOR_LOCK_DAYS_MAX: u64 = 90;
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -53,20 +55,27 @@ async fn list_all(admin: Admin) -> Answer<Vec<SnapshotInfo>> {
     Ok(Json(volumes.flat_map(|volume| infos(&view, volume, None)).collect()))
 }
 
-async fn list(admin: Admin, Path(name): Path<String>) -> Answer<Vec<SnapshotInfo>> {
+async fn list(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<Vec<SnapshotInfo>> {
     admin.cluster.catch_up().await;
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?;
     if view.snapshots_of(volume.id).next().is_none() {
         return Ok(Json(Vec::new()));
     }
-    // The list is correct without these sizes if the owner is offline.
-    let held = admin.cluster.held(name).await.ok();
+    // The list is correct without these sizes if the owner is offline. Computing them may take the volume over.
+    let held = if caller.role > Role::Viewer { admin.cluster.held(name).await.ok() } else { None };
     Ok(Json(infos(&view, volume, held.as_ref())))
 }
 
-async fn create(admin: Admin, Json(request): Json<CreateSnapshot>) -> Answer<CreatedSnapshot> {
+/// Nobody can shorten a lock.
+fn check_lock(caller: &Caller, seconds: u64) -> Result<(), Refusal> {
+    let role = if seconds > OPERATOR_LOCK_DAYS_MAX * 86_400 { Role::Admin } else { Role::Operator };
+    require(caller, role, &format!("lock a snapshot for more than {OPERATOR_LOCK_DAYS_MAX} days"))
+}
+
+async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateSnapshot>) -> Answer<CreatedSnapshot> {
     let CreateSnapshot { volumes, name, lock_seconds } = request;
+    check_lock(&caller, lock_seconds)?;
     if volumes.is_empty() {
         return invalid("a snapshot requires at least one volume");
     }
@@ -82,7 +91,8 @@ async fn remove(admin: Admin, Path(which): Path<Which>) -> Answer<Done> {
     done(snapshots::delete(&*admin.cluster, &which).await)
 }
 
-async fn lock(admin: Admin, Path(which): Path<Which>, Json(request): Json<LockSnapshot>) -> Answer<Done> {
+async fn lock(admin: Admin, caller: Caller, Path(which): Path<Which>, Json(request): Json<LockSnapshot>) -> Answer<Done> {
+    check_lock(&caller, request.seconds)?;
     let millis = request.seconds.saturating_mul(1000);
     done(snapshots::lock(&*admin.cluster, &which, millis).await)
 }

@@ -1,13 +1,17 @@
 //! Applies the rules of a [`Gate`](crate::gate::Gate) to connections, and bounds those that are not authorized yet (RFC 0057).
 
-use super::{Guard, Order, Session, Sessions, Table};
+use super::{Guard, Order, Peer, Session, Sessions, Table};
 use crate::export::{Export, ExportInfo, Exports, OpenError};
 use crate::gate::{Pass, Permission};
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// TCP connections that have not been permitted to open an export.
 pub const UNAUTHORIZED_MAX: usize = 256;
+/// Each listing checks all exports, also if the client may see none.
+const LISTINGS_MAX: usize = 64;
 
 /// The rules for a connection, and what they have permitted.
 #[derive(Default)]
@@ -15,6 +19,9 @@ pub(super) struct Access {
     pass: OnceLock<Arc<dyn Pass>>,
     /// The key of the open export.
     opened: Mutex<Option<(String, Permission)>>,
+    /// The user behind a unix socket, if the rules apply to it.
+    uid: OnceLock<u32>,
+    listings: AtomicUsize,
 }
 
 impl Access {
@@ -28,6 +35,21 @@ impl Access {
     }
 }
 
+/// One machine can use all addresses of an IPv6 /64 network.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Machine<'a> {
+    Network(u128),
+    Address(&'a str),
+}
+
+impl<'a> Machine<'a> {
+    fn of(peer: &'a Peer) -> Self {
+        let address = peer.client().split(['[', ']', '%']).nth(1).and_then(|text| text.parse::<Ipv6Addr>().ok());
+        let address = address.filter(|address| address.to_ipv4_mapped().is_none());
+        address.map_or(Self::Address(peer.client()), |address| Self::Network(address.to_bits() >> 64))
+    }
+}
+
 impl Table {
     /// Counts a new connection as unauthorized. At the limit, the machine with the most loses its oldest, so that a flood from
     /// one machine does not lock out the others. Returns whether one was closed.
@@ -36,9 +58,9 @@ impl Table {
         if self.unauthorized.len() <= UNAUTHORIZED_MAX {
             return false;
         }
-        let mut machines = BTreeMap::<&str, (usize, u64)>::new();
+        let mut machines = BTreeMap::<Machine, (usize, u64)>::new();
         for session in self.unauthorized.values() {
-            machines.entry(session.peer.client()).or_insert((0, session.id)).0 += 1;
+            machines.entry(Machine::of(&session.peer)).or_insert((0, session.id)).0 += 1;
         }
         let oldest = machines.into_values().max_by_key(|&(count, id)| (count, std::cmp::Reverse(id)));
         oldest.and_then(|(_, id)| self.unauthorized.remove(&id)).is_some_and(|session| session.give(Order::Cut))
@@ -63,6 +85,14 @@ impl Guard {
         let _ = self.session.access.pass.set(pass);
     }
 
+    /// Whether this user has at most three quarters of the connections. The rest is for other guests, and for root.
+    pub(crate) fn is_within_share_of(&self, uid: u32) -> bool {
+        let _ = self.session.access.uid.set(uid);
+        let table = self.sessions.lock();
+        let own = table.open.values().filter(|entry| entry.session.access.uid.get() == Some(&uid));
+        own.count() <= self.sessions.connections_max - self.sessions.connections_max / 4
+    }
+
     /// The connection's rules, brought up to date; `None` if it may do everything.
     pub(crate) async fn pass(&self) -> Option<&dyn Pass> {
         let pass = self.session.access.pass.get()?;
@@ -74,6 +104,10 @@ impl Guard {
     /// The exports that this client may see.
     pub(crate) async fn list(&self, exports: &dyn Exports) -> Vec<(String, String)> {
         let pass = self.pass().await;
+        if pass.is_some() && self.session.access.listings.fetch_add(1, Ordering::Relaxed) >= LISTINGS_MAX {
+            self.session.give(Order::Cut);
+            return Vec::new();
+        }
         let mut all = exports.list().await;
         all.retain(|(name, _)| pass.is_none_or(|pass| pass.permission(name).is_some()));
         all

@@ -92,6 +92,24 @@ fn a_clone_is_owned_by_later_generations_than_what_it_begins_with() {
 }
 
 #[test]
+fn the_clone_of_a_volume_with_grants_has_an_empty_list_from_its_creation() {
+    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    struct Grants(Vec<u8>);
+    impl raft_meta::Record for Grants {
+        const TABLE: raft_meta::Table = raft_meta::Table::Grants;
+    }
+    let mut state = with_snapshot("first");
+    let clone = |text| SnapshotCommand::Clone { volume: VOLUME, snapshot: name("first"), name: name(text) };
+    ask(&mut state, clone("open")).expect("cloned");
+    let mut grant = raft_meta::Transaction::default();
+    grant.put(&state, Some(VOLUME), "", &Grants(vec![7]));
+    state.apply(&grant.into()).expect("granted");
+    ask(&mut state, clone("restricted")).expect("cloned");
+    let grants = [2, 3].map(|id| state.record::<Grants>(Some(VolumeId(id)), "").expect("valid"));
+    assert_eq!(grants, [None, Some(Grants(Vec::new()))]);
+}
+
+#[test]
 fn a_locked_snapshot_is_deleted_by_nobody_before_its_date() {
     let mut state = with_snapshot("first");
     let lock = |until_millis| SnapshotCommand::Lock { volume: VOLUME, name: name("first"), until_millis };

@@ -89,7 +89,8 @@ pub async fn write(
             return outcome;
         }
         // Retry until there is free space or a key, or the setting changes.
-        if waits.is_none() {
+        // A key that is only being stored arrives soon, so such a write must not fail.
+        if waits.is_none() && (lacks_space || attached.is_cluster_key_missing()) {
             let blocks = u32::try_from(data.len() as u64 / BLOCK_BYTES + 1).unwrap_or(u32::MAX);
             let Ok(permit) = attached.limits.waiting.0.try_acquire_many(blocks) else { return outcome };
             waits = Some(permit);

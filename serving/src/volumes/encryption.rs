@@ -95,6 +95,11 @@ impl Attached {
         })
     }
 
+    /// Whether this host lacks the cluster key.
+    pub(super) fn is_cluster_key_missing(&self) -> bool {
+        self.keys.keyring.as_ref().is_none_or(|keyring| keyring.missing().is_some())
+    }
+
     /// Waits briefly before a write that has found no key is repeated.
     pub(super) async fn wait_for_key(&self) {
         let stored = self.keys.stored.notified();

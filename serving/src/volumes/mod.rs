@@ -190,6 +190,13 @@ impl VolumeManager {
         if self.0.keys.get().is_some() { Ok(()) } else { attached.refuse_lost_key() }
     }
 
+    /// Reads do not wait for a key, and the former owner may have created it during the takeover.
+    async fn require_key(&self, attached: &Attached) -> Result<(), ClusterError> {
+        self.check_key(attached.id).await?;
+        let has_encrypted_data = self.0.keys.get().is_none() && attached.volume.encryption().needs_own_key;
+        if has_encrypted_data { attached.prepare_key().await } else { Ok(()) }
+    }
+
     fn has_key(&self, id: VolumeId) -> bool {
         self.0.keyring.get().is_none_or(|keyring| keyring.can_open(id))
     }
@@ -303,7 +310,7 @@ impl VolumeManager {
         tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
         let attached = Arc::new(Attached::new(&self.0, worker, record, store, keys, volume, for_repair));
         // The takeover may have revealed that it is encrypted.
-        if !for_repair && let Err(error) = self.check_key(id).await.and_then(|()| self.refuse_lost_key(&attached)) {
+        if !for_repair && let Err(error) = self.require_key(&attached).await {
             return self.hand_over(&attached).await.and(Err(error));
         }
         lock(&self.0.attached).insert(record.id, Arc::clone(&attached));
@@ -476,7 +483,7 @@ impl VolumeManager {
     /// needs no key, but a client does.
     #[must_use]
     pub fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
-        let is_usable = |attached: &Arc<Attached>| !attached.is_for_repair() || self.has_key(id);
+        let is_usable = |attached: &Arc<Attached>| !attached.is_for_repair() || self.has_key(id) && self.refuse_lost_key(attached).is_ok();
         self.serving(id).filter(is_usable).filter(|_| !self.view().is_trashed(id))?;
         let claim =
             |attached: &Arc<Attached>| (Arc::clone(attached), attached.for_repair.swap(false, Ordering::Relaxed));

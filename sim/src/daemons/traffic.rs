@@ -54,7 +54,7 @@ fn purpose(service: ServiceId, code: u16) -> Purpose {
         _ if service == ServiceId::META || is(Operation::CopyBarrier) => Purpose::Metadata,
         _ if is(Operation::Report) => Purpose::Reports,
         _ if is(Operation::DevicesChanged) => Purpose::Devices,
-        _ if is(Operation::News) => Purpose::Broadcasts,
+        _ if is(Operation::News) || is(Operation::Audit) => Purpose::Broadcasts,
         _ => Purpose::Data,
     }
 }
