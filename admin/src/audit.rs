@@ -1,6 +1,5 @@
 //! Records requests in the audit log, and serves that log and the history of events (RFC 0059).
 
-use percent_encoding::percent_decode_str;
 use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;
 use axum::body::Body;
@@ -8,6 +7,7 @@ use axum::extract::{Query, Request};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
+use percent_encoding::percent_decode_str;
 use xsan_api::{ApiError, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, Origin, PAGE_MAX, Role};
 use xsan_audit::{Attempt, history, redact};
 use xsan_cluster::ClusterError;

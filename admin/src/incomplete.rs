@@ -27,7 +27,9 @@ pub(super) async fn supported(
 ) -> Result<Option<Incomplete>, ClusterError> {
     let Some(MarkIncomplete { token, operation, .. }) = asked else { return Ok(None) };
     // It becomes part of the advice in health.
-    if operation.len() > OPERATION_BYTES_MAX || !operation.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, ' ' | '-')) {
+    if operation.len() > OPERATION_BYTES_MAX
+        || !operation.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, ' ' | '-'))
+    {
         return invalid(format!("an operation has at most {OPERATION_BYTES_MAX} letters, digits, spaces and hyphens"));
     }
     match admin.cluster.check_all_know(INCOMPLETE_SINCE).await {

@@ -1,6 +1,6 @@
 //! Nodes, and the tokens that let new ones join.
 
-use super::handler::{require, Admin, Answer, Routes, detached, done, invalid};
+use super::handler::{Admin, Answer, Routes, detached, done, invalid, require};
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::{Command, Name, NodeState};
@@ -66,7 +66,12 @@ async fn remove_node(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     done(admin.cluster.propose(Command::SetNodeState { node, state: NodeState::Removed }).await)
 }
 
-async fn drain_node(admin: Admin, caller: Caller, Path(name): Path<String>, Json(request): Json<DrainNode>) -> Answer<Done> {
+async fn drain_node(
+    admin: Admin,
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<DrainNode>,
+) -> Answer<Done> {
     let node = find_node(&admin, &name)?;
     let devices: BTreeSet<DeviceId> = admin.cluster.view().devices_of(node).map(|device| device.id).collect();
     if request.cancel {

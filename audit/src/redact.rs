@@ -60,7 +60,8 @@ fn text_of(value: &Value) -> String {
         Some(fields) if text.len() > SORTED_BYTES_MAX => {
             let mut fields: Vec<_> = fields.iter().collect();
             fields.sort_by_key(|(name, _)| (!is_public(name), name.len()));
-            let fields: Vec<_> = fields.iter().map(|(name, value)| format!("{}:{value}", Value::from(name.as_str()))).collect();
+            let fields: Vec<_> =
+                fields.iter().map(|(name, value)| format!("{}:{value}", Value::from(name.as_str()))).collect();
             format!("{{{}}}", fields.join(","))
         }
         _ => text,

@@ -38,7 +38,9 @@ impl Source {
         match self {
             Self::File(path) => format!("key file {}", path.display()),
             // Arguments may be secret, also if they were written into the first word by mistake.
-            Self::Command(words) => format!("key command {}", words.first().and_then(|word| word.split(' ').next()).unwrap_or("")),
+            Self::Command(words) => {
+                format!("key command {}", words.first().and_then(|word| word.split(' ').next()).unwrap_or(""))
+            }
         }
     }
 

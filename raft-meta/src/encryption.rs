@@ -100,9 +100,12 @@ impl MetaState {
                 self.volume(*volume).into_iter().collect()
             }
             (Command::SetOptions { target: Target::Pool(_) | Target::Policy(_), .. }, _)
-            | (Command::Policy(PolicyCommand::Change { .. } | PolicyCommand::OfPool { .. } | PolicyCommand::Delete { .. }), _) => {
-                self.live_volumes().collect()
-            }
+            | (
+                Command::Policy(
+                    PolicyCommand::Change { .. } | PolicyCommand::OfPool { .. } | PolicyCommand::Delete { .. },
+                ),
+                _,
+            ) => self.live_volumes().collect(),
             _ => return,
         };
         let is_new = matches!(outcome, Outcome::Volume(_));

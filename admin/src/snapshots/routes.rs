@@ -1,13 +1,14 @@
 //! The routes of snapshots and clones.
 
-use crate::handler::{Refusal, require, Admin, Answer, Routes, detached, done, find_volume, invalid};
+use crate::handler::{Admin, Answer, Refusal, Routes, detached, done, find_volume, invalid, require};
 use crate::snapshots::{self, Kept, Wanted, Which};
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::{MetaState, PinId, Schedule, Volume};
 use std::collections::BTreeMap;
-use xsan_api::{Caller, 
-    CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack, SetSchedule, SnapshotInfo,
+use xsan_api::{
+    Caller, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack, SetSchedule,
+    SnapshotInfo,
 };
 
 const OPERATOR_LOCK_DAYS_MAX: u64 = 90;
@@ -91,7 +92,12 @@ async fn remove(admin: Admin, Path(which): Path<Which>) -> Answer<Done> {
     done(snapshots::delete(&*admin.cluster, &which).await)
 }
 
-async fn lock(admin: Admin, caller: Caller, Path(which): Path<Which>, Json(request): Json<LockSnapshot>) -> Answer<Done> {
+async fn lock(
+    admin: Admin,
+    caller: Caller,
+    Path(which): Path<Which>,
+    Json(request): Json<LockSnapshot>,
+) -> Answer<Done> {
     check_lock(&caller, request.seconds)?;
     let millis = request.seconds.saturating_mul(1000);
     done(snapshots::lock(&*admin.cluster, &which, millis).await)

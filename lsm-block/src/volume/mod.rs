@@ -389,6 +389,21 @@ impl Volume {
         }
     }
 
+    /// Whether the bucket may have segments that the volume no longer lists. If so, their deletion is repeated.
+    pub async fn check_cold_garbage(&self) -> bool {
+        let shared = &self.shared;
+        if shared.store.cooling() == crate::Cooling::Never {
+            return false;
+        }
+        let names = shared.store.list_cold(shared.id).await;
+        let is_clean = names.is_ok_and(|names| names.iter().all(|name| repair::reconcile::is_listed(shared, name)));
+        if !is_clean {
+            shared.has_cold_garbage.store(true, std::sync::atomic::Ordering::Relaxed);
+            shared.wake_cleaner();
+        }
+        !is_clean
+    }
+
     /// Whether it is encrypted, and what is still plain.
     #[must_use]
     pub fn encryption(&self) -> EncryptionStatus {

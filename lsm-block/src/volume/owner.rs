@@ -326,6 +326,9 @@ impl Owner {
     }
 
     fn wake_cleaner(&mut self) {
+        if self.shared.has_cold_garbage.load(Ordering::Relaxed) {
+            self.reconciler.list_bucket(&self.writer.cx);
+        }
         self.advance_conversion();
         self.cleaner.wake(&mut handles(&self.writer, &mut self.checkpoints));
     }

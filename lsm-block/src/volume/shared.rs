@@ -294,6 +294,8 @@ pub(super) struct Shared {
     pub cipher: Cipher,
     /// The volume is encrypted, and a checkpoint has counted all the plain data that guests wrote before.
     pub is_plain_listed: AtomicBool,
+    /// The bucket must be listed again, because a deletion has failed.
+    pub(super) has_cold_garbage: AtomicBool,
     pub decompressor: Arc<Decompressor>,
     pub reader: Arc<SegmentReader>,
     /// See [`VolumeStatus::is_settled`].
@@ -358,6 +360,7 @@ impl Shared {
         }
         Arc::new(Self {
             is_plain_listed: AtomicBool::new(cipher.is_enabled()),
+            has_cold_garbage: AtomicBool::new(false),
             cipher,
             reader: SegmentReader::for_owner(&config, losses.clone()),
             is_settled: AtomicBool::new(false),

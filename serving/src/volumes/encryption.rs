@@ -120,6 +120,10 @@ impl Attached {
         if !is_owner || !self.volume.encryption().is_complete() || view.plain_parent(self.id).is_some() {
             return false;
         }
+        // Deletions are best effort, so a plain segment may still be in the bucket.
+        if self.volume.check_cold_garbage().await {
+            return false;
+        }
         let mut transaction = Transaction::default();
         transaction.put(&view, Some(self.id), "", &Conversion::Complete);
         let recorded = self.meta.propose(transaction.into()).await;

@@ -483,7 +483,9 @@ impl VolumeManager {
     /// needs no key, but a client does.
     #[must_use]
     pub fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
-        let is_usable = |attached: &Arc<Attached>| !attached.is_for_repair() || self.has_key(id) && self.refuse_lost_key(attached).is_ok();
+        let is_usable = |attached: &Arc<Attached>| {
+            !attached.is_for_repair() || self.has_key(id) && self.refuse_lost_key(attached).is_ok()
+        };
         self.serving(id).filter(is_usable).filter(|_| !self.view().is_trashed(id))?;
         let claim =
             |attached: &Arc<Attached>| (Arc::clone(attached), attached.for_repair.swap(false, Ordering::Relaxed));

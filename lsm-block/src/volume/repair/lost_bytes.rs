@@ -123,7 +123,11 @@ async fn are_readable(shared: &Arc<Shared>, blocks: Range<u64>) -> Result<bool, 
     let read = |run: Stored| if run.location.is_cold { read_cold(shared, run) } else { run.read(&shared.reader) };
     loop {
         match try_range(shared, range, &mut found, &read).await {
-            Ok(Some(_)) => return Ok(true),
+            // Without the key, an altered block cannot be detected.
+            Ok(Some(fetched)) => {
+                let decrypted = fetched.decrypt(&shared.cipher, &shared.index, range.start, &found);
+                return Ok(!matches!(decrypted, Err(VolumeError::Unauthentic { .. })));
+            }
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => return Ok(false),
             Err(error) => return Err(error),

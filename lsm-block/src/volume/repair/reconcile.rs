@@ -85,7 +85,7 @@ pub struct Reconciler {
     has_listed_bucket: bool,
 }
 
-fn is_listed(shared: &Shared, name: &SegmentName) -> bool {
+pub(in crate::volume) fn is_listed(shared: &Shared, name: &SegmentName) -> bool {
     shared.index.segment(name.number).is_some_and(|record| record.sealed.name == *name)
 }
 
@@ -118,8 +118,9 @@ impl Reconciler {
         own_segments(shared).iter().any(|name| self.verified.has_missed(name.number))
     }
 
-    /// Deletes in the bucket get lost too. It is listed only once: nodes do not affect it, and each request costs money.
+    /// Deletes in the bucket get lost too. It is listed again only on request: nodes do not affect it, and each request costs money.
     pub fn list_bucket(&mut self, cx: &Context) {
+        self.has_listed_bucket &= !cx.shared.has_cold_garbage.swap(false, Ordering::Relaxed);
         if cx.shared.store.cooling() != Cooling::Never && !std::mem::replace(&mut self.has_listed_bucket, true) {
             let names = cx.shared.store.list_cold(cx.shared.id);
             cx.push(async move { Event::Reconcile(ReconcileEvent::Bucket(names.await.unwrap_or_default())) });
