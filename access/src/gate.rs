@@ -186,8 +186,8 @@ impl Pass for Connection {
                 return Ok(());
             }
             let view = self.view();
-            if self.credential.get().is_some_and(|credential| credential.client_id(&view).is_none()) {
-                self.report(Some(name), "its certificate is revoked");
+            if let Some(credential) = self.credential.get().filter(|credential| credential.client_id(&view).is_none()) {
+                self.report(Some(name), &format!("its certificate is revoked (SHA-256 {credential})"));
             } else if rules::volume_named(&view, name).is_some() {
                 self.report(Some(name), "it has no grant");
             }

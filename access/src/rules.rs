@@ -27,6 +27,13 @@ pub(crate) struct Credential {
     pub(crate) client: Option<String>,
 }
 
+/// The fingerprint, as `openssl x509 -fingerprint -sha256` prints it.
+impl std::fmt::Display for Credential {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(&self.fingerprint.map(|byte| format!("{byte:02X}")).join(":"))
+    }
+}
+
 impl Credential {
     pub(crate) fn new(view: &MetaState, fingerprint: Fingerprint) -> Self {
         let has_it = |client: &Client| client.certificates.iter().any(|listed| listed.fingerprint == fingerprint);

@@ -98,7 +98,9 @@ fn refuse_pending(states: &[NodeCertificateInfo]) -> Result<(), Failure> {
     let nodes = names(&pending.iter().map(|state| state.node.as_str()).collect::<Vec<_>>());
     let next_step = match pending.iter().any(|state| state.online) {
         true => "the nodes keep trying; see `xsan events --kind certificate_failed` and `xsan certificate list`",
-        false => "an offline node rotates when it returns; to refuse its certificate now, use `xsan node remove`",
+        false => {
+            "an offline node rotates when it returns; if it is lost or stolen, replace it with `xsan node join --replace` on a new host (docs/recover/host.md), which also invalidates its certificate"
+        }
     };
     let message = format!("the rotation is pending on {nodes}; the old certificate is accepted until it is complete");
     Err(refused("unavailable", message, next_step))

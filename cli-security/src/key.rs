@@ -125,7 +125,10 @@ fn print_rotation(rotation: &KeyRotation) {
     }
     line!("key {current} is the cluster key; {} rewrapped", counted(*rewrapped, "volume key"));
     if retiring.is_empty() {
-        return line!("key {} is no longer needed: remove it from all hosts and destroy it", retired.join(", "));
+        return line!(
+            "key {} is no longer needed: delete its lines from the key file of every host, and destroy all copies",
+            retired.join(", ")
+        );
     }
     line!("keep key {}: a recovery from the metadata on {} could need it", retiring.join(", "), waits_for.join(", "));
     line!("bring these back or replace them, and run `xsan key rotate --to {current}`");

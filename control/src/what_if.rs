@@ -64,6 +64,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         }
         unknown.extend(doubt(&known, pool, &volumes, &survival));
     }
+    fatal.extend(keys_end(facts, lost));
     let affected = view.volume_names.iter().filter_map(|(name, id)| {
         let verdict = survival.volumes.get(id).filter(|verdict| verdict.fate != Fate::Readable)?;
         let waits_for = names_of_away(facts, &verdict.waits_for);
@@ -82,6 +83,19 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         quorum: Some(survival.quorum.holds && facts.metadata_answers),
         volumes,
     }
+}
+
+/// Why no remaining node could serve the encrypted volumes.
+fn keys_end(facts: &Facts, lost: &BTreeSet<NodeId>) -> Option<String> {
+    let view = &facts.view;
+    let mut left = facts.nodes.iter().filter(|node| is_there(node) && !lost.contains(&node.id));
+    if left.any(|node| view.missing_key(Some(node.id)).is_none()) {
+        return None;
+    }
+    let encrypted = view.volume_names.iter().filter(|(_, id)| view.encrypts(**id));
+    let encrypted: Vec<&str> = encrypted.map(|(name, _)| name.as_str()).collect();
+    (!encrypted.is_empty())
+        .then(|| format!("no remaining node has the cluster key to serve {}: see `xsan key status`", names(&encrypted)))
 }
 
 /// Why it is not known what a pool survives.

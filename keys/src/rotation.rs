@@ -168,7 +168,7 @@ impl Keyring {
             return Err(ClusterError::Refused {
                 kind: ErrorKind::Unavailable,
                 message: format!("cannot check that these hosts have the new key: {}", silent.join(", ")),
-                next_step: "bring them online or remove them from the cluster, and try again".to_owned(),
+                next_step: "bring them online, or replace them (docs/recover/host.md), and try again".to_owned(),
             });
         }
         let new = to.map_or_else(|| newest(&hosts), Ok)?;

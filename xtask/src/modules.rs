@@ -40,6 +40,8 @@ const LOCAL_MODULES: &[&str] = &[
     "serve",
     "service",
     "virtio",
+    // It describes the daemon's routes.
+    "generate",
     // They read this host's disks and files.
     "debug",
     "support",

@@ -43,6 +43,7 @@ const BANNED_CALLS_IN: &[&str] = &[
     "fuzz/",
     "cli/",
     "cli-security/src/key.rs",
+    "terminal/",
     "host/",
     "virt/",
     "storage/",

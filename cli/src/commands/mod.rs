@@ -21,7 +21,6 @@ mod outlook;
 mod output;
 mod policy;
 mod pool;
-mod remote;
 mod reservable;
 mod salvage;
 mod serve;
@@ -265,8 +264,23 @@ fn init_logs(filter: Option<&str>, server: bool) {
     let _ = logs.with_ansi(is_colourful).try_init();
 }
 
+/// What a command uses of the daemon's host besides the admin API, if anything.
+fn local_resource(command: &Command) -> Option<&'static str> {
+    match command {
+        Command::Bench(_)
+        | Command::Volume(volume::VolumeCommand::Import(_) | volume::VolumeCommand::Export(_))
+        | Command::Backup(backup::BackupCommand::Create(_) | backup::BackupCommand::Restore(_)) => Some("NBD socket"),
+        Command::Policy(policy::PolicyCommand::Reservable(args)) if args.measure => Some("NBD socket"),
+        Command::Virt(_) => Some("sockets and libvirt"),
+        Command::SupportBundle(_)
+        | Command::Device(DeviceCommand::Scan(_))
+        | Command::Cluster(host::ClusterCommand::Recover(_)) => Some("files and disks"),
+        _ => None,
+    }
+}
+
 async fn dispatch(cli: Cli) -> Result<(), Failure> {
-    if let Some(resource) = remote::local_resource(&cli.command) {
+    if let Some(resource) = local_resource(&cli.command) {
         cli.endpoint.require_local(resource)?;
     }
     let client = || cli.endpoint.client();

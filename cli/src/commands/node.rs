@@ -6,7 +6,10 @@ use super::{Failure, Output, host, moves, output, warnings};
 use clap::Subcommand;
 use serde::Serialize;
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, Done, DrainNode, Maintenance, Outlook, RenameNode, StopNode, VolumeInfo, route};
+use xsan_api::{
+    ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, Outlook, RenameNode, StopNode, VolumeInfo,
+    route,
+};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NodeCommand {
@@ -168,9 +171,21 @@ async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Fai
         outlook: Outlook,
     }
     let mut outlook = client.what_if(vec![name.to_owned()]).await?;
-    let guests = guests_left(&client.status().await?, name);
+    let status = client.status().await?;
+    let guests = guests_left(&status, name);
     outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
-    let may_stop = outlook.survives == Some(true) && guests.is_none();
+    let mut may_stop = outlook.survives == Some(true) && guests.is_none();
+    if status.volumes.iter().any(|volume| volume.encryption.state != EncryptionState::Off) {
+        // A daemon keeps its key when the key's source is gone, but only until it restarts.
+        match client.get::<KeyStatus>("/v1/keys").await {
+            Ok(keys) => {
+                let problem = keys.hosts.into_iter().find(|host| host.node == name).and_then(|host| host.problem);
+                may_stop &= problem.is_none();
+                outlook.reasons.extend(problem.map(|why| format!("it would restart without the cluster key: {why}")));
+            }
+            Err(error) => outlook.reasons.push(format!("its cluster key was not checked: {error}")),
+        }
+    }
     let text = if may_stop {
         let notes: String = outlook.reasons.iter().map(|reason| format!("\n  - {reason}")).collect();
         format!(

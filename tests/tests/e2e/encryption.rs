@@ -131,6 +131,17 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     for copy in [export, backup] {
         assert!(copy.code == 0 && copy.stderr.contains("warning: volume secret is encrypted, but"), "{copy:?}");
     }
+    let restore = cluster.run(&[
+        "backup",
+        "restore",
+        "secret",
+        "restored",
+        "--from",
+        &backups.to_string_lossy(),
+        "--pool",
+        "other",
+    ]);
+    assert!(restore.code == 2 && restore.stderr.contains("--allow-plain"), "{restore:?}");
     cluster.stop();
     // The parent directory also has the log.
     let all = cluster.dir().join("..");
@@ -227,6 +238,15 @@ async fn volumes_are_encrypted_online_repaired_without_the_key_and_survive_its_r
     let refused = hosts.run(2, &["volume", "attach", "busy"]);
     assert!(refused.code == 7 && refused.stderr.contains(&format!("but not key {old}")), "{refused:?}");
     read_all_back(&mut guest, &ledgers[0].1, "with the key again").await;
+    let outlook = || hosts.run(1, &["what-if", "--lose", "n1"]).json();
+    wait_for("n1 is needed for its key", outlook, |found| {
+        found["reasons"].to_string().contains("no remaining node has the cluster key")
+    });
+    // Its daemon still has the key.
+    std::fs::remove_file(key_file(&hosts, 1)).expect("removed");
+    let maintenance = hosts.run(1, &["node", "maintenance", "n1", "--for", "5m"]);
+    assert!(maintenance.code == 3 && maintenance.stdout.contains("restart without the cluster key"), "{maintenance:?}");
+    hosts.ok(1, &["node", "maintenance", "n1", "--end"]);
 
     give_keys(&hosts, &keys);
     let new = generate_key(&keys);

@@ -8,6 +8,7 @@ use crate::commands::{Failure, Output, output, warnings};
 use clap::Args;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
+use xsan_api::{ClusterStatus, EncryptionState, VolumeInfo};
 use xsan_backup_client::{Backup, Place, Restore, Store, parse_place, short_id};
 
 #[derive(Debug, Args)]
@@ -32,6 +33,9 @@ pub(super) struct Origin {
     /// Skip damaged data. The skipped ranges read as zeroes.
     #[arg(long)]
     skip_damaged: bool,
+    /// Permit restoring the backup of an encrypted volume to a volume that is not encrypted.
+    #[arg(long)]
+    allow_plain: bool,
     #[command(flatten)]
     pub key: KeyArgs,
 }
@@ -59,6 +63,9 @@ pub(super) async fn restore_all(
         for (backup, name) in backups {
             restores.push(Restore::create(client, backup, name, from.new.clone().into()).await?);
         }
+        if !from.allow_plain {
+            refuse_plain_copies(&client.status().await?, backups)?;
+        }
         unless_interrupted(progress.during(async {
             for restore in &mut restores {
                 restore.fill(store, from.skip_damaged, &observer).await?;
@@ -74,4 +81,21 @@ pub(super) async fn restore_all(
         }
     }
     result
+}
+
+/// A backup does not record whether its volume was encrypted. If that volume is gone, it may have been, as long as others are.
+fn refuse_plain_copies(status: &ClusterStatus, backups: &[(&Backup, String)]) -> Result<(), Failure> {
+    let encrypts = |volume: &VolumeInfo| volume.encryption.state != EncryptionState::Off;
+    let is_encrypted = |name: &str| status.volumes.iter().find(|volume| volume.name == name).map(encrypts);
+    for (backup, name) in backups.iter().filter(|(_, name)| is_encrypted(name) == Some(false)) {
+        let original = is_encrypted(&backup.name).filter(|_| backup.name != *name);
+        if original.unwrap_or_else(|| status.volumes.iter().any(encrypts)) {
+            let was = if original.is_some() { "is" } else { "may have been" };
+            return Err(Failure::Usage(
+                format!("volume {} {was} encrypted, but the new volume {name} would not be", backup.name),
+                Some("choose a --pool or --policy that encrypts, or pass --allow-plain".into()),
+            ));
+        }
+    }
+    Ok(())
 }
