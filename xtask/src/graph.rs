@@ -27,12 +27,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-backup-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-backup", "xsan-api", "xsan-virt"]),
     ("xsan-bench-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     ("xsan-cluster", &WITH_API),
+    ("xsan-keys", &WITH_CLUSTER),
     // These three do not know each other.
     ("xsan-control", &WITH_CLUSTER),
     ("xsan-serving", &WITH_KEYS),
     ("xsan-storage", &WITH_CLUSTER),
     ("xsan-scheduler", &COMPONENTS),
-    ("xsan-keys", &WITH_CLUSTER),
     ("xsan-access", &WITH_CLUSTER),
     ("xsan-audit", &WITH_CLUSTER),
     ("xsan-https", &WITH_CLUSTER),

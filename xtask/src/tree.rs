@@ -36,6 +36,9 @@ pub fn files(root: &Path) -> Result<Vec<File>, String> {
         let Ok(bytes) = fs::read(root.join(&path)) else { continue };
         if let Ok(text) = String::from_utf8(bytes) {
             files.push(File { path, text });
+        } else if path.ends_with(".png") {
+            // Pages link to pictures.
+            files.push(File { path, text: String::new() });
         }
     }
     Ok(files)

@@ -88,6 +88,8 @@ async fn end_maintenance(cx: &Context) -> Planned<'_> {
 async fn drain(cx: &Context, cancel: bool) -> Planned<'_> {
     let name = &cx.status.node(cx.fields.text("node"))?.name;
     let stranded = outlook::stranded(&cx.status, &[name]);
+    let offline = cx.status.nodes.iter().filter(|node| !node.answers && node.name != *name);
+    let offline: Vec<&str> = offline.map(|node| node.name.as_str()).collect();
     Ok(Plan {
         title: if cancel { format!("Cancel the drain of {name}") } else { format!("Drain {name}") },
         form: html! {
@@ -95,6 +97,9 @@ async fn drain(cx: &Context, cancel: bool) -> Planned<'_> {
                 p { "The cluster rebalances data back onto the node." }
             } @else {
                 p { "All data moves to other nodes with full redundancy. You can cancel the drain at any time." }
+                @if !offline.is_empty() {
+                    (callout(Tone::Warning, html! { p { "Offline now: " (names(&offline)) ". The drain may wait for them, and a rebuild of their data cannot use " (name) " while it is draining. Bring them back first if you can." } }))
+                }
                 @if !stranded.is_empty() {
                     (callout(Tone::Warning, html! { p { "Before you stop the node, migrate the guests of " (names(&stranded)) "." } }))
                 }
@@ -114,6 +119,10 @@ async fn drain(cx: &Context, cancel: bool) -> Planned<'_> {
 fn require_local(cx: &Context, node: &str, command: &str) -> Result<(), ClientError> {
     match &cx.node {
         Some(own) if own == node => Ok(()),
+        _ if cx.status.node(node).is_ok_and(|node| !node.answers) => Err(invalid(
+            format!("node {node} is offline, and only it can open its disks"),
+            "start the node first, or follow the remedy on the overview to replace the host",
+        )),
         Some(own) => Err(invalid(
             format!("this console runs on node {own}, and can open only the disks of that host"),
             &format!("use the console of node {node}, or run `{command}` there"),
@@ -185,7 +194,9 @@ impl<'a> Removal<'a> {
             (None, false) => None,
         };
         let form = html! {
-            @if loss.is_none() { p { "Its data moves to other disks first. Keep the disk connected until it is removed." } }
+            @if !node.answers {
+                (callout(Tone::Warning, html! { p { "Node " (node.name) " is offline. Its data must be rebuilt from the other disks, and the removal waits if they have too few shards. Do not wipe or disconnect the disk until it is removed." } }))
+            } @else if loss.is_none() { p { "Its data moves to other disks first. Keep the disk connected until it is removed." } }
             @if is_pending { (callout(Tone::Busy, html! { p { "Volumes are being checked for data that only this disk holds." } })) }
             @if risk.is_some() { (checkbox(&cx.fields, "accept", "Accept the loss of this data")) }
         };

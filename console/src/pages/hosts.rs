@@ -128,7 +128,11 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     let (subject, effect) = (&[("node", name)], what_if(cx, &[name]).await);
     let served = cx.status.volumes.iter().filter(|volume| volume.node.as_deref() == Some(name)).count();
     let mut details = vec![
-        ("State", html! { (node.state) " for " (in_words(cx.now_millis.saturating_sub(node.since_millis) / 1000)) }),
+        // The start of a drain is not recorded.
+        (
+            "State",
+            html! { (node.state) @if node.state != "draining" { " for " (in_words(cx.now_millis.saturating_sub(node.since_millis) / 1000)) } },
+        ),
         ("Host", html! { (node.host) }),
         ("Location", html! { (rack_of(cx, node)) }),
         ("Serves", html! { a href=(route!("/volumes?node={}", name)) { (counted(served, "volume")) } }),
@@ -152,7 +156,7 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
         body: html! {
             div #upper .split {
                 (card("details", "Details", html! {}, facts(&details)))
-                (card("what-if", "What if it stops?", html! {}, effect))
+                (card("what-if", if node.answers { "What if it stops?" } else { "What if it stays offline?" }, html! {}, effect))
             }
             (card("disks", "Disks", actions::ADD_DISK.button(cx, subject), disks(cx, node)))
         },

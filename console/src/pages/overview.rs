@@ -61,7 +61,8 @@ fn verdict(overview: &Overview) -> (Tone, String, Vec<String>) {
         Some(0) => (tone.max(Tone::Warning), format!("The data does not survive another {domain} failure")),
         Some(count) => (tone, format!("The data survives {}", counted(*count, format!("more {domain} failure")))),
     };
-    let design = status.pool(pool).ok().map(|pool| {
+    // During a stall, the problems name the affected pools.
+    let design = status.pool(pool).ok().filter(|_| status.health != "stalled").map(|pool| {
         let (name, scheme) = (&pool.name, words::scheme(pool.scheme).to_lowercase());
         let weakest = if status.pools.len() > 1 { "The weakest pool, " } else { "Pool " };
         let comma = if status.pools.len() > 1 { "," } else { "" };

@@ -32,6 +32,7 @@ pub(crate) fn node(node: &NodeStatus) -> (Tone, &str) {
         "joining" => (Tone::Busy, "Joining"),
         _ if !node.answers => (Tone::Bad, "Not responding"),
         "suspect" => (Tone::Warning, "Suspect"),
+        "draining" if node.maintenance_seconds.is_some() => (Tone::Busy, "Maintenance, draining"),
         _ if node.maintenance_seconds.is_some() => (Tone::Busy, "Maintenance"),
         "draining" if node.devices.iter().all(|device| device.state == "empty") => (Tone::Neutral, "Drained"),
         "draining" => (Tone::Busy, "Draining"),

@@ -261,6 +261,14 @@ fn most_patient(pools: &[PoolStatus]) -> String {
     most.map_or_else(String::new, |most| format!(" (pool {} has the longest rebuild delay)", most.name))
 }
 
+/// A rebuild cannot use a draining node.
+fn drained_nodes(seen: &Seen<'_>) -> String {
+    let draining = seen.nodes.iter().find(|node| node.state == "draining");
+    draining.map_or_else(String::new, |node| {
+        format!(" (it cannot use {0} until `xsan node drain {0} --cancel`)", node.name)
+    })
+}
+
 /// What becomes of the data of a node, or of its device, while that is away.
 fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if holds_nothing(node) && !matches!(node.rebuild, Some(Rebuild::Done)) {
@@ -271,7 +279,10 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if seen.pools.iter().any(|pool| is_stalled(pool, seen.volumes)) {
         return match &node.rebuild {
             Some(Rebuild::ByHand { reason }) => {
-                format!("some data is unavailable, and no rebuild will start automatically: {reason}")
+                format!(
+                    "some data is unavailable, and no rebuild will start automatically: {reason}{}",
+                    drained_nodes(seen)
+                )
             }
             _ => "some data is unavailable".to_owned(),
         };
@@ -295,7 +306,9 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
         }
         Some(Rebuild::Runs) => ", and a rebuild is in progress".to_owned(),
         Some(Rebuild::Done) => ", and the rebuild is complete".to_owned(),
-        Some(Rebuild::ByHand { reason }) => format!(", and no rebuild will start automatically: {reason}"),
+        Some(Rebuild::ByHand { reason }) => {
+            format!(", and no rebuild will start automatically: {reason}{}", drained_nodes(seen))
+        }
     };
     let unchecked = seen.volumes_unchecked_without(node);
     match unchecked.is_empty() {
@@ -378,7 +391,7 @@ impl Found {
                 format!("node {name} is in maintenance mode: it can be offline for {time} before its data is rebuilt");
             let advice = match serves(node) {
                 true => format!(
-                    "stop the node when `xsan node maintenance {name} --for {seconds}s` reports that it is safe; \
+                    "stop the node when `xsan node maintenance {name} --for {seconds}s` reports that it can be stopped; \
                      to end maintenance mode, run `xsan node maintenance {name} --end`"
                 ),
                 false => {
@@ -656,7 +669,8 @@ impl Found {
         let severity = if seen.nodes.iter().all(serves) { "notice" } else { "warning" };
         for told in seen.moves {
             let Some(reason) = &told.waits_for else { continue };
-            let text = format!("data migration from device {} of node {} is waiting: {reason}", told.device, told.node);
+            let (pool, device, node) = (&told.pool, &told.device, &told.node);
+            let text = format!("pool {pool}: data migration from device {device} of node {node} is waiting: {reason}");
             if let Some(name) = lost_volume_on(seen, &told.device) {
                 let advice = format!(
                     "volume {name} is lost, and may block this move until it is deleted: copy its data with \
