@@ -363,9 +363,9 @@ fn concurrent_reads_share_the_read_of_their_tags_and_later_ones_need_none() {
         let volume = rig.open_tuned(Tuning { read_window: Duration::from_secs(1), ..Rig::tuning() }).await;
         volume.write(0, Buf::copied(&block().repeat(100)), false).await.expect("a write");
         volume.checkpoint().await.expect("a checkpoint");
-        // This confirms the journal set.
-        volume.allocation(0, SIZE, 1).await.expect("a map");
         let read = |block| volume.read(block * BLOCK_BYTES, BLOCK_BYTES);
+        // Reading a hole confirms the journal set, and needs no tag.
+        read(100).await.expect("a read");
         let before = rig.store.calls();
         try_join_all([3, 71, 20].map(read)).await.expect("reads");
         assert_eq!(rig.store.calls(), before + 4);

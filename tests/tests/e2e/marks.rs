@@ -34,17 +34,17 @@ fn the_option_command_and_the_flags_change_the_same_settings() {
         options.iter().map(|option| option["value"].as_str().expect("text")).collect::<Vec<_>>().join(",")
     };
     ok("volume create vm1 --size 1GiB --quota 64MiB");
-    assert_eq!(values("option set volume vm1 shared=true"), "true,64 MiB");
+    assert_eq!(values("option set volume vm1 shared=true"), "true,64 MiB,false");
     assert_eq!(ok("volume stat vm1")["shared"], true);
     for wrong in ["quota=100", "quota=many", "on-full=wait"] {
         assert_eq!(run(&format!("option set volume vm1 shared=false {wrong}")).code, 2, "{wrong}");
     }
-    assert_eq!(values("option reset volume vm1 quota"), "true,none");
+    assert_eq!(values("option reset volume vm1 quota"), "true,none,false");
     assert_eq!(run("option list volume vm2").code, 4);
 
     ok("pool set default --on-full wait --rebuild-after never");
-    assert_eq!(values("option list pool default"), "wait,never,allow");
-    assert_eq!(values("option reset pool default rebuild-after"), "wait,10m,allow");
+    assert_eq!(values("option list pool default"), "wait,never,allow,false");
+    assert_eq!(values("option reset pool default rebuild-after"), "wait,10m,allow,false");
 
     ok("policy create gold --max-iops 1k --burst 1m");
     assert_eq!(run("option set policy gold min-iops=2k").code, 2, "a reservation above the limit");
