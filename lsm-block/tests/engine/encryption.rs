@@ -367,9 +367,10 @@ fn concurrent_reads_share_the_read_of_their_tags_and_later_ones_need_none() {
         // Reading a hole confirms the journal set, and needs no tag.
         read(100).await.expect("a read");
         let before = rig.store.calls();
-        try_join_all([3, 71, 20].map(read)).await.expect("reads");
+        // More reads of nearby blocks would start the readahead.
+        try_join_all([71, 3].map(read)).await.expect("reads");
+        assert_eq!(rig.store.calls(), before + 3);
+        read(3).await.expect("a read");
         assert_eq!(rig.store.calls(), before + 4);
-        read(37).await.expect("a read");
-        assert_eq!(rig.store.calls(), before + 5);
     });
 }
