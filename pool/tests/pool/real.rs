@@ -174,14 +174,15 @@ async fn rotten_bits_and_unreadable_sectors_on_a_disk_are_repaired_there() {
         real.disks[0].damage(at..at + 4096);
         assert!(*real.read(segment(1), &body, 0, 16384).await.unwrap() == body[..16384], "{scheme}");
         real.until(|real| real.pool.stats().repaired_blocks >= 2).await;
-        // A read that is slow on a busy machine is hedged, and then also counts as degraded.
+        // The counter does not say which repair has finished, so wait until the read succeeds.
         for attempt in 0.. {
             let degraded = real.pool.stats().degraded_reads;
             assert!(*real.read(segment(1), &body, 0, 16384).await.unwrap() == body[..16384]);
             if real.pool.stats().degraded_reads == degraded {
                 break;
             }
-            assert!(attempt < 100, "{scheme}: the sector is not readable again");
+            assert!(attempt < 10_000, "{scheme}: the sector is not readable again: {:?}", real.pool.stats());
+            real.env.sleep(Duration::from_millis(1)).await;
         }
     }
 }
