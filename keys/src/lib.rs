@@ -14,6 +14,8 @@ mod keyring;
 pub mod records;
 mod rotation;
 pub mod source;
+#[cfg(test)]
+mod tests;
 
 pub use key::{ClusterKey, KeyId, VolumeKey};
 pub use keyring::{KeyHost, Keyring};

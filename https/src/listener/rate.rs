@@ -73,6 +73,18 @@ mod tests {
     }
 
     #[test]
+    fn all_addresses_of_an_ipv6_64_network_share_one_budget() {
+        let mut rates = Rates::default();
+        let mut admitted = |text: &str| {
+            let source = Some(Source::from(text.parse::<IpAddr>().expect("an address")));
+            (0..1000).filter(|_| rates.admit(source, false, Moment(0))).count()
+        };
+        // The addresses differ on either side of the 64th bit.
+        let counts = [admitted("fd00::1"), admitted("fd00::ffff:ffff:ffff:ffff"), admitted("fd00:0:0:1::1")];
+        assert_eq!(counts, [300, 0, 300]);
+    }
+
+    #[test]
     fn many_sources_get_the_total_rate_in_bounded_memory_and_tokens_still_work() {
         let mut rates = Rates::default();
         // 10,000 new sources per second, for 20 seconds.

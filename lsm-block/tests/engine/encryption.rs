@@ -9,7 +9,7 @@ use lsm_block::segment::tags::{BlockTag, Tags};
 use lsm_block::segment::{Footer, RecordHeader};
 use lsm_block::store::Cooling;
 use lsm_block::volume::salvage::{Salvage, SalvageProgress};
-use lsm_block::{AckPolicy, Encryption, Snapshot, Tuning, Volume, VolumeConfig, VolumeError};
+use lsm_block::{AckPolicy, Encryption, SegmentStore, Snapshot, Tuning, Volume, VolumeConfig, VolumeError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,6 +69,21 @@ async fn convert(rig: &Rig, volume: &Volume) {
         rig.env.sleep(Duration::from_secs(1)).await;
     }
     panic!("{:?}, {:?}", volume.encryption(), volume.status());
+}
+
+async fn until(env: &Env, what: &str, is_true: impl AsyncFn() -> bool) {
+    for _ in 0..600 {
+        if is_true().await {
+            return;
+        }
+        env.sleep(Duration::from_secs(1)).await;
+    }
+    panic!("waited in vain until {what}");
+}
+
+/// The engine's conditions for reporting a volume as encrypted.
+async fn is_clean(volume: &Volume) -> bool {
+    volume.encryption().is_complete() && !volume.check_cold_garbage().await
 }
 
 async fn open_clone(rig: &Rig, pin: CheckpointRef) -> Arc<Volume> {
@@ -212,6 +227,25 @@ fn an_altered_or_plain_block_is_refused_although_its_checksums_hold_and_one_with
 }
 
 #[test]
+fn the_search_for_unreadable_data_reports_exactly_the_altered_block() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env, Encryption::Strict);
+        let volume = rig.open().await;
+        volume.write(0, Buf::copied(&block().repeat(3)), false).await.expect("a write");
+        let (pin, config) = (volume.pin().await.expect("a snapshot"), rig.config(Rig::tuning()));
+        let index = Index::open(VOLUME, config.store, config.cache, pin).await.expect("an index");
+        let is_live = |one: &&lsm_block::index::SegmentRecord| one.kind == SegmentKind::Data && one.live == 3;
+        let name = index.segments().iter().find(is_live).expect("its segment").sealed.name;
+        let mut body = rig.store.body(name).expect("its bytes").to_vec();
+        // Adding the CRC's polynomial changes no checksum, so only decryption can detect it.
+        body[BLOCK + 100..].iter_mut().zip([0xf1, 0x76, 0xec, 0x05, 0x01]).for_each(|(byte, bits)| *byte ^= bits);
+        rig.store.replace_body(name, &body);
+        let altered = BLOCK_BYTES..2 * BLOCK_BYTES;
+        assert_eq!(volume.unreadable(0, SIZE).await.expect("a check"), [altered]);
+    });
+}
+
+#[test]
 fn only_guest_io_needs_the_key_and_a_missing_or_wrong_one_loses_nothing() {
     in_jumping_time(async |env| {
         let rig = rig(&env, Encryption::Strict);
@@ -281,6 +315,30 @@ fn plain_data_is_converted_online_and_what_snapshots_keep_of_it_is_reported() {
         assert!(volume.encryption().is_complete() && rig.read_all(&volume).await == image());
         assert!(!rig.store.take_writes().iter().any(|(_, bytes)| has_secret(bytes)));
         assert!(rig.store.segments(VOLUME).iter().all(|name| !before.contains(name)), "data or index pages are left");
+    });
+}
+
+#[test]
+fn a_plain_object_that_outlives_the_conversion_is_reported_until_it_is_deleted() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env, Encryption::Off);
+        rig.store.set_cooling(Cooling::After(Duration::from_secs(60)));
+        let volume = rig.open().await;
+        fill(&rig, &volume).await;
+        until(&env, "data is cold", async || volume.status().cold.live_bytes > 0).await;
+        let mut objects = rig.store.objects().into_iter().filter_map(|name| Some((name, rig.store.body(name)?)));
+        let (name, body) = objects.find(|(_, body)| has_secret(body)).expect("a plain object");
+        convert(&rig, &volume).await;
+        until(&env, "the conversion is complete", async || is_clean(&volume).await).await;
+
+        // The same state as after a deletion that the bucket has missed.
+        rig.store.store_cold(name, vec![body]).await.expect("an upload");
+        assert!(volume.check_cold_garbage().await);
+        until(&env, "the deletion is repeated", async || is_clean(&volume).await).await;
+        assert!(!rig.store.objects().contains(&name));
+
+        rig.store.set_bucket_away(true);
+        assert!(volume.check_cold_garbage().await, "a bucket that cannot be listed may have plain objects");
     });
 }
 
