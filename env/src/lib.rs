@@ -30,6 +30,7 @@ pub mod process;
 pub mod quote;
 pub mod runtime;
 pub mod scratch;
+mod seeded;
 pub mod shared;
 #[cfg(test)]
 mod testing;
@@ -46,5 +47,6 @@ pub use metrics::{Counter, Gauge, Histogram, Registry};
 pub use net::{Listener, Stream};
 pub use os::OsRuntime;
 pub use runtime::{Env, Moment, Runtime, TaskHandle};
+pub use seeded::with_tokio_seed;
 /// Lets other tasks run, those too that wait for a socket; for loops that burn CPU between awaits. Works on every executor.
 pub use tokio::task::yield_now;

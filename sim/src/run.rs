@@ -139,8 +139,7 @@ pub(crate) fn run_one<M: Future<Output = Report> + Send + 'static>(
     let executor = Executor::new(seed, print);
     let running = executor.clone();
     let ended = catch_unwind(AssertUnwindSafe(|| {
-        let main = main(running.clone());
-        running.run(limits, main)
+        xsan_env::with_tokio_seed(seed, || running.run(limits, main(running.clone())))
     }));
     let failure =
         |what: String| Err(Box::new(Failure { seed, what, trace: executor.trace(), story: executor.story() }));

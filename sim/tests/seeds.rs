@@ -83,7 +83,6 @@ fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
         Ok(report) => report,
         Err(failure) => panic!("{failure}\nagain: cargo xtask sim --daemons --seed {seed:#x} --faults 6 --trace"),
     };
-    // Seed 1 meets the exception that sim/README.md describes.
     let report = run(2);
     assert_eq!(report, run(2), "two runs of one seed");
     assert!(report.writes > 100, "too little happened");
