@@ -7,6 +7,7 @@
 use crate::command::Outcome;
 use crate::error::{FormatError, MetaError};
 use crate::raft::entry::{LogEntry, Payload, ReplicaId, Role, Step, encode_steps};
+use crate::raft::fan_out::FanOut;
 use crate::raft::format::{HardState, encode_raft_snapshot};
 use crate::raft::library::{MemoryLog, from_message, logger, to_conf_change, to_entry, to_message};
 use crate::raft::machine::{Configuration, Machine, Member};
@@ -172,6 +173,7 @@ pub struct Core {
     /// What the owner is writing, and the messages that wait for it.
     pub(super) writing: Option<(Ready, Vec<RaftMessage>)>,
     pub(super) outbox: Vec<(ReplicaId, Vec<u8>)>,
+    fan_out: FanOut,
     pub(super) answers: Vec<Answer>,
     /// Commands that changed the state, by index, until the owner takes them. `None` stands for an installed snapshot.
     pub(super) changes: Vec<(u64, Option<Vec<u8>>)>,
@@ -246,6 +248,7 @@ impl Core {
             proposed: BTreeMap::new(),
             writing: None,
             outbox: Vec::new(),
+            fan_out: FanOut::default(),
             answers: Vec::new(),
             changes: Vec::new(),
             fault: None,
@@ -345,6 +348,7 @@ impl Core {
             return;
         }
         self.node.tick();
+        self.fan_out.tick();
         self.draw_timeout();
         let late = self.proposals.tick();
         self.answers.extend(late.into_iter().map(|ticket| Answer::Proposed(ticket, Err(MetaError::NoAnswer))));
@@ -588,7 +592,7 @@ impl Core {
     }
 
     pub(super) fn send_raft(&mut self, messages: Vec<RaftMessage>) {
-        for message in messages {
+        for message in self.fan_out.reduce(messages, &self.machine.configuration.learners) {
             let to = ReplicaId(message.to);
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.start_transfer(to, message.get_snapshot().get_metadata().index);

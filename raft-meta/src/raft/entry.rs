@@ -93,7 +93,7 @@ pub struct LogEntry {
 const ORIGIN_BYTES: usize = 24;
 const STEP_BYTES: usize = 8 + 4 + 1;
 /// Bytes of an entry before its body; see `put_entry`.
-const ENTRY_HEADER_BYTES: usize = 8 + 8 + 1 + 4;
+pub(crate) const ENTRY_HEADER_BYTES: usize = 8 + 8 + 1 + 4;
 /// Largest entry as written.
 pub const ENTRY_BYTES_MAX: usize = ENTRY_HEADER_BYTES + ORIGIN_BYTES + COMMAND_BYTES_MAX;
 const _: () = assert!(4 + STEPS_MAX * STEP_BYTES <= COMMAND_BYTES_MAX);

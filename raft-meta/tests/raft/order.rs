@@ -56,6 +56,63 @@ fn a_lone_voter_tells_learners_nothing_of_a_term_that_is_not_on_disk() {
     assert!(sent(&mut core).contains(&Kind::Append));
 }
 
+/// Does all that is due, and returns what was sent to `to`.
+fn drive(core: &mut Core, to: u64) -> Vec<Agreement> {
+    while core.poll().is_some() {
+        core.written();
+    }
+    let agreement = |(_, bytes): (ReplicaId, Vec<u8>)| match decode(&bytes).unwrap().body {
+        Body::Agreement(agreement) => Some(agreement),
+        _ => None,
+    };
+    core.take_outbox().into_iter().filter(|(replica, _)| replica.0 == to).filter_map(agreement).collect()
+}
+
+/// The leader of voters 1 and 2 and learner 3. All have its log up to index 2.
+fn leader() -> Core {
+    let mut core = core(&[1, 2], &[3]);
+    while drive(&mut core, 2).is_empty() {
+        core.tick();
+    }
+    for (from, kind) in [(2, Kind::RequestPreVoteResponse), (2, Kind::RequestVoteResponse)] {
+        deliver(&mut core, from, Agreement { term: 2, ..Agreement::new(kind) });
+        drive(&mut core, 2);
+    }
+    for from in [2, 3] {
+        deliver(&mut core, from, Agreement { term: 2, index: 2, ..Agreement::new(Kind::AppendResponse) });
+        drive(&mut core, 2);
+    }
+    assert!(core.is_leader() && core.machine().index == 2);
+    core
+}
+
+#[test]
+fn reads_send_a_learner_no_more_than_one_heartbeat_per_tick() {
+    for (replica, expected) in [(2, 6), (3, 1)] {
+        let mut core = leader();
+        for _ in 0..2 {
+            core.tick();
+            let mut sent = drive(&mut core, replica);
+            for ticket in 0..5 {
+                core.read(ticket);
+                sent.extend(drive(&mut core, replica));
+            }
+            assert_eq!(sent.iter().filter(|sent| sent.kind == Kind::Heartbeat).count(), expected);
+        }
+    }
+}
+
+#[test]
+fn proposals_that_arrive_together_share_one_append() {
+    let mut core = leader();
+    for ticket in 0..5 {
+        core.propose(ticket, add_node(&format!("n{ticket}")));
+    }
+    let [append] = &drive(&mut core, 3)[..] else { panic!("not one message") };
+    let indexes: Vec<u64> = append.entries.iter().map(|entry| entry.index).collect();
+    assert_eq!((append.index, indexes), (2, vec![3, 4, 5, 6, 7]));
+}
+
 #[test]
 fn a_vote_is_said_after_it_is_on_disk() {
     let mut core = core(&[1, 2, 3], &[]);
