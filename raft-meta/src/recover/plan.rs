@@ -5,6 +5,7 @@ use super::verdict::{Evidence, Newer, Verdict};
 use crate::format::{NUMBER_MAX, SAFEGUARDS_SINCE};
 use crate::hosts::Authority;
 use crate::raft::{Configuration, Machine, Member, ReplicaId};
+use crate::records::Table;
 use crate::state::{MetaState, NodeState, Volume};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -205,6 +206,8 @@ fn renew_members(state: &mut MetaState, surveys: &[Survey], members: &[&Survey],
         .fenced
         .extend(known.flat_map(|metadata| metadata.state.hosts.nodes.values()).map(|record| record.replica));
     state.hosts.tokens.clear();
+    // The metadata may lack the revocation of an API token, and an administrator can create join tokens.
+    state.records.retain(|key, _| key.table != Table::ApiTokens);
     state.hosts.served.clear();
     for survey in members {
         if let Some(record) = state.hosts.nodes.get_mut(&survey.node) {

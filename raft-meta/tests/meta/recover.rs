@@ -5,6 +5,8 @@ use raft_meta::raft::format::{HardState, LogHeader, encode_log};
 use raft_meta::raft::{Configuration, LogEntry, Machine, Member, Origin, Payload};
 use raft_meta::recover::{Metadata, Plan, Refusal, SegmentTrace, Survey, Traces, Verdict, new_replica_files, plan};
 use raft_meta::{Authority, Command, HostRecord, MetaState, NodeState, Outcome, ReplicaId, SafeguardCommand};
+use raft_meta::{Record, Table, Transaction};
+use serde::{Deserialize, Serialize};
 use xsan_types::{Generation, Incarnation, JournalSet, NodeId, PoolId, RegisterChange, VolumeId};
 
 /// Three hosts. The volume is served by n1 under generation 1, with set 1 and a checkpoint in segment 5.
@@ -113,6 +115,21 @@ fn complete_surveys_recover_a_volume_as_it_was_and_fence_every_old_replica() {
     let (before, after) = (old.volumes[&VOLUME].register(), new.volumes[&VOLUME].register());
     assert_eq!((&before.set, before.checkpoint), (&after.set, after.checkpoint));
     assert_eq!(new.fenced_replicas().collect::<Vec<_>>(), [1, 2, 3]);
+}
+
+#[test]
+fn a_recovery_deletes_api_tokens_and_keeps_volume_keys() {
+    #[derive(Serialize, Deserialize)]
+    struct Value<const IS_TOKEN: bool>(u8);
+    impl<const IS_TOKEN: bool> Record for Value<IS_TOKEN> {
+        const TABLE: Table = if IS_TOKEN { Table::ApiTokens } else { Table::VolumeKeys };
+    }
+    let (mut old, mut changes) = (cluster("2+1"), Transaction::default());
+    changes.put(&old, None, "alice", &Value::<true>(1));
+    changes.put(&old, Some(VOLUME), "key", &Value::<false>(2));
+    ask(&mut old, changes).unwrap();
+    let (_, new) = recover(&surveys(&old), &[]);
+    assert_eq!((new.records::<Value<true>>(None).count(), new.records::<Value<false>>(Some(VOLUME)).count()), (0, 1));
 }
 
 #[test]

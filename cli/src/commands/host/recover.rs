@@ -187,7 +187,7 @@ fn describe(plan: &Summary) -> String {
     let kind = if plan.source_is_replica { "replica" } else { "copy" };
     let mut lines = vec![
         format!("metadata: the {kind} on {}, up to log entry {}", plan.source, plan.source_index),
-        format!("members: {}, with new certificates; all join tokens are revoked", plan.members.join(", ")),
+        format!("members: {}, with new certificates; all join and API tokens are revoked", plan.members.join(", ")),
     ];
     if !plan.left_out.is_empty() {
         lines.push(format!(
