@@ -217,6 +217,7 @@ fn the_runs_of_a_large_index_hide_little_of_what_snapshots_no_longer_need() {
     }
 }
 
+/// Only for plain data: in segments of 64 blocks, the footer and a page of tags exceed the 3% that a full pool cleans for.
 #[test]
 fn writes_succeed_while_needed_blocks_fill_three_quarters_of_the_pool() {
     in_jumping_time(async |env| {

@@ -7,7 +7,7 @@ use crate::index::{Change, Forward, Found, Index, IndexError, Place, SegmentLoca
 use crate::segment::Footer;
 use crate::segment::compressed::Saving;
 use crate::segment::map::{BlockMap, MEMBER_POSITIONS_MAX};
-use crate::segment::tags::{Protection, Tags};
+use crate::segment::tags::{PAGE_TAGS, Protection, Tags};
 use crate::store::{Holes, Permit, StoreError, WantedBy, Work};
 use crate::volume::read::confirm;
 use crate::volume::segments::compression::compress;
@@ -71,9 +71,7 @@ impl Victim {
 
     /// Whether so many blocks take noticeably less space in a pack than the stored segment does.
     pub(super) fn gains_with(&self, blocks: u64) -> bool {
-        // The footer takes at least a block, which small members share.
-        let stored = (self.stored().blocks() + 1).max(self.stored().bytes / BLOCK_BYTES);
-        stored.saturating_sub(blocks) * GAIN_DIVISOR > stored
+        gains(self.stored().blocks(), self.stored().bytes, blocks, !self.tags.is_empty())
     }
 
     /// The position of one of its blocks in the stored segment.
@@ -83,6 +81,15 @@ impl Victim {
             .map_or(Some(place.position), |map| map.translate(place.position, 1))
             .expect("a surveyed block")
     }
+}
+
+/// Whether packing `kept` blocks of a segment with so many positions and bytes is worthwhile.
+fn gains(positions: u64, bytes: u64, kept: u64, has_tags: bool) -> bool {
+    // Tags move with their blocks, so they are not garbage. Members share the pages that hold them.
+    let with_tags = |blocks: u64| if has_tags { blocks + blocks / u64::from(PAGE_TAGS) } else { blocks };
+    // The footer takes at least a block, which small members share.
+    let stored = (with_tags(positions) + 1).max(bytes / BLOCK_BYTES);
+    stored.saturating_sub(with_tags(kept)) * GAIN_DIVISOR > stored
 }
 
 /// What a look into victims found.
@@ -347,4 +354,24 @@ async fn read(shared: &Shared, victim: &Victim, from: u32, to: u32) -> Result<Bu
         Err(StoreError::Corrupt { offset, .. }) => StoreError::Corrupt { segment: victim.stored().name, offset },
         Err(error) => error,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::segment::footer::footer_bytes;
+    use crate::segment::tags::tag_page_bytes;
+
+    #[test]
+    fn tags_are_not_a_reason_to_pack_a_segment() {
+        // A full segment of 4 KiB writes has the largest footer.
+        let blocks = 4027;
+        for has_tags in [false, true] {
+            let tags = if has_tags { tag_page_bytes(blocks) } else { 0 };
+            let bytes = (blocks * BLOCK + footer_bytes(blocks, blocks) + tags) as u64;
+            let gains_with = |kept: usize| gains(blocks as u64, bytes, kept as u64, has_tags);
+            assert!(!gains_with(blocks), "it has no garbage");
+            assert!(gains_with(blocks * 99 / 100), "a full pool needs even this garbage");
+        }
+    }
 }
