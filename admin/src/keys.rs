@@ -12,7 +12,7 @@ use xsan_keys::Keyring;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        // Not for viewers: it runs the key command on every host.
+        // Not for viewers: it runs the key command on every host, without a rate limit.
         .get("/v1/keys", Role::Admin, "Check which cluster keys the hosts have", status)
         .post("/v1/keys/rotate", Role::Admin, "Rotate the cluster key", rotate)
 }

@@ -38,7 +38,22 @@ pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts,
 }
 
 async fn status(admin: Admin) -> Answer<ClusterStatus> {
-    Ok(Json(cluster_status(&*admin.cluster, &admin.nbd).await))
+    let mut status = cluster_status(&*admin.cluster, &admin.nbd).await;
+    check_key_sources(&*admin.cluster, &mut status).await;
+    Ok(Json(status))
+}
+
+/// Warns of hosts that would restart without the cluster key. Scrapes of the metrics omit this: they would keep running key commands.
+pub(super) async fn check_key_sources(cluster: &dyn Cluster, status: &mut ClusterStatus) {
+    let Some(serving) = cluster.serving() else { return };
+    let warnings = serving.keys().source_problems().await;
+    if !warnings.is_empty() && status.health != "stalled" {
+        status.health = "degraded".to_owned();
+    }
+    status.reasons.extend(warnings.iter().map(|problem| problem.message.clone()));
+    // The worst problems come last.
+    let at = status.problems.iter().take_while(|problem| problem.severity != "error").count();
+    status.problems.splice(at..at, warnings);
 }
 
 /// The query of a request for events.

@@ -42,8 +42,9 @@ async fn snapshot(admin: &Admin) -> Arc<Snapshot> {
     let fetch = |previous: Option<Arc<Snapshot>>| async move {
         let taken = cluster.env().now();
         let facts = cluster.facts().await;
-        let (status, policies) = (status::of_facts(cluster, &facts, &admin.nbd).await, policies::infos(&facts.view));
-        let overview = xsan_control::status::overview(&facts, cluster.own_node(), status, policies);
+        let mut status = status::of_facts(cluster, &facts, &admin.nbd).await;
+        status::check_key_sources(cluster, &mut status).await;
+        let overview = xsan_control::status::overview(&facts, cluster.own_node(), status, policies::infos(&facts.view));
         Snapshot::new(taken, facts, overview, previous.as_deref())
     };
     match cluster.telemetry() {

@@ -166,8 +166,8 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "KEY_MISSING",
         severities: &["warning", "error"],
         stalls: false,
-        meaning: "A host lacks the cluster key or has a wrong one, and cannot serve encrypted volumes. It is an error if \
-             no online host has the key.",
+        meaning: "A host lacks the cluster key or has a wrong one, and cannot serve encrypted volumes, now or after \
+             its next restart. It is an error if no online host has the key.",
         action: "Restore the key file, or correct key_file or key_command in xsan.toml. Check with `xsan key status`.",
         page: "use/encryption.md",
     },

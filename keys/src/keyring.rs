@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify, oneshot};
+use xsan_api::Problem;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
 use xsan_env::runtime::BoxFuture;
-use xsan_types::{DeviceId, ErrorKind, VolumeId};
+use xsan_types::{DeviceId, ErrorKind, NodeId, VolumeId};
 
 /// The shortest and the longest pause between two reads of the source while a key is missing.
 const RETRY_MIN: Duration = Duration::from_secs(1);
@@ -38,14 +39,24 @@ pub struct Keyring {
     last: Arc<AsyncMutex<Option<(Moment, Loaded)>>>,
     /// Notified when a key is read that was not held before.
     arrived: Notify,
+    sources: Mutex<Sources>,
+}
+
+/// The last check of the sources of all hosts, for health.
+#[derive(Default)]
+pub(crate) struct Sources {
+    /// When it began. `None`: the next request repeats it.
+    pub(crate) began: Option<Moment>,
+    /// Hosts that hold a needed key which their source no longer provides.
+    pub(crate) lacking: Vec<(Option<NodeId>, Problem)>,
 }
 
 impl Keyring {
     /// Holds no key, and has no source yet.
     #[must_use]
     pub fn new(member: &Member) -> Arc<Self> {
-        let (host, reader, keys, last, arrived) = Default::default();
-        Arc::new(Self { member: member.clone(), host, reader, keys, last, arrived })
+        let (host, reader, keys, last, arrived, sources) = Default::default();
+        Arc::new(Self { member: member.clone(), host, reader, keys, last, arrived, sources })
     }
 
     /// Connects it to its process. Only the first call has an effect.
@@ -55,6 +66,10 @@ impl Keyring {
 
     fn keys(&self) -> MutexGuard<'_, BTreeMap<KeyId, Arc<ClusterKey>>> {
         self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn sources(&self) -> MutexGuard<'_, Sources> {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads the source, unless a read has ended within `age` before this call, or during it.

@@ -9,13 +9,18 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::{HostKeys, KeyRotation, KeyStatus};
+use tokio::sync::oneshot;
+use xsan_api::{HostKeys, KeyRotation, KeyStatus, Problem, SUPPLY_KEY};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::answers;
-use xsan_types::{DeviceId, ErrorKind, VolumeId};
+use xsan_types::{DeviceId, ErrorKind, NodeId, VolumeId};
 
 /// Covers a read of the source that has to wait for another one, and the wait for the metadata copies.
 const CHECK_WITHIN: Duration = Duration::from_secs(40);
+/// The shortest interval between two surveys for health. It exceeds [`CHECK_WITHIN`], so that they do not overlap.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(60);
+/// How long health waits for its survey. A later result is reported by the next request.
+const HEALTH_WITHIN: Duration = Duration::from_secs(2);
 /// How many volume keys one transaction rewraps.
 const BATCH: usize = 256;
 
@@ -37,10 +42,21 @@ pub struct Checked {
 
 /// One host in a survey.
 struct Host {
+    /// `None`: `xsan dev` in one process.
+    id: Option<NodeId>,
     name: String,
     is_own: bool,
     /// `None`: it did not respond.
     checked: Option<Checked>,
+}
+
+impl Host {
+    /// Why its source lacks one of `needed`. `None` also if it did not respond.
+    fn lacks(&self, needed: &BTreeSet<KeyId>) -> Option<String> {
+        let loaded = &self.checked.as_ref()?.loaded;
+        let missing = needed.iter().find(|id| !loaded.as_ref().is_ok_and(|ids| ids.contains(id)))?;
+        Some(lack(loaded, *missing))
+    }
 }
 
 /// The key that this host's source lists last.
@@ -60,11 +76,7 @@ fn newest(hosts: &[Host]) -> Result<KeyId, ClusterError> {
 
 /// Refuses to continue if a host that has responded lacks one of `needed`.
 fn require(hosts: &[Host], needed: &BTreeSet<KeyId>) -> Result<(), ClusterError> {
-    let problem = |host: &Host| {
-        let loaded = &host.checked.as_ref()?.loaded;
-        let missing = needed.iter().find(|id| !loaded.as_ref().is_ok_and(|ids| ids.contains(id)))?;
-        Some(format!("{}: {}", host.name, lack(loaded, *missing)))
-    };
+    let problem = |host: &Host| Some(format!("{}: {}", host.name, host.lacks(needed)?));
     let problems: Vec<String> = hosts.iter().filter_map(problem).collect();
     if problems.is_empty() {
         return Ok(());
@@ -74,6 +86,14 @@ fn require(hosts: &[Host], needed: &BTreeSet<KeyId>) -> Result<(), ClusterError>
         message: format!("not all hosts have the cluster key. {}", problems.join(". ")),
         next_step: "give all hosts the same keys, check with `xsan key status`, and try again".to_owned(),
     })
+}
+
+/// The warning for a host whose source lacks one of `needed`.
+fn source_problem(host: &Host, needed: &BTreeSet<KeyId>) -> Option<Problem> {
+    let (name, why) = (&host.name, host.lacks(needed)?);
+    let subject = if host.id.is_some() { name.as_str() } else { "cluster" };
+    let message = format!("{name} still holds the cluster key, but would restart without it: {why}");
+    Some(Problem::new("KEY_MISSING", "warning", subject, message, SUPPLY_KEY))
 }
 
 fn texts<'a>(ids: impl IntoIterator<Item = &'a KeyId>) -> Vec<String> {
@@ -94,7 +114,7 @@ impl Keyring {
     async fn survey(self: &Arc<Self>, copies: bool) -> Vec<Host> {
         let here = || Arc::clone(self).check_here(CheckKeys { copies });
         if self.member.own().is_none() {
-            return vec![Host { name: "xsan dev".to_owned(), is_own: true, checked: Some(here().await) }];
+            return vec![Host { id: None, name: "xsan dev".to_owned(), is_own: true, checked: Some(here().await) }];
         }
         let (view, mut checks) = (self.member.view(), Vec::new());
         for node in view.nodes.values().filter(|node| node.state != NodeState::Removed) {
@@ -106,10 +126,42 @@ impl Keyring {
                     (false, true) => self.member.call(id, &CheckKeys { copies }, CHECK_WITHIN).await,
                     (false, false) => None,
                 };
-                Host { name, is_own, checked }
+                Host { id: Some(id), name, is_own, checked }
             });
         }
         join_all(checks).await
+    }
+
+    /// Warns of hosts that hold the cluster key, but would restart without it. The sources are read at most once a minute.
+    pub async fn source_problems(self: &Arc<Self>) -> Vec<Problem> {
+        let (env, view) = (&self.member.env, self.member.view());
+        let is_used = |_: &KeysInUse| view.live_volumes().any(|volume| view.encrypts(volume.id));
+        let Some(keys) = KeysInUse::of(&view).ok().flatten().filter(is_used) else { return Vec::new() };
+        if self.begin_health_survey() {
+            let (this, needed, (sender, receiver)) = (Arc::clone(self), keys.needed(&view), oneshot::channel());
+            // It outlives the request, so that a slow key command does not delay health.
+            drop(env.spawn("check key sources", async move {
+                let hosts = this.survey(false).await;
+                let lacking = hosts.iter().filter_map(|host| Some((host.id, source_problem(host, &needed)?)));
+                this.sources().lacking = lacking.collect();
+                let _ = sender.send(());
+            }));
+            let _ = env.timeout(HEALTH_WITHIN, receiver).await;
+        }
+        let mut sources = self.sources();
+        // A host that does not even hold the key reports that itself, and also when it has the key again.
+        sources.lacking.retain(|(node, _)| view.missing_key(*node).is_none());
+        sources.lacking.iter().map(|(_, problem)| problem.clone()).collect()
+    }
+
+    /// Whether a survey for health is due. If so, the caller must run it.
+    fn begin_health_survey(&self) -> bool {
+        let (now, mut sources) = (self.member.env.now(), self.sources());
+        let is_due = sources.began.is_none_or(|began| now.since(began) >= HEALTH_INTERVAL);
+        if is_due {
+            sources.began = Some(now);
+        }
+        is_due
     }
 
     /// The keys in use, and those that the source of each host provides now.
@@ -118,6 +170,8 @@ impl Keyring {
     /// The record of the keys is damaged.
     pub async fn status(self: &Arc<Self>) -> Result<KeyStatus, ClusterError> {
         let hosts = self.survey(false).await;
+        // Health must not contradict this result for the rest of its interval.
+        self.sources().began = None;
         let view = self.member.view();
         let in_use = KeysInUse::of(&view)?;
         let needed = in_use.as_ref().map(|keys| keys.needed(&view)).unwrap_or_default();
@@ -192,6 +246,10 @@ impl Keyring {
         }
         let finish = |view: &MetaState, transaction: &mut Transaction| {
             require_same(view, &keys)?;
+            // Two other rotations can have restored the same record, and rewrapped volume keys in between.
+            if wrapping_keys(view).any(|(_, key)| key != new) {
+                return Err(concurrent_rotation());
+            }
             transaction.put(view, None, NAME, &KeysInUse { current: new, retiring: BTreeSet::new() });
             Ok(())
         };
@@ -252,6 +310,10 @@ impl Keyring {
 fn require_same(view: &MetaState, keys: &KeysInUse) -> Result<(), ClusterError> {
     match KeysInUse::of(view)?.as_ref() == Some(keys) {
         true => Ok(()),
-        false => Err(ClusterError::Invalid("another rotation ran at the same time; see `xsan key status`".into())),
+        false => Err(concurrent_rotation()),
     }
+}
+
+fn concurrent_rotation() -> ClusterError {
+    ClusterError::Invalid("another rotation ran at the same time; see `xsan key status`".into())
 }

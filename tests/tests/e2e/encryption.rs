@@ -247,8 +247,12 @@ async fn volumes_are_encrypted_online_repaired_without_the_key_and_survive_its_r
     let maintenance = hosts.run(1, &["node", "maintenance", "n1", "--for", "5m"]);
     assert!(maintenance.code == 3 && maintenance.stdout.contains("restart without the cluster key"), "{maintenance:?}");
     hosts.ok(1, &["node", "maintenance", "n1", "--end"]);
+    let warnings = || Value::from(hosts.run(1, &["health"]).stdout.matches("would restart without it").count());
+    wait_for("health warns of n1, but not again of n2 and n3", warnings, |count| count.as_u64() == Some(1));
 
     give_keys(&hosts, &keys);
+    hosts.ok(1, &["key", "status"]);
+    wait_for("the warning ends", warnings, |count| count.as_u64() == Some(0));
     let new = generate_key(&keys);
     std::fs::copy(&keys, key_file(&hosts, 1)).expect("copied");
     let refused = hosts.run(1, &["key", "rotate"]);
