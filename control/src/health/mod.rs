@@ -115,7 +115,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     for node in seen.nodes {
         found.node(node, seen);
         found.devices(node, seen);
-        found.maintenance(node);
+        found.maintenance(node, seen.metadata_answers);
         found.damage(node, seen.volumes);
     }
     // While garbage makes room, a full device is nobody's concern.
@@ -323,6 +323,18 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     }
 }
 
+/// What to do about an offline node in maintenance mode. Ending that mode only shortens the delay of a rebuild.
+fn advice_for_maintenance(name: &str, rebuild: Option<&Rebuild>, has_quorum: bool) -> String {
+    let end = format!("run `xsan node maintenance {name} --end`");
+    let alternative = match rebuild {
+        _ if !has_quorum => "maintenance mode cannot be ended until the metadata has quorum".to_owned(),
+        Some(Rebuild::Waits { .. }) => format!("to rebuild its data after the pool's usual delay instead, {end}"),
+        Some(Rebuild::ByHand { reason }) => format!("ending maintenance mode would not start a rebuild: {reason}"),
+        _ => format!("to end maintenance mode, {end}"),
+    };
+    format!("start the node; {alternative}")
+}
+
 impl Found {
     fn add(&mut self, code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) {
         self.0.push(Problem::new(code, severity, subject, message, advice));
@@ -383,7 +395,7 @@ impl Found {
         }
     }
 
-    fn maintenance(&mut self, node: &NodeStatus) {
+    fn maintenance(&mut self, node: &NodeStatus, has_quorum: bool) {
         let is_over = matches!(node.rebuild, Some(Rebuild::Runs | Rebuild::Done));
         if let Some(seconds) = node.maintenance_seconds.filter(|_| !is_over) {
             let (name, time) = (&node.name, in_words(seconds));
@@ -394,9 +406,7 @@ impl Found {
                     "stop the node when `xsan node maintenance {name} --for {seconds}s` reports that it can be stopped; \
                      to end maintenance mode, run `xsan node maintenance {name} --end`"
                 ),
-                false => {
-                    format!("start the node; to allow the rebuild instead, run `xsan node maintenance {name} --end`")
-                }
+                false => advice_for_maintenance(name, node.rebuild.as_ref(), has_quorum),
             };
             self.add("NODE_MAINTENANCE", "notice", name, text, advice);
         }
