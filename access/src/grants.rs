@@ -169,8 +169,10 @@ pub fn has_grants(view: &MetaState, volume: VolumeId) -> bool {
 /// # Errors
 /// The record is damaged.
 pub fn copy(view: &MetaState, changes: &mut Transaction, old: VolumeId, new: VolumeId) -> Result<(), ClusterError> {
-    if let Some(grants) = Grants::of(view, old)? {
-        changes.put(view, Some(new), SINGLE, &grants);
+    changes.require::<Grants>(view, Some(old), SINGLE);
+    match Grants::of(view, old)? {
+        Some(grants) => changes.put(view, Some(new), SINGLE, &grants),
+        None => changes.delete::<Grants>(view, Some(new), SINGLE),
     }
     Ok(())
 }

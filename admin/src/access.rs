@@ -114,7 +114,7 @@ pub(crate) async fn restrict_copy(cluster: &dyn Cluster, origin: VolumeId, copy:
 
 /// Gives the grants of `old` to the volume that replaces it.
 pub(crate) async fn copy_grants(cluster: &dyn Cluster, old: VolumeId, new: VolumeId) -> Result<(), ClusterError> {
-    if !grants::has_grants(&cluster.view(), old) {
+    if ![old, new].into_iter().any(|volume| grants::has_grants(&cluster.view(), volume)) {
         return Ok(());
     }
     transact(cluster, |view, changes| grants::copy(view, changes, old, new)).await

@@ -39,13 +39,12 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
         cluster.catch_up().await;
     }
     let new = find_volume(&cluster.view(), &name)?.id;
-    crate::access::copy_grants(cluster, old, new).await?;
     for command in move_settings(&view, old, new) {
         cluster.propose(command).await?;
     }
     let kept = kept_names(which).find(|name| view.volume_named(name).is_none()).unwrap_or_default();
     rename(cluster, old, &kept).await?;
-    rename(cluster, new, &which.volume).await?;
+    take_over(cluster, old, new, &which.volume).await?;
     Ok(kept)
 }
 
@@ -59,8 +58,14 @@ pub(super) async fn resume(cluster: &dyn Cluster, which: &Which) -> Result<Optio
     let Some(kept) = kept.filter(|kept| view.snapshot_named(kept.id, &which.snapshot).is_some()) else {
         return Ok(None);
     };
-    rename(cluster, new.id, &which.volume).await?;
+    take_over(cluster, kept.id, new.id, &which.volume).await?;
     Ok(Some(kept.name.to_string()))
+}
+
+/// The grants are copied while no volume has the name, so that a revocation during the rollback is not undone.
+async fn take_over(cluster: &dyn Cluster, old: VolumeId, new: VolumeId, name: &str) -> Result<(), ClusterError> {
+    crate::access::copy_grants(cluster, old, new).await?;
+    rename(cluster, new, name).await
 }
 
 async fn rename(cluster: &dyn Cluster, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
