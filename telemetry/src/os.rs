@@ -102,11 +102,20 @@ fn physical_disk(entry: &Path) -> Option<(DiskKind, PathBuf)> {
     let name = disk.file_name()?.to_str()?;
     let kind = match std::fs::read_to_string(disk.join("queue/rotational")).ok()?.trim() {
         _ if name.starts_with("nvme") => DiskKind::Nvme,
-        _ if !name.starts_with("sd") => return None,
+        _ if !name.starts_with("sd") || is_virtual_scsi(disk) => return None,
         "0" => DiskKind::Ssd,
         _ => DiskKind::Hdd,
     };
     Some((kind, Path::new("/dev").join(name)))
+}
+
+/// Whether a SCSI disk is provided by a hypervisor or over a network. Its latency says nothing about one physical disk.
+fn is_virtual_scsi(disk: &Path) -> bool {
+    // The parents in sysfs: virtio-scsi, an iSCSI session, a Fibre Channel port.
+    let is_transport = |name: &str| ["virtio", "session", "rport-"].iter().any(|prefix| name.starts_with(prefix));
+    let vendor = std::fs::read_to_string(disk.join("device/vendor")).unwrap_or_default();
+    disk.iter().filter_map(|name| name.to_str()).any(is_transport)
+        || ["QEMU", "VMware", "Msft", "Google"].contains(&vendor.trim())
 }
 
 #[cfg(test)]
@@ -131,6 +140,13 @@ mod tests {
         let disk = |kind, path: &str| Some((kind, PathBuf::from(path)));
         let (hdd, ssd) = (disk(DiskKind::Hdd, "/dev/sda"), disk(DiskKind::Ssd, "/dev/sdb"));
         assert_eq!(found, [hdd, ssd, disk(DiskKind::Nvme, "/dev/nvme0n1"), None, None]);
+        for (disk, vendor) in [("host3/session1/sdc", "LIO-ORG \n"), ("sdd", "VMware  \n")] {
+            for (directory, file, text) in [("queue", "rotational", "1\n"), ("device", "vendor", vendor)] {
+                std::fs::create_dir_all(at(disk).join(directory)).expect("a directory");
+                std::fs::write(at(disk).join(directory).join(file), text).expect("a file");
+            }
+            assert_eq!(physical_disk(&at(disk)), None, "{disk}");
+        }
     }
 
     #[tokio::test]
