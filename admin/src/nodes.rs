@@ -72,14 +72,13 @@ async fn drain_node(
     Path(name): Path<String>,
     Json(request): Json<DrainNode>,
 ) -> Answer<Done> {
+    // It also cancels the removal of the node's disks, which the metadata does not distinguish from a drain.
+    if request.cancel {
+        require(&caller, Role::Admin, "cancel a drain")?;
+    }
     let node = find_node(&admin, &name)?;
     let devices: BTreeSet<DeviceId> = admin.cluster.view().devices_of(node).map(|device| device.id).collect();
-    if request.cancel {
-        let states: Vec<DeviceState> = admin.cluster.view().devices_of(node).map(|device| device.state).collect();
-        if states.contains(&DeviceState::In) && states.contains(&DeviceState::Out) {
-            require(&caller, Role::Admin, "cancel the removal of a disk")?;
-        }
-    } else {
+    if !request.cancel {
         let facts = admin.cluster.facts().await;
         headroom::check_without(&facts, &devices)?;
         failed_device::check_drain(&facts, &devices)?;

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::cluster::Cluster;
-use raft_meta::{Command, MetaState, NodeState, Transaction};
+use raft_meta::{MetaState, Transaction};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -14,8 +14,7 @@ use xsan_cluster::report::Reports;
 use xsan_cluster::{Events, Facts};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, OsRuntime, Registry};
-use xsan_placement::DeviceState;
-use xsan_types::{ClusterId, DeviceId, NodeId};
+use xsan_types::ClusterId;
 
 /// The lowest role of each route, written independently of the declarations.
 const EXPECTED: &str = include_str!("roles.txt");
@@ -145,6 +144,7 @@ async fn some_requests_to_operator_routes_need_an_admin() {
         ("PATCH /v1/volumes/a", json!({ "size": 4096, "shrink": true })),
         ("POST /v1/volumes", json!({ "name": "a", "size": 4096, "address": { "address": "10.0.0.1/24" } })),
         ("POST /v1/volumes/a/snapshots/s/lock", json!({ "seconds": 91 * 86_400 })),
+        ("POST /v1/nodes/a/drain", json!({ "cancel": true })),
         ("PATCH /v1/options/pool/a", json!({})),
         ("PATCH /v1/options/policy/a", json!({})),
     ];
@@ -153,35 +153,6 @@ async fn some_requests_to_operator_routes_need_an_admin() {
         for (route, body) in &requests {
             assert_eq!(outcome(&client, route, body).await == FORBIDDEN, role == Role::Operator, "{role}: {route}");
         }
-    }
-}
-
-#[tokio::test]
-async fn an_operator_can_cancel_a_drain_but_not_the_removal_of_a_disk() {
-    let (host, anonymous) = Host::start();
-    let apply = |command: Command| {
-        let mut quorum = host.quorum.lock().expect("locked");
-        Arc::make_mut(quorum.as_mut().expect("a quorum")).apply(&command).expect("applied");
-    };
-    // One of the two disks of n1 is being removed, and n2 is being drained.
-    for (number, states) in [(1_u32, [DeviceState::In, DeviceState::Out]), (2, [DeviceState::Out; 2])] {
-        let (node, name) = (NodeId(number), format!("n{number}").parse::<raft_meta::Name>().expect("a name"));
-        apply(Command::AddNode { host: name.clone(), name, rack: None, zone: None });
-        let devices = [0, 1].map(|disk| DeviceId(u128::from(number) * 10 + disk));
-        for device in devices {
-            apply(Command::AddDevice { device, node, capacity: 1 << 30 });
-        }
-        apply(Command::SetNodeState { node, state: NodeState::Up });
-        for (device, state) in devices.into_iter().zip(states) {
-            apply(Command::SetDeviceState { device, state });
-        }
-    }
-    let cancel = json!({ "cancel": true });
-    for role in [Role::Operator, Role::Admin] {
-        let client = anonymous.with_token(&host.token(&role.to_string(), role, host.env.wall_millis()).await);
-        let kind = outcome(&client, "POST /v1/nodes/n1/drain", &cancel).await;
-        assert_eq!(kind == FORBIDDEN, role == Role::Operator, "{role}: {kind:?}");
-        assert_ne!(outcome(&client, "POST /v1/nodes/n2/drain", &cancel).await, FORBIDDEN, "{role}");
     }
 }
 

@@ -31,8 +31,13 @@ pub(crate) const END_MAINTENANCE: Action = Action {
 };
 pub(crate) const DRAIN: Action =
     Action { name: "drain", label: "Drain", plan: |cx| Box::pin(drain(cx, false)), ..BEGIN_MAINTENANCE };
-pub(crate) const CANCEL_DRAIN: Action =
-    Action { name: "cancel-drain", label: "Cancel drain", plan: |cx| Box::pin(drain(cx, true)), ..DRAIN };
+pub(crate) const CANCEL_DRAIN: Action = Action {
+    name: "cancel-drain",
+    label: "Cancel drain",
+    role: Role::Admin,
+    plan: |cx| Box::pin(drain(cx, true)),
+    ..DRAIN
+};
 pub(crate) const ADD_DISK: Action =
     Action { name: "add-disk", label: "Add disk", role: Role::Admin, plan: |cx| Box::pin(add_disk(cx)), ..DRAIN };
 pub(crate) const REPLACE_DISK: Action =
