@@ -1,14 +1,14 @@
 //! Deleting volumes, and restoring them from the trash.
 
 use super::clients::{describe, while_unused};
-use super::handler::{Admin, Answer, Routes, detached, require};
+use super::handler::{Admin, Answer, Routes, detached, done, require};
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::{Path, Query};
 use raft_meta::format::TRASH_SINCE;
 use raft_meta::{MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
-use xsan_api::{Caller, Role};
+use xsan_api::{Caller, Done, PurgeVolume, Role};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
@@ -18,12 +18,10 @@ use xsan_control::trash::{PASS_SECONDS, SHORT_PERCENT};
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().get("/v1/trash", Role::Viewer, "List deleted volumes", list).post(
-        "/v1/trash/{name}/restore",
-        Role::Operator,
-        "Restore a deleted volume",
-        restore_volume,
-    )
+    Routes::new()
+        .get("/v1/trash", Role::Viewer, "List deleted volumes", list)
+        .post("/v1/trash/{name}/restore", Role::Operator, "Restore a deleted volume", restore_volume)
+        .post("/v1/trash/{name}/purge", Role::Admin, "Delete a volume in the trash permanently", purge_volume)
 }
 
 pub(super) async fn delete_volume(
@@ -115,6 +113,16 @@ async fn restore_volume(
 ) -> Answer<RestoredVolume> {
     let (name, lost_address) = restore(&*admin.cluster, &name, request.name).await?;
     Ok(Json(RestoredVolume { name, lost_address }))
+}
+
+async fn purge_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<PurgeVolume>) -> Answer<Done> {
+    detached(admin.clone(), async move {
+        let view = admin.cluster.view();
+        let volume = view.trashed_named(&name).filter(|volume| volume.id.0 == request.id);
+        let volume = volume.ok_or_else(|| ClusterError::NotInTrash(name.clone()))?;
+        done(delete_trashed(&*admin.cluster, &view, volume).await.map(drop))
+    })
+    .await
 }
 
 /// How long a volume can be had back at least.

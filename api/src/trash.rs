@@ -61,6 +61,13 @@ pub struct RestoreVolume {
     pub name: Option<String>,
 }
 
+/// Deletes a volume in the trash permanently, with its snapshots.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PurgeVolume {
+    /// [`TrashedVolume::id`]. The name alone is not enough: a later deletion takes it over.
+    pub id: u64,
+}
+
 /// The response to [`RestoreVolume`].
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RestoredVolume {

@@ -47,7 +47,7 @@ const ALL: &[Action] = &[
 ];
 
 /// The fields that name the object of an action. A form passes them on.
-const SUBJECTS: [&str; 6] = ["volume", "snapshot", "node", "device", "of-pool", "of-policy"];
+const SUBJECTS: [&str; 7] = ["id", "volume", "snapshot", "node", "device", "of-pool", "of-policy"];
 
 /// What a request for an action leads to.
 pub(crate) enum Step {

@@ -10,8 +10,8 @@ use maud::html;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{
-    ApiError, ChangeVolume, CreateVolume, DeleteVolume, DeletedVolume, Done, RestoreVolume, RestoredVolume, Role,
-    SetPolicy, TrashedVolume, VolumeDetails, route,
+    ApiError, ChangeVolume, CreateVolume, DeleteVolume, DeletedVolume, Done, PurgeVolume, RestoreVolume,
+    RestoredVolume, Role, SetPolicy, TrashedVolume, route,
 };
 use xsan_types::{BLOCK_BYTES, ErrorKind, format_bytes};
 
@@ -173,10 +173,11 @@ async fn delete(cx: &Context) -> Planned<'_> {
 }
 
 async fn trashed(cx: &Context) -> Result<TrashedVolume, ClientError> {
-    let name = cx.fields.name("volume")?;
+    let (name, id) = (cx.fields.name("volume")?, cx.fields.text("id"));
     let found: Vec<TrashedVolume> = cx.client.get("/v1/overview/trash").await?;
     let missing = || ApiError::new(ErrorKind::NotFound, format!("volume {name} is not in the trash"), "").into();
-    found.into_iter().find(|volume| volume.name == name).ok_or_else(missing)
+    // A volume that is deleted later takes over the name.
+    found.into_iter().find(|volume| volume.id.to_string() == id).ok_or_else(missing)
 }
 
 async fn restore(cx: &Context) -> Planned<'_> {
@@ -202,9 +203,13 @@ async fn restore(cx: &Context) -> Planned<'_> {
 }
 
 async fn purge(cx: &Context) -> Planned<'_> {
-    let TrashedVolume { name, size, snapshots, .. } = trashed(cx).await?;
+    let TrashedVolume { name, id, size, snapshots, .. } = trashed(cx).await?;
+    // The equivalent command would delete the active volume instead.
+    if cx.status.volume(&name).is_ok() {
+        let message = format!("an active volume also has the name {name}; nothing was deleted");
+        return Err(invalid(message, "restore the one in the trash under a new name, then delete it"));
+    }
     let (size, count) = (format_bytes(size), counted(snapshots, "snapshot"));
-    let request = DeleteVolume { force: false, with_snapshots: snapshots > 0, now: true };
     Ok(Plan {
         title: format!("Delete volume {name} permanently"),
         form: html! {},
@@ -212,13 +217,7 @@ async fn purge(cx: &Context) -> Planned<'_> {
         command: Command::new("volume delete").argument(&name).flag("now", true).flag("with-snapshots", snapshots > 0),
         back: "/trash".to_owned(),
         run: Box::pin(async move {
-            // The request would delete an active volume of that name instead.
-            let active: Option<VolumeDetails> = cx.client.get(&route!("/v1/volumes/{}/status", name)).await?;
-            if active.is_some() {
-                let message = format!("an active volume also has the name {name}; nothing was deleted");
-                return Err(invalid(message, "restore the one in the trash under a new name, then delete it"));
-            }
-            let _: DeletedVolume = cx.client.delete(&route!("/v1/volumes/{}", name), &request).await?;
+            let _: Done = cx.client.post(&route!("/v1/trash/{}/purge", name), &PurgeVolume { id }).await?;
             done(format!("volume {name} deleted permanently"), "/trash")
         }),
     })

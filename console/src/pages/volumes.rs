@@ -105,7 +105,8 @@ pub(super) async fn trash(cx: &Context) -> Result<Page, ClientError> {
     let (page, pager) = paged(&trashed, cx.fields.text("page"), "/trash", &[]);
     let rows = html! {
         @for volume in page {
-            @let subject = &[("volume", volume.name.as_str())];
+            @let id = volume.id.to_string();
+            @let subject = &[("id", id.as_str()), ("volume", volume.name.as_str())];
             tr data-key=(volume.id) {
                 th scope="row" { (volume.name) }
                 td.number { (format_bytes(volume.size)) }

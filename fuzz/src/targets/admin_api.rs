@@ -48,6 +48,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("GET /v1/overview", ""),
     ("GET /v1/volumes/db.main_1/activity", ""),
     ("POST /v1/trash/vm1/restore", r#"{"name":"back"}"#),
+    ("POST /v1/trash/vm1/purge", r#"{"id":1}"#),
     ("POST /v1/volumes/db.main_1/attach", ""),
     ("POST /v1/volumes/db.main_1/standby", ""),
     ("POST /v1/volumes/db.main_1/address", r#"{"address":"fd00::7/64","interface":"eth0"}"#),

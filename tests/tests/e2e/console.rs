@@ -142,6 +142,15 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     act(browser, "restore-volume", &[("name", "vm3")], "xsan volume restore vm2 --as vm3");
     act(browser, "delete-volume", &[("confirm", "vm3")], "xsan volume delete vm3");
     browser.open("/trash");
+    // While the form is open, another volume takes over the name in the trash.
+    browser.press("a[href^='/actions/purge-volume']");
+    browser.fill("confirm", "vm3");
+    browser.wait_for("#command", "xsan volume delete vm3 --now");
+    cluster.ok(&["volume", "create", "vm3", "--size", "1M"]);
+    cluster.ok(&["volume", "delete", "vm3"]);
+    browser.press("#submit");
+    assert!(browser.text("#notice").contains("Not confirmed"), "{}", browser.text("main"));
+    browser.open("/trash");
     act(browser, "purge-volume", &[("confirm", "vm3")], "xsan volume delete vm3 --now");
 
     // Hostile text reaches the command, the API's error and the audit log.
