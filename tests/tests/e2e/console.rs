@@ -147,7 +147,7 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     browser.fill("confirm", "vm3");
     browser.wait_for("#command", "xsan volume delete vm3 --now");
     cluster.ok(&["volume", "create", "vm3", "--size", "1M"]);
-    cluster.ok(&["volume", "delete", "vm3"]);
+    cluster.ok(&["volume", "delete", "vm3", "--yes"]);
     browser.press("#submit");
     assert!(browser.text("#notice").contains("Not confirmed"), "{}", browser.text("main"));
     browser.open("/trash");
