@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_control::repair::check_spacing;
 use xsan_env::Buf;
 use xsan_serving::volumes::Attached;
 use xsan_types::{BLOCK_BYTES, VolumeId};
@@ -28,7 +29,7 @@ const IDLE_FOR: Duration = Duration::from_secs(20);
 /// Long enough to be marked down.
 const RESTART_TAKES: Duration = Duration::from_secs(5);
 const REBUILD_AFTER_SECONDS: u32 = 5;
-/// After this time without a change, the leader has fetched the last reports.
+/// After this time without a change, plus the spacing of its checks, the leader has opened the idle volumes that need it.
 const QUIET_AFTER: Duration = Duration::from_secs(15);
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -180,7 +181,7 @@ async fn settle(fleet: &Fleet) {
         daemons.all(|daemon| daemon.host.volumes().statuses().values().all(is_healthy))
     };
     let (mut view, mut since) = (fleet.view(), fleet.env.now());
-    while fleet.env.now().since(since) < QUIET_AFTER || !are_healthy() {
+    while fleet.env.now().since(since) < QUIET_AFTER + check_spacing(&view) || !are_healthy() {
         fleet.env.sleep(CHECK_EVERY).await;
         let before = std::mem::replace(&mut view, fleet.view());
         if !view.same_cluster(&before) || !view.changed_volumes(&before).is_empty() {
