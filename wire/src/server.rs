@@ -183,7 +183,12 @@ impl Server {
             let address = stream.peer();
             if let Err(error) = place.shared.serve_one(stream, &entry).await {
                 let cause = std::error::Error::source(&error);
-                tracing::info!(peer = address, %error, cause, "peer connection ended");
+                // Such as a probe of the port, or a peer that has stopped waiting for this node.
+                if entry.peer().is_none() && matches!(error, ConnectError::Ended | ConnectError::Io(_)) {
+                    tracing::debug!(peer = address, %error, cause, "connection ended during its handshake");
+                } else {
+                    tracing::info!(peer = address, %error, cause, "peer connection ended");
+                }
             }
             drop(place);
         }));

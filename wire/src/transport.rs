@@ -74,6 +74,20 @@ fn invalid(error: IdentityError) -> ConnectError {
     ConnectError::Tls(io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
+/// Blames TLS only for its own errors, and not for a connection that the peer has given up.
+fn handshake_error(error: io::Error) -> ConnectError {
+    use io::ErrorKind::{
+        BrokenPipe, ConnectionAborted, ConnectionReset, NotConnected, TimedOut, UnexpectedEof, WriteZero,
+    };
+    match error.kind() {
+        UnexpectedEof => ConnectError::Ended,
+        BrokenPipe | ConnectionAborted | ConnectionReset | NotConnected | TimedOut | WriteZero => {
+            ConnectError::Io(error)
+        }
+        _ => ConnectError::Tls(error),
+    }
+}
+
 enum Pipe {
     Plain(Stream),
     Tls(Box<TlsStream<ReadAhead>>),
@@ -94,7 +108,7 @@ impl Transport {
         let name = tls.name_of(target).ok_or_else(|| ConnectError::Tls(io::ErrorKind::InvalidInput.into()))?;
         let configs = tls.configs();
         let connector = TlsConnector::from(Arc::clone(&configs.client));
-        let stream = connector.connect(name, ReadAhead::new(stream, endpoint)).await.map_err(ConnectError::Tls)?;
+        let stream = connector.connect(name, ReadAhead::new(stream, endpoint)).await.map_err(handshake_error)?;
         let mut credentials = tls.credentials(&configs, stream.get_ref().1.peer_certificates()).map_err(invalid)?;
         if credentials.validity() == Validity::PeerRetired {
             return Err(invalid(IdentityError::Retired));
@@ -108,11 +122,11 @@ impl Transport {
             return Ok(Arrival::Peer(Self::new(Pipe::Plain(stream)), None));
         };
         let hello = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream, endpoint));
-        let start = hello.await.map_err(ConnectError::Tls)?;
+        let start = hello.await.map_err(handshake_error)?;
         let joins = start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == JOIN_ALPN));
         let configs = tls.configs();
         let config = if joins { &configs.join } else { &configs.server };
-        let stream = start.into_stream(Arc::clone(config)).await.map_err(ConnectError::Tls)?;
+        let stream = start.into_stream(Arc::clone(config)).await.map_err(handshake_error)?;
         if joins {
             return Ok(Arrival::Joiner(Box::new(stream.into())));
         }

@@ -158,6 +158,21 @@ fn a_server_with_anothers_certificate_is_not_talked_to() {
 }
 
 #[test]
+fn a_connection_that_is_given_up_during_the_handshake_is_no_tls_failure() {
+    run(|env| async move {
+        let ca = Ca::new(CLUSTER).expect("a CA");
+        let client = endpoint(&env, CLIENT).with_tls(tls(&env, &ca, CLIENT));
+        let hangs_up: Arc<dyn xsan_wire::Connect> = Arc::new(|| -> xsan_env::runtime::BoxFuture<'static, _> {
+            Box::pin(async { Ok(Stream::memory_pair(4096).0) })
+        });
+        let remote = RemoteNode::new(Peer::new(&client, SERVER, &hangs_up));
+        assert_eq!(remote.confirm(member()).await, Err(NodeError::Unavailable));
+        let LinkState::Down { error, .. } = remote.peer().state(Class::Guest) else { panic!("it has no connection") };
+        assert!(!error.to_string().contains("TLS"), "{error}");
+    });
+}
+
+#[test]
 fn with_and_without_tls_do_not_understand_each_other_and_say_so() {
     run(|env| async move {
         let ca = Ca::new(CLUSTER).expect("a CA");
