@@ -162,11 +162,11 @@ impl Device {
     pub(crate) fn repair_shard(self: &Arc<Self>, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
         self.spawn_call(|device| async move {
             device.check_writable()?;
-            count(&device.counters.corrupt_found, 1);
             {
                 // Until the write is done the place must stay this shard's.
                 let _tenancy = device.tenancy.lock().await;
                 let entry = device.locate(shard).await?.ok_or(NodeError::NotFound)?;
+                count(&device.counters.corrupt_found, 1);
                 let ranges = Self::shard_ranges(&entry, offset, data.len() as u64)?;
                 device.start_write(&ranges, vec![data]).await?;
             }
@@ -225,13 +225,28 @@ impl Device {
     pub(crate) fn verify_shard(self: &Arc<Self>, shard: ShardId) -> NodeResult<()> {
         let device = Arc::clone(self);
         spawned_while_wanted(&self.env, async move {
-            let entry = device.locate(shard).await?.ok_or(NodeError::NotFound)?;
-            if device.is_whole(Class::Scrub, &entry).await? {
-                return Ok(());
+            loop {
+                let entry = device.locate(shard).await?.ok_or(NodeError::NotFound)?;
+                match device.verify(Class::Scrub, shard, &entry).await {
+                    // It may have been replaced.
+                    Err(NodeError::NotFound) => {}
+                    outcome => return outcome,
+                }
             }
-            count(&device.counters.corrupt_found, 1);
-            Err(NodeError::Corrupt)
         })
+    }
+
+    /// Checks a stored shard, and counts it if it is `Corrupt`. `NotFound`: it was freed or replaced meanwhile, so its place may have
+    /// held other bytes.
+    async fn verify(&self, class: Class, shard: ShardId, entry: &ShardEntry) -> Calls<()> {
+        if self.is_whole(class, entry).await? {
+            return Ok(());
+        }
+        if self.locate(shard).await?.is_none_or(|now| now.allocation != entry.allocation) {
+            return Err(NodeError::NotFound);
+        }
+        count(&self.counters.corrupt_found, 1);
+        Err(NodeError::Corrupt)
     }
 
     /// Whether a shard's bytes can be read and have its hash.
@@ -325,11 +340,12 @@ impl Device {
             if known.hash != request.hash {
                 return Err(NodeError::NotFound);
             }
-            if !device.is_whole(Class::Read, &known).await? {
-                count(&device.counters.corrupt_found, 1);
+            let verified = device.verify(Class::Read, request.shard, &known).await;
+            if verified == Err(NodeError::Corrupt) {
                 tracing::warn!(device = %device.id, shard = %request.shard, "a stored shard is corrupt; it will be written again");
                 return Err(NodeError::NotFound);
             }
+            verified?;
             // What is being freed now is gone when this is answered.
             let _tenancy = device.tenancy.lock().await;
             if device.locate(request.shard).await?.is_none_or(|now| now.allocation != known.allocation) {
