@@ -76,7 +76,7 @@ async fn what_if(admin: Admin, Json(request): Json<WhatIf>) -> Answer<Outlook> {
     let lost: BTreeSet<NodeId> = request.lose.iter().map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
     let facts = admin.cluster.facts().await;
     // Placing the pools of a large cluster would delay the heartbeats of this thread.
-    Ok(Json(admin.cluster.env().blocking(move || outlook(&facts, &lost)).await))
+    Ok(Json(admin.cluster.env().compute(move || outlook(&facts, &lost)).await))
 }
 
 async fn start_scrub(admin: Admin) -> Answer<ScrubStarted> {

@@ -3,7 +3,7 @@
 //! A [`BufMut`] is the only handle on its bytes; [`BufMut::freeze`] turns it into a [`Buf`] that can be cloned and sliced
 //! freely (like `bytes::Bytes`, but aligned to 4096 at its start). The same `Buf` goes to several devices at once without
 //! a copy. Memory comes from a [`BufPool`]: an arena that the io_uring driver may register with the kernel, and above it
-//! page-aligned heap memory that is kept for reuse up to a bound. Each worker can have its own arena and free lists.
+//! page-aligned heap memory that is kept for reuse up to a bound, while it is needed. Each worker can have its own arena and free lists.
 #![allow(unsafe_code)]
 
 use crate::runtime::Env;
@@ -62,6 +62,8 @@ fn free(start: NonNull<u8>, len: usize) {
 struct FreeList {
     arena: Vec<NonNull<u8>>,
     heap: Vec<NonNull<u8>>,
+    /// So many at the start of `heap` have not been taken since [`Shared::release_unused`].
+    unused: usize,
 }
 
 struct Shared {
@@ -95,7 +97,7 @@ impl Shared {
                 })
                 .collect();
             offset += count * CLASSES[class];
-            Mutex::new(FreeList { arena, heap: Vec::new() })
+            Mutex::new(FreeList { arena, heap: Vec::new(), unused: 0 })
         });
         Arc::new(Self { arena, arena_bytes, free, heap_keep, overflow })
     }
@@ -104,12 +106,28 @@ impl Shared {
     fn take(&self, class: usize) -> (NonNull<u8>, bool) {
         let found = {
             let mut list = self.free[class].lock().expect("pool lock");
-            list.arena.pop().map(|start| (start, true)).or_else(|| Some((list.heap.pop()?, false)))
+            list.arena.pop().map(|start| (start, true)).or_else(|| {
+                let start = list.heap.pop()?;
+                list.unused = list.unused.min(list.heap.len());
+                Some((start, false))
+            })
         };
         found.unwrap_or_else(|| match &self.overflow {
             Some(overflow) => overflow.take(class),
             None => (allocate(CLASSES[class]), false),
         })
+    }
+
+    fn release_unused(&self) {
+        for (list, len) in self.free.iter().zip(CLASSES) {
+            let unused: Vec<NonNull<u8>> = {
+                let FreeList { heap, unused, .. } = &mut *list.lock().expect("pool lock");
+                let released = heap.drain(..*unused).collect();
+                *unused = heap.len();
+                released
+            };
+            unused.into_iter().for_each(|start| free(start, len));
+        }
     }
 
     fn put_back(&self, start: NonNull<u8>, len: usize, in_arena: bool) {
@@ -174,6 +192,11 @@ impl BufPool {
             workers: (0..env.workers()).map(|_| OnceLock::new()).collect(),
             worker_arena_bytes: share.max(ARENA_UNIT.min(arena_bytes)),
         }))
+    }
+
+    /// Frees the heap memory that has not been needed since the previous call.
+    pub(crate) fn release_unused(&self) {
+        self.0.workers.iter().filter_map(OnceLock::get).chain([&self.0.common]).for_each(|pool| pool.release_unused());
     }
 
     /// The pool of the calling thread.
@@ -406,6 +429,17 @@ mod tests {
         drop(pool);
         buf.fill(7);
         assert!(buf.iter().all(|&byte| byte == 7));
+    }
+
+    #[test]
+    fn only_the_buffers_that_the_load_needs_are_kept() {
+        let pool = BufPool::new(0, 1 << 20);
+        let kept_after_load = |buffers| {
+            drop((0..buffers).map(|_| pool.get(4096)).collect::<Vec<_>>());
+            pool.release_unused();
+            pool.0.common.free[0].lock().expect("pool lock").heap.len()
+        };
+        assert_eq!([10, 10, 3, 5, 0].map(kept_after_load), [10, 10, 3, 5, 0]);
     }
 
     #[test]

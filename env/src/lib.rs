@@ -11,6 +11,8 @@
 )]
 
 pub mod addresses;
+pub mod allocator;
+pub mod blocking;
 pub mod buf;
 pub mod coalesce;
 pub mod descriptors;

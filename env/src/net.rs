@@ -12,17 +12,29 @@ pub use listen::{Dialer, Listener, UnixOptions};
 pub use pipe::Pipe;
 pub use watch::Watch;
 
+use crate::blocking::Queue;
 use crate::descriptors::Purpose;
 use rustix::net::{Shutdown, sockopt};
 use std::fmt;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+
+/// The addresses of `host:port`. Callers give up on a name server that does not respond and try again, so each name has a queue.
+async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = address.parse() {
+        return Ok(vec![address]);
+    }
+    let name = address.to_owned();
+    let work = move || Box::new(name.to_socket_addrs().map(Vec::from_iter)) as Box<dyn std::any::Any + Send>;
+    let found = Queue::named(address).run(&tokio::runtime::Handle::current(), Box::new(work)).await;
+    *found.downcast().expect("work returns its own type")
+}
 
 /// Send buffer asked for on unix sockets (the kernel caps it at `net.core.wmem_max`): a whole large reply fits.
 /// Measured against the default of 208 KiB: 78 instead of 95 us of CPU per 256 KiB reply, 270 instead of 340 us per 1
@@ -70,7 +82,7 @@ impl Stream {
     /// # Errors
     /// Those of the operating system, with the address.
     pub async fn connect_host(address: &str) -> io::Result<Self> {
-        let stream = TcpStream::connect(address).await;
+        let stream = async { TcpStream::connect(&*look_up(address).await?).await }.await;
         Self::tcp(stream.map_err(|e| io::Error::new(e.kind(), format!("{address}: {e}")))?)
     }
 

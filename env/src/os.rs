@@ -1,5 +1,6 @@
 //! The real world: tokio tasks and timers, the kernel's clocks and randomness. Owner: the process; one per runtime.
 
+use crate::blocking::Queue;
 use crate::runtime::{BoxFuture, Env, Moment, TaskHandle};
 use crate::topology::unbind_thread;
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -17,7 +18,10 @@ use tokio::task::JoinHandle;
 pub struct OsRuntime {
     handle: Handle,
     boot_id: u128,
+    computing: Queue,
 }
+
+static CPUS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
 impl OsRuntime {
     /// A world on the given tokio runtime, with the host's boot id.
@@ -28,13 +32,14 @@ impl OsRuntime {
         let boot_id = read_boot_id()?;
         #[cfg(any(test, feature = "faults"))]
         let boot_id = crate::faults::Faults::of_process().map_or(boot_id, |faults| faults.boot_id(boot_id));
-        Ok(Self { handle, boot_id })
+        Ok(Self::with_boot_id(handle, boot_id))
     }
 
     /// A world that claims another boot id: tests of what happens after a restart of the host.
     #[must_use]
     pub fn with_boot_id(handle: Handle, boot_id: u128) -> Self {
-        Self { handle, boot_id }
+        // With two threads per CPU, short work rarely waits for long work.
+        Self { handle, boot_id, computing: Queue::with_threads(2 * *CPUS) }
     }
 
     /// The world of the tokio runtime that runs the caller.
@@ -162,6 +167,21 @@ impl crate::Runtime for OsRuntime {
         Box::pin(ended(self.handle.spawn_blocking(work)))
     }
 
+    fn blocking_in(
+        &self,
+        queue: &Queue,
+        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
+        queue.run(&self.handle, work)
+    }
+
+    fn compute(
+        &self,
+        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
+        self.computing.run(&self.handle, work)
+    }
+
     fn behind(&self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> BoxFuture<'static, Box<dyn Any + Send>> {
         match &*BEHIND {
             Some(behind) => Box::pin(ended(behind.spawn_blocking(work))),
@@ -189,7 +209,7 @@ static BEHIND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
         // On Linux this affects only the calling thread. If it fails, the thread competes with the others.
         let _ = rustix::process::setpriority_process(None, NICE);
     };
-    let threads = std::thread::available_parallelism().map_or(1, |count| count.get().div_ceil(2));
+    let threads = CPUS.div_ceil(2);
     let builder = &mut Builder::new_current_thread();
     let builder = builder.thread_name("xsan-behind").max_blocking_threads(threads).on_thread_start(stand_back);
     builder

@@ -1,5 +1,6 @@
 //! Time, randomness and tasks.
 
+use crate::blocking::Queue;
 use crate::workers::Placement;
 use std::any::Any;
 use std::fmt;
@@ -50,6 +51,21 @@ pub trait Runtime: Send + Sync + 'static {
         &self,
         work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
     ) -> BoxFuture<'static, Box<dyn Any + Send>>;
+    /// Runs blocking work on the threads of a queue.
+    fn blocking_in(
+        &self,
+        _queue: &Queue,
+        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
+        self.blocking(work)
+    }
+    /// Runs work that only computes, on a number of threads that depends on the CPUs.
+    fn compute(
+        &self,
+        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
+        self.blocking(work)
+    }
     /// Runs work that burns CPU and that no guest waits for, on what others leave of the processors.
     fn behind(&self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> BoxFuture<'static, Box<dyn Any + Send>> {
         self.blocking(work)
@@ -136,10 +152,23 @@ impl Env {
         .await
     }
 
-    /// Runs work that may block or burn CPU for long, away from the tasks.
+    /// Runs work that may block, away from the tasks. Each call can take a thread, so the caller must bound their number. Otherwise, and
+    /// if it may stop waiting, it uses [`Env::blocking_in`] or [`Env::compute`].
     pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let done = self.0.blocking(Box::new(move || Box::new(work()) as Box<dyn Any + Send>)).await;
         *done.downcast::<T>().expect("blocking work returns its own type")
+    }
+
+    /// Runs work that may block on the few threads of `queue`. It is skipped if the future is dropped before its turn.
+    pub async fn blocking_in<T: Send + 'static>(&self, queue: &Queue, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let done = self.0.blocking_in(queue, Box::new(move || Box::new(work()) as Box<dyn Any + Send>)).await;
+        *done.downcast::<T>().expect("blocking work returns its own type")
+    }
+
+    /// Runs work that computes for long and never blocks, away from the tasks. It is skipped if the future is dropped before its turn.
+    pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let done = self.0.compute(Box::new(move || Box::new(work()) as Box<dyn Any + Send>)).await;
+        *done.downcast::<T>().expect("work returns its own type")
     }
 
     /// Runs work that burns CPU and that no guest waits for, on what others leave of the processors. It takes no locks that others wait for:

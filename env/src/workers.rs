@@ -4,6 +4,7 @@
 //! [`Env::assign`], [`Env::on_worker`] and [`Env::on_control`] return one that is bound to a thread. Without workers, as in the
 //! simulator, they return a clone.
 
+use crate::blocking::Queue;
 use crate::os::{self, OsRuntime};
 use crate::runtime::{BoxFuture, Env, Moment, Runtime, TaskHandle};
 use crate::topology::{self, NumaNode};
@@ -229,6 +230,21 @@ impl Runtime for Placement {
         work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
     ) -> BoxFuture<'static, Box<dyn Any + Send>> {
         self.group.control.blocking(work)
+    }
+
+    fn blocking_in(
+        &self,
+        queue: &Queue,
+        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
+        self.group.control.blocking_in(queue, work)
+    }
+
+    fn compute(
+        &self,
+        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
+        self.group.control.compute(work)
     }
 
     fn behind(&self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> BoxFuture<'static, Box<dyn Any + Send>> {

@@ -164,9 +164,9 @@ impl DevCluster {
     /// Another process runs there, the directory holds another number of nodes, or a part cannot be opened.
     pub async fn open(env: &Env, options: DevOptions) -> Result<Self, ClusterError> {
         let lock = lock_directory(env, &options.dir).await?;
-        let buffers = BufPool::for_workers(env, options.arena_bytes, 64 << 20);
-        let storage =
-            Storage::start(env, options.backend, &buffers)?.with_budget(Budget::new(options.memory_budget_bytes)?);
+        let budget = Budget::new(options.memory_budget_bytes)?;
+        let buffers = budget.buffers(env, options.arena_bytes);
+        let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
         let group = open_meta(env, &options.dir.join("meta")).await?;
         let (registry, handles) = (Registry::new(), Arc::<Handles>::default());
         let peers = Arc::<Handles>::clone(&handles);

@@ -29,7 +29,7 @@ const CONNECTIONS_MAX: usize = 8192;
 pub struct HostOptions {
     /// The disk I/O backend.
     pub backend: Backend,
-    /// I/O memory registered with the kernel, in bytes.
+    /// The most I/O memory that is registered with the kernel, in bytes.
     pub arena_bytes: usize,
     /// A limit for the index cache in addition to the memory budget, in bytes.
     pub page_cache_bytes: usize,
@@ -89,7 +89,7 @@ impl Parts {
         let budget = Budget::new(settings.memory_budget_bytes()?)?;
         let lock = Some(lock_directory(env, dir).await?);
         let identity = Identity::read(dir)?.ok_or_else(|| ClusterError::NoMember(dir.to_owned()))?;
-        let buffers = BufPool::for_workers(env, options.arena_bytes, 64 << 20);
+        let buffers = budget.buffers(env, options.arena_bytes);
         let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
         let endpoint = Endpoint::new(env, buffers.clone(), identity.cluster, identity.node)
             .with_tls(identity.tls(env)?)

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 use xsan_cluster::Member;
 use xsan_cluster::report::SystemDiskReport;
+use xsan_env::blocking::Queue;
 
 /// Free space is low below this fraction of the file system...
 const LOW_DIVISOR: u64 = 10;
@@ -15,8 +16,8 @@ const STAT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Examines the system disk, which holds `dir`; `None` if nothing is wrong.
 pub(crate) async fn examine(member: &Member, dir: &Path) -> Option<SystemDiskReport> {
-    let path = dir.to_owned();
-    let stat = member.env.blocking(move || rustix::fs::statvfs(&path).ok());
+    let (path, queue) = (dir.to_owned(), Queue::named(&dir.to_string_lossy()));
+    let stat = member.env.blocking_in(&queue, move || rustix::fs::statvfs(&path).ok());
     let space = member
         .env
         .timeout(STAT_TIMEOUT, stat)

@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
+use xsan_env::blocking::Queue;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_types::{ClusterId, DeviceId, ErrorKind, Generation, Incarnation, ShardId, VolumeId};
 use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, Room, reserve_bytes};
@@ -109,6 +110,8 @@ pub(crate) struct Device {
     pub(crate) buffers: BufPool,
     pub(crate) counters: Counters,
     pub(crate) index: Arc<dyn ShardIndex>,
+    /// When a host fails, its peers ask for thousands of shards at once.
+    index_calls: Queue,
     /// Something completed: appends in flight, lengths.
     pub(crate) progress: Notify,
     /// Held while shards change hands: from the log record to the index and the free map, so that what is freed is what
@@ -255,6 +258,7 @@ impl Device {
             buffers,
             counters: Counters::default(),
             index,
+            index_calls: Queue::default(),
             progress: Notify::new(),
             tenancy: AsyncMutex::new(()),
             disk,
@@ -660,7 +664,7 @@ impl Device {
         call: impl FnOnce(&dyn ShardIndex) -> IndexResult<T> + Send + 'static,
     ) -> Result<T, NodeError> {
         let index = Arc::clone(&self.index);
-        self.env.blocking(move || call(&*index)).await.map_err(|error| {
+        self.env.blocking_in(&self.index_calls, move || call(&*index)).await.map_err(|error| {
             tracing::error!(device = %self.id, %error, "shard index");
             NodeError::DeviceFailed
         })

@@ -35,7 +35,7 @@ pub(crate) async fn seal(
     }
     // It takes many milliseconds: not on the thread that answers guests.
     let encoding = Arc::clone(&shared);
-    let shards = shared.env.blocking(move || encode::encode(&encoding, &stripe, &body)).await?;
+    let shards = shared.env.compute(move || encode::encode(&encoding, &stripe, &body)).await?;
     let mut puts: FuturesUnordered<_> = (0..width)
         .filter_map(|index| Some((index, encode::shard_of(&shards, index)?.clone())))
         .map(|(index, shard)| {

@@ -216,7 +216,7 @@ impl Bucket for Tier {
         Box::pin(async move {
             // Guests would wait for the copy of a whole segment.
             let join = move || body.iter().map(|piece| &**piece).collect::<Vec<&[u8]>>().concat();
-            let bytes = inner.env.blocking(join).await;
+            let bytes = inner.env.compute(join).await;
             // Below a directory that is not mounted there is room as well.
             inner.check_mark().await?;
             inner.counters.puts.inc();
@@ -231,7 +231,7 @@ impl Bucket for Tier {
             if is_fresh {
                 inner.pieces.forget(segment);
                 let found = inner.get(segment, range).await?;
-                let found = inner.env.blocking(move || found.map(|bytes| Buf::copied(&bytes))).await;
+                let found = inner.env.compute(move || found.map(|bytes| Buf::copied(&bytes))).await;
                 inner.check_mark().await?;
                 return Ok(found);
             }

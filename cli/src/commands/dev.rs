@@ -119,6 +119,7 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     options.memory_budget_bytes = args.memory_budget;
     let tls = tls(&args, &env)?;
     let cluster = Arc::new(DevCluster::open(&env, options).await?);
+    drop(env.spawn("memory", xsan_env::allocator::release_regularly(env.clone(), cluster.buffers().clone())));
     let exports = Arc::new(cluster.volumes().clone());
     let limits = Limits { tcp_multi_conn: args.tcp_multi_conn, ..Limits::default() };
     let gateway = Server::new(env.clone(), cluster.buffers().clone(), exports, limits);

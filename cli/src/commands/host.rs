@@ -271,6 +271,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let limits = Limits { tcp_multi_conn: settings.nbd_multi_conn, ..Limits::default() };
     let host = Host::open(&env, &dir, settings, HostOptions::default()).await?;
     host.set_settings_file(config.clone());
+    drop(env.spawn("memory", xsan_env::allocator::release_regularly(env.clone(), host.buffers().clone())));
     let gateway = Server::new(env.clone(), host.buffers().clone(), host.serving().clone(), limits);
     host.set_gateway(gateway.clone());
     let sockets = Sockets { dir: dir.clone(), unix, for_qemu: is_for_qemu, tcp, metrics, web };

@@ -9,7 +9,7 @@ use std::time::Duration;
 use xsan_cluster::error::ClusterError;
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::TaskHandle;
-use xsan_env::{Env, workers};
+use xsan_env::{Env, allocator, workers};
 use xsan_gateway::server::Server;
 use xsan_gateway::tls::Tls;
 use xsan_gateway::uri;
@@ -23,6 +23,7 @@ const GRACE: Duration = Duration::from_secs(10);
 
 /// Starts the workers, as many as the setting `workers` says. The caller's runtime becomes the control runtime.
 pub(super) fn start_workers(setting: usize) -> Result<Env, Failure> {
+    allocator::configure(if setting == 0 { workers::default_count() } else { setting });
     let env = workers::start(setting).map_err(Failure::io("cannot start the I/O threads (setting `workers`)"))?;
     let (workers, cpus) = (env.workers(), workers::default_count());
     if workers < cpus {

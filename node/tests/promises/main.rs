@@ -4,6 +4,7 @@
 mod copies;
 mod locations;
 mod metadata_copy;
+mod races;
 mod repeats;
 mod room;
 mod scheduler;

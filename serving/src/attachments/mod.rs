@@ -196,7 +196,8 @@ impl Attachments {
         Some(match process_of(peer).zip(pid_of(peer)) {
             Some((process, pid)) => {
                 let (env, key) = (&self.member.env, process.to_string());
-                let arguments = env.timeout(DESCRIBE_FOR, env.blocking(move || process.arguments())).await;
+                let queue = xsan_env::blocking::Queue::named(&key);
+                let arguments = env.timeout(DESCRIBE_FOR, env.blocking_in(&queue, move || process.arguments())).await;
                 (Identity::Process(key), format!("{} (pid {pid})", program(&arguments.unwrap_or_default())))
             }
             None => {

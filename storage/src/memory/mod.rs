@@ -15,6 +15,7 @@ use machine::Machine;
 use std::sync::Arc;
 use xsan_api::MemoryStatus;
 use xsan_cluster::ClusterError;
+use xsan_env::{BufPool, Env};
 use xsan_node::shard_index::LocationMemory;
 use xsan_types::format_bytes;
 
@@ -22,6 +23,9 @@ use xsan_types::format_bytes;
 pub const BUDGET_MIN: u64 = 128 << 20;
 /// The default takes an eighth of this much RAM. It takes a 32nd of the rest, because guests need most of a large host.
 const SMALL_HOST_BYTES: u64 = 32 << 30;
+
+/// The most memory in free buffers of each size.
+const SPARE_BYTES_MAX: usize = 64 << 20;
 
 /// A host's budget, and the part of it that its devices share.
 #[derive(Clone, Debug)]
@@ -44,6 +48,12 @@ impl Budget {
     /// It is too small, or too large for this machine.
     pub fn new(bytes: Option<u64>) -> Result<Self, ClusterError> {
         choose(bytes, Machine::detect()).map(Self::of)
+    }
+
+    /// The host's I/O buffers. What they keep for reuse is outside the budget, but a small budget reduces it.
+    #[must_use]
+    pub fn buffers(&self, env: &Env, arena_bytes_max: usize) -> BufPool {
+        BufPool::for_workers(env, arena_bytes_max.min(self.bytes / 4), SPARE_BYTES_MAX.min(self.bytes / 8))
     }
 
     fn of(bytes: u64) -> Self {

@@ -25,7 +25,7 @@ pub async fn compress(
     // It takes many milliseconds: not on the thread that answers guests.
     let pages = shared
         .env
-        .blocking(move || compressed::compress(sealed.name, &plain, sealed.blocks() as usize, saving, &buffers));
+        .compute(move || compressed::compress(sealed.name, &plain, sealed.blocks() as usize, saving, &buffers));
     let Some(pages) = pages.await else { return (sealed, body) };
     count(&shared.counters.compressed_segments, 1);
     (SealedSegment { bytes: pages.len() as u64, ..sealed }, vec![pages])

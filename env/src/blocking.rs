@@ -1,0 +1,173 @@
+//! Limits on the threads that blocking work takes.
+//!
+//! tokio starts a thread for every blocking call that finds none idle, so a burst of calls or a resource that hangs could take all
+//! of them. Work that can pile up therefore goes through the [`Queue`] of its resource, and delays only that resource.
+
+use crate::runtime::BoxFuture;
+use std::any::Any;
+use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+/// The most threads that work on one resource.
+pub const THREADS_PER_QUEUE: usize = 4;
+
+type Output = Box<dyn Any + Send>;
+
+/// A thread that hangs keeps its entry alive, so asking for the name again adds no threads.
+static BY_NAME: Mutex<BTreeMap<String, Weak<Shared>>> = Mutex::new(BTreeMap::new());
+
+/// The blocking work of one resource, such as an index or a disk; cheap to clone. Bound: each waiting job has a waiting caller.
+#[derive(Clone)]
+pub struct Queue(Arc<Shared>);
+
+struct Shared {
+    threads_max: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    jobs: VecDeque<Job>,
+    threads: usize,
+}
+
+struct Job {
+    work: Box<dyn FnOnce() -> Output + Send>,
+    done: oneshot::Sender<std::thread::Result<Output>>,
+}
+
+impl Default for Queue {
+    fn default() -> Self {
+        Self::with_threads(THREADS_PER_QUEUE)
+    }
+}
+
+impl std::fmt::Debug for Queue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Queue")
+    }
+}
+
+impl Queue {
+    pub(crate) fn with_threads(threads_max: usize) -> Self {
+        Self(Arc::new(Shared { threads_max, state: Mutex::default() }))
+    }
+
+    /// The process's queue for a resource that has no owner to keep one, such as a path or a host name.
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        let mut all = BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, queue| queue.strong_count() > 0);
+        all.get(name).and_then(Weak::upgrade).map(Self).unwrap_or_else(|| {
+            let queue = Self::default();
+            all.insert(name.to_owned(), Arc::downgrade(&queue.0));
+            queue
+        })
+    }
+
+    /// Runs `work` on a blocking thread of `runtime`, unless the future is dropped before its turn. The future need not be polled for
+    /// the queue to advance, which a semaphore would require.
+    pub(crate) fn run(&self, runtime: &Handle, work: Box<dyn FnOnce() -> Output + Send>) -> BoxFuture<'static, Output> {
+        let (done, outcome) = oneshot::channel();
+        let mut state = self.0.state();
+        // Callers of a resource that hangs give up in the order in which they came.
+        let abandoned = state.jobs.iter().take_while(|job| job.done.is_closed()).count();
+        let abandoned: Vec<Job> = state.jobs.drain(..abandoned).collect();
+        state.jobs.push_back(Job { work, done });
+        let needs_thread = state.threads < self.0.threads_max;
+        state.threads += usize::from(needs_thread);
+        drop(state);
+        drop(abandoned);
+        if needs_thread {
+            let thread = Thread(Some(Arc::clone(&self.0)));
+            drop(runtime.spawn_blocking(move || thread.serve()));
+        }
+        Box::pin(async move {
+            match outcome.await {
+                Ok(outcome) => outcome.unwrap_or_else(|panic| resume_unwind(panic)),
+                // The runtime is shutting down, and drops the caller too.
+                Err(_) => std::future::pending().await,
+            }
+        })
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts as a thread of the queue until it has served it, or until its runtime drops it without running it.
+struct Thread(Option<Arc<Shared>>);
+
+impl Thread {
+    fn serve(mut self) {
+        let Some(shared) = self.0.take() else { return };
+        loop {
+            let mut state = shared.state();
+            let Some(Job { work, done }) = state.jobs.pop_front() else {
+                state.threads -= 1;
+                return;
+            };
+            drop(state);
+            if !done.is_closed() {
+                drop(done.send(catch_unwind(AssertUnwindSafe(work))));
+            }
+        }
+    }
+}
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        if let Some(shared) = &self.0 {
+            shared.state().threads -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::OsRuntime;
+    use futures::FutureExt;
+    use std::sync::RwLock;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    #[tokio::test]
+    async fn a_resource_that_hangs_takes_few_threads_and_delays_no_other() {
+        static GATE: RwLock<()> = RwLock::new(());
+        static STARTED: AtomicUsize = AtomicUsize::new(0);
+        let (env, hung) = (OsRuntime::current(), Queue::named("hung"));
+        let hang = || {
+            STARTED.fetch_add(1, Ordering::Relaxed);
+            drop(GATE.read());
+        };
+        let closed = Box::new(GATE.write());
+        let mut calls: Vec<_> = (0..1000).map(|_| Box::pin(env.blocking_in(&hung, hang))).collect();
+        assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
+        while STARTED.load(Ordering::Relaxed) < THREADS_PER_QUEUE {
+            env.sleep(std::time::Duration::from_millis(1)).await;
+        }
+        assert_eq!(env.blocking_in(&Queue::named("other"), || 7).await, 7);
+        drop(calls);
+
+        let again = Queue::named("hung");
+        let mut last = Box::pin(env.blocking_in(&again, || 8));
+        assert!((&mut last).now_or_never().is_none());
+        assert_eq!(hung.0.state().jobs.len(), 1, "abandoned work does not pile up");
+        drop(closed);
+        assert_eq!(last.await, 8);
+        assert_eq!(STARTED.load(Ordering::Relaxed), THREADS_PER_QUEUE);
+    }
+
+    #[tokio::test]
+    async fn a_panic_reaches_its_caller_and_the_queue_continues() {
+        let (env, queue) = (OsRuntime::current(), Queue::with_threads(1));
+        assert!(AssertUnwindSafe(env.blocking_in::<()>(&queue, || panic!("on purpose"))).catch_unwind().await.is_err());
+        assert_eq!(env.blocking_in(&queue, || 7).await, 7);
+    }
+}
