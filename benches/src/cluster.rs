@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
-const START_SECONDS: u64 = 60;
+const START_SECONDS: u64 = 180;
 
 /// How the daemons are run.
 #[derive(Clone, Debug, clap::Args)]
@@ -103,6 +103,11 @@ impl Cluster {
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
+    /// Sends a daemon a signal.
+    pub fn signal(&mut self, node: usize, signal: libc::c_int) -> Result<()> {
+        self.daemons[node].signal(signal)
+    }
+
     /// Stops a daemon with a signal.
     pub fn stop(&mut self, node: usize, signal: libc::c_int) -> Result<ExitStatus> {
         self.daemons[node].stop(signal)
@@ -111,6 +116,11 @@ impl Cluster {
     /// Stops a daemon with a signal, and starts it again.
     pub fn restart(&mut self, node: usize, signal: libc::c_int) -> Result<()> {
         self.stop(node, signal)?;
+        self.start_again(node)
+    }
+
+    /// Starts a daemon that was stopped, and waits until all are up.
+    pub fn start_again(&mut self, node: usize) -> Result<()> {
         self.daemons[node] = self.spawn(node)?;
         self.wait_until_up()
     }

@@ -10,6 +10,8 @@ pub mod devices;
 pub mod fio;
 pub mod load;
 pub mod process;
+pub mod trend;
+pub mod usage;
 
 use lsm_block::memory_store::{MemoryRegisters, MemoryStore};
 use lsm_block::{AckPolicy, Tuning, VolumeConfig};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const STOP_SECONDS: u64 = 60;
+const STOP_SECONDS: u64 = 180;
 
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -65,6 +65,18 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(stdout.into_owned())
 }
 
+/// User and system time of the child processes that have ended.
+#[must_use]
+pub fn ended_cpu_seconds() -> f64 {
+    // SAFETY: the structure consists of integers, and the call writes only to it.
+    let usage = unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_CHILDREN, &raw mut usage);
+        usage
+    };
+    [usage.ru_utime, usage.ru_stime].iter().map(|time| time.tv_sec as f64 + time.tv_usec as f64 / 1e6).sum()
+}
+
 fn cannot_run(command: &Command, error: &std::io::Error) -> String {
     format!("cannot run {}: {error}", command.get_program().display())
 }
@@ -91,12 +103,18 @@ impl Background {
         Ok(self.0.try_wait()?)
     }
 
-    /// Sends a signal, and waits until the process has ended.
-    pub fn stop(&mut self, signal: libc::c_int) -> Result<ExitStatus> {
+    /// Sends a signal, unless the process has ended.
+    pub fn signal(&mut self, signal: libc::c_int) -> Result<()> {
         if self.ended()?.is_none() {
             // SAFETY: no memory is involved. The child has not been reaped, so the ID is still its own.
             unsafe { libc::kill(self.pid().cast_signed(), signal) };
         }
+        Ok(())
+    }
+
+    /// Sends a signal, and waits until the process has ended.
+    pub fn stop(&mut self, signal: libc::c_int) -> Result<ExitStatus> {
+        self.signal(signal)?;
         retry(STOP_SECONDS, || self.ended()?.ok_or_else(|| "a process did not stop".into()))
     }
 }

@@ -1,6 +1,6 @@
 //! Whether a series of measurements keeps growing. Pure.
 
-use xsan_benches::median;
+use crate::median;
 
 /// The fewest samples that give each quarter a meaningful median.
 pub const SAMPLES_MIN: usize = 12;

@@ -1,35 +1,45 @@
 //! What a daemon uses, and how much of it may grow.
 
+use crate::process::{Result, retry};
 use raft_meta::raft::format::{
     RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE, decode_raft_log, decode_raft_snapshot, encode_raft_snapshot,
 };
 use raft_meta::raft::machine::Applied;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use xsan_benches::process::{Result, retry};
 
 const KIB: f64 = 1024.0;
 /// The volumes that were deleted last have tombstones in the metadata.
 const TOMBSTONES_MAX: f64 = 256.0;
 const TOMBSTONE_BYTES: f64 = 256.0;
 
+/// Something that a daemon uses.
 pub struct Resource {
+    /// With its unit.
     pub name: &'static str,
+    /// The amount that the daemon with this process ID and directory uses now.
     pub measure: fn(pid: u32, dir: &Path) -> Result<f64>,
     /// The growth that is tolerated in a quarter of the run, in which so many volumes are deleted.
     pub tolerance: fn(deleted_volumes: f64) -> f64,
 }
 
+/// Without the program's code, which the kernel pages in and out.
+pub const MEMORY: Resource =
+    Resource { name: "memory (MiB)", measure: |pid, _| Ok(status(pid, "RssAnon:")? / KIB), tolerance: |_| 16.0 };
+
+/// The pool of blocking threads grows with the largest burst of work.
+pub const THREADS: Resource =
+    Resource { name: "threads", measure: |pid, _| status(pid, "Threads:"), tolerance: |_| 8.0 };
+
+/// All that are measured.
 pub const RESOURCES: [Resource; 5] = [
-    // Without the program's code, which the kernel pages in and out.
-    Resource { name: "memory (MiB)", measure: |pid, _| Ok(status(pid, "RssAnon:")? / KIB), tolerance: |_| 16.0 },
+    MEMORY,
     Resource {
         name: "descriptors",
         measure: |pid, _| Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count() as f64),
         tolerance: |_| 2.0,
     },
-    // The pool of blocking threads grows with the largest burst of work.
-    Resource { name: "threads", measure: |pid, _| status(pid, "Threads:"), tolerance: |_| 8.0 },
+    THREADS,
     Resource {
         name: "metadata (KiB)",
         // The daemon may replace the files while they are read.

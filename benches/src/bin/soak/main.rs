@@ -2,20 +2,17 @@
 //! finds a leak (docs/building.md).
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it drives real processes")]
 
-mod trend;
-mod usage;
-
 use clap::Parser;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
-use trend::{SAMPLES_MIN, Trend};
-use usage::RESOURCES;
 use xsan_benches::cluster::{Cluster, Program};
 use xsan_benches::fio::{self, fio};
 use xsan_benches::process::{self, Background, Result, Scratch, retry};
+use xsan_benches::trend::{SAMPLES_MIN, Trend};
+use xsan_benches::usage::RESOURCES;
 
 /// The last daemon is restarted. The others run from start to end, and are measured.
 const DAEMONS: usize = 4;

@@ -1,0 +1,88 @@
+//! Finds false alarms in health, events and logs. The mix never loses or damages data, and never exceeds what its pools tolerate.
+
+use crate::world::{HOSTS, TIME_LIMIT, World};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader};
+use std::time::{Duration, Instant};
+use xsan_benches::cluster::items;
+use xsan_benches::process::Result;
+
+const NAME: &str = "alarms";
+/// Warnings that are true of a host or disk that is merely slow, as on a loaded machine. They must clear.
+const OF_SLOW_HOSTS: [&str; 4] = ["NODE_SILENT", "DEVICE_SLOW", "JOURNAL_SHORT", "POSITIONS_MISSING"];
+/// Further warnings that are true while a host has failed.
+const OF_FAILURES: [&str; 4] = ["NODE_DOWN", "VOLUME_UNSERVED", "MOVE_WAITS", "VOLUME_INCOMPLETE"];
+const FALSE_EVENTS: [&str; 5] = ["data_lost", "damage_found", "volume_write_conflict", "volume_full", "device_full"];
+const FALSE_LOG_LINES: [&str; 4] = [" ERROR ", "panicked", "is corrupt", "TLS handshake failed"];
+
+/// The warnings and errors that a host reports.
+pub fn problems(world: &World, host: usize) -> Result<Vec<Value>> {
+    let all = world.xsan("", host, "health").answer()?.json();
+    Ok(items(&all)
+        .iter()
+        .filter(|problem| problem["severity"] == "warning" || problem["severity"] == "error")
+        .cloned()
+        .collect())
+}
+
+/// Asks the hosts in turn, until the time is up.
+pub fn watch(world: &World) -> Result<()> {
+    let mut seen_since: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut reported = BTreeSet::new();
+    let mut logs = Logs::open(world)?;
+    for host in (0..HOSTS).cycle().take_while(|_| !world.is_time_up()) {
+        let asked = Instant::now();
+        let problems = problems(world, host)?;
+        let code_of = |problem: &Value| problem["code"].as_str().unwrap_or_default().to_owned();
+        seen_since.retain(|code, _| problems.iter().any(|problem| code_of(problem) == *code));
+        for problem in &problems {
+            let code = code_of(problem);
+            let since = *seen_since.entry(code.clone()).or_insert_with(|| {
+                world.note(NAME, format_args!("n{host}: {code}: {}", problem["message"]));
+                asked
+            });
+            let is_true = (OF_SLOW_HOSTS.contains(&&*code) && since.elapsed() < TIME_LIMIT)
+                || (OF_FAILURES.contains(&&*code) && world.has_failure_since(asked));
+            if (!is_true || problem["severity"] == "error") && reported.insert(code) {
+                world.report(NAME, &format!("false alarm at n{host}: {problem}"));
+            }
+        }
+        logs.check(world)?;
+        world.pause(Duration::from_secs(2))?;
+    }
+    Ok(())
+}
+
+/// Checks the complete history of all hosts.
+pub fn check_history(world: &World) -> Result<()> {
+    for host in 0..HOSTS {
+        for kind in FALSE_EVENTS {
+            if let Some(event) = world.xsan("", host, format!("events --kind {kind}")).run()?.documents.first() {
+                world.report(NAME, &format!("false event at n{host}: {event}"));
+            }
+        }
+    }
+    Logs::open(world)?.check(world)
+}
+
+/// The daemons' logs, as far as they have not been read.
+struct Logs(Vec<BufReader<std::fs::File>>);
+
+impl Logs {
+    fn open(world: &World) -> Result<Self> {
+        let open = |host| std::fs::File::open(world.host_dir(host).join("xsan.log")).map(BufReader::new);
+        Ok(Self((0..HOSTS).map(open).collect::<std::io::Result<_>>()?))
+    }
+
+    /// Reports the first false line of each.
+    fn check(&mut self, world: &World) -> Result<()> {
+        for (host, log) in self.0.iter_mut().enumerate() {
+            let lines = log.lines().collect::<std::io::Result<Vec<_>>>()?;
+            if let Some(line) = lines.iter().find(|line| FALSE_LOG_LINES.iter().any(|text| line.contains(text))) {
+                world.report(NAME, &format!("in the log of n{host}: {line}"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! A seeded random mix of all features that touch data, on real daemons, against an exact model (docs/building.md).
+//!
+//! Several [`client`]s run the [`steps`] on volumes of their own. Meanwhile the [`operator`] changes the cluster and makes one host at
+//! a time fail, and [`alarms`] and [`resources`] watch the daemons. The [`closing`] checks follow when the time is up.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it drives real processes")]
+
+mod alarms;
+mod client;
+mod closing;
+mod command;
+mod guest;
+mod image;
+mod operator;
+mod random;
+mod resources;
+mod steps;
+mod world;
+
+use clap::Parser;
+use random::Random;
+use resources::Resources;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use world::{HOSTS, World};
+use xsan_benches::cluster::{Cluster, Program};
+use xsan_benches::process::{self, Result, Scratch};
+
+/// The files are sparse. They are large enough that no pool fills up.
+const DISK_BYTES: u64 = 2 << 30;
+
+/// Use all features at random on four daemons, while one host at a time fails. Fail on a wrong byte, an unexplained error, a false
+/// alarm, or growing memory or threads.
+#[derive(Parser)]
+struct Options {
+    #[command(flatten)]
+    program: Program,
+    /// Directory for the devices and daemons. What is created there is removed afterwards, except the logs of a failed run.
+    #[arg(long, default_value = "/var/tmp")]
+    dir: PathBuf,
+    /// Duration of the load. The closing checks take about a minute more.
+    #[arg(long, default_value_t = 1800)]
+    seconds: u64,
+    /// Determines the steps and their data, but not their timing. Default: from the clock.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Number of concurrent clients.
+    #[arg(long, default_value_t = 3)]
+    clients: usize,
+    /// Pause between steps, so that all processes together use about this many cores, for example 0.5.
+    #[arg(long)]
+    cores: Option<f64>,
+    /// Continue after a finding, and report all of them at the end.
+    #[arg(long)]
+    keep_going: bool,
+}
+
+fn main() -> ExitCode {
+    let options = Options::parse();
+    process::main(|| mix(options))
+}
+
+fn mix(mut options: Options) -> Result<()> {
+    let seed = options.seed.unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs());
+    println!("seed {seed}");
+    let dir = Scratch::create(&options.dir, "xsan-mix")?;
+    let cluster = start(&mut options.program, &dir)?;
+    let world = World::new(&options, dir.path(), cluster)?;
+    if let Err(error) = run(&world, &options, Random::new(seed)) {
+        world.report("main", &error);
+    }
+    println!("{}", world.summary());
+    let findings = world.findings();
+    if findings.is_empty() {
+        println!("nothing was found");
+        return Ok(());
+    }
+    let logs = dir.path().with_file_name(format!("xsan-mix-logs-{seed}-{}", std::process::id()));
+    world.save_logs(&logs)?;
+    Err(format!(
+        "{}\nThe logs are in {}. To repeat the steps, pass --seed {seed}.",
+        findings.join("\n"),
+        logs.display()
+    )
+    .into())
+}
+
+fn start(program: &mut Program, dir: &Scratch) -> Result<Cluster> {
+    let key = world::key_file(dir.path());
+    process::run(Command::new(&program.path).args(["key", "generate"]).arg(&key))?;
+    let settings = [format!("key_file=\"{}\"", key.display())].into_iter().chain(resources::settings());
+    program.settings.extend(settings);
+    let disks = (0..HOSTS).map(|host| dir.sparse_file(&format!("disk{host}.img"), DISK_BYTES));
+    let cluster = Cluster::start(program, dir.path(), &disks.collect::<Result<Vec<_>>>()?, "--ec 2+1")?;
+    for setup in
+        ["pool create mirror --replicas 2", "pool create safe --ec 2+1 --encrypt", "policy create small --compress"]
+    {
+        cluster.xsan(0, setup)?;
+    }
+    Ok(cluster)
+}
+
+fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {
+    operator::wait_until_healthy(world)?;
+    let mut resources = Resources::new(world)?;
+    world.begin(Duration::from_secs(options.seconds));
+    std::thread::scope(|scope| {
+        let own = random.split();
+        let mut actors = vec![scope.spawn(|| world.act("operator", || operator::run(world, own)))];
+        for number in 0..options.clients {
+            let (name, own) = (format!("c{number}"), random.split());
+            actors.push(scope.spawn(move || world.act(&name, || client::run(world, &name, own))));
+        }
+        scope.spawn(|| world.act("alarms", || alarms::watch(world)));
+        world.act("resources", || {
+            while !actors.iter().all(|actor| actor.is_finished()) {
+                resources.sample(world)?;
+                world.pause(Duration::from_secs(1))?;
+            }
+            Ok(())
+        });
+    });
+    world.act("closing", || closing::check(world));
+    resources.check(world)
+}
+
+/// A path as a word of a command.
+fn word(path: &Path) -> String {
+    path.display().to_string()
+}

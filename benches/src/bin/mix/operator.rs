@@ -1,0 +1,177 @@
+//! Changes to the whole cluster, and failures of one host at a time. To add one, give it a row in [`CHANGES`] or [`FAILURES`].
+
+use crate::random::Random;
+use crate::world::{HOSTS, LASTING_HOSTS, POOLS, World, key_file};
+use crate::{DISK_BYTES, alarms, word};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+use xsan_benches::cluster::items;
+use xsan_benches::process::Result;
+
+const NAME: &str = "operator";
+
+type Action = (&'static str, fn(&mut Operator<'_>) -> Result<()>);
+
+const CHANGES: &[Action] = &[
+    ("tier", toggle_tier),
+    ("tier", toggle_tier),
+    ("disk", add_or_remove_disk),
+    ("disk", add_or_remove_disk),
+    ("drain-host", drain_host),
+    ("rotate-key", rotate_key),
+    ("scrub", |operator| operator.xsan("scrub start")),
+];
+
+const FAILURES: &[Action] = &[
+    ("kill", |operator| restart(operator, libc::SIGKILL)),
+    ("kill", |operator| restart(operator, libc::SIGKILL)),
+    ("clean-restart", |operator| restart(operator, libc::SIGTERM)),
+    ("freeze", freeze),
+    ("freeze", freeze),
+];
+
+struct Operator<'a> {
+    world: &'a World,
+    random: Random,
+    tiered: BTreeSet<&'static str>,
+    /// The file of the additional disk.
+    disk: Option<PathBuf>,
+}
+
+pub fn run(world: &World, random: Random) -> Result<()> {
+    let mut operator = Operator { world, random, tiered: BTreeSet::new(), disk: None };
+    POOLS.into_iter().try_for_each(|pool| set_tier(&mut operator, pool))?;
+    // Errors are explained only during failures, so there are calm periods between them.
+    for actions in [CHANGES, CHANGES, FAILURES].into_iter().cycle() {
+        operator.wait(3, 10)?;
+        world.pace()?;
+        if world.is_time_up() {
+            break;
+        }
+        let (name, action) = operator.random.pick(actions);
+        world.note(NAME, format_args!("step {name}"));
+        world.act(NAME, || action(&mut operator).map(|()| world.count(name)));
+    }
+    Ok(())
+}
+
+impl Operator<'_> {
+    fn xsan(&mut self, words: &str) -> Result<()> {
+        self.world.xsan(NAME, self.random.below(HOSTS), words).run().map(drop)
+    }
+
+    fn wait(&mut self, least_seconds: usize, most_seconds: usize) -> Result<()> {
+        let seconds = least_seconds + self.random.below(most_seconds - least_seconds + 1);
+        (0..seconds).try_for_each(|_| self.world.pause(Duration::from_secs(1)))
+    }
+}
+
+fn set_tier(operator: &mut Operator<'_>, pool: &'static str) -> Result<()> {
+    let dir = operator.world.dir.join(format!("cold-{pool}"));
+    std::fs::create_dir_all(&dir)?;
+    operator.tiered.insert(pool);
+    operator.xsan(&format!("pool set {pool} --tier {} --cold-after 3s", word(&dir)))
+}
+
+fn toggle_tier(operator: &mut Operator<'_>) -> Result<()> {
+    let pool = operator.random.pick(&POOLS);
+    if operator.tiered.remove(pool) {
+        operator.xsan(&format!("pool set {pool} --no-tier"))
+    } else {
+        set_tier(operator, pool)
+    }
+}
+
+/// The data moves to a new disk during the following steps, which can be failures.
+fn add_or_remove_disk(operator: &mut Operator<'_>) -> Result<()> {
+    let Some(file) = operator.disk.take() else {
+        let file = operator.world.dir.join(format!("disk-{:x}.img", operator.random.word()));
+        std::fs::File::create(&file)?.set_len(DISK_BYTES)?;
+        operator.xsan(&format!("device add {}", word(&file)))?;
+        operator.disk = Some(file);
+        return Ok(());
+    };
+    let mut id = String::new();
+    operator.world.wait_for("the added disk in `device list`", || {
+        let devices = operator.world.ask("device list")?;
+        let device = items(&devices).iter().find(|device| device["path"] == word(&file));
+        id = device.and_then(|device| device["id"].as_str()).unwrap_or_default().to_owned();
+        Ok(id.is_empty().then(|| devices.to_string()))
+    })?;
+    operator.xsan(&format!("device remove {id}"))
+}
+
+fn drain_host(operator: &mut Operator<'_>) -> Result<()> {
+    let host = operator.random.below(HOSTS);
+    operator.xsan(&format!("node drain n{host}"))?;
+    operator.xsan(&format!("node drain n{host} --cancel"))
+}
+
+fn rotate_key(operator: &mut Operator<'_>) -> Result<()> {
+    let (world, file) = (operator.world, key_file(&operator.world.dir));
+    operator.xsan(&format!("key generate {}", word(&file)))?;
+    world.wait_for("the rotation to reach all disks", || {
+        let answer = world.xsan(NAME, 0, "key rotate").answer()?;
+        Ok(answer.is_negative.then(|| answer.json().to_string()))
+    })?;
+    // The old key is no longer needed. Hosts may read the file at any time, and the copy has its mode.
+    let (keys, new) = (std::fs::read_to_string(&file)?, file.with_extension("new"));
+    std::fs::copy(&file, &new)?;
+    std::fs::write(&new, format!("{}\n", keys.lines().last().unwrap_or_default()))?;
+    Ok(std::fs::rename(new, file)?)
+}
+
+/// Takes a host offline as soon as the cluster says that it can do without it, and waits for the recovery afterwards.
+fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_max: usize) -> Result<()> {
+    let world = operator.world;
+    world.wait_for("full redundancy", || {
+        let answer = world.xsan("", 0, format!("what-if --lose n{host}")).answer()?;
+        Ok(answer.is_negative.then(|| answer.json().to_string()))
+    })?;
+    world.note(NAME, format_args!("n{host} gets signal {begin}"));
+    world.set_offline(Some(host));
+    if begin == libc::SIGSTOP {
+        world.with_cluster(|cluster| cluster.signal(host, begin))?;
+    } else {
+        let status = world.with_cluster(|cluster| cluster.stop(host, begin))?;
+        if begin == libc::SIGTERM && !status.success() {
+            world.report(NAME, &format!("n{host} did not stop cleanly: {status}"));
+        }
+    }
+    let waited = operator.wait(0, seconds_max);
+    world.note(NAME, format_args!("n{host} returns"));
+    // Also in a run that is stopping, in which commands may wait for this host.
+    world.with_cluster(|cluster| match begin {
+        libc::SIGSTOP => cluster.signal(host, libc::SIGCONT),
+        _ => cluster.start_again(host),
+    })?;
+    waited?;
+    world.set_offline(None);
+    let recovered = wait_until_healthy(world);
+    world.set_recovered();
+    world.note(NAME, "the cluster has recovered");
+    recovered
+}
+
+fn restart(operator: &mut Operator<'_>, signal: libc::c_int) -> Result<()> {
+    let host = LASTING_HOSTS + operator.random.below(HOSTS - LASTING_HOSTS);
+    fail(operator, host, signal, 10)
+}
+
+fn freeze(operator: &mut Operator<'_>) -> Result<()> {
+    let host = operator.random.below(HOSTS);
+    fail(operator, host, libc::SIGSTOP, 12)
+}
+
+/// Until no host reports a warning or an error.
+pub fn wait_until_healthy(world: &World) -> Result<()> {
+    world.wait_for("a healthy cluster", || {
+        for host in 0..HOSTS {
+            if let Some(problem) = alarms::problems(world, host)?.first() {
+                return Ok(Some(problem.to_string()));
+            }
+        }
+        Ok(None)
+    })
+}

@@ -1,0 +1,91 @@
+//! Copies outside the cluster: backups and images.
+
+use super::snapshots;
+use crate::client::{Backup, Client};
+use crate::image::Image;
+use crate::word;
+use crate::world::{POOLS, key_file};
+use xsan_benches::process::Result;
+
+/// The place of one of the client's two repositories, with its options.
+fn repository(client: &Client<'_>, is_secret: bool) -> Result<String> {
+    let dir = &client.world.dir;
+    if !is_secret {
+        return Ok(word(&dir.join(format!("backups-{}", client.name))));
+    }
+    // The cluster's key file changes with each rotation.
+    let key = key_file(dir).with_extension(client.name);
+    if !key.exists() {
+        std::fs::write(&key, "a passphrase for the backups of the mix")?;
+    }
+    Ok(format!("{} --key-file {}", word(&dir.join(format!("encrypted-backups-{}", client.name))), word(&key)))
+}
+
+fn pool_for(client: &mut Client<'_>, image: &Image) -> &'static str {
+    let pool = client.random.pick(&POOLS);
+    if image.is_secret { "safe" } else { pool }
+}
+
+/// A volume, or one of its snapshots.
+fn pick_source(client: &mut Client<'_>) -> Result<(usize, String, Image)> {
+    if client.random.one_in(3) {
+        return snapshots::pick(client).map(|(volume, snapshot, export)| (volume, export, snapshot.image));
+    }
+    let volume = client.pick_volume();
+    Ok((volume, client.volumes[volume].name.clone(), client.volumes[volume].image.clone()))
+}
+
+pub fn backup(client: &mut Client<'_>) -> Result<()> {
+    let (_, source, image) = pick_source(client)?;
+    let words = format!("backup create {source} --to {}", repository(client, image.is_secret)?);
+    let id = client.xsan(words).run()?.json()["id"].as_str().ok_or("a backup has no ID")?.to_owned();
+    // A snapshot that has a backup gets no second one.
+    client.backups.retain(|backup| backup.id != id);
+    client.backups.push(Backup { id, image });
+    Ok(())
+}
+
+pub fn restore(client: &mut Client<'_>) -> Result<()> {
+    if client.backups.is_empty() {
+        backup(client)?;
+    }
+    let Backup { id, image } = &client.backups[client.random.below(client.backups.len())];
+    let (id, image) = (id.clone(), image.clone());
+    let (name, pool) = (client.new_name("restored"), pool_for(client, &image));
+    let from = repository(client, image.is_secret)?;
+    client
+        .xsan(format!("backup restore {id} {name} --pool {pool} --allow-plain --from {from}"))
+        .filling(&name)
+        .run()?;
+    client.adopt(name, image, 0)
+}
+
+pub fn prune(client: &mut Client<'_>) -> Result<()> {
+    let backup = client.backups.remove(client.random.below(client.backups.len()));
+    let words = format!("backup prune {} {} --yes", repository(client, backup.image.is_secret)?, backup.id);
+    client.xsan(words).run().map(drop)
+}
+
+pub fn verify_repositories(client: &mut Client<'_>) -> Result<()> {
+    for is_secret in [false, true] {
+        if client.backups.iter().any(|backup| backup.image.is_secret == is_secret) {
+            client.xsan(format!("backup verify {} --full", repository(client, is_secret)?)).run()?;
+        }
+    }
+    Ok(())
+}
+
+pub fn export_and_import(client: &mut Client<'_>) -> Result<()> {
+    let (volume, source, image) = pick_source(client)?;
+    if !source.contains('@') {
+        client.volumes[volume].guest.close()?;
+    }
+    let file = client.world.dir.join(format!("{}.raw", client.name));
+    client.xsan(format!("volume export {source} {} --force", word(&file))).run()?;
+    let exported = std::fs::read(&file)?;
+    image.compare(0, &exported).map_err(|error| format!("the export of {source}: {error}"))?;
+    let (name, pool) = (client.new_name("imported"), pool_for(client, &image));
+    client.xsan(format!("volume import {} {name} --format raw --pool {pool}", word(&file))).filling(&name).run()?;
+    std::fs::remove_file(file)?;
+    client.adopt(name, image, 0)
+}

@@ -1,0 +1,223 @@
+//! What all threads share: the cluster, the current failure, the pace, and the record of steps and findings.
+
+use crate::Options;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use xsan_benches::cluster::Cluster;
+use xsan_benches::process::{self, Result};
+
+pub const HOSTS: usize = 4;
+/// The first hosts are never restarted, so that their memory can be followed.
+pub const LASTING_HOSTS: usize = 2;
+/// The last one is encrypted.
+pub const POOLS: [&str; 3] = ["default", "mirror", "safe"];
+/// For every request, command and wait. It is meant to find hangs, also with a debug build on a loaded machine.
+pub const TIME_LIMIT: Duration = Duration::from_secs(300);
+/// Idle daemons use CPU time too, so the pace may be unattainable.
+const PACE_WAIT_MAX: Duration = Duration::from_secs(10);
+const LAST_STEPS: usize = 12;
+
+pub fn key_file(dir: &Path) -> PathBuf {
+    dir.join("cluster.key")
+}
+
+pub struct World {
+    pub program: PathBuf,
+    pub dir: PathBuf,
+    host_dirs: Vec<PathBuf>,
+    cores: Option<f64>,
+    keeps_going: bool,
+    cluster: Mutex<Cluster>,
+    state: Mutex<State>,
+}
+
+struct State {
+    began: Instant,
+    duration: Duration,
+    cpu_seconds_before: f64,
+    pids: Vec<u32>,
+    /// The host that is stopped or frozen.
+    offline: Option<usize>,
+    /// When the cluster recovered from the last failure; `None` during one.
+    calm_since: Option<Instant>,
+    log: std::fs::File,
+    counts: BTreeMap<&'static str, u64>,
+    findings: Vec<String>,
+}
+
+impl World {
+    pub fn new(options: &Options, dir: &Path, cluster: Cluster) -> Result<Self> {
+        let state = State {
+            began: Instant::now(),
+            duration: Duration::MAX,
+            cpu_seconds_before: 0.0,
+            pids: cluster.pids(),
+            offline: None,
+            calm_since: Some(Instant::now()),
+            log: std::fs::File::create(dir.join("steps.log"))?,
+            counts: BTreeMap::new(),
+            findings: Vec::new(),
+        };
+        Ok(Self {
+            program: options.program.path.clone(),
+            dir: dir.to_owned(),
+            host_dirs: (0..HOSTS).map(|host| cluster.dir(host)).collect(),
+            cores: options.cores,
+            keeps_going: options.keep_going,
+            cluster: Mutex::new(cluster),
+            state: Mutex::new(state),
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts, stops or signals daemons.
+    pub fn with_cluster<T>(&self, change: impl FnOnce(&mut Cluster) -> T) -> T {
+        let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut cluster);
+        self.state().pids = cluster.pids();
+        result
+    }
+
+    pub fn host_dir(&self, host: usize) -> &Path {
+        &self.host_dirs[host]
+    }
+
+    pub fn pid(&self, host: usize) -> u32 {
+        self.state().pids[host]
+    }
+
+    pub fn begin(&self, duration: Duration) {
+        let used = self.cpu_seconds();
+        let mut state = self.state();
+        (state.began, state.duration, state.cpu_seconds_before) = (Instant::now(), duration, used);
+    }
+
+    pub fn is_time_up(&self) -> bool {
+        let state = self.state();
+        state.began.elapsed() >= state.duration
+    }
+
+    /// Of the daemons, the commands and this process, since the load began.
+    fn cpu_seconds(&self) -> f64 {
+        let state = self.state();
+        let running: f64 =
+            state.pids.iter().chain([&std::process::id()]).map(|&pid| xsan_benches::cpu_seconds(pid)).sum();
+        running + process::ended_cpu_seconds() - state.cpu_seconds_before
+    }
+
+    /// Waits until the run is within its share of the CPUs.
+    pub fn pace(&self) -> Result<()> {
+        let (asked, began) = (Instant::now(), self.state().began);
+        while self.cores.is_some_and(|cores| self.cpu_seconds() > cores * began.elapsed().as_secs_f64())
+            && asked.elapsed() < PACE_WAIT_MAX
+        {
+            self.pause(Duration::from_millis(200))?;
+        }
+        self.check()
+    }
+
+    /// Fails once the run is to stop.
+    pub fn check(&self) -> Result<()> {
+        process::check_interrupted()?;
+        if self.keeps_going || self.state().findings.is_empty() { Ok(()) } else { Err("stopped".into()) }
+    }
+
+    pub fn pause(&self, time: Duration) -> Result<()> {
+        std::thread::sleep(time);
+        self.check()
+    }
+
+    /// Repeats `look` until it returns nothing that is still missing.
+    pub fn wait_for(&self, what: &str, mut look: impl FnMut() -> Result<Option<String>>) -> Result<()> {
+        let began = Instant::now();
+        while let Some(missing) = look()? {
+            if began.elapsed() > TIME_LIMIT {
+                return Err(format!("waited {TIME_LIMIT:?} for {what}: {missing}").into());
+            }
+            self.pause((began.elapsed() / 4).clamp(Duration::from_millis(200), Duration::from_secs(3)))?;
+        }
+        Ok(())
+    }
+
+    pub fn set_offline(&self, host: Option<usize>) {
+        let mut state = self.state();
+        (state.offline, state.calm_since) = (host, None);
+    }
+
+    pub fn set_recovered(&self) {
+        self.state().calm_since = Some(Instant::now());
+    }
+
+    pub fn is_offline(&self, host: usize) -> bool {
+        self.state().offline == Some(host)
+    }
+
+    /// This host, or the next if it is offline.
+    pub fn online(&self, host: usize) -> usize {
+        if self.is_offline(host) { (host + 1) % HOSTS } else { host }
+    }
+
+    /// Whether a failure, or the recovery from it, overlaps the time from `moment` until now.
+    pub fn has_failure_since(&self, moment: Instant) -> bool {
+        self.state().calm_since.is_none_or(|calm| calm > moment)
+    }
+
+    /// Records what an actor does. The time of day is that of the daemons' logs.
+    pub fn note(&self, actor: &str, text: impl Display) {
+        let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() % 86_400_000;
+        let (hours, minutes, seconds) = (millis / 3_600_000, millis / 60_000 % 60, (millis % 60_000) as f64 / 1e3);
+        let line = format!("{hours:02}:{minutes:02}:{seconds:06.3} {actor}: {text}\n");
+        drop(self.state().log.write_all(line.as_bytes()));
+    }
+
+    pub fn count(&self, step: &'static str) {
+        *self.state().counts.entry(step).or_default() += 1;
+    }
+
+    /// Runs an actor, and reports its error.
+    pub fn act(&self, actor: &str, work: impl FnOnce() -> Result<()>) {
+        if let Err(error) = work() {
+            self.report(actor, &error);
+        }
+    }
+
+    /// Records a finding with the last steps of its actor and of the operator. Errors of a run that is stopping are only consequences.
+    pub fn report(&self, actor: &str, finding: &dyn Display) {
+        if self.check().is_err() && !self.findings().is_empty() {
+            return;
+        }
+        let log = std::fs::read_to_string(self.dir.join("steps.log")).unwrap_or_default();
+        let is_relevant = |line: &&str| [actor, "operator"].iter().any(|name| line.contains(&format!(" {name}: ")));
+        let lines: Vec<&str> = log.lines().filter(is_relevant).collect();
+        let steps = lines[lines.len().saturating_sub(LAST_STEPS)..].join("\n    ");
+        self.note(actor, format_args!("FOUND: {finding}"));
+        self.state().findings.push(format!("{actor}: {finding}\n  last steps:\n    {steps}"));
+    }
+
+    pub fn findings(&self) -> Vec<String> {
+        self.state().findings.clone()
+    }
+
+    pub fn summary(&self) -> String {
+        let cpu_seconds = self.cpu_seconds();
+        let state = self.state();
+        let counts: Vec<String> = state.counts.iter().map(|(step, count)| format!("{step} {count}")).collect();
+        format!("{} s, {cpu_seconds:.0} s of CPU time. Steps: {}", state.began.elapsed().as_secs(), counts.join(", "))
+    }
+
+    pub fn save_logs(&self, to: &Path) -> Result<()> {
+        std::fs::create_dir_all(to)?;
+        std::fs::copy(self.dir.join("steps.log"), to.join("steps.log"))?;
+        for (host, dir) in self.host_dirs.iter().enumerate() {
+            std::fs::copy(dir.join("xsan.log"), to.join(format!("n{host}.log")))?;
+        }
+        Ok(())
+    }
+}
