@@ -379,7 +379,8 @@ impl Writer {
         (members < store.set_size() || is_avoided)
             && store.plan_set(self.shared.id, &[]).is_ok_and(|planned| {
                 let is_better = is_avoided && !planned.iter().any(|&device| store.is_avoided(device));
-                planned.len() > members || (is_better && planned.len() == members)
+                // After a change of pool, the set may be larger than any that is planned now.
+                planned.len() > members || (is_better && planned.len() >= members.min(store.set_size()))
             })
     }
 
