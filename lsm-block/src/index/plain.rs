@@ -29,9 +29,11 @@ impl Segments {
         self.is_encrypted && line.protection != Protection::Encrypted && line.footer_offset > 0
     }
 
-    /// Whether an index segment of the volume may have checksums of plain blocks, in live pages or in replaced ones.
+    /// Whether an index segment of the volume may have checksums of plain blocks, in live pages or in replaced ones. A segment
+    /// of one block holds only a root, such as that of an empty volume.
     pub fn has_plain_checksums(&self, segment: &IndexSegment) -> bool {
-        self.is_own(segment.name.number) && (self.clean_from == 0 || segment.name.number < self.clean_from)
+        let is_old = self.clean_from == 0 || segment.name.number < self.clean_from;
+        self.is_own(segment.name.number) && is_old && segment.bytes > BLOCK_BYTES
     }
 
     /// See [`Root::clean_from`](super::format::Root::clean_from): its value for a checkpoint with these lines.

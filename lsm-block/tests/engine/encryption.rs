@@ -319,6 +319,20 @@ fn plain_data_is_converted_online_and_what_snapshots_keep_of_it_is_reported() {
 }
 
 #[test]
+fn a_snapshot_without_data_does_not_delay_the_conversion() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env, Encryption::Off);
+        let volume = rig.open().await;
+        let pin = volume.pin().await.expect("a snapshot");
+        rig.keys.set(Encryption::On);
+        volume.refresh_encryption();
+        convert(&rig, &volume).await;
+        assert!(volume.encryption().is_complete(), "{:?}", volume.encryption());
+        assert!(read_snapshot(&rig, pin).await.unwrap().iter().all(|byte| *byte == 0));
+    });
+}
+
+#[test]
 fn a_plain_object_that_outlives_the_conversion_is_reported_until_it_is_deleted() {
     in_jumping_time(async |env| {
         let rig = rig(&env, Encryption::Off);
