@@ -90,6 +90,9 @@ pub struct MoveStatus {
     pub eta_seconds: Option<u64>,
     /// Why the move is blocked.
     pub waits_for: Option<String>,
+    /// What unblocks it; `None` if it is not blocked, or continues by itself.
+    #[serde(default)]
+    pub remedy: Option<String>,
     /// A target device is full.
     #[serde(default)]
     pub lacks_room: bool,

@@ -689,12 +689,11 @@ impl Found {
                 self.add("MOVE_WAITS", severity, &told.device, text, advice);
                 continue;
             }
-            let (severity, advice) = match told.lacks_room {
-                true => {
-                    ("warning", "bring offline nodes back, add a host, add a device to each full host, or delete data")
-                }
-                false => (severity, "XSAN retries automatically; if the wait persists, bring offline nodes back"),
-            };
+            let severity = if told.lacks_room { "warning" } else { severity };
+            let advice = told.remedy.as_deref().unwrap_or(
+                "XSAN retries automatically; if the wait persists, check `xsan device list` for failed disks, and the \
+                 node's log",
+            );
             self.add("MOVE_WAITS", severity, &told.device, text, advice);
         }
     }

@@ -1,5 +1,6 @@
 //! The encryption of volumes, and the progress of their conversion (RFC 0062).
 
+use super::pool_moves::snapshot_remedy;
 use raft_meta::{MetaState, Volume};
 use xsan_api::{Encryption, EncryptionState, JobStatus, VolumeInfo};
 use xsan_cluster::redundancy::Known;
@@ -37,7 +38,7 @@ fn held_by(view: &MetaState, volume: &Volume, plain: PlainData) -> Option<String
     }
     if plain.is_in_snapshots || view.plain_parent(volume.id).is_some() && plain.borrowed_bytes == 0 {
         if view.snapshots_of(volume.id).next().is_some() {
-            return Some(format!("older snapshots still need plain data; see `xsan snapshot list {name}`"));
+            return Some(format!("older snapshots still need plain data; {}", snapshot_remedy(view, volume)));
         }
         let clone = view.readers_of(volume.id).into_iter().find_map(|clone| view.volume(clone))?;
         return Some(format!("clone {0} still needs plain data; run `xsan volume flatten {0}`", clone.name));

@@ -4,13 +4,26 @@ use lsm_block::segment::SEGMENT_BYTES;
 use raft_meta::Job;
 use std::collections::BTreeMap;
 use xsan_api::text::{in_words, names};
-use xsan_api::{JobStatus, MoveStatus, NodeStatus, Rebuild, RepairWait, TierInfo, VolumeInfo};
-use xsan_types::format_bytes;
+use xsan_api::{EngineStatus, JobStatus, MoveStatus, NodeStatus, Rebuild, RepairWait, TierInfo, VolumeInfo};
+use xsan_cluster::report::Facts;
+use xsan_types::{VolumeId, format_bytes};
 
 /// Why nothing moves of a device that is to be emptied.
 const UNPLANNED: &str = "no destination has been chosen for the data yet";
 
-/// What runs, waits or is paused. `paused`: those that somebody has paused.
+/// The jobs that run, wait or are paused.
+pub(super) fn of_cluster(
+    facts: &Facts,
+    moves: &[MoveStatus],
+    nodes: &[NodeStatus],
+    volumes: &[VolumeInfo],
+    tiers: &[TierInfo],
+) -> Vec<JobStatus> {
+    let engine = |volume: &VolumeInfo| facts.volume(VolumeId(volume.id)).map(|report| report.engine.clone());
+    list(moves, nodes, volumes, tiers, |job| facts.view.is_paused(job), &engine)
+}
+
+/// The jobs as far as these statuses tell: they omit the engines of volumes that are open only for background work.
 #[must_use]
 pub fn all(
     moves: &[MoveStatus],
@@ -18,6 +31,17 @@ pub fn all(
     volumes: &[VolumeInfo],
     tiers: &[TierInfo],
     paused: impl Fn(Job) -> bool,
+) -> Vec<JobStatus> {
+    list(moves, nodes, volumes, tiers, paused, &|volume| volume.engine.clone())
+}
+
+fn list(
+    moves: &[MoveStatus],
+    nodes: &[NodeStatus],
+    volumes: &[VolumeInfo],
+    tiers: &[TierInfo],
+    paused: impl Fn(Job) -> bool,
+    engine: &dyn Fn(&VolumeInfo) -> Option<EngineStatus>,
 ) -> Vec<JobStatus> {
     let pause = |job: JobStatus, of: Job| match paused(of) {
         true => {
@@ -31,15 +55,17 @@ pub fn all(
     // A rebuild that runs goes on: data is less safe until it is done.
     let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
     let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
-    let changes = volumes.iter().filter_map(super::pool_moves::job).chain(volumes.iter().filter_map(flatten));
-    let changes = changes.chain(volumes.iter().filter_map(super::encryption::job));
+    let of_volumes = |job: fn(&VolumeInfo) -> Option<JobStatus>| {
+        volumes.iter().filter_map(move |volume| Some(unless_blocked(job(volume)?, volume, engine(volume))))
+    };
+    let changes = [super::pool_moves::job, flatten, super::encryption::job].into_iter().flat_map(of_volumes);
     let changes = changes.chain(tiers.iter().filter_map(|tier| recall(tier, volumes)));
     moves
         .chain(rebuilds)
         .chain(drains)
         .chain(changes)
         .chain(repairs(volumes))
-        .chain(check(volumes))
+        .chain(checks(volumes))
         .chain(scrubs)
         .collect()
 }
@@ -59,7 +85,39 @@ fn moving(told: &MoveStatus) -> JobStatus {
         total_bytes: Some(told.total_bytes).filter(|bytes| *bytes > 0),
         rate: Some(told.rate).filter(|rate| *rate > 0),
         eta_seconds: told.eta_seconds,
-        reason: told.waits_for.clone().or_else(|| told.gives_way.then(|| "throttled to protect guest I/O".to_owned())),
+        reason: match (&told.waits_for, &told.remedy) {
+            (Some(reason), Some(remedy)) => Some(format!("{reason}; {remedy}")),
+            (Some(reason), None) => Some(reason.clone()),
+            (None, _) => told.gives_way.then(|| "throttled to protect guest I/O".to_owned()),
+        },
+    }
+}
+
+/// Why no owner can work on a volume now.
+fn obstacle(volume: &VolumeInfo) -> Option<String> {
+    let reason = match volume.reason.as_deref() {
+        _ if volume.held => "a cluster recovery keeps the volume closed",
+        reason if volume.redundancy == "waiting" || volume.state == "waiting" => {
+            reason.unwrap_or("too few hosts or disks are online")
+        }
+        Some(reason) if volume.state == "idle" && volume.redundancy == "unchecked" => reason,
+        _ => return None,
+    };
+    Some(format!("{reason}; see `xsan health`"))
+}
+
+/// A job that copies the data of a volume needs an owner, and all of that data.
+fn unless_blocked(job: JobStatus, volume: &VolumeInfo, engine: Option<EngineStatus>) -> JobStatus {
+    let wait = match engine {
+        Some(engine) => engine.copy_waits_for,
+        None if volume.redundancy == "lacking" => Some("hosts or disks are offline or full; see `xsan health`".into()),
+        None => Some("it is queued: idle volumes are opened a few at a time".into()),
+    };
+    let is_stuck = volume.redundancy == "lost" && wait.is_some();
+    let loss = is_stuck.then(|| "lost data cannot be copied; overwrite it or delete the volume".to_owned());
+    match obstacle(volume).or(loss).or(wait.filter(|_| job.reason.is_none())) {
+        None => job,
+        reason => JobStatus { state: "waits".into(), rate: None, eta_seconds: None, reason, ..job },
     }
 }
 
@@ -83,10 +141,8 @@ fn drain(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
 
 fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
     let is_held = volume.borrowed_bytes == Some(0) && volume.snapshots > 0;
-    let reason = match is_held {
-        true => Some("all data is copied, but older snapshots still depend on the parent volume".to_owned()),
-        false => volume.engine.as_ref().and_then(|engine| engine.copy_waits_for.clone()),
-    };
+    let reason = "all data is copied, but older snapshots still depend on the parent volume; delete them";
+    let reason = is_held.then(|| reason.to_owned());
     volume.flattens.then(|| JobStatus {
         done_bytes: volume.live_bytes.zip(volume.borrowed_bytes).map(|(live, left)| live.saturating_sub(left)),
         total_bytes: volume.live_bytes,
@@ -127,12 +183,18 @@ fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
     jobs
 }
 
-/// Whoever watches jobs must not take the time before a repair for its end.
-fn check(volumes: &[VolumeInfo]) -> Option<JobStatus> {
-    let unchecked = volumes.iter().filter(|volume| volume.redundancy == "unchecked");
-    let unchecked: Vec<&str> = unchecked.map(|volume| volume.name.as_str()).collect();
-    let reason = Some("checking for missing shards".into());
-    (!unchecked.is_empty()).then(|| job("check", format!("volume {}", names(&unchecked)), false, reason))
+/// Without these jobs, the time before a repair would look like its end.
+fn checks(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
+    let mut groups = BTreeMap::<_, Vec<&str>>::new();
+    for volume in volumes.iter().filter(|volume| volume.redundancy == "unchecked") {
+        groups.entry(obstacle(volume)).or_default().push(&volume.name);
+    }
+    let check = |(obstacle, volumes): (Option<String>, Vec<&str>)| {
+        let is_waiting = obstacle.is_some();
+        let reason = obstacle.unwrap_or_else(|| "checking for missing shards".into());
+        job("check", format!("volume {}", names(&volumes)), is_waiting, Some(reason))
+    };
+    groups.into_iter().map(check).collect()
 }
 
 fn scrub(node: &NodeStatus) -> Option<JobStatus> {

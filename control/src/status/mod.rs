@@ -59,7 +59,7 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
     let pools = pool_statuses(facts, &known, &survival, &volumes, &rooms);
     let filling: Vec<Filling<'_>> =
         view.pools.values().zip(&rooms).map(|(pool, room)| filling(facts, pool, room)).collect();
-    let moves = move_statuses(facts, &known);
+    let moves = move_statuses(facts, &known, &survival);
     let paused: Vec<Job> = [Job::Moves, Job::Scrub].into_iter().filter(|job| facts.view.is_paused(*job)).collect();
     let kept_out: Vec<(&str, &KeptOut)> = facts
         .reports()
@@ -93,7 +93,7 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
         (.., true) => "ok",
     };
     let backup_schedules = backups::status::infos(view, now_millis);
-    let mut jobs = jobs::all(&moves, &nodes, &volumes, &tiers, |job| view.is_paused(job));
+    let mut jobs = jobs::of_cluster(facts, &moves, &nodes, &volumes, &tiers);
     jobs.extend(backups::status::jobs(facts, &backup_schedules, now_millis));
     ClusterStatus {
         health: health.to_owned(),

@@ -1,112 +1,242 @@
-//! The status of moves and rebuilds: how far they are, and what they wait for.
+//! The status of moves and rebuilds: how far they are, what they wait for, and what unblocks them.
 
-use crate::survival::offline::{has_too_few_shards, is_away, names_of_away, names_of_nodes};
+use crate::survival::Survival;
+use crate::survival::offline::{has_too_few_shards, is_away, names_of_away, names_of_nodes, offline_devices};
+use raft_meta::{Pool, Volume};
+use std::collections::BTreeSet;
 use xsan_api::{EngineStatus, MoveStatus};
+use xsan_cluster::maps::node_name;
 use xsan_cluster::redundancy::{Condition, Known, lacks_nothing_at};
 use xsan_cluster::report::{CarryReport, Facts};
 use xsan_placement::DeviceState;
-use xsan_types::{DeviceId, NodeId};
+use xsan_types::{DeviceId, format_bytes};
 
-/// What moves, from where, how far it is.
-pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>) -> Vec<MoveStatus> {
-    let view = &facts.view;
+const ADD_SPACE: &str = "add a host, add a device to each full host (`xsan device add PATH`), or delete data";
+
+/// Why a move makes no progress.
+struct Wait {
+    reason: String,
+    /// `None`: it ends by itself.
+    remedy: Option<String>,
+}
+
+/// What the status of moves is computed from.
+struct Moves<'a> {
+    facts: &'a Facts,
+    known: &'a Known<'a>,
+    survival: &'a Survival,
+}
+
+/// One status for each device that a pool is leaving, and for each journal that is left on an emptied device.
+pub(super) fn move_statuses(facts: &Facts, known: &Known<'_>, survival: &Survival) -> Vec<MoveStatus> {
+    let (view, moves) = (&facts.view, Moves { facts, known, survival });
     let mut found = Vec::new();
-    let name_of = |node: NodeId| view.node(node).map_or_else(String::new, |node| node.name.to_string());
     for pool in view.pools.values() {
-        let is_stuck = only_losses_are_left(facts, known, pool);
-        for device in view.devices_to_empty(pool) {
-            let node = view.devices.get(&device).map(|record| record.node);
-            let of_it = |carry: &&CarryReport| carry.pool == pool.id && carry.device == device;
-            let carry = facts.reports().flat_map(|report| &report.carries).find(of_it).cloned().unwrap_or_default();
-            let is_away = is_away(facts, device);
-            let ((done_bytes, total_bytes), rate) = match is_away {
-                true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
-                false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
-            };
-            // One that is in keeps its other positions: the cluster still counts on it.
-            let is_rebuilt = is_away && view.devices.get(&device).is_none_or(|record| record.state == DeviceState::Out);
-            let silent = (is_away && !is_rebuilt).then(|| "the device is offline and is still needed".to_owned());
-            let stuck = (is_away && is_stuck).then(|| "too few shards remain to rebuild the rest".to_owned());
-            let no_room = new_place_is_full(facts, pool, device);
-            let no_place =
-                || new_place_is_away(facts, pool, device).or(no_room.clone()).filter(|_| is_away && rate == 0);
-            let no_owner = || volume_without_owner(facts, known, pool).filter(|_| is_away && rate == 0);
-            let waits_for = carry.waits_for.or(silent).or(stuck).or_else(no_place).or_else(no_owner);
-            // What was brought quickly before says nothing of how long it waits.
-            let rate = if waits_for.is_some() { 0 } else { rate };
-            found.push(MoveStatus {
-                pool: pool.name.to_string(),
-                device: device.to_string(),
-                node: node.map_or_else(String::new, name_of),
-                done_bytes,
-                total_bytes,
-                rate,
-                eta_seconds: total_bytes.saturating_sub(done_bytes).checked_div(rate),
-                waits_for,
-                lacks_room: no_room.is_some(),
-                is_rebuilt,
-                gives_way: is_away && repairing(facts, pool).any(|engine| engine.repair_gives_way),
-            });
-        }
+        found.extend(view.devices_to_empty(pool).into_iter().map(|device| moves.of_shards(pool, device)));
     }
-    // What is left when all shards have gone.
     let emptied = view.devices.values().filter(|device| device.state == DeviceState::Out && !view.is_placed(device.id));
     for device in emptied {
-        found.extend(view.journals_on(device.id).map(|volume| MoveStatus {
-            pool: view.pools.get(&volume.pool).map_or_else(String::new, |pool| pool.name.to_string()),
-            device: device.id.to_string(),
-            node: name_of(device.node),
-            done_bytes: 0,
-            total_bytes: 0,
-            rate: 0,
-            eta_seconds: None,
-            waits_for: Some(format!("the device still holds the journal of volume {}", volume.name)),
-            lacks_room: false,
-            is_rebuilt: false,
-            gives_way: false,
-        }));
+        found.extend(view.journals_on(device.id).filter_map(|volume| moves.of_journal(volume, device.id)));
     }
     found
 }
 
-/// Why not all that a device held can be rebuilt now.
-fn new_place_is_away(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> Option<String> {
-    let mut places = facts.view.new_places_of(pool, device);
-    places.retain(|place| is_away(facts, *place));
-    (!places.is_empty()).then(|| format!("the destination is offline: {}", names_of_away(facts, &places).join(", ")))
-}
+impl Moves<'_> {
+    /// A status without progress.
+    fn status(&self, pool: &Pool, device: DeviceId, wait: Option<Wait>) -> MoveStatus {
+        let view = &self.facts.view;
+        let (waits_for, remedy) = wait.map_or((None, None), |wait| (Some(wait.reason), wait.remedy));
+        MoveStatus {
+            pool: pool.name.to_string(),
+            device: device.to_string(),
+            node: view.devices.get(&device).map_or_else(String::new, |record| node_name(view, record.node)),
+            done_bytes: 0,
+            total_bytes: 0,
+            rate: 0,
+            eta_seconds: None,
+            waits_for,
+            remedy,
+            lacks_room: false,
+            is_rebuilt: false,
+            gives_way: false,
+        }
+    }
 
-/// The same because nobody rebuilds a volume before it is taken over.
-fn volume_without_owner(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool) -> Option<String> {
-    let is_down = |volume: &raft_meta::Volume| {
-        let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
-        server.is_some_and(|node| node.state == raft_meta::NodeState::Down)
-    };
-    let volume = facts.view.volumes_in(pool.id).find(|volume| known.lost_its_server(volume) && is_down(volume))?;
-    Some(format!("volume {} is waiting for failover", volume.name))
-}
+    fn of_shards(&self, pool: &Pool, device: DeviceId) -> MoveStatus {
+        let (facts, view) = (self.facts, &self.facts.view);
+        let of_it = |carry: &&CarryReport| carry.pool == pool.id && carry.device == device;
+        let carry = facts.reports().flat_map(|report| &report.carries).find(of_it).cloned().unwrap_or_default();
+        let is_away = is_away(facts, device);
+        let ((done_bytes, total_bytes), rate) = match is_away {
+            true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
+            false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
+        };
+        let left_bytes = total_bytes.saturating_sub(done_bytes);
+        // A device that is in keeps its other positions: the cluster still depends on it.
+        let is_rebuilt = is_away && view.devices.get(&device).is_none_or(|record| record.state == DeviceState::Out);
+        let full = self.full_destination(pool, device, left_bytes);
+        let lacks_room = full.is_some();
+        // Other volumes are rebuilt meanwhile, but the end cannot be predicted.
+        let blocker = is_rebuilt.then(|| self.blocking_volume(pool, device)).flatten();
+        let has_end = blocker.is_none();
+        let wait = match (is_away, is_rebuilt) {
+            (false, _) => self.of_backfill(pool, carry, full),
+            (true, false) => {
+                let reason = "the device is offline and is still needed".to_owned();
+                Some(Wait { reason, remedy: self.bring_back(&[device].into()) })
+            }
+            (true, true) => {
+                let wait = self.only_losses(pool).or_else(|| self.offline_destination(pool, device));
+                wait.or(full).or(blocker.filter(|_| rate == 0))
+            }
+        };
+        let runs = wait.is_none();
+        let rate = if runs { rate } else { 0 };
+        MoveStatus {
+            done_bytes,
+            total_bytes,
+            rate,
+            eta_seconds: left_bytes.checked_div(rate).filter(|_| has_end),
+            lacks_room,
+            is_rebuilt,
+            gives_way: runs && is_away && repairing(facts, pool).any(|engine| engine.repair_gives_way),
+            ..self.status(pool, device, wait)
+        }
+    }
 
-/// The same for want of room.
-fn new_place_is_full(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> Option<String> {
-    let places = facts.view.new_places_of(pool, device);
-    let told = facts.reports().flat_map(|report| &report.devices).filter(|told| places.contains(&told.id));
-    let full = told.filter(|told| told.is_full());
-    let full = names_of_nodes(facts, &full.map(|told| told.id).collect());
-    (!full.is_empty()).then(|| format!("the destination is full: {}", full.join(", ")))
+    /// Only an owner moves a journal, and only to as many devices that are online and have free space.
+    fn of_journal(&self, volume: &Volume, device: DeviceId) -> Option<MoveStatus> {
+        let pool = self.facts.view.pools.get(&volume.pool)?;
+        let has_full_device = || !self.full(&pool.places().devices()).is_empty();
+        let remedy = self.obstacle(volume).and_then(|wait| wait.remedy);
+        let remedy = remedy.or_else(|| self.bring_back(&offline_devices(self.facts, pool)));
+        let remedy = remedy.or_else(|| has_full_device().then(|| ADD_SPACE.to_owned()));
+        let reason = format!("the device still holds the journal of volume {}", volume.name);
+        Some(self.status(pool, device, Some(Wait { reason, remedy })))
+    }
+
+    /// Adds a remedy to the reason that the device's node gives.
+    fn of_backfill(&self, pool: &Pool, carry: CarryReport, full: Option<Wait>) -> Option<Wait> {
+        let reason = carry.waits_for?;
+        if carry.open_volumes.is_empty() && full.is_some() {
+            return full;
+        }
+        let mut unsealed = carry.open_volumes.iter().filter_map(|id| self.facts.view.volume(*id));
+        let remedy = unsealed.find_map(|volume| self.obstacle(volume)?.remedy);
+        let mut offline = offline_devices(self.facts, pool);
+        offline.remove(&carry.device);
+        Some(Wait { reason, remedy: remedy.or_else(|| self.bring_back(&offline)) })
+    }
+
+    /// `None` if there are no `devices`.
+    fn bring_back(&self, devices: &BTreeSet<DeviceId>) -> Option<String> {
+        let code = |device: &DeviceId| match (self.facts.is_missing(*device), self.facts.has_failed(*device)) {
+            (true, _) => "DEVICE_MISSING",
+            (_, true) => "DEVICE_FAILED",
+            _ => "NODE_DOWN",
+        };
+        let codes = Vec::from_iter(BTreeSet::from_iter(devices.iter().map(code))).join(" and ");
+        let names = names_of_away(self.facts, devices).join(", ");
+        (!devices.is_empty())
+            .then(|| format!("bring {names} back online; if that is not possible, follow the advice for {codes}"))
+    }
+
+    fn offline_destination(&self, pool: &Pool, device: DeviceId) -> Option<Wait> {
+        let places = &self.facts.view.new_places_of(pool, device) & &offline_devices(self.facts, pool);
+        let remedy = self.bring_back(&places)?;
+        let reason = format!("the destination is offline: {}", names_of_away(self.facts, &places).join(", "));
+        Some(Wait { reason, remedy: Some(remedy) })
+    }
+
+    fn full(&self, devices: &BTreeSet<DeviceId>) -> BTreeSet<DeviceId> {
+        devices.iter().copied().filter(|id| self.known.device(*id).is_some_and(|report| report.is_full())).collect()
+    }
+
+    /// Assumes that all `left_bytes` go to full devices: when the move stops, the others have received their share.
+    fn full_destination(&self, pool: &Pool, device: DeviceId, left_bytes: u64) -> Option<Wait> {
+        let full = names_of_nodes(self.facts, &self.full(&self.facts.view.new_places_of(pool, device)));
+        let missing = match left_bytes {
+            0 => String::new(),
+            bytes => format!(" (about {} more is needed)", format_bytes(bytes)),
+        };
+        let reason = format!("the destination is full: {}{missing}", full.join(", "));
+        let remedy = match is_away(self.facts, device) && !self.facts.view.is_given_up(device) {
+            true => format!("bring {} back online, {ADD_SPACE}", names_of_away(self.facts, &[device].into()).concat()),
+            false => ADD_SPACE.to_owned(),
+        };
+        (!full.is_empty()).then_some(Wait { reason, remedy: Some(remedy) })
+    }
+
+    /// A rebuild that only has lost segments left waits for devices that may still hold them.
+    fn only_losses(&self, pool: &Pool) -> Option<Wait> {
+        only_losses_are_left(self.facts, self.known, pool).then(|| {
+            let reason = "too few shards remain to rebuild the rest".to_owned();
+            Wait { reason, remedy: self.bring_back(&self.expected(offline_devices(self.facts, pool))) }
+        })
+    }
+
+    /// Those that may return.
+    fn expected(&self, mut devices: BTreeSet<DeviceId>) -> BTreeSet<DeviceId> {
+        devices.retain(|device| !self.facts.view.is_given_up(*device));
+        devices
+    }
+
+    /// A rebuild ends only when every volume has been checked, however few bytes are left.
+    fn blocking_volume(&self, pool: &Pool, device: DeviceId) -> Option<Wait> {
+        let (view, known) = (&self.facts.view, self.known);
+        let places = view.new_places_of(pool, device);
+        let is_done = |volume: &Volume| {
+            lacks_nothing_at(&places, &known.condition(volume))
+                || view.is_given_up(device) && known.is_beyond_repair(volume)
+        };
+        let waits = view.volumes_in(pool.id).filter(|volume| !is_done(volume)).filter_map(|it| self.obstacle(it));
+        waits.min_by_key(|wait| wait.remedy.is_none())
+    }
+
+    /// Why no owner can repair a volume, seal its rows or move its journal.
+    fn obstacle(&self, volume: &Volume) -> Option<Wait> {
+        let (facts, view, name) = (self.facts, &self.facts.view, &volume.name);
+        let wait = |reason, remedy| Some(Wait { reason, remedy });
+        if view.is_held(volume.id) {
+            let remedy = "follow the advice for VOLUME_SUSPECT".to_owned();
+            return wait(format!("a cluster recovery keeps volume {name} closed"), Some(remedy));
+        }
+        if let Some(verdict) = self.survival.volumes.get(&volume.id).filter(|verdict| verdict.needed_back > 0) {
+            let names = names_of_away(facts, &verdict.waits_for).join(", ");
+            return wait(format!("volume {name} needs {names}"), self.bring_back(&verdict.waits_for));
+        }
+        if self.known.is_served(volume) {
+            return None;
+        }
+        let delay = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume.id).cloned());
+        let fault = || match self.known.condition(volume) {
+            Condition::Closed(fault) if !fault.is_lost => Some(fault.why),
+            _ => None,
+        };
+        if let Some(why) = delay.or_else(fault) {
+            let pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
+            let offline = self.expected(pools.flat_map(|pool| offline_devices(facts, pool)).collect());
+            let remedy = self.bring_back(&offline).unwrap_or_else(|| "follow the advice for VOLUME_WAITS".to_owned());
+            return wait(format!("volume {name} cannot be opened: {why}"), Some(remedy));
+        }
+        let server = view.node(view.hosts.served.get(&volume.id)?.node)?;
+        let needs_failover = self.known.lost_its_server(volume) && server.state == raft_meta::NodeState::Down;
+        wait(format!("volume {name} is waiting for failover"), None).filter(|_| needs_failover)
+    }
 }
 
 /// Of the volumes of a pool that have an owner.
-fn engines<'a>(facts: &'a Facts, pool: &'a raft_meta::Pool) -> impl Iterator<Item = &'a EngineStatus> {
+fn engines<'a>(facts: &'a Facts, pool: &'a Pool) -> impl Iterator<Item = &'a EngineStatus> {
     let is_own = |id| facts.view.volume(id).is_some_and(|volume| volume.pool == pool.id);
     facts.reports().flat_map(|report| &report.volumes).filter(move |(id, _)| is_own(**id)).map(|(_, told)| &told.engine)
 }
 
-fn repairing<'a>(facts: &'a Facts, pool: &'a raft_meta::Pool) -> impl Iterator<Item = &'a EngineStatus> {
+fn repairing<'a>(facts: &'a Facts, pool: &'a Pool) -> impl Iterator<Item = &'a EngineStatus> {
     engines(facts, pool).filter(|engine| engine.segments_with_holes > 0)
 }
 
 /// Whether there is something to repair in a pool, and none of it can be.
-fn only_losses_are_left(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool) -> bool {
+fn only_losses_are_left(facts: &Facts, known: &Known<'_>, pool: &Pool) -> bool {
     let (lost, others): (Vec<_>, Vec<_>) =
         facts.view.volumes_in(pool.id).partition(|volume| has_too_few_shards(facts, known, volume));
     !lost.is_empty()
@@ -115,13 +245,13 @@ fn only_losses_are_left(facts: &Facts, known: &Known<'_>, pool: &raft_meta::Pool
 }
 
 /// Bytes a second that are rebuilt for each device of a pool that is away: they go on side by side.
-fn rebuild_rate(facts: &Facts, pool: &raft_meta::Pool) -> u64 {
+fn rebuild_rate(facts: &Facts, pool: &Pool) -> u64 {
     let devices = facts.view.devices_to_empty(pool).into_iter().filter(|device| is_away(facts, *device)).count();
     repairing(facts, pool).map(|engine| engine.repair_rate).sum::<u64>() / (pool.scheme.k() * devices.max(1)) as u64
 }
 
 /// How much the others have of what leaves a device that is away, and how much that is, about: data is spread evenly.
-fn rebuilt_bytes(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> (u64, u64) {
+fn rebuilt_bytes(facts: &Facts, pool: &Pool, device: DeviceId) -> (u64, u64) {
     let mut known = Known::new(&facts.view, facts.reports());
     // What was found before its data got new places says nothing of those.
     known.since(pool.id, pool.map_epoch);
@@ -129,7 +259,7 @@ fn rebuilt_bytes(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> (u6
     let places = pool.table.positions.iter().flatten().zip(pool.places().positions.iter().flatten());
     let positions = places.filter(|(from, to)| **from == Some(device) && from != to).count() as u64;
     let on_it = |all: u64| all.saturating_mul(positions).div_ceil(pool.table.positions.len().max(1) as u64);
-    let of_volume = |volume: &raft_meta::Volume| {
+    let of_volume = |volume: &Volume| {
         let total = on_it(known.space(volume).map_or(0, |space| space.stored_bytes)) / pool.scheme.k() as u64;
         // While devices are asked anew, what was found missing before still counts.
         let is_counted = |engine: &&EngineStatus| !engine.unchecked || engine.repair_rate > 0;
@@ -145,3 +275,6 @@ fn rebuilt_bytes(facts: &Facts, pool: &raft_meta::Pool, device: DeviceId) -> (u6
     };
     facts.view.volumes_in(pool.id).map(of_volume).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
 }
+
+#[cfg(test)]
+mod tests;

@@ -2,15 +2,20 @@
 
 use raft_meta::{MetaState, Volume};
 use xsan_api::{JobStatus, PoolMove, VolumeInfo};
-use xsan_cluster::report::VolumeReport;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::Facts;
 
-/// How far a volume is, if it has data in other pools than its own. `told`: by whoever serves it, or looks after it.
-pub fn pool_move(view: &MetaState, volume: &Volume, told: Option<&VolumeReport>) -> Option<PoolMove> {
+/// The progress of a volume, if it has data in other pools than its own.
+pub fn pool_move(facts: &Facts, known: &Known<'_>, volume: &Volume) -> Option<PoolMove> {
+    let view = &facts.view;
     let leaving = view.leaving.get(&volume.id)?;
     let name = |pool| view.pools.get(pool).map(|pool| pool.name.to_string());
     let from = leaving.pools.iter().filter_map(name).collect();
-    let Some(told) = told.and_then(|told| told.home_move.clone()) else {
-        return Some(PoolMove { from, ..PoolMove::default() });
+    let Some(told) = facts.volume(volume.id).and_then(|told| told.home_move.clone()) else {
+        // Nobody opens an idle volume for data that only snapshots need.
+        let is_held = !known.is_served(volume) && known.space(volume).is_some_and(|it| it.is_held_elsewhere(volume));
+        let waits_for = held_by(view, volume).filter(|_| is_held);
+        return Some(PoolMove { from, waits_for, ..PoolMove::default() });
     };
     let rate = Some(told.rate).filter(|rate| *rate > 0);
     Some(PoolMove {
@@ -26,10 +31,18 @@ pub fn pool_move(view: &MetaState, volume: &Volume, told: Option<&VolumeReport>)
 /// Who needs what is left when nothing of it is alive.
 fn held_by(view: &MetaState, volume: &Volume) -> Option<String> {
     if view.snapshots_of(volume.id).next().is_some() {
-        return Some("snapshots still need data in the old pool".to_owned());
+        return Some(format!("snapshots still need data in the old pool; {}", snapshot_remedy(view, volume)));
     }
     let clone = view.readers_of(volume.id).into_iter().find_map(|clone| view.volume(clone))?;
     Some(format!("clone {0} still needs data in the old pool; run `xsan volume flatten {0}`", clone.name))
+}
+
+/// How to free what the snapshots of a volume hold.
+pub(super) fn snapshot_remedy(view: &MetaState, volume: &Volume) -> String {
+    match view.is_trashed(volume.id) {
+        true => "they are deleted with the volume (see `xsan volume trash`)".to_owned(),
+        false => format!("delete them (see `xsan snapshot list {}`)", volume.name),
+    }
 }
 
 /// The same among the cluster's jobs.

@@ -173,7 +173,7 @@ pub(super) fn volume_infos(
         VolumeInfo {
             id: volume.id.0,
             pool: view.pools.get(&volume.pool).map_or_else(String::new, |pool| pool.name.as_str().to_owned()),
-            pool_move: pool_move(view, volume, facts.volume(volume.id)),
+            pool_move: pool_move(facts, known, volume),
             size: told.map_or(volume.register().size, |told| told.size),
             live_bytes: space.map(|space| space.live_bytes),
             stored_bytes: space.map(|space| space.stored_bytes),

@@ -132,10 +132,12 @@ impl ShardRepair {
             let repair = store.fill_holes(record.sealed.name, record.sealed.bytes, Holes(requested.clone()));
             cx.push(async move { Event::Repaired(RepairResult { number, requested, remaining: repair.await }) });
         }
-        if self.running.is_empty() && !self.has_timer && index.hole_count() > 0 {
-            // Nodes are still offline or full, or a repair failed.
-            self.has_timer = true;
-            cx.after(RETRY_AFTER, Event::RetryRepair);
+        if self.running.is_empty() && index.hole_count() > 0 {
+            // Nodes are still offline or full, or a repair failed. The rate so far says nothing about the rest.
+            *cx.shared.repair_rate.lock().expect("rate lock") = RepairRate::default();
+            if !std::mem::replace(&mut self.has_timer, true) {
+                cx.after(RETRY_AFTER, Event::RetryRepair);
+            }
         }
     }
 
