@@ -42,6 +42,7 @@ struct Sector {
 }
 
 /// What is known of a volume.
+#[derive(Clone)]
 pub struct Model {
     sectors: Vec<Sector>,
     /// More fails than the scheme tolerates. A read may fail, or miss writes that were not flushed.

@@ -1,5 +1,6 @@
 //! The simulator's own promises: it repeats, fresh seeds hold, and it finds what is broken on purpose.
 
+use xsan_sim::daemons::{simulate_drain_after_changes, simulate_releases, simulate_two_failed_disks};
 use xsan_sim::{Canary, Options, first_seen, simulate, simulate_daemons, simulate_failed_disk};
 
 const SMALL: Options = Options {
@@ -122,6 +123,23 @@ fn a_backup_schedule_survives_the_faults_of_daemons() {
 fn open_rows_on_a_failed_disk_do_not_block_its_drain() {
     if let Err(failure) = simulate_failed_disk(1) {
         panic!("{failure}");
+    }
+}
+
+#[test]
+fn a_drain_ends_after_any_change_of_an_open_volume() {
+    simulate_drain_after_changes(1).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn a_volume_is_checked_although_the_leader_had_an_outdated_report() {
+    simulate_releases(1).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn two_failed_disks_can_be_given_up_while_they_are_attached() {
+    for (seed, has_spares) in [(1, false), (2, true)] {
+        simulate_two_failed_disks(seed, has_spares).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 

@@ -10,8 +10,9 @@ use crate::run::Options;
 use crate::shape::{Shape, VolumeShape};
 use crate::volume::TestVolume;
 use crate::world::Tally;
-use lsm_block::AckPolicy;
+use lsm_block::{AckPolicy, Tuning};
 use raft_meta::{Candidacy, Command, Consensus, MetaState, NodeState, Outcome};
+use serde_json::Value;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,6 +22,10 @@ use xsan_gateway::Transport;
 use xsan_host::admin::status::cluster_status;
 use xsan_types::{Scheme, VolumeId};
 
+/// The pool that every cluster has: 2+1.
+pub(super) const POOL: &str = "pool";
+/// The pool with three replicas.
+pub(super) const COPIES: &str = "copies";
 const HOSTS: u64 = 4;
 const VOLUMES: u64 = 3;
 const VOLUME_BYTES: u64 = 1 << 20;
@@ -42,6 +47,8 @@ pub(super) struct Fleet {
     machines: Mutex<Vec<Arc<Machine>>>,
     seats: Mutex<Vec<Arc<Seat>>>,
     next_owner: AtomicU64,
+    /// The numbers of removed hosts are not used again.
+    next_host: AtomicU64,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -51,11 +58,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Fleet {
     /// A cluster whose hosts are up, with a pool, and volumes with a guest each. `--beyond` makes volumes of its own.
     pub(super) async fn found(executor: &Executor, dice: &mut Dice, options: Options) -> Arc<Self> {
-        let shape = Shape::draw(dice);
+        let mut shape = Shape::draw(dice);
+        if options.beyond {
+            // Periodic checks would make up for one that a failure should have caused.
+            shape.tuning.reconcile_every = Tuning::default().reconcile_every;
+        }
         let fleet = Arc::new(Self::new(executor, dice, shape, options));
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         // On three hosts every volume depends on all of them.
-        fleet.form(if options.beyond && dice.chance(600) { HOSTS - 1 } else { HOSTS }).await;
+        fleet.form(if options.beyond { [3, 3, 4, 4, 5][dice.below(5) as usize] } else { HOSTS }).await;
         for number in (0..VOLUMES).filter(|_| !options.beyond) {
             fleet.seat_guest(number).await;
         }
@@ -85,6 +96,7 @@ impl Fleet {
             machines: Mutex::default(),
             seats: Mutex::default(),
             next_owner: AtomicU64::new(10),
+            next_host: AtomicU64::new(1),
         }
     }
 
@@ -159,7 +171,8 @@ impl Fleet {
 
     /// One more host.
     pub(super) async fn join(&self) {
-        let machine = Arc::new(Machine::new(&self.env, self.machines().len() as u64 + 1, &self.shape, self.canary));
+        let number = self.next_host.fetch_add(1, Ordering::Relaxed);
+        let machine = Arc::new(Machine::new(&self.env, number, &self.shape, self.canary));
         let maker = self.new_owner();
         let env = self.executor.env(maker, u128::from(machine.number));
         let cluster = self.any();
@@ -224,17 +237,34 @@ impl Fleet {
         }
         let scheme = Scheme::rs(2, 1).expect("a scheme");
         let made = if self.is_upgraded {
-            let (name, ack) = ("pool".parse().expect("a name"), raft_meta::AckPolicy::Replicated);
+            let (name, ack) = (POOL.parse().expect("a name"), raft_meta::AckPolicy::Replicated);
             let command = Command::CreatePool { name, scheme, failure_domain: None, pg_count: None, ack };
             daemon.host.propose(command).await.map(drop)
         } else {
-            xsan_host::create_pool(&*daemon.host, "pool", scheme, None, None).await
+            xsan_host::create_pool(&*daemon.host, POOL, scheme, None, None).await
         };
         made.map_err(|error| error.to_string())
     }
 
+    /// A second pool, named [`COPIES`].
+    pub(super) async fn make_replicated_pool(&self) {
+        let (host, scheme) = (self.any().expect("a daemon runs").host, Scheme::replica(3).expect("a scheme"));
+        xsan_host::create_pool(&*host, COPIES, scheme, None, None).await.expect("three hosts are up");
+    }
+
+    /// A request to the admin API that a healthy cluster must accept.
+    pub(super) async fn request(&self, route: &str, body: Value) {
+        if let Err(refusal) = self.any().expect("a daemon runs").call::<Value>(route, &body).await {
+            self.executor.fail(format!("{route} is refused: {}", refusal.message));
+        }
+    }
+
     pub(super) async fn make_volume(&self, name: &str, size: u64) -> VolumeId {
-        let pool = self.view().pool_named("pool").expect("it was made").id;
+        self.make_volume_in(POOL, name, size).await
+    }
+
+    pub(super) async fn make_volume_in(&self, pool: &str, name: &str, size: u64) -> VolumeId {
+        let pool = self.view().pool_named(pool).expect("it was made").id;
         let command = Command::CreateVolume { name: name.parse().expect("a name"), pool, size, ack: None };
         let Outcome::Volume(id) = self.command(command).await else { panic!("a volume is made") };
         id

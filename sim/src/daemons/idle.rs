@@ -1,6 +1,6 @@
 //! A volume that is written once and has no guest. Nothing overwrites what a rebuild has left out of it.
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, POOL};
 use crate::model::{SECTOR, content};
 use lsm_block::{Piece, Volume, VolumeError};
 use xsan_api::Unreadable;
@@ -20,14 +20,23 @@ pub(super) struct Idle {
 impl Idle {
     /// All of it is flushed, and `host` still serves it.
     pub(super) async fn written(fleet: &Fleet, host: &Host, name: String, bytes: u64) -> Self {
-        let idle = Self { id: fleet.make_volume(&name, bytes).await, bytes, name };
-        let attached = host.attach(&idle.name).await.expect("a new volume opens");
-        for offset in (0..bytes).step_by(PIECE_BYTES as usize) {
-            let data = Buf::copied(&content(offset, PIECE_BYTES, idle.id.0));
+        Self::written_in(POOL, fleet, host, name, bytes).await
+    }
+
+    pub(super) async fn written_in(pool: &str, fleet: &Fleet, host: &Host, name: String, bytes: u64) -> Self {
+        let idle = Self { id: fleet.make_volume_in(pool, &name, bytes).await, bytes, name };
+        idle.write(host).await;
+        idle
+    }
+
+    /// Writes all of it, always with the same content.
+    pub(super) async fn write(&self, host: &Host) {
+        let attached = host.attach(&self.name).await.expect("a volume of a healthy pool opens");
+        for offset in (0..self.bytes).step_by(PIECE_BYTES as usize) {
+            let data = Buf::copied(&content(offset, PIECE_BYTES, self.id.0));
             attached.volume.write(offset, data, false).await.expect("a write to a whole pool");
         }
         attached.volume.flush().await.expect("a flush in a whole pool");
-        idle
     }
 
     /// All of it is there.

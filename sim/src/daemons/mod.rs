@@ -11,6 +11,7 @@ mod fleet;
 mod guest;
 mod healing;
 mod idle;
+mod jobs;
 mod links;
 mod machine;
 mod network;
@@ -18,6 +19,7 @@ mod scale;
 mod story;
 mod traffic;
 
+pub use jobs::{simulate_drain_after_changes, simulate_releases};
 pub use scale::{Cost, simulate_scale};
 pub use traffic::{Count, Purpose};
 
@@ -59,13 +61,30 @@ pub fn simulate_failed_disk(seed: u64) -> Result<Report, Box<Failure>> {
     })
 }
 
+/// Runs one disaster alone: two disks of a 2+1 pool fail while they are attached and guests write. The operator consents to remove
+/// both, with or without spare disks.
+///
+/// # Errors
+/// As [`simulate_daemons`].
+pub fn simulate_two_failed_disks(seed: u64, has_spares: bool) -> Result<Report, Box<Failure>> {
+    run_one(seed, false, LIMITS, |executor| async move {
+        let mut dice = Dice::new(seed);
+        let fleet = Fleet::found(&executor, &mut dice, Options { beyond: true, ..Options::default() }).await;
+        Beyond::begin(Story::new(&fleet, dice), false).await.two_disks_fail(has_spares).await;
+        Report::default()
+    })
+}
+
 async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     let options = Options { beyond: options.beyond || options.canary.is_beyond(), ..options };
     let mut dice = Dice::new(seed);
     let fleet: Arc<Fleet> = Fleet::found(&executor, &mut dice, options).await;
     let mut story = Story::new(&fleet, Dice::new(dice.word()));
     match options.canary {
-        _ if options.beyond => Beyond::begin(story).await.tell(options.faults.div_ceil(FAULTS_PER_DISASTER)).await,
+        _ if options.beyond => {
+            let has_two_pools = story.dice.chance(500);
+            Beyond::begin(story, has_two_pools).await.tell(options.faults.div_ceil(FAULTS_PER_DISASTER)).await;
+        }
         Canary::WritesNeverAge => _ = story.disk_hangs().await,
         Canary::NeverProbes => _ = Healing::begin(story).await.disk_dies_in_a_quiet_pool().await,
         Canary::GivenUpIsAway => Healing::begin(story).await.too_many_disks_are_lost().await,

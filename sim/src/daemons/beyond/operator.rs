@@ -1,18 +1,19 @@
 //! An operator who does what `xsan health` advises, and accepts a loss only when nothing else is left.
 
-use super::advice::suggests;
+use super::advice::{argument_of, suggests};
+use super::audit::Audit;
 use super::workload::Tracked;
-use super::{HOSTS_MIN, recovery, salvage};
+use super::{DISKS_MIN, HOSTS_MIN, recovery, salvage};
 use crate::canary::Canary;
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::{Daemon, Machine};
-use crate::daemons::story::Story;
-use raft_meta::{Candidacy, MetaState, NodeState, Volume};
-use serde_json::Value;
+use crate::executor::Dice;
+use raft_meta::{Candidacy, MetaState, NodeState};
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, RemovedDevice};
+use xsan_api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, RemovedDevice, VolumeInfo};
 use xsan_cluster::error::ClusterError;
 use xsan_control::survival::data_loss;
 use xsan_env::Moment;
@@ -20,7 +21,8 @@ use xsan_host::admin::status::cluster_status;
 use xsan_host::{Cluster, Host};
 use xsan_types::DeviceId;
 
-/// All hosts are back by then, and every volume is healthy or lost. An idle volume whose repair has failed waits for minutes.
+const RESTORE: &str = "xsan volume restore";
+/// Each goal is reached by then. An idle volume whose repair has failed waits for minutes.
 const DONE_WITHIN: Duration = Duration::from_secs(900);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// How long health gets to name a broken link.
@@ -37,14 +39,29 @@ struct Join {
     is_blank: bool,
 }
 
-pub(super) struct Operator<'a> {
-    story: &'a mut Story,
+/// The stages of a recovery, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Goal {
+    /// Without spare hardware: all that is dead is removed, and the volumes are repaired as far as the rest allows.
+    GivenUp,
+    /// All hosts are up or removed, all bad disks are replaced, and every volume is healthy, or lost and salvaged.
+    Salvaged,
+    /// The same, with the volumes of the trash restored.
+    Restored,
+    /// Lost volumes are deleted, health is `ok`, and no job is left.
+    Healthy,
+}
+
+pub(super) struct Operator {
     fleet: Arc<Fleet>,
-    volumes: &'a [Arc<Tracked>],
+    dice: Dice,
+    volumes: Vec<Arc<Tracked>>,
+    goal: Goal,
+    audit: Audit,
     joins: BTreeMap<u64, Join>,
     /// A stopped host that the operator prefers to remove, if health offers that.
     retiring: Option<Arc<Machine>>,
-    /// `node drain` was run for this host, and was neither cancelled nor followed by its removal.
+    /// `node drain` was run for that host, and was neither cancelled nor followed by its removal.
     drained: Option<Arc<Machine>>,
     /// The names of the volumes that were salvaged.
     salvaged: BTreeSet<String>,
@@ -54,18 +71,19 @@ pub(super) struct Operator<'a> {
     refusal: String,
 }
 
-impl<'a> Operator<'a> {
-    pub(super) fn new(story: &'a mut Story, volumes: &'a [Arc<Tracked>]) -> Self {
-        let fleet = Arc::clone(&story.fleet);
+impl Operator {
+    pub(super) fn new(fleet: &Arc<Fleet>, mut dice: Dice, volumes: Vec<Arc<Tracked>>) -> Self {
         let machines = fleet.machines();
-        let may_retire = machines.len() > HOSTS_MIN && story.dice.chance(800);
+        let may_retire = machines.len() > HOSTS_MIN && dice.chance(800);
         let stopped = machines.into_iter().filter(|machine| may_retire && machine.daemon().is_none());
         Self {
             retiring: stopped.min_by_key(|machine| (machine.has_system_disk(), machine.has_disk())),
             acted_at: fleet.env.now(),
-            story,
-            fleet,
+            fleet: Arc::clone(fleet),
+            dice,
             volumes,
+            goal: Goal::GivenUp,
+            audit: Audit::default(),
             joins: BTreeMap::new(),
             drained: None,
             salvaged: BTreeSet::new(),
@@ -73,9 +91,17 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Until all hosts are up or removed, and every volume is healthy, or lost and salvaged.
-    pub(super) async fn follow_advice(&mut self) {
+    fn note(&self, event: impl FnOnce() -> String) {
+        self.fleet.executor.note(event);
+    }
+
+    fn has_spares(&self) -> bool {
+        self.goal > Goal::GivenUp
+    }
+
+    pub(super) async fn follow_advice(&mut self, goal: Goal) {
         let began = self.fleet.env.now();
+        (self.goal, self.acted_at) = (goal, began);
         loop {
             let running: Vec<_> = self.fleet.machines().iter().filter_map(|machine| machine.daemon()).collect();
             if running.is_empty() {
@@ -85,81 +111,138 @@ impl<'a> Operator<'a> {
                     None => self.recover().await,
                 }
             } else {
-                let daemon = &running[self.story.dice.below(running.len() as u64) as usize];
+                let daemon = &running[self.dice.below(running.len() as u64) as usize];
                 self.follow_up_on_drain(daemon).await;
                 let status = cluster_status(&*daemon.host, &[]).await;
+                self.audit.check(&self.fleet, &self.volumes, &status).await;
                 if self.is_done(&daemon.host.view(), &status) {
-                    return;
+                    return self.note(|| format!("the operator has reached {goal:?}"));
                 }
                 if self.fleet.env.now().since(began) > DONE_WITHIN {
-                    let volumes: Vec<_> = status.volumes.iter().map(|one| &one.redundancy).collect();
-                    let left = format!("{:?}, {volumes:?}; last refusal: {}", status.problems, self.refusal);
-                    self.fleet.executor.fail(format!("the advice of health does not restore the cluster: {left}"));
+                    self.report_failure(&status);
                 }
                 self.act(daemon, &status).await;
             }
-            self.fleet.env.sleep(LOOK_EVERY).await;
+            // Computing the status takes most of the time of a run.
+            self.fleet.env.sleep(if self.has_waited(5 * LOOK_EVERY) { 3 * LOOK_EVERY } else { LOOK_EVERY }).await;
         }
     }
 
-    fn is_done(&self, view: &MetaState, status: &ClusterStatus) -> bool {
-        let blocks = |problem: &Problem| {
-            let codes = ["NODE_", "METADATA_", "LINK_", "VOLUME_SUSPECT"];
-            codes.iter().any(|code| problem.code.starts_with(code))
-                || problem.code == "VOLUME_LOST" && !self.salvaged.contains(&problem.subject)
-        };
-        let is_lost = |volume: &Volume| status.volumes.iter().any(|it| it.id == volume.id.0 && it.redundancy == "lost");
-        // A lost volume that does not open keeps its journal set until it is deleted, and the checks still need it.
-        // So it does with its open rows, which hold up the move that would remove a lost device.
-        let is_blocked =
-            status.problems.iter().any(|it| it.code == "MOVE_WAITS" && it.advice.contains("`xsan volume delete"));
-        let is_kept = |device: DeviceId| {
-            (!view.is_placed(device) && view.journals_on(device).any(is_lost))
-                || (is_blocked && view.is_given_up(device))
-        };
-        let is_settled = |device: &DeviceId| {
-            let mut machines = self.fleet.machines().into_iter();
-            machines.any(|machine| machine.has_disk() && machine.device() == *device) || is_kept(*device)
-        };
-        let voters = status.nodes.iter().filter(|node| node.metadata.is_some()).count();
+    fn report_failure(&self, status: &ClusterStatus) {
+        let problems = status.problems.iter().map(|it| format!("{}: {}; advice: {}", it.code, it.message, it.advice));
+        let jobs = status.jobs.iter().map(|it| format!("{} of {} {}: {:?}", it.job, it.subject, it.state, it.reason));
+        let volumes = status.volumes.iter().map(|it| format!("{} is {}", it.name, it.redundancy));
+        let left = Vec::from_iter(problems.chain(jobs).chain(volumes)).join("\n  ");
+        let (goal, refusal) = (self.goal, &self.refusal);
+        self.fleet.executor.fail(format!("the advice does not lead to {goal:?}:\n  {left}\n  last refusal: {refusal}"));
+    }
+
+    /// Whether all that the cluster lists is running and connected.
+    fn is_hardware_settled(&self, view: &MetaState, status: &ClusterStatus) -> bool {
+        let machines = self.fleet.machines();
+        let works = |device: &DeviceId| machines.iter().any(|it| it.has_disk() && it.device() == *device);
+        let is_of_hosts = |it: &Problem| ["NODE_", "METADATA_", "LINK_"].iter().any(|code| it.code.starts_with(code));
         self.are_all_running()
             && self.drained.is_none()
-            && view.devices.keys().all(is_settled)
+            && view.devices.keys().all(works)
             && self.fleet.cables.is_mended()
-            && voters == self.fleet.machines().len()
-            && !status.problems.iter().any(blocks)
-            && status.volumes.iter().all(|volume| ["whole", "lost"].contains(&volume.redundancy.as_str()))
+            && status.nodes.iter().filter(|node| node.metadata.is_some()).count() == machines.len()
+            && !status.problems.iter().any(is_of_hosts)
+    }
+
+    fn is_done(&self, view: &MetaState, status: &ClusterStatus) -> bool {
+        let disks = view.devices.len();
+        let is_settled = |volume: &VolumeInfo| {
+            let is_repaired = match volume.redundancy.as_str() {
+                "lost" => !self.has_spares() || self.salvaged.contains(&volume.name),
+                "lacking" => disks < HOSTS_MIN,
+                redundancy => redundancy == "whole",
+            };
+            is_repaired && volume.suspect.is_none()
+        };
+        let are_settled = || status.volumes.iter().all(is_settled);
+        let is_complete = disks >= HOSTS_MIN && disks == self.fleet.machines().len();
+        self.is_hardware_settled(view, status)
+            && match self.goal {
+                Goal::GivenUp => disks < DISKS_MIN || are_settled(),
+                Goal::Salvaged => is_complete && are_settled(),
+                Goal::Restored => is_complete && are_settled() && status.volumes.len() == self.volumes.len(),
+                Goal::Healthy => is_complete && status.health == "ok" && status.jobs.is_empty(),
+            }
     }
 
     fn are_all_running(&self) -> bool {
         self.fleet.machines().iter().all(|machine| machine.daemon().is_some())
     }
 
-    /// Follows the advice of one problem. They are tried in random order.
+    /// Follows the advice of one problem, or else does what the goal requires. Problems are tried in random order.
     async fn act(&mut self, daemon: &Daemon, status: &ClusterStatus) {
         let mut problems: Vec<&Problem> = status.problems.iter().collect();
         while !problems.is_empty() {
-            let problem = problems.swap_remove(self.story.dice.below(problems.len() as u64) as usize);
-            match self.follow(daemon, status, problem).await {
-                Ok(true) => {
-                    self.story.note(|| format!("the operator has followed {}: {}", problem.code, problem.advice));
-                    self.acted_at = self.fleet.env.now();
-                    return;
-                }
-                Ok(false) => {}
-                Err(refusal) if refusal.message == self.refusal => {}
-                Err(refusal) => {
-                    self.story.note(|| format!("the command for {} is refused: {}", problem.code, refusal.message));
-                    self.refusal = refusal.message;
-                }
+            let problem = problems.swap_remove(self.dice.below(problems.len() as u64) as usize);
+            let outcome = self.follow(daemon, status, problem).await;
+            if self.has_acted(outcome, || format!("{}: {}", problem.code, problem.advice)) {
+                return;
             }
         }
+        if self.has_spares() && self.is_hardware_settled(&daemon.host.view(), status) {
+            let outcome = self.finish(daemon, status).await;
+            self.has_acted(outcome, || format!("its goal, with the jobs {:?}", status.jobs));
+        }
+    }
+
+    fn has_acted(&mut self, outcome: Result<bool, ApiError>, cause: impl FnOnce() -> String) -> bool {
+        match outcome {
+            Ok(true) => {
+                self.note(|| format!("the operator has followed {}", cause()));
+                self.acted_at = self.fleet.env.now();
+                return true;
+            }
+            Ok(false) => {}
+            Err(refusal) if refusal.message == self.refusal => {}
+            Err(refusal) => {
+                self.note(|| format!("a command is refused: {}; it followed {}", refusal.message, cause()));
+                self.refusal = refusal.message;
+            }
+        }
+        false
+    }
+
+    /// Makes up for hardware that was given up, restores the trash, and applies the remedies of blocked jobs.
+    async fn finish(&self, daemon: &Daemon, status: &ClusterStatus) -> Result<bool, ApiError> {
+        let (view, machines) = (daemon.host.view(), self.fleet.machines());
+        if let Some(machine) = machines.iter().find(|machine| !view.devices.contains_key(&machine.device())) {
+            return Ok(machine.add_blank_disk(&self.fleet.env, &machine.daemon().expect("all are running")).await);
+        }
+        if machines.len() < HOSTS_MIN {
+            self.fleet.join().await;
+            return Ok(true);
+        }
+        let trashed = self.volumes.iter().find(|volume| view.is_trashed(volume.id));
+        if let Some(volume) = trashed.filter(|_| self.goal == Goal::Restored) {
+            return request(daemon, format!("POST /v1/trash/{}/restore", volume.name), json!({})).await;
+        }
+        for reason in status.jobs.iter().filter_map(|job| job.reason.as_deref()).filter(|_| self.goal == Goal::Healthy)
+        {
+            if let Some(clone) = argument_of(reason, "xsan volume flatten") {
+                return request(daemon, format!("POST /v1/volumes/{clone}/flatten"), json!({})).await;
+            }
+            if let Some(volume) = argument_of(reason, "xsan snapshot list").and_then(|name| view.volume_named(name))
+                && let Some((_, _, snapshot)) = view.snapshots_of(volume.id).next()
+            {
+                let route = format!("DELETE /v1/volumes/{}/snapshots/{}", volume.name, snapshot.name);
+                return request(daemon, route, json!({})).await;
+            }
+        }
+        Ok(false)
     }
 
     /// Answers whether it has changed something.
     async fn follow(&mut self, daemon: &Daemon, status: &ClusterStatus, problem: &Problem) -> Result<bool, ApiError> {
         let machine = self.fleet.machines().into_iter().find(|machine| machine.name() == problem.subject);
-        let is_retiring = self.retiring.as_ref().is_some_and(|machine| machine.name() == problem.subject);
+        let is_dead = machine.as_ref().is_some_and(|machine| !machine.has_disk() && !machine.has_system_disk());
+        let is_retiring = self.retiring.as_ref().is_some_and(|machine| machine.name() == problem.subject)
+            || is_dead && !self.has_spares();
         let stopped = machine.clone().filter(|machine| machine.daemon().is_none());
         match (problem.code.as_str(), stopped) {
             ("LINK_BROKEN", _) => self.fleet.cables.mend(),
@@ -193,7 +276,15 @@ impl<'a> Operator<'a> {
                 let Some(machine) = machine.filter(|_| is_advised) else { return Ok(false) };
                 return self.replace_device(&machine, status).await;
             }
-            ("VOLUME_LOST", _) => return self.salvage(daemon, problem).await,
+            ("VOLUME_LOST", _) if self.goal == Goal::Healthy => {
+                let deletion = json!({"force": true, "with_snapshots": true, "now": true});
+                return request(daemon, format!("DELETE /v1/volumes/{}", problem.subject), deletion).await;
+            }
+            ("VOLUME_LOST" | "VOLUME_SUSPECT", _) if suggests(problem, RESTORE) => {
+                let name = argument_of(&problem.advice, RESTORE).unwrap_or_default();
+                return request(daemon, format!("POST /v1/trash/{name}/restore"), json!({})).await;
+            }
+            ("VOLUME_LOST", _) if self.has_spares() => return self.salvage(daemon, problem).await,
             ("VOLUME_SUSPECT", _) => return self.clear_suspect(daemon, problem).await,
             _ => return Ok(false),
         }
@@ -220,10 +311,18 @@ impl<'a> Operator<'a> {
     async fn retire(&mut self, daemon: &Daemon, machine: Arc<Machine>, problem: &Problem) -> Result<bool, ApiError> {
         let name = machine.name();
         if suggests(problem, &format!("xsan node remove {name}")) {
-            daemon.call::<Done>(&format!("DELETE /v1/nodes/{name}"), &Done {}).await?;
+            let route = |consent: bool| format!("DELETE /v1/nodes/{name}?accept_data_loss={consent}");
+            let is_assumed = self.fleet.canary == Canary::ConsentIsAssumed && !machine.has_disk();
+            let mut outcome = daemon.call::<Done>(&route(is_assumed), &Done {}).await;
+            if !machine.has_disk() && self.overrides(&daemon.host, machine.device(), outcome.as_ref().err()).await {
+                outcome = daemon.call(&route(true), &Done {}).await;
+            }
+            outcome?;
             self.forget(&machine);
         } else if suggests(problem, &format!("xsan node drain {name}")) {
-            self.drained = Some(machine);
+            if machine.has_disk() || machine.has_system_disk() {
+                self.drained = Some(machine);
+            }
             daemon.call::<Done>(&format!("POST /v1/nodes/{name}/drain"), &DrainNode { cancel: false }).await?;
         } else {
             // Health offers neither while volumes are unchecked, or need the host.
@@ -254,9 +353,11 @@ impl<'a> Operator<'a> {
 
     /// The host was removed. It is discarded with its disks.
     fn forget(&mut self, machine: &Machine) {
-        self.story.note(|| format!("{} is removed", machine.name()));
+        self.note(|| format!("{} is removed", machine.name()));
         self.fleet.discard(machine);
-        (self.retiring, self.drained) = (None, None);
+        for host in [&mut self.retiring, &mut self.drained] {
+            host.take_if(|host| host.number == machine.number);
+        }
     }
 
     /// `xsan node join --replace`. A careless operator tries a blank disk although the old one has survived.
@@ -265,7 +366,7 @@ impl<'a> Operator<'a> {
             Some(join) => join,
             None => Join {
                 candidacy: Candidacy { replaces: true, ..self.fleet.install(machine).await },
-                is_blank: !machine.has_disk() || self.story.dice.chance(400),
+                is_blank: !machine.has_disk() || self.has_spares() && self.dice.chance(400),
             },
         };
         let brought = if join.is_blank { Vec::new() } else { vec![machine.brought_disk().await] };
@@ -279,20 +380,21 @@ impl<'a> Operator<'a> {
         }
         match admitted {
             Ok(admission) => {
-                self.story.note(|| format!("{} is replaced; blank disk: {}", machine.name(), join.is_blank));
+                self.note(|| format!("{} is replaced; blank disk: {}", machine.name(), join.is_blank));
                 machine.learn_peers(&host.view());
                 machine.rejoined(&self.fleet.env, &admission, join.is_blank).await;
                 self.fleet.start(machine).await;
                 return true;
             }
             Err(ClusterError::WouldLoseData(_)) if machine.has_disk() => join.is_blank = false,
-            Err(error) => self.story.note(|| format!("{} is not replaced: {error}", machine.name())),
+            Err(error) => self.note(|| format!("{} is not replaced: {error}", machine.name())),
         }
         self.joins.insert(machine.number, join);
         false
     }
 
-    /// `xsan device replace` on the host of a missing or failed disk: adds a blank disk, then removes the old device.
+    /// `xsan device replace` on the host of a missing or failed disk: adds a blank disk, then removes the old device. Without
+    /// spares, it is `xsan device remove`.
     async fn replace_device(&mut self, machine: &Machine, status: &ClusterStatus) -> Result<bool, ApiError> {
         let Some(daemon) = machine.daemon() else { return Ok(false) };
         if !daemon.host.catch_up().await {
@@ -303,22 +405,26 @@ impl<'a> Operator<'a> {
         let Some(old) = own.find(|device| !machine.has_disk() || *device != machine.device()) else { return Ok(false) };
         let mut reported = status.nodes.iter().flat_map(|node| &node.devices);
         let Some(info) = reported.find(|info| info.id == old.to_string()) else { return Ok(false) };
-        if !machine.has_disk() || !view.devices.contains_key(&machine.device()) {
+        if self.has_spares() && (!machine.has_disk() || !view.devices.contains_key(&machine.device())) {
             return Ok(machine.add_blank_disk(&self.fleet.env, &daemon).await);
         }
         let route = format!("DELETE /v1/devices/{old}");
         let mut request =
             RemoveDevice { lost: info.missing, accept_data_loss: self.fleet.canary == Canary::ConsentIsAssumed };
         let mut outcome = daemon.call(&route, &request).await;
-        if let Err(ApiError { message, next_step: Some(next), .. }) = &outcome
-            && next.contains("--accept-data-loss")
-            && self.consents(&daemon.host, old, message).await
-        {
+        if self.overrides(&daemon.host, old, outcome.as_ref().err()).await {
             request.accept_data_loss = true;
             outcome = daemon.call(&route, &request).await;
         }
         let outcome: RemovedDevice = outcome?;
         Ok(outcome == RemovedDevice::Removed || info.state == "in")
+    }
+
+    /// Whether to repeat a refused command with `--accept-data-loss`.
+    async fn overrides(&self, host: &Host, device: DeviceId, refusal: Option<&ApiError>) -> bool {
+        let Some(ApiError { message, next_step, .. }) = refusal else { return false };
+        next_step.iter().chain([message]).any(|text| text.contains("--accept-data-loss"))
+            && self.consents(host, device, message).await
     }
 
     /// Decides about a refusal to discard a device. The operator consents for the volumes that it names, once every surviving
@@ -332,13 +438,13 @@ impl<'a> Operator<'a> {
         if is_pending && !self.has_waited(CHECKED_WITHIN) {
             return false;
         }
-        self.story.note(|| format!("the operator consents: {refusal}"));
+        self.note(|| format!("the operator consents: {refusal}"));
         self.volumes.iter().filter(|volume| refusal.contains(&volume.name)).for_each(|volume| volume.give_consent());
         true
     }
 
-    fn volume_of(&self, problem: &Problem) -> Option<&'a Arc<Tracked>> {
-        self.volumes.iter().find(|volume| volume.name == problem.subject)
+    fn volume_of(&self, problem: &Problem) -> Option<Arc<Tracked>> {
+        self.volumes.iter().find(|volume| volume.name == problem.subject).cloned()
     }
 
     /// `xsan volume salvage`, once for each volume, when all hosts are running.
@@ -349,7 +455,7 @@ impl<'a> Operator<'a> {
         if !is_advised || self.salvaged.contains(name) || !self.are_all_running() || !self.fleet.cables.is_mended() {
             return Ok(false);
         }
-        salvage::salvage(&self.fleet, daemon, volume, &copy).await?;
+        salvage::salvage(&self.fleet, daemon, &volume, &copy).await?;
         Ok(self.salvaged.insert(name.clone()))
     }
 
@@ -365,11 +471,16 @@ impl<'a> Operator<'a> {
         }
         let consent = suggests(problem, "xsan volume clear-suspect --accept-data-loss");
         if consent {
-            self.story.note(|| format!("the operator consents: {}", problem.message));
+            self.note(|| format!("the operator consents: {}", problem.message));
             volume.give_consent();
         }
         volume.note_suspicion();
         let route = format!("DELETE /v1/volumes/{name}/suspect?accept_data_loss={consent}");
         daemon.call::<Value>(&route, &Done {}).await.map(|_| true)
     }
+}
+
+/// A command that changes something if it is accepted.
+async fn request(daemon: &Daemon, route: String, body: Value) -> Result<bool, ApiError> {
+    daemon.call::<Value>(&route, &body).await.map(|_| true)
 }

@@ -2,7 +2,7 @@
 
 use super::workload::{Tracked, VOLUME_BYTES};
 use crate::canary::Canary;
-use crate::daemons::fleet::Fleet;
+use crate::daemons::fleet::{Fleet, POOL};
 use crate::daemons::machine::Daemon;
 use serde_json::{Value, json};
 use std::ops::Range;
@@ -17,7 +17,7 @@ pub(super) async fn salvage(fleet: &Fleet, daemon: &Daemon, source: &Tracked, co
         // An earlier attempt has left it.
         delete().await?;
     }
-    daemon.call::<Value>("POST /v1/volumes", &json!({"name": copy, "size": VOLUME_BYTES})).await?;
+    daemon.call::<Value>("POST /v1/volumes", &json!({"name": copy, "size": VOLUME_BYTES, "pool": POOL})).await?;
     let request = SalvageVolume { source: source.name.clone() };
     let salvaged = daemon.call::<Salvaged>(&format!("POST /v1/volumes/{copy}/salvage"), &request).await;
     if let Ok(Salvaged { lost, unconfirmed, empty, .. }) = &salvaged {

@@ -6,8 +6,10 @@ use crate::daemons::machine::Daemon;
 use crate::executor::Dice;
 use crate::model::{Model, SECTOR, content};
 use crate::world::Tally;
+use raft_meta::MetaState;
+use serde_json::json;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_api::Unreadable;
@@ -22,6 +24,8 @@ const PIECE_BYTES: u64 = 256 << 10;
 const PAUSE_US: u64 = 600_000;
 /// A volume that can be served is opened within it, whoever served it before.
 const OPENS_WITHIN: Duration = Duration::from_secs(60);
+/// A read of lost data does not wait for the I/O timeout.
+const FAILS_WITHIN: Duration = Duration::from_secs(15);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) struct Tracked {
@@ -33,6 +37,10 @@ pub(super) struct Tracked {
     has_consent: AtomicBool,
     /// More data disks were destroyed than the pool tolerates. Otherwise neither consent nor a suspect mark excuses a loss.
     may_lose_data: AtomicBool,
+    /// Status has called it lost.
+    was_lost: AtomicBool,
+    /// The failures that all pools with its data tolerate.
+    tolerates: AtomicUsize,
 }
 
 struct Connection {
@@ -41,16 +49,32 @@ struct Connection {
 }
 
 impl Tracked {
-    /// A new volume, written and flushed from end to end.
-    pub(super) async fn filled(fleet: &Arc<Fleet>, name: String) -> Arc<Self> {
-        let volume = Arc::new(Self {
-            id: fleet.make_volume(&name, VOLUME_BYTES).await,
+    fn new(fleet: &Arc<Fleet>, id: VolumeId, name: String, model: Model) -> Arc<Self> {
+        Arc::new(Self {
+            id,
             name,
             fleet: Arc::clone(fleet),
-            model: Mutex::new(Model::new(VOLUME_BYTES, true)),
+            model: Mutex::new(model),
             has_consent: AtomicBool::new(false),
             may_lose_data: AtomicBool::new(false),
-        });
+            was_lost: AtomicBool::new(false),
+            tolerates: AtomicUsize::new(1),
+        })
+    }
+
+    /// A clone of a new snapshot. No guest may be writing.
+    pub(super) async fn cloned(&self, name: String) -> Arc<Self> {
+        let (fleet, parent) = (&self.fleet, &self.name);
+        fleet.request("POST /v1/snapshots", json!({"volumes": [parent], "name": name})).await;
+        fleet.request(&format!("POST /v1/volumes/{parent}/snapshots/{name}/clone"), json!({"name": name})).await;
+        let id = fleet.view().volume_named(&name).expect("it was created").id;
+        Self::new(fleet, id, name, self.model().clone())
+    }
+
+    /// A new volume, written and flushed from end to end.
+    pub(super) async fn filled(fleet: &Arc<Fleet>, pool: &str, name: String) -> Arc<Self> {
+        let id = fleet.make_volume_in(pool, &name, VOLUME_BYTES).await;
+        let volume = Self::new(fleet, id, name, Model::new(VOLUME_BYTES, true));
         let mut connection = volume.open(&volume.name).await.expect("a new volume opens");
         for offset in (0..VOLUME_BYTES).step_by(PIECE_BYTES as usize) {
             volume.write(&mut connection, offset, PIECE_BYTES).await.expect("a write to a healthy pool");
@@ -71,17 +95,33 @@ impl Tracked {
         self.has_consent.store(true, Ordering::Relaxed);
     }
 
-    /// It has come through a disaster: the next one is judged anew.
-    pub(super) fn has_survived(&self) {
+    /// Each disaster is judged anew, by the pools that hold its data then.
+    pub(super) fn expect_disaster(&self, view: &MetaState) {
         self.may_lose_data.store(false, Ordering::Relaxed);
         self.has_consent.store(false, Ordering::Relaxed);
+        let volume = view.volume(self.id).expect("it was not purged");
+        let pools = view.pools_of(volume).chain(view.pools_read_by(volume));
+        let tolerates = pools.map(|pool| view.pools[&pool].scheme.tolerates()).min().expect("it has a pool");
+        self.tolerates.store(tolerates, Ordering::Relaxed);
+    }
+
+    pub(super) fn tolerates(&self) -> usize {
+        self.tolerates.load(Ordering::Relaxed)
     }
 
     /// Status calls it lost.
-    pub(super) fn judge_loss(&self) {
+    pub(super) fn note_lost(&self) {
+        self.was_lost.store(true, Ordering::Relaxed);
         if !self.may_lose_data.load(Ordering::Relaxed) {
             self.fleet.executor.fail(format!("{} has lost data, although enough data disks have survived", self.name));
-        } else if !self.has_consent.load(Ordering::Relaxed) {
+        }
+    }
+
+    /// All surviving disks are back, and status says whether it `is_lost`.
+    pub(super) fn judge_loss(&self, is_lost: bool) {
+        if !is_lost && self.was_lost.load(Ordering::Relaxed) {
+            self.fleet.executor.fail(format!("{} was reported as lost, and its data has returned", self.name));
+        } else if is_lost && !self.has_consent.load(Ordering::Relaxed) {
             self.fleet.executor.fail(format!("{} has lost data, and no command has asked for consent", self.name));
         }
     }
@@ -175,24 +215,33 @@ impl Tracked {
         Ok(())
     }
 
-    /// Everything outside of `unreadable` must be readable.
+    /// Exactly the ranges in `unreadable` must fail.
     pub(super) async fn must_read(&self, unreadable: &Unreadable, when: &str) {
-        let read = async {
-            let mut connection = self.open(&self.name).await?;
-            let mut offset = 0;
-            let lost = unreadable.ranges.iter().map(|range| (range.offset, range.bytes));
-            for (end, skipped) in lost.chain([(VOLUME_BYTES, 0)]) {
-                for at in (offset..end).step_by(PIECE_BYTES as usize) {
-                    let read = self.read(&mut connection, at, PIECE_BYTES.min(end - at)).await;
-                    read.map_err(|error| format!("at {at}: {error}"))?;
-                }
-                offset = end + skipped;
-            }
-            Ok::<(), String>(())
-        };
-        if let Err(why) = read.await {
+        if let Err(why) = self.read_all(unreadable).await {
             self.fleet.executor.fail(format!("{} is reported as readable, and is not {when}: {why}", self.name));
         }
+    }
+
+    pub(super) async fn read_all(&self, unreadable: &Unreadable) -> Result<(), String> {
+        let mut connection = self.open(&self.name).await?;
+        let mut offset = 0;
+        let lost = unreadable.ranges.iter().map(|range| (range.offset, range.bytes));
+        for (end, skipped) in lost.chain([(VOLUME_BYTES, 0)]) {
+            for at in (offset..end).step_by(PIECE_BYTES as usize) {
+                let read = self.read(&mut connection, at, PIECE_BYTES.min(end - at)).await;
+                read.map_err(|error| format!("at {at}: {error}"))?;
+            }
+            offset = end + skipped;
+        }
+        for range in &unreadable.ranges {
+            let what = match self.fleet.env.timeout(FAILS_WITHIN, connection.client.read(range.offset, SECTOR)).await {
+                Some(Err(_)) => continue,
+                Some(Ok(_)) => "has returned",
+                None => "waits instead of failing",
+            };
+            self.fleet.executor.fail(format!("byte {} of {} is reported as lost, and {what}", range.offset, self.name));
+        }
+        Ok(())
     }
 
     /// Reads a salvaged copy. In its `doubtful` ranges it may hold zeroes or older data, and elsewhere only the flushed data.
