@@ -130,8 +130,11 @@ impl RepairQueue {
         let is_outdated = self.running.remove(&id) != Some(self.epoch);
         if let Some(entry) = self.waiting.get_mut(&id) {
             entry.pause = if made_progress { BACKOFF } else { entry.pause };
-            entry.due = now.after(if is_outdated { IDLE_FOR } else { entry.pause });
-            entry.pause = (entry.pause * 2).min(BACKOFF_MAX);
+            if is_outdated {
+                entry.due = now.after(IDLE_FOR);
+            } else {
+                (entry.due, entry.pause) = (now.after(entry.pause), (entry.pause * 2).min(BACKOFF_MAX));
+            }
         }
     }
 
@@ -293,6 +296,9 @@ mod tests {
         queue.learn(at(6), Epoch(2), &candidates);
         queue.ended(at(7), id, false);
         assert_eq!(queue.next_due(), Some(at(7).after(IDLE_FOR)));
+        let (id, _) = queue.next(at(12)).expect("it is due");
+        queue.ended(at(12), id, false);
+        assert_eq!(queue.next_due(), Some(at(12).after(BACKOFF)), "only that attempt has failed");
     }
 
     #[test]
