@@ -46,6 +46,23 @@ tests:
         exp_samples:
           - { labels: '{alertname="XsanSilent"}', value: 1 }
           - { labels: '{alertname="XsanTargetUnreachable"}', value: 1 }
+  - name: every error raises exactly one alert
+    interval: 1m
+    input_series:
+      - { series: 'up{job="san",instance="h1"}', values: 1x10 }
+      - { series: 'xsan_node_up{job="san",instance="h1",node="h1"}', values: 1x10 }
+      - { series: 'xsan_reservable_iops{job="san",instance="h1"}', values: 0x10 }
+      - { series: 'xsan_health_problems{code="KEY_MISSING",severity="error"}', values: 3x10 }
+      - { series: 'xsan_health_problems{code="POOL_FULL",severity="error"}', values: 1x10 }
+      - { series: 'xsan_health_problems{code="VOLUME_WAITS",severity="error"}', values: 1x10 }
+      - { series: 'xsan_health_problems{code="QUOTA_REACHED",severity="warning"}', values: 1x10 }
+    promql_expr_test:
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="XsanGuestsWait",code="VOLUME_WAITS"}', value: 1 }
+          - { labels: '{alertname="XsanHealthError",code="KEY_MISSING"}', value: 1 }
+          - { labels: '{alertname="XsanHealthError",code="POOL_FULL"}', value: 1 }
   - name: refused connections are reported
     interval: 1m
     input_series:

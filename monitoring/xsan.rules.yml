@@ -17,6 +17,17 @@ groups:
         annotations:
           summary: "Guest I/O is blocked, or the cluster has lost quorum. `xsan health` shows the cause."
 
+      - alert: XsanHealthError
+        # Every error that the two rules above do not cover, such as a missing key, a full pool or an exhausted quota.
+        expr: >
+          sum by (code) (xsan_health_problems{severity="error",
+          code!~"VOLUME_LOST|VOLUME_SUSPECT|DATA_DAMAGED|POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "XSAN reports the error {{ $labels.code }}. `xsan health` names the affected objects and the remedy."
+
       - alert: XsanRedundancyShort
         # A new leader, and a pool that is being checked, say nothing for a moment.
         expr: >

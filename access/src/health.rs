@@ -13,8 +13,7 @@ pub fn notices(view: &MetaState, listeners: &[&str]) -> Vec<Problem> {
 }
 
 fn notice(code: &str, message: String, advice: &str) -> Problem {
-    let (severity, subject) = ("info".to_owned(), "cluster".to_owned());
-    Problem { code: code.to_owned(), severity, subject, message, advice: advice.to_owned() }
+    Problem::new(code, "info", "cluster", message, advice)
 }
 
 fn open_ports(view: &MetaState, listeners: &[&str]) -> Option<Problem> {

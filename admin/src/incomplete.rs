@@ -25,7 +25,7 @@ pub(super) async fn supported(
     admin: &Admin,
     asked: Option<MarkIncomplete>,
 ) -> Result<Option<Incomplete>, ClusterError> {
-    let Some(MarkIncomplete { token, operation, .. }) = asked else { return Ok(None) };
+    let Some(MarkIncomplete { token, operation, process, .. }) = asked else { return Ok(None) };
     // It becomes part of the advice in health.
     if operation.len() > OPERATION_BYTES_MAX
         || !operation.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, ' ' | '-'))
@@ -34,7 +34,18 @@ pub(super) async fn supported(
     }
     match admin.cluster.check_all_know(INCOMPLETE_SINCE).await {
         Err(ClusterError::OlderHosts(_) | ClusterError::SilentHosts(_)) => Ok(None),
-        checked => checked.map(|()| Some(Incomplete { token, operation })),
+        Err(error) => Err(error),
+        Ok(()) => {
+            expect_writer(admin, token, process.as_deref());
+            Ok(Some(Incomplete { token, operation }))
+        }
+    }
+}
+
+/// Call it before the mark changes, so that no status sees the mark without its writer.
+fn expect_writer(admin: &Admin, token: u64, process: Option<&str>) {
+    if let Some(serving) = admin.cluster.serving() {
+        serving.expect_writer(token, process);
     }
 }
 
@@ -46,6 +57,8 @@ async fn mark(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkIn
 
 async fn clear(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkComplete>) -> Answer<Done> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    // A status that has read the metadata before this change may ask for the writer after it has exited.
+    expect_writer(&admin, request.token, None);
     done(admin.cluster.propose(IncompleteCommand::Clear { volume, token: request.token }.into()).await)
 }
 

@@ -47,13 +47,13 @@ async fn status(admin: Admin) -> Answer<ClusterStatus> {
 pub(super) async fn check_key_sources(cluster: &dyn Cluster, status: &mut ClusterStatus) {
     let Some(serving) = cluster.serving() else { return };
     let warnings = serving.keys().source_problems().await;
-    if !warnings.is_empty() && status.health != "stalled" {
-        status.health = "degraded".to_owned();
+    if warnings.is_empty() {
+        return;
     }
-    status.reasons.extend(warnings.iter().map(|problem| problem.message.clone()));
     // The worst problems come last.
     let at = status.problems.iter().take_while(|problem| problem.severity != "error").count();
     status.problems.splice(at..at, warnings);
+    status::apply_problems(status);
 }
 
 /// The query of a request for events.

@@ -16,6 +16,7 @@ use xsan_api::{
     Caller, ChangeVolume, CreateVolume, Done, Role, SetAck, SetAddress, SetPool, SetQuota, ShareVolume, VolumeDetails,
 };
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::report::Facts;
 use xsan_control::status::volume_details;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
@@ -43,7 +44,12 @@ pub(super) fn routes() -> Routes {
 
 async fn volume_status(admin: Admin, Path(name): Path<String>) -> Answer<Option<VolumeDetails>> {
     let facts = admin.cluster.facts_of(&|view| Some(view.volume_named(&name)?.id)).await;
-    Ok(Json(volume_details(&facts, &name, admin.cluster.env().wall_millis(), &nbd_socket(&facts.dir))))
+    let details =
+        |facts: &Facts| volume_details(facts, &name, admin.cluster.env().wall_millis(), &nbd_socket(&facts.dir));
+    let found = details(&facts);
+    // The garbage of other volumes counts as free space.
+    let seems_full = found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == "POOL_FULL");
+    Ok(Json(if seems_full { details(&admin.cluster.facts().await) } else { found }))
 }
 
 async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateVolume>) -> Answer<Done> {

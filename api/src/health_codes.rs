@@ -7,7 +7,7 @@ pub struct HealthCode {
     pub code: &'static str,
     /// The severities with which it is reported.
     pub severities: &'static [&'static str],
-    /// Whether requests wait or fail because of it, which makes the cluster `stalled`.
+    /// Whether requests wait or fail when it is an error, which makes the cluster `stalled`.
     pub stalls: bool,
     /// What has happened.
     pub meaning: &'static str,
@@ -165,7 +165,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
     HealthCode {
         code: "KEY_MISSING",
         severities: &["warning", "error"],
-        stalls: false,
+        stalls: true,
         meaning: "A host lacks the cluster key or has a wrong one, and cannot serve encrypted volumes, now or after \
              its next restart. It is an error if no online host has the key.",
         action: "Restore the key file, or correct key_file or key_command in xsan.toml. Check with `xsan key status`.",
@@ -279,6 +279,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/policies.md",
     },
     HealthCode {
+        code: "POOL_FULL",
+        severities: &["error"],
+        stalls: true,
+        meaning: "A pool has no free space. Writes to its volumes fail or wait.",
+        action: "Add devices, delete volumes or snapshots, or run fstrim in the guests.",
+        page: "recover/full-pool.md",
+    },
+    HealthCode {
         code: "POOL_STALLED",
         severities: &["error"],
         stalls: true,
@@ -299,15 +307,16 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "POSITIONS_UNCHECKED",
         severities: &["notice"],
         stalls: false,
-        meaning: "Volumes have not been checked for missing shards since a host or disk failed or returned.",
-        action: "Wait for up to two minutes.",
+        meaning: "Volumes, or the parents of clones, have not been checked for missing shards since a host or disk \
+             failed or returned.",
+        action: "Wait for up to two minutes. If the message says that they cannot be checked, remove the cause.",
         page: "operate/rebuild.md",
     },
     HealthCode {
         code: "QUOTA_REACHED",
-        severities: &["warning"],
-        stalls: false,
-        meaning: "A volume uses at least 95 % of its quota.",
+        severities: &["warning", "error"],
+        stalls: true,
+        meaning: "A volume uses at least 95 % of its quota. This is an error once writes of new data are rejected.",
         action: "Run fstrim in the guest, or run `xsan volume set NAME --quota SIZE`.",
         page: "operate/capacity.md",
     },
@@ -473,4 +482,38 @@ pub const HEALTH_CODES: &[HealthCode] = &[
              allow`.",
         page: "recover/outage-writes.md",
     },
+];
+
+/// The labels of conditions. Of two problems with the same severity, the one that is listed first is the worse. Other codes come
+/// last, and are spelled out: `NEW_CODE` becomes "new code".
+pub(crate) const LABELS: &[(&str, &str)] = &[
+    ("VOLUME_LOST", "data lost"),
+    ("DATA_DAMAGED", "damaged"),
+    ("KEY_MISSING", "key missing"),
+    ("POOL_FULL", "pool full"),
+    ("QUOTA_REACHED", "quota reached"),
+    ("VOLUME_UNAVAILABLE", "unavailable"),
+    ("POOL_STALLED", "stalled"),
+    ("WRITES_WAIT_FOR_REDUNDANCY", "writes blocked"),
+    ("VOLUME_WAITS", "I/O blocked"),
+    ("METADATA_SILENT", "no quorum"),
+    ("LINK_BROKEN", "link broken"),
+    ("NODE_DOWN", "down"),
+    ("NODE_SILENT", "not responding"),
+    ("DEVICE_FAILED", "disk failed"),
+    ("DEVICE_MISSING", "disk missing"),
+    ("VOLUME_UNSERVED", "not served"),
+    ("POSITIONS_MISSING", "degraded"),
+    ("JOURNAL_SHORT", "degraded"),
+    ("FAILURE_DOMAIN_SHARED", "degraded"),
+    ("DEVICE_FAILING", "disk failing"),
+    ("DEVICE_SLOW", "disk slow"),
+    ("NEARFULL", "nearly full"),
+    ("DEVICE_FULL", "disk full"),
+    ("DEVICE_SMALL", "disk too small"),
+    ("TIER_SILENT", "cold tier failing"),
+    ("BACKUP_VOLUME_SKIPPED", "backup skipped"),
+    ("POSITIONS_UNCHECKED", "not checked"),
+    ("MOVE_WAITS", "move waiting"),
+    ("SMART_WARNING", "SMART warning"),
 ];

@@ -22,7 +22,7 @@ pub struct IncompleteInfo {
     pub token: u64,
     /// `import`, `restore`, `salvage`, [`PREPARATION`], [`BENCHMARK`] or [`BENCHMARK_SETUP`].
     pub operation: String,
-    /// Whether the writer is connected or reconnecting; `None`: that cannot be checked.
+    /// Whether the writer is running; `None`: that cannot be checked.
     pub running: Option<bool>,
 }
 
@@ -77,6 +77,18 @@ pub struct MarkIncomplete {
     pub operation: String,
     /// The token of the mark that it replaces, if any.
     pub replaces: Option<u64>,
+    /// Identifies the writer's process, if it runs on the host that receives the request. The operation counts as running while
+    /// that process does.
+    pub process: Option<String>,
+}
+
+impl MarkIncomplete {
+    /// A mark whose writer is this process.
+    #[must_use]
+    pub fn new(token: u64, operation: &str, replaces: Option<u64>) -> Self {
+        let process = i32::try_from(std::process::id()).ok().and_then(xsan_env::process::Process::with_id);
+        Self { token, operation: operation.to_owned(), replaces, process: process.map(|process| process.to_string()) }
+    }
 }
 
 /// Removes the mark of an incomplete volume.

@@ -66,6 +66,8 @@ pub struct NodeStatus {
     pub since_millis: u64,
     /// Why it is in this state.
     pub reason: String,
+    /// Its worst problem; null: it has none.
+    pub condition: Option<crate::ObjectCondition>,
     /// It responded to this status request.
     pub answers: bool,
     /// The machine it runs on.
@@ -153,6 +155,8 @@ pub struct DeviceInfo {
     /// `in`, `leaving` (marked out, and still holds data) or `empty` (marked out, and no longer needed).
     #[serde(default)]
     pub state: String,
+    /// Its worst problem; null: it has none.
+    pub condition: Option<crate::ObjectCondition>,
     /// Its I/O counters.
     #[serde(default)]
     pub io: DeviceIo,

@@ -1,6 +1,6 @@
-//! The status of the cluster, its pools and its jobs, and the problems that `xsan health` reports.
+//! The status of the cluster, its pools and its jobs.
 
-use crate::{ApiError, DeviceInfo, NodeStatus, ProcessCounters, VolumeInfo};
+use crate::{ApiError, DeviceInfo, NodeStatus, Problem, ProcessCounters, VolumeInfo};
 use raft_meta::{OnFull, UnprotectedWrites};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -126,43 +126,6 @@ pub struct JobStatus {
     pub reason: Option<String>,
 }
 
-/// A problem that `xsan health` reports.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Problem {
-    /// A code such as `NODE_DOWN`. All are listed in [`crate::health_codes`].
-    pub code: String,
-    /// `info` (a permanent limit of the configuration; the cluster is still `ok`), `notice` (a temporary state that needs no action),
-    /// `warning` (redundancy is reduced, or I/O may soon fail) or `error` (some I/O waits or fails, or data is at risk).
-    pub severity: String,
-    /// What it concerns, for example a node, pool or volume.
-    pub subject: String,
-    /// A description for users.
-    pub message: String,
-    /// What the user can do about it.
-    pub advice: String,
-}
-
-impl Problem {
-    /// A problem with this code and severity.
-    #[must_use]
-    pub fn new(code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) -> Self {
-        let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
-        Self { code, severity, subject, message, advice: advice.into() }
-    }
-
-    /// Whether it keeps the cluster from being `ok`.
-    #[must_use]
-    pub fn affects_health(&self) -> bool {
-        self.severity != "info"
-    }
-
-    /// Whether requests wait or fail because of it. Other errors put data at risk while it is served.
-    #[must_use]
-    pub fn stalls(&self) -> bool {
-        crate::health_codes::HEALTH_CODES.iter().any(|known| known.code == self.code && known.stalls)
-    }
-}
-
 /// The status of a pool.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PoolStatus {
@@ -199,6 +162,8 @@ pub struct PoolStatus {
     /// A description for users: `whole` if the pool is healthy, otherwise what is wrong.
     #[serde(default)]
     pub state: String,
+    /// Its worst problem; null: it has none.
+    pub condition: Option<crate::ObjectCondition>,
     /// `error` (writes are refused while it is full) or `wait` (they wait).
     #[serde(default)]
     #[schemars(with = "crate::schema::OnFull")]

@@ -53,7 +53,11 @@ impl Tolerance {
     /// The tolerance of the weakest pool.
     #[must_use]
     pub fn of(status: &ClusterStatus, has_quorum: bool) -> Self {
-        let is_used = |name: &str| status.volumes.is_empty() || status.volumes.iter().any(|one| one.has_data_in(name));
+        let is_used = |name: &str| {
+            let reads =
+                |one: &crate::VolumeInfo| one.has_data_in(name) || one.borrowed_from.iter().any(|it| it == name);
+            status.volumes.is_empty() || status.volumes.iter().any(reads)
+        };
         // A pool that is known to survive nothing is worse than an unknown one.
         let rank = |survives: Option<usize>| survives.map_or(1, |count| count.saturating_mul(2));
         let weakest = status.pools.iter().filter(|pool| is_used(&pool.name)).min_by_key(|pool| rank(pool.survives));

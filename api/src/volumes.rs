@@ -68,11 +68,13 @@ pub struct VolumeInfo {
     pub ack: String,
     /// `idle` (no client yet), `serving`, `waiting` or `closed`.
     pub state: String,
-    /// Why it waits, or cannot be served.
+    /// Why it waits, or cannot be served. A volume whose condition is an error always has one.
     pub reason: Option<String>,
+    /// Its worst problem; null: it has none.
+    pub condition: Option<crate::ObjectCondition>,
     /// `empty` (no data), `whole` (healthy), `unchecked` (being checked), `mending` (shards are missing on online devices; see
     /// `repair_waits`), `lacking` (degraded until hosts return), `waiting` (some requests wait for offline hosts), `damaged` (a scrub
-    /// could not repair a shard) or `lost`.
+    /// could not repair a shard) or `lost`. For a clone, it includes the data of its parents.
     #[serde(default)]
     pub redundancy: String,
     /// Why a `mending` or `lacking` volume is not being repaired; `None`: repair is making progress, or the volume is neither.

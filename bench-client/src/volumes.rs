@@ -49,7 +49,7 @@ impl Volumes {
     /// Creates a volume with the size, pool and policy of `template`, and connects to it.
     pub async fn create(&mut self, template: &CreateVolume) -> Result<Disk, Error> {
         let (name, token) = (format!("{}{}", self.prefix(), self.next_number), self.token);
-        let mark = |operation: &str| MarkIncomplete { token, operation: operation.to_owned(), replaces: None };
+        let mark = |operation: &str| MarkIncomplete::new(token, operation, None);
         let request = CreateVolume { name: name.clone(), incomplete: Some(mark(BENCHMARK_SETUP)), ..template.clone() };
         let client = self.client.clone();
         self.next_number += 1;

@@ -167,8 +167,9 @@ impl Maps {
         for device in view.devices_of(node) {
             if served.iter().any(|status| status.device == device.id) {
                 absent.remove(&device.id);
-            } else if absent.insert(device.id) {
-                tracing::warn!(%node, device = %device.id, "device is missing on its node");
+            } else if absent.insert(device.id) && view.is_in_use(device.id) {
+                // A node closes an emptied device before the metadata forgets it.
+                tracing::warn!(node = node_name(view, node), device = %device.id, "device is missing on its node");
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Derives events from two states of the metadata, and from successive reports of the nodes.
 
+use crate::survival::offline::needs_redundancy;
 use raft_meta::{Job, MetaState, NodeState};
 use std::collections::BTreeSet;
 use xsan_api::text::{counted, exact_duration};
@@ -44,7 +45,7 @@ impl Watch {
         let mut news = News::new();
         let short = pools_without_a_host(view);
         let (mut lacking, mut unchecked) = (0, 0);
-        for volume in view.live_volumes() {
+        for volume in view.live_volumes().filter(|volume| needs_redundancy(view, known, volume)) {
             let condition = known.condition(volume);
             lacking += usize::from(match condition {
                 Condition::Blank => false,

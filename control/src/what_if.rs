@@ -6,7 +6,7 @@ use crate::survival::offline::{names_of_away, names_of_nodes};
 use crate::survival::{Scenario, Survival, Verdict};
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::BTreeSet;
-use xsan_api::text::names;
+use xsan_api::text::{counted, names};
 use xsan_api::{Fate, Outlook, VolumeOutlook};
 use xsan_cluster::maps::answers;
 use xsan_cluster::redundancy::{Condition, Known};
@@ -125,8 +125,10 @@ fn pool_ends(pool: &Pool, verdict: &Verdict, volumes: &[&Volume], survival: &Sur
         // Empty volumes have nothing to lose, but cannot be written to.
         let with_data = those(|verdict| verdict.fate >= Fate::Waits);
         let affected = if with_data.is_empty() { those(|_| true) } else { with_data };
+        let (missing, tolerates) =
+            (counted(missing, "shard"), if tolerates == 0 { "none".to_owned() } else { format!("only {tolerates}") });
         return vec![format!(
-            "pool {name}: some data would be missing up to {missing} shards, but the pool tolerates only \
+            "pool {name}: some data would be missing up to {missing}, but the pool tolerates \
              {tolerates}: I/O to {} would be blocked, and data would be lost if the nodes never return",
             names(&affected)
         )];
@@ -153,8 +155,9 @@ fn metadata_ends(facts: &Facts, survival: &Survival) -> Option<String> {
         return (!facts.metadata_answers).then(|| "the metadata currently has no quorum: see `xsan health`".to_owned());
     }
     let links = if left * 2 > voters { ", and too few of them can reach each other" } else { "" };
+    let voters = counted(voters, "voter");
     Some(format!(
-        "the metadata would lose quorum, with {left} of {voters} voters left{links}: open volumes with a journal \
+        "the metadata would lose quorum, with {left} of {voters} left{links}: open volumes with a journal \
          on a stopped node would be blocked, and nothing could be moved or created"
     ))
 }

@@ -93,7 +93,10 @@ fn source_problem(host: &Host, needed: &BTreeSet<KeyId>) -> Option<Problem> {
     let (name, why) = (&host.name, host.lacks(needed)?);
     let subject = if host.id.is_some() { name.as_str() } else { "cluster" };
     let message = format!("{name} still holds the cluster key, but would restart without it: {why}");
-    Some(Problem::new("KEY_MISSING", "warning", subject, message, SUPPLY_KEY))
+    Some(
+        Problem::new("KEY_MISSING", "warning", subject, message, SUPPLY_KEY)
+            .about(xsan_api::ObjectKind::Node, host.id.map(|_| name)),
+    )
 }
 
 fn texts<'a>(ids: impl IntoIterator<Item = &'a KeyId>) -> Vec<String> {

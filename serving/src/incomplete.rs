@@ -1,13 +1,47 @@
-//! Only its writer may open an incomplete volume (RFC 0049).
+//! The writers of incomplete volumes: only they may open them (RFC 0049).
 
+use crate::lock;
 use raft_meta::MetaState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::time::Duration;
 use xsan_api::TOKEN_SEPARATOR;
 use xsan_cluster::Member;
+use xsan_env::Moment;
+use xsan_env::process::Process;
 use xsan_gateway::OpenError;
 
 /// How long a client waits for the newest metadata before it is refused.
 const NEWEST_FOR: Duration = Duration::from_secs(5);
+
+/// How long after its last request a writer counts as running if its process cannot be checked.
+const EXPECTED_FOR: Duration = Duration::from_secs(10);
+/// How many writers are remembered. Further ones count as running only while they are connected.
+const WRITERS_MAX: usize = 4096;
+
+/// The writers that have set or removed a mark through this host, by token, with the time of that request.
+#[derive(Default)]
+pub(crate) struct Writers(Mutex<BTreeMap<u64, (Option<Process>, Moment)>>);
+
+impl Writers {
+    pub fn expect(&self, token: u64, process: Option<&str>, now: Moment) {
+        let mut writers = lock(&self.0);
+        if writers.len() < WRITERS_MAX || writers.contains_key(&token) {
+            writers.insert(token, (process.and_then(Process::parse), now));
+        }
+    }
+
+    /// The tokens of the writers that are running. The others are forgotten.
+    pub fn running(&self, view: &MetaState, now: Moment) -> BTreeSet<u64> {
+        let mut writers = lock(&self.0);
+        writers.retain(|token, (process, at)| {
+            let is_recent = now.since(*at) < EXPECTED_FOR;
+            let has_mark = || view.incomplete.values().any(|mark| mark.token == *token);
+            (is_recent || has_mark()) && process.as_ref().and_then(Process::is_running).unwrap_or(is_recent)
+        });
+        writers.keys().copied().collect()
+    }
+}
 
 /// An export name without the writer's token.
 pub(crate) fn without_token(export: &str) -> &str {

@@ -164,7 +164,7 @@ fn stops<'a>(problems: &'a [Problem], volume: &'a VolumeInfo) -> impl Iterator<I
         "VOLUME_UNAVAILABLE" => {
             volume.redundancy == "waiting" && (problem.subject == volume.name || problem.subject == volume.pool)
         }
-        _ => false,
+        _ => problem.stalls() && problem.concerns(crate::ObjectKind::Volume, &volume.name),
     };
     problems.iter().filter(concerns_it).map(|problem| problem.message.clone())
 }

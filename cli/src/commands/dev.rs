@@ -136,8 +136,8 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     let serving = sockets.serve(&env, Arc::<DevCluster>::clone(&cluster), &gateway).await?;
     let link = login::link(&env, serving.admin_socket.clone(), &serving.urls[0]).await;
     let seconds = env.now().since(began).as_secs_f64();
-    let count = cluster.nodes().len();
-    output::announce!("xsan: {count} nodes ready in {seconds:.2} s ({})", cluster.backend());
+    let nodes = xsan_api::text::counted(cluster.nodes().len(), "node");
+    output::announce!("xsan: {nodes} ready in {seconds:.2} s ({})", cluster.backend());
     serving.introduce();
     output::announce!("      console  {link}");
     signals.wait().await;

@@ -3,8 +3,8 @@
 use xsan_api::text::{counted, time_of};
 use xsan_api::unusable_capacity;
 use xsan_api::{
-    ClusterStatus, DeviceInfo, Event, MoveStatus, NodeStatus, Outlook, PoolStatus, Problem, RepairWait, SetSchedule,
-    SnapshotInfo, TokenInfo, VolumeInfo,
+    ClusterStatus, DeviceInfo, Event, MoveStatus, NodeStatus, ObjectCondition, Outlook, PoolStatus, Problem,
+    RepairWait, SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,
 };
 pub(super) use xsan_terminal::line;
 pub(super) use xsan_terminal::output::*;
@@ -20,6 +20,36 @@ fn headline(status: &ClusterStatus) -> String {
         (true, _) => status.health.to_uppercase(),
         (false, true) => "DATA LOST".to_owned(),
         (false, false) => "STALLED, DATA LOST".to_owned(),
+    }
+}
+
+/// The problems that the text of a state already describes, in more detail than their label.
+const DESCRIBED: [&str; 14] = [
+    "DATA_DAMAGED",
+    "DEVICE_FAILED",
+    "DEVICE_MISSING",
+    "NODE_DOWN",
+    "NODE_JOINING",
+    "NODE_SILENT",
+    "POOL_STALLED",
+    "POSITIONS_MISSING",
+    "POSITIONS_UNCHECKED",
+    "VOLUME_IMPORTING",
+    "VOLUME_INCOMPLETE",
+    "VOLUME_LOST",
+    "VOLUME_UNAVAILABLE",
+    "VOLUME_UNSERVED",
+];
+
+/// The state of an object with its condition. Only an object without a problem is called healthy.
+fn with_condition(state: String, condition: Option<&ObjectCondition>) -> String {
+    let Some(ObjectCondition { code, label, .. }) = condition else { return state };
+    match state.strip_prefix("healthy") {
+        Some(rest) => format!("{label}{rest}"),
+        None if DESCRIBED.contains(&code.as_str()) && state.contains([' ', ',']) || state.contains(label.as_str()) => {
+            state
+        }
+        None => format!("{state}, {label}"),
     }
 }
 
@@ -81,6 +111,7 @@ pub(super) fn nodes(nodes: &[NodeStatus]) {
         let [shards, journals] =
             [node.shards, node.members].map(|count| if node.answers { count.to_string() } else { "-".to_owned() });
         let memory = node.memory.as_ref().map_or_else(|| "-".to_owned(), memory_use);
+        let state = with_condition(state, node.condition.as_ref());
         vec![node.name.clone(), state, used, shards, journals, memory, metadata, version(node).to_owned()]
     };
     let header = ["node", "state", "used", "shards", "journals", "memory budget", "metadata", "version"];
@@ -122,7 +153,7 @@ pub(super) fn devices(status: &ClusterStatus) {
         vec![
             device.id.clone(),
             node.name.clone(),
-            state.to_owned(),
+            with_condition(state.to_owned(), device.condition.as_ref().filter(|_| state == device.state)),
             format!("{used} of {}", format_bytes(device.capacity)),
             device.path.clone().unwrap_or_else(|| "-".to_owned()),
         ]
@@ -133,6 +164,9 @@ pub(super) fn devices(status: &ClusterStatus) {
 pub(super) fn node(node: &NodeStatus) {
     line!("node      {} (id {})", node.name, node.id);
     line!("state     {} ({})", node.state, node.reason);
+    if let Some(condition) = &node.condition {
+        line!("problem   {}", condition.message);
+    }
     line!("responds  {}", if node.answers { "yes" } else { "no" });
     line!("host      {}", node.host);
     line!("version   {}", version(node));
@@ -212,14 +246,16 @@ pub(super) fn outlook(lost: &str, outlook: &Outlook) {
 }
 
 /// The API's state of a pool in standard terms. Its values cannot change, because scripts compare them.
-fn pool_state(state: &str) -> String {
-    if let Some(missing) = state.strip_prefix("without ") {
+fn pool_state(pool: &PoolStatus) -> String {
+    let state = &pool.state;
+    let text = if let Some(missing) = state.strip_prefix("without ") {
         format!("degraded (missing {missing})")
     } else if let Some(needed) = state.strip_prefix("waits for ") {
         format!("waiting for {needed}")
     } else {
         state.strip_prefix("whole").map_or_else(|| state.to_owned(), |rest| format!("healthy{rest}"))
-    }
+    };
+    with_condition(text, pool.condition.as_ref())
 }
 
 fn committed(pool: &PoolStatus) -> String {
@@ -229,7 +265,7 @@ fn committed(pool: &PoolStatus) -> String {
 /// The short table of `xsan status`.
 pub(super) fn pools(pools: &[PoolStatus]) {
     let row = |pool: &PoolStatus| {
-        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(&pool.state));
+        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(pool));
         vec![name, scheme, survives(pool), state, pool.volumes.to_string(), known(pool.room.free_bytes)]
     };
     table(&["pool", "scheme", "survives", "state", "volumes", "free"], &[4, 5], pools.iter().map(row).collect());
@@ -238,7 +274,7 @@ pub(super) fn pools(pools: &[PoolStatus]) {
 /// The long table, with all figures of space usage.
 pub(super) fn pool_list(pools: &[PoolStatus]) {
     let row = |pool: &PoolStatus| {
-        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(&pool.state));
+        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(pool));
         let mut row = vec![name, scheme, survives(pool), state, pool.volumes.to_string(), committed(pool)];
         let room = &pool.room;
         row.extend(
@@ -270,7 +306,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     line!("pool       {}", pool.name);
     line!("scheme     {}", pool.scheme);
     line!("survives   {}", survives(pool));
-    line!("state      {}", pool_state(&pool.state));
+    line!("state      {}", pool_state(pool));
     line!("raw        {}", known(room.raw_bytes));
     line!("reserved   {}", known(room.reserved_bytes));
     line!("unusable   {}", known(room.unusable_bytes));
@@ -330,8 +366,8 @@ fn repair_wait(wait: RepairWait) -> &'static str {
 /// What a volume does, and what is wrong with it.
 fn volume_state(volume: &VolumeInfo) -> String {
     let state = &*volume.incomplete.as_ref().map_or_else(|| volume.state.clone(), |mark| mark.summary());
-    match volume.redundancy.as_str() {
-        "lost" if state == "idle" => "lost".to_owned(),
+    let text = match volume.redundancy.as_str() {
+        "lost" if state == "idle" => "data lost".to_owned(),
         "lost" => format!("{state}, has lost data"),
         "waiting" if volume.lacks.is_empty() => "waiting for hosts".to_owned(),
         "waiting" => format!("waiting for {}", volume.lacks.join(", ")),
@@ -347,7 +383,8 @@ fn volume_state(volume: &VolumeInfo) -> String {
         }
         "lacking" => format!("{state}, degraded (missing {})", volume.lacks.join(", ")),
         _ => state.to_owned(),
-    }
+    };
+    with_condition(text, volume.condition.as_ref())
 }
 
 pub(super) fn volumes(volumes: &[VolumeInfo]) {
@@ -425,7 +462,8 @@ pub(super) fn volume(volume: &VolumeInfo) {
     if let Some(mark) = &volume.incomplete {
         line!("            {}", mark.advice(&volume.name));
     }
-    if let Some(reason) = &volume.reason {
+    let message = volume.condition.as_ref().map(|condition| &condition.message);
+    if let Some(reason) = volume.reason.as_ref().or(message.filter(|_| volume.incomplete.is_none())) {
         line!("            {reason}");
     }
     if let Some(node) = &volume.node {
@@ -451,7 +489,7 @@ pub(super) fn volume(volume: &VolumeInfo) {
     }
     let Some(engine) = &volume.engine else { return };
     // A set that was made for another pool may have more.
-    line!("journal     {} of {} members", engine.members, engine.members_wanted.max(engine.members));
+    line!("journal     {} of {}", engine.members, counted(engine.members_wanted.max(engine.members), "member"));
     line!(
         "segments    {} sealed ({} with missing shards), {} open",
         engine.segments,

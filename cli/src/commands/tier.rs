@@ -53,13 +53,13 @@ fn in_text(tier: &TierInfo) -> String {
         lines.push(format!("  the tier is no longer needed; remove it with `xsan pool set {pool} --no-tier`"));
     }
     lines.push(format!(
-        "  requests:  {} writes ({}), {} reads ({}), {} lists, {} deletes since the tier was set or the daemons started",
-        requests.puts,
+        "  requests:  {} ({}), {} ({}), {}, {} since the tier was set or the daemons started",
+        counted(requests.puts, "write"),
         format_bytes(requests.put_bytes),
-        requests.gets,
+        counted(requests.gets, "read"),
         format_bytes(requests.get_bytes),
-        requests.lists,
-        requests.deletes
+        counted(requests.lists, "list"),
+        counted(requests.deletes, "delete")
     ));
     for trouble in &tier.troubles {
         lines.push(format!(

@@ -18,6 +18,10 @@ const SILENT_FOR: Duration = Duration::from_secs(4);
 const SILENT_PROBES_MIN: u32 = 3;
 /// How long a sign of life counts. Less than [`SILENT_FOR`], so that a dead peer is not both unreachable and running.
 const RUNNING_FOR: Duration = Duration::from_secs(3);
+/// This process was stalled if it has not looked for due probes for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
+/// How long all peers of a host that was stalled may need to reach it again.
+const RETURN_TAKES: Duration = Duration::from_secs(5);
 
 /// The result of one probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +44,8 @@ struct Failures {
     /// When the probes without any answer began, and how many there were.
     silent: Option<(Moment, u32)>,
     verdict: Option<(LinkFault, Moment)>,
+    /// The peer has ended a silence, and the probes still fail.
+    has_returned: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,6 +57,18 @@ struct Link {
     /// The process of the peer that last sent a probe.
     instance: Option<u64>,
     failures: Option<Failures>,
+    /// When the peer last ended a silence.
+    returned_at: Option<Moment>,
+}
+
+impl Link {
+    /// Records a sign of life. Only the first return counts while probes fail, so that a link that works in one direction is reported.
+    fn hear(&mut self, now: Moment) {
+        let was_silent = self.heard_at.replace(now).is_none_or(|at| now.since(at) >= SILENT_FOR);
+        if let Some(failures) = self.failures.as_mut().filter(|failures| was_silent && !failures.has_returned) {
+            (failures.has_returned, self.returned_at) = (true, Some(now));
+        }
+    }
 }
 
 /// The links of one host.
@@ -58,6 +76,10 @@ struct Link {
 pub struct Monitor {
     links: BTreeMap<NodeId, Link>,
     routine_at: Moment,
+    /// The last call of [`Monitor::due`].
+    ticked_at: Option<Moment>,
+    /// Since when this process has run without a stall.
+    resumed_at: Moment,
 }
 
 impl Monitor {
@@ -65,6 +87,14 @@ impl Monitor {
     /// Each gets one probe at a time. Links to nodes that are not among `peers` are forgotten.
     pub(super) fn due(&mut self, peers: &[NodeId], failing: &[NodeId], now: Moment) -> Vec<NodeId> {
         self.links = peers.iter().map(|peer| (*peer, self.links.get(peer).copied().unwrap_or_default())).collect();
+        if self.is_stalled(now) {
+            self.resumed_at = now;
+            self.links
+                .values_mut()
+                .filter_map(|link| link.failures.as_mut())
+                .for_each(|failures| failures.silent = None);
+        }
+        self.ticked_at = Some(now);
         let mut routine = None;
         if now >= self.routine_at {
             self.routine_at = now.after(ROUTINE_EVERY);
@@ -81,22 +111,33 @@ impl Monitor {
         due
     }
 
+    fn is_stalled(&self, now: Moment) -> bool {
+        self.ticked_at.is_none_or(|at| now.since(at) >= STALLED_AFTER)
+    }
+
     /// A probe has ended.
     pub(super) fn record(&mut self, peer: NodeId, probed: Probed, now: Moment) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.is_probing = false;
         let pings = match probed {
             Probed::Busy => return,
-            Probed::Passed => return (link.heard_at, link.failures) = (Some(now), None),
+            Probed::Passed => {
+                link.hear(now);
+                link.failures = None;
+                return;
+            }
             Probed::Failed { pings } => pings,
         };
+        if pings > 0 {
+            link.hear(now);
+        }
         let failures = link.failures.get_or_insert_default();
         let fault = if pings > 0 {
-            link.heard_at = Some(now);
             (failures.pings, failures.silent) = (failures.pings.saturating_add(pings), None);
             (failures.pings >= PINGS_MIN).then_some(LinkFault::LargeMessagesLost)
         } else {
-            let (since, probes) = failures.silent.get_or_insert((link.probed_at.unwrap_or(now), 0));
+            let began = link.probed_at.unwrap_or(now).max(self.resumed_at);
+            let (since, probes) = failures.silent.get_or_insert((began, 0));
             *probes = probes.saturating_add(1);
             (*probes >= SILENT_PROBES_MIN && now.since(*since) >= SILENT_FOR).then_some(LinkFault::Unreachable)
         };
@@ -116,7 +157,7 @@ impl Monitor {
         let was_unreachable = self.fault(peer) == Some(LinkFault::Unreachable);
         let Some(link) = self.links.get_mut(&peer) else { return false };
         let fails = link.failures.is_some();
-        link.heard_at = Some(now);
+        link.hear(now);
         if link.instance.replace(instance) != Some(instance) && was_unreachable {
             // It was not running, which says nothing about the link.
             link.failures = Some(Failures::default());
@@ -136,8 +177,16 @@ impl Monitor {
             let (fault, since) = link.failures?.verdict?;
             Some((peer, FaultReport { fault, seconds: now.since(since).as_secs() }))
         });
-        let running = self.links.iter().filter(|(_, link)| link.heard_at.is_some_and(|at| now.since(at) < RUNNING_FOR));
-        LinkReport { faults: faults.collect(), running: running.map(|(&peer, _)| peer).collect() }
+        let recent = |event: fn(&Link) -> Option<Moment>, within: Duration| {
+            let links = self.links.iter().filter(|(_, link)| event(link).is_some_and(|at| now.since(at) < within));
+            links.map(|(&peer, _)| peer).collect()
+        };
+        LinkReport {
+            faults: faults.collect(),
+            running: recent(|link| link.heard_at, RUNNING_FOR),
+            returned: recent(|link| link.returned_at, RETURN_TAKES),
+            has_resumed: self.is_stalled(now) || now.since(self.resumed_at) < RETURN_TAKES,
+        }
     }
 }
 
@@ -190,6 +239,30 @@ mod tests {
         monitor.heard(PEER, 1, at(6));
         assert_eq!(monitor.fault(PEER), Some(LinkFault::LargeMessagesLost));
         assert_eq!(after(&[(3, failed), (6, failed), (7, Probed::Passed)]).fault(PEER), None);
+    }
+
+    #[test]
+    fn a_host_that_was_frozen_does_not_blame_its_links() {
+        let silent = Probed::Failed { pings: 0 };
+        let mut monitor = after(&[(30, silent), (31, silent), (32, silent)]);
+        assert!(monitor.fault(PEER).is_none() && monitor.report(at(32)).has_resumed);
+        for second in 32..36 {
+            monitor.due(&[PEER], &[], at(second));
+            monitor.record(PEER, silent, at(second));
+        }
+        assert!(monitor.fault(PEER).is_some() && !monitor.report(at(35)).has_resumed);
+    }
+
+    #[test]
+    fn a_silent_peer_returns_only_once_while_its_link_stays_broken() {
+        let silent = Probed::Failed { pings: 0 };
+        let mut monitor = after(&[(1, silent), (2, silent), (4, silent)]);
+        monitor.links.get_mut(&PEER).expect("a link").instance = Some(1);
+        let returns = [5, 15].map(|second| {
+            monitor.heard(PEER, 1, at(second));
+            monitor.report(at(second)).returned.contains(&PEER)
+        });
+        assert_eq!((returns, monitor.fault(PEER)), ([true, false], Some(LinkFault::Unreachable)));
     }
 
     #[test]

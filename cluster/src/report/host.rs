@@ -32,6 +32,12 @@ pub struct LinkReport {
     pub faults: BTreeMap<NodeId, FaultReport>,
     /// Peers that have sent or answered a probe in the last seconds.
     pub running: BTreeSet<NodeId>,
+    /// Peers that have just ended a silence. Other hosts may not have noticed yet.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub returned: BTreeSet<NodeId>,
+    /// The host itself has just started, or resumed after a stall.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_resumed: bool,
 }
 
 /// What is wrong with a host's system disk. Fields are added, never changed.

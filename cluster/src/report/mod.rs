@@ -96,6 +96,12 @@ pub struct NodeReport {
     /// Volumes that it is taking over.
     #[serde(default)]
     pub taking: BTreeSet<VolumeId>,
+    /// Volumes that it is opening or closing, for any reason.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub in_transition: BTreeSet<VolumeId>,
+    /// The tokens of incomplete volumes whose writers run on its host (RFC 0049).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub writers: BTreeSet<u64>,
     /// Take-overs that are late, and what they have last waited for.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub take_overs_waiting: BTreeMap<VolumeId, String>,

@@ -193,6 +193,9 @@ pub struct VolumeReport {
     /// It has lately got less than its policy reserves.
     #[serde(default)]
     pub reservation_missed: bool,
+    /// Its quota has rejected the last write of new data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exceeds_quota: bool,
     /// How far it is if it moves to another pool.
     #[serde(default)]
     pub home_move: Option<HomeMove>,
@@ -241,6 +244,7 @@ pub fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
         engine: engine_status(status),
         latency_us: GuestLatency::default(),
         reservation_missed: false,
+        exceeds_quota: false,
         home_move: None,
     }
 }

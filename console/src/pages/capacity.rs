@@ -1,11 +1,12 @@
 //! The space usage of a pool.
 
 use crate::context::Context;
+use crate::view::states;
 use crate::view::widgets::bar;
 use crate::view::words::{bytes, percent};
 use maud::{Markup, html};
-use xsan_api::PoolStatus;
 use xsan_api::text::in_words;
+use xsan_api::{ObjectKind, PoolStatus, Problem};
 use xsan_types::format_bytes;
 
 pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
@@ -19,6 +20,11 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
     ];
     let amounts = parts.map(|(class, _, amount)| (class, amount.unwrap_or(0)));
     let forecast = cx.forecasts.iter().find(|forecast| forecast.pool == pool.name);
+    let is_of_space = |problem: &&Problem| {
+        matches!(problem.code.as_str(), "NEARFULL" | "POOL_FULL") && problem.concerns(ObjectKind::Pool, &pool.name)
+    };
+    let shortage =
+        cx.status.problems.iter().filter(is_of_space).map(|problem| states::severity(&problem.severity).0).max();
     html! {
         p.usage {
             @match (room.usable_bytes, room.free_bytes) {
@@ -29,7 +35,7 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
                 (usable, _) => span { strong { (bytes(usable)) } " usable; the free space is unknown while a disk is offline" },
             }
         }
-        (bar(&amounts, room.usable_bytes.unwrap_or(u64::MAX)))
+        div class=[shortage.map(|tone| format!("short {}", tone.class()))] { (bar(&amounts, room.usable_bytes.unwrap_or(u64::MAX))) }
         ul.legend {
             @for (class, label, amount) in parts { li { span.swatch.(class) {} span.muted { (label) } (bytes(amount)) } }
             li { span.swatch {} span.muted { "Free" } (bytes(room.free_bytes)) }

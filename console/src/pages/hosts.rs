@@ -4,12 +4,12 @@ use crate::actions::hosts as actions;
 use crate::context::Context;
 use crate::view::layout::{Page, Section};
 use crate::view::widgets::{badge, bar, card, command, empty, facts, loaded, table};
-use crate::view::{outlook, states, words};
+use crate::view::{outlook, problems, states, words};
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{DeviceInfo, DiskHealth, NodeStatus, Outlook, Rebuild, route};
+use xsan_api::{DeviceInfo, DiskHealth, NodeStatus, ObjectKind, Outlook, Problem, Rebuild, route};
 use xsan_env::quote::shell;
 use xsan_types::format_bytes;
 
@@ -77,7 +77,7 @@ fn tile(cx: &Context, node: &NodeStatus, is_selected: bool) -> Markup {
                 div.disk data-key=(device.id) {
                     div.line.small {
                         span.grow.code { (short_name(device)) }
-                        (badge(states::device(node, device, health)))
+                        (badge(states::device(device)))
                     }
                     (usage_bar(node, device))
                     p.usage.muted.small { span { (usage(node, device)) } span { (latency(health)) } }
@@ -148,12 +148,17 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     details.extend(node.rebuild.as_ref().map(|rebuild| ("Rebuild", rebuild_text(rebuild))));
     let maintenance =
         if node.maintenance_seconds.is_some() { actions::END_MAINTENANCE } else { actions::BEGIN_MAINTENANCE };
+    let concerns_it = |problem: &&Problem| {
+        problem.concerns(ObjectKind::Node, name)
+            || node.devices.iter().any(|device| problem.concerns(ObjectKind::Device, &device.id))
+    };
     let drain = if node.state == "draining" { actions::CANCEL_DRAIN } else { actions::DRAIN };
     Ok(Page {
         section: Section::Hosts,
         title: format!("Node {name}"),
         tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) (drain.button(cx, subject)) },
         body: html! {
+            (problems::section(cx.status.problems.iter().filter(concerns_it).collect()))
             div #upper .split {
                 (card("details", "Details", html! {}, facts(&details)))
                 (card("what-if", if node.answers { "What if it stops?" } else { "What if it stays offline?" }, html! {}, effect))
@@ -173,7 +178,7 @@ fn disks(cx: &Context, node: &NodeStatus) -> Markup {
                     p.muted.small { (words::device(&device.id)) @if let Some(health) = health { " · " (health.kind.in_text()) } }
                 }
                 td {
-                    (badge(states::device(node, device, health)))
+                    (badge(states::device(device)))
                     @if let Some(reason) = health.and_then(|health| health.slow.as_deref()) { p.small { (words::sentence(reason)) } }
                     @for moved in cx.status.moves.iter().filter(|moved| moved.device == device.id) {
                         p.muted.small {

@@ -6,13 +6,12 @@ use crate::context::Context;
 use crate::view::chart::Chart;
 use crate::view::layout::{Page, Section};
 use crate::view::widgets::{Tone, badge, bar, card, empty, loaded, tabs};
-use crate::view::{states, words};
+use crate::view::{problems, states, words};
 use maud::{Markup, html};
-use std::cmp::Reverse;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{History, HistoryPoint, JobStatus, Overview, Problem, Tolerance};
+use xsan_api::{History, HistoryPoint, JobStatus, Overview, Tolerance};
 
-/// Problems and jobs beyond this number are only counted.
+/// Jobs beyond this number are only counted.
 const LISTED_MAX: usize = 20;
 /// The shortest time axis.
 const STEPS_MIN: u64 = 30;
@@ -23,7 +22,7 @@ pub(super) async fn page(cx: &Context) -> Page {
     let ranges = tabs("Period", &[("Last hour", "/", !is_day), ("Last day", "/?range=day", is_day)]);
     let body = html! {
         (summary(cx))
-        @if !cx.status.problems.is_empty() { (card("problems", "Problems", html! {}, problems(&cx.status.problems))) }
+        (problems::section(cx.status.problems.iter().collect()))
         (card("performance", "Guest I/O", ranges, loaded(&history, charts)))
         div #lower .split {
             (card("capacity", "Capacity", html! {}, pools(cx)))
@@ -52,15 +51,17 @@ fn verdict(overview: &Overview) -> (Tone, String, Vec<String>) {
             vec!["A pool sets how many failures its volumes survive.".to_owned()],
         );
     };
-    let (tone, headline) = match data {
-        _ if status.volumes.iter().any(|volume| volume.redundancy == "lost") => {
-            (Tone::Bad, "Some data is lost".to_owned())
-        }
-        _ if status.health == "stalled" => (Tone::Bad, "Some I/O is blocked".to_owned()),
-        None => (tone.max(Tone::Busy), "Checking how many failures the data survives".to_owned()),
-        Some(0) => (tone.max(Tone::Warning), format!("The data does not survive another {domain} failure")),
-        Some(count) => (tone, format!("The data survives {}", counted(*count, format!("more {domain} failure")))),
+    let (least, survival) = match data {
+        None => (Tone::Busy, "Checking how many failures the data survives".to_owned()),
+        Some(0) => (Tone::Warning, format!("The data does not survive another {domain} failure")),
+        Some(count) => (Tone::Good, format!("The data survives {}", counted(*count, format!("more {domain} failure")))),
     };
+    let worst = status.problems.iter().max_by_key(|problem| problem.rank());
+    let (headline, survival) = match worst.filter(|problem| states::severity(&problem.severity).0 >= Tone::Warning) {
+        Some(problem) => (words::capitalized(&problem.title()), (!problem.stalls()).then(|| format!("{survival}."))),
+        None => (survival, None),
+    };
+    let stall = worst.filter(|problem| problem.stalls()).map(|_| "Some I/O is blocked or fails.".to_owned());
     // During a stall, the problems name the affected pools.
     let design = status.pool(pool).ok().filter(|_| status.health != "stalled").map(|pool| {
         let (name, scheme) = (&pool.name, words::scheme(pool.scheme).to_lowercase());
@@ -73,14 +74,13 @@ fn verdict(overview: &Overview) -> (Tone, String, Vec<String>) {
         _ => format!("The metadata keeps its quorum through only {quorum}; more failures can stop the cluster."),
     });
     let shared = (status.single_host && status.nodes.len() > 1).then(|| "All nodes run on one machine.".to_owned());
-    (tone, headline, [design, limit, shared].into_iter().flatten().collect())
+    (tone.max(least), headline, [stall, survival, design, limit, shared].into_iter().flatten().collect())
 }
 
 fn summary(cx: &Context) -> Markup {
     let ((tone, headline, notes), status) = (verdict(cx), &cx.status);
     let nodes: Vec<Tone> = status.nodes.iter().map(|node| states::node(node).0).collect();
-    let disks: Vec<Tone> =
-        status.devices().map(|(node, device)| states::device(node, device, cx.disk(&device.id)).0).collect();
+    let disks: Vec<Tone> = status.devices().map(|(_, device)| states::device(device).0).collect();
     let volumes: Vec<Tone> = status.volumes.iter().map(|volume| states::volume(volume).0).collect();
     let tiles = [("Nodes", "/hosts", nodes), ("Disks", "/hosts", disks), ("Volumes", "/volumes?sort=state", volumes)];
     html! {
@@ -104,30 +104,6 @@ fn summary(cx: &Context) -> Markup {
                     }
                 }
             }
-        }
-    }
-}
-
-fn more(count: usize, command: &str) -> Markup {
-    html! { @if count > LISTED_MAX { li.muted { (count - LISTED_MAX) " more; see " code { (command) } } } }
-}
-
-fn problems(problems: &[Problem]) -> Markup {
-    let mut sorted: Vec<&Problem> = problems.iter().collect();
-    sorted.sort_by_key(|problem| Reverse(states::problem(problem).0));
-    html! {
-        ul.rows {
-            @for problem in sorted.iter().take(LISTED_MAX) {
-                li.problem data-key={ (problem.code) (problem.subject) } {
-                    (badge(states::problem(problem)))
-                    div {
-                        p { strong { (words::sentence(&problem.message)) } }
-                        p.muted { (words::sentence(&problem.advice)) }
-                    }
-                    span.code.muted.wide { (problem.code) }
-                }
-            }
-            (more(problems.len(), "xsan health"))
         }
     }
 }
@@ -212,7 +188,7 @@ fn jobs(jobs: &[JobStatus]) -> Markup {
                     @if let Some(reason) = &job.reason { p.muted.small { (words::sentence(reason)) } }
                 }
             }
-            (more(jobs.len(), "xsan job list"))
+            @if jobs.len() > LISTED_MAX { li.muted { (jobs.len() - LISTED_MAX) " more; see " code { "xsan job list" } } }
         }
     }
 }

@@ -5,10 +5,10 @@ use crate::actions::pools as actions;
 use crate::context::Context;
 use crate::view::layout::{Page, Section};
 use crate::view::widgets::{Tone, badge, card, empty, facts, paged, table};
-use crate::view::{states, words};
+use crate::view::{problems, states, words};
 use maud::{Markup, html};
 use xsan_api::text::{counted, exact_duration, in_words};
-use xsan_api::{Compliance, ComplianceState, PoolStatus, route};
+use xsan_api::{Compliance, ComplianceState, ObjectKind, PoolStatus, route};
 
 pub(super) fn page(cx: &Context) -> Page {
     let body = html! {
@@ -56,7 +56,11 @@ fn pool(cx: &Context, pool: &PoolStatus) -> Markup {
         ("Rebuild", html! { (rebuild.as_deref().unwrap_or("manual")) }),
     ];
     all.extend((!pool.away.is_empty()).then(|| ("Offline", html! { (pool.away.join(", ")) })));
-    let body = html! { div.halves { (facts(&all)) div.pad { (capacity::render(cx, pool)) } } };
+    let own = problems::of(&cx.status, ObjectKind::Pool, &pool.name);
+    let body = html! {
+        div.halves { (facts(&all)) div.pad { (capacity::render(cx, pool)) } }
+        @if !own.is_empty() { div.below { (problems::list(own)) } }
+    };
     card(&format!("pool-{}", pool.name), &format!("Pool {}", pool.name), tools, body)
 }
 

@@ -3,14 +3,16 @@
 use crate::actions::{snapshots, volumes};
 use crate::context::Context;
 use crate::view::layout::{Page, Section};
-use crate::view::widgets::{Tone, badge, bar, callout, card, command, empty, facts, loaded, paged, table};
-use crate::view::{states, words};
+use crate::view::widgets::{Tone, badge, bar, card, command, empty, facts, loaded, paged, table};
+use crate::view::{problems, states, words};
 use maud::{Markup, html};
 use std::cmp::Reverse;
 use std::time::Duration;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, exact_duration, in_words};
-use xsan_api::{Compliance, LibvirtDisk, SnapshotInfo, VolumeActivity, VolumeBackup, VolumeBackups, VolumeInfo, route};
+use xsan_api::{
+    Compliance, LibvirtDisk, ObjectKind, SnapshotInfo, VolumeActivity, VolumeBackup, VolumeBackups, VolumeInfo, route,
+};
 use xsan_types::format_bytes;
 
 /// A slow repository must not delay the page. A later refresh shows its backups.
@@ -32,7 +34,7 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
     };
     let xml = loaded(&libvirt, |disk| html! { div.pad { (command(disk.xml.trim_end())) } });
     let body = html! {
-        @for reason in volume.reason.iter().chain(&volume.suspect) { (callout(Tone::Warning, html! { p { (words::sentence(reason)) } })) }
+        (problems::section(problems::of(&cx.status, ObjectKind::Volume, name)))
         div #upper .split {
             (card("details", "Details", html! {}, details(cx, volume, &activity)))
             (card("latency", "Latency", html! {}, latency(&activity)))

@@ -41,8 +41,8 @@ pub(super) fn list(cx: &Context) -> Page {
     let (search, node, sort) = (cx.fields.text("q"), cx.fields.text("node"), cx.fields.or("sort", "name"));
     let (needle, key, is_reversed) = (search.to_lowercase(), sort.trim_start_matches('-'), sort.starts_with('-'));
     let is_shown = |volume: &&VolumeInfo| {
-        let texts =
-            [&volume.name, &volume.pool, volume.policy.as_deref().unwrap_or_default(), states::volume(volume).1];
+        let state = states::volume(volume).1;
+        let texts = [&volume.name, &volume.pool, volume.policy.as_deref().unwrap_or_default(), state.as_str()];
         (node.is_empty() || volume.node.as_deref() == Some(node))
             && texts.iter().any(|text| text.to_lowercase().contains(&needle))
     };

@@ -16,8 +16,11 @@ pub(crate) fn stranded<'a>(status: &'a ClusterStatus, nodes: &[&str]) -> Vec<&'a
 pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) -> Markup {
     let stranded = stranded(status, nodes);
     let (tone, verdict) = match outlook.survives {
-        Some(true) if stranded.is_empty() => (Tone::Good, "all volumes stay available"),
-        Some(true) => (Tone::Warning, "all data stays available, but guests are interrupted"),
+        Some(true) if !stranded.is_empty() => (Tone::Warning, "all data stays available, but guests are interrupted"),
+        Some(true) if outlook.no_rebuild.is_some() => {
+            (Tone::Warning, "all volumes stay available, but their redundancy cannot be restored")
+        }
+        Some(true) => (Tone::Good, "all volumes stay available"),
         Some(false) => (Tone::Bad, "the cluster is not fully available"),
         None => (Tone::Busy, "the result is not known yet"),
     };

@@ -1,9 +1,8 @@
-//! The API's states in words and tones. A state that this release does not know is never shown as good.
+//! The API's states in words and tones. An object shows the condition that the daemon has given it. A state that this release does not know is never shown as good.
 
 use super::widgets::Tone;
-use xsan_api::{
-    ComplianceState, DeviceInfo, DiskHealth, NodeStatus, Overview, PoolStatus, Problem, SmartState, VolumeInfo,
-};
+use super::words::capitalized;
+use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, VolumeInfo};
 
 pub(crate) fn cluster(overview: &Overview) -> (Tone, &str) {
     match overview.status.health.as_str() {
@@ -16,8 +15,8 @@ pub(crate) fn cluster(overview: &Overview) -> (Tone, &str) {
     }
 }
 
-pub(crate) fn problem(problem: &Problem) -> (Tone, &str) {
-    match problem.severity.as_str() {
+pub(crate) fn severity(severity: &str) -> (Tone, &'static str) {
+    match severity {
         "info" => (Tone::Neutral, "Info"),
         "notice" => (Tone::Busy, "Notice"),
         "warning" => (Tone::Warning, "Warning"),
@@ -25,71 +24,44 @@ pub(crate) fn problem(problem: &Problem) -> (Tone, &str) {
     }
 }
 
-pub(crate) fn node(node: &NodeStatus) -> (Tone, &str) {
-    match node.state.as_str() {
-        "down" if node.maintenance_seconds.is_some() => (Tone::Warning, "Down for maintenance"),
-        "down" => (Tone::Bad, "Down"),
-        "joining" => (Tone::Busy, "Joining"),
-        _ if !node.answers => (Tone::Bad, "Not responding"),
-        "suspect" => (Tone::Warning, "Suspect"),
-        "draining" if node.maintenance_seconds.is_some() => (Tone::Busy, "Maintenance, draining"),
-        _ if node.maintenance_seconds.is_some() => (Tone::Busy, "Maintenance"),
-        "draining" if node.devices.iter().all(|device| device.state == "empty") => (Tone::Neutral, "Drained"),
-        "draining" => (Tone::Busy, "Draining"),
-        "up" => (Tone::Good, "Up"),
-        other => (Tone::Warning, other),
-    }
+/// The condition of an object, or `otherwise` if it has no problem.
+fn condition_or(condition: Option<&ObjectCondition>, (tone, text): (Tone, &str)) -> (Tone, String) {
+    condition.map_or((tone, text.to_owned()), |it| (severity(&it.severity).0, capitalized(&it.label)))
 }
 
-pub(crate) fn device(node: &NodeStatus, device: &DeviceInfo, health: Option<&DiskHealth>) -> (Tone, &'static str) {
-    let smart = health.map(|health| health.smart.state);
-    match device.state.as_str() {
-        _ if device.given_up => (Tone::Bad, "Lost"),
-        _ if !node.answers => (Tone::Bad, "Offline"),
-        _ if device.missing => (Tone::Bad, "Missing"),
-        _ if device.failed => (Tone::Bad, "Failed"),
-        _ if smart == Some(SmartState::Failing) => (Tone::Bad, "Failing"),
-        _ if health.is_some_and(|health| health.slow.is_some()) => (Tone::Warning, "Slow"),
-        _ if smart == Some(SmartState::Warning) => (Tone::Warning, "SMART warning"),
-        _ if device.lacks_room => (Tone::Warning, "Full"),
+pub(crate) fn node(node: &NodeStatus) -> (Tone, String) {
+    let state = match node.state.as_str() {
+        "draining" if node.devices.iter().all(|device| device.state == "empty") => (Tone::Neutral, "Drained"),
+        "draining" => (Tone::Busy, "Draining"),
+        "suspect" => (Tone::Busy, "Suspect"),
+        "up" => (Tone::Good, "Up"),
+        other => (Tone::Warning, other),
+    };
+    condition_or(node.condition.as_ref(), state)
+}
+
+pub(crate) fn device(device: &DeviceInfo) -> (Tone, String) {
+    let state = match device.state.as_str() {
         "in" => (Tone::Good, "Online"),
         "leaving" => (Tone::Busy, "Evacuating"),
         "empty" => (Tone::Neutral, "Evacuated"),
         _ => (Tone::Neutral, "Unknown"),
-    }
+    };
+    condition_or(device.condition.as_ref(), state)
 }
 
-pub(crate) fn volume(volume: &VolumeInfo) -> (Tone, &str) {
-    match volume.redundancy.as_str() {
-        "lost" => (Tone::Bad, "Data lost"),
-        "damaged" => (Tone::Bad, "Damaged"),
-        "waiting" => (Tone::Bad, "I/O blocked"),
-        _ if volume.state == "waiting" => (Tone::Bad, "I/O blocked"),
-        _ if volume.suspect.is_some() => (Tone::Warning, "Suspect"),
-        _ if volume.state == "closed" => (Tone::Warning, "Closed"),
-        _ if volume.incomplete.is_some() => (Tone::Warning, "Incomplete"),
-        "lacking" => (Tone::Warning, "Degraded"),
-        "mending" if volume.repair_waits.is_some() => (Tone::Warning, "Degraded"),
-        "mending" => (Tone::Warning, "Repairing"),
-        "unchecked" => (Tone::Busy, "Checking"),
+pub(crate) fn volume(volume: &VolumeInfo) -> (Tone, String) {
+    let state = match volume.redundancy.as_str() {
         "whole" => (Tone::Good, "Healthy"),
         "empty" => (Tone::Neutral, "Empty"),
         other => (Tone::Warning, other),
-    }
+    };
+    condition_or(volume.condition.as_ref(), state)
 }
 
-pub(crate) fn pool(pool: &PoolStatus) -> (Tone, &'static str) {
-    match pool.survives {
-        _ if pool.needed_back > 0 => (Tone::Bad, "Stalled"),
-        _ if pool.state.ends_with("lost") => (Tone::Bad, "Data lost"),
-        Some(count) if count < pool.tolerates => (Tone::Warning, "Degraded"),
-        _ if pool.worst_down > 0 => (Tone::Warning, "Degraded"),
-        None => (Tone::Busy, "Checking"),
-        _ if pool.state.ends_with("being checked") => (Tone::Busy, "Checking"),
-        _ if !pool.state.starts_with("whole") => (Tone::Warning, "Degraded"),
-        Some(0) => (Tone::Warning, "No redundancy"),
-        Some(_) => (Tone::Good, "Healthy"),
-    }
+pub(crate) fn pool(pool: &PoolStatus) -> (Tone, String) {
+    let state = if pool.tolerates == 0 { (Tone::Neutral, "No redundancy") } else { (Tone::Good, "Healthy") };
+    condition_or(pool.condition.as_ref(), state)
 }
 
 pub(crate) fn compliance(state: ComplianceState) -> (Tone, &'static str) {

@@ -42,8 +42,8 @@ pub(crate) fn icon(path: &str) -> Markup {
     html! { svg.icon viewBox="0 0 24 24" aria-hidden="true" { path d=(path) {} } }
 }
 
-pub(crate) fn badge((tone, text): (Tone, &str)) -> Markup {
-    html! { span.badge.(tone.class()) { (tone.symbol()) (text) } }
+pub(crate) fn badge((tone, text): (Tone, impl AsRef<str>)) -> Markup {
+    html! { span.badge.(tone.class()) { (tone.symbol()) (text.as_ref()) } }
 }
 
 pub(crate) fn callout(tone: Tone, body: Markup) -> Markup {

@@ -3,7 +3,7 @@
 use super::{NO_NODE_ONLINE, choose_node, late_seconds, live_attempt, retention, skip_reason, start_millis, volumes};
 use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Name};
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{BackupRun, BackupScheduleInfo, JobStatus, Problem, SkippedVolume};
+use xsan_api::{BackupRun, BackupScheduleInfo, JobStatus, ObjectKind, Problem, SkippedVolume};
 use xsan_cluster::report::Facts;
 use xsan_types::{NodeId, format_bytes};
 
@@ -133,7 +133,7 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
         (None, Some(reason)) => waiting_advice(info, reason),
         (None, None) => format!("correct the cause, then run `xsan backup schedule run {name} --wait`{others}{next}"),
     };
-    Some(Problem::new("BACKUP_FAILED", "warning", name, message, advice))
+    Some(Problem::new("BACKUP_FAILED", "warning", name, message, advice).about(ObjectKind::Volume, &info.volumes))
 }
 
 fn waiting_advice(info: &BackupScheduleInfo, reason: &str) -> String {
@@ -158,7 +158,7 @@ fn late(info: &BackupScheduleInfo, now_millis: u64) -> Option<Problem> {
         (None, None) => format!("see `xsan backup schedule show {name}` for the last error"),
     };
     let message = format!("backup schedule {name} is {late} late; {newest}");
-    Some(Problem::new("BACKUP_LATE", "warning", name, message, advice))
+    Some(Problem::new("BACKUP_LATE", "warning", name, message, advice).about(ObjectKind::Volume, &info.volumes))
 }
 
 /// Adds the events between two states: kind, subject and text.

@@ -3,7 +3,7 @@
 use super::Seen;
 use std::collections::BTreeMap;
 use xsan_api::text::{counted, names};
-use xsan_api::{DiskHealth, DiskKind, Problem, Smart, SmartState, latency_in_words};
+use xsan_api::{DiskHealth, DiskKind, ObjectKind, Problem, Smart, SmartState, latency_in_words};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::{BusyMinute, DiskReport, Facts};
 use xsan_types::DeviceId;
@@ -111,18 +111,24 @@ pub(super) fn add_to(problems: &mut Vec<Problem>, seen: &Seen<'_>) {
             let text = format!("device {device} of node {node} is much slower than its peers: {why}");
             let advice =
                 format!("check the disk, its cable and other programs that use it; to replace it: {}", replace());
-            problems.push(Problem::new("DEVICE_SLOW", "warning", node, text, advice));
+            problems
+                .push(Problem::new("DEVICE_SLOW", "warning", node, text, advice).about(ObjectKind::Device, [device]));
         }
         let reason = smart.reason.as_deref().unwrap_or_default();
         match smart.state {
             SmartState::Failing => {
                 let text = format!("the SMART data of device {device} of node {node} predicts a failure: {reason}");
-                problems.push(Problem::new("DEVICE_FAILING", "warning", node, text, replace()));
+                problems.push(
+                    Problem::new("DEVICE_FAILING", "warning", node, text, replace())
+                        .about(ObjectKind::Device, [device]),
+                );
             }
             SmartState::Warning => {
                 let text = format!("the SMART data of device {device} of node {node} has a warning: {reason}");
                 let advice = format!("check the cooling of a hot disk; to replace a worn one: {}", replace());
-                problems.push(Problem::new("SMART_WARNING", "info", node, text, advice));
+                problems.push(
+                    Problem::new("SMART_WARNING", "info", node, text, advice).about(ObjectKind::Device, [device]),
+                );
             }
             SmartState::NotChecked if smart.checked_millis.is_some() => unchecked.push(disk),
             SmartState::NotChecked | SmartState::Passed => {}

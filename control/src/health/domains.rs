@@ -1,7 +1,7 @@
 //! Pools with several shards of a segment in one failure domain (RFC 0037).
 
 use raft_meta::MetaState;
-use xsan_api::Problem;
+use xsan_api::{Problem, ProblemObjects};
 
 /// Warns of pools in which a moved disk has put two shards of a segment into one failure domain.
 pub fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
@@ -11,6 +11,7 @@ pub fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
             code: "FAILURE_DOMAIN_SHARED".into(),
             severity: "warning".into(),
             subject: name.to_string(),
+            objects: ProblemObjects { pools: vec![name.to_string()], ..ProblemObjects::default() },
             message: format!(
                 "pool {name} has several shards of some segments on one {domain}, because a disk was moved there: \
                  the pool tolerates fewer failures than its scheme provides"

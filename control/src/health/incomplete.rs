@@ -3,7 +3,7 @@
 use super::subject;
 use std::collections::BTreeMap;
 use xsan_api::text::counted;
-use xsan_api::{BENCHMARK, BENCHMARK_SETUP, Problem, VolumeInfo};
+use xsan_api::{BENCHMARK, BENCHMARK_SETUP, ObjectKind, Problem, VolumeInfo};
 
 /// Whether it is a temporary volume of `xsan bench`, which no guest uses.
 pub(super) fn is_benchmarks(volume: &VolumeInfo) -> bool {
@@ -34,12 +34,15 @@ pub fn problems(volumes: &[VolumeInfo]) -> Vec<Problem> {
                 (format!("an interrupted benchmark has left {volumes} in pool {pool}"), "run `xsan bench --clean`")
             }
         };
-        problems.push(problem(is_running, subject(&group), message, advice.to_owned()));
+        problems.push(
+            problem(is_running, subject(&group), message, advice.to_owned())
+                .about(ObjectKind::Volume, group.iter().map(|volume| &volume.name)),
+        );
     }
     problems
 }
 
 fn problem(is_running: bool, subject: &str, message: String, advice: String) -> Problem {
     let (code, severity) = if is_running { ("VOLUME_IMPORTING", "info") } else { ("VOLUME_INCOMPLETE", "warning") };
-    Problem { code: code.to_owned(), severity: severity.to_owned(), subject: subject.to_owned(), message, advice }
+    Problem::new(code, severity, subject, message, advice)
 }

@@ -1,8 +1,9 @@
 //! Hosts that lack the cluster key, and unencrypted backups of encrypted volumes (RFC 0062).
 
-use raft_meta::{MetaState, NodeState};
+use raft_meta::options::{POOL_ENCRYPT, Target};
+use raft_meta::{MetaState, Name, NodeState, Volume};
 use xsan_api::text::names;
-use xsan_api::{Problem, SUPPLY_KEY};
+use xsan_api::{ObjectKind, Problem, SUPPLY_KEY};
 use xsan_cluster::maps::answers;
 
 /// Nothing is reported while no volume is encrypted.
@@ -16,29 +17,31 @@ pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
 }
 
 fn missing_keys(view: &MetaState) -> Vec<Problem> {
-    let problem = |severity: &str, subject: &str, message| Problem {
-        code: "KEY_MISSING".into(),
-        severity: severity.into(),
-        subject: subject.into(),
-        message,
-        advice: SUPPLY_KEY.into(),
+    let mut online = view.nodes.values().filter(|node| answers(node.state));
+    let is_everywhere =
+        view.missing_key(None).is_some() || online.all(|node| view.missing_key(Some(node.id)).is_some());
+    let encrypted = view.volume_names.iter().filter(|(_, id)| view.encrypts(**id)).map(|(name, _)| name);
+    let closed: Vec<&Name> = if is_everywhere { encrypted.collect() } else { Vec::new() };
+    let problem = |subject: &str, message| {
+        let pools =
+            view.pools.values().filter(|pool| !closed.is_empty() && view.flag(Target::Pool(pool.id), POOL_ENCRYPT));
+        Problem::new("KEY_MISSING", if closed.is_empty() { "warning" } else { "error" }, subject, message, SUPPLY_KEY)
+            .about(ObjectKind::Volume, &closed)
+            .about(ObjectKind::Pool, pools.map(|pool| &pool.name))
     };
     if let Some(why) = view.missing_key(None) {
-        return vec![problem(
-            "error",
-            "cluster",
-            format!("encrypted volumes cannot be used without the cluster key: {why}"),
-        )];
+        return vec![problem("cluster", format!("encrypted volumes cannot be used without the cluster key: {why}"))];
     }
-    let mut online = view.nodes.values().filter(|node| answers(node.state));
-    let severity = if online.all(|node| view.missing_key(Some(node.id)).is_some()) { "error" } else { "warning" };
+    let effect = match is_everywhere {
+        true => "like every online node, so encrypted volumes cannot be opened",
+        false => "and cannot serve encrypted volumes",
+    };
     let of_node = |node: &raft_meta::Node| {
         let (name, why) = (node.name.as_str(), view.missing_key(Some(node.id))?);
-        Some(problem(
-            severity,
-            name,
-            format!("node {name} lacks the cluster key, and cannot serve encrypted volumes: {why}"),
-        ))
+        Some(
+            problem(name, format!("node {name} lacks the cluster key, {effect}: {why}"))
+                .about(ObjectKind::Node, [name]),
+        )
     };
     view.nodes.values().filter(|node| node.state != NodeState::Removed).filter_map(of_node).collect()
 }
@@ -47,18 +50,14 @@ fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {
     let plain = view.backup_schedules.iter().filter(|(_, schedule)| schedule.settings.key_file.is_none());
     plain.filter_map(|(name, schedule)| {
         let encrypted = schedule.settings.volumes.iter().filter(|id| view.encrypts(**id));
-        let volumes: Vec<&str> = encrypted.filter_map(|id| Some(view.volume(*id)?.name.as_str())).collect();
-        (!volumes.is_empty()).then(|| Problem {
-            code: "BACKUP_UNENCRYPTED".into(),
-            severity: "warning".into(),
-            subject: name.to_string(),
-            message: format!(
-                "backup schedule {name} stores unencrypted backups of encrypted volume {}",
-                names(&volumes)
-            ),
-            advice: format!(
-                "use a new, encrypted repository: `xsan backup schedule set {name} --to PLACE --key-file FILE`"
-            ),
-        })
+        let encrypted: Vec<&Volume> = encrypted.filter_map(|id| view.volume(*id)).collect();
+        let volumes: Vec<&str> = encrypted.iter().map(|volume| volume.name.as_str()).collect();
+        let message =
+            format!("backup schedule {name} stores unencrypted backups of encrypted data: {}", names(&volumes));
+        let advice =
+            format!("use a new, encrypted repository: `xsan backup schedule set {name} --to PLACE --key-file FILE`");
+        let named = encrypted.iter().filter(|volume| !view.is_trashed(volume.id)).map(|volume| &volume.name);
+        let problem = Problem::new("BACKUP_UNENCRYPTED", "warning", name.as_str(), message, advice);
+        (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, named))
     })
 }

@@ -4,8 +4,8 @@ use crate::survival::links::{BrokenLink, broken_links};
 use raft_meta::NodeState;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use xsan_api::Problem;
 use xsan_api::text::names;
+use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::{Facts, LinkFault, NodeFacts, SlowDisk, Slowness};
 use xsan_types::NodeId;
 
@@ -102,6 +102,7 @@ fn broken(facts: &Facts, fault: LinkFault, node: NodeId, mut peers: Vec<NodeId>)
     let message = format!("the link between {host} and {others} is broken: {symptom}");
     let problem = Problem::new("LINK_BROKEN", "warning", host, message, format!("{advice} (docs/recover/network.md)"));
     peers.push(node);
+    let problem = problem.about(ObjectKind::Node, peers.iter().map(|end| name(facts, *end)));
     Cause { nodes: peers, problem }
 }
 
@@ -119,5 +120,8 @@ fn slow_disk(facts: &Facts, node: &NodeFacts, disk: &SlowDisk) -> Cause {
         "check the disk, its cable and any I/O limit; to replace it, run `xsan device replace {device} PATH` on \
          {host} with a blank disk"
     );
-    Cause { nodes: vec![node.id], problem: Problem::new("DEVICE_SLOW", "warning", host, message, advice) }
+    Cause {
+        nodes: vec![node.id],
+        problem: Problem::new("DEVICE_SLOW", "warning", host, message, advice).about(ObjectKind::Device, [device]),
+    }
 }

@@ -1,22 +1,21 @@
 //! Reports copies that cannot be written: a recovery would find old metadata on those disks.
 
-use xsan_api::Problem;
+use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::NodeReport;
 
 /// The warnings for the node `name`. A failed device is reported as that.
 pub(crate) fn stale_copies(name: &str, report: &NodeReport) -> Vec<Problem> {
     let stale = report.devices.iter().filter(|device| !device.failed && report.stale_copies.contains(&device.id));
-    let problem = |device: xsan_types::DeviceId| Problem {
-        code: "METADATA_COPY_STALE".into(),
-        severity: "warning".into(),
-        subject: name.into(),
-        message: format!(
+    let problem = |device: xsan_types::DeviceId| {
+        let message = format!(
             "node {name} cannot update the metadata copy on device {device}; if all system disks are lost, a recovery \
              may miss recent changes"
-        ),
-        advice: format!(
+        );
+        let advice = format!(
             "free space on the device, or on the file system that holds it; `xsan node show {name}` lists its usage"
-        ),
+        );
+        let problem = Problem::new("METADATA_COPY_STALE", "warning", name, message, advice);
+        problem.about(ObjectKind::Node, [name]).about(ObjectKind::Device, [device])
     };
     stale.map(|device| problem(device.id)).collect()
 }

@@ -7,6 +7,8 @@ mod keys;
 pub mod links;
 mod metadata_copy;
 mod outage;
+mod redundancy;
+mod space;
 pub mod suspects;
 mod system_disk;
 mod unprotected;
@@ -19,14 +21,25 @@ use std::collections::BTreeMap;
 use xsan_api::text::in_words;
 use xsan_api::text::{counted, names};
 use xsan_api::{
-    DeviceInfo, Event, MoveStatus, NodeStatus, PoolStatus, Problem, Rebuild, RepairWait, Reservable, TierInfo,
-    VolumeInfo,
+    DeviceInfo, Event, MoveStatus, NodeStatus, ObjectKind, PoolStatus, Problem, ProblemObjects, Rebuild, Reservable,
+    TierInfo, VolumeInfo,
 };
 use xsan_cluster::report::{Facts, Growth, KeptOut, is_full};
-use xsan_types::format_bytes;
+use xsan_types::{DeviceId, NodeId, format_bytes};
+
+/// Which problems are needed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// All.
+    Cluster,
+    /// At least those that concern volumes. The advice for nodes and devices is expensive.
+    Volumes,
+}
 
 /// What there is to be judged.
 pub struct Seen<'a> {
+    /// Which problems are needed.
+    pub scope: Scope,
     /// What the statuses below were computed from.
     pub facts: &'a Facts,
     /// What can be read at present.
@@ -41,6 +54,8 @@ pub struct Seen<'a> {
     pub filling: &'a [Filling<'a>],
     /// Volumes.
     pub volumes: &'a [VolumeInfo],
+    /// The volumes of the trash whose redundancy counts.
+    pub trash: &'a [VolumeInfo],
     /// Data on its way.
     pub moves: &'a [MoveStatus],
     /// Work that somebody has paused.
@@ -69,6 +84,8 @@ pub struct Filling<'a> {
     pub growth: Option<Growth>,
     /// It has volumes: nobody else cares.
     pub is_used: bool,
+    /// It has no space for new data.
+    pub is_full: bool,
     /// Deleted volumes of it can still be had back.
     pub has_trash: bool,
     /// Garbage is not cleaned while somebody is away.
@@ -87,8 +104,6 @@ impl Filling<'_> {
 
 /// Pools that are fuller are told of, in percent.
 const NEARFULL_PERCENT: u64 = 80;
-/// Volumes that have more of their quota are told of, in percent.
-const QUOTA_PERCENT: u64 = 95;
 /// What helps then.
 const MORE_SPACE: &str =
     "add devices (`xsan device add PATH`), delete volumes or snapshots, or run fstrim in the guests";
@@ -113,10 +128,12 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     }
     found.single_voter(seen);
     for node in seen.nodes {
-        found.node(node, seen);
-        found.devices(node, seen);
-        found.maintenance(node, seen.metadata_answers);
-        found.damage(node, seen.volumes);
+        if seen.scope == Scope::Cluster {
+            found.node(node, seen);
+            found.devices(node, seen);
+            found.maintenance(node, seen.metadata_answers);
+        }
+        found.damage(node, seen);
     }
     // While garbage makes room, a full device is nobody's concern.
     if seen.filling.iter().any(Filling::is_nearly_full) {
@@ -125,7 +142,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     }
     found.nearly_full(seen.filling);
     found.unusable_capacity(seen);
-    found.quotas(seen.volumes);
+    found.0.extend(seen.volumes.iter().filter_map(|volume| space::quota(seen.facts, volume)));
     found.reservations(seen.volumes, seen.reservable);
     found.tiers(seen.tiers);
     found.late_snapshots(seen.volumes);
@@ -139,6 +156,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.second_writers(seen.kept_out);
     found.0.extend(writers::problems(&seen.facts.view, &seen.facts.reports().collect::<Vec<_>>()));
     found.unserved(seen);
+    found.0.extend(space::full_pools(seen));
     found.stalled_pools(seen);
     found.unavailable_volumes(seen);
     found.waiting_volumes(seen);
@@ -168,45 +186,23 @@ fn serves(node: &NodeStatus) -> bool {
     node.answers && node.state != "down" && node.state != "joining"
 }
 
-fn has_full_device(node: &NodeStatus) -> bool {
-    node.devices.iter().any(|device| is_full(device.capacity, device.used))
+fn full_devices(node: &NodeStatus) -> impl Iterator<Item = &String> {
+    node.devices.iter().filter(|device| is_full(device.capacity, device.used)).map(|device| &device.id)
+}
+
+/// Names devices of a node that cannot be used, and the pools that have positions on them.
+fn name_offline(objects: &mut ProblemObjects, seen: &Seen<'_>, node: &NodeStatus, only: Option<&str>) {
+    let view = &seen.facts.view;
+    let devices = view.devices_of(NodeId(node.id)).map(|device| device.id);
+    let devices: Vec<DeviceId> = devices.filter(|id| only.is_none_or(|only| id.to_string() == only)).collect();
+    let pools = view.pools.values().filter(|pool| devices.iter().any(|device| pool.table.holds(*device)));
+    objects.set(ObjectKind::Device, &devices).set(ObjectKind::Pool, pools.map(|pool| &pool.name));
 }
 
 /// What helps these pools.
 fn more_space<'a>(pools: impl IntoIterator<Item = &'a Filling<'a>>) -> String {
     let has_trash = pools.into_iter().any(|pool| pool.has_trash);
     format!("{MORE_SPACE}{}", if has_trash { TRASH } else { "" })
-}
-
-/// What to do about shards that are missing on these nodes, if some of them are offline.
-fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> Option<String> {
-    let away = nodes.iter().filter(|node| !serves(node) && lacks.contains(&node.name));
-    let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
-    let first = away.first()?;
-    Some(match nodes.iter().all(|node| node.address.is_empty()) {
-        true => format!("run `xsan node start {first}`"),
-        false => format!(
-            "bring {} back online; the health entry of each node explains how to restart or replace it",
-            away.join(", ")
-        ),
-    })
-}
-
-/// What to do about degraded volumes that lack shards on the same nodes, and whose repair waits for the same thing.
-fn repair_advice(seen: &Seen<'_>, volumes: &[&VolumeInfo], lacks: &[String], wait: Option<RepairWait>) -> String {
-    let advice = match wait {
-        None => "no action is needed; until repair finishes, the pool tolerates fewer failures (see `xsan pool list`)",
-        Some(wait @ RepairWait::Offline) => {
-            let cause = seen.advice_for_running(lacks).or_else(|| bring_back(lacks, seen.nodes));
-            return cause.unwrap_or_else(|| wait.advice().to_owned());
-        }
-        Some(wait) => wait.advice(),
-    };
-    if volumes.iter().all(|volume| seen.is_readable(volume)) {
-        return advice.to_owned();
-    }
-    let caution = "do not stop any host or remove any disk: XSAN has not yet confirmed that enough shards remain";
-    wait.map_or_else(|| caution.to_owned(), |_| format!("{caution}; {advice}"))
 }
 
 fn volume_names(volumes: &[&VolumeInfo]) -> String {
@@ -336,63 +332,50 @@ fn advice_for_maintenance(name: &str, rebuild: Option<&Rebuild>, has_quorum: boo
 }
 
 impl Found {
-    fn add(&mut self, code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) {
+    /// Returns the objects of the new problem, so that more can be named.
+    fn add(
+        &mut self,
+        code: &str,
+        severity: &str,
+        subject: &str,
+        message: String,
+        advice: impl Into<String>,
+    ) -> &mut ProblemObjects {
+        let at = self.0.len();
         self.0.push(Problem::new(code, severity, subject, message, advice));
+        &mut self.0[at].objects
     }
 
-    fn warn(&mut self, code: &str, subject: &str, message: String, advice: impl Into<String>) {
-        self.add(code, "warning", subject, message, advice);
+    fn warn(&mut self, code: &str, subject: &str, message: String, advice: impl Into<String>) -> &mut ProblemObjects {
+        self.add(code, "warning", subject, message, advice)
     }
 
     fn node(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
         let name = node.name.as_str();
         let seconds = seen.now_millis.saturating_sub(node.since_millis) / 1000;
-        match node.state.as_str() {
-            _ if serves(node) => {}
+        let objects = match node.state.as_str() {
+            _ if serves(node) => return,
             "joining" => {
                 let severity = if seconds < JOINS_FOR { "notice" } else { "warning" };
                 let text = format!("node {name} has been joining for {seconds} s and holds no data yet");
                 let advice = "wait one minute, then check the node's log: it may have failed to open its devices";
-                self.add("NODE_JOINING", severity, name, text, advice);
+                self.add("NODE_JOINING", severity, name, text, advice)
             }
             "down" => {
                 let (reason, advice) = seen.why_down(node);
                 let text = format!("node {name} has been down for {seconds} s ({reason}); {}", fate(node, seen));
-                self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)));
+                self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)))
             }
             state if !seen.metadata_answers => {
                 let text = format!("node {name} is not responding; it was {state} when the metadata last had quorum");
-                self.warn("NODE_SILENT", name, text, "restart the node, or check its host and network");
+                self.warn("NODE_SILENT", name, text, "restart the node, or check its host and network")
             }
             state => {
                 let text = format!("node {name} is marked {state} but is not responding");
-                self.warn("NODE_SILENT", name, text, "check the node's host and network");
+                self.warn("NODE_SILENT", name, text, "check the node's host and network")
             }
-        }
-    }
-
-    fn damage(&mut self, node: &NodeStatus, volumes: &[VolumeInfo]) {
-        let mut counts: BTreeMap<_, usize> = BTreeMap::new();
-        for damage in node.scrub.iter().flat_map(|report| &report.damage) {
-            // What was deleted is nobody's loss.
-            let volume = volumes.iter().find(|volume| volume.id == damage.volume.0);
-            let is_held = node.devices.iter().any(|one| one.id == damage.device.to_string() && one.state != "empty");
-            if let (Some(left), Some(volume), true) = (&damage.left, volume, is_held) {
-                *counts.entry((&volume.name, damage.device, left)).or_default() += 1;
-            }
-        }
-        for ((name, device, left), count) in counts {
-            let text = format!(
-                "volume {name} has {} on device {device} of {} that could not be repaired: {left}",
-                counted(count, "damaged shard"),
-                node.name
-            );
-            let advice = format!(
-                "bring offline hosts and disks back, then run `xsan scrub start`; if the damage remains, run \
-                 `xsan volume lost {name} --read` to see whether you must restore from a backup"
-            );
-            self.add("DATA_DAMAGED", "error", name, text, advice);
-        }
+        };
+        name_offline(objects, seen, node, None);
     }
 
     fn maintenance(&mut self, node: &NodeStatus, has_quorum: bool) {
@@ -453,7 +436,7 @@ impl Found {
             } else {
                 format!("{back}, or `xsan device replace {id} PATH` with a blank disk{}", seen.or_remove(id))
             };
-            self.warn("DEVICE_MISSING", name, text, advice);
+            name_offline(self.warn("DEVICE_MISSING", name, text, advice), seen, node, Some(id.as_str()));
         }
         for DeviceInfo { id, state, path, .. } in node.devices.iter().filter(|device| device.failed) {
             let path = path.as_ref().map_or_else(String::new, |path| format!("; its disk is {path}"));
@@ -474,7 +457,7 @@ impl Found {
                     format!("keep the disk, and first bring the other offline hosts and disks back; then {advice}")
                 }
             };
-            self.warn("DEVICE_FAILED", name, text, advice);
+            name_offline(self.warn("DEVICE_FAILED", name, text, advice), seen, node, Some(id.as_str()));
         }
         for full in node.devices.iter().filter(|device| device.lacks_room) {
             let text = format!(
@@ -483,7 +466,7 @@ impl Found {
             );
             let advice = "free space on that file system, which must have enough for the device's full size, or run `xsan \
                  device remove DEVICE`";
-            self.warn("DEVICE_FULL", name, text, advice);
+            self.warn("DEVICE_FULL", name, text, advice).set(ObjectKind::Device, [&full.id]);
         }
         let gets_data = node.devices.iter().filter(|device| device.state == "in");
         for small in gets_data.filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
@@ -496,20 +479,22 @@ impl Found {
                 "on {name}, run `xsan device replace {id} PATH` with a larger disk, or enlarge the disk and \
                      restart the daemon"
             );
-            self.warn("DEVICE_SMALL", name, text, advice);
+            self.warn("DEVICE_SMALL", name, text, advice).set(ObjectKind::Device, [id]);
         }
     }
 
     /// In a full pool that is all of them: it is told once.
     fn full_devices(&mut self, nodes: &[NodeStatus], advice: &str) {
         let full: Vec<&str> =
-            nodes.iter().filter(|node| has_full_device(node)).map(|node| node.name.as_str()).collect();
+            nodes.iter().filter(|node| full_devices(node).next().is_some()).map(|node| node.name.as_str()).collect();
         let (who, subject) = match full[..] {
             [] => return,
             [only] => (format!("a device of node {only} is full"), only),
             _ => (format!("devices of {} nodes ({}) are full", full.len(), names(&full)), "devices"),
         };
-        self.warn("DEVICE_FULL", subject, format!("{who}: new writes go to other devices or wait"), advice);
+        self.warn("DEVICE_FULL", subject, format!("{who}: new writes go to other devices or wait"), advice)
+            .set(ObjectKind::Node, &full)
+            .set(ObjectKind::Device, nodes.iter().flat_map(full_devices));
     }
 
     /// Room that is there and not used. A host that replaces a drained one is drained without anybody's word.
@@ -539,7 +524,8 @@ impl Found {
             };
             let advice = format!("{advice}{}", if filling.has_trash { TRASH } else { "" });
             let percent = filling.percent();
-            self.warn("NEARFULL", pool, format!("pool {pool} is {percent} % full{forecast}{garbage}"), advice);
+            self.warn("NEARFULL", pool, format!("pool {pool} is {percent} % full{forecast}{garbage}"), advice)
+                .set(ObjectKind::Pool, [pool]);
         }
     }
 
@@ -560,25 +546,7 @@ impl Found {
             );
             let advice = "check that these hosts can reach the bucket and write to it, and that it has free space; XSAN \
                  retries automatically";
-            self.warn("TIER_SILENT", &tier.pool, text, advice);
-        }
-    }
-
-    fn quotas(&mut self, volumes: &[VolumeInfo]) {
-        for volume in volumes {
-            let (Some(quota), Some(live), name) = (volume.quota_bytes, volume.live_bytes, &volume.name) else {
-                continue;
-            };
-            let percent = live.saturating_mul(100).checked_div(quota).unwrap_or(100);
-            if percent >= QUOTA_PERCENT {
-                let text = format!(
-                    "volume {name} uses {percent} % of its {} quota: writes that would exceed it are rejected",
-                    format_bytes(quota)
-                );
-                let advice =
-                    format!("run fstrim in the guest, or raise the quota with `xsan volume set {name} --quota SIZE`");
-                self.warn("QUOTA_REACHED", name, text, advice);
-            }
+            self.warn("TIER_SILENT", &tier.pool, text, advice).set(ObjectKind::Pool, [&tier.pool]);
         }
     }
 
@@ -600,7 +568,8 @@ impl Found {
                 "run `xsan explain {name}` to find the cause; if it persists, lower the reservations (see `xsan \
                  policy list`)"
             );
-            self.warn("RESERVATION_MISSED", subject(&missed), text, advice);
+            self.warn("RESERVATION_MISSED", subject(&missed), text, advice)
+                .set(ObjectKind::Volume, missed.iter().map(|volume| &volume.name));
         }
     }
 
@@ -610,7 +579,7 @@ impl Found {
             let text = format!("the scheduled snapshot of volume {name} is {} overdue", in_words(late));
             let advice =
                 "check the log of the node that serves the volume; the usual causes are a full pool and offline hosts";
-            self.warn("SNAPSHOT_LATE", name, text, advice);
+            self.warn("SNAPSHOT_LATE", name, text, advice).set(ObjectKind::Volume, [name]);
         }
     }
 
@@ -621,56 +590,7 @@ impl Found {
             let text = format!("volume {}: service address {} is not working: {fault}", volume.name, told.address);
             let advice = "check the daemon's privileges, the network interface for that subnet, and that the nodes are up; \
                  see docs/use/failover.md, \"Service addresses\"";
-            self.warn("ADDRESS_FAULT", &volume.name, text, advice);
-        }
-    }
-
-    /// Many volumes have the same trouble at once: it is told once for each set of nodes.
-    fn redundancy(&mut self, seen: &Seen<'_>) {
-        let volumes = seen.volumes;
-        let mut groups: BTreeMap<_, Vec<&VolumeInfo>> = BTreeMap::new();
-        for volume in volumes {
-            groups.entry((volume.redundancy.as_str(), &volume.lacks, volume.repair_waits)).or_default().push(volume);
-        }
-        for ((redundancy, lacks, wait), group) in groups {
-            let (who, subject) = (these(&group), subject(&group));
-            match redundancy {
-                "unchecked" => {
-                    let text = format!(
-                        "checking {} of {} volumes for missing shards: {}",
-                        group.len(),
-                        volumes.len(),
-                        volume_names(&group)
-                    );
-                    let advice =
-                        "no action is needed; the check takes a few seconds, or up to two minutes after a host failure";
-                    self.add("POSITIONS_UNCHECKED", "notice", subject, text, advice);
-                }
-                "mending" | "lacking" => {
-                    let verb = if group.len() == 1 { "is" } else { "are" };
-                    let state = if wait == Some(RepairWait::Offline) { "unavailable" } else { "missing" };
-                    let on = if lacks.is_empty() { String::new() } else { format!(" on {}", lacks.join(", ")) };
-                    let repair = wait.map_or("repair is in progress", RepairWait::reason);
-                    let text = format!("{who} {verb} degraded: shards are {state}{on}; {repair}");
-                    self.warn("POSITIONS_MISSING", subject, text, repair_advice(seen, &group, lacks, wait));
-                }
-                _ => {}
-            }
-        }
-        let is_short =
-            |volume: &&VolumeInfo| volume.engine.as_ref().is_some_and(|engine| engine.members < engine.members_wanted);
-        let short: Vec<&VolumeInfo> = volumes.iter().filter(is_short).collect();
-        if !short.is_empty() {
-            let text = format!(
-                "{}: the journal is degraded, so the newest writes have fewer copies than required",
-                these(&short)
-            );
-            self.warn(
-                "JOURNAL_SHORT",
-                subject(&short),
-                text,
-                "bring the offline hosts or disks back, or replace them; the journal then uses them automatically",
-            );
+            self.warn("ADDRESS_FAULT", &volume.name, text, advice).set(ObjectKind::Volume, [&volume.name]);
         }
     }
 
@@ -706,7 +626,7 @@ impl Found {
                  volume, stop the second and start it again after the first has stopped; to allow several \
                  writers, run `xsan volume set-shared {name}`"
             );
-            self.warn("TWO_WRITERS", name, text, advice);
+            self.warn("TWO_WRITERS", name, text, advice).set(ObjectKind::Volume, [name]);
         }
     }
 
@@ -729,25 +649,35 @@ impl Found {
                 }
                 false => "bring the offline nodes back; new connections are blocked until the metadata has quorum",
             };
-            self.warn("VOLUME_UNSERVED", subject(&group), text, advice);
+            self.warn("VOLUME_UNSERVED", subject(&group), text, advice)
+                .set(ObjectKind::Volume, group.iter().map(|volume| &volume.name));
         }
     }
 
     fn stalled_pools(&mut self, seen: &Seen<'_>) {
         for pool in seen.pools.iter().filter(|pool| is_stalled(pool, seen.volumes)) {
             let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
+            let limit = match pool.tolerates {
+                0 => "has no redundancy".to_owned(),
+                count => format!("tolerates only {}", counted(count, format!("failed {}", pool.failure_domain))),
+            };
+            let which = match pool.away.len() {
+                1 => "it".to_owned(),
+                count if needed < count => format!("at least {needed} of them"),
+                _ => "they".to_owned(),
+            };
             let text = format!(
-                "pool {name} cannot reach {away} and tolerates only {}: guest I/O is blocked until \
-                 at least {needed} can be reached again",
-                counted(pool.tolerates, format!("failed {}", pool.failure_domain))
+                "pool {name} cannot reach {away} and {limit}: guest I/O is blocked until {which} can be reached again"
             );
+            let volumes = seen.volumes.iter().filter(|volume| volume.has_data_in(name));
             self.add(
                 "POOL_STALLED",
                 "error",
                 name,
                 text,
                 "bring the offline hosts and disks back; waiting does not lose data",
-            );
+            )
+            .set(ObjectKind::Volume, volumes.map(|volume| &volume.name));
         }
     }
 
@@ -795,7 +725,9 @@ impl Found {
         if !seen.metadata_answers {
             let text = "the metadata has no quorum: too few voters are reachable; this report may be out of date";
             let advice = outage::advice_for_quorum(seen);
-            self.add("METADATA_SILENT", "error", "metadata", text.to_owned(), advice);
+            // These cannot be opened.
+            let closed = seen.volumes.iter().filter(|volume| volume.engine.is_none()).map(|volume| &volume.name);
+            self.add("METADATA_SILENT", "error", "metadata", text.to_owned(), advice).set(ObjectKind::Volume, closed);
         }
     }
 
@@ -813,7 +745,7 @@ impl Found {
                  volume lost {name} --read` lists what to restore from a backup, and `xsan volume salvage {name} \
                  {name}-salvaged` copies the readable data to a new volume{snapshots}"
             );
-            self.add("VOLUME_LOST", "error", name, text, advice);
+            self.add("VOLUME_LOST", "error", name, text, advice).set(ObjectKind::Pool, [&volume.pool]);
         }
     }
 }
@@ -823,7 +755,9 @@ impl Found {
 pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
     let (facts, mut problems) = (seen.facts, all(seen));
     links::add_to(&mut problems, facts);
-    disks::add_to(&mut problems, seen);
+    if seen.scope == Scope::Cluster {
+        disks::add_to(&mut problems, seen);
+    }
     for node in &facts.nodes {
         if let Some((report, record)) = node.told().zip(facts.view.nodes.get(&node.id)) {
             problems.extend(metadata_copy::stale_copies(record.name.as_str(), report));
@@ -848,6 +782,7 @@ mod tests {
             usable_bytes: 100 * GIB,
             growth,
             is_used: true,
+            is_full: false,
             has_trash: false,
             keeps_garbage: false,
         }]);

@@ -178,7 +178,9 @@ impl Found {
                      lose data"
                 )
             });
-            self.add("VOLUME_UNAVAILABLE", "error", subject(&group), text, advice);
+            self.add("VOLUME_UNAVAILABLE", "error", subject(&group), text, advice)
+                .set(xsan_api::ObjectKind::Volume, group.iter().map(|volume| &volume.name))
+                .set(xsan_api::ObjectKind::Pool, [&group[0].pool]);
         }
     }
 

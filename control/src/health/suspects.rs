@@ -25,17 +25,12 @@ fn describe(name: &str, reason: &str) -> String {
 pub fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> {
     volumes.iter().filter_map(|volume| {
         let (name, reason) = (&volume.name, volume.suspect.as_ref()?);
-        Some(Problem {
-            code: "VOLUME_SUSPECT".to_owned(),
-            severity: "error".to_owned(),
-            subject: name.clone(),
-            message: describe(name, reason),
-            advice: match volume.held {
-                true => salvage_first(name),
-                false => format!(
-                    "check the data inside the guest or restore it from a backup, then run `xsan volume clear-suspect {name}`"
-                ),
-            },
-        })
+        let advice = match volume.held {
+            true => salvage_first(name),
+            false => format!(
+                "check the data inside the guest or restore it from a backup, then run `xsan volume clear-suspect {name}`"
+            ),
+        };
+        Some(Problem::new("VOLUME_SUSPECT", "error", name, describe(name, reason), advice))
     })
 }

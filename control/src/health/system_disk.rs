@@ -1,6 +1,6 @@
 //! Problems of a host's system disk and of the metadata replica on it (RFC 0038).
 
-use xsan_api::Problem;
+use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::{Facts, SystemDiskReport};
 use xsan_types::format_bytes;
 
@@ -67,6 +67,6 @@ pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
                 }
             }
         }
-        problems.extend(space.into_iter().chain(replica));
+        problems.extend(space.into_iter().chain(replica).map(|problem| problem.about(ObjectKind::Node, [name])));
     }
 }

@@ -2,8 +2,8 @@
 
 use raft_meta::{UnprotectedWrites, Volume};
 use std::collections::BTreeMap;
-use xsan_api::Problem;
 use xsan_api::text::names;
+use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::{Facts, Protection};
 use xsan_types::{Generation, VolumeId};
 
@@ -31,11 +31,14 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
             let applies = |volume: &&Volume| newest.get(&volume.id).is_some_and(|(_, known)| is_affected(known));
             let own = facts.view.volumes_in(pool.id).filter(|volume| !facts.view.is_trashed(volume.id));
             let affected: Vec<&str> = own.filter(applies).map(|volume| volume.name.as_str()).collect();
-            (!affected.is_empty()).then(|| names(&affected))
+            (!affected.is_empty()).then(|| (names(&affected), affected))
         };
-        let error = |code: &str, message, advice: String| Problem::new(code, "error", name.as_str(), message, advice);
+        let error = |code: &str, affected: Vec<&str>, message, advice: String| {
+            let problem = Problem::new(code, "error", name.as_str(), message, advice);
+            problem.about(ObjectKind::Pool, [name]).about(ObjectKind::Volume, affected)
+        };
         let remedy = "bring offline hosts and disks back, or add space (`xsan device add PATH`)";
-        if let Some(volumes) = volumes(|known| known.unprotected > 0) {
+        if let Some((volumes, affected)) = volumes(|known| known.unprotected > 0) {
             let message = format!(
                 "pool {name} has no space for the extra copies that protect writes during an outage: \
                  recent data of {volumes} has less redundancy, or none"
@@ -46,9 +49,9 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
                 }
                 UnprotectedWrites::Wait => remedy.to_owned(),
             };
-            problems.push(error("WRITES_UNPROTECTED", message, advice));
+            problems.push(error("WRITES_UNPROTECTED", affected, message, advice));
         }
-        if let Some(volumes) = volumes(|known| known.is_waiting) {
+        if let Some((volumes, affected)) = volumes(|known| known.is_waiting) {
             let message = format!(
                 "pool {name} has no space for the extra copies that protect writes during an outage: \
                  writes to {volumes} are stopped"
@@ -56,7 +59,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
             let advice = format!(
                 "{remedy}; `xsan pool set {name} --unprotected-writes allow` lets writes use the remaining space"
             );
-            problems.push(error("WRITES_WAIT_FOR_REDUNDANCY", message, advice));
+            problems.push(error("WRITES_WAIT_FOR_REDUNDANCY", affected, message, advice));
         }
     }
     problems

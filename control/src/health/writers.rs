@@ -1,7 +1,7 @@
 //! Writes to a volume whose guest was disconnected but is still running (RFC 0047).
 
 use raft_meta::MetaState;
-use xsan_api::{ClientState, Problem};
+use xsan_api::{ClientState, ObjectKind, Problem};
 use xsan_cluster::report::{NodeReport, WriteConflict};
 
 /// Whether the node of the disconnected client confirms that it is running, or it has reconnected there.
@@ -23,20 +23,16 @@ pub(crate) fn problems(view: &MetaState, reports: &[&NodeReport]) -> Vec<Problem
     let problem = |WriteConflict { volume, client, writer, .. }: &WriteConflict| {
         let (name, guest) = (view.volume(*volume)?.name.to_string(), &client.description);
         let node = client.node.as_ref().map(|node| format!(" from node {node}")).unwrap_or_default();
-        Some(Problem {
-            code: "TWO_WRITERS".to_owned(),
-            severity: "warning".to_owned(),
-            message: format!(
-                "volume {name}: {writer} wrote to it while {guest} was disconnected{node}; that client is still \
-                 running, and its cached data may not match the volume"
-            ),
-            advice: format!(
-                "power off {guest}, and check the file system before you start it again; if it is disconnected and no \
-                 longer uses the volume, run `xsan volume release {name} --client {}`",
-                client.id
-            ),
-            subject: name,
-        })
+        let message = format!(
+            "volume {name}: {writer} wrote to it while {guest} was disconnected{node}; that client is still \
+             running, and its cached data may not match the volume"
+        );
+        let advice = format!(
+            "power off {guest}, and check the file system before you start it again; if it is disconnected and no \
+             longer uses the volume, run `xsan volume release {name} --client {}`",
+            client.id
+        );
+        Some(Problem::new("TWO_WRITERS", "warning", &name, message, advice).about(ObjectKind::Volume, [&name]))
     };
     conflicts.filter(|conflict| is_running(view, reports, conflict)).filter_map(problem).collect()
 }

@@ -15,7 +15,10 @@ pub(super) fn incomplete_info(facts: &Facts, volume: VolumeId) -> Option<Incompl
     let is_connected = facts.volume(volume).is_some_and(|report| report.clients > 0);
     // A writer that has lost its connection stays attached until its process is known to have exited (RFC 0047).
     let disconnected = facts.disconnected_clients(volume);
-    let is_running = is_connected || disconnected.iter().any(|client| client.state == ClientState::Running);
+    // It also has no connection before its first one, during a resize, and after its last one.
+    let has_process = facts.reports().any(|report| report.writers.contains(&mark.token));
+    let is_running =
+        is_connected || has_process || disconnected.iter().any(|client| client.state == ClientState::Running);
     let running = (is_running || (!is_silent && disconnected.is_empty())).then_some(is_running);
     Some(IncompleteInfo { token: mark.token, operation: mark.operation.clone(), running })
 }

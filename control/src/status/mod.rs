@@ -1,5 +1,6 @@
 //! The status of a cluster, computed from the facts on every request. Nothing is repeated from an earlier answer.
 
+mod conditions;
 mod encryption;
 mod incomplete;
 pub mod jobs;
@@ -7,26 +8,30 @@ mod moves;
 mod nodes;
 mod one_volume;
 mod overview;
+mod parents;
 mod pool_moves;
 mod pools;
 mod repair;
+#[cfg(test)]
+mod tests;
 pub mod tiers;
 mod volumes;
 
+pub use conditions::apply_problems;
 pub use one_volume::volume_details;
 pub use overview::overview;
 pub use volumes::doubts;
 
 use crate::backups;
-use crate::health::{self, Filling, Seen};
-use crate::survival::{Scenario, assess_with};
+use crate::health::{self, Filling, Scope, Seen};
+use crate::survival::assess_for_status;
 use moves::move_statuses;
 use nodes::{node_status, tell_rebuilds};
 use pools::{filling, pool_statuses};
 use raft_meta::Job;
 use std::path::Path;
 use volumes::volume_infos;
-use xsan_api::{ClusterStatus, Event, NodeStatus, Problem, ProcessCounters};
+use xsan_api::{ClusterStatus, Event, NodeStatus, ProcessCounters};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Facts, KeptOut};
@@ -48,15 +53,22 @@ pub struct Observation<'a> {
 /// Computes the status.
 #[must_use]
 pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
+    compute(observed, Scope::Cluster)
+}
+
+fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
     let &Observation { facts, events, now_millis, nbd, nbd_socket } = observed;
     let view = &facts.view;
     let known = Known::new(view, facts.reports());
     let mut nodes: Vec<NodeStatus> = facts.nodes.iter().map(|node| node_status(facts, node)).collect();
-    tell_rebuilds(facts, &mut nodes);
-    let survival = assess_with(facts, &known, &Scenario::default());
-    let volumes = volume_infos(facts, &known, &survival, now_millis, nbd_socket);
+    if scope == Scope::Cluster {
+        tell_rebuilds(facts, &mut nodes);
+    }
+    let survival = assess_for_status(facts, &known);
+    let (with_trash, named) = volume_infos(facts, &known, &survival, now_millis, nbd_socket);
+    let (volumes, trash) = with_trash.split_at(named);
     let rooms: Vec<Room> = view.pools.values().map(|pool| Room::of(view, &known, pool)).collect();
-    let pools = pool_statuses(facts, &known, &survival, &volumes, &rooms);
+    let pools = pool_statuses(facts, &known, &survival, volumes, trash, &rooms);
     let filling: Vec<Filling<'_>> =
         view.pools.values().zip(&rooms).map(|(pool, room)| filling(facts, pool, room)).collect();
     let moves = move_statuses(facts, &known, &survival);
@@ -68,13 +80,15 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
         .collect();
     let tiers = tiers::infos(facts);
     let problems = health::diagnose(&Seen {
+        scope,
         facts,
         survival: &survival,
         events,
         nodes: &nodes,
         pools: &pools,
         filling: &filling,
-        volumes: &volumes,
+        volumes,
+        trash,
         moves: &moves,
         paused: &paused,
         tiers: &tiers,
@@ -83,21 +97,14 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
         metadata_answers: facts.metadata_answers,
         now_millis,
     });
-    let has = |severity: &str| problems.iter().any(|problem| problem.severity == severity);
-    let reasons = problems.iter().filter(|problem| problem.affects_health());
-    let reasons: Vec<String> = reasons.map(|problem| problem.message.clone()).collect();
-    let health = match (problems.iter().any(Problem::stalls), has("error") || has("warning"), reasons.is_empty()) {
-        (true, ..) => "stalled",
-        (_, true, _) => "degraded",
-        (.., false) => "settling",
-        (.., true) => "ok",
-    };
     let backup_schedules = backups::status::infos(view, now_millis);
-    let mut jobs = jobs::of_cluster(facts, &moves, &nodes, &volumes, &tiers);
+    let mut jobs = jobs::of_cluster(facts, &moves, &nodes, &with_trash, &tiers);
     jobs.extend(backups::status::jobs(facts, &backup_schedules, now_millis));
-    ClusterStatus {
-        health: health.to_owned(),
-        reasons,
+    let mut volumes = with_trash;
+    volumes.truncate(named);
+    let mut status = ClusterStatus {
+        health: String::new(),
+        reasons: Vec::new(),
         problems,
         cluster: view.cluster.to_string(),
         single_host: view.single_host,
@@ -112,7 +119,9 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
         nodes,
         pools,
         volumes,
-    }
+    };
+    apply_problems(&mut status);
+    status
 }
 
 fn counters(facts: &Facts) -> ProcessCounters {

@@ -22,6 +22,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         missing: false,
         given_up: facts.view.is_given_up(device.id),
         state: device_state(facts, device.id),
+        condition: None,
         io: device.io,
     };
     let mut devices: Vec<DeviceInfo> = told.iter().map(info).collect();
@@ -36,6 +37,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         state: node.state.to_string(),
         since_millis: node.since_millis,
         reason: node.reason.clone(),
+        condition: None,
         answers: node.report.is_some(),
         host: record.map_or_else(String::new, |record| record.host.to_string()),
         address: node.address.clone(),

@@ -3,14 +3,29 @@
 use crate::health::Filling;
 use crate::survival::Survival;
 use crate::survival::offline::{has_too_few_shards, names_of_away, offline_devices};
+use std::collections::BTreeSet;
 use xsan_api::{PoolRoom, PoolStatus, VolumeInfo};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::{Known, most_of_a_group};
 use xsan_cluster::report::{Facts, Growth};
+use xsan_types::DeviceId;
 
 pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
     // A leader before this one may have measured for longer.
     facts.reports().filter_map(|report| report.growths.get(&pool.id)).max_by_key(|growth| growth.seconds).copied()
+}
+
+/// A pool whose devices are full counts as full from this percentage. Below it, cleaning still frees space for new writes.
+const FULL_PERCENT: u64 = 99;
+
+/// Whether new data fits into no placement group, and cleaning is known not to help.
+fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &Room) -> bool {
+    if room.taken_percent() < FULL_PERCENT || room.volumes.is_none() && !room.keeps_garbage {
+        return false;
+    }
+    let full = facts.reports().flat_map(|report| &report.devices).filter(|device| device.is_full());
+    let full: BTreeSet<DeviceId> = full.map(|device| device.id).collect();
+    pool.places().positions.iter().all(|group| group.iter().flatten().any(|device| full.contains(device)))
 }
 
 pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room) -> Filling<'a> {
@@ -22,6 +37,7 @@ pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room)
         usable_bytes,
         growth: growth(facts, pool),
         is_used,
+        is_full: is_full(facts, pool, room),
         has_trash: facts.view.trashed().any(|(volume, _)| volume.pool == pool.id),
         keeps_garbage: room.keeps_garbage,
     }
@@ -53,6 +69,7 @@ pub(super) fn pool_statuses(
     known: &Known<'_>,
     survival: &Survival,
     volumes: &[VolumeInfo],
+    trash: &[VolumeInfo],
     rooms: &[Room],
 ) -> Vec<PoolStatus> {
     let view = &facts.view;
@@ -63,6 +80,9 @@ pub(super) fn pool_statuses(
         let names = names_of_away(facts, &away);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
+        let leaving = with_leaving.len() - own.len();
+        let in_trash = trash.iter().filter(|volume| volume.pool == pool.name.as_str());
+        let with_trash: Vec<&VolumeInfo> = with_leaving.into_iter().chain(in_trash).collect();
         let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
         let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
         PoolStatus {
@@ -77,7 +97,8 @@ pub(super) fn pool_statuses(
             volumes: own.len(),
             survives: if has_losses { Some(0) } else { verdict.spare },
             quorum_survives: survival.quorum.spare(view, pool.failure_domain),
-            state: pool_state(&names, &waits_for, &with_leaving, with_leaving.len() - own.len()),
+            state: pool_state(&names, &waits_for, &with_trash, leaving),
+            condition: None,
             away: names,
             needed_back: verdict.needed_back,
             on_full: view.on_full(pool.id),

@@ -1,6 +1,7 @@
 //! The status of volumes: their redundancy, who serves them, and why one is not served.
 
 use super::encryption::encryption;
+use super::parents::{in_trash, inherit_redundancy};
 use super::pool_moves::pool_move;
 use super::repair::RepairFacts;
 use crate::survival::offline::{Away, names_of_away, names_of_nodes, offline_devices};
@@ -9,7 +10,7 @@ use raft_meta::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::{AddressInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo};
 use xsan_cluster::redundancy::{Condition, Known};
-use xsan_cluster::report::{Facts, Fault, NodeFacts};
+use xsan_cluster::report::{Facts, Fault, Finding, NodeFacts, NodeReport};
 use xsan_cluster::schedule::late_by;
 use xsan_gateway::uri;
 use xsan_types::{DeviceId, NodeId};
@@ -117,24 +118,34 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
         return why;
     }
     let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
-    // The metadata names a taker before it serves.
-    let report = |node: NodeId| facts.nodes.iter().find(|one| one.id == node).and_then(NodeFacts::told);
-    let is_taking = |node: NodeId| report(node).is_some_and(|report| report.taking.contains(&volume.id));
-    known.lost_its_server(volume).then(|| match server {
-        Some(server) if is_taking(server.id) => format!("opening on {} is in progress", server.name),
-        Some(server) if report(server.id).is_none() => format!("the serving host {} is not responding", server.name),
-        Some(server) => format!("{} stopped serving without a handover", server.name),
-        None => "the serving process stopped without a handover".to_owned(),
-    })
+    let responds = |id: NodeId| facts.nodes.iter().any(|node| node.id == id && node.told().is_some());
+    match server {
+        _ if !known.lost_its_server(volume) => None,
+        Some(server) if !responds(server.id) => Some(format!("the serving host {} is not responding", server.name)),
+        _ if facts.reports().any(|report| is_changing_hands(report, volume)) => None,
+        Some(server) => Some(format!("{} stopped serving without a handover", server.name)),
+        None => Some("the serving process stopped without a handover".to_owned()),
+    }
 }
 
+/// Whether a process is opening or closing a volume, or has closed it cleanly since the metadata was read.
+fn is_changing_hands(report: &NodeReport, volume: &raft_meta::Volume) -> bool {
+    let is_newer = |finding: &Finding| {
+        finding.volume == volume.id && finding.is_last && finding.generation >= volume.register().generation
+    };
+    report.taking.contains(&volume.id)
+        || report.in_transition.contains(&volume.id)
+        || report.findings.iter().any(is_newer)
+}
+
+/// The volumes by name, followed by those of the trash whose redundancy counts, and the number of the former.
 pub(super) fn volume_infos(
     facts: &Facts,
     known: &Known<'_>,
     survival: &Survival,
     now_millis: u64,
     socket: &std::path::Path,
-) -> Vec<VolumeInfo> {
+) -> (Vec<VolumeInfo>, usize) {
     let view = &facts.view;
     let offline: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, offline_devices(facts, pool))).collect();
     let info = |volume: &raft_meta::Volume| {
@@ -207,6 +218,7 @@ pub(super) fn volume_infos(
                 Some(_) => closed_because(&condition),
                 None => idle_because(facts, known, volume, &condition),
             },
+            condition: None,
             redundancy: redundancy.to_owned(),
             repair_waits,
             lacks: names_of_nodes(facts, &lacks),
@@ -229,7 +241,11 @@ pub(super) fn volume_infos(
             name,
         }
     };
-    view.volume_names.values().filter_map(|&id| view.volume(id)).map(info).collect()
+    let mut all: Vec<VolumeInfo> = view.volume_names.values().filter_map(|&id| view.volume(id)).map(info).collect();
+    let named = all.len();
+    all.extend(view.trashed().filter_map(|(volume, _)| in_trash(facts, known, info(volume))));
+    inherit_redundancy(facts, &mut all);
+    (all, named)
 }
 
 /// Where a volume is reached on the network, and by whom it is held there.

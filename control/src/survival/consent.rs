@@ -1,6 +1,6 @@
 //! Which volumes lose data if the contents of devices are discarded. Commands that discard them ask here first.
 
-use super::offline::{names_of_away, names_of_nodes};
+use super::offline::{check_blocked_by, names_of_away, names_of_nodes};
 use super::{Scenario, assess_with};
 use std::collections::BTreeSet;
 pub use xsan_api::AtRisk;
@@ -18,6 +18,7 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
     let known = Known::new(view, facts.reports());
     let survival = assess_with(facts, &known, &Scenario { destroyed: destroyed.clone(), ..Scenario::default() });
     let affected = survival.volumes.iter().filter(|(_, verdict)| !verdict.relies_on.is_disjoint(&destroyed));
+    let present = std::cell::LazyCell::new(|| assess_with(facts, &known, &Scenario::default()));
     let at_risk = affected.filter_map(|(&id, verdict)| {
         let volume = view.volume(id)?;
         let others = names_of_away(facts, &verdict.waits_for).join(", ");
@@ -44,7 +45,10 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
                 false,
             ),
             (Condition::Closed(fault), _) => (format!("it cannot be opened for a check: {}", fault.why), false, true),
-            _ => ("not checked yet, which takes up to two minutes after a host failure".to_owned(), false, true),
+            _ => match check_blocked_by(facts, &present, id) {
+                Some(cause) => (format!("it cannot be checked now: {cause}"), false, true),
+                None => ("not checked yet, which takes up to two minutes after a host failure".to_owned(), false, true),
+            },
         };
         Some(AtRisk { id, name: volume.name.to_string(), is_certain, is_pending, why })
     });

@@ -48,6 +48,10 @@ pub fn broken_links(facts: &Facts) -> Vec<BrokenLink> {
     let reports = || facts.nodes.iter().filter_map(|node| Some((node.id, &node.told()?.links)));
     let running: BTreeSet<NodeId> =
         reports().flat_map(|(node, links)| links.running.iter().copied().chain([node])).collect();
+    // Failed probes of a host that was not running say nothing about its links.
+    let returned: BTreeSet<NodeId> = reports()
+        .flat_map(|(node, links)| links.returned.iter().copied().chain(links.has_resumed.then_some(node)))
+        .collect();
     let mut broken = BTreeMap::new();
     for (node, links) in reports() {
         for (&peer, report) in &links.faults {
@@ -56,7 +60,8 @@ pub fn broken_links(facts: &Facts) -> Vec<BrokenLink> {
             };
             let leader_hears_it =
                 facts.metadata_answers && state == NodeState::Up && report.seconds >= MARKED_DOWN_WITHIN;
-            if running.contains(&peer) || leader_hears_it {
+            let is_outdated = report.fault == LinkFault::Unreachable && returned.contains(&peer);
+            if (running.contains(&peer) || leader_hears_it) && !is_outdated {
                 // If the ends disagree, the more specific fault is kept.
                 let fault = broken.entry([node.min(peer), node.max(peer)]).or_insert(report.fault);
                 *fault = report.fault.max(*fault);

@@ -11,14 +11,14 @@ pub(crate) mod offline;
 mod quorum;
 mod reads;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use consent::{AtRisk, check_consent, data_loss};
 pub use quorum::Quorum;
 
 use groups::{Devices, Gaps};
 use links::Links;
-use raft_meta::{MetaState, Pool, Volume};
+use raft_meta::{MetaState, NodeState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::Fate;
 use xsan_cluster::maps::{answers, domain};
@@ -116,6 +116,28 @@ pub fn assess_with(facts: &Facts, known: &Known<'_>, scenario: &Scenario) -> Sur
     assess_over(facts, known, scenario, &Links::of(facts))
 }
 
+/// The present, as the status reports it. A node that sends heartbeats but no report may just be busy. It adds no redundancy, but it is
+/// no proof that requests wait either.
+pub(crate) fn assess_for_status(facts: &Facts, known: &Known<'_>) -> Survival {
+    let (links, present) = (Links::of(facts), Scenario::default());
+    let mut survival = assess_over(facts, known, &present, &links);
+    let may_be_busy = |node: &NodeFacts| facts.metadata_answers && node.state == NodeState::Up && node.report.is_none();
+    if !facts.nodes.iter().any(may_be_busy) {
+        return survival;
+    }
+    let at_best = assess_among(facts, known, &present, &links, |node| runs(node, &links) || may_be_busy(node));
+    let volumes = survival.volumes.values_mut().zip(at_best.volumes.values());
+    for (verdict, best) in volumes.chain(survival.pools.values_mut().zip(at_best.pools.values())) {
+        if verdict.fate == Fate::Waits && best.fate < Fate::Waits {
+            verdict.fate = Fate::Unknown;
+        }
+        if best.needed_back == 0 {
+            (verdict.needed_back, verdict.waits_for) = (0, BTreeSet::new());
+        }
+    }
+    survival
+}
+
 /// How many shards of one segment of a pool are unavailable at worst without `offline`: certainly, and possibly.
 pub(crate) fn shards_missing(
     view: &MetaState,
@@ -131,12 +153,25 @@ pub(crate) fn shards_missing(
     counts.fold((0, 0), |most, one| (most.0.max(one.0), most.1.max(one.1)))
 }
 
+/// A node behind a broken link runs, although it sends no report to this host.
+fn runs(node: &NodeFacts, links: &Links) -> bool {
+    answers(node.state) && (node.report.is_some() || links.touch(node.id))
+}
+
 fn assess_over(facts: &Facts, known: &Known<'_>, scenario: &Scenario, links: &Links) -> Survival {
+    assess_among(facts, known, scenario, links, |node| runs(node, links))
+}
+
+fn assess_among(
+    facts: &Facts,
+    known: &Known<'_>,
+    scenario: &Scenario,
+    links: &Links,
+    runs: impl Fn(&NodeFacts) -> bool,
+) -> Survival {
     let view = &*facts.view;
-    // A node behind a broken link runs, although it sends no report to this host.
-    let runs = |node: &&NodeFacts| answers(node.state) && (node.report.is_some() || links.touch(node.id));
-    let running: BTreeSet<NodeId> =
-        facts.nodes.iter().filter(runs).map(|node| node.id).filter(|node| !scenario.stopped.contains(node)).collect();
+    let running = facts.nodes.iter().filter(|node| runs(node) && !scenario.stopped.contains(&node.id));
+    let running: BTreeSet<NodeId> = running.map(|node| node.id).collect();
     let quorum = Quorum::of(facts, &running, links);
     let mut assessor = Assessor::new(facts, known, scenario, &running, links, &quorum);
     let all = || view.live_volumes();
@@ -148,8 +183,7 @@ fn assess_over(facts: &Facts, known: &Known<'_>, scenario: &Scenario, links: &Li
         let mut verdict = assessor.best(|assessor, host| assessor.pool(pool, host, &Gaps::default(), &BTreeSet::new()));
         for volume in view.volumes_in(pool.id) {
             let Some(own) = volumes.get(&volume.id) else { continue };
-            // An unchecked volume in the trash does not put the redundancy of the others in doubt.
-            let spare = if view.is_trashed(volume.id) { own.spare.or(verdict.spare) } else { own.spare };
+            let spare = if offline::needs_redundancy(view, known, volume) { own.spare } else { verdict.spare };
             verdict = verdict.and(&Verdict { spare, ..own.clone() });
         }
         pools.insert(pool.id, verdict);

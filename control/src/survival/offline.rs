@@ -1,10 +1,39 @@
 //! Which devices are offline or lost. The statuses of pools, volumes and moves share these judgements.
 
-use super::Verdict;
+use super::{Survival, Verdict};
+use raft_meta::MetaState;
 use std::collections::BTreeSet;
-use xsan_cluster::redundancy::Known;
+use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::Facts;
-use xsan_types::DeviceId;
+use xsan_types::{DeviceId, VolumeId};
+
+/// Whether the redundancy of a volume counts for the health of the cluster. That of a volume in the trash does, unless no clone reads
+/// it and repair cannot help: deleting such a volume is the remedy for its problem.
+pub(crate) fn needs_redundancy(view: &MetaState, known: &Known<'_>, volume: &raft_meta::Volume) -> bool {
+    let is_beyond_help = || {
+        view.is_held(volume.id)
+            || matches!(known.condition(volume), Condition::Closed(_))
+            || !known.damaged(volume).is_empty()
+    };
+    match view.trash.get(&volume.id) {
+        Some(trashed) if view.readers_of(volume.id).is_empty() => !trashed.is_given_up && !is_beyond_help(),
+        _ => true,
+    }
+}
+
+/// Why waiting will not get a volume checked. `present` is the outcome without further failures.
+pub(crate) fn check_blocked_by(facts: &Facts, present: &Survival, volume: VolumeId) -> Option<String> {
+    if let Some(verdict) = present.volumes.get(&volume).filter(|verdict| verdict.needed_back > 0) {
+        return Some(format!("opening needs {}", names_of_away(facts, &verdict.waits_for).join(" or ")));
+    }
+    if let Some(why) = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume)) {
+        return Some(format!("opening is delayed: {why}"));
+    }
+    if facts.view.is_held(volume) {
+        return Some("kept closed after a cluster recovery".to_owned());
+    }
+    (!facts.metadata_answers && facts.volume(volume).is_none()).then(|| "the metadata has no quorum".to_owned())
+}
 
 /// Whether a volume has lost so many shards that repair cannot help. (A loss in a bucket leaves no position missing.)
 pub(crate) fn has_too_few_shards(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume) -> bool {

@@ -10,13 +10,13 @@ use xsan_types::{
 };
 
 /// Node N has device N. Node 1 serves the only volume, whose journal is on nodes 1 and 2. Up to three nodes vote.
-struct Cluster {
-    state: MetaState,
-    volume: VolumeId,
-    down: Vec<u32>,
+pub(crate) struct Cluster {
+    pub state: MetaState,
+    pub volume: VolumeId,
+    pub down: Vec<u32>,
     /// What the owner reports; `None`: it has not asked the devices.
-    lacks: Option<Vec<u32>>,
-    gaps: Option<Vec<Vec<u32>>>,
+    pub lacks: Option<Vec<u32>>,
+    pub gaps: Option<Vec<Vec<u32>>>,
 }
 
 fn devices(numbers: &[u32]) -> BTreeSet<DeviceId> {
@@ -28,7 +28,7 @@ fn stopping(numbers: &[u32]) -> Scenario {
 }
 
 impl Cluster {
-    fn new(nodes: u32, scheme: &str) -> Self {
+    pub fn new(nodes: u32, scheme: &str) -> Self {
         let mut state = MetaState::new(ClusterId(1), false);
         for number in 1..=nodes {
             let [name, host] = [format!("n{number}"), format!("h{number}")].map(|text| text.parse().expect("a name"));
@@ -88,7 +88,7 @@ impl Cluster {
         report
     }
 
-    fn facts(&self) -> Facts {
+    pub fn facts(&self) -> Facts {
         let voters = if self.state.nodes.len() < 3 { 1 } else { 3 };
         let node = |&id: &NodeId| NodeFacts {
             id,
@@ -263,7 +263,7 @@ fn a_host_that_reads_are_waiting_for_is_not_discarded_without_consent() {
     let mut facts = cluster.facts();
     let served = facts.nodes[0].report.as_mut().and_then(|report| report.volumes.get_mut(&cluster.volume));
     let error = lsm_block::store::StoreError::TooFew { found: 1, needed: 2 };
-    served.expect("served").reason = Some(format!("1 reads wait: {error}"));
+    served.expect("served").reason = Some(format!("1 read waits: {error}"));
     assert_eq!(assess(&facts, &Scenario::default()).volumes[&cluster.volume].waits_for, devices(&[3]));
     assert_eq!(outlook(&facts, &[NodeId(3)].into()).survives, Some(false));
     let refusal = check_consent(&facts, &devices(&[3]), false).expect_err("refused");

@@ -28,6 +28,9 @@ use xsan_types::NodeId;
 /// How long a status waits for a host that is marked down. Most of them do not respond.
 const DOWN_ANSWERS_WITHIN: Duration = Duration::from_millis(250);
 
+/// How often a status asks a host that is marked up.
+const REPORT_ATTEMPTS: usize = 3;
+
 /// Asks a host to scrub its devices now.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Scrub;
@@ -165,6 +168,29 @@ impl Membership {
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
+    /// Repeats a request that has timed out while the node's heartbeats still arrive: it is busy, not offline.
+    async fn ask_while_up<F>(&self, node: NodeId, report_of: impl Fn(NodeId) -> F) -> Option<NodeReport>
+    where
+        F: Future<Output = Option<NodeReport>>,
+    {
+        let Member { env, group, .. } = &self.member;
+        for _ in 0..REPORT_ATTEMPTS {
+            let began = env.now();
+            if let Some(report) = report_of(node).await {
+                return Some(report);
+            }
+            let is_up = self.member.view().node(node).is_some_and(|node| node.state == NodeState::Up)
+                && group.status().borrow().leader.is_some();
+            if !is_up
+                || env.now().since(began) < DOWN_ANSWERS_WITHIN
+                || self.links.unreachable(env.now()).contains(&node)
+            {
+                break;
+            }
+        }
+        None
+    }
+
     /// The state of every node that is not removed, with the report that `report_of` obtains from it.
     pub async fn node_facts<F>(&self, view: &MetaState, report_of: impl Fn(NodeId) -> F) -> Vec<NodeFacts>
     where
@@ -177,7 +203,7 @@ impl Membership {
                 NodeState::Down => {
                     (None, self.member.env.timeout(DOWN_ANSWERS_WITHIN, report_of(node.id)).await.flatten())
                 }
-                _ => (report_of(node.id).await, None),
+                _ => (self.ask_while_up(node.id, &report_of).await, None),
             };
             let record = view.hosts.nodes.get(&node.id);
             NodeFacts {

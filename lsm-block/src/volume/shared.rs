@@ -590,7 +590,8 @@ impl Shared {
         if health != Health::Serving || waiting.count == 0 {
             return health;
         }
-        Health::Waiting { since: waiting.since, reason: format!("{} reads wait: {}", waiting.count, waiting.reason) }
+        let reads = if waiting.count == 1 { "read waits" } else { "reads wait" };
+        Health::Waiting { since: waiting.since, reason: format!("{} {reads}: {}", waiting.count, waiting.reason) }
     }
 
     /// Enters a final state, or a state that may pass.

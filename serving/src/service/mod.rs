@@ -9,6 +9,7 @@ use crate::attachments::{Attachments, RECORD_FOR};
 use crate::export::snapshot::{parts_of, snapshot_info};
 use crate::export::{VolumeExport, blocked_writers, volume_info};
 use crate::group_snapshot::PausedVolumes;
+use crate::incomplete::Writers;
 use crate::ownership::{NEWEST_FOR, Ownership};
 use crate::pools::{self, Pools};
 use crate::snapshots;
@@ -39,6 +40,7 @@ pub struct Serving {
     keys: Arc<Keyring>,
     paused: PausedVolumes,
     announcer: Arc<Announcer>,
+    writers: Writers,
     report_version: Mutex<VersionCounter>,
     /// Where the findings are saved.
     dir: PathBuf,
@@ -68,6 +70,7 @@ impl Serving {
             keys,
             paused: PausedVolumes::default(),
             announcer: Arc::default(),
+            writers: Writers::default(),
             report_version: Mutex::default(),
             dir: dir.to_owned(),
             ownership,
@@ -144,6 +147,15 @@ impl Serving {
         self.ownership.clients(volume)
     }
 
+    /// Reports the writer of an incomplete volume as running while its `process` is, or for a few seconds if that is not known.
+    pub fn expect_writer(&self, token: u64, process: Option<&str>) {
+        self.writers.expect(token, process, self.member().env.now());
+    }
+
+    fn running_writers(&self) -> std::collections::BTreeSet<u64> {
+        self.writers.running(&self.member().view(), self.member().env.now())
+    }
+
     /// Stops serving the volumes that have a newer owner in `view`, or were deleted.
     pub fn fence(&self, view: &MetaState) {
         self.ownership.fence(view);
@@ -152,6 +164,8 @@ impl Serving {
     /// As [`Serving::add_to`], but only what the status of these volumes needs. `None` selects everything.
     pub fn add_selected_to(&self, report: &mut NodeReport, volumes: Option<&[VolumeId]>) {
         let Some(volumes) = volumes else { return self.add_to(report) };
+        report.writers = self.running_writers();
+        report.write_conflicts = self.attachments.write_conflicts();
         for &id in volumes {
             self.volumes().report_one(report, id, self.clients(id));
             let disconnected = self.attachments.disconnected(id).into_iter().map(|(_, shown)| shown);
@@ -166,6 +180,7 @@ impl Serving {
     pub fn add_to(&self, report: &mut NodeReport) {
         report.add_volumes(self.volumes(), |volume| self.clients(volume));
         report.disconnected = self.attachments.all_disconnected();
+        report.writers = self.running_writers();
         report.write_conflicts = self.attachments.write_conflicts();
         report.taking.extend(self.ownership.takeovers());
         report.tiers = self.pools.tier_reports();

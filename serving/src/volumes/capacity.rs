@@ -44,6 +44,8 @@ pub struct Limits {
     adding: AtomicU64,
     /// When the live data was last counted.
     counted: Mutex<Moment>,
+    /// The quota that rejected the last write of new data; 0 if that write was admitted.
+    refused_at: AtomicU64,
 }
 
 impl Limits {
@@ -51,7 +53,12 @@ impl Limits {
     #[must_use]
     pub fn new(env: &Env, waiting: &Arc<WaitingWrites>) -> Self {
         let (env, waiting) = (env.clone(), Arc::clone(waiting));
-        Self { env, waiting, adding: AtomicU64::new(0), counted: Mutex::new(Moment(0)) }
+        Self { env, waiting, adding: AtomicU64::new(0), counted: Mutex::new(Moment(0)), refused_at: AtomicU64::new(0) }
+    }
+
+    /// Whether this quota has rejected the last write of new data.
+    pub(super) fn has_refused(&self, quota: Option<u64>) -> bool {
+        quota == Some(self.refused_at.load(Ordering::Relaxed))
     }
 }
 
@@ -123,11 +130,15 @@ fn must_end(attached: &Attached, client_left: &AtomicBool) -> bool {
 
 /// Admits a write if it fits into the quota.
 async fn admit(attached: &Attached, quota: u64, offset: u64, length: u64) -> Result<Adding<'_>, VolumeError> {
-    let Limits { env, adding, counted, .. } = &attached.limits;
+    let Limits { env, adding, counted, refused_at, .. } = &attached.limits;
     let add = |bytes: u64| {
         let before = adding.fetch_add(bytes, Ordering::Relaxed);
         let added = Adding(adding, bytes);
-        (bytes == 0 || attached.volume.live_bytes() + before + bytes <= quota).then_some(added)
+        let fits = bytes > 0 && attached.volume.live_bytes() + before + bytes <= quota;
+        if fits {
+            refused_at.store(0, Ordering::Relaxed);
+        }
+        (fits || bytes == 0).then_some(added)
     };
     let asked = env.now();
     let blocks = (offset + length).div_ceil(BLOCK_BYTES) - offset / BLOCK_BYTES;
@@ -153,5 +164,5 @@ async fn admit(attached: &Attached, quota: u64, offset: u64, length: u64) -> Res
             }
         }
     }
-    add(new).ok_or(VolumeError::QuotaReached)
+    add(new).ok_or(VolumeError::QuotaReached).inspect_err(|_| refused_at.store(quota, Ordering::Relaxed))
 }

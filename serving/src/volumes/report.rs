@@ -3,6 +3,7 @@
 use super::VolumeManager;
 use crate::lock;
 use lsm_block::volume::VolumeStatus;
+use std::sync::Arc;
 use xsan_cluster::report::{NodeReport, ServedVolumes, VolumeReport, volume_report};
 use xsan_types::VolumeId;
 
@@ -13,8 +14,15 @@ impl VolumeManager {
         if let Some(attached) = attached {
             self.report_served(report, id, &attached.volume.status(), clients);
         }
+        report.in_transition.extend(self.is_in_transition(id).then_some(id));
         report.findings.extend(self.0.findings.retained_of(&self.view(), id));
         report.findings.extend(self.serving(id).map(|attached| self.0.findings.of(&attached, false)));
+    }
+
+    /// Whether the volume is being opened or closed here. An operation that holds or awaits its lock has a reference to it.
+    fn is_in_transition(&self, id: VolumeId) -> bool {
+        let is_closing = *self.0.closing.borrow();
+        lock(&self.0.locks).get(&id).is_some_and(|held| is_closing || Arc::strong_count(held) > 1)
     }
 
     fn report_served(&self, report: &mut NodeReport, id: VolumeId, status: &VolumeStatus, clients: usize) {
@@ -24,12 +32,15 @@ impl VolumeManager {
         let in_care = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
         let latency_us = attached.as_ref().map(|one| one.latency.report(&one.qos)).unwrap_or_default();
         let reservation_missed = attached.as_ref().is_some_and(|attached| attached.qos.is_missed());
+        let exceeds_quota = attached.as_ref().is_some_and(|one| one.limits.has_refused(one.quota()));
         let mut base = volume_report(status, clients);
         if let Some(attached) = &attached {
             base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
         }
         let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
-        report.volumes.insert(id, VolumeReport { in_care, latency_us, reservation_missed, home_move, ..base });
+        report
+            .volumes
+            .insert(id, VolumeReport { in_care, latency_us, reservation_missed, exceeds_quota, home_move, ..base });
     }
 }
 
@@ -38,6 +49,8 @@ impl ServedVolumes for VolumeManager {
         for (id, status) in self.statuses() {
             self.report_served(report, id, &status, clients(id));
         }
+        let used: Vec<VolumeId> = lock(&self.0.locks).keys().copied().collect();
+        report.in_transition = used.into_iter().filter(|id| self.is_in_transition(*id)).collect();
         report.take_overs_waiting = self.take_overs_waiting();
         report.findings = self.all_findings();
         report.growths = self.growth_reports();

@@ -87,6 +87,7 @@ fn the_console_follows_a_failure_and_is_never_green_when_stale() {
         let delay = killed.elapsed();
         println!("degraded after {delay:.1?}");
         browser.wait_for("#summary", "The data does not survive another node failure");
+        browser.wait_for("#summary h2", "Node n3: ");
         browser.wait_for("#problems", "n3");
         browser.assert_accessible();
         hosts.restart(3);

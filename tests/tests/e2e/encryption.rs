@@ -230,6 +230,8 @@ async fn volumes_are_encrypted_online_repaired_without_the_key_and_survive_its_r
         let volumes = status["volumes"].as_array().into_iter().flatten();
         codes.map(|found| &found["code"]).eq(["KEY_MISSING"; 3]) && volumes.map(|it| &it["redundancy"]).eq(["whole"; 2])
     });
+    let (status, stat) = (hosts.run(1, &["status"]), hosts.ok(2, &["volume", "stat", "idle"]));
+    assert!(status.code == 3 && stat["condition"]["code"] == "KEY_MISSING" && stat["reason"].is_string(), "{stat}");
 
     // A host without the key takes no volume from one that has it.
     std::fs::copy(&keys, key_file(&hosts, 1)).expect("copied");

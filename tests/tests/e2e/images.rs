@@ -296,6 +296,18 @@ async fn a_killed_import_leaves_a_volume_that_nobody_can_use_by_accident() {
     assert!(cluster.guest("vm2").await.read(0, 4096).await.expect("a read") == data[..4096]);
 }
 
+#[tokio::test]
+async fn an_import_is_running_before_it_has_connected() {
+    let cluster = Cluster::started();
+    let incomplete = Some(xsan_api::MarkIncomplete::new(7, "import", None));
+    let request = xsan_api::CreateVolume { name: "vm1".into(), size: MIB as u64, incomplete, ..Default::default() };
+    let client = xsan_api::client::Client::new(xsan_env::os::OsRuntime::current(), cluster.dir().join("admin.sock"));
+    let xsan_api::Done {} = client.post("/v1/volumes", &request).await.expect("created");
+    let health = cluster.run(&["health"]).stdout;
+    assert!(health.contains("VOLUME_IMPORTING") && !health.contains("VOLUME_INCOMPLETE"), "{health}");
+    assert_eq!(cluster.ok(&["volume", "stat", "vm1"])["incomplete"]["running"], true);
+}
+
 #[test]
 fn an_import_survives_a_crash_of_the_daemon() {
     let mut cluster = Cluster::started();

@@ -70,8 +70,12 @@ async fn alerts_and_dashboard_ask_only_for_what_is_told() {
     let codes = RULES.lines().filter(|line| line.contains("{code=")).flat_map(|line| words(line, is_of_code));
     let codes: Vec<&str> = codes.filter(|word| word.len() > 3).collect();
     assert!(codes.len() > 3, "{codes:?}");
-    for code in codes {
-        assert!(HEALTH_CODES.iter().any(|entry| entry.code == code), "no problem has the code {code}");
+    for code in &codes {
+        assert!(HEALTH_CODES.iter().any(|entry| entry.code == *code), "no problem has the code {code}");
+    }
+    let (_, others) = RULES.split_once("code!~").expect("a rule for all other errors");
+    for code in words(others.lines().next().expect("a line"), is_of_code).filter(|word| word.len() > 3) {
+        assert!(codes.contains(&code), "no rule covers the error {code}");
     }
 }
 

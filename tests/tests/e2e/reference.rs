@@ -23,6 +23,8 @@ match the code, because messages can change.
 | error | Data is at risk | `degraded` |
 | error, stalled | Some I/O is blocked or fails | `stalled` |
 
+Each problem names the nodes, devices, pools and volumes that it concerns. The worst problem of an object is its condition.
+
 | Code | Severity | Meaning | What to do | Details |
 |---|---|---|---|---|
 ";

@@ -150,12 +150,15 @@ async fn a_volume_at_its_quota_can_be_overwritten_trimmed_and_read_and_takes_no_
     write(&mut guest, 0, 64 * MIB).await;
     assert_eq!(refusal(&mut guest, 64 * MIB).await, Some(ENOSPC));
     assert!(problems(&cluster).iter().any(|code| code == "QUOTA_REACHED"));
+    let (status, stat) = (cluster.run(&["status"]), cluster.ok(&["volume", "stat", "vm1"]));
+    assert!(status.code == 3 && stat["condition"]["code"] == "QUOTA_REACHED" && stat["reason"].is_string(), "{stat}");
     for _ in 0..4 {
         write(&mut guest, 0, 64 * MIB).await;
     }
     assert_eq!(refusal(&mut guest, 64 * MIB).await, Some(ENOSPC), "what was overwritten is no room");
     guest.command(command::TRIM, 0, 2 * PIECE, 0).await.expect("a trim");
     assert_eq!(refusal(&mut guest, 64 * MIB).await, None, "what was trimmed is");
+    assert_eq!(cluster.run(&["status"]).code, 0);
     assert_eq!(guest.read(2 * PIECE, 4096).await.expect("a read"), vec![7; 4096]);
     let mut other = cluster.guest("vm2").await;
     write(&mut other, 0, 96 * MIB).await;

@@ -316,7 +316,7 @@ async fn unmark(client: &Client, name: &str, token: u64) -> Result<(), Error> {
 
 fn new_mark(operation: &str, replaces: Option<u64>) -> MarkIncomplete {
     // 53 bits survive every JSON parser.
-    MarkIncomplete { token: OsRuntime::current().random() >> 11, operation: operation.to_owned(), replaces }
+    MarkIncomplete::new(OsRuntime::current().random() >> 11, operation, replaces)
 }
 
 /// The error for a new volume whose name `volume` has.

@@ -74,7 +74,8 @@ impl Writer {
             return (since.unwrap_or(began), reason);
         }
         let sealing = self.sealing();
-        let mut reason = format!("no write or flush was completed; {sealing} segments wait for their seals");
+        let segments = if sealing == 1 { "segment waits for its seal" } else { "segments wait for their seals" };
+        let mut reason = format!("no write or flush was completed; {sealing} {segments}");
         if backpressure.is_delta_full {
             reason.push_str(", and changes fill memory until a checkpoint is registered");
         }

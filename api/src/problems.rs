@@ -1,0 +1,198 @@
+//! The problems that `xsan health` reports, the objects that they concern, and the conditions that follow from them (RFC 0066).
+
+use crate::health_codes::{HEALTH_CODES, LABELS};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+
+/// A kind of object that problems can concern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ObjectKind {
+    /// A node, by name.
+    Node,
+    /// A device, by ID.
+    Device,
+    /// A pool, by name.
+    Pool,
+    /// A volume that is not in the trash, by name.
+    Volume,
+}
+
+impl ObjectKind {
+    /// All kinds.
+    pub const ALL: [Self; 4] = [Self::Node, Self::Device, Self::Pool, Self::Volume];
+
+    /// Its name in text.
+    #[must_use]
+    pub fn in_text(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Device => "device",
+            Self::Pool => "pool",
+            Self::Volume => "volume",
+        }
+    }
+
+    /// The kind with whose name a health code begins, as in `NODE_DOWN`.
+    fn of_code(code: &str) -> Option<Self> {
+        let (prefix, _) = code.split_once('_')?;
+        Self::ALL.into_iter().find(|kind| prefix.eq_ignore_ascii_case(kind.in_text()))
+    }
+}
+
+/// The objects that a problem concerns.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ProblemObjects {
+    /// The names of nodes.
+    pub nodes: Vec<String>,
+    /// The IDs of devices.
+    pub devices: Vec<String>,
+    /// The names of pools.
+    pub pools: Vec<String>,
+    /// The names of volumes, except those in the trash.
+    pub volumes: Vec<String>,
+}
+
+impl ProblemObjects {
+    /// The subject of a code that begins with the kind of an object. The subject of a device's problem is its node.
+    fn implied_by(code: &str, subject: &str) -> Self {
+        let mut objects = Self::default();
+        if let Some(kind) = ObjectKind::of_code(code) {
+            objects.set(if kind == ObjectKind::Device { ObjectKind::Node } else { kind }, [subject]);
+        }
+        objects
+    }
+
+    /// Those of one kind.
+    #[must_use]
+    pub fn of(&self, kind: ObjectKind) -> &[String] {
+        match kind {
+            ObjectKind::Node => &self.nodes,
+            ObjectKind::Device => &self.devices,
+            ObjectKind::Pool => &self.pools,
+            ObjectKind::Volume => &self.volumes,
+        }
+    }
+
+    /// Replaces those of one kind.
+    pub fn set(&mut self, kind: ObjectKind, names: impl IntoIterator<Item = impl ToString>) -> &mut Self {
+        let list = match kind {
+            ObjectKind::Node => &mut self.nodes,
+            ObjectKind::Device => &mut self.devices,
+            ObjectKind::Pool => &mut self.pools,
+            ObjectKind::Volume => &mut self.volumes,
+        };
+        *list = names.into_iter().map(|name| name.to_string()).collect();
+        list.sort_unstable();
+        list.dedup();
+        self
+    }
+}
+
+/// The worst problem of a node, device, pool or volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ObjectCondition {
+    /// The code of that problem.
+    pub code: String,
+    /// Its severity.
+    pub severity: String,
+    /// What it means for this object, in a few words.
+    pub label: String,
+    /// Its message.
+    pub message: String,
+}
+
+/// A problem that `xsan health` reports.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Problem {
+    /// A code such as `NODE_DOWN`. All are listed in [`crate::health_codes`].
+    pub code: String,
+    /// `info` (a permanent limit of the configuration; the cluster is still `ok`), `notice` (a temporary state that needs no action),
+    /// `warning` (redundancy is reduced, or I/O may soon fail) or `error` (some I/O waits or fails, or data is at risk).
+    pub severity: String,
+    /// What it concerns, for example a node, pool or volume.
+    pub subject: String,
+    /// A description for users.
+    pub message: String,
+    /// What the user can do about it.
+    pub advice: String,
+    /// The objects whose condition it affects.
+    #[serde(default)]
+    pub objects: ProblemObjects,
+}
+
+impl Problem {
+    /// A problem with this code and severity. If the code begins with `NODE_`, `POOL_` or `VOLUME_`, it concerns the object that
+    /// `subject` names, and with `DEVICE_`, that node. [`Problem::about`] names other objects.
+    #[must_use]
+    pub fn new(code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) -> Self {
+        let objects = ProblemObjects::implied_by(code, subject);
+        let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
+        Self { code, severity, subject, message, advice: advice.into(), objects }
+    }
+
+    /// Whether it keeps the cluster from being `ok`.
+    #[must_use]
+    pub fn affects_health(&self) -> bool {
+        self.severity != "info"
+    }
+
+    /// Whether requests wait or fail because of it. Other errors put data at risk while it is served.
+    #[must_use]
+    pub fn stalls(&self) -> bool {
+        self.severity == "error" && HEALTH_CODES.iter().any(|known| known.code == self.code && known.stalls)
+    }
+
+    /// The same problem, concerning these objects of one kind.
+    #[must_use]
+    pub fn about(mut self, kind: ObjectKind, names: impl IntoIterator<Item = impl ToString>) -> Self {
+        self.objects.set(kind, names);
+        self
+    }
+
+    /// Whether it concerns this object.
+    #[must_use]
+    pub fn concerns(&self, kind: ObjectKind, name: &str) -> bool {
+        self.objects.of(kind).iter().any(|own| own == name)
+    }
+
+    /// Greater for worse problems. An unknown severity counts as an error.
+    #[must_use]
+    pub fn rank(&self) -> impl Ord + Copy + use<> {
+        let severity = ["info", "notice", "warning"].iter().position(|known| *known == self.severity).unwrap_or(3);
+        let place = LABELS.iter().position(|(code, _)| *code == self.code).unwrap_or(LABELS.len());
+        (severity, self.stalls(), Reverse(place))
+    }
+
+    /// The problem in a few words. A code without a label is spelled out.
+    #[must_use]
+    pub fn label(&self) -> String {
+        if let Some((_, label)) = LABELS.iter().find(|(code, _)| *code == self.code) {
+            return (*label).to_owned();
+        }
+        let words = self.code.split('_').skip(usize::from(ObjectKind::of_code(&self.code).is_some()));
+        words.collect::<Vec<_>>().join(" ").to_lowercase()
+    }
+
+    /// The label, after the subject if that is an object: `pool p: full`.
+    #[must_use]
+    pub fn title(&self) -> String {
+        match ObjectKind::ALL.into_iter().find(|kind| self.concerns(*kind, &self.subject)) {
+            Some(kind) => format!("{} {}: {}", kind.in_text(), self.subject, self.label()),
+            None => self.label(),
+        }
+    }
+
+    /// The condition of an object whose worst problem this is.
+    #[must_use]
+    pub fn condition(&self, kind: ObjectKind) -> ObjectCondition {
+        let label = match (kind, ObjectKind::of_code(&self.code)) {
+            (ObjectKind::Pool, Some(ObjectKind::Node | ObjectKind::Device)) => "degraded".to_owned(),
+            (ObjectKind::Device, Some(ObjectKind::Node)) => "offline".to_owned(),
+            _ => self.label(),
+        };
+        let (code, severity, message) = (self.code.clone(), self.severity.clone(), self.message.clone());
+        ObjectCondition { code, severity, label, message }
+    }
+}

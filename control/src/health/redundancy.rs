@@ -1,0 +1,162 @@
+//! Volumes whose shards are missing, damaged or not checked. Those in the trash count: clones read them, and they can be restored.
+
+use super::{Found, Seen, serves, subject, these, volume_names};
+use crate::survival::offline::check_blocked_by;
+use std::collections::BTreeMap;
+use xsan_api::text::counted;
+use xsan_api::{NodeStatus, ObjectKind, RepairWait, VolumeInfo};
+use xsan_types::VolumeId;
+
+/// What to do about shards that are missing on these nodes, if some of them are offline.
+fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> Option<String> {
+    let away = nodes.iter().filter(|node| !serves(node) && lacks.contains(&node.name));
+    let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
+    let first = away.first()?;
+    Some(match nodes.iter().all(|node| node.address.is_empty()) {
+        true => format!("run `xsan node start {first}`"),
+        false => format!(
+            "bring {} back online; the health entry of each node explains how to restart or replace it",
+            away.join(", ")
+        ),
+    })
+}
+
+/// What to do about degraded volumes that lack shards on the same nodes, and whose repair waits for the same thing.
+fn repair_advice(seen: &Seen<'_>, volumes: &[&VolumeInfo], lacks: &[String], wait: Option<RepairWait>) -> String {
+    let advice = match wait {
+        None => "no action is needed; until repair finishes, the pool tolerates fewer failures (see `xsan pool list`)",
+        Some(wait @ RepairWait::Offline) => {
+            let cause = seen.advice_for_running(lacks).or_else(|| bring_back(lacks, seen.nodes));
+            return cause.unwrap_or_else(|| wait.advice().to_owned());
+        }
+        Some(wait) => wait.advice(),
+    };
+    if volumes.iter().all(|volume| seen.is_readable(volume)) {
+        return advice.to_owned();
+    }
+    let caution = "do not stop any host or remove any disk: XSAN has not yet confirmed that enough shards remain";
+    wait.map_or_else(|| caution.to_owned(), |_| format!("{caution}; {advice}"))
+}
+
+impl Seen<'_> {
+    fn with_trash(&self) -> impl Iterator<Item = &VolumeInfo> {
+        self.volumes.iter().chain(self.trash)
+    }
+
+    /// The volumes through which guests read the data of this one: itself unless it is in the trash, then its clones.
+    fn readers(&self, volume: &VolumeInfo) -> Vec<&VolumeInfo> {
+        let clones = self.facts.view.readers_of(VolumeId(volume.id));
+        let own = self.volumes.iter().filter(|other| other.id == volume.id);
+        own.chain(self.volumes.iter().filter(|other| clones.contains(&VolumeId(other.id)))).collect()
+    }
+}
+
+impl Found {
+    /// Many volumes have the same trouble at once, so they share a problem.
+    pub(super) fn redundancy(&mut self, seen: &Seen<'_>) {
+        self.unchecked(seen);
+        let mut groups: BTreeMap<_, Vec<&VolumeInfo>> = BTreeMap::new();
+        for volume in seen.with_trash().filter(|volume| matches!(volume.redundancy.as_str(), "mending" | "lacking")) {
+            groups.entry((volume.redundancy.as_str(), &volume.lacks, volume.repair_waits)).or_default().push(volume);
+        }
+        for ((_, lacks, wait), group) in groups {
+            let verb = if group.len() == 1 { "is" } else { "are" };
+            let state = if wait == Some(RepairWait::Offline) { "unavailable" } else { "missing" };
+            let on = if lacks.is_empty() { String::new() } else { format!(" on {}", lacks.join(", ")) };
+            let repair = wait.map_or("repair is in progress", RepairWait::reason);
+            let text = format!("{} {verb} degraded: shards are {state}{on}; {repair}", these(&group));
+            let advice = repair_advice(seen, &group, lacks, wait);
+            self.add_for_data(seen, "POSITIONS_MISSING", "warning", &group, text, advice);
+        }
+        let is_short =
+            |volume: &&VolumeInfo| volume.engine.as_ref().is_some_and(|engine| engine.members < engine.members_wanted);
+        let short: Vec<&VolumeInfo> = seen.volumes.iter().filter(is_short).collect();
+        if !short.is_empty() {
+            let text = format!(
+                "{}: the journal is degraded, so the newest writes have fewer copies than required",
+                these(&short)
+            );
+            let advice =
+                "bring the offline hosts or disks back, or replace them; the journal then uses them automatically";
+            self.add_for_data(seen, "JOURNAL_SHORT", "warning", &short, text, advice);
+        }
+    }
+
+    fn unchecked(&mut self, seen: &Seen<'_>) {
+        let view = &seen.facts.view;
+        let mut groups: BTreeMap<Option<String>, Vec<&VolumeInfo>> = BTreeMap::new();
+        for volume in seen.with_trash() {
+            let id = VolumeId(volume.id);
+            // A volume outside the trash that cannot be opened has an error of its own.
+            if volume.redundancy == "unchecked" || volume.redundancy == "waiting" && view.is_trashed(id) {
+                let mut needed = std::iter::once(id).chain(view.parents_of(id));
+                let blocked_by = needed.find_map(|id| check_blocked_by(seen.facts, seen.survival, id));
+                let closed_by = || volume.reason.clone().filter(|_| volume.redundancy == "waiting");
+                groups.entry(blocked_by.or_else(closed_by)).or_default().push(volume);
+            }
+        }
+        for (cause, group) in groups {
+            let (text, advice) = match cause {
+                Some(cause) => (
+                    format!("{} cannot be checked for missing shards: {cause}", these(&group)),
+                    "remove that cause first; for a volume in the trash, `xsan volume restore NAME` makes `xsan health` \
+                     show the details",
+                ),
+                None => {
+                    let all = counted(seen.with_trash().count(), "volume");
+                    (
+                        format!("checking {} of {all} for missing shards: {}", group.len(), volume_names(&group)),
+                        "no action is needed; the check takes a few seconds, or up to two minutes after a host failure",
+                    )
+                }
+            };
+            self.add_for_data(seen, "POSITIONS_UNCHECKED", "notice", &group, text, advice);
+        }
+    }
+
+    pub(super) fn damage(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
+        let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+        for damage in node.scrub.iter().flat_map(|report| &report.damage) {
+            let is_held = node.devices.iter().any(|one| one.id == damage.device.to_string() && one.state != "empty");
+            if let Some(left) = damage.left.as_ref().filter(|_| is_held) {
+                *counts.entry((damage.volume, damage.device, left)).or_default() += 1;
+            }
+        }
+        for ((id, device, left), count) in counts {
+            let Some(volume) = seen.with_trash().find(|volume| volume.id == id.0) else { continue };
+            let readers = seen.readers(volume);
+            let Some(VolumeInfo { name, .. }) = readers.first() else { continue };
+            let text = format!(
+                "volume {} has {} on device {device} of {} that could not be repaired: {left}",
+                volume.name,
+                counted(count, "damaged shard"),
+                node.name
+            );
+            let advice = format!(
+                "bring offline hosts and disks back, then run `xsan scrub start`; if the damage remains, run \
+                 `xsan volume lost {name} --read` to see whether you must restore from a backup"
+            );
+            self.add("DATA_DAMAGED", "error", name, text, advice)
+                .set(ObjectKind::Volume, readers.iter().map(|reader| &reader.name))
+                .set(ObjectKind::Pool, [&volume.pool]);
+        }
+    }
+
+    /// Adds a problem of the data of these volumes, which concerns their pools too.
+    fn add_for_data(
+        &mut self,
+        seen: &Seen<'_>,
+        code: &str,
+        severity: &str,
+        group: &[&VolumeInfo],
+        message: String,
+        advice: impl Into<String>,
+    ) {
+        let is_named = |volume: &&VolumeInfo| !seen.facts.view.is_trashed(VolumeId(volume.id));
+        let named: Vec<&VolumeInfo> = group.iter().copied().filter(is_named).collect();
+        let subject = if named.is_empty() { group[0].pool.as_str() } else { subject(&named) };
+        self.add(code, severity, subject, message, advice)
+            .set(ObjectKind::Volume, named.iter().map(|volume| &volume.name))
+            .set(ObjectKind::Pool, group.iter().map(|volume| &volume.pool));
+    }
+}

@@ -1,0 +1,224 @@
+use super::*;
+use crate::survival::data_loss;
+use crate::survival::tests::Cluster;
+use raft_meta::options::{ENCRYPT, QUOTA, Target};
+use raft_meta::{Command, MissingKey, NodeState, Outcome, SnapshotCommand, Transaction, TrashCommand};
+use serde_json::json;
+use xsan_api::{ObjectCondition, ObjectKind, Problem};
+use xsan_cluster::report::{FaultReport, LinkFault, NodeReport, Space, VolumeReport};
+use xsan_types::{
+    ChangeToken, CheckpointRef, Crc32c, DeviceId, Generation, NodeId, PgId, RegisterChange, SegmentName, VolumeId,
+};
+
+fn status(facts: &Facts) -> ClusterStatus {
+    cluster_status(&Observation { facts, events: &[], now_millis: 0, nbd: &[], nbd_socket: Path::new("nbd.sock") })
+}
+
+fn codes(status: &ClusterStatus) -> Vec<&str> {
+    status.problems.iter().map(|problem| problem.code.as_str()).collect()
+}
+
+fn label(condition: &Option<ObjectCondition>) -> &str {
+    condition.as_ref().map_or("", |condition| &condition.label)
+}
+
+fn report(facts: &mut Facts, number: usize) -> &mut NodeReport {
+    facts.nodes[number - 1].report.as_mut().expect("a report")
+}
+
+fn served(facts: &mut Facts, volume: VolumeId) -> &mut VolumeReport {
+    report(facts, 1).volumes.get_mut(&volume).expect("served")
+}
+
+/// Checks that the cluster is stalled, and that the status of all volumes and that of volume `v` give the same reason.
+fn assert_unusable(facts: &Facts, expected: &str) {
+    let (status, details) = (status(facts), volume_details(facts, "v", 0, Path::new("")).expect("a volume"));
+    assert_eq!((status.health.as_str(), label(&status.volumes[0].condition)), ("stalled", expected));
+    assert!(details.volume.reason.is_some() && details.volume.condition == status.volumes[0].condition);
+}
+
+fn set_option(cluster: &mut Cluster, tag: raft_meta::options::Tag, value: u64) {
+    let (target, changes) = (Target::Volume(cluster.volume), [(tag, Some(value))].into());
+    cluster.state.apply(&Command::SetOptions { target, changes }).expect("set");
+}
+
+/// Makes `c` a clone of the volume.
+fn add_clone(cluster: &mut Cluster) -> VolumeId {
+    let (state, volume) = (&mut cluster.state, cluster.volume);
+    let pg = PgId { pool: state.volumes[&volume].pool, index: 0 };
+    let segment = SegmentName { volume, generation: Generation(1), number: 1, pg };
+    let checkpoint = CheckpointRef {
+        segment,
+        segment_bytes: 4096,
+        root_offset: 0,
+        root_bytes: 4096,
+        root_crc: Crc32c(0),
+        border: 1,
+    };
+    for change in [RegisterChange::Checkpoint(checkpoint), RegisterChange::Pin] {
+        let register = state.volumes[&volume].register();
+        let (generation, version) = (register.generation, register.version);
+        let token = ChangeToken(u128::from(version) + 1);
+        state.apply(&Command::ChangeRegister { volume, generation, version, token, change }).expect("changed");
+    }
+    let name: raft_meta::Name = "c".parse().expect("a name");
+    let snapshot =
+        raft_meta::Snapshot { name: name.clone(), created_millis: 0, locked_until_millis: 0, is_scheduled: false };
+    let pins = vec![raft_meta::PinId { volume, root: 1 }];
+    state.apply(&Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).expect("a snapshot");
+    match state.apply(&Command::Snapshot(SnapshotCommand::Clone { volume, snapshot: name.clone(), name })) {
+        Ok(Outcome::Volume(clone)) => clone,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn put_in_trash(cluster: &mut Cluster) {
+    let command = TrashCommand::Put { volume: cluster.volume, now_millis: 0, seconds: 600 };
+    cluster.state.apply(&command.into()).expect("in the trash");
+}
+
+#[test]
+fn the_cluster_is_ok_only_if_the_trashed_parent_of_a_clone_has_its_redundancy() {
+    let mut cluster = Cluster::new(3, "2+1");
+    let clone = add_clone(&mut cluster);
+    put_in_trash(&mut cluster);
+    let cases = [
+        (Some(vec![]), "ok", "whole", None),
+        (None, "settling", "unchecked", Some("check")),
+        (Some(vec![2]), "degraded", "mending", Some("repair")),
+    ];
+    for (lacks, health, redundancy, job) in cases {
+        cluster.gaps = Some(lacks.iter().filter(|lacks| !lacks.is_empty()).cloned().collect());
+        cluster.lacks = lacks;
+        let mut facts = cluster.facts();
+        // The clone's own data is intact.
+        let own = report(&mut facts, 1);
+        let engine = xsan_api::EngineStatus { checked_epoch: u64::MAX, ..Default::default() };
+        own.volumes.insert(clone, VolumeReport { engine, ..own.volumes[&cluster.volume].clone() });
+        let status = status(&facts);
+        assert_eq!((status.health.as_str(), status.volumes[0].redundancy.as_str()), (health, redundancy));
+        assert_eq!((status.volumes.len(), status.jobs.first().map(|job| job.job.as_str())), (1, job));
+        assert_eq!(status.pools[0].survives == Some(1), health == "ok");
+    }
+}
+
+#[test]
+fn a_volume_in_the_trash_counts_unless_it_is_lost_and_no_clone_reads_it() {
+    let mut cluster = Cluster::new(3, "2+1");
+    (cluster.lacks, cluster.gaps) = (Some(vec![2]), Some(vec![vec![2]]));
+    put_in_trash(&mut cluster);
+    let mut facts = cluster.facts();
+    assert!(status(&facts).reasons[0].starts_with("volume v (in the trash) is degraded"));
+    served(&mut facts, cluster.volume).engine.segments_lost = 1;
+    report(&mut facts, 1).findings[0].fault = serde_json::from_value(json!({ "is_lost": true, "why": "" })).ok();
+    assert_eq!(status(&facts).health, "ok");
+}
+
+#[test]
+fn a_volume_without_its_key_is_not_healthy() {
+    let mut cluster = Cluster::new(3, "2+1");
+    set_option(&mut cluster, ENCRYPT, 1);
+    for node in 1..=3 {
+        assert!(status(&cluster.facts()).volumes[0].condition.is_none(), "another node has the key");
+        let mut missing = Transaction::default();
+        missing.put(&cluster.state, None, &MissingKey::name(Some(NodeId(node))), &MissingKey("no file".into()));
+        cluster.state.apply(&missing.into()).expect("recorded");
+    }
+    assert_unusable(&cluster.facts(), "key missing");
+}
+
+#[test]
+fn a_full_pool_is_not_healthy_although_no_write_is_failing() {
+    let cluster = Cluster::new(3, "2+1");
+    let mut facts = cluster.facts();
+    (1..=3).for_each(|node| report(&mut facts, node).devices[0].used = (1 << 30) - (32 << 20));
+    let space = |live_bytes| Some(Space { live_bytes, stored_bytes: 1900 << 20, ..Space::default() });
+    served(&mut facts, cluster.volume).space = space(1 << 30);
+    assert_eq!(status(&facts).health, "ok", "cleaning frees space");
+    served(&mut facts, cluster.volume).space = space(1900 << 20);
+    assert_unusable(&facts, "pool full");
+    let status = status(&facts);
+    assert_eq!(
+        [label(&status.pools[0].condition), label(&status.nodes[1].devices[0].condition)],
+        ["pool full", "disk full"]
+    );
+}
+
+#[test]
+fn a_quota_is_an_error_once_it_rejects_writes() {
+    let mut cluster = Cluster::new(3, "2+1");
+    set_option(&mut cluster, QUOTA, 1 << 20);
+    let mut facts = cluster.facts();
+    served(&mut facts, cluster.volume).space = Some(Space { live_bytes: 1 << 20, ..Space::default() });
+    assert_eq!(status(&facts).health, "degraded");
+    served(&mut facts, cluster.volume).exceeds_quota = true;
+    assert_unusable(&facts, "quota reached");
+}
+
+#[test]
+fn every_object_takes_the_condition_of_its_worst_problem() {
+    let mut cluster = Cluster::new(3, "2+1");
+    cluster.down = vec![3];
+    let mut status = status(&cluster.facts());
+    let labels = |status: &ClusterStatus| {
+        let (node, pool, volume) = (&status.nodes[2], &status.pools[0], &status.volumes[0]);
+        [&node.condition, &node.devices[0].condition, &pool.condition, &volume.condition].map(|it| label(it).to_owned())
+    };
+    assert_eq!(labels(&status), ["down", "offline", "degraded", "degraded"]);
+    status.problems.insert(0, Problem::new("VOLUME_NEW_TROUBLE", "error", "v", "why".into(), ""));
+    status.problems.push(Problem::new("OTHER", "notice", "p", String::new(), "").about(ObjectKind::Pool, ["p"]));
+    apply_problems(&mut status);
+    assert_eq!(labels(&status), ["down", "offline", "degraded", "new trouble"]);
+    assert_eq!(status.volumes[0].reason.as_deref(), Some("why"));
+}
+
+#[test]
+fn an_unanswered_request_does_not_prove_that_guests_are_blocked() {
+    let mut cluster = Cluster::new(3, "2+1");
+    cluster.down = vec![2, 3];
+    let mut facts = cluster.facts();
+    assert!(codes(&status(&facts)).contains(&"POOL_STALLED"));
+    facts.nodes[1].state = NodeState::Up;
+    let status = status(&facts);
+    assert_eq!((status.health.as_str(), status.pools[0].survives), ("degraded", Some(0)), "{:?}", status.reasons);
+    assert!(codes(&status).contains(&"NODE_SILENT"));
+}
+
+#[test]
+fn a_clean_handover_is_not_reported_as_a_failure() {
+    let cluster = Cluster::new(3, "2+1");
+    let mut facts = cluster.facts();
+    report(&mut facts, 1).volumes.clear();
+    assert!(codes(&status(&facts)).contains(&"VOLUME_UNSERVED"));
+    report(&mut facts, 1).in_transition.insert(cluster.volume);
+    assert_eq!(status(&facts).health, "settling");
+    // It has ended after the metadata was read.
+    let owner = report(&mut facts, 1);
+    owner.in_transition.clear();
+    owner.findings[0].is_last = true;
+    assert_eq!(status(&facts).health, "settling");
+}
+
+#[test]
+fn no_link_is_broken_because_a_host_was_frozen() {
+    let mut facts = Cluster::new(3, "2+1").facts();
+    report(&mut facts, 1).links.faults.insert(NodeId(3), FaultReport { fault: LinkFault::Unreachable, seconds: 20 });
+    assert_eq!(codes(&status(&facts)), ["LINK_BROKEN"]);
+    report(&mut facts, 3).links.has_resumed = true;
+    assert_eq!(status(&facts).health, "ok");
+    report(&mut facts, 3).links.has_resumed = false;
+    report(&mut facts, 2).links.returned.insert(NodeId(3));
+    assert_eq!(status(&facts).health, "ok");
+}
+
+#[test]
+fn no_check_is_promised_for_a_volume_that_cannot_be_opened() {
+    let mut cluster = Cluster::new(3, "2+1");
+    (cluster.down, cluster.lacks) = (vec![3], None);
+    let mut facts = cluster.facts();
+    let owner = report(&mut facts, 1);
+    owner.volumes.clear();
+    owner.take_overs_waiting.insert(cluster.volume, "n3 does not answer".into());
+    let at_risk = data_loss(&facts, &[DeviceId(3)].into());
+    assert!(at_risk[0].why.ends_with("n3 does not answer"), "{}", at_risk[0].why);
+}
