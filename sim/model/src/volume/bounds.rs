@@ -64,6 +64,10 @@ pub struct Bounds {
     pub garbage: bool,
     /// Whether the pool is short of room: copies may miss positions on nodes that are away, if one more can be lost (P7).
     pub holes: bool,
+    /// A new owner may go without silent members after a power cut, and a host that has recovered no longer counts as failed.
+    pub outage: bool,
+    /// All other failure domains were given up: new sets have one member, and no further failure is tolerated.
+    pub alone: bool,
 }
 
 /// Shards that give a segment back.
@@ -83,6 +87,8 @@ impl Bounds {
             shrink: false,
             garbage: false,
             holes: false,
+            outage: false,
+            alone: false,
         }
     }
 
@@ -152,6 +158,8 @@ impl Bounds {
             "shrink" => &mut self.shrink,
             "garbage" => &mut self.garbage,
             "holes" => &mut self.holes,
+            "outage" => &mut self.outage,
+            "alone" => &mut self.alone,
             _ => return None,
         })
     }
@@ -164,4 +172,5 @@ of single nodes, lost nodes, disk back empty, blackout (power loss of everything
 restore (a process crashes and its disk is restored from an image), sc set changes,
 seal, flush, ck checkpoints, clean (segments of copies), over (hand-overs); flags: reads, window (confirmations count for T),
 inflight (appends and `sealed` take time on a node), slow (answers of the register come late), garbage (nodes free old sets),
-shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (copies may miss positions on nodes that are down)";
+shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (copies may miss positions on nodes that are down),
+outage (hosts prove a power cut, and a new owner may then go without silent members), alone (new sets have one member)";

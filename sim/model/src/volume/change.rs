@@ -161,6 +161,8 @@ impl Volume {
         for block in 0..usize::from(self.bounds.blocks) {
             if state.rank(checkpoint.index[block].record) < state.rank(state.told[block].newest) {
                 state.broken = Some(Broken::AcknowledgedLost);
+            } else if state.outage.is_unnoticed(state, block, checkpoint.index[block].record) {
+                state.broken = Some(Broken::UnnoticedLoss);
             }
         }
     }

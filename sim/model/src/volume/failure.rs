@@ -57,6 +57,7 @@ impl Volume {
             let mut next = *state;
             next.left.process_crashes -= 1;
             stop(&mut next, node, Stop::Crash);
+            self.note_stop(&mut next, node, false);
             steps.add_failure(next, || format!("the process of n{node} crashes"));
         }
         if state.left.power_losses > 0 {
@@ -64,6 +65,7 @@ impl Volume {
                 let mut next = *state;
                 next.left.power_losses -= 1;
                 stop(&mut next, node, Stop::PowerLoss(kept));
+                self.note_stop(&mut next, node, true);
                 self.count_failure(&mut next, Bits::one(node));
                 steps.add_failure(next, || format!("n{node} loses power, keeps {words}"));
             }
@@ -73,6 +75,7 @@ impl Volume {
             next.left.nodes_lost -= 1;
             stop(&mut next, node, Stop::Crash);
             next.nodes[usize::from(node)].is_lost = true;
+            self.note_stop(&mut next, node, true);
             self.count_failure(&mut next, Bits::one(node));
             steps.add_failure(next, || format!("n{node} is lost for ever"));
         }
@@ -134,6 +137,7 @@ impl Volume {
                     members.iter().position(|member| *member == node).and_then(|place| u32::try_from(place).ok());
                 let which = digit.map_or(0, |digit| choice / 3usize.pow(digit) % 3);
                 stop(&mut next, node, Stop::PowerLoss(Kept::ALL[which].0));
+                self.note_stop(&mut next, node, true);
                 start(&mut next, node);
                 if digit.is_some() {
                     kept += &format!(" n{node} keeps {};", Kept::ALL[which].1);
@@ -153,6 +157,7 @@ impl Volume {
         if state.failed.count() <= u32::from(self.bounds.f) {
             return;
         }
+        self.note_promises(state);
         for told in &mut state.told {
             *told = Told { newest: told.flushed, ..*told };
         }

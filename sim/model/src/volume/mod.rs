@@ -13,6 +13,7 @@ mod clean;
 mod failure;
 mod needed;
 mod node;
+mod outage;
 mod owner;
 mod recovery;
 mod state;
@@ -62,6 +63,9 @@ rules! {
         WholeMember = "whole-member", "P10.3: one member is enough only if it is live or whole";
         StateInEveryAnswer = "state-in-every-answer", "P3, P10.3: what a member is, is judged when its records are read";
         DamageIsKnown = "damage-is-known", "P10.3: a live member tells how far it has written: if less can be read, the others are needed";
+        OutageProven = "outage-proven", "P10.3: silent members are left out only if more than f hosts have lost power";
+        OutageOverlaps = "outage-overlaps", "P10.3: a host counts only if it has not heard from the member between both power losses";
+        SurvivorIsTold = "survivor-is-told", "P10.4: the volume is suspect if unflushed writes may be lost and its guest may still run";
         Watermarks = "watermarks", "P3: a restarted member knows how far it had written, by marks that are not on its disk";
         WaitForShards = "wait-for-shards", "P10.4: fewer than k shards of a name mean wait, never skip";
         StraysIgnored = "strays-ignored", "P6, P10.4: shards alone prove nothing";
@@ -95,7 +99,7 @@ impl Volume {
         let up: Bits = all.iter().copied().filter(|node| state.node(*node).is_up).collect();
         let is_away = |node: &u8| state.node(*node).is_lost || self.bounds.shrink && !state.node(*node).is_up;
         let away = all.iter().copied().filter(is_away).count();
-        let size = usize::from(self.bounds.members()).saturating_sub(away).max(2);
+        let size = if self.bounds.alone { 1 } else { usize::from(self.bounds.members()).saturating_sub(away).max(2) };
         let mut choices: Vec<Bits> = vec![up.iter().take(size).collect()];
         let from_the_end: Vec<u8> = up.iter().collect();
         choices.push(from_the_end.into_iter().rev().take(size).collect());
@@ -173,7 +177,12 @@ impl Model for Volume {
             news: Default::default(),
             requests: Default::default(),
             told: [state::Told::default(); BLOCKS_MAX],
-            failed: Bits::NONE,
+            failed: if self.bounds.alone {
+                (self.bounds.members()..).take(self.bounds.f.into()).collect()
+            } else {
+                Bits::NONE
+            },
+            outage: Default::default(),
             left: self.bounds.budget,
             broken: None,
         };
@@ -212,6 +221,7 @@ impl Model for Volume {
         }
         self.node_steps(state, steps);
         self.failure_steps(state, steps);
+        self.observe_steps(state, steps);
     }
 
     fn forget(&self, state: &mut State) {
@@ -225,6 +235,9 @@ impl Model for Volume {
             }
             Some(Broken::AcknowledgedLost) => {
                 Some("a take-over committed without an acknowledged or flushed write (R1, R7)")
+            }
+            Some(Broken::UnnoticedLoss) => {
+                Some("a guest that kept running lost an acknowledged write, and the volume is not suspect (R7)")
             }
             Some(Broken::WrongOrder) => Some("an acknowledged write is ordered behind an older one (R7)"),
             Some(Broken::TwoOwners) => {

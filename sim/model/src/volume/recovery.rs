@@ -10,6 +10,8 @@ use crate::check::Steps;
 struct Found {
     records: Bits,
     names: Bits,
+    /// No member that was read has kept its power, so unflushed writes may be missing.
+    is_partial: bool,
     from: String,
 }
 
@@ -92,6 +94,7 @@ impl Volume {
         for found in self.sources(state, &state.owners[process]) {
             let Some(names) = self.names(state, &state.owners[process], found.names) else { continue };
             let mut next = *state;
+            self.mark_for_survivor(&mut next, found.is_partial);
             let records = self.readable(state, &state.owners[process], found.records, names);
             self.build_index(&mut next, process, names, records);
             let owner = &mut next.owners[process];
@@ -123,6 +126,7 @@ impl Volume {
         let of_one = |place: usize| Found {
             records: set.members[place].stored,
             names: owner.answers[place].manifest,
+            is_partial: condition(place) != Condition::Whole,
             from: format!("n{}", set.members[place].node),
         };
         let is_enough = |place: usize| match self.hold(Rule::WholeMember) {
@@ -135,14 +139,18 @@ impl Volume {
         let heard_all = places.clone().all(|place| is_lost(place) || answers(place));
         let left: Vec<usize> =
             places.filter(|place| answers(*place) && condition(*place) != Condition::Unknown).collect();
-        if !single.is_empty() || !heard_all || left.is_empty() {
+        let proves_outage = |place: &usize| {
+            condition(*place) == Condition::Flushed && self.is_outage_proven(state, &set.members[*place])
+        };
+        if !single.is_empty() || !(heard_all || left.iter().any(proves_outage)) || left.is_empty() {
             return single;
         }
-        let nothing = Found { records: Bits::NONE, names: Bits::NONE, from: "all members that are left".to_owned() };
+        let from = "all members that are left".to_owned();
+        let nothing = Found { records: Bits::NONE, names: Bits::NONE, is_partial: true, from };
         vec![left.into_iter().map(of_one).fold(nothing, |all, one| Found {
             records: all.records | one.records,
             names: all.names | one.names,
-            from: all.from,
+            ..all
         })]
     }
 

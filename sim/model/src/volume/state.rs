@@ -348,6 +348,8 @@ pub enum Broken {
     TwoOwners,
     /// R5.
     ReadLostSegment,
+    /// R7.
+    UnnoticedLoss,
 }
 
 /// What guests may rely on for a block.
@@ -389,6 +391,8 @@ pub struct State {
     pub told: [Told; BLOCKS_MAX],
     /// Nodes that lost power, disk, bits or everything.
     pub failed: Bits,
+    /// What is known of power cuts; only with the bound `outage`.
+    pub outage: super::outage::Outage,
     /// What may still happen.
     pub left: Budget,
     /// A promise that a step broke.

@@ -55,6 +55,20 @@ fn walks_through_everything_break_nothing() {
 }
 
 #[test]
+fn a_power_cut_loses_no_flushed_write_although_a_member_stays_silent() {
+    let report = search(&volume("outage w=1 flush=1 power=2 take=1", Rules::all()), 3_000_000);
+    assert!(report.is_clean(), "{} states {:?}", report.states, report.story());
+}
+
+#[test]
+fn a_set_of_one_fences_the_old_owner_and_keeps_flushed_writes() {
+    for words in ["alone w=1 sc=1 take=1 reads slow", "alone w=1 sc=1 flush=1 power=1 take=1"] {
+        let report = search(&volume(words, Rules::all()), 3_000_000);
+        assert!(report.is_clean(), "{words}: {} states {:?}", report.states, report.story());
+    }
+}
+
+#[test]
 fn rot_on_a_restarted_member_loses_nothing() {
     let report = search(&volume("w=1 flush=1 rot=1 pc=1 take=1", Rules::all()), 600_000);
     assert!(report.is_clean(), "{} states {:?}", report.states, report.story());
