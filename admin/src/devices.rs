@@ -1,8 +1,9 @@
 //! Adding, replacing and removing devices.
 
+use super::give_up::{check_fit, give_up, is_unusable, remove_lost};
 use super::handler::{Admin, Answer, Routes, detached, invalid};
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use raft_meta::{Command, MetaError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -70,9 +71,17 @@ async fn data_loss(admin: Admin, Path(id): Path<String>) -> Answer<Vec<AtRisk>> 
     Ok(Json(survival::data_loss(&facts, &BTreeSet::from([find_device(&admin, &id)?]))))
 }
 
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+struct RemoveQuery {
+    /// Copies what can still be read from a failed device, instead of giving it up at once.
+    #[serde(default)]
+    copy_first: bool,
+}
+
 async fn remove_device(
     admin: Admin,
     Path(id): Path<String>,
+    Query(query): Query<RemoveQuery>,
     Json(request): Json<RemoveDevice>,
 ) -> Answer<RemovedDevice> {
     let device = find_device(&admin, &id)?;
@@ -85,19 +94,29 @@ async fn remove_device(
         }
     }
     let facts = admin.cluster.facts().await;
-    let is_out = facts.view.devices.get(&device).is_some_and(|record| record.state == DeviceState::Out);
-    if request.lost && !facts.view.lost_devices.contains(&device) {
-        if !facts.is_missing(device) {
-            let text = format!("device {device} is online and cannot be marked lost; remove it without --lost");
-            return invalid(text);
+    let (view, devices, RemoveDevice { lost, accept_data_loss }) = (&facts.view, BTreeSet::from([device]), request);
+    let is_draining = view.devices.get(&device).is_some_and(|record| record.state == DeviceState::Out)
+        && !view.set_aside.contains(&device);
+    let is_discarded = is_unusable(&facts, device) && !(query.copy_first && facts.has_failed(device));
+    if !view.is_given_up(device) {
+        if lost && !is_discarded && !accept_data_loss {
+            return invalid(format!(
+                "device {device} is online, so it is not marked lost; repeat the command to evacuate it"
+            ));
+        } else if lost || is_discarded && accept_data_loss {
+            give_up(&admin, &facts, &devices, accept_data_loss).await?;
+        } else if !is_draining {
+            failed_device::check_removal(&facts, device, accept_data_loss)?;
+            check_fit(&facts, &devices)?;
+            admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
         }
-        headroom::check_without(&facts, &BTreeSet::from([device]))?;
-        survival::check_consent(&facts, &BTreeSet::from([device]), request.accept_data_loss)?;
-        admin.cluster.propose(Command::LoseDevice { device }).await?;
-    } else if !is_out || facts.view.set_aside.contains(&device) {
-        failed_device::check_removal(&facts, device, request.accept_data_loss)?;
-        headroom::check_without(&facts, &BTreeSet::from([device]))?;
-        admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
+    }
+    // A lost device stays listed only to show the progress of its rebuild.
+    let view = admin.cluster.view();
+    let is_rebuilt = |pool| view.is_on(pool, device) && headroom::misfit(&view, pool).is_none();
+    if view.is_given_up(device) && !view.pools.values().any(is_rebuilt) {
+        remove_lost(&admin, device).await?;
+        return Ok(Json(RemovedDevice::Removed));
     }
     Ok(Json(RemovedDevice::Leaving))
 }

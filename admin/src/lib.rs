@@ -10,6 +10,7 @@ pub mod certificates;
 mod clients;
 pub mod cluster;
 mod devices;
+mod give_up;
 mod handler;
 mod incomplete;
 pub mod keys;

@@ -1,8 +1,9 @@
 //! Nodes, and the tokens that let new ones join.
 
+use super::give_up::{give_up, remove_lost};
 use super::handler::{Admin, Answer, Routes, detached, done, invalid, require};
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use raft_meta::{Command, Name, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use xsan_api::{Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, Ren
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_control::headroom;
-use xsan_control::survival::failed_device;
+use xsan_control::survival::{self, AtRisk, failed_device};
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, NodeId};
 
@@ -21,6 +22,7 @@ pub(super) fn routes() -> Routes {
         .delete("/v1/tokens/{number}", Role::Admin, "Revoke a join token", revoke_token)
         .patch("/v1/nodes/{name}", Role::Admin, "Rename a node", rename_node)
         .delete("/v1/nodes/{name}", Role::Admin, "Remove a node", remove_node)
+        .get("/v1/nodes/{name}/data-loss", Role::Viewer, "List the volumes that depend on a node's devices", data_loss)
         .post("/v1/nodes/{name}/drain", Role::Operator, "Drain a node, or cancel that", drain_node)
         .post("/v1/nodes/{name}/maintenance", Role::Operator, "Begin or end maintenance mode", set_maintenance)
         .post("/v1/nodes/{name}/stop", Role::Admin, "Stop a node of a test cluster", stop_node)
@@ -57,11 +59,42 @@ async fn rename_node(admin: Admin, Path(name): Path<String>, Json(request): Json
     done(admin.cluster.propose(Command::RenameNode { node, name }).await)
 }
 
-async fn remove_node(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+/// The devices of a node that tables or journal sets name.
+fn devices_in_use(view: &raft_meta::MetaState, node: NodeId) -> BTreeSet<DeviceId> {
+    view.devices_of(node).map(|device| device.id).filter(|device| view.is_in_use(*device)).collect()
+}
+
+async fn data_loss(admin: Admin, Path(name): Path<String>) -> Answer<Vec<AtRisk>> {
+    let facts = admin.cluster.facts().await;
+    Ok(Json(survival::data_loss(&facts, &devices_in_use(&facts.view, find_node(&admin, &name)?))))
+}
+
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+struct RemoveQuery {
+    /// Gives up the node's devices with the data that they hold.
+    #[serde(default)]
+    accept_data_loss: bool,
+}
+
+async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveQuery>) -> Answer<Done> {
+    admin.cluster.catch_up().await;
     let node = find_node(&admin, &name)?;
     let state = admin.cluster.view().node(node).map(|node| node.state);
     if state.is_some_and(answers) {
         return invalid(format!("node {name} is up; stop it before you remove it"));
+    }
+    let facts = admin.cluster.facts().await;
+    let devices = devices_in_use(&facts.view, node);
+    if query.accept_data_loss {
+        give_up(&admin, &facts, &devices, true).await?;
+    } else {
+        survival::check_consent(&facts, &devices, false)?;
+    }
+    let view = admin.cluster.view();
+    if devices.iter().all(|device| view.is_given_up(*device)) {
+        for device in devices {
+            remove_lost(&admin, device).await?;
+        }
     }
     done(admin.cluster.propose(Command::SetNodeState { node, state: NodeState::Removed }).await)
 }

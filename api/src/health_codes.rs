@@ -227,7 +227,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         severities: &["warning"],
         stalls: false,
         meaning: "A node is marked down. The message says whether its data is available and when a rebuild starts.",
-        action: "Restart the node. If it will not return, replace it, or drain and remove it.",
+        action: "Restart the node. If it will not return, replace it, drain and remove it, or give it up.",
         page: "recover/host.md",
     },
     HealthCode {
@@ -291,8 +291,16 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         severities: &["error"],
         stalls: true,
         meaning: "More failure domains of a pool are offline than its scheme tolerates.",
-        action: "Bring the hosts and disks back. Waiting does not lose data.",
+        action: "Bring the hosts and disks back. Waiting does not lose data. Give up those that are destroyed.",
         page: "recover/what-survives.md",
+    },
+    HealthCode {
+        code: "POOL_UNDERSIZED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "Disks were given up, and fewer failure domains are left than the pool's scheme has shards.",
+        action: "Add a host or a disk, or move the volumes to a pool that fits and delete this one.",
+        page: "recover/give-up.md",
     },
     HealthCode {
         code: "POSITIONS_MISSING",
@@ -444,7 +452,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         severities: &["error"],
         stalls: true,
         meaning: "Some data of a volume needs hosts or disks that are offline.",
-        action: "Bring them back. Do not wipe, replace or remove their disks.",
+        action: "Bring them back, and do not wipe their disks. Give up only those that are destroyed.",
         page: "recover/what-survives.md",
     },
     HealthCode {

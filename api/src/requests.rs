@@ -210,9 +210,10 @@ pub struct AddedDevice {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RemoveDevice {
-    /// Marks a missing device as lost, so that its data is rebuilt from other devices. This cannot be undone.
+    /// Gives the device up, so that its data is rebuilt from other devices. This cannot be undone. A device that works
+    /// needs `accept_data_loss` too.
     pub lost: bool,
-    /// Marks it as lost even if that loses data.
+    /// Gives up a device that is missing, has failed or is on a node that is down, even if that loses data or redundancy.
     pub accept_data_loss: bool,
 }
 

@@ -33,7 +33,7 @@ impl Room {
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
         let mut devices = BTreeMap::new();
         let mut all_answer = true;
-        for device in pool.places().positions.iter().flatten().flatten() {
+        for device in pool.places().positions.iter().flatten().flatten().filter(|device| !view.is_given_up(**device)) {
             devices.entry(*device).or_insert_with(|| {
                 let told = known.device(*device);
                 all_answer &= told.is_some();

@@ -527,7 +527,7 @@ impl ClusterError {
                  try again".into(),
             Self::WouldLoseData(_) => {
                 "no device was marked lost; bring back the hosts and disks that `xsan health` lists, or pass \
-                 --accept-data-loss".into()
+                 --accept-data-loss (for a failed disk that can still be read, with --copy-first)".into()
             }
             Self::NoAnswer(_) => "see `xsan status`".into(),
             Self::NoMember(_) => "create a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
@@ -579,7 +579,9 @@ impl ClusterError {
             Self::Disk(_) => "specify a blank, unused disk; `lsblk -f` lists the disks and their contents".into(),
             Self::NodeCount { found, .. } => format!("omit `--nodes`, or pass `--nodes {found}`"),
             Self::Meta(MetaError::DeviceInUse(_)) => {
-                "move its data first with `xsan node drain NAME` or `xsan device remove DEVICE`".into()
+                "move its data first with `xsan node drain NAME` or `xsan device remove DEVICE`; to give up the disks of a \
+                 host that will not return, run `xsan node remove NAME --accept-data-loss`"
+                    .into()
             }
             Self::Meta(MetaError::NameTaken) => "choose another name".into(),
             Self::Meta(MetaError::NoPolicy) => "see `xsan policy list`".into(),

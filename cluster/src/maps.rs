@@ -1,6 +1,7 @@
 //! Builds the device maps that pools use, from the metadata and from the devices that nodes report.
 
 use crate::peers::Peers;
+use crate::power_cut::Witness;
 use crate::revisions::{Observation, Tracker};
 use lsm_block::store::Revisions;
 use raft_meta::Pool;
@@ -23,6 +24,7 @@ pub struct Maps {
     current: Mutex<BTreeMap<NodeId, Situation>>,
     /// Locked last.
     tracker: Mutex<Tracker>,
+    witness: Arc<Witness>,
 }
 
 /// When this changes, a node is asked for its devices again.
@@ -39,7 +41,13 @@ impl Maps {
     #[must_use]
     pub fn new(peers: Arc<dyn Peers>) -> Self {
         let (statuses, absent, current, tracker) = Default::default();
-        Self { peers, statuses, absent, current, tracker }
+        Self { witness: Arc::new(Witness::new(Arc::clone(&peers))), peers, statuses, absent, current, tracker }
+    }
+
+    /// What this process can prove about power cuts.
+    #[must_use]
+    pub fn witness(&self) -> &Arc<Witness> {
+        &self.witness
     }
 
     /// Whether all nodes announce the changes of their devices (RFC 0055). Otherwise they must be polled.
@@ -76,7 +84,7 @@ impl Maps {
         let statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
         let absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
         let mut devices = BTreeMap::new();
-        for device in view.devices.values() {
+        for device in view.devices.values().filter(|device| !view.is_given_up(device.id)) {
             let Some(node) = view.node(device.node) else { continue };
             let status = statuses.get(&device.id);
             let seen = DeviceView {
@@ -98,6 +106,7 @@ impl Maps {
             table,
             before: places_before(view, pool),
             given_up: given_up(view, pool),
+            lost: &view.lost_devices | &view.removed_devices,
             devices,
             stand_ins: stand_ins(view, pool.id),
             revisions: Some(revisions).filter(|revisions| revisions.epoch == view.epoch),
@@ -177,6 +186,7 @@ impl Maps {
     fn learn(&self, node: NodeId, devices: Vec<DeviceStatus>) {
         let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
         for status in devices {
+            self.witness.observe(status.device, status.incarnation);
             let before = statuses.insert(status.device, status);
             if before.is_some_and(|before| before.incarnation != status.incarnation) {
                 self.peers.renew(node);

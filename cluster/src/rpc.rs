@@ -39,6 +39,7 @@ pub enum Operation {
     Rejoin = 25,
     PartialReport = 26,
     CheckKeys = 27,
+    PowerCut = 28,
     Clients = 30,
     DevicesChanged = 40,
     IoHistory = 60,

@@ -4,7 +4,7 @@ use raft_meta::{DeviceRecord, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xsan_cluster::error::ClusterError;
-use xsan_cluster::maps::{awaits_its_positions, node_name};
+use xsan_cluster::maps::{awaits_its_positions, domain, node_name};
 use xsan_cluster::report::{Facts, NodeReport};
 use xsan_placement::{DeviceState, assign_with_holes};
 use xsan_types::{DeviceId, NodeId, format_bytes};
@@ -73,7 +73,9 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
     for record in after.devices.values_mut().filter(|record| out.contains(&record.id)) {
         record.state = DeviceState::Out;
     }
-    match after.pools.values().find_map(|pool| misfit(&after, pool)) {
+    // A pool that is undersized already must not lose another domain.
+    let gets_worse = |pool: &&Pool| misfit(view, pool).is_none() || domains(&after, pool) < domains(view, pool);
+    match after.pools.values().filter(gets_worse).find_map(|pool| misfit(&after, pool)) {
         Some(why) => Err(format!("{why}; add hosts or devices first")),
         None => check_room(view, &facts.reports().collect::<Vec<_>>(), out),
     }
@@ -95,6 +97,13 @@ pub fn check_replacement(view: &MetaState, device: DeviceId, node: NodeId) -> Re
         ))),
         None => Ok(()),
     }
+}
+
+/// How many of a pool's failure domains have a device that is in.
+pub(crate) fn domains(view: &MetaState, pool: &Pool) -> usize {
+    let usable = view.devices.values().filter(|device| device.state == DeviceState::In);
+    let domains = usable.filter_map(|device| Some(domain(view.node(device.node)?, device.id, pool.failure_domain)));
+    domains.collect::<BTreeSet<_>>().len()
 }
 
 /// Why a pool does not fit on the devices that are in.

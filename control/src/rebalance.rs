@@ -27,6 +27,7 @@ pub fn next_plan(view: &MetaState, pool: &Pool, reports: &Reports) -> Option<Com
     };
     let is_wanted = pool.next.is_some()
         || view.shared_positions(pool) > 0
+        || !view.lost_targets(pool).is_empty()
         || view.split_count(pool).is_some()
         || view.devices.iter().map(|(id, record)| (id, record.state)).any(needs_move);
     // The devices of a replaced host accept no data until it has joined, but they keep their positions.
@@ -99,7 +100,12 @@ impl Rebuilds {
                 let targets: BTreeSet<DeviceId> = view.new_places_of(pool, *device);
                 // A lost volume may need an offline device, but gets nothing from one that is marked lost (RFC 0031).
                 let waits_in_vain = |volume| view.is_given_up(*device) && known.is_beyond_repair(volume);
-                volumes.iter().all(|(volume, condition)| lacks_nothing_at(&targets, condition) || waits_in_vain(volume))
+                // A target that was given up is not reported as lacking anything, but it has nothing.
+                let has_targets = view.is_given_up(*device) || !targets.iter().any(|target| view.is_given_up(*target));
+                has_targets
+                    && volumes
+                        .iter()
+                        .all(|(volume, condition)| lacks_nothing_at(&targets, condition) || waits_in_vain(volume))
             };
             let emptied = |device| Command::PlaceEmptied { pool: *id, map_epoch: pool.map_epoch, device };
             commands.extend(lost.iter().copied().filter(is_rebuilt).map(emptied));

@@ -141,6 +141,7 @@ impl Host {
             tuning,
         );
         let pools = Pools::new(env, &registry, &buffers, &peers, &volumes, parts.reach);
+        pools.witness().note_power_loss(env.now(), node.devices_after_power_loss());
         let addresses = AddressSettings { nbd: settings.nbd, interface: settings.service_interface.clone() };
         let serving = Serving::new(&member, volumes, pools, addresses, &dir);
         let settings_file =

@@ -521,6 +521,15 @@ pub trait RowWriter: Send + Sync + 'static {
     fn finish(&self, footer: Buf) -> StoreResult<()>;
 }
 
+/// The extent of a power loss that has hit journal members (RFC 0064).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outage {
+    /// More failure domains have provably lost power than the scheme tolerates, and missing hosts have had time to start.
+    pub is_beyond_tolerance: bool,
+    /// A client of the volume may have kept running, and so relies on writes that it has not flushed.
+    pub has_surviving_clients: bool,
+}
+
 /// The volume registers (P2), as an owner sees them.
 pub trait Registers: Send + Sync + 'static {
     /// The register now.
@@ -546,6 +555,11 @@ pub trait Registers: Send + Sync + 'static {
     /// store the mark.
     fn mark_suspect(&self, _volume: VolumeId, _reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
         Box::pin(async { Err(RegisterError::Invalid) })
+    }
+
+    /// What is known of the power loss after which these members of a volume's journal set have restarted (P10).
+    fn outage(&self, _volume: VolumeId, _members: Vec<xsan_types::SetMember>) -> BoxFuture<'static, Outage> {
+        Box::pin(async { Outage::default() })
     }
 
     /// The keys of encrypted volumes. See [`VolumeConfig::with_keys`](crate::VolumeConfig::with_keys).

@@ -105,6 +105,8 @@ pub(crate) struct Device {
     pub(crate) incarnation: Incarnation,
     /// As long as it is the same, nothing that was completed is lost from the disk's cache.
     pub(crate) boot: u128,
+    /// It was in use before, and is open for the first time since its host started.
+    pub(crate) has_lost_power: bool,
     /// Log frames and journal records are padded to this, so that no write shares a physical sector with flushed data. It only grows.
     pub(crate) sector: AtomicU32,
     pub(crate) buffers: BufPool,
@@ -183,6 +185,7 @@ impl Device {
         if position < indexed? || (Watermarks::is_ahead(&words, device, boot, position) && !index.is_new()) {
             return Err(NodeOpenError::Outdated(device));
         }
+        let is_same_boot = Watermarks::is_same_boot(&words, device, boot);
         let watermarks = Watermarks::open(words, device, boot, position, incarnation);
         let boot = boot ^ u128::from(watermarks.series());
         let mut state = State::default();
@@ -254,6 +257,7 @@ impl Device {
             id: superblock.device,
             incarnation,
             boot,
+            has_lost_power: used_before && !is_same_boot,
             sector: AtomicU32::new(disk.geometry().sector.max(superblock.sector)),
             buffers,
             counters: Counters::default(),

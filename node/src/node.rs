@@ -213,6 +213,14 @@ impl Node {
         self.devices.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
     }
 
+    /// The open devices, if all of them show that this is the first process since the host lost power (RFC 0064). Otherwise none.
+    #[must_use]
+    pub fn devices_after_power_loss(&self) -> Vec<(DeviceId, Incarnation)> {
+        let devices = self.devices.read().unwrap_or_else(PoisonError::into_inner);
+        let restarted = devices.values().map(|device| device.has_lost_power.then_some((device.id, device.incarnation)));
+        restarted.collect::<Option<_>>().unwrap_or_default()
+    }
+
     /// Changes whenever a device is added.
     #[must_use]
     pub fn device_changes(&self) -> watch::Receiver<()> {

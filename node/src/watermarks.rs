@@ -50,7 +50,12 @@ fn log_word(position: LogPosition) -> u64 {
 impl Watermarks {
     /// Whether the marks show that the device's log was flushed beyond `position` during this boot.
     pub(crate) fn is_ahead(words: &Scratch, device: DeviceId, boot: u128, position: LogPosition) -> bool {
-        words.load(BOOT) == boot_word(device, boot) && words.load(STABLE) > log_word(position)
+        Self::is_same_boot(words, device, boot) && words.load(STABLE) > log_word(position)
+    }
+
+    /// Whether the device was open before, during this boot.
+    pub(crate) fn is_same_boot(words: &Scratch, device: DeviceId, boot: u128) -> bool {
+        words.load(BOOT) == boot_word(device, boot)
     }
 
     /// Continues the series of marks if it describes this device. Otherwise it starts one.
@@ -61,7 +66,7 @@ impl Watermarks {
         position: LogPosition,
         incarnation: Incarnation,
     ) -> Self {
-        let is_same_boot = words.load(BOOT) == boot_word(device, boot);
+        let is_same_boot = Self::is_same_boot(&words, device, boot);
         if words.load(SERIES) == 0 || !is_same_boot || words.load(LOG) > log_word(position) {
             // One process may open a device several times.
             let series = hash([incarnation.0, words.load(SERIES), log_word(position)]).max(1);

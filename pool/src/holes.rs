@@ -66,7 +66,9 @@ pub(crate) async fn fill(
         };
         if is_taken { possible.push(index) } else { missing.push(index) }
     }
-    if !possible.is_empty() {
+    // With fewer than k targets, the attempt shows whether stand-ins keep the segment readable.
+    let targets = (0..stripe.scheme().width()).filter(|&index| !view.has_lost_target(segment.pg, index)).count();
+    if !possible.is_empty() || targets < stripe.k() {
         let _turn = turn(&shared, segment.pg, &holes.0).await;
         let step = step_bytes(owner_gives_way || shared.background.gives_way());
         let held = possible.len() as u64 * stripe.shard_bytes() + stripe.k() as u64 * step;
@@ -77,7 +79,7 @@ pub(crate) async fn fill(
         have_checked(&reading, damaged);
         let shards = match rebuilt {
             Err(lost @ StoreError::Corrupt { .. }) => {
-                return without_arrived(&reading, &stripe, holes).await.ok_or(lost);
+                return without_arrived(&reading, &stripe, holes, lost).await;
             }
             shards => shards?,
         };
@@ -97,11 +99,23 @@ pub(crate) async fn fill(
 }
 
 /// The holes that are left, if shards were carried into some since they were noted. Those are sources of the next fill.
-async fn without_arrived(reading: &Reading, stripe: &Stripe, mut holes: Holes) -> Option<Holes> {
-    let (there, _) = find_sources(reading, stripe, &BTreeSet::new()).await;
-    let noted = holes.0.len();
+/// Otherwise the segment is `lost`, unless an offline holder of one of the holes may still have its shard.
+async fn without_arrived(
+    reading: &Reading,
+    stripe: &Stripe,
+    mut holes: Holes,
+    lost: StoreError,
+) -> Result<Holes, StoreError> {
+    let (there, offline) = find_sources(reading, stripe, &BTreeSet::new()).await;
+    let (noted, needed) = (holes.0.len(), stripe.k());
     holes.0.retain(|hole| there.iter().all(|source| source.index != usize::from(hole.0)));
-    (holes.0.len() < noted).then_some(holes)
+    if holes.0.len() < noted {
+        Ok(holes)
+    } else if offline > 0 && there.len() + offline >= needed {
+        Err(StoreError::TooFew { found: there.len().min(needed - 1), needed })
+    } else {
+        Err(lost)
+    }
 }
 
 /// Asks the readable positions of a segment about their shards, and returns the answers.
@@ -301,7 +315,10 @@ async fn find_sources(reading: &Reading, stripe: &Stripe, except: &BTreeSet<usiz
     let may_serve = |index: &usize| !except.contains(index) || reading.substitutes.iter().any(|(of, _)| of == index);
     let candidates: Vec<usize> = (0..stripe.scheme().width()).filter(may_serve).collect();
     let infos = candidates.into_iter().map(|index| async move {
-        let Some((places, shard)) = reading.source(index) else { return (index, Err(NodeError::Unavailable)) };
+        let Some((places, shard)) = reading.source(index) else {
+            let is_hole = reading.view.is_hole(reading.segment.pg, index);
+            return (index, Err(if is_hole { NodeError::NotFound } else { NodeError::Unavailable }));
+        };
         (index, places.ask(move |link| link.node.shard_info(link.device, shard)).await)
     });
     let (mut sources, mut away) = (Vec::new(), 0);

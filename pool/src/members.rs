@@ -83,7 +83,9 @@ pub(crate) fn close(
     generation: Generation,
 ) -> StoreResult<Vec<ClosedMember>> {
     let Some(link) = view.link(device) else {
-        return Box::pin(std::future::ready(Err(StoreError::Unavailable { device })));
+        // Any other unknown device may be newer than this map.
+        let error = if view.lost.contains(&device) { StoreError::NotFound } else { StoreError::Unavailable { device } };
+        return Box::pin(std::future::ready(Err(error)));
     };
     let answer = link.node.close(device, volume, generation);
     Box::pin(async move {

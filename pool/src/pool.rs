@@ -201,7 +201,7 @@ impl Pool {
         task::run_beside(&self.shared.env, "fill holes", async move {
             let left = helper::fill(Arc::clone(&shared), segment, bytes, holes.clone()).await?;
             stand_ins::after_fill(&shared, &ledger, (segment, bytes), &holes.0, &left.0).await;
-            Ok(left)
+            Ok(shared.repairable(segment.pg, left))
         })
     }
 
@@ -289,7 +289,19 @@ impl Shared {
 
     /// Members below which there is no set.
     fn members_least(&self) -> usize {
-        if self.config.single_member || self.scheme().tolerates() == 0 { 1 } else { 2 }
+        if self.allows_one_copy() || self.scheme().tolerates() == 0 { 1 } else { 2 }
+    }
+
+    /// Whether new data may be kept in a single failure domain (P3).
+    pub(crate) fn allows_one_copy(&self) -> bool {
+        self.config.single_member || self.view().has_one_domain_left()
+    }
+
+    /// The holes that an owner has to repair. It finds those of a lost target again when the position gets another one (P7).
+    pub(crate) fn repairable(&self, pg: PgId, Holes(mut holes): Holes) -> Holes {
+        let view = self.view();
+        holes.retain(|index| !view.has_lost_target(pg, index.0.into()));
+        Holes(holes)
     }
 }
 

@@ -65,7 +65,7 @@ pub(crate) async fn seal(
     shared.stats.seals.inc();
     shared.stats.seal_bytes.add(length);
     shared.stats.holes.add(holes.len() as u64);
-    Ok(Holes(holes))
+    Ok(shared.repairable(segment.pg, Holes(holes)))
 }
 
 fn count_up(shared: &Shared, segment: SegmentName, width: usize) -> usize {

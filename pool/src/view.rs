@@ -53,6 +53,8 @@ pub struct PoolView {
     pub before: Vec<Vec<Vec<Option<DeviceId>>>>,
     /// Group and index of the positions that have a place, present or past, which was given up.
     pub given_up: BTreeSet<(u32, usize)>,
+    /// Devices that were given up. They are not in `devices`, and count as having nothing (RFC 0065).
+    pub lost: BTreeSet<DeviceId>,
     /// All devices of the pool, also those that hold no position.
     pub devices: BTreeMap<DeviceId, DeviceView>,
     /// Whether shards that their positions cannot store are kept elsewhere.
@@ -160,6 +162,8 @@ pub(crate) struct View {
     before: Vec<Vec<Box<[Option<u32>]>>>,
     /// See [`PoolView::given_up`].
     pub(crate) given_up: BTreeSet<(u32, usize)>,
+    /// See [`PoolView::lost`].
+    pub(crate) lost: BTreeSet<DeviceId>,
     /// Ordered by device.
     links: Vec<Arc<Link>>,
     /// The groups with the most positions up, and how many those have.
@@ -224,6 +228,7 @@ impl View {
             groups,
             before,
             given_up: map.given_up.clone(),
+            lost: map.lost.clone(),
             links,
             best,
             best_up,
@@ -293,6 +298,22 @@ impl View {
     /// Whether no device has the position, nor had it before: nobody who returns will bring its shards.
     pub(crate) fn is_hole(&self, pg: PgId, index: usize) -> bool {
         pg.pool == self.pool && self.position(pg, index).is_none() && self.positions_before(pg, index).is_empty()
+    }
+
+    /// Whether the target of a position was given up, so that its shards have no place until the map changes.
+    pub(crate) fn has_lost_target(&self, pg: PgId, index: usize) -> bool {
+        self.given_up.contains(&(self.row(pg), index)) && self.position(pg, index).is_none()
+    }
+
+    /// Whether a device has a position, or had one before the running move.
+    pub(crate) fn is_holder(&self, device: DeviceId) -> bool {
+        let mut slots = self.before.iter().chain([&self.groups]).flatten().flatten().flatten();
+        slots.any(|&at| self.links.get(at as usize).is_some_and(|link| link.device == device))
+    }
+
+    /// Whether all failure domains but one were given up. Nothing can have a second copy then.
+    pub(crate) fn has_one_domain_left(&self) -> bool {
+        !self.lost.is_empty() && self.domains <= 1
     }
 
     /// The devices of a group's positions.

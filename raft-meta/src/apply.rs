@@ -51,6 +51,7 @@ impl MetaState {
             Command::PlaceEmptied { pool, map_epoch, device } => self.place_emptied(*pool, *map_epoch, *device),
             Command::RemoveDevice { device } => self.remove_device(*device),
             Command::LoseDevice { device } => self.lose_device(*device),
+            Command::RemoveLostDevice { device } => self.remove_lost_device(*device),
             Command::CreateVolume { name, pool, size, ack } => {
                 self.create_volume(name, *pool, *size, *ack).map(Outcome::Volume)
             }
@@ -206,10 +207,25 @@ impl MetaState {
     }
 
     fn remove_device(&mut self, id: DeviceId) -> Result<Outcome, MetaError> {
-        let node = self.devices.get(&id).ok_or(MetaError::NoDevice(id))?.node;
-        if self.is_in_use(id) {
+        if self.devices.contains_key(&id) && self.is_in_use(id) {
             return Err(MetaError::DeviceInUse(id));
         }
+        self.forget_device(id)
+    }
+
+    /// Tables and journal sets go on naming it until a move or a new owner replaces it.
+    fn remove_lost_device(&mut self, id: DeviceId) -> Result<Outcome, MetaError> {
+        if self.removed_devices.contains(&id) {
+            return Ok(Outcome::Done);
+        }
+        if self.devices.contains_key(&id) && !self.lost_devices.contains(&id) {
+            return Err(MetaError::DeviceInUse(id));
+        }
+        self.forget_device(id)
+    }
+
+    fn forget_device(&mut self, id: DeviceId) -> Result<Outcome, MetaError> {
+        let node = self.devices.get(&id).ok_or(MetaError::NoDevice(id))?.node;
         self.devices.remove(&id);
         self.lost_devices.remove(&id);
         self.set_aside.remove(&id);
@@ -398,12 +414,13 @@ impl MetaState {
             let served = self.node(device.node).is_some();
             rule(*id == device.id && served && device.capacity > 0, BrokenRule::Device(*id))?;
         }
+        let is_known = |device: &DeviceId| self.devices.contains_key(device) || self.removed_devices.contains(device);
         for (id, pool) in &self.pools {
             let fits = |table: &xsan_placement::PgTable| {
                 table.pool == *id
                     && table.width == pool.scheme.width()
                     && table.failure_domain == pool.failure_domain
-                    && table.positions.iter().flatten().flatten().all(|device| self.devices.contains_key(device))
+                    && table.positions.iter().flatten().flatten().all(is_known)
             };
             let tables = self.tables_of(pool).all(fits);
             rule(*id == pool.id && *id < self.next_pool && tables, BrokenRule::Pool(*id))?;
@@ -422,7 +439,7 @@ impl MetaState {
         }
         for (id, emptied) in &self.emptied {
             let moves = self.pools.get(id).is_some_and(|pool| pool.next.is_some());
-            rule(moves && emptied.iter().all(|device| self.devices.contains_key(device)), BrokenRule::Pool(*id))?;
+            rule(moves && emptied.iter().all(is_known), BrokenRule::Pool(*id))?;
         }
         for (id, tables) in &self.redirected {
             let moves = self.pools.get(id).is_some_and(|pool| pool.next.is_some());

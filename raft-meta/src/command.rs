@@ -5,9 +5,9 @@ use crate::addresses::AddressCommand;
 use crate::attachments::AttachmentChange;
 use crate::backups::BackupCommand;
 use crate::format::{
-    ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, HOMES_SINCE, INCOMPLETE_SINCE, LIMITS_SINCE,
-    OPTIONS_SINCE, RECORDS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE,
-    SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
+    ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, GIVE_UP_SINCE, HOMES_SINCE,
+    INCOMPLETE_SINCE, LIMITS_SINCE, OPTIONS_SINCE, RECORDS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE,
+    SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
@@ -355,6 +355,11 @@ pub enum Command {
     Incomplete(IncompleteCommand),
     /// Changes records (RFC 0056).
     Records(crate::records::Transaction),
+    /// Removes a device that is marked lost, also while tables or journal sets name it (RFC 0065). It can be repeated.
+    RemoveLostDevice {
+        /// The device.
+        device: DeviceId,
+    },
 }
 
 impl Command {
@@ -386,6 +391,7 @@ impl Command {
             Self::Attachments(_) => ATTACHMENTS_SINCE,
             Self::Incomplete(_) => INCOMPLETE_SINCE,
             Self::Records(_) => RECORDS_SINCE,
+            Self::RemoveLostDevice { .. } => GIVE_UP_SINCE,
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),
             Self::SetOptions { changes, .. } => {
                 changes.keys().map(|tag| tag.definition().since).fold(OPTIONS_SINCE, u16::max)

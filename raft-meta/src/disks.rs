@@ -155,9 +155,9 @@ impl MetaState {
         }
     }
 
-    /// The node of a device that has not been given up.
+    /// The node of a device whose disk the cluster accepts.
     fn node_of_usable(&self, device: DeviceId) -> Result<NodeId, MetaError> {
-        if self.is_given_up(device) {
+        if self.is_refused(device) {
             return Err(MetaError::DeviceLost(device));
         }
         Ok(self.devices.get(&device).ok_or(MetaError::NoDevice(device))?.node)
@@ -169,6 +169,7 @@ impl MetaState {
     }
 
     fn move_device(&mut self, device: DeviceId, to: NodeId) {
+        self.readmit(device);
         let Some(record) = self.devices.get_mut(&device).filter(|record| record.node != to) else { return };
         let from = std::mem::replace(&mut record.node, to);
         self.settle_draining(from);

@@ -45,7 +45,7 @@ pub enum MetaError {
         to: NodeState,
     },
     /// A placement group or a volume's journal set still names the device.
-    #[error("device {0} still holds data; drain its node first")]
+    #[error("device {0} still holds data")]
     DeviceInUse(DeviceId),
     /// The pool has volumes.
     #[error("the pool still contains volumes (including {0})")]

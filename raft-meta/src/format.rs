@@ -21,7 +21,7 @@ pub const SNAPSHOT_VERSION: u16 = 19;
 /// Newest feature version that this release supports (RFC 0044): that of its newest command or option.
 pub const FEATURE_VERSION: u16 = {
     // Start with the version of the newest command.
-    let (mut newest, mut row) = (RECORDS_SINCE, 0);
+    let (mut newest, mut row) = (GIVE_UP_SINCE, 0);
     while row < options::TABLE.len() {
         if options::TABLE[row].since > newest {
             newest = options::TABLE[row].since;
@@ -76,6 +76,8 @@ pub const PHYSICAL_SECTORS_SINCE: u16 = 20;
 pub const SCALE_SINCE: u16 = 21;
 /// The feature version of records, and with them of access control and encryption (RFC 0056).
 pub const RECORDS_SINCE: u16 = 22;
+/// The feature version from which a lost device can be removed while tables and journal sets name it (RFC 0065).
+pub const GIVE_UP_SINCE: u16 = 23;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

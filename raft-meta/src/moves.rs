@@ -5,7 +5,7 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::OPTIONS_SINCE;
+use crate::format::{GIVE_UP_SINCE, OPTIONS_SINCE};
 use crate::state::{MetaState, NodeState, Pool, shared};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -121,7 +121,20 @@ impl MetaState {
         returned.retain(|device, _| pool.next.is_none() || is_up(device));
         let emptied = &self.emptied.get(&pool.id).cloned().unwrap_or_default();
         let holders = Holders { topology, targets: pool.places(), earlier: &self.tables_before(pool), emptied };
-        Ok(plan_split(&holders, self.first_groups(pool.id), &returned, &command.full, &command.available)?)
+        let plan =
+            |holders| plan_split(holders, self.first_groups(pool.id), &returned, &command.full, &command.available);
+        // Too few failure domains are left for a balanced table. The planner of a running move still replaces the lost targets that it can.
+        let as_moving = Holders { earlier: &[&pool.table], ..holders };
+        match plan(&holders) {
+            Err(_) if self.version >= GIVE_UP_SINCE && !self.lost_targets(pool).is_empty() => Ok(plan(&as_moving)?),
+            planned => Ok(planned?),
+        }
+    }
+
+    /// The devices that were given up, and whose positions in a pool have no other target yet.
+    #[must_use]
+    pub fn lost_targets(&self, pool: &Pool) -> BTreeSet<DeviceId> {
+        pool.places().positions.iter().flatten().flatten().copied().filter(|device| self.is_given_up(*device)).collect()
     }
 
     pub(crate) fn rebalance(&mut self, command: &Rebalance) -> Result<Outcome, MetaError> {

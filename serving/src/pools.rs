@@ -48,11 +48,13 @@ impl Pools {
         volumes: &VolumeManager,
         opener: BucketOpener,
     ) -> Self {
+        let maps = Maps::new(Arc::clone(peers));
+        volumes.set_witness(maps.witness());
         Self {
             env: env.clone(),
             registry: registry.clone(),
             buffers: buffers.clone(),
-            maps: Maps::new(Arc::clone(peers)),
+            maps,
             volumes: volumes.clone(),
             news: News::default(),
             loads: Arc::default(),
@@ -60,6 +62,12 @@ impl Pools {
             changed: Notify::new(),
             following: Mutex::default(),
         }
+    }
+
+    /// What this process can prove about power cuts.
+    #[must_use]
+    pub fn witness(&self) -> &xsan_cluster::power_cut::Witness {
+        self.maps.witness()
     }
 
     /// Opens, updates and closes pools according to the metadata.

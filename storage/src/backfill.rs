@@ -36,7 +36,8 @@ fn is_settled(view: &MetaState, shard: ShardId) -> bool {
     let (pg, index) = (shard.segment.pg, usize::from(shard.index.0));
     let place = place(view, pg, shard.index);
     let before = view.pools.get(&pg.pool).map(|pool| view.tables_before(pool)).unwrap_or_default();
-    before.iter().all(|table| table.group(pg).and_then(|group| *group.get(index)?) == place)
+    place.is_none_or(|target| !view.is_given_up(target))
+        && before.iter().all(|table| table.group(pg).and_then(|group| *group.get(index)?) == place)
 }
 
 /// Whether an owner may still read or seal the open rows of a segment. That ends for good when the register decides its name (P7).
@@ -218,6 +219,9 @@ impl DeviceBackfill<'_> {
             Some(None) => return Err("no online device can take its stand-in shards".to_owned()),
             None => place(view, shard.segment.pg, shard.index).ok_or("a shard has no target device")?,
         };
+        if view.is_given_up(place) {
+            return Err("its target disk was given up, and no other disk can take its data yet".to_owned());
+        }
         let record = view.devices.get(&place).ok_or("the target device of a shard is unknown")?;
         let there = self.backfill.peers.storage_of(record.node);
         let failed = |error: &NodeError| {

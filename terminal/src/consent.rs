@@ -34,7 +34,9 @@ pub fn ask(prompt: &str, expected: &str, requirement: &str, action: &str) -> Res
 /// Asks the user at the terminal to accept the loss that `message` describes.
 pub fn accept_data_loss(message: &str) -> Result<(), Failure> {
     if std::io::stdin().is_terminal() {
-        output::remark(&format!("{message}\nThis cannot be undone. To continue, type: lose data"));
+        output::remark(&format!(
+            "{message}\nThis cannot be undone; see docs/recover/give-up.md for alternatives. To continue, type: lose data"
+        ));
         if xsan_env::input::answer().as_deref() == Some("lose data") {
             return Ok(());
         }
@@ -44,10 +46,24 @@ pub fn accept_data_loss(message: &str) -> Result<(), Failure> {
 
 /// Describes the data that is lost with a device, if any. Waits for volumes that are being checked.
 pub async fn loss_without(client: &Client, device: &str) -> Result<Option<String>, Failure> {
-    let path = route!("/v1/devices/{}/data-loss", device);
+    loss_at(client, &route!("/v1/devices/{}/data-loss", device)).await
+}
+
+/// Gets consent to the loss that the route `path` lists, and returns whether it was needed. If `--accept-data-loss` has
+/// `accepted` it beforehand, the loss is only named.
+pub async fn to_loss(client: &Client, path: &str, accepted: bool) -> Result<bool, Failure> {
+    if accepted {
+        let loss = AtRisk::describe(&client.get::<Vec<AtRisk>>(path).await?);
+        loss.inspect(|loss| output::remark(&format!("warning: {loss}")));
+        return Ok(true);
+    }
+    loss_at(client, path).await?.map_or(Ok(false), |loss| accept_data_loss(&loss).map(|()| true))
+}
+
+async fn loss_at(client: &Client, path: &str) -> Result<Option<String>, Failure> {
     let mut asked = 0;
     loop {
-        let at_risk: Vec<AtRisk> = client.get(&path).await?;
+        let at_risk: Vec<AtRisk> = client.get(path).await?;
         asked += 1;
         if at_risk.is_empty() || asked == ASKS_MAX || !at_risk.iter().all(|volume| volume.is_pending) {
             return Ok(AtRisk::describe(&at_risk));

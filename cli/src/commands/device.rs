@@ -1,13 +1,13 @@
 //! `xsan device …`.
 
 use super::consent::confirm;
+use super::moves::redundancy_caveat;
 use super::{Failure, Output, consent, moves, output, warnings};
 use clap::Subcommand;
 use std::path::PathBuf;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::text::counted;
-use xsan_api::{AddDevice, AddedDevice, ApiError, ClusterStatus, DeviceInfo, RemoveDevice, RemovedDevice, route};
-use xsan_api::{DiskHealth, Overview, latency_in_words};
+use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, RemoveDevice, RemovedDevice, route};
+use xsan_api::{DiskHealth, NodeStatus, Overview, latency_in_words};
 use xsan_env::os;
 
 #[derive(Debug, Subcommand)]
@@ -37,16 +37,16 @@ pub(super) enum DeviceCommand {
     /// Evacuate a device and remove it from the cluster.
     ///
     /// Shows progress. If the command is interrupted, the data keeps moving; run it again to finish. A missing device
-    /// is marked lost, and its data is rebuilt from the other devices.
+    /// is given up: it is marked lost, and its data is rebuilt from the other devices. With --accept-data-loss, so is a
+    /// device that has failed or whose host is down. That takes effect at once, and needs no spare disk.
     Remove {
         /// Device ID, or a unique prefix of it (see `xsan device list`).
         device: String,
-        /// Mark a missing device as lost without asking for confirmation.
-        #[arg(long)]
-        yes: bool,
-        /// Mark a missing device as lost even if that loses data. `--yes` alone does not allow this.
-        #[arg(long)]
-        accept_data_loss: bool,
+        #[command(flatten)]
+        consent: Consent,
+        /// Give up the device although it works, without moving its data first.
+        #[arg(long, requires = "accept_data_loss", conflicts_with = "copy_first")]
+        force: bool,
         /// Return without waiting for the data to move. Run the command again later to finish.
         #[arg(long)]
         no_wait: bool,
@@ -59,16 +59,25 @@ pub(super) enum DeviceCommand {
         device: String,
         /// Blank block device or file on this host.
         path: PathBuf,
-        /// Mark a missing device as lost without asking for confirmation.
-        #[arg(long)]
-        yes: bool,
-        /// Mark a missing device as lost even if that loses data. `--yes` alone does not allow this.
-        #[arg(long)]
-        accept_data_loss: bool,
+        #[command(flatten)]
+        consent: Consent,
         /// Return without waiting for the data to move. Finish later with `xsan device remove`.
         #[arg(long)]
         no_wait: bool,
     },
+}
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Consent {
+    /// Mark a missing device as lost without asking for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Give up a device that is offline or has failed, even if that loses data. `--yes` alone does not allow this.
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// Copy what can still be read from a failed device, instead of giving it up at once.
+    #[arg(long)]
+    copy_first: bool,
 }
 
 pub(super) async fn run(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {
@@ -84,14 +93,19 @@ pub(super) async fn run(client: &Client, command: DeviceCommand, output: Output)
             let text = format!("device {} added; the cluster is rebalancing data onto it", added.device);
             output::done(output, &added, &text);
         }
-        DeviceCommand::Remove { device, yes, accept_data_loss, no_wait } => {
-            let (_, found) = find(client, &device).await?;
-            let request = removal_request(client, &found, yes, accept_data_loss).await?;
-            let outcome = remove(client, &found.id, request, no_wait).await?;
+        DeviceCommand::Remove { device, consent, force, no_wait } => {
+            let (node, found) = find(client, &device).await?;
+            let request = removal_request(client, &node, &found, consent, force).await?;
+            let outcome = remove(client, &found.id, request, consent.copy_first, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
                     let rest = redundancy_caveat(&client.status().await?);
                     format!("device {device} removed; its disk can be taken out{rest}")
+                }
+                RemovedDevice::Leaving if find(client, &device).await?.1.given_up => {
+                    format!(
+                        "device {device} is given up, and its data is being rebuilt; run this command again later to finish"
+                    )
                 }
                 RemovedDevice::Leaving => {
                     format!("device {device} is being evacuated; run this command again later to finish")
@@ -99,18 +113,21 @@ pub(super) async fn run(client: &Client, command: DeviceCommand, output: Output)
             };
             output::done(output, &outcome, &text);
         }
-        DeviceCommand::Replace { device, path, yes, accept_data_loss, no_wait } => {
+        DeviceCommand::Replace { device, path, consent, no_wait } => {
             let (old_node, found) = find(client, &device).await?;
-            let (request, old) = (removal_request(client, &found, yes, accept_data_loss).await?, found.id);
+            let (request, old) = (removal_request(client, &old_node, &found, consent, false).await?, found.id);
             // In this request the flag would also accept an older copy, so consent for a failed disk goes with its removal.
             let replaces = (!(found.failed && request.accept_data_loss)).then(|| old.clone());
             let added = add(client, AddDevice { path, replaces, accept_data_loss: false }).await?;
-            let outcome = remove(client, &old, request, no_wait).await?;
+            let outcome = remove(client, &old, request, consent.copy_first, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
                     let (node, _) = find(client, &added.device).await?;
                     let rest = redundancy_caveat(&client.status().await?);
-                    format!("device {} on {node} has replaced device {old} on {old_node}{rest}", added.device)
+                    format!(
+                        "device {} on {} has replaced device {old} on {}{rest}",
+                        added.device, node.name, old_node.name
+                    )
                 }
                 RemovedDevice::Leaving => {
                     format!("device {old} is being evacuated; run `xsan device remove {old}` later to finish")
@@ -122,49 +139,41 @@ pub(super) async fn run(client: &Client, command: DeviceCommand, output: Output)
     Ok(())
 }
 
-/// The shards of a missing or failed disk are rebuilt after it has left the placement, and only if enough other disks are online.
-fn redundancy_caveat(status: &ClusterStatus) -> String {
-    match status.volumes.iter().filter(|volume| !matches!(volume.redundancy.as_str(), "whole" | "empty")).count() {
-        0 => String::new(),
-        count => format!(
-            "\nfull redundancy is not restored or not confirmed yet for {}: wait until `xsan health` reports no problem",
-            counted(count, "volume")
-        ),
-    }
-}
-
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
     // The daemon has another working directory.
     let path = std::path::absolute(&request.path).map_err(Failure::io("cannot resolve the device path"))?;
     Ok(client.post("/v1/devices", &AddDevice { path, ..request }).await?)
 }
 
-/// The request that removes a device. A missing device is marked lost after confirmation.
+/// The request that removes a device. If that discards its contents, the operator is asked first.
 async fn removal_request(
     client: &Client,
+    node: &NodeStatus,
     device: &DeviceInfo,
-    yes: bool,
-    accepted: bool,
+    consent: Consent,
+    force: bool,
 ) -> Result<RemoveDevice, Failure> {
-    let (id, mut request) = (&device.id, RemoveDevice { lost: device.missing, accept_data_loss: accepted });
-    if (device.missing || device.failed) && !accepted {
-        match consent::loss_without(client, id).await? {
-            Some(loss) => {
-                consent::accept_data_loss(&loss)?;
-                request.accept_data_loss = true;
-            }
-            None if !device.missing => {}
-            None => confirm(
-                yes,
+    let (id, mut accept_data_loss) = (&device.id, consent.accept_data_loss);
+    if !device.given_up && (device.missing || device.failed || node.state == "down" || force) {
+        accept_data_loss = consent::to_loss(client, &route!("/v1/devices/{}/data-loss", id), accept_data_loss).await?;
+        if device.missing && !accept_data_loss {
+            confirm(
+                consent.yes,
                 &format!("Device {id} is missing. Mark it as lost? The cluster will not accept it again."),
-            )?,
+            )?;
         }
     }
-    Ok(request)
+    Ok(RemoveDevice { lost: device.missing || force, accept_data_loss })
 }
 
-async fn remove(client: &Client, device: &str, request: RemoveDevice, no_wait: bool) -> Result<RemovedDevice, Failure> {
-    let path = route!("/v1/devices/{}", device);
+async fn remove(
+    client: &Client,
+    device: &str,
+    request: RemoveDevice,
+    copy_first: bool,
+    no_wait: bool,
+) -> Result<RemovedDevice, Failure> {
+    let path = route!("/v1/devices/{}", device) + if copy_first { "?copy_first=true" } else { "" };
     loop {
         let outcome: RemovedDevice = match client.delete(&path, &request).await {
             // The end of a move has volumes checked again, and the daemon refuses until that is done.
@@ -182,12 +191,12 @@ async fn remove(client: &Client, device: &str, request: RemoveDevice, no_wait: b
     }
 }
 
-/// Finds a device by a prefix of its ID. Also returns the name of its node.
-async fn find(client: &Client, prefix: &str) -> Result<(String, DeviceInfo), Failure> {
+/// Finds a device by a prefix of its ID. Also returns its node.
+async fn find(client: &Client, prefix: &str) -> Result<(NodeStatus, DeviceInfo), Failure> {
     let status = client.status().await?;
     let found: Vec<_> = status.devices().filter(|(_, device)| device.id.starts_with(prefix)).collect();
     match found[..] {
-        [(node, device)] => Ok((node.name.clone(), device.clone())),
+        [(node, device)] => Ok((node.clone(), device.clone())),
         [] => Err(ApiError::not_found("device", prefix).into()),
         _ => Err(Failure::Usage(
             format!("more than one device ID starts with {prefix:?}"),

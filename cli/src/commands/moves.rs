@@ -4,7 +4,8 @@ use super::{Failure, output};
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{DeviceInfo, NodeStatus};
+use xsan_api::text::counted;
+use xsan_api::{ClusterStatus, DeviceInfo, NodeStatus};
 use xsan_env::os;
 
 /// The interval between status requests.
@@ -20,7 +21,11 @@ pub(super) async fn wait_for_evacuation(
     let mut last = String::new();
     loop {
         let status = client.status().await?;
-        if !status.devices().any(|(node, device)| device.state == "leaving" && is_selected(node, device)) {
+        // Only a rebuild is worth waiting for: nothing else is copied from a lost device.
+        let is_rebuilt = |id: &str| status.moves.iter().any(|told| told.device == id && told.is_rebuilt);
+        let is_leaving =
+            |device: &DeviceInfo| device.state == "leaving" && (!device.given_up || is_rebuilt(&device.id));
+        if !status.devices().any(|(node, device)| is_leaving(device) && is_selected(node, device)) {
             if is_terminal && !last.is_empty() {
                 output::remark("");
             }
@@ -36,5 +41,16 @@ pub(super) async fn wait_for_evacuation(
         }
         last = line;
         env.sleep(POLL_EVERY).await;
+    }
+}
+
+/// The shards of a missing or failed disk are rebuilt after it has left the placement, and only if enough other disks are online.
+pub(super) fn redundancy_caveat(status: &ClusterStatus) -> String {
+    match status.volumes.iter().filter(|volume| !matches!(volume.redundancy.as_str(), "whole" | "empty")).count() {
+        0 => String::new(),
+        count => format!(
+            "\nfull redundancy is not restored or not confirmed yet for {}: wait until `xsan health` reports no problem",
+            counted(count, "volume")
+        ),
     }
 }

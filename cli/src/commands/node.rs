@@ -1,7 +1,7 @@
 //! `xsan node …`
 
 use super::arguments::{name, seconds};
-use super::consent::confirm;
+use super::consent::{self, confirm};
 use super::{Failure, Output, host, moves, output, warnings};
 use clap::Subcommand;
 use serde::Serialize;
@@ -74,7 +74,9 @@ pub(super) enum NodeCommand {
     },
     /// Remove a node from the cluster permanently.
     ///
-    /// The node must be down and hold no data (see `xsan node drain`). It cannot rejoin. Asks for confirmation.
+    /// The node must be down, and cannot rejoin. Asks for confirmation. Either drain it first (see `xsan node drain`), or
+    /// give up its disks with --accept-data-loss. That takes effect at once and needs no spare machine: volumes stop
+    /// waiting for the node, reads of lost blocks fail, and the other data is rebuilt.
     Remove {
         /// Node name.
         #[arg(value_parser = name)]
@@ -82,6 +84,9 @@ pub(super) enum NodeCommand {
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
+        /// Give up the node's disks, even if that loses data. `--yes` alone does not allow this.
+        #[arg(long)]
+        accept_data_loss: bool,
     },
     /// Stop a node of a test cluster (`xsan dev` only).
     ///
@@ -123,10 +128,8 @@ pub(super) async fn run(client: &Client, command: NodeCommand, output: Output) -
             let done: Done = client.patch(&route!("/v1/nodes/{}", name), &request).await?;
             output::done(output, &done, &format!("node {name} renamed to {new_name}"));
         }
-        NodeCommand::Remove { name, yes } => {
-            confirm(yes, &format!("Remove node {name} permanently? It cannot rejoin the cluster."))?;
-            let done: Done = client.delete(&route!("/v1/nodes/{}", name), &Done {}).await?;
-            output::done(output, &done, &format!("node {name} removed"));
+        NodeCommand::Remove { name, yes, accept_data_loss } => {
+            remove(client, &name, yes, accept_data_loss, output).await?
         }
         NodeCommand::Maintenance { name, time, end: _ } => {
             let request = Maintenance { seconds: time.unwrap_or(0) };
@@ -139,6 +142,9 @@ pub(super) async fn run(client: &Client, command: NodeCommand, output: Output) -
         NodeCommand::Drain { name, cancel, no_wait } => {
             let done: Done = client.post(&route!("/v1/nodes/{}/drain", name), &DrainNode { cancel }).await?;
             warnings::warn_of(client, "JOB_PAUSED", "moves").await;
+            if !cancel {
+                warnings::warn_of(client, "NODE_DOWN", &name).await;
+            }
             let text = if cancel {
                 format!("drain of node {name} cancelled; the cluster rebalances data back while the node is up")
             } else if no_wait {
@@ -159,6 +165,23 @@ pub(super) async fn run(client: &Client, command: NodeCommand, output: Output) -
             output::done(output, &done, &format!("node {name} started"));
         }
     }
+    Ok(())
+}
+
+async fn remove(client: &Client, name: &str, yes: bool, accepted: bool, output: Output) -> Result<(), Failure> {
+    let status = client.status().await?;
+    let holds_data =
+        |node: &xsan_api::NodeStatus| node.state == "down" && node.devices.iter().any(|it| it.state != "empty");
+    let holds_data = status.node(name).is_ok_and(holds_data);
+    let accepted = match holds_data {
+        true => consent::to_loss(client, &route!("/v1/nodes/{}/data-loss", name), accepted).await?,
+        false => accepted,
+    };
+    confirm(yes || accepted, &format!("Remove node {name} permanently? It cannot rejoin the cluster."))?;
+    let path = route!("/v1/nodes/{}", name) + if accepted { "?accept_data_loss=true" } else { "" };
+    let done: Done = client.delete(&path, &Done {}).await?;
+    let rest = if holds_data { moves::redundancy_caveat(&client.status().await?) } else { String::new() };
+    output::done(output, &done, &format!("node {name} removed{rest}"));
     Ok(())
 }
 

@@ -123,7 +123,8 @@ pub fn layout(view: &MetaState, pool: &Pool) -> u64 {
         let node = view.devices.get(&device).map_or(0, |record| record.node.0);
         hasher.update(&node.to_le_bytes()).update(&[u8::from(view.is_given_up(device))]);
         // Left out while it is 0, so that older releases compute the same number.
-        if let era @ 1.. = view.device_era(device) {
+        // The stamp of a removed device is deleted later, without a new map.
+        if let Some(era @ 1..) = view.devices.get(&device).map(|_| view.device_era(device)) {
             hasher.update(&era.to_le_bytes());
         }
     }

@@ -185,7 +185,7 @@ impl<'a> Removal<'a> {
         let id = cx.fields.text("device");
         let found = cx.status.devices().find(|(_, device)| device.id == id);
         let (node, device) = found.ok_or_else(|| ApiError::not_found("device", id))?;
-        let at_risk: Vec<AtRisk> = match device.missing || device.failed {
+        let at_risk: Vec<AtRisk> = match device.missing || device.failed || node.state == "down" {
             true => cx.client.get(&route!("/v1/devices/{}/data-loss", id)).await?,
             false => Vec::new(),
         };
@@ -203,6 +203,7 @@ impl<'a> Removal<'a> {
                 (callout(Tone::Warning, html! { p { "Node " (node.name) " is offline. Its data must be rebuilt from the other disks, and the removal waits if they have too few shards. Do not wipe or disconnect the disk until it is removed." } }))
             } @else if loss.is_none() { p { "Its data moves to other disks first. Keep the disk connected until it is removed." } }
             @if is_pending { (callout(Tone::Busy, html! { p { "Volumes are being checked for data that only this disk holds." } })) }
+            @if risk.is_some() && device.failed { p { "If the disk can still be read, copy its data first: " code { "xsan device remove " (device.id) " --copy-first" } } }
             @if risk.is_some() { (checkbox(&cx.fields, "accept", "Accept the loss of this data")) }
         };
         let request =

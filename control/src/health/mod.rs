@@ -2,6 +2,7 @@
 
 pub(crate) mod disks;
 mod domains;
+mod give_up;
 mod incomplete;
 mod keys;
 pub mod links;
@@ -151,6 +152,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.addresses(seen.volumes);
     found.redundancy(seen);
     found.0.extend(domains::shared_domains(&seen.facts.view));
+    found.undersized_pools(seen);
     found.moves(seen);
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);
@@ -425,38 +427,15 @@ impl Found {
         for missing in node.devices.iter().filter(|device| device.missing) {
             let (id, fate) = (&missing.id, fate(node, seen));
             let text = format!("device {id} of node {name} is offline{why}; {fate}");
-            let back = format!("on {name}, run `xsan device add PATH` when the disk is back");
-            let advice = if missing.given_up {
-                format!(
-                    "the device was marked lost and cannot be added again; run `xsan device remove {id}` when no \
-                     data depends on it"
-                )
-            } else if let Some(loss) = seen.loss_without(id) {
-                format!("{back}; `xsan device replace` and `xsan device remove` can cause permanent data loss: {loss}")
-            } else {
-                format!("{back}, or `xsan device replace {id} PATH` with a blank disk{}", seen.or_remove(id))
-            };
+            let advice = seen.advice_for_disk(node, missing);
             name_offline(self.warn("DEVICE_MISSING", name, text, advice), seen, node, Some(id.as_str()));
         }
-        for DeviceInfo { id, state, path, .. } in node.devices.iter().filter(|device| device.failed) {
+        for failed @ DeviceInfo { id, state, path, .. } in node.devices.iter().filter(|device| device.failed) {
             let path = path.as_ref().map_or_else(String::new, |path| format!("; its disk is {path}"));
             let rest = if state == "empty" { "; its data is now on other devices" } else { "" };
             let text =
                 format!("device {id} of node {name} has failed: it rejects writes or cannot be read{rest}{path}");
-            let advice = format!("on {name}, run `xsan device replace {id} PATH`{}", seen.or_remove(id));
-            let advice = match state.as_str() {
-                "in" => advice,
-                _ => format!(
-                    "run `xsan device remove {id}` to finish removing it; if no other device can take its data: \
-                     {advice}"
-                ),
-            };
-            let advice = match seen.volumes_that_need(node).is_empty() {
-                true => advice,
-                false => {
-                    format!("keep the disk, and first bring the other offline hosts and disks back; then {advice}")
-                }
-            };
+            let advice = seen.advice_for_disk(node, failed);
             name_offline(self.warn("DEVICE_FAILED", name, text, advice), seen, node, Some(id.as_str()));
         }
         for full in node.devices.iter().filter(|device| device.lacks_room) {
@@ -675,7 +654,10 @@ impl Found {
                 "error",
                 name,
                 text,
-                "bring the offline hosts and disks back; waiting does not lose data",
+                format!(
+                    "bring the offline hosts and disks back; waiting does not lose data{}",
+                    seen.or_give_up(|_| true)
+                ),
             )
             .set(ObjectKind::Volume, volumes.map(|volume| &volume.name));
         }
@@ -703,9 +685,15 @@ impl Found {
             };
             let advice = match (lacks_room, waits_for_nodes) {
                 (true, _) => &more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
-                (false, true) => "bring the offline nodes back; I/O then resumes automatically",
+                (false, true) => &format!(
+                    "bring the offline nodes back; I/O then resumes automatically{}",
+                    seen.or_give_up(|_| true)
+                ),
                 (false, false) if !volume.lacks.is_empty() && volume.redundancy == "waiting" || has_unusable_disk => {
-                    "bring the missing disks back; I/O then resumes automatically"
+                    &format!(
+                        "bring the missing disks back; I/O then resumes automatically{}",
+                        seen.or_give_up(|_| true)
+                    )
                 }
                 (false, false)
                     if seen.tiers.iter().any(|tier| tier.pool == volume.pool && !tier.troubles.is_empty()) =>

@@ -1,7 +1,8 @@
 //! Problems and advice that follow from what survives (RFC 0042).
 
+use super::give_up::node_command;
 use super::links::advice_for;
-use super::{Found, Seen, holds_nothing, subject, these};
+use super::{Found, Seen, subject, these};
 use crate::headroom::check_without;
 use crate::survival::links::broken_links;
 use crate::survival::offline::names_of_away;
@@ -123,15 +124,22 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if !seen.metadata_answers {
         return format!("{restart}; it cannot be replaced or removed while the metadata has no quorum");
     }
-    if holds_nothing(node) || node.rebuild == Some(Rebuild::Done) {
+    let (devices, replace, give_up) = (seen.devices_of(node), seen.replace_command(node), node_command(name));
+    let is_given_up = node.devices.iter().all(|device| device.given_up || device.state == "empty");
+    if seen.facts.view.is_left_out(NodeId(node.id)) {
+        let remove = if is_given_up { format!("`xsan node remove {name}`") } else { give_up };
+        return format!(
+            "keep its daemon stopped, and join it again with its data disks: {replace}; if it will not return, run {remove}"
+        );
+    }
+    if is_given_up {
         return format!("{restart}; if it will not return, run `xsan node remove {name}`");
     }
-    let (devices, replace) = (seen.devices_of(node), seen.replace_command(node));
     let at_risk = data_loss(seen.facts, &devices);
     if let Some(loss) = AtRisk::describe(&at_risk) {
         return format!(
             "{restart}, and keep its data disks; if its system disk is lost, join again with those disks: \
-             {replace}. Do not use blank disks instead: {loss}"
+             {replace}. If its data disks are destroyed, give it up with {give_up}; {loss}"
         );
     }
     let rebuild = if node.devices.iter().all(|device| device.state != "in") {
@@ -141,7 +149,10 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     } else {
         String::new()
     };
-    format!("{restart}; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}")
+    format!(
+        "{restart}; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}. To remove it at \
+         once, without a replacement, run {give_up}"
+    )
 }
 
 /// What to do while the metadata has no quorum.
@@ -169,14 +180,16 @@ impl Found {
         for ((_, devices, needed), group) in groups {
             let names = names_of_away(seen.facts, devices);
             let other_cause = seen.advice_for_running(&names);
-            let which = if needed < names.len() { format!("at least {needed} of ") } else { String::new() };
+            let which = match needed {
+                _ if needed >= names.len() => names.join(", "),
+                1 => names.join(" or "),
+                _ => format!("{needed} of these ({})", names.join(", ")),
+            };
             let (verb, names) = (if group.len() == 1 { "needs" } else { "need" }, names.join(", "));
-            let text = format!("{} {verb} {which}{names}: I/O that depends on them is blocked", these(&group));
+            let text = format!("{} {verb} {which}: I/O that depends on them is blocked", these(&group));
             let advice = other_cause.unwrap_or_else(|| {
-                format!(
-                    "bring {names} back online, and do not wipe, replace or remove their disks; waiting does not \
-                     lose data"
-                )
+                let give_up = seen.or_give_up(|device| devices.iter().any(|id| id.to_string() == device.id));
+                format!("bring {names} back online, and do not wipe their disks; waiting does not lose data{give_up}")
             });
             self.add("VOLUME_UNAVAILABLE", "error", subject(&group), text, advice)
                 .set(xsan_api::ObjectKind::Volume, group.iter().map(|volume| &volume.name))

@@ -66,7 +66,10 @@ fn repair_facts<'a>(facts: &'a Facts, volume: &raft_meta::Volume) -> RepairFacts
     let mut pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
     RepairFacts {
         engine: facts.volume(volume.id).filter(|report| report.state != "closed").map(|report| &report.engine),
-        lacks_target: pools.any(|pool| pool.places().positions.iter().flatten().any(Option::is_none)),
+        lacks_target: pools.any(|pool| {
+            let is_undersized = !view.lost_targets(pool).is_empty() && crate::headroom::misfit(view, pool).is_some();
+            is_undersized || pool.places().positions.iter().flatten().any(Option::is_none)
+        }),
         is_held: view.is_held(volume.id),
         has_quorum: facts.metadata_answers,
     }
@@ -168,6 +171,11 @@ pub(super) fn volume_infos(
         let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), intake);
         let repair_waits = match redundancy {
             "mending" => repair_facts(facts, volume).wait(),
+            "lacking"
+                if lacks.iter().any(|device| view.is_given_up(*device)) && repair_facts(facts, volume).lacks_target =>
+            {
+                Some(RepairWait::NoTarget)
+            }
             "lacking" if lacks.iter().all(|device| intake(*device) == Intake::Full) => Some(RepairWait::NoSpace),
             "lacking" => Some(RepairWait::Offline),
             _ => None,

@@ -7,7 +7,7 @@ use xsan_api::Fate;
 use xsan_cluster::redundancy::{Condition, Known};
 use xsan_types::DeviceId;
 
-/// The smallest journal set of a scheme that tolerates a failure (P3).
+/// The smallest journal set of a scheme that tolerates a failure, unless all other domains are given up (P3).
 const JOURNAL_DOMAINS_MIN: usize = 2;
 
 /// Devices that are not fully usable.
@@ -19,6 +19,8 @@ pub(super) struct Devices {
     pub(super) offline: BTreeSet<DeviceId>,
     /// Damaged: they answer, but add no redundancy.
     pub(super) unreliable: BTreeSet<DeviceId>,
+    /// Marked out: they take no journal members.
+    pub(super) leaving: BTreeSet<DeviceId>,
 }
 
 impl Devices {
@@ -219,7 +221,12 @@ fn judge_positions(pool: &Pool, domains: &BTreeMap<DeviceId, String>, devices: &
     verdict.spare = (spare_most == spare_least).then_some(spare_least);
     let online: BTreeSet<&String> =
         domains.iter().filter(|(device, _)| !devices.is_unavailable(device)).map(|(_, domain)| domain).collect();
-    if tolerates > 0 && online.len() < JOURNAL_DOMAINS_MIN {
+    let left: BTreeSet<&String> = domains
+        .iter()
+        .filter(|(device, _)| !devices.destroyed.contains(device) && !devices.leaving.contains(device))
+        .map(|(_, domain)| domain)
+        .collect();
+    if tolerates > 0 && online.len() < JOURNAL_DOMAINS_MIN.min(left.len()) {
         let offline = &devices.offline - &devices.destroyed;
         verdict.fate = verdict.fate.max(Fate::Waits);
         verdict.needed_back = verdict.needed_back.max(offline.len().min(1));

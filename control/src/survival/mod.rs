@@ -235,7 +235,7 @@ impl<'a> Assessor<'a> {
     ) -> Self {
         let view = &*facts.view;
         let all = || view.devices.values();
-        let given_up = all().map(|device| device.id).filter(|device| view.is_given_up(*device));
+        let given_up = view.lost_devices.iter().chain(view.removed_devices.iter()).copied();
         // Whether a failed device can still be read is not known.
         let is_unusable = |device| facts.is_missing(device) || facts.has_failed(device);
         let offline = all().filter(|device| !running.contains(&device.node) || is_unusable(device.id));
@@ -243,6 +243,7 @@ impl<'a> Assessor<'a> {
             destroyed: given_up.chain(scenario.destroyed.iter().copied()).collect(),
             offline: offline.map(|device| device.id).collect(),
             unreliable: BTreeSet::new(),
+            leaving: all().filter(|it| it.state == xsan_placement::DeviceState::Out).map(|it| it.id).collect(),
         };
         let viewpoint = |host: NodeId| all().filter(|device| !links.work(host, device.node)).map(|it| it.id).collect();
         let hosts = running.iter().filter(|host| !quorum.holds || quorum.is_reached_by(**host));

@@ -44,7 +44,9 @@ pub(crate) fn has_too_few_shards(facts: &Facts, known: &Known<'_>, volume: &raft
 /// Whether nobody can carry what a device holds.
 pub(crate) fn is_away(facts: &Facts, device: DeviceId) -> bool {
     let node = facts.view.devices.get(&device).map(|record| record.node);
-    facts.is_missing(device) || facts.nodes.iter().any(|facts| Some(facts.id) == node && facts.report.is_none())
+    facts.view.is_given_up(device)
+        || facts.is_missing(device)
+        || facts.nodes.iter().any(|facts| Some(facts.id) == node && facts.report.is_none())
 }
 
 /// What is away of all that a volume has data in.
@@ -67,7 +69,8 @@ impl Away {
 
 /// Devices that have a position in a pool or are getting one, and that nobody can count on.
 pub(crate) fn offline_devices(facts: &Facts, pool: &raft_meta::Pool) -> BTreeSet<DeviceId> {
-    let gone = facts.view.devices.keys().copied().filter(|device| is_away(facts, *device) || facts.has_failed(*device));
+    let known = facts.view.devices.keys().chain(facts.view.removed_devices.iter()).copied();
+    let gone = known.filter(|device| is_away(facts, *device) || facts.has_failed(*device));
     gone.filter(|device| pool.table.holds(*device) || pool.places().holds(*device)).collect()
 }
 
@@ -82,5 +85,10 @@ pub(crate) fn names_of_nodes(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec
 pub(crate) fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
     let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device) || facts.has_failed(**device));
     let disks = names_of_nodes(facts, &missing).into_iter().map(|node| format!("a disk of {node}"));
-    names_of_nodes(facts, &silent).into_iter().chain(disks).collect()
+    let removed = devices.iter().any(|device| facts.view.removed_devices.contains(device));
+    names_of_nodes(facts, &silent)
+        .into_iter()
+        .chain(disks)
+        .chain(removed.then(|| "a removed disk".to_owned()))
+        .collect()
 }

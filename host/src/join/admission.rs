@@ -252,8 +252,7 @@ async fn authorize(consensus: &dyn Consensus, candidacy: &Candidacy, needs_newes
 
 /// A node that a recovery left out may have newer data of the volumes that it marked as suspect. Its disks free that data when it joins.
 fn refuse_left_out(view: &raft_meta::MetaState, name: &Name) -> Result<(), ClusterError> {
-    let record = view.node_named(name.as_str()).and_then(|node| view.hosts.nodes.get(&node.id));
-    let was_left_out = record.is_some_and(|record| view.fenced_replicas().any(|replica| replica == record.replica));
+    let was_left_out = view.node_named(name.as_str()).is_some_and(|node| view.is_left_out(node.id));
     let suspects = view.volumes.values().filter(|volume| view.suspicion(volume.id).is_some());
     let suspects: Vec<&str> = suspects.map(|volume| volume.name.as_str()).collect();
     if !was_left_out || suspects.is_empty() {

@@ -31,7 +31,7 @@ pub(super) fn plan(
     };
     let mut plan = Plan::default();
     for BroughtDisk { device, stamp, path } in brought {
-        let Some(record) = view.devices.get(device).filter(|_| !view.is_given_up(*device)) else {
+        let Some(record) = view.devices.get(device).filter(|_| !view.is_refused(*device)) else {
             return Err(ClusterError::GivenUp { path: path.clone(), device: *device });
         };
         if Some(record.node) != own {

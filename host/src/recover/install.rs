@@ -20,12 +20,14 @@ use xsan_env::os_disk::Backend;
 use xsan_storage::files::lock_directory;
 
 impl Survivor {
-    /// Where this host listens if others reach it at `address`.
+    /// Where this host listens if others reach it at `address`. Without its settings that is only this address, unless the host does
+    /// not have it, as behind NAT.
     pub(super) fn listen(&self, address: &str) -> SocketAddr {
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(NODE_PORT);
         let any = if address.starts_with('[') { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         let before = self.settings.as_ref().map(|settings| settings.listen);
-        self.options.listen.or(before).unwrap_or(SocketAddr::new(any, port))
+        let own = || address.parse::<SocketAddr>().ok().filter(|own| std::net::UdpSocket::bind((own.ip(), 0)).is_ok());
+        self.options.listen.or(before).or_else(own).unwrap_or(SocketAddr::new(any, port))
     }
 
     /// Replaces the replica and the identity. Interrupted at any point, it leaves metadata that the next survey finds, and no

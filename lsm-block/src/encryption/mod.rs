@@ -104,6 +104,14 @@ impl Registers for WithKeys {
         self.registers.mark_suspect(volume, reason)
     }
 
+    fn outage(
+        &self,
+        volume: VolumeId,
+        members: Vec<xsan_types::SetMember>,
+    ) -> BoxFuture<'static, crate::store::Outage> {
+        self.registers.outage(volume, members)
+    }
+
     fn keys(&self) -> Option<Arc<dyn Keys>> {
         Some(Arc::clone(&self.keys))
     }

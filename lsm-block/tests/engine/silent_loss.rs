@@ -2,13 +2,16 @@
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, VOLUME};
+use lsm_block::memory_store::MemoryRegisters;
 use lsm_block::segment::{Band, Durability, Entry, EntryKind, RecordBuilder, RowsRef};
-use lsm_block::store::{Registers, SegmentStore};
-use lsm_block::{AckPolicy, Volume, VolumeError};
+use lsm_block::store::{Outage, Registers, SegmentStore};
+use lsm_block::{AckPolicy, Volume, VolumeConfig, VolumeError};
+use std::sync::Arc;
+use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
 use xsan_types::{
-    BLOCK_BYTES, ChangeToken, DeviceId, FlushRequest, Generation, JournalSet, Lba, MemberRef, PgId, PoolId,
-    RegisterChange, Scheme, SegmentName, Sequence, SetId, SetMember, crc32c,
+    BLOCK_BYTES, ChangeToken, DeviceId, FlushRequest, Generation, JournalSet, Lba, MemberRef, PgId, PoolId, Register,
+    RegisterChange, RegisterError, Scheme, SegmentName, Sequence, SetId, SetMember, VolumeId, crc32c,
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -210,5 +213,65 @@ fn rows_of_an_older_release_are_waited_for_and_mark_the_volume_if_they_are_gone(
             rig.restart_all();
             assert_eq!(recovered(&rig).await, if are_replaced { ([0; 3], true) } else { ([7; 3], false) });
         }
+    });
+}
+
+/// Registers that know the extent of a power loss.
+struct AfterOutage(MemoryRegisters, Outage);
+
+impl Registers for AfterOutage {
+    fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
+        self.0.read(volume)
+    }
+
+    fn change(
+        &self,
+        volume: VolumeId,
+        generation: Generation,
+        version: u64,
+        token: ChangeToken,
+        change: RegisterChange,
+    ) -> BoxFuture<'static, Result<Register, RegisterError>> {
+        self.0.change(volume, generation, version, token, change)
+    }
+
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
+        self.0.mark_suspect(volume, reason)
+    }
+
+    fn outage(&self, _: VolumeId, _: Vec<SetMember>) -> BoxFuture<'static, Outage> {
+        Box::pin(std::future::ready(self.1))
+    }
+}
+
+/// As [`recovered`], after a power loss from which the last member has not returned; `None` if the takeover waits for it.
+async fn without_last_member<const N: usize>(
+    env: &Env,
+    journals: [Vec<u8>; N],
+    outage: Outage,
+) -> Option<([u8; 3], bool)> {
+    let (mut rig, devices) = with_journals(env, journals).await;
+    rig.store.power_loss_everywhere();
+    rig.restart_all();
+    rig.store.stop(devices[N - 1]);
+    let registers = Arc::new(AfterOutage(rig.registers.clone(), outage));
+    let config = VolumeConfig { registers, ..rig.config(Rig::tuning()) }.with_keys(rig.keys.clone());
+    let image = rig.read_all(&Arc::new(Volume::open(config).await.ok()?)).await;
+    Some(([0, 1, 2].map(|block| image[block * BLOCK]), rig.registers.suspicion(VOLUME).is_some()))
+}
+
+#[test]
+fn a_silent_member_is_left_out_only_after_a_proven_power_cut_and_no_loss_goes_unnoticed() {
+    in_jumping_time(async |env| {
+        let (intact, cut) =
+            (|| [(); 3].map(|()| three_records()), Outage { is_beyond_tolerance: true, has_surviving_clients: false });
+        assert_eq!(without_last_member(&env, intact(), Outage::default()).await, None);
+        assert_eq!(without_last_member(&env, intact(), cut).await, Some(([1, 2, 3], false)));
+        let survived = Outage { has_surviving_clients: true, ..cut };
+        assert_eq!(without_last_member(&env, intact(), survived).await, Some(([1, 2, 3], true)));
+        let pair = [three_records(), three_records()];
+        assert_eq!(without_last_member(&env, pair, cut).await, Some(([1, 2, 3], true)), "one copy is left");
+        let damaged = [flipped(RECORD + HEADER), flipped(RECORD + HEADER), three_records()];
+        assert_eq!(without_last_member(&env, damaged, cut).await, None, "only the silent member has a flushed record");
     });
 }

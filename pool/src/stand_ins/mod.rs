@@ -233,7 +233,7 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     free(shared, segment, &stored);
     if waits {
         Err(StoreError::NoSpace)
-    } else if is_exposed && !lacks_space && !shared.config.single_member {
+    } else if is_exposed && !lacks_space && !shared.allows_one_copy() {
         Err(StoreError::TooFew { found: scheme.k(), needed: scheme.k() + 1 })
     } else {
         Ok(())

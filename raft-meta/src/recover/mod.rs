@@ -10,11 +10,13 @@ pub use plan::{Plan, Refusal, Summary, VolumeSummary, plan};
 pub use survey::{DiskSurvey, Metadata, SegmentTrace, Survey, Traces, new_replica_files};
 pub use verdict::Verdict;
 
+use crate::format::GIVE_UP_SINCE;
 use crate::sharing::Shared;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use xsan_types::VolumeId;
+use xsan_placement::DeviceState;
+use xsan_types::{DeviceId, NodeId, VolumeId};
 
 /// What recoveries have left in the metadata. Stored in snapshots: see docs/format/meta.md before changing a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +38,30 @@ impl MetaState {
     /// Replicas that were members before a recovery.
     pub fn fenced_replicas(&self) -> impl Iterator<Item = u64> {
         self.safeguards.recoveries.fenced.iter().copied()
+    }
+
+    /// Whether a recovery has left a node out, so that it must join again.
+    #[must_use]
+    pub fn is_left_out(&self, node: NodeId) -> bool {
+        self.hosts.nodes.get(&node).is_some_and(|record| self.safeguards.recoveries.fenced.contains(&record.replica))
+    }
+
+    /// Whether the cluster refuses the disk of a device. A recovery gives up the disks of the nodes that it leaves out without
+    /// having seen them, so those are accepted again until they are removed.
+    #[must_use]
+    pub fn is_refused(&self, device: DeviceId) -> bool {
+        let is_left_out = self.devices.get(&device).is_some_and(|record| self.is_left_out(record.node));
+        self.is_given_up(device) && !(is_left_out && self.version >= GIVE_UP_SINCE)
+    }
+
+    /// Takes a device of a left-out node into use again, because another node is about to serve it.
+    pub(crate) fn readmit(&mut self, device: DeviceId) {
+        if !self.is_refused(device)
+            && self.lost_devices.remove(&device)
+            && let Some(record) = self.devices.get_mut(&device)
+        {
+            record.state = DeviceState::In;
+        }
     }
 
     /// Whether the disks may have a newer state of the volume than its register. Until the suspicion is cleared the register

@@ -2,7 +2,8 @@
 
 use super::survey::{Metadata, Survey};
 use super::verdict::{Evidence, Newer, Verdict};
-use crate::format::{NUMBER_MAX, SAFEGUARDS_SINCE};
+use crate::command::Command;
+use crate::format::{GIVE_UP_SINCE, NUMBER_MAX, SAFEGUARDS_SINCE};
 use crate::hosts::Authority;
 use crate::raft::{Configuration, Machine, Member, ReplicaId};
 use crate::records::Table;
@@ -59,6 +60,10 @@ pub struct Summary {
     pub members: Vec<String>,
     /// Nodes that are fenced.
     pub left_out: Vec<String>,
+    /// The devices of those nodes, which are given up.
+    pub given_up_devices: BTreeSet<DeviceId>,
+    /// The volumes that may lose data with them.
+    pub volumes_at_risk: Vec<String>,
     /// Devices that were not surveyed, or only as an older copy, each with its node.
     pub missing_devices: BTreeMap<DeviceId, String>,
     /// All volumes.
@@ -124,6 +129,12 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
     let is_complete = evidence.unseen.is_empty() && !is_outdated;
     let mut state = old.clone();
     state.version = state.version.max(SAFEGUARDS_SINCE);
+    // An earlier attempt may have left out a host that takes part now.
+    let current = surveys
+        .iter()
+        .flat_map(|survey| &survey.stamps)
+        .filter(|(device, stamp)| **stamp >= old.witnessed_stamp(**device));
+    current.for_each(|(device, _)| state.readmit(*device));
     renew_members(&mut state, surveys, &members, &left_out, now_millis);
     raise_counters(&mut state, &evidence, surveys, is_complete).ok_or_else(exhausted)?;
     let mut volumes = Vec::new();
@@ -135,6 +146,11 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
         let doubt = doubt(old, &evidence, volume, &newer, is_outdated);
         volumes.push(recover_volume(&mut state, volume, generation, newer, doubt));
     }
+    let given_up_devices = give_up(&mut state, &left_out, &evidence.missing)?;
+    let at_risk = state
+        .live_volumes()
+        .filter(|volume| !given_up_devices.is_empty() && is_at_risk(&state, volume, &evidence.missing));
+    let volumes_at_risk = at_risk.map(|volume| volume.name.to_string()).collect();
     state.check().map_err(|rule| Refusal::Inconsistent(rule.to_string()))?;
     let owner = |device: &DeviceId| name(old, old.devices[device].node);
     let address = |node: &NodeId| old.hosts.nodes.get(node).map(|record| record.address.clone()).unwrap_or_default();
@@ -144,6 +160,8 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
         source_index: source.index,
         members: members.iter().map(|survey| name(old, survey.node)).collect(),
         left_out: left_out.iter().map(|node| name(old, *node)).collect(),
+        given_up_devices,
+        volumes_at_risk,
         missing_devices: evidence.missing.iter().map(|device| (*device, owner(device))).collect(),
         volumes,
         unknown_volumes: evidence.all().map(|(id, _)| id).filter(|id| !old.is_known(*id)).collect(),
@@ -154,6 +172,35 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
         state,
         members: members.iter().map(|survey| (ReplicaId(survey.replica), survey.node)).collect(),
     })
+}
+
+/// Marks the missing devices of the left-out nodes as lost (RFC 0065). An older cluster could not accept them again afterwards.
+fn give_up(
+    state: &mut MetaState,
+    left_out: &[NodeId],
+    missing: &BTreeSet<DeviceId>,
+) -> Result<BTreeSet<DeviceId>, Refusal> {
+    let devices = left_out.iter().flat_map(|node| state.devices_of(*node)).map(|device| device.id);
+    let devices: BTreeSet<DeviceId> =
+        devices.filter(|device| missing.contains(device) && state.version >= GIVE_UP_SINCE).collect();
+    for &device in &devices {
+        state.apply(&Command::LoseDevice { device }).map_err(|error| Refusal::Inconsistent(error.to_string()))?;
+    }
+    Ok(devices)
+}
+
+/// Whether a volume has no journal member, or too few positions in a placement group, without the lost and the `missing` devices.
+fn is_at_risk(state: &MetaState, volume: &Volume, missing: &BTreeSet<DeviceId>) -> bool {
+    let (register, is_gone) =
+        (volume.register(), |device: &DeviceId| state.is_given_up(*device) || missing.contains(device));
+    let lacks_journal =
+        register.set.as_ref().is_some_and(|set| set.members.iter().all(|member| is_gone(&member.device)));
+    let mut pools = state.pools_of(volume).chain(state.pools_read_by(volume)).filter_map(|pool| state.pools.get(&pool));
+    let lacks_shards = pools.any(|pool| {
+        let gone = |group: &Vec<Option<DeviceId>>| group.iter().flatten().filter(|device| is_gone(device)).count();
+        state.tables_of(pool).flat_map(|table| &table.positions).any(|group| gone(group) > pool.scheme.tolerates())
+    });
+    (register.set.is_some() || register.checkpoint.is_some()) && (lacks_journal || lacks_shards)
 }
 
 fn name(state: &MetaState, node: NodeId) -> String {

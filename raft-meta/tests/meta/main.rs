@@ -4,6 +4,7 @@ mod detector;
 mod disks;
 mod durability;
 mod encryption;
+mod give_up;
 mod golden;
 mod homes;
 mod hosts;

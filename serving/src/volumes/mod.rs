@@ -7,7 +7,8 @@ mod changes;
 mod encryption;
 pub mod findings;
 mod migration;
-pub(crate) mod pins;
+pub(crate) mod outage;
+mod pins;
 mod registers;
 mod report;
 
@@ -119,6 +120,7 @@ struct Inner {
     waiting: Arc<WaitingWrites>,
     qos: Arc<Qos>,
     keyring: OnceLock<Arc<Keyring>>,
+    witness: OnceLock<Arc<xsan_cluster::power_cut::Witness>>,
     keys: OnceLock<Arc<dyn Keys>>,
 }
 
@@ -166,6 +168,7 @@ impl VolumeManager {
             growths: Growths::default(),
             waiting: Arc::default(),
             keyring: OnceLock::new(),
+            witness: OnceLock::new(),
             keys: OnceLock::new(),
         }))
     }
@@ -337,6 +340,11 @@ impl VolumeManager {
         late.filter_map(|(&id, one)| Some((id, one.waits_for.borrow().clone()?))).collect()
     }
 
+    /// Lets takeovers find out about power cuts.
+    pub(crate) fn set_witness(&self, witness: &Arc<xsan_cluster::power_cut::Witness>) {
+        self.0.witness.get_or_init(|| Arc::clone(witness));
+    }
+
     /// The segment store of a volume.
     fn store(&self, record: &raft_meta::Volume) -> Result<Arc<HomeStore>, ClusterError> {
         let pool = self.0.pools.get(record.pool).ok_or(ClusterError::NoPool(record.pool.to_string()))?;
@@ -357,6 +365,7 @@ impl VolumeManager {
                 meta: Arc::clone(&self.0.meta),
                 pools: self.0.pools.clone(),
                 store: Arc::clone(&store),
+                witness: self.0.witness.get().cloned(),
             }),
             store,
             cache: Arc::clone(&self.0.cache),

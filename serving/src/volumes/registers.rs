@@ -1,13 +1,17 @@
 //! The volume registers (P2) for the engine, stored in the metadata.
 
 use lsm_block::Registers;
+use lsm_block::store::Outage;
 use raft_meta::format::SAFEGUARDS_SINCE;
 use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand};
 use std::sync::{Arc, Weak};
+use xsan_cluster::power_cut::Witness;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_pool::{HomeStore, Pools};
-use xsan_types::{ChangeToken, CheckpointRef, Generation, Register, RegisterChange, RegisterError, VolumeId};
+use xsan_types::{
+    ChangeToken, CheckpointRef, Generation, Register, RegisterChange, RegisterError, SetMember, VolumeId,
+};
 
 /// The registers of one attached volume.
 pub(super) struct MetaRegisters {
@@ -16,6 +20,7 @@ pub(super) struct MetaRegisters {
     pub pools: Pools,
     /// The store of that volume.
     pub store: Arc<HomeStore>,
+    pub witness: Option<Arc<Witness>>,
 }
 
 /// Directs a volume's new data to the pool that the metadata names. Returns false if that pool is not open here yet.
@@ -55,6 +60,14 @@ impl Registers for MetaRegisters {
                 return Err(RegisterError::NoAnswer);
             }
             Ok(register)
+        })
+    }
+
+    fn outage(&self, volume: VolumeId, members: Vec<SetMember>) -> BoxFuture<'static, Outage> {
+        let (env, witness, view) = (self.env.clone(), self.witness.clone(), self.meta.view());
+        Box::pin(async move {
+            let Some(witness) = witness else { return Outage::default() };
+            super::outage::assess(&env, &witness, &view, volume, &members).await
         })
     }
 
@@ -169,6 +182,7 @@ mod tests {
             meta: Arc::clone(&meta),
             pools: pools.clone(),
             store: Arc::clone(&store),
+            witness: None,
         };
         let take = |token| registers.change(volume, Generation(0), 0, ChangeToken(token), RegisterChange::Take);
         meta.propose(HomeCommand::Change { volume, pool: PoolId(2) }.into()).await.expect("it moves");

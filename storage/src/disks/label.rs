@@ -66,7 +66,7 @@ pub(crate) fn assigned_node(view: &MetaState, label: &DiskLabel, path: &Path) ->
     let DeviceIdentity { device, node, .. } = label.identity;
     let node = view.devices.get(&device).map_or(node, |record| record.node);
     let is_removed = view.nodes.get(&node).is_some_and(|node| node.state == NodeState::Removed);
-    if view.is_given_up(device) || is_removed {
+    if view.is_refused(device) || is_removed {
         return Err(ClusterError::GivenUp { path: path.to_owned(), device });
     }
     Ok(node)

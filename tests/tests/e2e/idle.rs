@@ -141,7 +141,7 @@ async fn health_tells_of_a_take_over_while_it_waits() {
     // A failover timed out after a minute, and is told of then in any case.
     eventually(30, "a take-over is said to wait", || {
         let health = hosts.run(3, &["health"]).stdout;
-        if health.contains("journal members do not answer") { Ok(()) } else { Err(health) }
+        if health.contains("journal members does not answer") { Ok(()) } else { Err(health) }
     });
 }
 

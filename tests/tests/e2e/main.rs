@@ -31,6 +31,7 @@ mod disks;
 mod encryption;
 mod file_systems;
 mod full;
+mod give_up;
 mod guest_backups;
 mod health;
 mod homes;

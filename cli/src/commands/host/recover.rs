@@ -49,7 +49,8 @@ pub(in crate::commands) struct RecoverArgs {
     /// The node directory. Default: the directory of the admin socket, or /var/lib/xsan.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// The address to listen on for other nodes. Default: unchanged.
+    /// The address to listen on for other nodes. Default: unchanged. If the node directory is lost: the node's IP
+    /// address, or all addresses if the cluster knows it by a name or an address that this host does not have.
     #[arg(long)]
     listen: Option<SocketAddr>,
     /// The address at which other nodes reach this one, as HOST:PORT. Default: unchanged.
@@ -156,7 +157,8 @@ async fn agree(env: &Env, coordinator: &mut Coordinator, args: &RecoverArgs, out
     let plan = coordinator.plan(&args.without, &output::remark).await?;
     let doubtful = plan.summary.volumes.iter().filter(|volume| volume.state != Verdict::Current);
     let unknown = plan.summary.unknown_volumes.iter().map(ToString::to_string);
-    let doubtful: Vec<String> = doubtful.map(|volume| volume.name.clone()).chain(unknown).collect();
+    let doubtful = doubtful.map(|volume| volume.name.clone()).chain(plan.summary.volumes_at_risk.iter().cloned());
+    let doubtful = Vec::from_iter(doubtful.chain(unknown).collect::<std::collections::BTreeSet<String>>());
     let is_agreed = args.dry_run || args.accept_data_loss || (args.yes && doubtful.is_empty());
     let asks = !is_agreed && std::io::stdin().is_terminal();
     match output {
@@ -192,15 +194,17 @@ fn describe(plan: &Summary) -> String {
     if !plan.left_out.is_empty() {
         lines.push(format!(
             "left out: {}. Keep them powered off or stopped until they rejoin with `xsan node join --replace`.\n  \
-             Changes that only they have are discarded. Volumes stay offline until their pool has enough hosts again.",
+             Changes that only they have are discarded.",
             plan.left_out.join(", ")
         ));
     }
-    lines.extend(
-        plan.missing_devices
-            .iter()
-            .map(|(device, node)| format!("missing, or an older copy: device {device} of {node}")),
-    );
+    lines.extend(plan.missing_devices.iter().map(|(device, node)| match plan.given_up_devices.contains(device) {
+        true => format!("given up: device {device} of {node}. Its data is rebuilt from the other disks where possible"),
+        false => format!("missing, or an older copy: device {device} of {node}. Volumes that need it wait for it"),
+    }));
+    let at_risk =
+        |name| format!("volume {name}: may LOSE DATA, because more of its disks are given up than its pool tolerates");
+    lines.extend(plan.volumes_at_risk.iter().map(at_risk));
     lines.extend(plan.volumes.iter().map(|volume| match &volume.reason {
         Some(reason) => format!("volume {}: SUSPECT, {reason}", volume.name),
         None => format!("volume {}: its metadata is current", volume.name),

@@ -68,6 +68,7 @@ impl Recovery<'_> {
             self.check_log_end(journal, &mut scan).await?;
         }
         self.check_last_member(journal);
+        self.check_clients(journal);
         self.recover_bands(bands, journal.has(MemberState::Whole), resealed).await?;
         Ok(!listed.is_empty() || self.index.delta_bytes() > 0)
     }

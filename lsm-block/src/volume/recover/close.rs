@@ -2,7 +2,7 @@
 
 use super::Recovery;
 use crate::error::VolumeError;
-use crate::store::{StoreError, StoreResult};
+use crate::store::{Outage, StoreError, StoreResult};
 use futures::future::{FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::time::Duration;
@@ -20,6 +20,8 @@ pub(super) struct Journal {
     pub silent: usize,
     /// Members whose devices no longer have the set.
     pub lost: usize,
+    /// No member has kept its power, and a client may have.
+    pub has_surviving_clients: bool,
     pub first_close: Moment,
 }
 
@@ -28,11 +30,16 @@ impl Journal {
     pub(super) fn has(&self, state: MemberState) -> bool {
         self.members.iter().any(|(_, closed)| closed.state >= state)
     }
+
+    /// Whether some member is not read, which may have more than the others.
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.lost + self.silent > 0
+    }
 }
 
 impl Recovery<'_> {
     /// Steps 2 and 3: closes the members of the registered set until one whole member, or all that are not lost, have
-    /// answered.
+    /// answered. After a power cut beyond the scheme's tolerance only flushed writes are promised, and any member has those.
     pub(super) async fn close_members(&self, set: &JournalSet, wants_all: bool) -> Result<Journal, VolumeError> {
         loop {
             let answers = self.close_each(set, wants_all).await;
@@ -60,17 +67,29 @@ impl Recovery<'_> {
             if journal.has(MemberState::Whole) {
                 return Ok(journal);
             }
-            if silent == 0 {
-                if journal.members.is_empty() {
-                    return Err(VolumeError::JournalLost { lost, members: set.members.len() });
-                }
+            if journal.members.is_empty() && silent == 0 {
+                return Err(VolumeError::JournalLost { lost, members: set.members.len() });
+            }
+            let outage = self.outage(set, &journal).await;
+            if silent == 0 || outage.is_beyond_tolerance {
                 tracing::warn!(
-                    volume = %self.config.id, set = %set.id, lost,
+                    volume = %self.config.id, set = %set.id, lost, silent,
                     "all journal members lost power: writes that were not flushed may be lost"
                 );
-                return Ok(journal);
+                return Ok(Journal { has_surviving_clients: outage.has_surviving_clients, ..journal });
             }
-            self.wait(format!("{silent} of {} journal members do not answer", set.members.len())).await?;
+            let verb = if silent == 1 { "does" } else { "do" };
+            self.wait(format!("{silent} of {} journal members {verb} not answer", set.members.len())).await?;
+        }
+    }
+
+    async fn outage(&self, set: &JournalSet, journal: &Journal) -> Outage {
+        let mut restarted = set.members.clone();
+        restarted.retain(|member| journal.members.iter().any(|(device, _)| *device == member.device));
+        if restarted.is_empty() {
+            Outage::default()
+        } else {
+            self.config.registers.outage(self.config.id, restarted).await
         }
     }
 

@@ -80,9 +80,14 @@ impl<'a> Scan<'a> {
         }
         // Nor does it end before what the members know that they have written: that is damage.
         if self.known_length().is_some_and(|length| self.offset < length) {
-            return Err(VolumeError::ReplicaDamaged { segment: self.segment, offset: self.offset });
+            return Err(self.damaged());
         }
         Ok(None)
+    }
+
+    /// The error for a log that is known to continue beyond the records that were read.
+    pub fn damaged(&self) -> VolumeError {
+        VolumeError::ReplicaDamaged { segment: self.segment, offset: self.offset }
     }
 
     /// The least length that a member knows. Nothing beyond it was acknowledged.

@@ -4,6 +4,7 @@ use super::close::Journal;
 use super::replay::{Replayed, Scan};
 use super::{REPEAT_AFTER, Recovery};
 use crate::error::VolumeError;
+use crate::volume::AckPolicy;
 use xsan_types::{MemberState, RegisterError};
 
 /// Reasons, as the operator sees them.
@@ -14,7 +15,7 @@ const JOURNAL_DAMAGED: &str =
     "the journal ended in a damaged record on every copy that could be read; the latest writes may be missing";
 const JOURNAL_UNVERIFIED: &str =
     "only one copy of the journal was left and its host had lost power; the latest writes could not be verified";
-
+const CLIENT_SURVIVED: &str = "all copies of the journal lost power, but a client may have kept running; it may miss writes that it had not flushed";
 const JOURNAL_SHORT: &str =
     "one copy of the journal was unreadable and another had lost power; the latest writes may be missing";
 
@@ -43,8 +44,13 @@ impl Recovery<'_> {
             return Ok(());
         }
         let tail = scan.tail().await?;
-        // A power loss can tear the record in flight on every member. A lost one may have had it.
-        let is_damaged = journal.lost > 0 && journal.members.iter().all(|(device, _)| tail.damaged.contains(device));
+        if tail.was_flushed && journal.silent > 0 {
+            // The silent member has those flushed records.
+            return Err(scan.damaged());
+        }
+        // A power loss can tear the record in flight on every member. One that is not read may have had it.
+        let is_damaged =
+            journal.is_incomplete() && journal.members.iter().all(|(device, _)| tail.damaged.contains(device));
         let suspicion = if tail.was_flushed { Some(JOURNAL_CUT) } else { is_damaged.then_some(JOURNAL_DAMAGED) };
         self.suspicion = self.suspicion.or(suspicion);
         Ok(())
@@ -52,8 +58,14 @@ impl Recovery<'_> {
 
     /// A member that has lost power cannot show that its disk is current, even if it has no open replica. It needs a second one.
     pub(super) fn check_last_member(&mut self, journal: &Journal) {
-        let is_alone = journal.members.len() == 1 && journal.lost > 0 && !journal.has(MemberState::Whole);
+        let is_alone = journal.members.len() == 1 && journal.is_incomplete() && !journal.has(MemberState::Whole);
         self.suspicion = self.suspicion.or(is_alone.then_some(JOURNAL_UNVERIFIED));
+    }
+
+    /// R7 gives up unflushed writes after a power cut. A guest that has not restarted would not expect that.
+    pub(super) fn check_clients(&mut self, journal: &Journal) {
+        let may_miss_writes = journal.has_surviving_clients && self.config.ack != AckPolicy::Persisted;
+        self.suspicion = self.suspicion.or(may_miss_writes.then_some(CLIENT_SURVIVED));
     }
 
     /// Must precede the commit, which frees the journal and with it the evidence.

@@ -310,9 +310,13 @@ impl Reconciler {
             // Also if a past place has the shard: the place may hold garbage, or rows that hide it.
             let devices = positions.clone().filter_map(|(_, device)| device);
             silent.extend(devices.filter(|device| self.scope.includes(*device) && !asked.contains(device)));
+            // Positions without a device cannot be repaired. They matter only if repair has to find out whether the segment is lost.
+            let placed = positions.clone().filter(|(_, device)| device.is_some()).count();
+            let is_in_doubt = placed < shared.store.data_shards(record.sealed.name.pg);
             let missing: Vec<ShardIndex> = positions
                 .filter(|(index, device)| match device {
                     Some(device) if asked.contains(device) => bits >> index & 1 == 0,
+                    None if is_in_doubt => bits >> index & 1 == 0,
                     _ => record.holes.contains(&ShardIndex(*index)),
                 })
                 .map(|(index, _)| ShardIndex(index))

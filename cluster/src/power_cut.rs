@@ -1,0 +1,183 @@
+//! Proves which hosts have lost power together (RFC 0064), without comparing their clocks.
+//!
+//! A host's outage overlaps that of a journal member if the host has lost power, and since then has never seen the member's device
+//! under an earlier incarnation than its present one.
+
+use crate::maps::{answers, domain};
+use crate::peers::Peers;
+use raft_meta::options::{BOOT_WAIT, Target};
+use raft_meta::{MetaState, Volume};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+use xsan_env::{Env, Moment};
+use xsan_types::{DeviceId, Incarnation, NodeId, SetMember};
+
+/// How long a host may take to respond. The takeover asks again.
+const RESPOND_WITHIN: Duration = Duration::from_secs(1);
+
+/// Asks a host what it has seen of these devices since it lost power.
+#[derive(Serialize, Deserialize)]
+pub struct PowerCut(pub Vec<DeviceId>);
+crate::request!(PowerCut -> Option<Testimony>);
+
+/// The response of a process that is the first since its host lost power.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Testimony {
+    /// How long it has been running.
+    running_millis: u64,
+    /// The devices that it has started with.
+    own: Vec<DeviceId>,
+    /// The incarnation under which it first saw each device.
+    first_seen: Vec<(DeviceId, Incarnation)>,
+}
+
+impl Testimony {
+    fn first_seen(&self, device: DeviceId) -> Option<Incarnation> {
+        self.first_seen.iter().find(|(seen, _)| *seen == device).map(|(_, incarnation)| *incarnation)
+    }
+}
+
+/// The hosts that have lost power together with some journal members.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Extent {
+    /// Those that are running again.
+    pub nodes: BTreeSet<NodeId>,
+    /// They are in more failure domains than the volume tolerates, and have waited for the others long enough.
+    pub is_beyond_tolerance: bool,
+}
+
+/// What one process knows about power cuts.
+pub struct Witness {
+    peers: Arc<dyn Peers>,
+    /// When this process started, and with which devices, if its host had lost power before.
+    started: OnceLock<(Moment, Vec<DeviceId>)>,
+    first_seen: Mutex<BTreeMap<DeviceId, Incarnation>>,
+}
+
+impl Witness {
+    pub(crate) fn new(peers: Arc<dyn Peers>) -> Self {
+        Self { peers, started: OnceLock::new(), first_seen: Mutex::default() }
+    }
+
+    /// Records the devices, if any, which show that this process is the first since its host lost power. It starts `now`.
+    pub fn note_power_loss(&self, now: Moment, devices: Vec<(DeviceId, Incarnation)>) {
+        if !devices.is_empty() {
+            self.started.get_or_init(|| (now, devices.iter().map(|(device, _)| *device).collect()));
+            self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).extend(devices);
+        }
+    }
+
+    pub(crate) fn observe(&self, device: DeviceId, incarnation: Incarnation) {
+        self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).entry(device).or_insert(incarnation);
+    }
+
+    /// Handles [`PowerCut`].
+    #[must_use]
+    pub fn testify(&self, now: Moment, PowerCut(devices): &PowerCut) -> Option<Testimony> {
+        let (started, own) = self.started.get()?;
+        let running_millis = u64::try_from(now.since(*started).as_millis()).unwrap_or(u64::MAX);
+        let seen = self.first_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let first_seen = devices.iter().filter_map(|device| Some((*device, *seen.get(device)?))).collect();
+        Some(Testimony { running_millis, own: own.clone(), first_seen })
+    }
+
+    /// Asks all hosts about the power loss after which these members of a volume's journal set have restarted.
+    pub async fn ask_all(&self, env: &Env, view: &MetaState, volume: &Volume, members: &[SetMember]) -> Extent {
+        let request = &PowerCut(members.iter().map(|member| member.device).collect());
+        let ask = |node: NodeId| async move {
+            let testimony = match self.peers.own() == Some(node) {
+                true => self.testify(env.now(), request),
+                false => crate::rpc::call(&*self.peers.connection(node)?, request, RESPOND_WITHIN).await?,
+            };
+            Some((node, testimony?))
+        };
+        // A member's host has just answered, even if it is still marked down.
+        let has_member = |node: NodeId| view.devices_of(node).any(|device| request.0.contains(&device.id));
+        let asked =
+            view.nodes.values().filter(|node| answers(node.state) || has_member(node.id)).map(|node| ask(node.id));
+        extent(view, volume, members, &futures::future::join_all(asked).await.into_iter().flatten().collect())
+    }
+}
+
+fn extent(view: &MetaState, volume: &Volume, members: &[SetMember], witnesses: &BTreeMap<NodeId, Testimony>) -> Extent {
+    let Some(pool) = view.pools.get(&volume.pool) else { return Extent::default() };
+    // A member with its host's first incarnation was created after that power loss, and has restarted for another reason.
+    let restart = |member: &SetMember| {
+        let host = witnesses.values().find(|testimony| testimony.own.contains(&member.device))?;
+        let first = host.first_seen(member.device)?;
+        (first != member.incarnation).then_some((member.device, first))
+    };
+    let restarts: Vec<(DeviceId, Incarnation)> = members.iter().filter_map(restart).collect();
+    let overlaps = |testimony: &Testimony| restarts.iter().any(|restart| testimony.first_seen.contains(restart));
+    let together = || witnesses.iter().filter(|(_, testimony)| overlaps(testimony));
+    let wait_millis = view.option(Target::Pool(pool.id), BOOT_WAIT).unwrap_or(0).saturating_mul(1000);
+    let have_waited = together().filter(|(_, testimony)| testimony.running_millis >= wait_millis);
+    let domains = have_waited.filter_map(|(node, _)| view.node(*node)).flat_map(|node| {
+        let devices = view.devices_of(node.id).filter(|device| !view.is_given_up(device.id));
+        devices.map(move |device| domain(node, device.id, pool.failure_domain))
+    });
+    // While the volume changes its pool, the stronger promise holds.
+    let pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
+    let tolerates = pools.map(|pool| pool.scheme.tolerates()).max().unwrap_or(0);
+    Extent {
+        nodes: together().map(|(node, _)| *node).collect(),
+        is_beyond_tolerance: domains.collect::<BTreeSet<_>>().len() > tolerates,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::{AckPolicy, Command, NodeState};
+    use xsan_types::{ClusterId, PoolId, Scheme, VolumeId};
+
+    /// The incarnations of device 1 in the journal set, and after its host's power loss.
+    const BEFORE: Incarnation = Incarnation(10);
+    const AFTER: Incarnation = Incarnation(11);
+
+    /// `witnesses`: each with its running time in seconds, and the incarnation under which it first saw device 1.
+    fn is_proven(member: Incarnation, witnesses: &[(u32, u64, Incarnation)]) -> bool {
+        let mut view = MetaState::new(ClusterId(1), false);
+        let name = |text: &str| text.parse::<raft_meta::Name>().expect("a name");
+        for number in 1..=4 {
+            let (host, node, device) = (name(&format!("h{number}")), NodeId(number), DeviceId(number.into()));
+            view.apply(&Command::AddNode { name: host.clone(), host, rack: None, zone: None }).expect("added");
+            view.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
+            view.apply(&Command::SetNodeState { node, state: NodeState::Up }).expect("up");
+        }
+        let (scheme, ack) = (Scheme::rs(2, 1).expect("a scheme"), AckPolicy::Replicated);
+        let pool = Command::CreatePool { name: name("p"), scheme, failure_domain: None, pg_count: Some(4), ack };
+        view.apply(&pool).expect("a pool");
+        view.apply(&Command::CreateVolume { name: name("v"), pool: PoolId(1), size: 4096, ack: None })
+            .expect("created");
+        let testimony = |&(node, seconds, seen): &(u32, u64, Incarnation)| {
+            (
+                NodeId(node),
+                Testimony {
+                    running_millis: seconds * 1000,
+                    own: vec![DeviceId(node.into())],
+                    first_seen: vec![(DeviceId(1), seen)],
+                },
+            )
+        };
+        let members = [SetMember { device: DeviceId(1), incarnation: member }];
+        extent(&view, &view.volumes[&VolumeId(1)], &members, &witnesses.iter().map(testimony).collect())
+            .is_beyond_tolerance
+    }
+
+    #[test]
+    fn only_power_losses_that_overlap_exceed_the_tolerance() {
+        assert!(is_proven(BEFORE, &[(1, 20, AFTER), (2, 300, AFTER)]));
+        assert!(!is_proven(BEFORE, &[(1, 20, AFTER)]), "one host is tolerated");
+        assert!(!is_proven(BEFORE, &[(1, 20, AFTER), (2, 900, BEFORE)]), "h2 had recovered before h1 failed");
+        assert!(!is_proven(AFTER, &[(1, 20, AFTER), (2, 20, AFTER)]), "the member is newer than the power cut");
+        assert!(!is_proven(BEFORE, &[(2, 20, AFTER), (3, 20, AFTER)]), "the member's host is no witness");
+    }
+
+    #[test]
+    fn hosts_that_start_slowly_are_waited_for() {
+        assert!(!is_proven(BEFORE, &[(1, 20, AFTER), (2, 3, AFTER)]));
+    }
+}

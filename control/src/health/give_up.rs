@@ -1,0 +1,100 @@
+//! Advice for hosts and disks that will not return, and the pools that they leave too small (RFC 0065).
+
+use super::{Found, Seen};
+use crate::headroom::{domains, misfit};
+use xsan_api::text::counted;
+use xsan_api::{DeviceInfo, NodeStatus};
+
+/// The command that gives up a node that is down.
+pub(super) fn node_command(node: &str) -> String {
+    format!("`xsan node remove {node} --accept-data-loss`")
+}
+
+fn device_command(device: &str) -> String {
+    format!("`xsan device remove {device} --accept-data-loss`")
+}
+
+impl Seen<'_> {
+    /// What to add to the advice of bringing hosts and disks back: the commands for those that are destroyed.
+    pub(super) fn or_give_up(&self, is_meant: impl Fn(&DeviceInfo) -> bool) -> String {
+        let mut commands = Vec::new();
+        for node in self.nodes.iter().filter(|_| self.metadata_answers) {
+            let needed = |device: &&DeviceInfo| !device.given_up && device.state != "empty" && is_meant(device);
+            let mut devices = node.devices.iter().filter(needed);
+            if node.state == "down" {
+                commands.extend(devices.next().map(|_| node_command(&node.name)));
+            } else {
+                commands.extend(devices.filter(|it| it.missing || it.failed).map(|it| device_command(&it.id)));
+            }
+        }
+        match commands.is_empty() {
+            true => String::new(),
+            false => format!(". Give up only what is destroyed, because that can lose data: {}", commands.join(", ")),
+        }
+    }
+
+    /// What to do about a disk that is missing or has failed.
+    pub(super) fn advice_for_disk(&self, node: &NodeStatus, device: &DeviceInfo) -> String {
+        let (name, id) = (&node.name, &device.id);
+        if device.given_up {
+            return format!(
+                "the device was marked lost and cannot be added again; run `xsan device remove {id}` to finish removing it"
+            );
+        }
+        let replace = format!("`xsan device replace {id} PATH` with a blank disk");
+        let give_up = device_command(id);
+        let back = match device.missing {
+            true => format!("on {name}, run `xsan device add PATH` when the disk is back"),
+            false => "check the disk's cable and controller, and bring other offline hosts and disks back".to_owned(),
+        };
+        if let Some(loss) = self.loss_without(id) {
+            let copy = if device.failed { "; add --copy-first if it can still be read" } else { "" };
+            return format!("keep the disk: {back}. If it is destroyed, give it up with {give_up}{copy}; {loss}");
+        }
+        let remove = match self.or_remove(id) {
+            remove if remove.is_empty() => format!(", or {give_up} to continue with less redundancy"),
+            remove => remove,
+        };
+        match device.state.as_str() {
+            _ if device.missing => format!("{back}, or {replace}{remove}"),
+            "in" => format!("on {name}, run {replace}{remove}"),
+            _ => format!(
+                "run `xsan device remove {id}` to finish removing it; if that waits, give the disk up with {give_up}"
+            ),
+        }
+    }
+}
+
+impl Found {
+    /// Pools that have fewer failure domains left than their scheme has shards.
+    pub(super) fn undersized_pools(&mut self, seen: &Seen<'_>) {
+        let view = &seen.facts.view;
+        for pool in
+            view.pools.values().filter(|pool| !view.lost_targets(pool).is_empty() && misfit(view, pool).is_some())
+        {
+            let (name, level, scheme) = (pool.name.as_str(), pool.failure_domain, pool.scheme);
+            let left = domains(view, pool);
+            let effect = match left < scheme.k() {
+                true => "it cannot store data",
+                false => "its redundancy cannot be restored",
+            };
+            let text = format!(
+                "pool {name} needs {} with disks, but has {left}: {effect}",
+                counted(scheme.width(), level.to_string())
+            );
+            let smaller = match view.volumes_in(pool.id).next() {
+                None => format!("delete the pool with `xsan pool delete {name}`"),
+                Some(_) => format!(
+                    "create a pool that fits (`xsan pool create NEW --replicas {}`), move each volume there (`xsan volume set \
+                     VOLUME --pool NEW`), and run `xsan pool delete {name}` when they have moved",
+                    left.clamp(1, 3)
+                ),
+            };
+            let advice = format!(
+                "add a disk to a host that has none (`xsan device add PATH`) or add a host (`xsan cluster token`), and the \
+                 rebuild starts automatically; or {smaller}"
+            );
+            self.warn("POOL_UNDERSIZED", name, text, advice);
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! What a takeover needs to know about a power cut: its extent, and whether a client has outlived it (RFC 0064).
+
+use lsm_block::store::Outage;
+use raft_meta::{ClientId, MetaState};
+use std::net::{IpAddr, SocketAddr};
+use xsan_cluster::power_cut::Witness;
+use xsan_env::Env;
+use xsan_types::{NodeId, SetMember, VolumeId};
+
+/// See [`lsm_block::Registers::outage`]. A client is recorded after the takeover that it causes, so all recorded ones are older.
+pub(super) async fn assess(
+    env: &Env,
+    witness: &Witness,
+    view: &MetaState,
+    id: VolumeId,
+    members: &[SetMember],
+) -> Outage {
+    let Some(volume) = view.volume(id) else { return Outage::default() };
+    let extent = witness.ask_all(env, view, volume, members).await;
+    let mut clients = view.attachments.get(&id).into_iter().flatten();
+    Outage {
+        is_beyond_tolerance: extent.is_beyond_tolerance,
+        has_surviving_clients: clients
+            .any(|(client, _)| host_of(view, id, client).is_none_or(|it| !extent.nodes.contains(&it))),
+    }
+}
+
+/// The node on whose host a client runs; `None` for a machine outside the cluster.
+fn host_of(view: &MetaState, volume: VolumeId, client: &ClientId) -> Option<NodeId> {
+    let Some(origin) = client.key.strip_prefix("tcp/") else { return client.node };
+    let source: IpAddr = origin.split('#').next()?.parse().ok()?;
+    // A host connects to its own service address from that address.
+    if source.is_loopback() || view.addresses.get(&volume).is_some_and(|record| record.place.address == source) {
+        return client.node;
+    }
+    let has_source = |address: &str| address.parse::<SocketAddr>().is_ok_and(|address| address.ip() == source);
+    view.hosts.nodes.iter().find(|(_, record)| has_source(&record.address)).map(|(node, _)| *node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use xsan_types::ClusterId;
+
+    #[test]
+    fn a_client_on_another_machine_does_not_die_with_the_node_that_served_it() {
+        let view = MetaState::new(ClusterId(1), false);
+        let host = |key: &str| host_of(&view, VolumeId(1), &ClientId { node: Some(NodeId(2)), key: key.to_owned() });
+        let keys = ["unix/node2#0", "tcp/127.0.0.1#0", "tcp/192.0.2.7#1", "tcp/an unknown address#0"];
+        assert_eq!(keys.map(host), [Some(NodeId(2)), Some(NodeId(2)), None, None]);
+    }
+}
