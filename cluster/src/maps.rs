@@ -1,7 +1,6 @@
 //! Builds the device maps that pools use, from the metadata and from the devices that nodes report.
 
 use crate::peers::Peers;
-use crate::power_cut::Witness;
 use crate::revisions::{Observation, Tracker};
 use lsm_block::store::Revisions;
 use raft_meta::Pool;
@@ -11,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use xsan_placement::{DeviceState, FailureDomain};
 use xsan_pool::{DeviceView, PoolView, StandIns};
-use xsan_types::{DeviceId, NodeId, PoolId, ShardId};
+use xsan_types::{DeviceId, Incarnation, NodeId, PoolId, ShardId};
 use xsan_wire::node::DeviceStatus;
 
 /// The last known status of every device, and the connections to their nodes.
@@ -24,7 +23,7 @@ pub struct Maps {
     current: Mutex<BTreeMap<NodeId, Situation>>,
     /// Locked last.
     tracker: Mutex<Tracker>,
-    witness: Arc<Witness>,
+    first_seen: Mutex<BTreeMap<DeviceId, Incarnation>>,
 }
 
 /// When this changes, a node is asked for its devices again.
@@ -40,14 +39,13 @@ impl Maps {
     /// Starts without any device status.
     #[must_use]
     pub fn new(peers: Arc<dyn Peers>) -> Self {
-        let (statuses, absent, current, tracker) = Default::default();
-        Self { witness: Arc::new(Witness::new(Arc::clone(&peers))), peers, statuses, absent, current, tracker }
+        let (statuses, absent, current, tracker, first_seen) = Default::default();
+        Self { peers, statuses, absent, current, tracker, first_seen }
     }
 
-    /// What this process can prove about power cuts.
-    #[must_use]
-    pub fn witness(&self) -> &Arc<Witness> {
-        &self.witness
+    /// The incarnation under which this process first saw a device.
+    pub(crate) fn first_seen(&self, device: DeviceId) -> Option<Incarnation> {
+        self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).get(&device).copied()
     }
 
     /// Whether all nodes announce the changes of their devices (RFC 0055). Otherwise they must be polled.
@@ -186,7 +184,11 @@ impl Maps {
     fn learn(&self, node: NodeId, devices: Vec<DeviceStatus>) {
         let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
         for status in devices {
-            self.witness.observe(status.device, status.incarnation);
+            self.first_seen
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .entry(status.device)
+                .or_insert(status.incarnation);
             let before = statuses.insert(status.device, status);
             if before.is_some_and(|before| before.incarnation != status.incarnation) {
                 self.peers.renew(node);

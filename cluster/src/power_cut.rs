@@ -3,13 +3,13 @@
 //! A host's outage overlaps that of a journal member if the host has lost power, and since then has never seen the member's device
 //! under an earlier incarnation than its present one.
 
-use crate::maps::{answers, domain};
+use crate::maps::{Maps, answers, domain};
 use crate::peers::Peers;
 use raft_meta::options::{BOOT_WAIT, Target};
 use raft_meta::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use xsan_env::{Env, Moment};
 use xsan_types::{DeviceId, Incarnation, NodeId, SetMember};
@@ -51,36 +51,36 @@ pub struct Extent {
 /// What one process knows about power cuts.
 pub struct Witness {
     peers: Arc<dyn Peers>,
+    maps: Arc<Maps>,
     /// When this process started, and with which devices, if its host had lost power before.
-    started: OnceLock<(Moment, Vec<DeviceId>)>,
-    first_seen: Mutex<BTreeMap<DeviceId, Incarnation>>,
+    started: OnceLock<(Moment, BTreeMap<DeviceId, Incarnation>)>,
 }
 
 impl Witness {
-    pub(crate) fn new(peers: Arc<dyn Peers>) -> Self {
-        Self { peers, started: OnceLock::new(), first_seen: Mutex::default() }
+    /// Knows of no power loss yet.
+    #[must_use]
+    pub fn new(peers: Arc<dyn Peers>, maps: Arc<Maps>) -> Self {
+        Self { peers, maps, started: OnceLock::new() }
     }
 
     /// Records the devices, if any, which show that this process is the first since its host lost power. It starts `now`.
     pub fn note_power_loss(&self, now: Moment, devices: Vec<(DeviceId, Incarnation)>) {
         if !devices.is_empty() {
-            self.started.get_or_init(|| (now, devices.iter().map(|(device, _)| *device).collect()));
-            self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).extend(devices);
+            self.started.get_or_init(|| (now, devices.into_iter().collect()));
         }
-    }
-
-    pub(crate) fn observe(&self, device: DeviceId, incarnation: Incarnation) {
-        self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).entry(device).or_insert(incarnation);
     }
 
     /// Handles [`PowerCut`].
     #[must_use]
     pub fn testify(&self, now: Moment, PowerCut(devices): &PowerCut) -> Option<Testimony> {
         let (started, own) = self.started.get()?;
-        let running_millis = u64::try_from(now.since(*started).as_millis()).unwrap_or(u64::MAX);
-        let seen = self.first_seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let first_seen = devices.iter().filter_map(|device| Some((*device, *seen.get(device)?))).collect();
-        Some(Testimony { running_millis, own: own.clone(), first_seen })
+        let first_seen =
+            |device: &DeviceId| Some((*device, own.get(device).copied().or_else(|| self.maps.first_seen(*device))?));
+        Some(Testimony {
+            running_millis: u64::try_from(now.since(*started).as_millis()).unwrap_or(u64::MAX),
+            own: own.keys().copied().collect(),
+            first_seen: devices.iter().filter_map(first_seen).collect(),
+        })
     }
 
     /// Asks all hosts about the power loss after which these members of a volume's journal set have restarted.

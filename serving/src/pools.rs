@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::{Maps, stand_ins};
 use xsan_cluster::peers::Peers;
+use xsan_cluster::power_cut::Witness;
 use xsan_cluster::report::TierReport;
 use xsan_env::{BufPool, Env, Registry};
 use xsan_placement::DeviceState;
@@ -26,7 +27,8 @@ pub struct Pools {
     env: Env,
     registry: Registry,
     buffers: BufPool,
-    maps: Maps,
+    maps: Arc<Maps>,
+    witness: Arc<Witness>,
     volumes: VolumeManager,
     news: News,
     loads: Arc<Loads>,
@@ -48,13 +50,15 @@ impl Pools {
         volumes: &VolumeManager,
         opener: BucketOpener,
     ) -> Self {
-        let maps = Maps::new(Arc::clone(peers));
-        volumes.set_witness(maps.witness());
+        let maps = Arc::new(Maps::new(Arc::clone(peers)));
+        let witness = Arc::new(Witness::new(Arc::clone(peers), Arc::clone(&maps)));
+        volumes.set_witness(&witness);
         Self {
             env: env.clone(),
             registry: registry.clone(),
             buffers: buffers.clone(),
             maps,
+            witness,
             volumes: volumes.clone(),
             news: News::default(),
             loads: Arc::default(),
@@ -66,8 +70,8 @@ impl Pools {
 
     /// What this process can prove about power cuts.
     #[must_use]
-    pub fn witness(&self) -> &xsan_cluster::power_cut::Witness {
-        self.maps.witness()
+    pub fn witness(&self) -> &Witness {
+        &self.witness
     }
 
     /// Opens, updates and closes pools according to the metadata.
