@@ -138,6 +138,7 @@ impl World {
     pub fn wait_for(&self, what: &str, mut look: impl FnMut() -> Result<Option<String>>) -> Result<()> {
         let began = Instant::now();
         while let Some(missing) = look()? {
+            self.note("waiting", format_args!("for {what}: {missing:.600}"));
             if began.elapsed() > TIME_LIMIT {
                 return Err(format!("waited {TIME_LIMIT:?} for {what}: {missing}").into());
             }

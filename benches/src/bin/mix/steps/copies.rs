@@ -4,21 +4,19 @@ use super::snapshots;
 use crate::client::{Backup, Client};
 use crate::image::Image;
 use crate::word;
-use crate::world::{POOLS, key_file};
+use crate::world::POOLS;
 use xsan_benches::process::Result;
 
 /// The place of one of the client's two repositories, with its options.
 fn repository(client: &Client<'_>, is_secret: bool) -> Result<String> {
-    let dir = &client.world.dir;
+    let place = client.world.dir.join(format!("backups-{}{}", client.name, if is_secret { "-encrypted" } else { "" }));
+    std::fs::create_dir_all(&place)?;
     if !is_secret {
-        return Ok(word(&dir.join(format!("backups-{}", client.name))));
+        return Ok(word(&place));
     }
-    // The cluster's key file changes with each rotation.
-    let key = key_file(dir).with_extension(client.name);
-    if !key.exists() {
-        std::fs::write(&key, "a passphrase for the backups of the mix")?;
-    }
-    Ok(format!("{} --key-file {}", word(&dir.join(format!("encrypted-backups-{}", client.name))), word(&key)))
+    let key = place.with_extension("key");
+    std::fs::write(&key, "a passphrase for the backups of the mix")?;
+    Ok(format!("{} --key-file {}", word(&place), word(&key)))
 }
 
 fn pool_for(client: &mut Client<'_>, image: &Image) -> &'static str {
