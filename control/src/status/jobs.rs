@@ -9,7 +9,7 @@ use xsan_cluster::report::Facts;
 use xsan_types::{VolumeId, format_bytes};
 
 /// Why nothing moves of a device that is to be emptied.
-const UNPLANNED: &str = "no destination has been chosen for the data yet";
+const UNPLANNED: &str = "no destination has been chosen for the data yet; if this persists, see `xsan health`";
 
 /// The jobs that run, wait or are paused.
 pub(super) fn of_cluster(

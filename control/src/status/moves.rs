@@ -13,6 +13,9 @@ use xsan_types::{DeviceId, format_bytes};
 
 const ADD_SPACE: &str = "add a host, add a device to each full host (`xsan device add PATH`), or delete data";
 
+/// The node of a device that was removed before the end of its rebuild.
+const REMOVED: &str = "(removed)";
+
 /// Why a move makes no progress.
 struct Wait {
     reason: String,
@@ -49,7 +52,7 @@ impl Moves<'_> {
         MoveStatus {
             pool: pool.name.to_string(),
             device: device.to_string(),
-            node: view.devices.get(&device).map_or_else(String::new, |record| node_name(view, record.node)),
+            node: view.devices.get(&device).map_or_else(|| REMOVED.into(), |record| node_name(view, record.node)),
             done_bytes: 0,
             total_bytes: 0,
             rate: 0,
@@ -128,8 +131,9 @@ impl Moves<'_> {
         Some(Wait { reason, remedy: remedy.or_else(|| self.bring_back(&offline)) })
     }
 
-    /// `None` if there are no `devices`.
+    /// `None` if none of the `devices` can return.
     fn bring_back(&self, devices: &BTreeSet<DeviceId>) -> Option<String> {
+        let devices: &BTreeSet<_> = &devices.iter().copied().filter(|id| !self.facts.view.is_given_up(*id)).collect();
         let code = |device: &DeviceId| match (self.facts.is_missing(*device), self.facts.has_failed(*device)) {
             (true, _) => "DEVICE_MISSING",
             (_, true) => "DEVICE_FAILED",
@@ -143,6 +147,7 @@ impl Moves<'_> {
 
     fn offline_destination(&self, pool: &Pool, device: DeviceId) -> Option<Wait> {
         let places = &self.facts.view.new_places_of(pool, device) & &offline_devices(self.facts, pool);
+        // A destination that was given up is replaced by the next plan, or else stays empty.
         let remedy = self.bring_back(&places)?;
         let reason = format!("the destination is offline: {}", names_of_away(self.facts, &places).join(", "));
         Some(Wait { reason, remedy: Some(remedy) })
@@ -171,14 +176,8 @@ impl Moves<'_> {
     fn only_losses(&self, pool: &Pool) -> Option<Wait> {
         only_losses_are_left(self.facts, self.known, pool).then(|| {
             let reason = "too few shards remain to rebuild the rest".to_owned();
-            Wait { reason, remedy: self.bring_back(&self.expected(offline_devices(self.facts, pool))) }
+            Wait { reason, remedy: self.bring_back(&offline_devices(self.facts, pool)) }
         })
-    }
-
-    /// Those that may return.
-    fn expected(&self, mut devices: BTreeSet<DeviceId>) -> BTreeSet<DeviceId> {
-        devices.retain(|device| !self.facts.view.is_given_up(*device));
-        devices
     }
 
     /// A rebuild ends only when every volume has been checked, however few bytes are left.
@@ -215,7 +214,7 @@ impl Moves<'_> {
         };
         if let Some(why) = delay.or_else(fault) {
             let pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
-            let offline = self.expected(pools.flat_map(|pool| offline_devices(facts, pool)).collect());
+            let offline = pools.flat_map(|pool| offline_devices(facts, pool)).collect();
             let remedy = self.bring_back(&offline).unwrap_or_else(|| "follow the advice for VOLUME_WAITS".to_owned());
             return wait(format!("volume {name} cannot be opened: {why}"), Some(remedy));
         }

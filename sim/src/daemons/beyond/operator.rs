@@ -21,7 +21,6 @@ use xsan_host::admin::status::cluster_status;
 use xsan_host::{Cluster, Host};
 use xsan_types::DeviceId;
 
-const RESTORE: &str = "xsan volume restore";
 /// Each goal is reached by then. An idle volume whose repair has failed waits for minutes.
 const DONE_WITHIN: Duration = Duration::from_secs(900);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -29,6 +28,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 const NAMED_WITHIN: Duration = Duration::from_secs(15);
 /// How long the hosts that were started get to reach a quorum.
 const QUORUM_WITHIN: Duration = Duration::from_secs(20);
+/// How long the removal of a host whose disk has survived is tried, before it is brought back instead.
+const RETIRED_WITHIN: Duration = Duration::from_secs(60);
 /// How long volumes that have not been checked yet are waited for, before their loss is accepted.
 const CHECKED_WITHIN: Duration = Duration::from_secs(150);
 
@@ -218,9 +219,8 @@ impl Operator {
             self.fleet.join().await;
             return Ok(true);
         }
-        let trashed = self.volumes.iter().find(|volume| view.is_trashed(volume.id));
-        if let Some(volume) = trashed.filter(|_| self.goal == Goal::Restored) {
-            return request(daemon, format!("POST /v1/trash/{}/restore", volume.name), json!({})).await;
+        if self.goal == Goal::Restored {
+            return self.restore(daemon).await;
         }
         for reason in status.jobs.iter().filter_map(|job| job.reason.as_deref()).filter(|_| self.goal == Goal::Healthy)
         {
@@ -235,6 +235,12 @@ impl Operator {
             }
         }
         Ok(false)
+    }
+
+    async fn restore(&self, daemon: &Daemon) -> Result<bool, ApiError> {
+        let view = daemon.host.view();
+        let Some(volume) = self.volumes.iter().find(|volume| view.is_trashed(volume.id)) else { return Ok(false) };
+        request(daemon, format!("POST /v1/trash/{}/restore", volume.name), json!({})).await
     }
 
     /// Answers whether it has changed something.
@@ -280,12 +286,11 @@ impl Operator {
                 let deletion = json!({"force": true, "with_snapshots": true, "now": true});
                 return request(daemon, format!("DELETE /v1/volumes/{}", problem.subject), deletion).await;
             }
-            ("VOLUME_LOST" | "VOLUME_SUSPECT", _) if suggests(problem, RESTORE) => {
-                let name = argument_of(&problem.advice, RESTORE).unwrap_or_default();
-                return request(daemon, format!("POST /v1/trash/{name}/restore"), json!({})).await;
-            }
             ("VOLUME_LOST", _) if self.has_spares() => return self.salvage(daemon, problem).await,
             ("VOLUME_SUSPECT", _) => return self.clear_suspect(daemon, problem).await,
+            _ if suggests(problem, "xsan volume restore") && self.has_waited(RETIRED_WITHIN) => {
+                return self.restore(daemon).await;
+            }
             _ => return Ok(false),
         }
         Ok(true)
@@ -304,33 +309,35 @@ impl Operator {
 
     async fn recover(&mut self) {
         self.joins.clear();
-        recovery::recover(&self.fleet).await;
+        recovery::recover(&self.fleet, &self.volumes).await;
     }
 
-    /// `xsan node drain`, then `xsan node remove`. The operator tries the removal without waiting for the rebuild.
+    /// `xsan node drain`, then `xsan node remove`. The operator tries the removal without waiting for the rebuild, and gives the
+    /// host up if its disk is destroyed.
     async fn retire(&mut self, daemon: &Daemon, machine: Arc<Machine>, problem: &Problem) -> Result<bool, ApiError> {
         let name = machine.name();
-        if suggests(problem, &format!("xsan node remove {name}")) {
-            let route = |consent: bool| format!("DELETE /v1/nodes/{name}?accept_data_loss={consent}");
-            let is_assumed = self.fleet.canary == Canary::ConsentIsAssumed && !machine.has_disk();
-            let mut outcome = daemon.call::<Done>(&route(is_assumed), &Done {}).await;
-            if !machine.has_disk() && self.overrides(&daemon.host, machine.device(), outcome.as_ref().err()).await {
-                outcome = daemon.call(&route(true), &Done {}).await;
-            }
-            outcome?;
-            self.forget(&machine);
-        } else if suggests(problem, &format!("xsan node drain {name}")) {
+        if suggests(problem, &format!("xsan node drain {name}")) && self.dice.chance(300) {
             if machine.has_disk() || machine.has_system_disk() {
                 self.drained = Some(machine);
             }
             daemon.call::<Done>(&format!("POST /v1/nodes/{name}/drain"), &DrainNode { cancel: false }).await?;
-        } else {
-            // Health offers neither while volumes are unchecked, or need the host.
-            if self.has_waited(CHECKED_WITHIN) {
-                self.retiring = None;
-            }
+            return Ok(true);
+        }
+        // Volumes need the host.
+        if self.has_waited(RETIRED_WITHIN) && machine.has_disk() {
+            self.retiring = None;
+        }
+        if !suggests(problem, &format!("xsan node remove {name}")) {
             return Ok(false);
         }
+        let route = |consent: bool| format!("DELETE /v1/nodes/{name}?accept_data_loss={consent}");
+        let is_assumed = self.fleet.canary == Canary::ConsentIsAssumed && !machine.has_disk();
+        let mut outcome = daemon.call::<Done>(&route(is_assumed), &Done {}).await;
+        if !machine.has_disk() && self.overrides(&daemon.host, machine.device(), outcome.as_ref().err()).await {
+            outcome = daemon.call(&route(true), &Done {}).await;
+        }
+        outcome?;
+        self.forget(&machine);
         Ok(true)
     }
 

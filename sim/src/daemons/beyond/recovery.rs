@@ -1,17 +1,20 @@
 //! `xsan cluster recover`: its survey of the disks and its plan, without the connections and certificates between the hosts.
 
+use super::workload::Tracked;
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::{CLUSTER, Machine};
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
 use raft_meta::recover::{Metadata, Refusal, Survey, new_replica_files, plan};
 use raft_meta::{Authority, ReplicaId};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use xsan_env::{Directory, Env};
 use xsan_host::recover::traces;
 use xsan_storage::metadata_copy;
 
-/// Stops all daemons, recovers the cluster on the hosts that have any disk left, and starts those.
-pub(super) async fn recover(fleet: &Fleet) {
+/// Stops all daemons, recovers the cluster on the hosts that have any disk left, and starts those. The operator consents
+/// to the loss of the volumes that the plan names.
+pub(super) async fn recover(fleet: &Fleet, volumes: &[Arc<Tracked>]) {
     let (survivors, lost): (Vec<_>, Vec<_>) =
         fleet.machines().into_iter().partition(|machine| machine.has_disk() || machine.has_system_disk());
     let mut surveys = Vec::new();
@@ -25,6 +28,8 @@ pub(super) async fn recover(fleet: &Fleet) {
     match plan(&surveys, &without, fleet.env.wall_millis()) {
         Ok(plan) => {
             fleet.executor.note(|| format!("the cluster is recovered: {:?}", plan.summary));
+            let at_risk = volumes.iter().filter(|volume| plan.summary.volumes_at_risk.contains(&volume.name));
+            at_risk.for_each(|volume| volume.give_consent());
             let first = plan.machine(Authority { certificate: String::new(), key: String::new() });
             for (machine, survey) in survivors.iter().zip(&surveys) {
                 let files = machine.new_replica_directory();
