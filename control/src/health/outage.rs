@@ -10,7 +10,7 @@ use crate::survival::{AtRisk, Verdict, data_loss};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::in_words;
 use xsan_api::unusable_capacity;
-use xsan_api::{Fate, NodeStatus, Rebuild, VolumeInfo};
+use xsan_api::{Fate, NodeStatus, VolumeInfo};
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
 /// A node flaps if it went down so often within the time for which the detector remembers that.

@@ -7,8 +7,8 @@ mod changes;
 mod encryption;
 pub mod findings;
 mod migration;
-pub(crate) mod outage;
-mod pins;
+mod outage;
+pub(crate) mod pins;
 mod registers;
 mod report;
 
