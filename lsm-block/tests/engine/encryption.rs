@@ -4,7 +4,8 @@ use crate::clock::in_jumping_time;
 use crate::rig::{Dice, Rig, SIZE, VOLUME, seeds};
 use crate::snapshots::bytes_of;
 use futures::future::try_join_all;
-use lsm_block::index::{Found, Index, SegmentKind};
+use lsm_block::index::{Found, Index, PageCache, SegmentKind};
+use lsm_block::memory_store::Fault;
 use lsm_block::segment::tags::{BlockTag, Tags};
 use lsm_block::segment::{Footer, RecordHeader};
 use lsm_block::store::Cooling;
@@ -353,6 +354,38 @@ fn a_plain_object_that_outlives_the_conversion_is_reported_until_it_is_deleted()
 
         rig.store.set_bucket_away(true);
         assert!(volume.check_cold_garbage().await, "a bucket that cannot be listed may have plain objects");
+    });
+}
+
+#[test]
+fn overlapping_reads_of_a_snapshot_succeed_after_its_data_went_to_the_cold_tier() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env, Encryption::Strict);
+        let volume = rig.open().await;
+        fill(&rig, &volume).await;
+        let pin = volume.pin().await.expect("a pin");
+        rig.store.set_cooling(Cooling::After(Duration::from_secs(60)));
+        until(&env, "data is cold", async || volume.status().cold.live_bytes >= SIZE).await;
+        env.sleep(Duration::from_secs(600)).await;
+
+        // One read is delayed at each of its calls in turn. The next one is delayed at its first calls, until the former has
+        // found that the segment is cold.
+        for (first, second) in (0..12).flat_map(|first| (0..3).map(move |second| (first, second))) {
+            let config = VolumeConfig { cache: Arc::new(PageCache::new(1 << 20)), ..rig.config(Rig::tuning()) };
+            let snapshot = Snapshot::open(config, pin, SIZE).await.expect("it opens");
+            let mut reads = Vec::new();
+            for stalled in [first, second] {
+                rig.store.plan(stalled, Fault::Stall);
+                reads.push(tokio::spawn(snapshot.read(0, BLOCK_BYTES)));
+                env.sleep(Duration::from_millis(10)).await;
+                rig.store.clear_plans();
+            }
+            rig.store.release();
+            for read in reads {
+                let read = read.await.expect("no panic").map(bytes_of);
+                assert!(read.is_ok_and(|bytes| bytes == block()), "calls {first} and {second}");
+            }
+        }
     });
 }
 

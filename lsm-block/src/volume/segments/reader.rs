@@ -171,7 +171,7 @@ impl SegmentReader {
             let read =
                 |position, crcs| this.read_stored(&listed, &at, Blocks { position, crcs, wanted_by, is_thorough });
             let positions = position..position + crcs.len() as u32;
-            this.tag_pages.tags(at.stored, positions, wanted_by == WantedBy::Guest, read).await
+            this.tag_pages.tags(at.stored, positions, wanted_by == WantedBy::Guest, is_thorough, read).await
         })
     }
 

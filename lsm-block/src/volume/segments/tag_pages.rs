@@ -11,8 +11,9 @@ use std::sync::{Arc, Mutex};
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, Crc32c, SealedSegment, SegmentName};
 
-/// A read of pages: their positions, and whether it uses the cache.
-type Wanted = (SegmentName, Range<u32>, bool);
+/// A read of pages: their positions, whether it uses the cache, and whether it is thorough. Only equal reads share a result: one
+/// that does not ask the bucket fails where a thorough one succeeds.
+type Wanted = (SegmentName, Range<u32>, bool, bool);
 
 fn key(segment: SegmentName, position: u32) -> PageKey {
     PageKey::of_block(segment, position, page_crc(segment, position))
@@ -36,6 +37,7 @@ impl TagPages {
         stored: SealedSegment,
         positions: Range<u32>,
         uses_cache: bool,
+        is_thorough: bool,
         read: impl FnOnce(u32, Vec<Crc32c>) -> StoreResult<Buf>,
     ) -> Result<Vec<BlockTag>, StoreError> {
         let (segment, footer) = (stored.name, stored.blocks().min(POSITIONS_MAX.into()) as u32);
@@ -48,7 +50,7 @@ impl TagPages {
         let mut pages: Vec<_> = wanted.clone().map_while(cached).collect();
         let missing = wanted.start + pages.len() as u32..wanted.end;
         if !missing.is_empty() {
-            let bytes = self.join_read((segment, missing.clone(), uses_cache), read).await?;
+            let bytes = self.join_read((segment, missing.clone(), uses_cache, is_thorough), read).await?;
             for (position, page) in missing.zip(bytes.chunks(BLOCK_BYTES as usize)) {
                 pages.push(match uses_cache {
                     true => cached(position).unwrap_or_else(|| self.cache.insert_tags(key(segment, position), page)),
@@ -74,7 +76,7 @@ impl TagPages {
         if let Some(running) = reading.iter().find(|(other, _)| *other == wanted).and_then(|(_, read)| read.upgrade()) {
             return running;
         }
-        let (segment, positions, _) = &wanted;
+        let (segment, positions, ..) = &wanted;
         let read = read(positions.start, positions.clone().map(|it| page_crc(*segment, it)).collect()).shared();
         reading.extend(read.downgrade().map(|weak| (wanted, weak)));
         read
