@@ -353,7 +353,7 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(config: VolumeConfig, recovered: &Recovered) -> Arc<Self> {
         let is_empty = recovered.index.segment_count() == 0;
-        let losses = Losses::default();
+        let losses = Losses::for_owner(&config, recovered.register.generation);
         let cipher = config.cipher(recovered.index.is_encrypted());
         if cipher.is_enabled() {
             recovered.index.set_encrypted();

@@ -84,6 +84,22 @@ fn a_taker_that_was_overtaken_does_not_call_lost_what_its_successor_freed() {
 }
 
 #[test]
+fn a_former_owner_reports_no_loss_of_what_its_successor_freed() {
+    in_jumping_time(async |env| {
+        let (rig, former) = full_volume(&env).await;
+        // From now on it has nothing to write, and so does not notice a new owner.
+        env.sleep(10 * MINUTE).await;
+        let newer = rig.open().await;
+        [0, 1, 2].into_iter().for_each(|index| rig.store.lose_position(ShardIndex(index)));
+        env.sleep(MINUTE).await;
+        assert!(newer.status().segments_lost > 0);
+        assert_eq!(former.status().segments_lost, 0);
+        let read = former.read(0, BLOCK_BYTES).await.map(drop);
+        assert!(matches!(read, Err(VolumeError::Fenced(_))), "its guest must reconnect: {read:?}");
+    });
+}
+
+#[test]
 fn a_taker_calls_a_volume_lost_only_when_the_register_says_that_it_still_has_it() {
     in_jumping_time(async |env| {
         let (rig, volume) = full_volume(&env).await;

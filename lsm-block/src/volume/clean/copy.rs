@@ -124,7 +124,8 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey,
                 }
                 Err(error) => {
                     survey.met_unavailable |= error.kind() == ErrorKind::Unavailable;
-                    if members.segments.iter().any(|(location, _)| location.is_cold) {
+                    let is_cold = members.segments.iter().any(|(location, _)| location.is_cold);
+                    if is_cold && shared.losses.is_confirmed(number).await {
                         shared.losses.lacks_footer(number);
                     }
                     survey.unreadable.push(number);

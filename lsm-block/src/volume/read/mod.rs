@@ -90,8 +90,12 @@ pub(super) async fn read(shared: Arc<Shared>, offset: u64, length: u64) -> Resul
     let range = BlockRange::between(first, (offset + length).div_ceil(BLOCK_BYTES));
     let _under_way = shared.readahead.begin();
     readahead::follow(&shared, range);
-    let (_, pieces) = read_range(&shared, range).await?;
-    confirm(&shared).await?;
+    let read = read_range(&shared, range).await;
+    // Also after a failure: a newer owner may have freed the data, and the client must then go there.
+    if !read.as_ref().is_err_and(waits) {
+        confirm(&shared).await?;
+    }
+    let (_, pieces) = read?;
     Ok(trim(pieces, offset - first * BLOCK_BYTES, length))
 }
 

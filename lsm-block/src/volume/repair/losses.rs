@@ -1,11 +1,17 @@
 //! The list of segments that cannot be read, whichever hosts return.
 //! Operators restore from backups when a segment is on it, so it must stay there until its data is back, and no longer.
 
-use crate::store::{StoreError, StoreResult};
+use crate::store::{Holes, Registers, StoreError, StoreResult};
+use crate::volume::VolumeConfig;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use xsan_env::Buf;
+use std::time::Duration;
+use xsan_env::{Buf, Env};
+use xsan_types::{Generation, VolumeId, VolumeState};
+
+/// How long the register may take to confirm the owner.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 
 /// What shows that a segment is back.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,13 +23,52 @@ enum Loss {
     Blocks(Range<u32>),
 }
 
+/// The owner that keeps a list.
+#[derive(Clone)]
+struct Owner {
+    env: Env,
+    registers: Arc<dyn Registers>,
+    volume: VolumeId,
+    generation: Generation,
+}
+
 /// Those of one volume, by number. Copies of this value share one list.
 #[derive(Clone, Default)]
-pub struct Losses(Arc<Mutex<BTreeMap<u64, Loss>>>);
+pub struct Losses {
+    list: Arc<Mutex<BTreeMap<u64, Loss>>>,
+    /// `None` for the reader of a snapshot, which reports nothing.
+    owner: Option<Owner>,
+}
 
 impl Losses {
+    pub fn for_owner(config: &VolumeConfig, generation: Generation) -> Self {
+        let (env, registers) = (config.env.clone(), Arc::clone(&config.registers));
+        Self { list: Arc::default(), owner: Some(Owner { env, registers, volume: config.id, generation }) }
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Loss>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a segment that could not be read counts as lost. A newer owner frees what it has replaced, so the register must
+    /// confirm this owner after the failure, as in P10.
+    pub async fn is_confirmed(&self, number: u64) -> bool {
+        let Some(Owner { env, registers, volume, generation }) = &self.owner else { return false };
+        self.has(number)
+            || matches!(
+                env.timeout(CONFIRM_WITHIN, registers.read(*volume)).await,
+                Some(Ok(register)) if register.generation == *generation && register.state == VolumeState::Open
+            )
+    }
+
+    /// The result of a repair. A loss that is not confirmed becomes a temporary failure.
+    pub fn confirm_repair(&self, number: u64, repair: StoreResult<Holes>) -> StoreResult<Holes> {
+        let losses = self.clone();
+        Box::pin(async move {
+            let result = repair.await;
+            let is_doubtful = matches!(result, Err(StoreError::Corrupt { .. })) && !losses.is_confirmed(number).await;
+            if is_doubtful { Err(StoreError::Unlocated) } else { result }
+        })
     }
 
     /// In order. Some may have been freed since.
@@ -60,7 +105,9 @@ impl Losses {
             let bytes = read.await;
             match &bytes {
                 Ok(_) => losses.were_read(number, &blocks),
-                Err(StoreError::Corrupt { .. }) => drop(losses.lock().insert(number, Loss::Blocks(blocks))),
+                Err(StoreError::Corrupt { .. }) if losses.is_confirmed(number).await => {
+                    losses.lock().insert(number, Loss::Blocks(blocks));
+                }
                 Err(_) => {}
             }
             bytes

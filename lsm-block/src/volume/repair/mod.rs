@@ -130,6 +130,7 @@ impl ShardRepair {
             }
             let requested = record.holes;
             let repair = store.fill_holes(record.sealed.name, record.sealed.bytes, Holes(requested.clone()));
+            let repair = losses.confirm_repair(number, repair);
             cx.push(async move { Event::Repaired(RepairResult { number, requested, remaining: repair.await }) });
         }
         if self.running.is_empty() && index.hole_count() > 0 {
