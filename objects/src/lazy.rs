@@ -64,6 +64,10 @@ impl Objects for Lazy {
         Box::pin(async move { self.opened().await?.remove_unfinished(prefix).await })
     }
 
+    fn remove_abandoned(&self, prefix: String) -> BoxFuture<'_, Result<Vec<String>, StoreError>> {
+        Box::pin(async move { self.opened().await?.remove_abandoned(prefix).await })
+    }
+
     fn make_private(&self, prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move { self.opened().await?.make_private(prefix).await })
     }

@@ -78,6 +78,11 @@ pub trait Objects: Send + Sync + 'static {
     fn remove_unfinished(&self, _prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
         Box::pin(async { Ok(0) })
     }
+    /// Removes what killed writes below a prefix left behind, however recently. Returns the names of the objects that are still
+    /// being written, which [`Objects::list`] omits.
+    fn remove_abandoned(&self, _prefix: String) -> BoxFuture<'_, Result<Vec<String>, StoreError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
     /// Denies other local users access to the existing objects below a prefix. New objects are always private.
     fn make_private(&self, _prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async { Ok(()) })

@@ -31,7 +31,7 @@ pub trait Bucket: Send + Sync + 'static {
     /// Removes segments that may be there.
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()>;
 
-    /// All segments of a volume.
+    /// All segments of a volume, including those that are being stored. Removes what interrupted uploads have left.
     fn list(&self, volume: VolumeId) -> Answer<Vec<SegmentName>>;
 }
 

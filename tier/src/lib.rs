@@ -12,6 +12,7 @@ pub use pieces::PIECE_BYTES;
 use pieces::Pieces;
 use reads::Reads;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -253,9 +254,14 @@ impl Bucket for Tier {
         let inner = Arc::clone(&self.0);
         Box::pin(async move {
             inner.counters.lists.inc();
-            let listed = inner.objects.list(names::of_volume(inner.cluster, volume)).await.map_err(words)?;
+            let prefix = names::of_volume(inner.cluster, volume);
+            // Whoever lists looks for garbage, and an interrupted upload may hold plain data of a volume that is now encrypted.
+            // This comes first, so that an upload that completes meanwhile is in one of the two lists.
+            let running = inner.objects.remove_abandoned(prefix.clone()).await.map_err(words)?;
+            let listed = inner.objects.list(prefix).await.map_err(words)?;
             inner.check_mark().await?;
-            Ok(listed.iter().filter_map(|object| names::parse(volume, &object.name)).collect())
+            let all: BTreeSet<String> = listed.into_iter().map(|object| object.name).chain(running).collect();
+            Ok(all.iter().filter_map(|name| names::parse(volume, name)).collect())
         })
     }
 }

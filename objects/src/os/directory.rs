@@ -89,6 +89,10 @@ impl Objects for Directory {
         })
     }
 
+    fn remove_abandoned(&self, prefix: String) -> BoxFuture<'_, Result<Vec<String>, StoreError>> {
+        self.run("clean up", prefix, files::remove_abandoned)
+    }
+
     fn make_private(&self, prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {
         self.run("restrict access to", prefix, |root, prefix, _| files::make_private(root, prefix))
     }

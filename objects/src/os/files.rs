@@ -1,11 +1,12 @@
 //! Objects as files below a root directory. All functions block, and call `progress` while they advance.
 //!
 //! An object is written as `NAME#NUMBER`, flushed, and then given its name. Files are private to the user, whatever the umask.
+//! The writer locks its temporary file, so that one without a lock is known to be abandoned.
 
 use crate::Listed;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -92,7 +93,11 @@ fn create_temporary(root: &Path, path: &Path) -> io::Result<(File, PathBuf)> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!("#{number}"));
         match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary) {
-            Ok(file) => return Ok((file, temporary.into())),
+            Ok(file) => {
+                // Not every file system has locks. Without one, the write may fail and is then repeated.
+                drop(file.try_lock());
+                return Ok((file, temporary.into()));
+            }
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) if error.kind() == ErrorKind::NotFound => create_parents(root, path)?,
             Err(error) => return Err(error),
@@ -182,6 +187,24 @@ pub(super) fn remove_temporary(root: &Path, prefix: &str, before_millis: u64, pr
     delete(root, &files.into_iter().map(|file| file.name).collect::<Vec<_>>(), progress).map(|()| bytes)
 }
 
+/// Removes the temporary files that no writer has locked, and returns the names of the objects that the others will become.
+pub(super) fn remove_abandoned(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec<String>> {
+    let mut running = Vec::new();
+    for Listed { name, .. } in files_below(root, prefix, progress)? {
+        let Some((object, _)) = name.rsplit_once('#').filter(|_| is_temporary(&name)) else { continue };
+        let Some(file) = found(File::open(path_of(root, &name)?))? else { continue };
+        let is_locked = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        // NFS keeps an open file under another name.
+        drop(file);
+        if is_locked {
+            running.push(object.to_owned());
+        } else {
+            delete(root, &[name], progress)?;
+        }
+    }
+    Ok(running)
+}
+
 fn files_below(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec<Listed>> {
     let prefix = prefix.trim_end_matches('/');
     let mut pending = vec![if prefix.is_empty() { String::new() } else { format!("{prefix}/") }];
@@ -264,6 +287,17 @@ mod tests {
         assert_eq!(list(&root, "", &|| {}).unwrap().len(), 60, "temporary files are not listed");
         let removed = |before_millis| remove_temporary(&root, "", before_millis, &|| {}).unwrap();
         assert_eq!((removed(1), removed(u64::MAX), fs::read_dir(&root).unwrap().count()), (0, 3 * 60, 60));
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn an_abandoned_write_is_removed_and_a_running_one_is_reported() {
+        let root = scratch("abandoned");
+        assert!(write(&root, "a/complete", b"x", true, &|| {}).unwrap());
+        let (_, abandoned) = create_temporary(&root, &root.join("a/killed")).unwrap();
+        let (_writer, running) = create_temporary(&root, &root.join("a/running")).unwrap();
+        assert_eq!(remove_abandoned(&root, "a/", &|| {}).unwrap(), ["a/running"]);
+        assert_eq!([abandoned, running, root.join("a/complete")].map(|path| path.exists()), [false, true, true]);
         fs::remove_dir_all(root).unwrap();
     }
 

@@ -70,9 +70,17 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     assert!(found == content[..MIB as usize]);
     drop(guest);
 
+    // What an owner leaves when it is killed during an upload. It may be plain data of a volume that is encrypted later.
+    let objects = entries(&entries(&bucket)[0]).into_iter().find(|entry| entry.is_dir()).expect("those of the volume");
+    let abandoned = objects.join("1-1-1-1#1");
+    std::fs::write(&abandoned, &content[..MIB as usize]).expect("written");
+
     // Whoever serves it.
     let mut guest = hosts.connect(3, "vm1").await.expect("let in");
     assert!(within(120, "all of it is read", read_all(&mut guest)).await == content);
+    eventually(60, "the next owner removes an abandoned upload", || {
+        if abandoned.exists() { Err("it exists".into()) } else { Ok(()) }
+    });
     hosts.ok(1, &["pool", "set", &pool, "--no-tier"]);
     eventually(180, "all of it is back", || match tier(&hosts) {
         tier if tier["bytes"] == 0 && tier["unknown"] == serde_json::json!([]) => Ok(()),
