@@ -61,7 +61,10 @@ pub enum ClientError {
         "the daemon runs an older release that does not support this request; upgrade it, or restart it after an upgrade"
     )]
     Older,
-    /// The response is incomplete or malformed.
+    /// The connection ended before the response was complete. The request may have taken effect.
+    #[error("the daemon closed the connection before it responded ({0}); the request may have taken effect")]
+    Interrupted(String),
+    /// The response is malformed.
     #[error("cannot read the daemon's response: {0}")]
     Answer(String),
 }
@@ -76,10 +79,8 @@ fn unreadable(error: impl Display) -> ClientError {
     ClientError::Answer(error.to_string())
 }
 
-fn closed(error: &hyper::Error) -> ClientError {
-    ClientError::Answer(format!(
-        "the daemon closed the connection ({error}); it has stopped or has too many open files, see its log"
-    ))
+fn failed(error: &hyper::Error) -> ClientError {
+    if error.is_parse() { unreadable(error) } else { ClientError::Interrupted(error.to_string()) }
 }
 
 /// Carries the requests of a [`Client`] to a daemon.
@@ -110,14 +111,15 @@ async fn exchange(
     stream: impl hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
     request: Request<Bytes>,
 ) -> Result<Response<Bytes>, ClientError> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(unreadable)?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(stream).await.map_err(|error| failed(&error))?;
     drop(env.spawn("admin client", async move {
         let _ = connection.await;
     }));
-    let response = sender.send_request(request.map(Full::new)).await;
-    let response = response.map_err(|error| if error.is_parse() { unreadable(error) } else { closed(&error) })?;
+    let response = sender.send_request(request.map(Full::new)).await.map_err(|error| failed(&error))?;
     let (head, body) = response.into_parts();
-    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(unreadable)?;
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| error.downcast_ref().map_or_else(|| unreadable(&error), failed))?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }
 

@@ -50,6 +50,12 @@ impl From<ClientError> for Failure {
             ClientError::Connect { ref path, ref source } => {
                 refused("unavailable", error.to_string(), &node_dir::how_to_reach(path, source))
             }
+            ClientError::Interrupted(_) => refused(
+                "unavailable",
+                error.to_string(),
+                "the daemon has stopped or has too many open files: see its log. When it responds again, check the result \
+                 before you repeat the command",
+            ),
             _ => refused("internal", error.to_string(), ""),
         }
     }

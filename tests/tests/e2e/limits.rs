@@ -123,7 +123,11 @@ fn a_daemon_without_a_free_descriptor_refuses_commands_and_recovers() {
     eventually(30, "a command is refused", || {
         idle.push(daemon.admin());
         let status = daemon.run(&["status"]);
-        if status.stderr.contains("closed the connection") { Ok(()) } else { Err(format!("{status:?}")) }
+        if status.code == 7 && status.stderr.contains("closed the connection") {
+            Ok(())
+        } else {
+            Err(format!("{status:?}"))
+        }
     });
     drop(idle);
     daemon.set_soft_limit(FILES);

@@ -357,7 +357,7 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(attempt: impl Fn() -> F)
         let result = attempt().await;
         let is_transient = match &result {
             Err(Error::Refused(refusal)) => matches!(refusal.kind.as_str(), "unavailable" | "closed" | "fenced"),
-            Err(Error::Connect { .. } | Error::Answer(_)) => true,
+            Err(Error::Connect { .. } | Error::Interrupted(_) | Error::Answer(_)) => true,
             _ => false,
         };
         if !is_transient || env.now().since(began) > RETRY_FOR {
