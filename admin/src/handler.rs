@@ -12,6 +12,7 @@ use xsan_api::{ApiError, Caller, Done, Role, kind_name};
 use xsan_cluster::error::ClusterError;
 use xsan_https::routes::Argument;
 use xsan_https::{Unauthenticated, guard, response};
+use xsan_types::ErrorKind;
 
 /// What requests are answered from.
 #[derive(Clone)]
@@ -83,6 +84,12 @@ pub(super) fn invalid<T, E: From<ClusterError>>(message: impl Into<String>) -> R
     Err(ClusterError::Invalid(message.into()).into())
 }
 
+/// Refuses a request that may succeed later.
+pub(super) fn unavailable<T, E: From<ClusterError>>(message: impl Into<String>, next_step: &str) -> Result<T, E> {
+    let (message, next_step) = (message.into(), next_step.to_owned());
+    Err(ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step }.into())
+}
+
 /// Runs a change of several steps as its own task, so that a client that disconnects cannot leave it half done.
 pub(super) async fn detached<T: Send + 'static>(
     admin: Admin,
@@ -92,7 +99,9 @@ pub(super) async fn detached<T: Send + 'static>(
     drop(admin.cluster.env().spawn("admin-change", async move {
         let _ = sender.send(change.await);
     }));
-    outcome.await.unwrap_or_else(|_| invalid("the operation ended without a result; check `xsan status` and retry"))
+    outcome
+        .await
+        .unwrap_or_else(|_| unavailable("the operation ended without a result", "check `xsan status`, then try again"))
 }
 
 pub(super) fn find_volume<'a>(view: &'a MetaState, name: &str) -> Result<&'a Volume, ClusterError> {

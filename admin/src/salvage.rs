@@ -1,6 +1,6 @@
 //! Damaged volumes: lost ranges, the suspect mark, and salvage (RFC 0036).
 
-use super::handler::{Admin, Answer, Routes, done, find_volume, invalid};
+use super::handler::{Admin, Answer, Routes, done, find_volume, invalid, unavailable};
 use crate::cluster::Cluster;
 use axum::extract::{Path, Query};
 use axum::{Extension, Json};
@@ -40,10 +40,8 @@ impl Running {
             return invalid(format!("another salvage is already writing to volume {}", target.name));
         }
         if running.len() >= RUNNING_MAX {
-            let text = format!(
-                "{RUNNING_MAX} salvages are already running on this host; wait for one to finish, or use another host"
-            );
-            return invalid(text);
+            let text = format!("{RUNNING_MAX} salvages are already running on this host");
+            return unavailable(text, "wait for one to finish, or use another host");
         }
         let (sender, receiver) = watch::channel(SalvageProgress::default());
         running.insert(target.id, receiver);

@@ -429,6 +429,16 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/volumes.md",
     },
     HealthCode {
+        code: "VOLUME_LOCKED_OUT",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A client that may write was refused, because the volume is in use on another node. If it is a running \
+             guest, its I/O waits or fails.",
+        action: "Stop the client that should not use the volume. To move the volume to the refused client, run `xsan \
+             volume attach NAME` on its node.",
+        page: "use/failover.md",
+    },
+    HealthCode {
         code: "VOLUME_LOST",
         severities: &["error"],
         stalls: true,

@@ -41,6 +41,7 @@ pub enum Operation {
     CheckKeys = 27,
     PowerCut = 28,
     Clients = 30,
+    Allocation = 31,
     DevicesChanged = 40,
     IoHistory = 60,
     Audit = 59,

@@ -67,7 +67,8 @@ impl ClientError {
             Self::Refused { kind: option_reply::ERR_UNKNOWN, .. } => K::NotFound,
             Self::Refused { kind: option_reply::ERR_SHUTDOWN, .. } | Self::Failed { errno: 108, .. } => K::Closed,
             Self::Failed { errno: 28, .. } => K::NoSpace,
-            Self::Failed { errno: 5, .. } => K::Unavailable,
+            Self::Refused { option: option::GO, kind: option_reply::ERR_POLICY, .. }
+            | Self::Failed { errno: 5, .. } => K::Unavailable,
             Self::Refused { .. } | Self::Failed { .. } => K::Invalid,
         }
     }

@@ -183,6 +183,14 @@ pub trait Exports: Send + Sync + 'static {
     fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>>;
     /// Opens an export for serving: attaches the volume if it is not attached yet. Several opens share one volume.
     fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>>;
+    /// As [`Exports::open`], for a client that may not write. The gateway refuses its changes.
+    fn open_read_only(
+        &self,
+        name: &str,
+        transport: Transport,
+    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+        self.open(name, transport)
+    }
 }
 
 /// Why an export was not opened.

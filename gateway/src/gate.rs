@@ -7,6 +7,14 @@ use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env, Stream};
 
+/// A client that appends this to the name of an export gives up its permission to write.
+pub const READ_ONLY_SUFFIX: &str = "#read-only";
+
+/// The export that a client names, and the most that it asks to do with it.
+pub(crate) fn requested(name: &str) -> (&str, Permission) {
+    name.strip_suffix(READ_ONLY_SUFFIX).map_or((name, Permission::ReadWrite), |name| (name, Permission::ReadOnly))
+}
+
 /// Where a connection comes from, according to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {

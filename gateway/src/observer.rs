@@ -6,11 +6,19 @@ use xsan_env::runtime::BoxFuture;
 
 /// Learns of every connection before it is served.
 pub trait Observer: Send + Sync + 'static {
-    /// Why a client may not open the export with this name, for people; `None` if it may.
+    /// Why a client that may write may not open the export with this name, for people; `None` if it may.
     fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>>;
     /// A client has opened the export with this key. `None`: the export may have changed while the client waited, so the gateway
     /// opens it again.
     fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>>;
+    /// As [`Observer::connect`], for a client that may not write.
+    fn connect_read_only(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        self.connect(key, peer)
+    }
+    /// The export with this name exists, but could not be opened for a client that may write.
+    fn refused(self: Arc<Self>, _name: &str, _peer: &Peer) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
 /// The observer's handle on a connection. It is dropped when no request of the connection can take effect any more.

@@ -298,6 +298,15 @@ impl Server {
         self.0.sessions.disconnect(key).await;
     }
 
+    /// As [`Server::disconnect`], but read-only clients stay. The others first get their responses, for at most `grace`.
+    pub async fn disconnect_writers(&self, key: &str, grace: Duration) {
+        let sessions = &self.0.sessions;
+        if !grace.is_zero() {
+            self.0.env.timeout(grace, sessions.end_writers(key, Order::Drain)).await;
+        }
+        sessions.end_writers(key, Order::Cut).await;
+    }
+
     /// As [`Server::disconnect`], for clients that shall connect again, to see what is new: first they are answered
     /// what they have asked for, as far as that takes no longer than `grace`. Clients that may not write stay.
     pub async fn reconnect(&self, key: &str, grace: Duration) {

@@ -84,6 +84,8 @@ pub struct ClientInfo {
     pub peer: Peer,
     /// Over TLS.
     pub encrypted: bool,
+    /// It may not write.
+    pub read_only: bool,
     /// When it connected.
     pub since: Moment,
     /// The client whose export it is, if this one wants to change it and may not.
@@ -459,6 +461,11 @@ impl Sessions {
         self.end_present(key, Order::Cut, |_, _| true).await;
     }
 
+    /// Those whose clients may write.
+    pub(crate) async fn end_writers(&self, key: &str, order: Order) {
+        self.end_present(key, order, |session, _| !session.access.is_read_only()).await;
+    }
+
     /// Those that came over TCP.
     pub(crate) async fn disconnect_remote(&self, key: &str) {
         self.end_present(key, Order::Cut, |session, _| matches!(session.peer.transport, Transport::Tcp { .. })).await;
@@ -531,6 +538,7 @@ fn client_info(session: &Session, place: &Place) -> ClientInfo {
         key: place.key.clone(),
         peer: session.peer.clone(),
         encrypted: session.encrypted.load(Ordering::Relaxed),
+        read_only: session.access.is_read_only(),
         since: session.since,
         kept_out_by: match &place.standing {
             Standing::Waits { writer, .. } => writer.clone(),
@@ -576,7 +584,11 @@ impl Guard {
     /// [`Turned::Ended`]: close.
     pub(crate) async fn announce(&self, key: &str) -> Result<bool, Turned> {
         let Some(observer) = self.sessions.observer.get().cloned() else { return Ok(true) };
-        let connection = self.unless_ended(observer.connect(key, self.peer())).await?;
+        let connection = match self.session.access.is_read_only() {
+            true => observer.connect_read_only(key, self.peer()),
+            false => observer.connect(key, self.peer()),
+        };
+        let connection = self.unless_ended(connection).await?;
         Ok(connection.map(|connection| self.observed.set(connection)).is_some())
     }
 

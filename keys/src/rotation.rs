@@ -84,7 +84,7 @@ fn require(hosts: &[Host], needed: &BTreeSet<KeyId>) -> Result<(), ClusterError>
     Err(ClusterError::Refused {
         kind: ErrorKind::Invalid,
         message: format!("not all hosts have the cluster key. {}", problems.join(". ")),
-        next_step: "give all hosts the same keys, check with `xsan key status`, and try again".to_owned(),
+        next_step: "give all hosts the same keys first, and check them with `xsan key status`".to_owned(),
     })
 }
 

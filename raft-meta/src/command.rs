@@ -415,4 +415,6 @@ pub enum Outcome {
     Volume(VolumeId),
     /// The register after the change.
     Register(Register),
+    /// The record of a volume's owner has replaced this one, of another node.
+    Displaced(crate::Served),
 }

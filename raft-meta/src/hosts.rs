@@ -327,10 +327,13 @@ impl MetaState {
         if self.hosts.served.get(&volume).is_some_and(|served| served.generation > generation) {
             return Err(MetaError::Outdated);
         }
+        let before = self.hosts.served.get(&volume).copied();
         match node {
             Some(node) => self.hosts.served.insert(volume, Served { node, generation }),
             None => self.hosts.served.remove(&volume),
         };
-        Ok(Outcome::Done)
+        Ok(before
+            .filter(|before| node.is_some_and(|node| node != before.node))
+            .map_or(Outcome::Done, Outcome::Displaced))
     }
 }

@@ -190,7 +190,12 @@ impl Attempt {
         if !snapshots::volumes_with(&view, &self.schedule, self.number).is_empty() {
             return Ok(());
         }
-        let pins = match names(&volumes(&view, &self.schedule)).as_slice() {
+        let names = names(&volumes(&view, &self.schedule));
+        xsan_serving::snapshots::until_named(|| self.pin_and_name(&names)).await
+    }
+
+    async fn pin_and_name(&self, names: &[String]) -> Result<(), ClusterError> {
+        let pins = match names {
             [] => return Err(ClusterError::Invalid("all volumes of the schedule are deleted or incomplete".into())),
             [name] => vec![self.serving.pin(name).await?],
             names => self.serving.pin_group(names).await?,

@@ -2,8 +2,8 @@
 //! are cut, and all volumes resume.
 
 use crate::lock;
-use crate::ownership::{Ownership, find};
-use crate::protocol::{HoldVolume, MOVED, Pinned, Prepare};
+use crate::ownership::{Demand, Ownership, find};
+use crate::protocol::{HoldVolume, Pinned, Prepare, moved};
 use crate::volumes::Attached;
 use crate::volumes::pins::Pinning;
 use futures::future::join_all;
@@ -12,10 +12,10 @@ use raft_meta::PinId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use xsan_cluster::{ClusterError, Member};
+use xsan_cluster::ClusterError;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
-use xsan_types::{NodeId, VolumeId};
+use xsan_types::{ErrorKind, NodeId, VolumeId};
 
 /// How long a volume may take to complete the writes in flight.
 const HELD_WITHIN: Duration = Duration::from_secs(10);
@@ -54,11 +54,14 @@ pub async fn pin_group<'a, F: Future<Output = Result<Vec<Box<dyn Participant + '
             return pins.into_iter().collect();
         }
     }
-    Err(ClusterError::Invalid(
-        "cannot pause all volumes at the same time, possibly because one is moving to another node; no snapshot was \
-         created; try again"
-            .into(),
+    Err(not_paused(
+        "cannot pause all volumes at the same time, possibly because one is moving to another node; no snapshot was created",
     ))
+}
+
+/// The usual cause is a new owner, where another attempt succeeds.
+fn not_paused(message: &str) -> ClusterError {
+    ClusterError::Refused { kind: ErrorKind::Fenced, message: message.into(), next_step: "try again".into() }
 }
 
 /// A participant that this process serves.
@@ -100,7 +103,7 @@ impl Participant for LocalParticipant {
             let Self { env, hold, volume, pinning, is_cut } = *self;
             if !is_cut {
                 // The volume may still be waiting for a checkpoint. Dropping `hold` resumes it, and pins nothing.
-                return Err(ClusterError::Invalid("the volume was not paused for the snapshot".into()));
+                return Err(not_paused("the volume was not paused for the snapshot"));
             }
             let root = hold.pinned.await?.segment.number;
             pinning.end(root, env.now());
@@ -111,7 +114,7 @@ impl Participant for LocalParticipant {
 
 /// A participant that another node serves.
 struct RemoteParticipant<'m> {
-    member: &'m Member,
+    ownership: &'m Ownership,
     node: NodeId,
     volume: VolumeId,
     ticket: u64,
@@ -119,12 +122,9 @@ struct RemoteParticipant<'m> {
 
 impl RemoteParticipant<'_> {
     async fn step(&self, step: u8, timeout: Duration) -> Result<u64, ClusterError> {
-        match self.member.call(self.node, &HoldVolume { volume: self.volume, ticket: self.ticket, step }, timeout).await
-        {
-            Some(Pinned::Root(root)) => Ok(root),
-            Some(Pinned::Failed { message }) => Err(ClusterError::Invalid(message)),
-            None => Err(self.member.no_answer(self.node)),
-        }
+        let Self { ownership, node, volume, ticket } = *self;
+        let response = ownership.call_owner(volume, node, &HoldVolume { volume, ticket, step }, timeout).await;
+        response.ok_or_else(|| ownership.member.no_answer(node))?.into_result()
     }
 }
 
@@ -147,28 +147,35 @@ impl Participant for RemoteParticipant<'_> {
     }
 }
 
-/// Coordinates a group snapshot, and returns the pins in the order of `names`.
+/// Where a volume of a group is served.
+enum Location {
+    Here(Arc<Attached>),
+    Node(NodeId, VolumeId),
+}
+
+/// Coordinates a group snapshot at the current owners, and returns the pins in the order of `names`.
 pub(crate) async fn coordinate(ownership: &Ownership, names: &[String]) -> Result<Vec<PinId>, ClusterError> {
-    let member = &ownership.member;
-    let view = member.newest_view().await?;
-    let volumes = names.iter().map(|name| find(&view, name)).collect::<Result<Vec<_>, _>>()?;
-    let owner = |volume| ownership.remote_owner(&view, volume);
-    // A long checkpoint of one volume would keep all others paused.
-    join_all(volumes.iter().map(|&volume| async move {
-        match owner(volume) {
-            Some(node) => drop(member.call(node, &Prepare { volume }, HELD_WITHIN).await),
-            None => drop(ownership.prepare(volume).await),
+    let (env, view) = (&ownership.member.env, &ownership.member.newest_view().await?);
+    // A takeover or a long checkpoint of one volume would keep all others paused, so both come first.
+    let locations = join_all(names.iter().map(|name| async move {
+        let volume = find(view, name)?;
+        if let Some(node) = ownership.remote_owner(view, volume) {
+            ownership.call_owner(volume, node, &Prepare { volume }, HELD_WITHIN).await;
+            return Ok(Location::Node(node, volume));
         }
-    }))
-    .await;
+        let attached = ownership.open(volume, name, Demand::Routine).await?;
+        ownership.prepare(volume).await;
+        Ok::<_, ClusterError>(Location::Here(attached))
+    }));
+    let locations = locations.await.into_iter().collect::<Result<Vec<_>, ClusterError>>()?;
     pin_group(|| async {
         let mut group: Vec<Box<dyn Participant + '_>> = Vec::new();
-        for (name, &volume) in names.iter().zip(&volumes) {
-            group.push(match owner(volume) {
-                Some(node) => {
-                    Box::new(RemoteParticipant { member, node, volume, ticket: member.env.random_u128() as u64 })
+        for location in &locations {
+            group.push(match *location {
+                Location::Here(ref attached) => Box::new(LocalParticipant::begin(env, Arc::clone(attached))),
+                Location::Node(node, volume) => {
+                    Box::new(RemoteParticipant { ownership, node, volume, ticket: env.random_u128() as u64 })
                 }
-                None => Box::new(LocalParticipant::begin(&member.env, ownership.open_for_client(name).await?)),
             });
         }
         Ok(group)
@@ -186,18 +193,18 @@ impl PausedVolumes {
         let env = &ownership.member.env;
         let participant = match step {
             HoldVolume::HOLD => {
-                ownership.open_for_peer(volume).await.map(|one| LocalParticipant::begin(env, one)).ok_or(MOVED)
+                ownership.open_for_peer(volume).await.map(|one| LocalParticipant::begin(env, one)).ok_or_else(moved)
             }
-            _ => lock(&self.0).remove(&ticket).ok_or("the volume is not paused for a snapshot"),
+            _ => lock(&self.0).remove(&ticket).ok_or_else(|| not_paused("the volume is not paused for a snapshot")),
         };
         let mut participant = match participant {
             Ok(participant) => participant,
-            Err(message) => return Err(message).into(),
+            Err(error) => return Pinned::of(Err(error)),
         };
         let is_done = match step {
             HoldVolume::HOLD => participant.held().await,
             HoldVolume::CUT => participant.cut().await,
-            _ => return Box::new(participant).go_on().await.map(|pin| pin.root).into(),
+            _ => return Pinned::of(Box::new(participant).go_on().await.map(|pin| pin.root)),
         };
         lock(&self.0).insert(ticket, participant);
         // The coordinator may crash, and no pin of the volume is released while the entry exists.
@@ -207,6 +214,6 @@ impl PausedVolumes {
             let expired = lock(&paused).remove(&ticket);
             drop(expired);
         }));
-        is_done.then_some(0).ok_or("cannot pause the volume for the snapshot").into()
+        Pinned::of(is_done.then_some(0).ok_or_else(|| not_paused("cannot pause the volume for the snapshot")))
     }
 }

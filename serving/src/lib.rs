@@ -16,6 +16,8 @@
 //! | [`protocol`] | the requests to the owner of a volume |
 //! | `attachments` | the clients that use volumes, also while they are disconnected |
 //! | `ownership` | takeover and handover between hosts |
+//! | `remote`, `routine` | reads and operations that go to the owner, and follow the volume when it moves |
+//! | `read_only` | sessions of clients that may not write |
 //! | [`standby`], [`group_snapshot`], [`addresses`] | live migration, snapshots of several volumes, service addresses |
 //! | `service` | [`Serving`], with the administrative operations |
 #![forbid(unsafe_code)]
@@ -32,7 +34,10 @@ mod ownership;
 pub mod pools;
 pub mod protocol;
 pub mod qos;
+mod read_only;
 pub mod rebuild;
+mod remote;
+mod routine;
 mod service;
 pub mod snapshots;
 pub mod standby;

@@ -1,4 +1,5 @@
 //! Which host serves a volume: takeover, handover, and the answer to a client that connects to the wrong host (RFC 0005).
+//! Only a client that may write keeps a volume on its host (RFC 0067).
 //!
 //! The owner recorded in the metadata is only a hint, and nothing here fences anything: if two hosts both open a volume, its
 //! register decides (P2). `xsan dev` has no other hosts, so it records no owner and asks nobody.
@@ -7,12 +8,14 @@ use crate::export::export_key;
 use crate::lock;
 use crate::protocol::{Prepare, Release, Reply};
 use crate::volumes::{Attached, VolumeCursor, VolumeManager};
-use raft_meta::{Command, Consensus, MetaError, MetaState, Served};
-use std::collections::BTreeMap;
+use raft_meta::{Command, Consensus, MetaError, MetaState, Outcome, Served};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard};
 use xsan_cluster::maps::answers;
+use xsan_cluster::rpc::Request;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::{Env, Moment};
 use xsan_gateway::server::Server;
@@ -24,6 +27,12 @@ const PREPARE_FOR: Duration = Duration::from_secs(5);
 const RELEASE_FOR: Duration = Duration::from_secs(2);
 /// How long a client waits for an owner that does not respond. By then the owner is marked down.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
+/// How long one attempt to open a volume waits for a takeover or handover. The gateway then repeats it.
+const BUSY_MAX: Duration = Duration::from_secs(15);
+/// The pause before a busy owner is asked again.
+pub(crate) const POLL_EVERY: Duration = Duration::from_millis(50);
+/// The pause before an owner that did not respond is asked again.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// How long to wait for the owner's last client to disconnect: it is often the same guest that connects here.
 const LEFT_FOR: Duration = Duration::from_secs(1);
 /// How long a released volume is not taken back automatically.
@@ -42,6 +51,17 @@ pub(crate) fn find(view: &MetaState, name: &str) -> Result<VolumeId, ClusterErro
     view.volume_named(name).map(|volume| volume.id).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
 }
 
+/// For whom a volume is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Demand {
+    /// A client that may write. It gets the volume unless another such client has it.
+    Writer,
+    /// A client that may not write. It gets the volume only if that has no clients.
+    Reader,
+    /// A snapshot or another operation. It gets the volume only if that has no owner.
+    Routine,
+}
+
 /// Decides which volumes this process serves.
 pub(crate) struct Ownership {
     pub member: Member,
@@ -50,8 +70,10 @@ pub(crate) struct Ownership {
     pub gateway: OnceLock<Server>,
     /// Notified when this process starts or stops serving a volume.
     pub changed: Notify,
-    /// When volumes were released to another node.
-    released: Mutex<BTreeMap<VolumeId, Moment>>,
+    /// When volumes were released to another node, and in which generation.
+    released: Mutex<BTreeMap<VolumeId, (Moment, Generation)>>,
+    /// The volumes that are being handed over.
+    handovers: Mutex<BTreeSet<VolumeId>>,
     /// One lock for each volume that is being taken over.
     takeovers: Mutex<BTreeMap<VolumeId, Arc<AsyncMutex<()>>>>,
     /// What [`Ownership::fence`] has examined.
@@ -60,8 +82,17 @@ pub(crate) struct Ownership {
 
 impl Ownership {
     pub fn new(member: Member, volumes: VolumeManager) -> Self {
-        let (released, takeovers, fenced) = Default::default();
-        Self { member, volumes, gateway: OnceLock::new(), changed: Notify::new(), released, takeovers, fenced }
+        let (released, handovers, takeovers, fenced) = Default::default();
+        Self {
+            member,
+            volumes,
+            gateway: OnceLock::new(),
+            changed: Notify::new(),
+            released,
+            handovers,
+            takeovers,
+            fenced,
+        }
     }
 
     fn env(&self) -> &Env {
@@ -77,6 +108,13 @@ impl Ownership {
     pub async fn disconnect(&self, id: VolumeId) {
         if let Some(gateway) = self.gateway.get() {
             gateway.disconnect(&export_key(id)).await;
+        }
+    }
+
+    /// Disconnects the clients that may write, after they have had `grace` to receive their responses.
+    pub async fn disconnect_writers(&self, id: VolumeId, grace: Duration) {
+        if let Some(gateway) = self.gateway.get() {
+            gateway.disconnect_writers(&export_key(id), grace).await;
         }
     }
 
@@ -106,7 +144,7 @@ impl Ownership {
 
     /// As [`VolumeManager::claim`]. If the volume was attached only for repair, this node is now recorded as its owner.
     pub fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
-        let was_for_repair = self.volumes.serving(id)?.is_for_repair();
+        let was_for_repair = self.volumes.serving(id).filter(|_| !self.is_handing_over(id))?.is_for_repair();
         let attached = self.volumes.claim(id)?;
         if was_for_repair {
             self.announce(&attached);
@@ -121,9 +159,8 @@ impl Ownership {
         // Its owner must not release it to a host that cannot serve it.
         self.volumes.check_key(id).await?;
         if let Some(owner) = owner {
-            let answer =
-                self.unless_gone(id, owner, self.member.call(owner, &Prepare { volume: id }, PREPARE_FOR)).await;
-            tracing::info!(volume = %id, %owner, answer = ?answer.flatten(), "asked the current owner to prepare the handover");
+            let answer = self.call_owner(id, owner, &Prepare { volume: id }, PREPARE_FOR).await;
+            tracing::info!(volume = %id, %owner, ?answer, "asked the current owner to prepare the handover");
         }
         let attached = self.move_here(id, || true).await?;
         attached.keep_until(self.env().now().after(KEPT_FOR));
@@ -164,9 +201,11 @@ impl Ownership {
         }
         let owner = self.other_owner(&self.member.view(), id);
         // Before the release: the owner's clients reconnect at once, and no third node must take the volume for them.
-        let generation = self.record_takeover(id).await;
+        let generation = self.begin_takeover(id);
+        self.env().timeout(RECORD_FOR, self.record(id, generation, true)).await;
         if let Some(owner) = owner {
-            let answer = self.request_release(owner, id, true).await;
+            let answer =
+                self.member.call(owner, &Release { volume: id, force: true, counts_readers: false }, RELEASE_FOR).await;
             if answer != Some(Reply::Done) {
                 // The volume is recovered, which fences the former owner.
                 tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover");
@@ -175,66 +214,79 @@ impl Ownership {
         self.take(id, generation).await
     }
 
-    async fn request_release(&self, owner: NodeId, volume: VolumeId, force: bool) -> Option<Reply> {
-        self.member.call(owner, &Release { volume, force }, RELEASE_FOR).await
-    }
-
-    /// Serves a volume for a client that connects here. Fails if another node serves it to other clients.
-    pub async fn open_for_client(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
+    /// Serves a volume that is asked for here. Fails if it stays with another node.
+    pub async fn open_named(&self, name: &str, demand: Demand) -> Result<Arc<Attached>, ClusterError> {
         if let Some(attached) = self.member.view().volume_named(name).and_then(|volume| self.claim(volume.id)) {
             return Ok(attached);
         }
         // With a stale view, a node that was fenced or partitioned would take the volume from its owner.
         let newest = self.env().timeout(NEWEST_FOR, self.member.newest_view()).await;
         let view = newest.unwrap_or(Err(MetaError::NoAnswer.into()))?;
-        self.open(find(&view, name)?, name).await
+        self.open(find(&view, name)?, name, demand).await
     }
 
-    /// As [`Self::open_for_client`], for a known volume. `name` appears in messages.
-    pub async fn open(&self, id: VolumeId, name: &str) -> Result<Arc<Attached>, ClusterError> {
+    /// As [`Self::open_named`], for a known volume. `name` appears in messages.
+    pub async fn open(&self, id: VolumeId, name: &str, demand: Demand) -> Result<Arc<Attached>, ClusterError> {
         if let Some(attached) = self.claim(id) {
             return Ok(attached);
         }
         self.volumes.check_key(id).await?;
         let since = self.env().now();
         loop {
-            let known = self.wait_for_release(id, name, since).await?;
-            if let Some(attached) = self.take_unserved(id, known).await? {
+            let known = self.wait_for_release(id, name, demand, since).await?;
+            if let Some(attached) = self.take_unserved(id, known, demand).await? {
                 return Ok(attached);
             }
         }
     }
 
-    /// Waits until a volume may be taken for a client that connected at `since`: it has no owner, or its owner has released it.
-    /// Returns the owner record on which that conclusion is based.
-    async fn wait_for_release(&self, id: VolumeId, name: &str, since: Moment) -> Result<Option<Served>, ClusterError> {
-        let elsewhere = |node: String| ClusterError::ServedElsewhere { name: name.to_owned(), node };
-        loop {
+    /// Waits until a volume that was asked for at `since` may be taken: it has no owner, or its owner has released it. Returns the
+    /// owner record on which that conclusion is based.
+    async fn wait_for_release(
+        &self,
+        id: VolumeId,
+        name: &str,
+        demand: Demand,
+        since: Moment,
+    ) -> Result<Option<Served>, ClusterError> {
+        let request = Release { volume: id, force: false, counts_readers: demand == Demand::Reader };
+        let mut responded = self.env().now();
+        while self.env().now().since(since) < BUSY_MAX {
             let view = self.member.view();
             let known = view.hosts.served.get(&id).copied();
-            let owner = self.other_owner(&view, id).and_then(|owner| view.node(owner));
-            if self.is_released_to_unknown(&view, id) {
-                return Err(elsewhere(owner.map_or_else(|| "another node".to_owned(), |node| node.name.to_string())));
+            if self.is_leaving(&view, id) {
+                self.env().sleep(POLL_EVERY).await;
+                continue;
             }
-            let Some(owner) = owner else { return Ok(known) };
-            let Some(answer) = self.unless_gone(id, owner.id, self.request_release(owner.id, id, false)).await else {
-                return Ok(known);
-            };
-            let waited = self.env().now().since(since);
+            let Some(owner) = self.other_owner(&view, id).and_then(|owner| view.node(owner)) else { return Ok(known) };
+            let elsewhere =
+                || Err(ClusterError::ServedElsewhere { name: name.to_owned(), node: owner.name.to_string() });
+            if demand == Demand::Routine {
+                return elsewhere();
+            }
+            let release = self.member.call(owner.id, &request, RELEASE_FOR);
+            let Some(answer) = self.unless_gone(id, owner.id, release).await else { return Ok(known) };
+            let now = self.env().now();
             let pause = match answer {
                 Some(Reply::Done) => return Ok(known),
-                Some(Reply::Failed { message }) => {
+                Some(Reply::Failed { message, .. }) => {
                     tracing::warn!(volume = name, owner = %owner.id, message, "took over the volume without a clean handover");
                     return Ok(known);
                 }
+                _ if demand == Demand::Reader => return elsewhere(),
+                Some(Reply::Busy) => {
+                    responded = now;
+                    POLL_EVERY
+                }
                 // A client that has just disconnected may still be counted.
-                Some(Reply::InUse { clients: 1.. }) if waited < LEFT_FOR => Duration::from_millis(50),
+                Some(Reply::InUse { clients: 1.. }) if now.since(responded) < LEFT_FOR => POLL_EVERY,
                 // The owner will soon be marked down, or respond again.
-                None if waited <= SILENCE_MAX => Duration::from_millis(250),
-                Some(Reply::InUse { .. }) | None => return Err(elsewhere(owner.name.to_string())),
+                None if now.since(responded) <= SILENCE_MAX => RETRY_AFTER,
+                Some(Reply::InUse { .. }) | None => return elsewhere(),
             };
             self.unless_gone(id, owner.id, self.env().sleep(pause)).await;
         }
+        Err(ClusterError::HandOver(name.to_owned()))
     }
 
     /// Takes over a volume that had no owner according to the record `known`. Returns `None` if another node has taken it since, or
@@ -243,6 +295,7 @@ impl Ownership {
         &self,
         id: VolumeId,
         known: Option<Served>,
+        demand: Demand,
     ) -> Result<Option<Arc<Attached>>, ClusterError> {
         let _takeover = Takeover::begin(self, id).await;
         // The previous holder of the lock may have attached it.
@@ -251,16 +304,67 @@ impl Ownership {
         }
         let view = self.member.view();
         let has_another = view.hosts.served.get(&id).copied() != known && self.other_owner(&view, id).is_some();
-        if has_another || self.is_released_to_unknown(&view, id) {
+        if has_another || self.is_leaving(&view, id) {
             return Ok(None);
         }
-        let generation = self.record_takeover(id).await;
+        let generation = self.begin_takeover(id);
+        if !self.record_first(id, generation, known, demand).await {
+            return Ok(None);
+        }
         self.take(id, generation).await.map(Some)
     }
 
-    /// Whether the volume was released to a node that the metadata does not name yet. A named one can be asked.
-    fn is_released_to_unknown(&self, view: &MetaState, id: VolumeId) -> bool {
-        self.is_released(id) && view.hosts.served.get(&id).is_none_or(|served| self.member.is(served.node))
+    /// Records this node as the owner before a takeover, so that others do not start one too. Returns false if another node was
+    /// faster: a second takeover would fence its clients.
+    async fn record_first(
+        &self,
+        volume: VolumeId,
+        generation: Generation,
+        known: Option<Served>,
+        demand: Demand,
+    ) -> bool {
+        let Some(own) = self.member.own() else { return true };
+        let record = |node| self.member.group.propose(Command::VolumeServed { volume, generation, node: Some(node) });
+        let outcome = match demand {
+            // A failover must not wait for a proposal that a dying leader has lost.
+            Demand::Writer => self.env().timeout(RECORD_FOR, record(own)).await.unwrap_or(Err(MetaError::NoAnswer)),
+            Demand::Reader | Demand::Routine => record(own).await,
+        };
+        let view = self.member.view();
+        match outcome {
+            Ok(Outcome::Displaced(other))
+                if Some(other) != known && view.node(other.node).is_some_and(|node| answers(node.state)) =>
+            {
+                while matches!(record(other.node).await, Err(MetaError::NoAnswer)) {
+                    self.env().sleep(RETRY_AFTER).await;
+                }
+                false
+            }
+            Err(MetaError::Outdated) => self.other_owner(&view, volume).is_none(),
+            Err(MetaError::NoAnswer) if demand != Demand::Writer => {
+                self.env().sleep(RETRY_AFTER).await;
+                false
+            }
+            _ => true,
+        }
+    }
+
+    /// Whether the volume is on its way to a node that cannot be asked yet, because the metadata does not name it.
+    fn is_leaving(&self, view: &MetaState, id: VolumeId) -> bool {
+        let is_taken = |released| view.volume(id).is_none_or(|volume| volume.register().generation > released);
+        let is_unnamed = view.hosts.served.get(&id).is_none_or(|served| self.member.is(served.node));
+        self.is_handing_over(id) || is_unnamed && self.released_in(id).is_some_and(|released| !is_taken(released))
+    }
+
+    /// Sends a request to the owner of a volume. Returns `None` if it does not respond, goes offline or ceases to be the owner.
+    pub async fn call_owner<R: Request>(
+        &self,
+        id: VolumeId,
+        owner: NodeId,
+        request: &R,
+        timeout: Duration,
+    ) -> Option<R::Response> {
+        self.unless_gone(id, owner, self.member.call(owner, request, timeout)).await.flatten()
     }
 
     /// Waits for `future`; `None` if `owner` goes offline or ceases to be the owner first.
@@ -293,14 +397,14 @@ impl Ownership {
         self.record(attached.id, attached.volume.status().generation, false)
     }
 
-    /// Records this node as the owner before the takeover, so that others do not start one too: recovery may take a while.
-    /// Returns the expected generation.
-    async fn record_takeover(&self, id: VolumeId) -> Generation {
+    /// Returns the generation that a takeover will have.
+    fn begin_takeover(&self, id: VolumeId) -> Generation {
         lock(&self.released).remove(&id);
-        let view = self.member.view();
-        let generation = view.volume(id).map(|volume| volume.register().generation.next()).unwrap_or_default();
-        self.env().timeout(RECORD_FOR, self.record(id, generation, true)).await;
-        generation
+        self.next_generation(id)
+    }
+
+    fn next_generation(&self, id: VolumeId) -> Generation {
+        self.member.view().volume(id).map(|volume| volume.register().generation.next()).unwrap_or_default()
     }
 
     /// Records this node as the owner of an attached volume, without waiting.
@@ -323,48 +427,67 @@ impl Ownership {
         attached
     }
 
-    /// The volumes that are being taken over.
-    pub fn takeovers(&self) -> Vec<VolumeId> {
-        lock(&self.takeovers).keys().copied().collect()
-    }
-
-    pub fn has_takeovers(&self) -> bool {
-        !lock(&self.takeovers).is_empty()
+    /// The volumes that are being taken over or handed over.
+    pub fn in_transit(&self) -> BTreeSet<VolumeId> {
+        let mut volumes = lock(&self.handovers).clone();
+        volumes.extend(lock(&self.takeovers).keys());
+        volumes
     }
 
     pub fn is_taking_over(&self, id: VolumeId) -> bool {
         lock(&self.takeovers).contains_key(&id)
     }
 
+    fn is_handing_over(&self, id: VolumeId) -> bool {
+        lock(&self.handovers).contains(&id)
+    }
+
     /// Whether the volume was recently released to another node.
     pub fn is_released(&self, id: VolumeId) -> bool {
+        self.released_in(id).is_some()
+    }
+
+    fn released_in(&self, id: VolumeId) -> Option<Generation> {
         let (mut released, now) = (lock(&self.released), self.env().now());
-        released.retain(|_, since| now.since(*since) < RELEASED_FOR);
-        released.contains_key(&id)
+        released.retain(|_, (since, _)| now.since(*since) < RELEASED_FOR);
+        released.get(&id).map(|(_, generation)| *generation)
+    }
+
+    fn note_released(&self, id: VolumeId, generation: Generation) {
+        lock(&self.released).insert(id, (self.env().now(), generation));
+    }
+
+    /// The number of clients that keep a volume here.
+    fn holders(&self, attached: &Attached, counts_readers: bool) -> usize {
+        let clients = self.gateway.get().map(|gateway| gateway.clients(&export_key(attached.id))).unwrap_or_default();
+        let connected = clients.iter().filter(|client| counts_readers || !client.read_only).count();
+        connected.max(attached.writers.load(Ordering::Relaxed))
     }
 
     /// Handles [`Release`]. If the volume is handed over, `drain` runs first: it completes the requests of the clients and
     /// disconnects them.
-    pub async fn release(&self, id: VolumeId, force: bool, drain: impl Future<Output = ()>) -> Reply {
+    pub async fn release(&self, request: Release, drain: impl Future<Output = ()>) -> Reply {
+        let Release { volume: id, force, counts_readers } = request;
         let Some(attached) = self.volumes.serving(id) else {
-            // The requester does not wait for a takeover to end.
-            if self.is_taking_over(id) {
-                if !force {
-                    return Reply::InUse { clients: 0 };
-                }
-                // Other clients that wait here must not take it back.
-                lock(&self.released).insert(id, self.env().now());
+            // A forced move does not wait for a takeover to end. Other clients that wait here must not take the volume back.
+            if force && self.is_taking_over(id) {
+                self.note_released(id, self.next_generation(id));
+                return Reply::Done;
             }
-            return Reply::Done;
+            return if self.is_taking_over(id) || self.is_handing_over(id) { Reply::Busy } else { Reply::Done };
         };
-        let clients = self.clients(id);
+        let clients = self.holders(&attached, counts_readers);
         if (clients > 0 || attached.is_kept(self.env().now())) && !force {
             return Reply::InUse { clients };
         }
-        lock(&self.released).insert(id, self.env().now());
+        let Some(_handover) = Handover::begin(self, id) else { return Reply::Busy };
+        let generation = attached.volume.status().generation;
+        self.note_released(id, generation);
         tracing::info!(volume = attached.name(), clients, "handed the volume over to another node");
         drain.await;
         let detached = self.volumes.detach(id).await;
+        // The requester needs time to record itself, however long this has taken.
+        lock(&self.released).entry(id).and_modify(|(since, _)| *since = self.env().now());
         // With a service address and no recorded owner, the leader would choose one before the requester records itself.
         if detached.is_ok() && !self.member.view().addresses.contains_key(&id) {
             drop(self.env().spawn("not served", self.record_release(&attached)));
@@ -380,11 +503,11 @@ impl Ownership {
         }
         let view = self.member.view();
         let volume = view.volume(id).filter(|_| self.is_recorded(&view, id) && !self.is_released(id))?;
-        self.open(id, volume.name.as_str()).await.ok()
+        self.open(id, volume.name.as_str(), Demand::Routine).await.ok()
     }
 
     /// Makes another node release a volume that is to be deleted. Fails if it has clients, unless `force` is set.
-    pub async fn vacate(&self, id: VolumeId, force: bool) -> Result<(), ClusterError> {
+    pub async fn vacate(&self, id: VolumeId, mut force: bool) -> Result<(), ClusterError> {
         let view = self.member.newest_view().await?;
         let name = &view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?.name;
         let in_use = |clients| Err(ClusterError::InUse { name: name.to_string(), clients });
@@ -392,14 +515,19 @@ impl Ownership {
         if clients > 0 && !force {
             return in_use(clients);
         }
-        let Some(owner) = self.other_owner(&view, id) else { return Ok(()) };
-        match self.request_release(owner, id, force).await {
-            Some(Reply::InUse { clients: clients @ 1.. }) => return in_use(clients),
-            // It was attached there, but has no clients.
-            Some(Reply::InUse { .. }) => drop(self.request_release(owner, id, true).await),
-            // Retiring the register would fence the clients that the owner may have.
-            None if !force => return Err(self.member.no_answer(owner)),
-            Some(_) | None => {}
+        let since = self.env().now();
+        while let Some(owner) = self.other_owner(&self.member.view(), id) {
+            match self.member.call(owner, &Release { volume: id, force, counts_readers: true }, RELEASE_FOR).await {
+                _ if force => break,
+                Some(Reply::InUse { clients: clients @ 1.. }) => return in_use(clients),
+                // It has no clients there.
+                Some(Reply::InUse { .. } | Reply::Busy) => force = true,
+                Some(Reply::Done | Reply::Failed { .. }) => break,
+                // The response to a slow handover is late, but the next request gets one.
+                None if self.env().now().since(since) <= SILENCE_MAX => self.env().sleep(RETRY_AFTER).await,
+                // Retiring the register would fence the clients that the owner may have.
+                None => return Err(self.member.no_answer(owner)),
+            }
         }
         Ok(())
     }
@@ -436,7 +564,10 @@ impl Ownership {
             attached.mark_moved();
             attached.volume.abandon();
             self.changed.notify_one();
-            drop(self.env().spawn("fenced volume", async move { this.disconnect(id).await }));
+            drop(self.env().spawn("fenced volume", async move {
+                // Read-only clients follow a volume that has moved.
+                if deleted { this.disconnect(id).await } else { this.disconnect_writers(id, Duration::ZERO).await }
+            }));
         }
     }
 
@@ -462,6 +593,22 @@ impl Ownership {
         // Without these records, the next owner waits until this node is marked down.
         let records = served.iter().map(|attached| self.record_release(attached));
         self.env().timeout(RECORD_FOR, futures::future::join_all(records)).await;
+    }
+}
+
+/// The exclusive right to hand over one volume, until it is dropped.
+struct Handover<'a>(&'a Ownership, VolumeId);
+
+impl<'a> Handover<'a> {
+    fn begin(ownership: &'a Ownership, volume: VolumeId) -> Option<Self> {
+        let is_first = lock(&ownership.handovers).insert(volume);
+        is_first.then(|| Self(ownership, volume))
+    }
+}
+
+impl Drop for Handover<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.handovers).remove(&self.1);
     }
 }
 

@@ -4,14 +4,36 @@ use crate::data_loss::KnownLoss;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use xsan_api::{DisconnectedClient, Unreadable};
-use xsan_cluster::request;
+use xsan_api::{DisconnectedClient, Unreadable, kind_name};
 use xsan_cluster::rpc::{Operation, Request};
-use xsan_types::VolumeId;
+use xsan_cluster::{ClusterError, request};
+use xsan_types::{ErrorKind, VolumeId};
 use xsan_wire::Class;
 
 /// The reason for failing a request that reached a former owner.
-pub(crate) const MOVED: &str = "the volume has just moved to another node; try again";
+const MOVED: &str = "the volume has just moved to another node; try again";
+
+/// The error for a request that reached a former owner.
+pub(crate) fn moved() -> ClusterError {
+    failure(MOVED.into(), None)
+}
+
+/// The error that a response describes. Older hosts send no `kind`.
+pub(crate) fn failure(message: String, kind: Option<&str>) -> ClusterError {
+    use ErrorKind::{Closed, Corrupt, Exists, Fenced, Internal, Invalid, NoSpace, NotFound, Unavailable};
+    let kinds = [NotFound, Exists, NoSpace, Unavailable, Fenced, Corrupt, Closed, Internal];
+    let known = kinds.into_iter().find(|known| kind == Some(kind_name(*known)));
+    match known.unwrap_or(if message == MOVED { Fenced } else { Invalid }) {
+        Invalid => ClusterError::Invalid(message),
+        // That host is shutting down, not this one.
+        Closed => moved(),
+        kind => ClusterError::Refused { kind, message, next_step: "see `xsan health`".into() },
+    }
+}
+
+fn describe(error: &ClusterError) -> (String, Option<String>) {
+    (error.to_string(), Some(kind_name(error.kind()).to_owned()))
+}
 
 /// Writes a checkpoint while guests continue, so that a following handover or snapshot is short.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,6 +50,9 @@ pub struct Release {
     pub volume: VolumeId,
     /// Whether to disconnect its clients instead of refusing.
     pub force: bool,
+    /// Whether read-only clients count as a reason to refuse. Older hosts always count them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub counts_readers: bool,
 }
 request!(Release -> Reply);
 
@@ -154,7 +179,21 @@ pub struct FindUnreadable {
 }
 request!(FindUnreadable -> Result<Unreadable, String>);
 
-/// Reads for a client of a standby host. The response is the data itself, not JSON.
+/// Returns the allocation map for a client of another host: the length of each extent, and whether it is a hole.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Allocation {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The offset in bytes.
+    pub offset: u64,
+    /// The length in bytes.
+    pub length: u64,
+    /// The most extents to return.
+    pub extents_max: usize,
+}
+request!(Allocation -> Vec<(u64, bool)>);
+
+/// Reads for a client of another host. The response is the data itself, not JSON. It is empty if the data is unreadable.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Read {
     /// The volume.
@@ -190,16 +229,30 @@ pub enum Reply {
         /// The number of its clients.
         clients: usize,
     },
+    /// The volume is being opened or handed over; ask again. Older hosts take this for no response, and do the same.
+    Busy,
     /// It failed.
     Failed {
         /// The reason.
         message: String,
+        /// The [`kind_name`] of the error, if it is known.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        kind: Option<String>,
     },
+}
+
+impl Reply {
+    /// Like `from`, but keeps the kind of the error.
+    pub(crate) fn of(result: Result<(), ClusterError>) -> Self {
+        result
+            .map_err(|error| describe(&error))
+            .map_or_else(|(message, kind)| Self::Failed { message, kind }, |()| Self::Done)
+    }
 }
 
 impl<T, E: Display> From<Result<T, E>> for Reply {
     fn from(result: Result<T, E>) -> Self {
-        result.map_or_else(|error| Self::Failed { message: error.to_string() }, |_| Self::Done)
+        result.map_or_else(|error| Self::Failed { message: error.to_string(), kind: None }, |_| Self::Done)
     }
 }
 
@@ -213,12 +266,32 @@ pub enum Pinned {
     Failed {
         /// The reason.
         message: String,
+        /// The [`kind_name`] of the error, if it is known.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        kind: Option<String>,
     },
+}
+
+impl Pinned {
+    /// Like `from`, but keeps the kind of the error.
+    pub(crate) fn of(result: Result<u64, ClusterError>) -> Self {
+        result
+            .map_err(|error| describe(&error))
+            .map_or_else(|(message, kind)| Self::Failed { message, kind }, Self::Root)
+    }
+
+    /// The inverse of [`Pinned::of`].
+    pub(crate) fn into_result(self) -> Result<u64, ClusterError> {
+        match self {
+            Self::Root(root) => Ok(root),
+            Self::Failed { message, kind } => Err(failure(message, kind.as_deref())),
+        }
+    }
 }
 
 impl<E: Display> From<Result<u64, E>> for Pinned {
     fn from(result: Result<u64, E>) -> Self {
-        result.map_or_else(|error| Self::Failed { message: error.to_string() }, Self::Root)
+        result.map_or_else(|error| Self::Failed { message: error.to_string(), kind: None }, Self::Root)
     }
 }
 
@@ -231,11 +304,19 @@ mod tests {
     }
 
     #[test]
+    fn an_error_of_the_owner_keeps_its_kind() {
+        let received = |bytes| Pin::decode(bytes).expect("a response").into_result().expect_err("an error").kind();
+        let timed_out = Pinned::of(Err(lsm_block::VolumeError::TimedOut.into()));
+        assert_eq!(received(Pin::encode(timed_out).expect("JSON")), ErrorKind::Unavailable);
+        assert_eq!(received(format!(r#"{{"failed":{{"message":"{MOVED}"}}}}"#).into_bytes()), ErrorKind::Fenced);
+    }
+
+    #[test]
     fn requests_keep_the_numbers_and_bytes_of_released_hosts() {
         let volume = VolumeId(7);
         for (now, released) in [
             (wire(&xsan_cluster::member::Report), "2 Control null"),
-            (wire(&Release { volume, force: true }), r#"3 Control {"volume":7,"force":true}"#),
+            (wire(&Release { volume, force: true, counts_readers: false }), r#"3 Control {"volume":7,"force":true}"#),
             (wire(&Resize { volume, size: 9 }), r#"4 Control {"volume":7,"size":9}"#),
             (wire(&Serve { volume }), r#"5 Control {"volume":7}"#),
             (wire(&Read { volume, offset: 1, length: 2 }), r#"6 Guest {"volume":7,"offset":1,"length":2}"#),

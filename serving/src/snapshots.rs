@@ -1,7 +1,7 @@
 //! The owner's background work for snapshots (RFC 0016): schedules, releasing the pins of deleted snapshots, and flattening clones.
 
 use crate::volumes::{Attached, VolumeCursor, VolumeManager};
-use raft_meta::{Command, Consensus, MetaState, Name, PinId, Schedule, Snapshot, SnapshotCommand};
+use raft_meta::{Command, Consensus, MetaError, MetaState, Name, PinId, Schedule, Snapshot, SnapshotCommand};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,10 +10,31 @@ use xsan_api::text::name_of_time;
 use xsan_cluster::ClusterError;
 use xsan_cluster::schedule::{due_in, outdated};
 use xsan_env::{Env, Moment};
-use xsan_types::{BLOCK_BYTES, VolumeId};
+use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
 /// The pause after a scheduled snapshot has failed.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// How often a snapshot is attempted whose pins are released before they have their name.
+const ATTEMPTS: u32 = 4;
+
+/// Repeats an `attempt` to pin volumes and name the pins. Only the owner that has created a pin waits for its name, so the pin
+/// may be gone if the volume has moved in between.
+///
+/// # Errors
+/// Those of `attempt`.
+pub async fn until_named<F: Future<Output = Result<(), ClusterError>>>(
+    attempt: impl Fn() -> F,
+) -> Result<(), ClusterError> {
+    for _ in 0..ATTEMPTS {
+        match attempt().await {
+            Err(ClusterError::Meta(MetaError::NoSnapshot)) => {}
+            outcome => return outcome,
+        }
+    }
+    let message = "the volume kept moving between nodes; no snapshot was created".into();
+    Err(ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step: "try again".into() })
+}
 
 /// When volumes must be checked again, although the metadata has not changed them.
 #[derive(Default)]

@@ -3,10 +3,10 @@
 
 use crate::export::{Outcome, VolumeExport, export_key, volume_info};
 use crate::lock;
-use crate::ownership::Ownership;
-use crate::protocol::Read;
-use crate::volumes::{Attached, VolumeManager, may_read_cold_data};
-use lsm_block::Piece;
+use crate::ownership::{Demand, Ownership};
+pub use crate::remote::read;
+use crate::remote::read_at_owner;
+use crate::volumes::{Attached, may_read_cold_data};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,8 +20,6 @@ use xsan_types::{ErrorKind, NodeId, VolumeId};
 
 /// How long a grant allows clients to connect.
 pub const OPEN_WITHIN: Duration = Duration::from_secs(600);
-/// The largest read that is forwarded in one request.
-const READ_BYTES_MAX: u32 = 1 << 20;
 /// How long the owner may take for one request.
 const READ_WITHIN: Duration = Duration::from_secs(2);
 /// How long a read is retried.
@@ -85,20 +83,6 @@ impl Standby {
     }
 }
 
-/// Handles [`Read`]. Returns `None` if the volume is not served here, or the read fails.
-pub async fn read(volumes: &VolumeManager, read: Read) -> Option<Vec<u8>> {
-    let attached = volumes.serving(read.volume).filter(|_| read.length <= READ_BYTES_MAX)?;
-    let pieces = attached.volume.read(read.offset, u64::from(read.length)).await.ok()?;
-    let mut bytes = Vec::with_capacity(read.length as usize);
-    for piece in pieces {
-        match piece {
-            Piece::Data(data) => bytes.extend_from_slice(&data),
-            Piece::Hole(length) => bytes.resize(bytes.len() + usize::try_from(length).ok()?, 0),
-        }
-    }
-    Some(bytes)
-}
-
 /// A client's session on a volume that another node served when it was opened. It is dropped when the connection ends, although
 /// its requests may still be running.
 pub struct StandbyExport(Arc<Session>);
@@ -145,7 +129,7 @@ impl Session {
     async fn opened(&self) -> Result<&VolumeExport, ClusterError> {
         let open = || async {
             let name = self.name()?;
-            self.standby.ownership.open(self.volume, &name).await.map(|attached| self.serve(attached))
+            self.standby.ownership.open(self.volume, &name, Demand::Writer).await.map(|attached| self.serve(attached))
         };
         self.here.get_or_try_init(open).await
     }
@@ -190,27 +174,12 @@ impl Session {
         Ok(here)
     }
 
-    async fn read_at_owner(&self, offset: u64, length: u32) -> Option<Vec<ReadPiece>> {
-        let mut pieces = Vec::new();
-        let mut done = 0;
-        while done < length {
-            let owner = self.owner()?;
-            let part = (length - done).min(READ_BYTES_MAX);
-            let read = Read { volume: self.volume, offset: offset + u64::from(done), length: part };
-            let bytes =
-                self.member().call(owner, &read, READ_WITHIN).await.filter(|bytes| bytes.len() == part as usize)?;
-            pieces.push(ReadPiece::Data(Buf::copied(&bytes)));
-            done += part;
-        }
-        Some(pieces)
-    }
-
     async fn read(&self, offset: u64, length: u32) -> Result<Vec<ReadPiece>, ExportError> {
         let env = &self.member().env;
         let since = env.now();
         while !self.has_ended() {
-            if let Some(pieces) = self.read_at_owner(offset, length).await {
-                return Ok(pieces);
+            if let Some(read) = read_at_owner(&self.standby.ownership, self.volume, offset, length, READ_WITHIN).await {
+                return read;
             }
             let failing_for = env.now().since(since);
             let is_served = self.owner().is_some();

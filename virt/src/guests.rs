@@ -221,11 +221,17 @@ pub async fn attach(
     };
     match libvirt.attach_device(domain, &xml, scope).await {
         // QEMU does not pass the daemon's reason on.
-        Err(cause) if cause.to_string().contains("Requested export not available") => Err(error(
-            Unavailable,
-            format!("volume {name} is currently unavailable on this host: {cause}"),
-            "`xsan volume list` shows which node serves it and how many clients it has; see also `xsan grant list`",
-        )),
+        Err(cause)
+            if ["Requested export not available", "Denied by server"]
+                .iter()
+                .any(|text| cause.to_string().contains(text)) =>
+        {
+            Err(error(
+                Unavailable,
+                format!("volume {name} is currently unavailable on this host: {cause}"),
+                "`xsan volume list` shows which node serves it and how many clients it has; see also `xsan grant list`",
+            ))
+        }
         attached => attached.map(|()| Attached { xml, target, live: scope.live }),
     }
 }

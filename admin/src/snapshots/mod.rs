@@ -82,19 +82,17 @@ pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -
             ));
         }
     }
-    let pins = cluster.pin(known.into_iter().cloned().collect()).await?;
-    let snapshot = Snapshot {
-        name: name.clone(),
+    let locked_until_millis =
+        if wanted.locked_for_millis > 0 { now.saturating_add(wanted.locked_for_millis) } else { 0 };
+    let (names, is_scheduled): (Vec<String>, _) = (known.into_iter().cloned().collect(), wanted.is_scheduled);
+    let attempt = || async {
+        let pins = cluster.pin(names.clone()).await?;
         // What it holds is no newer.
-        created_millis: cluster.env().wall_millis(),
-        locked_until_millis: if wanted.locked_for_millis > 0 {
-            now.saturating_add(wanted.locked_for_millis)
-        } else {
-            0
-        },
-        is_scheduled: wanted.is_scheduled,
+        let created_millis = cluster.env().wall_millis();
+        let snapshot = Snapshot { name: name.clone(), created_millis, locked_until_millis, is_scheduled };
+        propose(cluster, SnapshotCommand::Name { pins, snapshot }).await.map(drop)
     };
-    propose(cluster, SnapshotCommand::Name { pins, snapshot }).await?;
+    xsan_serving::snapshots::until_named(attempt).await?;
     Ok(name.to_string())
 }
 

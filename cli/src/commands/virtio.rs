@@ -158,4 +158,11 @@ impl Exports for One {
     fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
         self.all.open(name, transport)
     }
+    fn open_read_only(
+        &self,
+        name: &str,
+        transport: Transport,
+    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+        self.all.open_read_only(name, transport)
+    }
 }

@@ -18,6 +18,15 @@ pub struct WriteConflict {
     pub writer: String,
 }
 
+/// A client that may write, and was refused because the volume is in use on another node (RFC 0067).
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct LockedOut {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The description of the client.
+    pub client: String,
+}
+
 /// An attachment as the admin API shows it.
 #[must_use]
 pub fn disconnected_client(

@@ -93,7 +93,7 @@ pub struct NodeReport {
     pub devices: Vec<DeviceReport>,
     /// Volumes that it serves.
     pub volumes: BTreeMap<VolumeId, VolumeReport>,
-    /// Volumes that it is taking over.
+    /// Volumes that it is taking over or handing over.
     #[serde(default)]
     pub taking: BTreeSet<VolumeId>,
     /// Volumes that it is opening or closing, for any reason.
@@ -113,6 +113,9 @@ pub struct NodeReport {
     /// Disconnected processes whose volume one of its clients has written to. They may have exited.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub write_conflicts: Vec<WriteConflict>,
+    /// The clients that it has refused, and that may still need their volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locked_out: Vec<LockedOut>,
     /// Clients that may not write, because others do.
     #[serde(default)]
     pub kept_out: Vec<KeptOut>,

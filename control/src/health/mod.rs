@@ -6,6 +6,7 @@ mod give_up;
 mod incomplete;
 mod keys;
 pub mod links;
+mod locked_out;
 mod metadata_copy;
 mod outage;
 mod redundancy;
@@ -157,6 +158,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.paused(seen.paused);
     found.second_writers(seen.kept_out);
     found.0.extend(writers::problems(&seen.facts.view, &seen.facts.reports().collect::<Vec<_>>()));
+    found.0.extend(locked_out::problems(seen.facts));
     found.unserved(seen);
     found.0.extend(space::full_pools(seen));
     found.stalled_pools(seen);

@@ -11,6 +11,7 @@ use super::proto::{
 };
 use super::request::{Maps, Rules};
 use crate::export::ExportInfo;
+use crate::gate::requested;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -220,7 +221,7 @@ impl Handshake {
     }
 
     fn only_encrypted(&self, name: &str) -> bool {
-        !self.encrypted && matches!(&self.tls, TlsMode::Selective(only) if only.contains(name))
+        !self.encrypted && matches!(&self.tls, TlsMode::Selective(only) if only.contains(requested(name).0))
     }
 
     fn tls_first(&self, code: u32) -> Option<Step> {
@@ -309,7 +310,8 @@ impl Handshake {
             Err(Absent::Unavailable(why)) => {
                 let why: String = why.chars().take(REASON_CHARS_MAX).collect();
                 let text = format!("the export cannot be served now: {why}");
-                reply(&mut bytes, code, option_reply::ERR_UNKNOWN, text.as_bytes());
+                // libnbd hides the text, and reports UNKNOWN as an export that does not exist.
+                reply(&mut bytes, code, option_reply::ERR_POLICY, text.as_bytes());
                 return bytes;
             }
         };

@@ -2,10 +2,10 @@
 
 use super::{Guard, Order, Peer, Session, Sessions, Table};
 use crate::export::{Export, ExportInfo, Exports, OpenError};
-use crate::gate::{Pass, Permission};
+use crate::gate::{Pass, Permission, requested};
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// TCP connections that have not been permitted to open an export.
@@ -22,9 +22,15 @@ pub(super) struct Access {
     /// The user behind a unix socket, if the rules apply to it.
     uid: OnceLock<u32>,
     listings: AtomicUsize,
+    /// The client may not write to the export that it has opened.
+    is_read_only: AtomicBool,
 }
 
 impl Access {
+    pub(super) fn is_read_only(&self) -> bool {
+        self.is_read_only.load(Ordering::Relaxed)
+    }
+
     fn opened(&self) -> MutexGuard<'_, Option<(String, Permission)>> {
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -115,31 +121,48 @@ impl Guard {
 
     /// Looks an export up, if this client may see it.
     pub(crate) async fn info(&self, exports: &dyn Exports, name: &str) -> Option<ExportInfo> {
-        let permission = self.pass().await.map_or(Some(Permission::ReadWrite), |pass| pass.permission(name))?;
+        let (name, wanted) = requested(name);
+        let permission = self.pass().await.map_or(Some(wanted), |pass| pass.permission(name))?.min(wanted);
         exports.info(name, self.peer().transport).await.map(|info| permission.limit_info(info))
     }
 
     /// Opens an export, unless the rules or the observer refuse this client.
     pub(crate) async fn open(&self, exports: &dyn Exports, name: &str) -> Result<Arc<dyn Export>, OpenError> {
+        let (name, mut permission) = requested(name);
         let pass = self.pass().await;
         if let Some(pass) = pass {
             // First: the observer's refusal describes the volume, and opening it can move it to this host.
             pass.check_open(name).await?;
+            permission = permission.min(pass.permission(name).ok_or(OpenError::NotFound)?);
         }
         self.sessions.lock().unauthorized.remove(&self.session.id);
-        if let Some(observer) = self.sessions.observer.get().cloned()
-            && let Some(why) = observer.refusal(name, self.peer()).await
-        {
+        let export = match permission {
+            Permission::ReadOnly => exports.open_read_only(name, self.peer().transport).await?,
+            Permission::ReadWrite => self.open_for_writing(exports, name).await?,
+        };
+        if let Some(pass) = pass {
+            // The name may belong to another export by now. Under this lock, a concurrent review either sees the export or
+            // precedes the decision.
+            let (key, mut opened) = (export.key(), self.session.access.opened());
+            permission = permission.min(pass.permission_by_key(&key).ok_or(OpenError::NotFound)?);
+            // A client that cannot write loses nothing by a downgrade.
+            *opened = Some((key, if export.info().read_only { Permission::ReadOnly } else { permission }));
+        }
+        self.session.access.is_read_only.store(permission == Permission::ReadOnly, Ordering::Relaxed);
+        Ok(permission.limit(export))
+    }
+
+    async fn open_for_writing(&self, exports: &dyn Exports, name: &str) -> Result<Arc<dyn Export>, OpenError> {
+        let Some(observer) = self.sessions.observer.get() else {
+            return exports.open(name, self.peer().transport).await;
+        };
+        if let Some(why) = Arc::clone(observer).refusal(name, self.peer()).await {
             return Err(OpenError::Unavailable(why));
         }
-        let export = exports.open(name, self.peer().transport).await?;
-        let Some(pass) = pass else { return Ok(export) };
-        // The name may belong to another export by now. Under this lock, a concurrent review either sees the export or precedes
-        // the decision.
-        let (key, mut opened) = (export.key(), self.session.access.opened());
-        let permission = pass.permission_by_key(&key).ok_or(OpenError::NotFound)?;
-        // A client that cannot write loses nothing by a downgrade.
-        *opened = Some((key, if export.info().read_only { Permission::ReadOnly } else { permission }));
-        Ok(permission.limit(export))
+        let opened = exports.open(name, self.peer().transport).await;
+        if matches!(opened, Err(OpenError::Unavailable(_))) {
+            Arc::clone(observer).refused(name, self.peer()).await;
+        }
+        opened
     }
 }

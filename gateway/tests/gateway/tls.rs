@@ -117,6 +117,8 @@ async fn selective_tls_protects_the_named_exports_only() {
     for code in [option::INFO, option::GO] {
         let error = negotiation.info(code, NAME).await.expect_err("TLS only");
         assert_eq!(refused(&error), Some(rep::ERR_TLS_REQD));
+        let error = negotiation.info(code, &format!("{NAME}#read-only")).await.expect_err("also for reading");
+        assert_eq!(refused(&error), Some(rep::ERR_TLS_REQD));
     }
     let error = negotiation.info(option::INFO, "nope").await.expect_err("unknown");
     assert_eq!(refused(&error), Some(rep::ERR_UNKNOWN));

@@ -123,6 +123,13 @@ impl Exports for HostExports {
     fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
         self.0.serving().open(name, transport)
     }
+    fn open_read_only(
+        &self,
+        name: &str,
+        transport: Transport,
+    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+        self.0.serving().open_read_only(name, transport)
+    }
 }
 
 type Outcome<T> = Result<T, ClusterError>;

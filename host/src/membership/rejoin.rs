@@ -54,7 +54,7 @@ impl Membership {
                 continue;
             }
             let request = Rejoin { replica: self.member.group.replica(), address: self.address.clone() };
-            if let Some(Reply::Failed { message }) = self.member.call(peer, &request, REQUEST_TIMEOUT).await
+            if let Some(Reply::Failed { message, .. }) = self.member.call(peer, &request, REQUEST_TIMEOUT).await
                 && message != last_refusal
             {
                 tracing::warn!(%peer, reason = message, "the new metadata replica cannot join the group yet");

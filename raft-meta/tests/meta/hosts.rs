@@ -171,7 +171,9 @@ fn who_serves_is_noted_by_generation() {
     let served = |generation, node| Command::VolumeServed { volume: VOLUME, generation: Generation(generation), node };
     state.apply(&served(2, Some(NodeId(1)))).unwrap();
     refuse(&mut state, &served(1, Some(NodeId(2))), &MetaError::Outdated);
-    assert_eq!(state.hosts.served[&VOLUME].node, NodeId(1));
+    let first = state.hosts.served[&VOLUME];
+    assert_eq!(first.node, NodeId(1));
+    assert_eq!(state.apply(&served(2, Some(NodeId(2)))), Ok(raft_meta::Outcome::Displaced(first)));
     state.apply(&served(2, None)).unwrap();
     assert!(state.hosts.served.is_empty());
 }

@@ -11,8 +11,9 @@ use self::network::{LEASE, Network, is_leased, may_change_addresses, refused};
 use self::placement::{choose_server, leaves_its_server, needs_server};
 use crate::export::{VolumeExport, export_key, volume_info};
 use crate::lock;
-use crate::ownership::Ownership;
+use crate::ownership::{Demand, Ownership};
 use crate::protocol::{Reply, Serve};
+use crate::volumes::Attached;
 use lsm_block::Health;
 use raft_meta::addresses::CLIENTS_MAX;
 use raft_meta::{AddressCommand, AddressRecord, Command, Consensus, MetaState, NodeState, Served, ServiceAddress};
@@ -224,7 +225,11 @@ impl ServiceAddresses {
     }
 
     /// Disconnects the clients of a volume and then removes its address. In this order, the clients notice.
+    /// Without an address, read-only clients stay and follow the volume.
     pub(crate) async fn drain(&self, id: VolumeId) {
+        if !self.held.lock().await.contains_key(&id) {
+            return self.ownership.disconnect_writers(id, ANSWERED_WITHIN).await;
+        }
         let listener = self.held.lock().await.get_mut(&id).and_then(|lease| lease.listener.take());
         if let Some(listener) = listener {
             // A client that reconnects now must not be refused by this host.
@@ -388,7 +393,7 @@ impl ServiceAddresses {
     /// Handles [`Serve`]: takes over a volume with an address whose owner is missing or draining. Responds as soon as it is clear
     /// that this node will try.
     pub async fn serve(self: &Arc<Self>, id: VolumeId) -> Reply {
-        let failed = |message: String| Reply::Failed { message };
+        let failed = |message: String| Reply::Failed { message, kind: None };
         if self.closing.load(Ordering::Relaxed) {
             return failed("this node is shutting down".into());
         }
@@ -420,7 +425,7 @@ impl ServiceAddresses {
             let taken = if leaves {
                 this.ownership.attach(&name).await.map(Some)
             } else {
-                this.ownership.take_unserved(id, known).await
+                this.ownership.take_unserved(id, known, Demand::Writer).await
             };
             if let Err(error) = taken {
                 tracing::warn!(volume = name, %error, "cannot serve the volume for its service address");
@@ -592,6 +597,18 @@ impl OneVolume {
     fn name(&self) -> Option<String> {
         self.ownership.member.view().volume(self.id).map(|volume| volume.name.as_str().to_owned())
     }
+
+    /// Never on standby: the address is where the volume is.
+    fn claim(&self, name: &str) -> Result<Arc<Attached>, OpenError> {
+        if self.name().as_deref() != Some(name) {
+            return Err(OpenError::NotFound);
+        }
+        crate::incomplete::check(&self.ownership.member.view(), name)?;
+        let attached = (!self.ownership.is_released(self.id)).then(|| self.ownership.claim(self.id)).flatten();
+        attached.ok_or_else(|| {
+            OpenError::Unavailable("the volume and its service address have moved to another host; reconnect".into())
+        })
+    }
 }
 
 impl Exports for OneVolume {
@@ -607,20 +624,18 @@ impl Exports for OneVolume {
     }
 
     fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
-        // Never on standby: the address is where the volume is.
-        let opened = if self.name().as_deref() != Some(name) {
-            Err(OpenError::NotFound)
-        } else if let Err(refusal) = crate::incomplete::check(&self.ownership.member.view(), name) {
-            Err(refusal)
-        } else if !self.ownership.is_released(self.id)
-            && let Some(attached) = self.ownership.claim(self.id)
-        {
-            Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>)
-        } else {
-            Err(OpenError::Unavailable(
-                "the volume and its service address have moved to another host; reconnect".into(),
-            ))
-        };
+        let opened =
+            self.claim(name).map(|attached| Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>);
+        Box::pin(std::future::ready(opened))
+    }
+
+    fn open_read_only(
+        &self,
+        name: &str,
+        transport: Transport,
+    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+        let opened =
+            self.claim(name).map(|attached| Arc::new(VolumeExport::for_reader(attached, transport)) as Arc<dyn Export>);
         Box::pin(std::future::ready(opened))
     }
 }

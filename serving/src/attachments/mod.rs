@@ -2,11 +2,14 @@
 //! needs a volume to be unused (RFC 0047).
 
 mod discovery;
+mod refusals;
 mod table;
 #[cfg(test)]
 mod tests;
 
-use self::table::{Identity, Key, Table};
+use self::refusals::Refusals;
+pub(crate) use self::table::is_reader;
+use self::table::{Identity, Key, READER_PREFIX, Table};
 use crate::lock;
 use raft_meta::{Attachment, ClientId, Command, Consensus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_api::{ClientState, DisconnectedClient};
 use xsan_cluster::changes::Cursor;
-use xsan_cluster::report::{WriteConflict, disconnected_client};
+use xsan_cluster::report::{LockedOut, WriteConflict, disconnected_client};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
 use xsan_env::process::Process;
@@ -46,6 +49,20 @@ struct State {
     exclusions: BTreeMap<(VolumeId, u64), Moment>,
     /// The processes that were disconnected when a client of this node wrote, and from when that is reported.
     conflicts: BTreeMap<Key, (WriteConflict, Moment)>,
+    refusals: Refusals,
+}
+
+impl State {
+    /// How long new clients of a volume are still kept out.
+    fn excluded_for(&self, volume: VolumeId, now: Moment) -> Option<Duration> {
+        let ends = self.exclusions.range((volume, 0)..=(volume, u64::MAX)).map(|(_, until)| *until);
+        ends.max().filter(|until| *until > now).map(|until| until.since(now))
+    }
+}
+
+/// Whether the process with this key still runs; `None` if that is not certain, or the client is not a process.
+fn is_running(key: &str) -> Option<bool> {
+    Process::parse(key.trim_start_matches(READER_PREFIX))?.is_running()
 }
 
 /// The attachments of this process's clients.
@@ -64,6 +81,7 @@ impl Attachments {
             table: Table::new(member.own()),
             exclusions: BTreeMap::new(),
             conflicts: BTreeMap::new(),
+            refusals: Refusals::default(),
         });
         let (proposing, changed, exclusion_ended) = Default::default();
         Arc::new(Self { member: member.clone(), state, proposing, changed, exclusion_ended })
@@ -79,7 +97,7 @@ impl Attachments {
         let mut state = lock(&self.state);
         let (view, mut found) = (self.member.view(), Vec::new());
         for (client, attachment) in state.table.disconnected(&view, volume) {
-            let known = match Process::parse(&client.key).and_then(|process| process.is_running()) {
+            let known = match is_running(&client.key) {
                 Some(true) => ClientState::Running,
                 None => ClientState::Unknown,
                 Some(false) => {
@@ -101,9 +119,25 @@ impl Attachments {
         volumes.into_iter().map(of).filter(|(_, clients)| !clients.is_empty()).collect()
     }
 
-    /// Whether the report has write conflicts, or will have soon.
-    pub fn has_conflicts(&self) -> bool {
-        !lock(&self.state).conflicts.is_empty()
+    /// Whether the report has write conflicts or refused clients, or will have soon.
+    pub fn has_problems(&self) -> bool {
+        let state = lock(&self.state);
+        !state.conflicts.is_empty() || !state.refusals.is_empty()
+    }
+
+    /// Remembers a client that was refused because the volume with this name is in use on another node.
+    pub async fn refuse(&self, name: &str, peer: &str) {
+        let volume = self.member.view().volume_named(name).map(|volume| volume.id);
+        if let Some((volume, (identity, description))) = volume.zip(self.identify(peer).await) {
+            lock(&self.state).refusals.refuse(volume, identity.peer(), description, self.member.env.now());
+        }
+    }
+
+    /// The refused clients that still need their volume, for the report.
+    pub fn locked_out(&self) -> Vec<LockedOut> {
+        let (State { table, refusals, .. }, member) = (&mut *lock(&self.state), &self.member);
+        refusals
+            .locked_out(&member.view(), member.own(), table, member.env.now(), |peer| is_running(peer) == Some(false))
     }
 
     /// The conflicts whose client is still attached, for the report.
@@ -145,6 +179,16 @@ impl Attachments {
     pub fn end_exclusion(&self, volume: VolumeId, ticket: u64) {
         lock(&self.state).exclusions.remove(&(volume, ticket));
         self.exclusion_ended.notify_waiters();
+    }
+
+    /// Waits until no command keeps new clients out of a volume.
+    pub async fn wait_for_exclusion(&self, volume: VolumeId) {
+        loop {
+            let mut ended = pin!(self.exclusion_ended.notified());
+            ended.as_mut().enable();
+            let Some(left) = lock(&self.state).excluded_for(volume, self.member.env.now()) else { return };
+            self.member.env.timeout(left, ended).await;
+        }
     }
 
     /// Brings the metadata up to date. This node's removals can be left for later, because its reports override its records.
@@ -213,31 +257,25 @@ impl Attachments {
         volume: Option<VolumeId>,
         peer: String,
         is_migrating: bool,
+        may_write: bool,
     ) -> Option<Arc<dyn Connection>> {
         // Snapshots do not change.
         let Some(volume) = volume else { return Some(Arc::new(Untracked)) };
         let Some((identity, description)) = self.identify(&peer).await else { return Some(Arc::new(Untracked)) };
+        let identity = if may_write { identity } else { identity.read_only() };
         let env = &self.member.env;
-        let mut ended = pin!(self.exclusion_ended.notified());
-        ended.as_mut().enable();
         // Under one lock, so that a command either sees this client or keeps it out.
         let admitted = {
-            let (mut state, now) = (lock(&self.state), env.now());
-            let ends = state.exclusions.range((volume, 0)..=(volume, u64::MAX)).map(|(_, until)| *until);
-            match ends.max().filter(|until| *until > now) {
-                Some(until) => Err(until.since(now)),
-                None => {
-                    let attachment = Attachment { description, since_millis: env.wall_millis() };
-                    Ok(state.table.connect(&self.member.view(), volume, identity, attachment))
-                }
-            }
+            let mut state = lock(&self.state);
+            state.excluded_for(volume, env.now()).is_none().then(|| {
+                state.refusals.admit(volume, identity.peer());
+                let attachment = Attachment { description, since_millis: env.wall_millis() };
+                state.table.connect(&self.member.view(), volume, identity, attachment)
+            })
         };
-        let (key, is_recorded) = match admitted {
-            Ok(admitted) => admitted,
-            Err(left) => {
-                env.timeout(left, ended).await;
-                return None;
-            }
+        let Some((key, is_recorded)) = admitted else {
+            self.wait_for_exclusion(volume).await;
+            return None;
         };
         let connection = Arc::new(Tracked {
             attachments: Arc::clone(&self),

@@ -12,6 +12,8 @@ use xsan_types::{NodeId, VolumeId};
 const BATCH_MAX: usize = 128;
 /// Separates the origin of an anonymous client from its number, in a key.
 const NUMBER_SEPARATOR: char = '#';
+/// Begins the key of a client that may not write, so that it is never mistaken for a writer of the same process or origin.
+pub(super) const READER_PREFIX: &str = "ro/";
 
 pub(super) type Key = (VolumeId, ClientId);
 
@@ -21,6 +23,32 @@ pub(super) enum Identity {
     Process(String),
     /// Only its origin, which it may share with other clients: an IP address, or the sockets of a node.
     Anonymous(String),
+}
+
+impl Identity {
+    /// That of the same peer, if it may not write.
+    pub fn read_only(self) -> Self {
+        match self {
+            Self::Process(key) => Self::Process(format!("{READER_PREFIX}{key}")),
+            Self::Anonymous(origin) => Self::Anonymous(format!("{READER_PREFIX}{origin}")),
+        }
+    }
+
+    /// What the keys of its attachments have in common; see [`peer_of`].
+    pub fn peer(&self) -> &str {
+        let (Self::Process(peer) | Self::Anonymous(peer)) = self;
+        peer
+    }
+}
+
+/// The process or origin of a client.
+pub(super) fn peer_of(client: &ClientId) -> &str {
+    origin(client).unwrap_or(&client.key)
+}
+
+/// Whether a client may not write.
+pub(crate) fn is_reader(client: &ClientId) -> bool {
+    client.key.starts_with(READER_PREFIX)
 }
 
 #[derive(Default)]
@@ -187,6 +215,7 @@ impl Table {
     pub fn overwritten_by(&self, view: &MetaState, (volume, writer): &Key) -> Vec<(ClientId, Attachment)> {
         let mut others = self.unconnected(view, *volume);
         others.retain(|(client, _)| origin(client).is_none() && client.key != writer.key && !view.is_shared(*volume));
+        others.retain(|(client, _)| !is_reader(client));
         others
     }
 

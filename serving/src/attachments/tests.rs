@@ -77,6 +77,19 @@ fn a_client_stays_attached_across_a_restart_until_it_leaves() {
 }
 
 #[test]
+fn a_reader_neither_continues_a_guest_nor_conflicts_with_one() {
+    let (view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));
+    for identity in [remote(), process().read_only()] {
+        let key = connect(&mut table, &view, identity);
+        end(&mut table, &view, &key, Interrupted);
+    }
+    connect(&mut table, &view, remote().read_only());
+    assert_eq!(table.disconnected(&view, VOLUME).len(), 2);
+    let writer = connect(&mut table, &view, Identity::Process("writer".into()));
+    assert!(table.overwritten_by(&view, &writer).is_empty());
+}
+
+#[test]
 fn reconnects_cause_no_metadata_writes() {
     for (identity, departure) in [(process as fn() -> Identity, Interrupted), (process, Left), (remote, Left)] {
         let (mut view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));

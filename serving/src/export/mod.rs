@@ -11,6 +11,7 @@ use raft_meta::MetaState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use xsan_cluster::ClusterError;
 use xsan_cluster::report::KeptOut;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
@@ -47,13 +48,27 @@ pub struct VolumeExport {
     attached: Arc<Attached>,
     transport: Transport,
     client_left: Arc<AtomicBool>,
+    may_write: bool,
 }
 
 impl VolumeExport {
-    /// A session on a served volume.
+    /// A session on a served volume, which it keeps on this node.
     #[must_use]
     pub fn new(attached: Arc<Attached>, transport: Transport) -> Self {
-        Self { attached, transport, client_left: Arc::default() }
+        attached.writers.fetch_add(1, Ordering::Relaxed);
+        attached.is_requested.store(true, Ordering::Relaxed);
+        Self { attached, transport, client_left: Arc::default(), may_write: true }
+    }
+
+    /// A session of a client that may not write. It does not keep the volume.
+    pub(crate) fn for_reader(attached: Arc<Attached>, transport: Transport) -> Self {
+        Self { attached, transport, client_left: Arc::default(), may_write: false }
+    }
+}
+
+impl Drop for VolumeExport {
+    fn drop(&mut self) {
+        self.attached.writers.fetch_sub(self.may_write.into(), Ordering::Relaxed);
     }
 }
 
@@ -95,7 +110,7 @@ fn export_error(attached: &Attached, error: &VolumeError) -> ExportError {
     if attached.has_moved() { ExportError::Moved } else { error_of(error) }
 }
 
-fn error_of(error: &VolumeError) -> ExportError {
+pub(crate) fn error_of(error: &VolumeError) -> ExportError {
     match (error, error.kind()) {
         (_, ErrorKind::Invalid) => ExportError::Invalid,
         (_, ErrorKind::NoSpace) => ExportError::NoSpace,
@@ -264,7 +279,7 @@ impl Exports for VolumeManager {
             };
             match manager.attach(id).await {
                 Ok(attached) => Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>),
-                Err(error) if error.kind() == ErrorKind::NotFound => Err(OpenError::NotFound),
+                Err(ClusterError::NoVolume(_)) => Err(OpenError::NotFound),
                 Err(error) => {
                     tracing::warn!(volume = name, %error, "cannot serve the volume");
                     Err(OpenError::Unavailable(error.to_string()))

@@ -1,15 +1,17 @@
 //! Keeps a volume at the node of its disconnected guest, as a connected guest does (RFC 0047).
 
-use crate::attachments::{Attachments, process_of};
+use crate::attachments::{Attachments, is_reader, process_of};
 use crate::export::volume_of_key;
 use crate::ownership::Ownership;
 use crate::protocol::{Clients, ClientsAction};
 use crate::standby::Standby;
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use xsan_api::{ClientState, DisconnectedClient};
 use xsan_cluster::maps::answers;
+use xsan_cluster::report::disconnected_client;
 use xsan_env::process::Process;
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::Peer;
@@ -31,23 +33,38 @@ impl Admission {
         let (ownership, standby) = (self.ownership.upgrade()?, self.standby.upgrade()?);
         let (member, view) = (&ownership.member, ownership.member.view());
         let volume = view.volume_named(name)?.id;
-        let recorded = view.attachments.get(&volume)?;
+        let (readers, writers): (Vec<_>, Vec<_>) =
+            view.attachments.get(&volume)?.iter().partition(|(client, _)| is_reader(client));
         let key = process_of(peer).map(|process| process.to_string());
         // A client that may be reconnecting is never refused.
         let may_be_attached =
-            recorded.keys().any(|client| client.node == member.own() || Some(&client.key) == key.as_ref());
-        let is_served_here = ownership.volumes.serving(volume).is_some_and(|attached| !attached.is_for_repair());
+            writers.iter().any(|(client, _)| client.node == member.own() || Some(&client.key) == key.as_ref());
+        // A snapshot or a reader that has opened the volume here does not end the guest's protection.
+        let is_served_here =
+            ownership.volumes.serving(volume).is_some_and(|attached| attached.is_requested.load(Ordering::Relaxed));
         if may_be_attached || is_served_here || view.is_shared(volume) || standby.is_granted(volume) {
             return None;
         }
-        let processes = recorded.keys().filter(|client| Process::parse(&client.key).is_some());
+        let processes = writers.iter().map(|(client, _)| client).filter(|client| Process::parse(&client.key).is_some());
         let mut nodes: BTreeSet<_> = processes.filter_map(|client| client.node).collect();
         nodes.retain(|node| view.node(*node).is_some_and(|node| answers(node.state)));
         let request = Clients { volume, action: ClientsAction::List };
         let calls = nodes.into_iter().map(|node| member.call(node, &request, CONFIRM_WITHIN));
         let responses = futures::future::join_all(calls).await;
         let disconnected = responses.into_iter().flatten().flat_map(|known| known.disconnected);
-        Some(disconnected.filter(|client| client.state == ClientState::Running).collect())
+        let id = |(client, attachment)| disconnected_client(&view, client, attachment, ClientState::Unknown).id;
+        let readers: BTreeSet<String> = readers.into_iter().map(id).collect();
+        Some(
+            disconnected
+                .filter(|client| client.state == ClientState::Running && !readers.contains(&client.id))
+                .collect(),
+        )
+    }
+
+    fn admit(&self, key: &str, peer: &Peer, may_write: bool) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        let (volume, peer) = (volume_of_key(key), peer.address.clone());
+        let is_migrating = volume.zip(self.standby.upgrade()).is_some_and(|(id, standby)| standby.is_granted(id));
+        Box::pin(Arc::clone(&self.attachments).admit(volume, peer, is_migrating, may_write))
     }
 }
 
@@ -58,13 +75,29 @@ impl Observer for Admission {
             let running = self.running_elsewhere(&name, &peer).await.filter(|running| !running.is_empty())?;
             let (message, advice) = (DisconnectedClient::refusal(&name, &running), DisconnectedClient::advice(&name));
             tracing::warn!(volume = name, peer, message, "refused a client");
+            self.attachments.refuse(&name, &peer).await;
             Some(format!("{message}; {advice}"))
         })
     }
 
     fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        let (volume, peer) = (volume_of_key(key), peer.address.clone());
-        let is_migrating = volume.zip(self.standby.upgrade()).is_some_and(|(id, standby)| standby.is_granted(id));
-        Box::pin(Arc::clone(&self.attachments).admit(volume, peer, is_migrating))
+        self.admit(key, peer, true)
+    }
+
+    fn connect_read_only(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        self.admit(key, peer, false)
+    }
+
+    fn refused(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, ()> {
+        let (name, peer) = (name.to_owned(), peer.address.clone());
+        Box::pin(async move {
+            let other_owner = self.ownership.upgrade().and_then(|ownership| {
+                let view = ownership.member.view();
+                ownership.other_owner(&view, view.volume_named(&name)?.id)
+            });
+            if other_owner.is_some() {
+                self.attachments.refuse(&name, &peer).await;
+            }
+        })
     }
 }

@@ -10,15 +10,15 @@ use crate::export::snapshot::{parts_of, snapshot_info};
 use crate::export::{VolumeExport, blocked_writers, volume_info};
 use crate::group_snapshot::PausedVolumes;
 use crate::incomplete::Writers;
-use crate::ownership::{NEWEST_FOR, Ownership};
+use crate::ownership::{Demand, NEWEST_FOR, Ownership};
 use crate::pools::{self, Pools};
+use crate::read_only::ReadOnlyExport;
 use crate::snapshots;
 use crate::standby::Standby;
 use crate::volumes::VolumeManager;
 use raft_meta::MetaState;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use xsan_cluster::announce::Announcer;
 use xsan_cluster::report::{NodeReport, ReportVersion, VersionCounter};
 use xsan_cluster::rpc::Operation;
@@ -166,11 +166,13 @@ impl Serving {
         let Some(volumes) = volumes else { return self.add_to(report) };
         report.writers = self.running_writers();
         report.write_conflicts = self.attachments.write_conflicts();
+        let in_transit = self.ownership.in_transit();
+        report.locked_out = self.attachments.locked_out();
         for &id in volumes {
             self.volumes().report_one(report, id, self.clients(id));
             let disconnected = self.attachments.disconnected(id).into_iter().map(|(_, shown)| shown);
             report.disconnected.insert(id, disconnected.collect());
-            report.taking.extend(self.ownership.is_taking_over(id).then_some(id));
+            report.taking.extend(in_transit.get(&id));
             report.addresses.extend(self.addresses.report_of(id).map(|address| (id, address)));
         }
         report.take_overs_waiting = self.volumes().take_overs_waiting();
@@ -182,7 +184,8 @@ impl Serving {
         report.disconnected = self.attachments.all_disconnected();
         report.writers = self.running_writers();
         report.write_conflicts = self.attachments.write_conflicts();
-        report.taking.extend(self.ownership.takeovers());
+        report.locked_out = self.attachments.locked_out();
+        report.taking.extend(self.ownership.in_transit());
         report.tiers = self.pools.tier_reports();
         report.kept_out =
             self.ownership.gateway.get().map_or_else(Vec::new, |gateway| blocked_writers(gateway, self.volumes()));
@@ -195,8 +198,9 @@ impl Serving {
         if self.announcer.observe(self.member(), &storage.devices) {
             self.pools.poll_soon();
         }
-        let is_active =
-            self.volumes().take_activity() || self.ownership.has_takeovers() || self.attachments.has_conflicts();
+        let is_active = self.volumes().take_activity()
+            || !self.ownership.in_transit().is_empty()
+            || self.attachments.has_problems();
         crate::lock(&self.report_version).update(storage, is_active)
     }
 
@@ -222,44 +226,81 @@ impl Exports for Serving {
             };
             if info(&member.view()).is_none() {
                 // It may have just been created through another host.
-                member.env.timeout(Duration::from_secs(1), member.newest_view()).await;
+                member.env.timeout(NEWEST_FOR, member.newest_view()).await;
             }
             info(&member.view())
         })
     }
 
     fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+        self.open_export(name, transport, Demand::Writer)
+    }
+
+    fn open_read_only(
+        &self,
+        name: &str,
+        transport: Transport,
+    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+        self.open_export(name, transport, Demand::Reader)
+    }
+}
+
+impl Serving {
+    fn open_export(
+        &self,
+        name: &str,
+        transport: Transport,
+        demand: Demand,
+    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
         let (ownership, standby, name) = (Arc::clone(&self.ownership), Arc::clone(&self.standby), name.to_owned());
+        let attachments = Arc::clone(&self.attachments);
         Box::pin(async move {
+            let member = &ownership.member;
             if parts_of(&name).is_some() {
                 // A stale view lacks a snapshot that was just created.
-                let member = &ownership.member;
                 let has_quorum = matches!(member.env.timeout(NEWEST_FOR, member.newest_view()).await, Some(Ok(_)));
                 return match ownership.volumes.open_snapshot(&name, transport).await {
                     Err(error) if !has_quorum => Err(OpenError::NotYet(error.to_string())),
                     opened => opened,
                 };
             }
-            let (export, name) = (&name, crate::incomplete::admit(&ownership.member, &name).await?);
-            let opened = ownership.open_for_client(&name).await;
-            // Opening fetches the newest metadata, in which the volume may be marked.
-            crate::incomplete::check(&ownership.member.view(), export)?;
-            match opened {
-                Ok(attached) => Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>),
-                Err(error) if error.kind() == ErrorKind::NotFound => Err(OpenError::NotFound),
-                Err(error) => {
-                    let elsewhere = matches!(error, ClusterError::ServedElsewhere { .. });
-                    if let Some(export) = elsewhere.then(|| standby.open(&name, transport)).flatten() {
-                        return Ok(export);
-                    }
-                    tracing::warn!(volume = name, %error, "cannot serve the volume");
-                    // Clients treat a refusal as "no such export", and do not retry.
-                    match error.kind() == ErrorKind::Unavailable && !elsewhere {
-                        true => Err(OpenError::NotYet(error.to_string())),
-                        false => Err(OpenError::Unavailable(error.to_string())),
-                    }
-                }
+            let (export, name) = (&name, crate::incomplete::admit(member, &name).await?);
+            // A rollback holds the volume, and the client would be refused.
+            if let Some(volume) = member.view().volume_named(&name).map(|volume| volume.id) {
+                attachments.wait_for_exclusion(volume).await;
             }
+            let opened = ownership.open_named(&name, demand).await;
+            // Opening fetches the newest metadata, in which the volume may be marked.
+            let view = member.view();
+            crate::incomplete::check(&view, export)?;
+            let error = match opened {
+                Ok(_) | Err(ClusterError::ServedElsewhere { .. }) if demand == Demand::Reader => {
+                    let found = view.volume_named(&name).zip(volume_info(&view, &name, transport));
+                    let (volume, info) = found.ok_or(OpenError::NotFound)?;
+                    return Ok(Arc::new(ReadOnlyExport::new(Arc::clone(&ownership), volume.id, info, transport))
+                        as Arc<dyn Export>);
+                }
+                Ok(attached) => return Ok(Arc::new(VolumeExport::new(attached, transport))),
+                Err(error) if error.kind() == ErrorKind::NotFound && view.volume_named(&name).is_none() => {
+                    return Err(OpenError::NotFound);
+                }
+                Err(error) => error,
+            };
+            let elsewhere = matches!(error, ClusterError::ServedElsewhere { .. });
+            if let Some(export) = elsewhere.then(|| standby.open(&name, transport)).flatten() {
+                return Ok(export);
+            }
+            tracing::warn!(volume = name, %error, "cannot serve the volume");
+            // Clients do not retry after a refusal. What was not found is a pool that is not open yet, or a former volume of this name.
+            let is_transient = matches!(
+                error.kind(),
+                ErrorKind::Unavailable | ErrorKind::Fenced | ErrorKind::Closed | ErrorKind::NotFound
+            );
+            Err(if is_transient && !elsewhere {
+                OpenError::NotYet(error.to_string())
+            } else {
+                OpenError::Unavailable(error.to_string())
+            })
         })
     }
 }

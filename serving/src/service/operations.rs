@@ -4,12 +4,14 @@
 use super::Serving;
 use crate::data_loss::{KnownLoss, find_unreadable};
 use crate::export::{ANSWERED_WITHIN, export_key, reconnect_clients};
+use crate::ownership::Demand;
 use crate::protocol::{
-    FindUnreadable, Lost, MOVED, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Resize, Serve, SnapshotSpace,
+    FindUnreadable, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Resize, Serve, SnapshotSpace, failure,
+    moved,
 };
+use crate::routine::{self, follow, unless_waiting};
 use crate::volumes::Attached;
-use crate::{group_snapshot, rebuild, standby};
-use lsm_block::VolumeError;
+use crate::{group_snapshot, rebuild, remote};
 use raft_meta::PinId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use xsan_api::Unreadable;
 use xsan_cluster::ClusterError;
 use xsan_cluster::announce::DevicesChanged;
 use xsan_cluster::rpc::{Handlers, Operation, Request};
+use xsan_env::Env;
 use xsan_types::{CheckpointRef, NodeId, VolumeId};
 
 /// A resize waits for the writes in flight.
@@ -29,6 +32,16 @@ const SPACE_FOR: Duration = Duration::from_secs(10);
 /// How long the owner may take for a request about lost data.
 const INSPECT_FOR: Duration = Duration::from_secs(30);
 
+fn unread(name: &str, why: String) -> ClusterError {
+    ClusterError::Unread { name: name.to_owned(), why }
+}
+
+/// As [`find_unreadable`]; `None` if it has failed because the volume has left this node.
+async fn find_here(env: &Env, attached: &Attached, from: u64) -> Option<Result<Unreadable, String>> {
+    Some(find_unreadable(env, attached, from).await)
+        .filter(|found| found.is_ok() || !attached.volume.status().health.is_final())
+}
+
 #[allow(
     clippy::missing_errors_doc,
     reason = "each fails if the volume does not exist, or its owner fails or does not respond"
@@ -37,14 +50,15 @@ impl Serving {
     /// Registers the handlers for the requests of other hosts.
     pub fn register(self: &Arc<Self>, handlers: &mut Handlers) {
         handlers.on(self, |this, _, Prepare { volume }| async move { Some(this.prepare_here(volume).await) });
-        handlers.on(self, |this, _, Release { volume, force }| async move { Some(this.release(volume, force).await) });
+        handlers.on(self, |this, _, request| async move { Some(this.release_here(request).await) });
         handlers.on(self, |this, _, Resize { volume, size }| async move { Some(this.resize_here(volume, size).await) });
         handlers.on(self, |this, _, Reconnect { volume }| async move { Some(this.reconnect_here(volume).await) });
         handlers.on(self, |this, _, Serve { volume }| async move { Some(this.addresses.serve(volume).await) });
         handlers.on(self, |this, _, Pin { volume }| async move { Some(this.pin_here(volume).await) });
         handlers.on(self, |this, _, request| async move { this.clients_here(request).await });
         handlers.on(self, |this, _, step| async move { Some(this.hold_here(step).await) });
-        handlers.on(self, |this, _, read: Read| async move { standby::read(this.volumes(), read).await });
+        handlers.on(self, |this, _, read: Read| async move { remote::read(this.volumes(), read).await });
+        handlers.on(self, |this, _, request| async move { remote::allocation(this.volumes(), request).await });
         handlers.on(self, |this, _, SnapshotSpace { volume }| async move {
             Some(this.ownership.open_for_peer(volume).await?.volume.held().await.alone)
         });
@@ -52,7 +66,7 @@ impl Serving {
             KnownLoss::of(&this.member().env, &*this.ownership.open_for_peer(volume).await?).await.ok()
         });
         handlers.on(self, |this, _, FindUnreadable { volume, from }| async move {
-            Some(find_unreadable(&this.member().env, &*this.ownership.open_for_peer(volume).await?, from).await)
+            find_here(&this.member().env, &*this.ownership.open_for_peer(volume).await?, from).await
         });
         handlers.on(self, |this, _, rebuild::Rebuild(order)| async move {
             rebuild::execute(this.volumes(), order).await.map(rebuild::Rebuilt)
@@ -71,15 +85,17 @@ impl Serving {
 
     async fn call<R: Request>(
         &self,
+        volume: VolumeId,
         owner: NodeId,
         request: R,
         timeout: Duration,
     ) -> Result<R::Response, ClusterError> {
-        self.member().call(owner, &request, timeout).await.ok_or_else(|| self.member().no_answer(owner))
+        self.ownership.call_owner(volume, owner, &request, timeout).await.ok_or_else(|| self.member().no_answer(owner))
     }
 
-    fn name_of(&self, node: NodeId) -> String {
-        self.member().view().nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
+    /// Serves a volume that has no owner, until a client needs it elsewhere.
+    async fn open_for_routine(&self, volume: VolumeId) -> Result<Arc<Attached>, ClusterError> {
+        routine::open(&self.ownership, volume, Demand::Routine).await
     }
 
     /// Moves a volume to this process, and disconnects its clients elsewhere.
@@ -89,7 +105,7 @@ impl Serving {
 
     /// Serves a volume for a client that connects here, unless another node serves it to other clients.
     pub async fn open_for_client(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
-        self.ownership.open_for_client(name).await
+        self.ownership.open_named(name, Demand::Writer).await
     }
 
     /// Lets clients open a volume here while another node serves it.
@@ -105,35 +121,43 @@ impl Serving {
     /// Makes another node that serves a volume write a checkpoint. Returns whether one did.
     pub async fn checkpoint_elsewhere(&self, volume: VolumeId) -> bool {
         let Some(owner) = self.ownership.other_owner(&self.member().view(), volume) else { return false };
-        matches!(self.call(owner, Prepare { volume }, INSPECT_FOR).await, Ok(Reply::Done))
+        matches!(self.call(volume, owner, Prepare { volume }, INSPECT_FOR).await, Ok(Reply::Done))
     }
 
     /// Handles [`Release`].
     pub async fn release(&self, volume: VolumeId, force: bool) -> Reply {
-        self.ownership.release(volume, force, self.addresses.drain(volume)).await
+        self.release_here(Release { volume, force, counts_readers: false }).await
+    }
+
+    async fn release_here(&self, request: Release) -> Reply {
+        let drain = self.addresses.drain(request.volume);
+        self.ownership.release(request, drain).await
     }
 
     /// Changes the size of a volume.
     pub async fn resize(&self, name: &str, size: u64) -> Result<(), ClusterError> {
-        let (volume, Some(owner)) = self.ownership.locate(name).await? else {
-            return Ok(self.resize_attached(&*self.open_for_client(name).await?, size).await?);
+        let attempt = || async {
+            match self.ownership.locate(name).await? {
+                (volume, None) => self.resize_attached(&*self.open_for_routine(volume).await?, size).await,
+                (volume, Some(owner)) => match self.call(volume, owner, Resize { volume, size }, RESIZE_FOR).await? {
+                    Reply::Done => Ok(()),
+                    Reply::Failed { message, kind } => Err(failure(message, kind.as_deref())),
+                    Reply::InUse { .. } | Reply::Busy => Err(moved()),
+                },
+            }
         };
-        match self.call(owner, Resize { volume, size }, RESIZE_FOR).await? {
-            Reply::Done => Ok(()),
-            Reply::Failed { message } => Err(ClusterError::Invalid(message)),
-            Reply::InUse { .. } => Err(self.member().no_answer(owner)),
-        }
+        follow(&self.member().env, attempt).await
     }
 
     /// Handles [`Resize`].
     pub async fn resize_here(&self, volume: VolumeId, size: u64) -> Reply {
-        match self.ownership.open_for_peer(volume).await {
-            Some(attached) => self.resize_attached(&attached, size).await.into(),
-            None => Reply::Failed { message: MOVED.into() },
-        }
+        Reply::of(match self.ownership.open_for_peer(volume).await {
+            Some(attached) => self.resize_attached(&attached, size).await,
+            None => Err(moved()),
+        })
     }
 
-    async fn resize_attached(&self, attached: &Attached, size: u64) -> Result<(), VolumeError> {
+    async fn resize_attached(&self, attached: &Attached, size: u64) -> Result<(), ClusterError> {
         attached.volume.resize(size).await?;
         if let Some(gateway) = self.ownership.gateway.get() {
             gateway.resized(&export_key(attached.id));
@@ -146,7 +170,7 @@ impl Serving {
         match self.ownership.locate(name).await? {
             (volume, None) => drop(self.reconnect_here(volume).await),
             (volume, Some(owner)) => {
-                if self.call(owner, Reconnect { volume }, 2 * ANSWERED_WITHIN).await? != Reply::Done {
+                if self.call(volume, owner, Reconnect { volume }, 2 * ANSWERED_WITHIN).await? != Reply::Done {
                     return Err(self.member().no_answer(owner));
                 }
             }
@@ -165,26 +189,27 @@ impl Serving {
 
     /// Creates a snapshot that has no name yet.
     pub async fn pin(&self, name: &str) -> Result<PinId, ClusterError> {
-        let (volume, owner) = self.ownership.locate(name).await?;
-        let root = match owner {
-            None => self.open_for_client(name).await?.pin(&self.member().env).await?.segment.number,
-            Some(owner) => match self.call(owner, Pin { volume }, PIN_FOR).await? {
-                Pinned::Root(root) => root,
-                Pinned::Failed { message } => return Err(ClusterError::Invalid(message)),
-            },
+        let env = &self.member().env;
+        let attempt = || async {
+            let (volume, owner) = self.ownership.locate(name).await?;
+            let root = match owner {
+                None => self.open_for_routine(volume).await?.pin(env).await?.segment.number,
+                Some(owner) => self.call(volume, owner, Pin { volume }, PIN_FOR).await?.into_result()?,
+            };
+            Ok(PinId { volume, root })
         };
-        Ok(PinId { volume, root })
+        follow(env, attempt).await
     }
 
     /// Handles [`Pin`].
     pub async fn pin_here(&self, volume: VolumeId) -> Pinned {
-        let Some(attached) = self.ownership.open_for_peer(volume).await else { return Err(MOVED).into() };
-        attached.pin(&self.member().env).await.map(|pin| pin.segment.number).into()
+        let Some(attached) = self.ownership.open_for_peer(volume).await else { return Pinned::of(Err(moved())) };
+        Pinned::of(attached.pin(&self.member().env).await.map(|pin| pin.segment.number))
     }
 
     /// As [`Serving::pin`], for several volumes at one instant.
     pub async fn pin_group(&self, names: &[String]) -> Result<Vec<PinId>, ClusterError> {
-        group_snapshot::coordinate(&self.ownership, names).await
+        follow(&self.member().env, || group_snapshot::coordinate(&self.ownership, names)).await
     }
 
     /// Handles [`HoldVolume`](crate::protocol::HoldVolume).
@@ -194,10 +219,14 @@ impl Serving {
 
     /// The bytes that only one snapshot of a volume holds, by the number of that snapshot's root segment.
     pub async fn snapshot_space(&self, name: &str) -> Result<BTreeMap<u64, u64>, ClusterError> {
-        match self.ownership.locate(name).await? {
-            (volume, Some(owner)) => self.call(owner, SnapshotSpace { volume }, SPACE_FOR).await,
-            (volume, None) => Ok(self.volumes().attach(volume).await?.volume.held().await.alone),
-        }
+        let (volume, owner) = self.ownership.locate(name).await?;
+        let inquiry = async {
+            match owner {
+                Some(owner) => self.call(volume, owner, SnapshotSpace { volume }, SPACE_FOR).await,
+                None => Ok(self.open_for_routine(volume).await?.volume.held().await.alone),
+            }
+        };
+        unless_waiting(&self.ownership, volume, owner, inquiry).await.map_err(|why| unread(name, why))?
     }
 
     /// Moves a volume without clients here, and then acts as [`VolumeManager::roll_back`](crate::VolumeManager::roll_back).
@@ -216,22 +245,36 @@ impl Serving {
 
     /// The ranges of a volume that are known to be lost.
     pub async fn lost(&self, name: &str) -> Result<KnownLoss, ClusterError> {
-        match self.ownership.locate(name).await? {
-            (volume, None) => Ok(KnownLoss::of(&self.member().env, &*self.volumes().attach(volume).await?).await?),
-            // Without a response, the owner has released the volume meanwhile or runs an older release.
-            (volume, Some(owner)) => (self.call(owner, Lost { volume }, INSPECT_FOR).await)
-                .map_err(|_| ClusterError::ServedElsewhere { name: name.to_owned(), node: self.name_of(owner) }),
-        }
+        let env = &self.member().env;
+        let attempt = || async {
+            let (volume, owner) = self.ownership.locate(name).await?;
+            let inquiry = async {
+                match owner {
+                    None => Ok(KnownLoss::of(env, &*self.open_for_routine(volume).await?).await?),
+                    Some(owner) => self.call(volume, owner, Lost { volume }, INSPECT_FOR).await,
+                }
+            };
+            unless_waiting(&self.ownership, volume, owner, inquiry).await.map_err(|why| unread(name, why))?
+        };
+        follow(env, attempt).await
     }
 
     /// Reads a volume for a short time, starting at byte `from`, and returns the ranges that cannot be read.
     pub async fn unreadable(&self, name: &str, from: u64) -> Result<Unreadable, ClusterError> {
-        let found = match self.ownership.locate(name).await? {
-            (volume, None) => find_unreadable(&self.member().env, &*self.volumes().attach(volume).await?, from).await,
-            (volume, Some(owner)) => (self.call(owner, FindUnreadable { volume, from }, INSPECT_FOR).await)
-                .unwrap_or_else(|_| Err(format!("{} is not responding or runs an older release", self.name_of(owner)))),
+        let env = &self.member().env;
+        let attempt = || async {
+            let (volume, owner) = self.ownership.locate(name).await?;
+            let inquiry = async {
+                match owner {
+                    None => find_here(env, &*self.open_for_routine(volume).await?, from).await.ok_or_else(moved),
+                    Some(owner) => self.call(volume, owner, FindUnreadable { volume, from }, INSPECT_FOR).await,
+                }
+            };
+            let found =
+                unless_waiting(&self.ownership, volume, owner, inquiry).await.map_err(|why| unread(name, why))?;
+            found?.map_err(|why| unread(name, why))
         };
-        found.map_err(|why| ClusterError::Unread { name: name.to_owned(), why })
+        follow(env, attempt).await
     }
 
     /// Makes other nodes release a volume that is to be deleted. Fails if it has clients, unless `force` is set.

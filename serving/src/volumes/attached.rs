@@ -10,7 +10,7 @@ use crate::qos::latency::Latency;
 use crate::qos::throttle::{Rates, Throttle};
 use lsm_block::{SegmentStore, Volume};
 use raft_meta::{Consensus, OnFull};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use xsan_cluster::ClusterError;
@@ -53,6 +53,10 @@ pub struct Attached {
     throttle: Throttle,
     /// A [`Moment`].
     kept_until: AtomicU64,
+    /// The sessions of clients that may write, including those that are still in their handshake.
+    pub(crate) writers: AtomicUsize,
+    /// A client that may write, or the operator, has asked for it here.
+    pub(crate) is_requested: AtomicBool,
     moved: AtomicBool,
     is_active: Arc<AtomicBool>,
 }
@@ -86,6 +90,8 @@ impl Attached {
             for_repair: AtomicBool::new(for_repair),
             throttle: Throttle::default(),
             kept_until: AtomicU64::new(0),
+            writers: AtomicUsize::new(0),
+            is_requested: AtomicBool::new(false),
             moved: AtomicBool::new(false),
         }
     }
@@ -174,6 +180,7 @@ impl Attached {
 
     /// Keeps it here until then, even without clients: a client elsewhere does not move it.
     pub fn keep_until(&self, until: Moment) {
+        self.is_requested.store(true, Ordering::Relaxed);
         self.kept_until.store(until.0, Ordering::Relaxed);
     }
 

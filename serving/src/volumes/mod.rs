@@ -40,7 +40,10 @@ use xsan_env::workers::Work;
 use xsan_env::{BufPool, Env, Moment};
 use xsan_keys::Keyring;
 use xsan_pool::{HomeStore, Pool, Pools};
-use xsan_types::{ChangeToken, CheckpointRef, ErrorKind, Generation, PoolId, RegisterChange, RegisterView, VolumeId};
+use xsan_types::{
+    ChangeToken, CheckpointRef, ErrorKind, Generation, PoolId, Register, RegisterChange, RegisterError, RegisterView,
+    VolumeId,
+};
 
 /// How long a volume may take to be handed over.
 const HAND_OVER_FOR: Duration = Duration::from_secs(10);
@@ -50,6 +53,12 @@ const CHECK_AFTER: Duration = Duration::from_millis(10);
 
 /// A takeover that waits for longer than this is reported.
 const TAKEOVER_REPORTED_AFTER: Duration = Duration::from_secs(2);
+
+/// How often a running takeover checks whether its volume was deleted.
+const DELETION_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// How often a deletion is attempted while an owner changes the register.
+const RETIRE_ATTEMPTS: u32 = 10;
 
 /// Describes a loss of data for the user.
 fn describe_loss(error: &VolumeError) -> String {
@@ -304,11 +313,18 @@ impl VolumeManager {
         }
         let began = self.0.env.now();
         let opening = worker.run("takeover", Volume::open_telling(config, self.watch_takeover(id)));
+        let exists = |view: &MetaState| view.volume(id).is_some() && (for_repair || !view.is_trashed(id));
+        let deleted = async {
+            while exists(&self.view()) {
+                self.0.env.sleep(DELETION_CHECK_EVERY).await;
+            }
+        };
         let volume = tokio::select! {
             biased;
             // A takeover can be cancelled at any point: the next owner starts again.
             _ = closing.wait_for(|&closing| closing) => return Err(ClusterError::Closing),
             opened = opening => opened.map_err(|error| self.not_opened(record, error))?,
+            () = deleted => return Err(ClusterError::NoVolume(name.to_owned())),
         };
         tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
         let attached = Arc::new(Attached::new(&self.0, worker, record, store, keys, volume, for_repair));
@@ -576,14 +592,11 @@ impl VolumeManager {
     /// Those of the register, for example if the volume has snapshots.
     pub async fn delete(&self, id: VolumeId) -> Result<(), ClusterError> {
         let _busy = self.0.busy.read().await;
-        let _guard = self.lock_of(id).lock_owned().await;
         let view = self.view();
         let pools: Vec<PoolId> = view.volume(id).into_iter().flat_map(|volume| view.pools_of(volume)).collect();
-        let registers = RegisterClient::new(Arc::clone(&self.0.meta));
-        let register = registers.read(id).await?;
-        let token = ChangeToken(self.0.env.random_u128());
-        let retired =
-            registers.change(id, register.generation, register.version, token, RegisterChange::Retire).await?;
+        // Before the lock: a takeover that waits for offline nodes holds that until it finds the volume deleted.
+        let retired = self.retire_register(id).await?;
+        let _guard = self.lock_of(id).lock_owned().await;
         if let Some(attached) = lock(&self.0.attached).remove(&id) {
             attached.volume.abandon();
         }
@@ -593,6 +606,19 @@ impl VolumeManager {
         }
         lock(&self.0.locks).remove(&id);
         Ok(())
+    }
+
+    async fn retire_register(&self, id: VolumeId) -> Result<Register, RegisterError> {
+        let (registers, mut attempts) = (RegisterClient::new(Arc::clone(&self.0.meta)), 0);
+        loop {
+            attempts += 1;
+            let (register, token) = (registers.read(id).await?, ChangeToken(self.0.env.random_u128()));
+            match registers.change(id, register.generation, register.version, token, RegisterChange::Retire).await {
+                Err(RegisterError::NewerOwner { .. } | RegisterError::Version { .. }) if attempts < RETIRE_ATTEMPTS => {
+                }
+                outcome => return outcome,
+            }
+        }
     }
 
     /// Fails the writes that wait for free space, before a shutdown. Their clients retry at the next owner.

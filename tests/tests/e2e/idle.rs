@@ -226,8 +226,9 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
         let agree = events.contains("data_lost") && pools[0]["survives"] == 0 && outlook.contains("already lost");
         if agree { Ok(()) } else { Err(format!("{events}{pools}{outlook}")) }
     });
-    let refused = hosts.connect(2, "vm1").await.map(drop).expect_err("too little is left").to_string();
-    assert!(refused.contains("vm1 is lost"), "a client is told: {refused}");
+    let refused = hosts.connect(2, "vm1").await.map(drop).expect_err("too little is left");
+    assert!(refused.to_string().contains("vm1 is lost"), "a client is told: {refused}");
+    assert_ne!(refused.kind(), xsan_types::ErrorKind::NotFound, "the volume exists");
     let refused = hosts.run(1, &["volume", "attach", "vm1"]);
     assert!(refused.code == 9 && refused.stderr.contains("vm1 is lost"), "{refused:?}");
 }

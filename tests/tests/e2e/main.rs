@@ -60,6 +60,7 @@ mod remote;
 mod replicas;
 mod returns;
 mod room;
+mod routine;
 mod s3;
 mod salvage;
 mod silent_loss;

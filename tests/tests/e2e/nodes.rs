@@ -170,11 +170,11 @@ async fn three_lost_nodes_make_io_wait_and_resume() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_that_waits_for_nodes_keeps_no_other_one_and_no_shutdown_waiting() {
     let mut cluster = Cluster::started();
-    cluster.create_volume("coded", "16MiB");
+    ["coded", "unwanted"].iter().for_each(|volume| cluster.create_volume(volume, "16MiB"));
     cluster.ok(&["pool", "create", "mirror", "--replicas", "4"]);
     cluster.ok(&["volume", "create", "mirrored", "--size", "16MiB", "--pool", "mirror"]);
     let bytes = vec![7; 1 << 20];
-    for volume in ["coded", "mirrored"] {
+    for volume in ["coded", "unwanted", "mirrored"] {
         let mut guest = cluster.guest(volume).await;
         guest.write(0, &bytes, 0).await.expect("a write");
         guest.flush().await.expect("a flush");
@@ -190,6 +190,11 @@ async fn a_volume_that_waits_for_nodes_keeps_no_other_one_and_no_shutdown_waitin
     });
     let mut guest = cluster.guest("mirrored").await;
     assert_eq!(guest.read(0, 1 << 20).await.expect("a read"), bytes);
+    let lost = cluster.run(&["volume", "lost", "unwanted"]);
+    assert!(lost.code == 7 && lost.stderr.contains("cannot be opened yet"), "{lost:?}");
+    // Its takeover still runs, and would give up only after that of the coded volume.
+    cluster.ok(&["volume", "delete", "unwanted", "--yes", "--now", "--force"]);
+    assert!(!cluster.log().contains("opening the volume timed out"), "the deletion has waited for the takeover");
     assert!(!waiting.is_finished(), "the coded volume cannot be served: {:?}", waiting.await.map(|got| got.is_ok()));
     cluster.stop();
     assert!(within(10, "who waited is told", waiting).await.expect("no panic").is_err());

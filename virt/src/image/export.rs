@@ -5,7 +5,7 @@ use super::format::Format;
 use super::qemu::{self, Served};
 use super::source::Source;
 use super::target::Target;
-use super::volume::{of_volume, open, settled};
+use super::volume::{of_volume, open_read_only, settled};
 use super::{of_file, of_image};
 use crate::error::{Error, error};
 use rustix::fs::OFlags;
@@ -78,7 +78,7 @@ impl Export {
         if must_be_idle {
             volume.refuse_disconnected()?;
         }
-        let disk = open(&volume, &options.volume).await?;
+        let disk = open_read_only(&volume, &options.volume).await?;
         let (size, mut source) = (disk.size(), Source::Volume(disk));
         let before = if must_be_idle { Some(client.volume(name).await?) } else { None };
         let ranges = source.data().await.map_err(|cause| of_volume(&options.volume, &cause))?;
@@ -103,10 +103,15 @@ impl Export {
         if let Some(served) = served {
             served.end().await?;
         }
-        if let Some(before) = before
-            && writes(&before) != writes(&client.volume(&before.name).await?)
-        {
-            return Err(torn(format!("a client wrote to volume {} during the export", before.name), &options));
+        if let Some(before) = before {
+            let (name, after) = (&before.name, client.volume(&before.name).await?);
+            // Each owner counts the writes from zero.
+            if after.generation != before.generation {
+                return Err(torn(format!("volume {name} was opened elsewhere during the export"), &options));
+            }
+            if writes(&after) != writes(&before) {
+                return Err(torn(format!("a client wrote to volume {name} during the export"), &options));
+            }
         }
         let stored_bytes = partial.map(|partial| partial.finish(&options)).transpose()?;
         Ok(Exported { volume: options.volume, file: options.file, format: format.name(), size, stored_bytes })

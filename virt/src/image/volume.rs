@@ -9,6 +9,7 @@ use xsan_api::client::Client;
 use xsan_env::net::Stream;
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Connect};
+use xsan_gateway::gate::READ_ONLY_SUFFIX;
 use xsan_types::ErrorKind::{Closed, Invalid, NoSpace, NotFound, Unavailable};
 
 /// A volume is in use if it has clients in this many polls; at the first, they may be about to disconnect.
@@ -46,9 +47,18 @@ pub async fn open(volume: &VolumeInfo, export: &str) -> Result<Disk, Error> {
     connect(volume, &Connect::to(export)).await
 }
 
+/// Like [`open`], but the connection does not keep the volume from a guest.
+pub(super) async fn open_read_only(volume: &VolumeInfo, export: &str) -> Result<Disk, Error> {
+    match open(volume, &format!("{export}{READ_ONLY_SUFFIX}")).await {
+        // An older daemon does not know the suffix.
+        Err(Error::Refused(refusal)) if refusal.kind == "not_found" => open(volume, export).await,
+        opened => opened,
+    }
+}
+
 /// Like [`open`], with further options for the negotiation.
 pub async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Error> {
-    let (export, name) = (how.export.as_str(), &volume.name);
+    let (export, name) = (how.export.trim_end_matches(READ_ONLY_SUFFIX), &volume.name);
     let socket = xsan_gateway::uri::socket(&volume.uri);
     let socket = socket.ok_or_else(|| error(Invalid, "this node has no NBD socket", ""))?;
     let connected = async { Disk::connect(Stream::connect_unix(socket).await?, how).await };
@@ -57,21 +67,21 @@ pub async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Error> 
     }
     let export = if export.contains('@') { export } else { name };
     connected.await.map_err(|cause| match &cause {
-        ClientError::Refused { message, .. } if message.contains("cannot be served") => error(
+        ClientError::Refused { message, .. } if message.contains("is served by") => error(
             Unavailable,
             format!("{export}: {message}"),
             &format!(
                 "run the command on the host that serves the volume, or move it here with `xsan volume attach {name}`"
             ),
         ),
-        ClientError::Refused { .. } if export != name => error(
+        ClientError::Refused { message, .. } if message.contains("cannot be served") => {
+            error(Unavailable, format!("{export}: {message}"), "check `xsan health`")
+        }
+        ClientError::Refused { .. } if export != name && cause.kind() == NotFound => error(
             NotFound,
             format!("snapshot {export} does not exist"),
             &format!("list the snapshots with `xsan snapshot list {name}`"),
         ),
-        ClientError::Io(cause) if cause.kind() != std::io::ErrorKind::PermissionDenied => {
-            error(Unavailable, format!("volume {export}: {cause}"), "check `xsan health`, then try again")
-        }
         _ => of_volume(export, &cause),
     })
 }
@@ -79,10 +89,15 @@ pub async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Error> 
 /// The error for a volume that cannot be read or written.
 #[must_use]
 pub fn of_volume(name: &str, cause: &ClientError) -> Error {
-    let next = match cause.kind() {
+    let kind = match cause {
+        // The daemon has stopped. That includes a missing socket.
+        ClientError::Io(cause) if cause.kind() != std::io::ErrorKind::PermissionDenied => Unavailable,
+        _ => cause.kind(),
+    };
+    let next = match kind {
         NoSpace => "check the free space with `xsan pool list`, and the volume's quota with `xsan volume stat`",
         Unavailable | Closed => "check `xsan health`, then try again",
         _ => "",
     };
-    error(cause.kind(), format!("volume {name}: {}", reason(cause)), next)
+    error(kind, format!("volume {name}: {}", reason(cause)), next)
 }
