@@ -6,7 +6,7 @@ use crate::image::Image;
 use crate::random::Random;
 use crate::steps::{self, STEPS};
 use crate::world::{HOSTS, World};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use xsan_benches::process::Result;
 
 pub struct Client<'a> {
@@ -48,6 +48,9 @@ pub fn run(world: &World, name: &str, random: Random) -> Result<()> {
     let weighted: Vec<&steps::Step> = STEPS.iter().flat_map(|step| std::iter::repeat_n(step, step.weight)).collect();
     while !world.is_time_up() {
         world.pace()?;
+        while world.are_clients_held() {
+            world.pause(Duration::from_millis(50))?;
+        }
         let step = client.random.pick(&weighted);
         world.note(name, format_args!("step {}", step.name));
         match steps::balance(&mut client).and_then(|()| (step.run)(&mut client)) {

@@ -125,10 +125,15 @@ fn rotate_key(operator: &mut Operator<'_>) -> Result<()> {
 /// Takes a host offline as soon as the cluster says that it can do without it, and waits for the recovery afterwards.
 fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_max: usize) -> Result<()> {
     let world = operator.world;
-    world.wait_for("full redundancy", || {
+    // While clients keep creating and moving volumes, some are always unchecked, and `what-if` has no answer.
+    world.hold_clients(true);
+    let is_ready = world.wait_for("full redundancy", || {
         let answer = world.xsan("", 0, format!("what-if --lose n{host}")).answer()?;
         Ok(answer.is_negative.then(|| answer.json().to_string()))
-    })?;
+    });
+    world.hold_clients(false);
+    is_ready?;
+    world.pause(Duration::from_millis(operator.random.below(1500) as u64))?;
     world.note(NAME, format_args!("n{host} gets signal {begin}"));
     world.set_offline(Some(host));
     if begin == libc::SIGSTOP {

@@ -42,6 +42,8 @@ struct State {
     pids: Vec<u32>,
     /// The host that is stopped or frozen.
     offline: Option<usize>,
+    /// Clients begin no new step.
+    is_held: bool,
     /// When the cluster recovered from the last failure; `None` during one.
     calm_since: Option<Instant>,
     log: std::fs::File,
@@ -57,6 +59,7 @@ impl World {
             cpu_seconds_before: 0.0,
             pids: cluster.pids(),
             offline: None,
+            is_held: false,
             calm_since: Some(Instant::now()),
             log: std::fs::File::create(dir.join("steps.log"))?,
             counts: BTreeMap::new(),
@@ -121,6 +124,15 @@ impl World {
             self.pause(Duration::from_millis(200))?;
         }
         self.check()
+    }
+
+    /// Keeps clients from beginning further steps, or lets them continue.
+    pub fn hold_clients(&self, is_held: bool) {
+        self.state().is_held = is_held;
+    }
+
+    pub fn are_clients_held(&self) -> bool {
+        self.state().is_held
     }
 
     /// Fails once the run is to stop.
