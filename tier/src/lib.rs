@@ -99,7 +99,7 @@ impl Tier {
     /// Segments of `cluster` in `objects`.
     #[must_use]
     pub fn new(env: &Env, objects: Arc<dyn Objects>, cluster: ClusterId, registry: &Registry, pool: &str) -> Self {
-        let (pieces, counters) = (Pieces::default(), Counters::new(registry, pool));
+        let (pieces, counters) = (Pieces::new(env, pieces::KEPT_FOR), Counters::new(registry, pool));
         Self(Arc::new(Inner { env: env.clone(), objects, cluster, pieces, reads: Reads::default(), counters }))
     }
 

@@ -3,31 +3,66 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::OnceCell;
+use xsan_env::Env;
 use xsan_types::SegmentName;
 
 /// What is read at once.
 pub const PIECE_BYTES: u64 = 1 << 20;
 /// Pieces that are kept; the one that was asked for longest ago goes first.
 const PIECES_MAX: usize = 32;
+/// All are dropped after a period of this length without a read. They are outside the memory budget.
+pub(crate) const KEPT_FOR: Duration = Duration::from_secs(10);
 
 type Cell = Arc<OnceCell<Arc<Vec<u8>>>>;
 
+pub(crate) struct Pieces {
+    env: Env,
+    kept_for: Duration,
+    kept: Arc<Mutex<Kept>>,
+}
+
 #[derive(Default)]
-pub(crate) struct Pieces(Mutex<VecDeque<((SegmentName, u64), Cell)>>);
+struct Kept {
+    pieces: VecDeque<((SegmentName, u64), Cell)>,
+    /// Reads since the pieces were last dropped. If there are any, a task waits to drop them again.
+    reads: u64,
+}
+
+fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
+    kept.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn drop_when_unused(env: Env, kept_for: Duration, kept: Arc<Mutex<Kept>>) {
+    let mut reads = 1;
+    loop {
+        env.sleep(kept_for).await;
+        let mut kept = lock(&kept);
+        if std::mem::replace(&mut reads, kept.reads) == kept.reads {
+            *kept = Kept::default();
+            return;
+        }
+    }
+}
 
 impl Pieces {
-    fn kept(&self) -> MutexGuard<'_, VecDeque<((SegmentName, u64), Cell)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn new(env: &Env, kept_for: Duration) -> Self {
+        Self { env: env.clone(), kept_for, kept: Arc::default() }
     }
 
     fn cell(&self, key: (SegmentName, u64)) -> Cell {
-        let mut kept = self.kept();
-        let at = kept.iter().position(|(known, _)| *known == key);
-        let (_, cell) = at.and_then(|at| kept.remove(at)).unwrap_or_else(|| (key, Cell::default()));
-        kept.push_back((key, Arc::clone(&cell)));
-        if kept.len() > PIECES_MAX {
-            kept.pop_front();
+        let Kept { pieces, reads } = &mut *lock(&self.kept);
+        *reads += 1;
+        if *reads == 1 {
+            let task = drop_when_unused(self.env.clone(), self.kept_for, Arc::clone(&self.kept));
+            drop(self.env.spawn("cold pieces", task));
+        }
+        let at = pieces.iter().position(|(known, _)| *known == key);
+        let (_, cell) = at.and_then(|at| pieces.remove(at)).unwrap_or_else(|| (key, Cell::default()));
+        pieces.push_back((key, Arc::clone(&cell)));
+        if pieces.len() > PIECES_MAX {
+            pieces.pop_front();
         }
         cell
     }
@@ -49,7 +84,7 @@ impl Pieces {
     }
 
     pub(crate) fn forget(&self, segment: SegmentName) {
-        self.kept().retain(|((known, _), _)| *known != segment);
+        lock(&self.kept).pieces.retain(|((known, _), _)| *known != segment);
     }
 }
 
@@ -62,10 +97,23 @@ mod tests {
     use xsan_types::{Generation, PgId, PoolId, VolumeId};
 
     #[tokio::test]
+    async fn pieces_are_freed_when_reads_end() {
+        let (env, pg) = (xsan_env::OsRuntime::current(), PgId::default());
+        let segment = SegmentName { volume: VolumeId(1), generation: Generation(1), number: 1, pg };
+        let pieces = Pieces::new(&env, Duration::from_millis(1));
+        for _ in 0..2 {
+            let piece = pieces.get(segment, 0, || async { Ok(Some(vec![7])) }).await.unwrap().unwrap();
+            while Arc::strong_count(&piece) > 1 {
+                env.sleep(Duration::from_millis(1)).await;
+            }
+        }
+    }
+
+    #[tokio::test]
     async fn a_piece_is_read_once_and_what_fails_again() {
         let pg = PgId { pool: PoolId(1), index: 0 };
         let segment = SegmentName { volume: VolumeId(1), generation: Generation(1), number: 1, pg };
-        let (pieces, reads) = (Pieces::default(), AtomicUsize::new(0));
+        let (pieces, reads) = (Pieces::new(&xsan_env::OsRuntime::current(), KEPT_FOR), AtomicUsize::new(0));
         let read = |answer: Result<Option<Vec<u8>>, String>| {
             pieces.get(segment, 0, || async {
                 reads.fetch_add(1, Ordering::Relaxed);
