@@ -1,20 +1,28 @@
 //! Limits on the threads that blocking work takes.
 //!
-//! tokio starts a thread for every blocking call that finds none idle, so a burst of calls or a resource that hangs could take all
-//! of them. Work that can pile up therefore goes through the [`Queue`] of its resource, and delays only that resource.
+//! Every blocking call takes a thread, so a burst of calls or a resource that hangs could take any number of them.
+//! Work that can pile up therefore goes through the [`Queue`] of its resource, and delays only that resource.
+
+mod pool;
 
 use crate::runtime::BoxFuture;
+use pool::{Pool, Task};
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 /// The most threads that work on one resource.
 pub const THREADS_PER_QUEUE: usize = 4;
 
+/// A thread ends after this time without work.
+const IDLE_FOR: Duration = Duration::from_secs(10);
+
 type Output = Box<dyn Any + Send>;
+type Work = Box<dyn FnOnce() -> Output + Send>;
 
 /// A thread that hangs keeps its entry alive, so asking for the name again adds no threads.
 static BY_NAME: Mutex<BTreeMap<String, Weak<Shared>>> = Mutex::new(BTreeMap::new());
@@ -35,7 +43,7 @@ struct State {
 }
 
 struct Job {
-    work: Box<dyn FnOnce() -> Output + Send>,
+    work: Work,
     done: oneshot::Sender<std::thread::Result<Output>>,
 }
 
@@ -68,30 +76,24 @@ impl Queue {
         })
     }
 
-    /// Runs `work` on a blocking thread of `runtime`, unless the future is dropped before its turn. The future need not be polled for
-    /// the queue to advance, which a semaphore would require.
-    pub(crate) fn run(&self, runtime: &Handle, work: Box<dyn FnOnce() -> Output + Send>) -> BoxFuture<'static, Output> {
-        let (done, outcome) = oneshot::channel();
+    /// Runs `work` on one of `threads`, unless the future is dropped before its turn. The future need not be polled for the queue to
+    /// advance, which a semaphore would require.
+    pub(crate) fn run(&self, threads: &Threads, work: Work) -> BoxFuture<'static, Output> {
+        let (job, outcome) = Job::new(work);
         let mut state = self.0.state();
         // Callers of a resource that hangs give up in the order in which they came.
         let abandoned = state.jobs.iter().take_while(|job| job.done.is_closed()).count();
         let abandoned: Vec<Job> = state.jobs.drain(..abandoned).collect();
-        state.jobs.push_back(Job { work, done });
+        state.jobs.push_back(job);
         let needs_thread = state.threads < self.0.threads_max;
         state.threads += usize::from(needs_thread);
         drop(state);
         drop(abandoned);
         if needs_thread {
             let thread = Thread(Some(Arc::clone(&self.0)));
-            drop(runtime.spawn_blocking(move || thread.serve()));
+            threads.start(Box::new(move |release| thread.serve(release)));
         }
-        Box::pin(async move {
-            match outcome.await {
-                Ok(outcome) => outcome.unwrap_or_else(|panic| resume_unwind(panic)),
-                // The runtime is shutting down, and drops the caller too.
-                Err(_) => std::future::pending().await,
-            }
-        })
+        outcome
     }
 }
 
@@ -101,21 +103,42 @@ impl Shared {
     }
 }
 
+impl Job {
+    fn new(work: Work) -> (Self, BoxFuture<'static, Output>) {
+        let (done, outcome) = oneshot::channel();
+        let job = Self { work, done };
+        let outcome = async move {
+            match outcome.await {
+                Ok(outcome) => outcome.unwrap_or_else(|panic| resume_unwind(panic)),
+                // The runtime is shutting down, and drops the caller too.
+                Err(_) => std::future::pending().await,
+            }
+        };
+        (job, Box::pin(outcome))
+    }
+
+    fn run(self, before_announcing: &dyn Fn()) {
+        let outcome = catch_unwind(AssertUnwindSafe(self.work));
+        before_announcing();
+        drop(self.done.send(outcome));
+    }
+}
+
 /// Counts as a thread of the queue until it has served it, or until its runtime drops it without running it.
 struct Thread(Option<Arc<Shared>>);
 
 impl Thread {
-    fn serve(mut self) {
+    fn serve(mut self, release: &dyn Fn()) {
         let Some(shared) = self.0.take() else { return };
         loop {
             let mut state = shared.state();
-            let Some(Job { work, done }) = state.jobs.pop_front() else {
+            let Some(job) = state.jobs.pop_front() else {
                 state.threads -= 1;
-                return;
+                return release();
             };
             drop(state);
-            if !done.is_closed() {
-                drop(done.send(catch_unwind(AssertUnwindSafe(work))));
+            if !job.done.is_closed() {
+                job.run(&|| {});
             }
         }
     }
@@ -125,6 +148,40 @@ impl Drop for Thread {
     fn drop(&mut self) {
         if let Some(shared) = &self.0 {
             shared.state().threads -= 1;
+        }
+    }
+}
+
+/// Where blocking work runs: in a daemon's own pool, or else in that of the runtime.
+#[derive(Clone, Debug)]
+pub(crate) struct Threads {
+    runtime: Handle,
+    pool: Option<Pool>,
+}
+
+impl Threads {
+    pub(crate) fn of_runtime(runtime: Handle) -> Self {
+        Self { runtime, pool: None }
+    }
+
+    pub(crate) fn of_daemon(runtime: Handle) -> Self {
+        Self { runtime, pool: Some(Pool::new(IDLE_FOR)) }
+    }
+
+    /// Runs `work` at once, and to its end even if the future is dropped.
+    pub(crate) fn run(&self, work: Work) -> BoxFuture<'static, Output> {
+        let (job, outcome) = Job::new(work);
+        self.start(Box::new(move |release| job.run(release)));
+        outcome
+    }
+
+    fn start(&self, task: Task) {
+        let left = match &self.pool {
+            Some(pool) => pool.run(&self.runtime, task).err(),
+            None => Some(task),
+        };
+        if let Some(task) = left {
+            drop(self.runtime.spawn_blocking(move || task(&|| {})));
         }
     }
 }
@@ -150,7 +207,7 @@ mod tests {
         let mut calls: Vec<_> = (0..1000).map(|_| Box::pin(env.blocking_in(&hung, hang))).collect();
         assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
         while STARTED.load(Ordering::Relaxed) < THREADS_PER_QUEUE {
-            env.sleep(std::time::Duration::from_millis(1)).await;
+            env.sleep(Duration::from_millis(1)).await;
         }
         assert_eq!(env.blocking_in(&Queue::named("other"), || 7).await, 7);
         drop(calls);

@@ -12,7 +12,7 @@ pub use listen::{Dialer, Listener, UnixOptions};
 pub use pipe::Pipe;
 pub use watch::Watch;
 
-use crate::blocking::Queue;
+use crate::blocking::{Queue, Threads};
 use crate::descriptors::Purpose;
 use rustix::net::{Shutdown, sockopt};
 use std::fmt;
@@ -32,7 +32,8 @@ async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
     let name = address.to_owned();
     let work = move || Box::new(name.to_socket_addrs().map(Vec::from_iter)) as Box<dyn std::any::Any + Send>;
-    let found = Queue::named(address).run(&tokio::runtime::Handle::current(), Box::new(work)).await;
+    let threads = Threads::of_runtime(tokio::runtime::Handle::current());
+    let found = Queue::named(address).run(&threads, Box::new(work)).await;
     *found.downcast().expect("work returns its own type")
 }
 

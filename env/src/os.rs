@@ -1,6 +1,6 @@
 //! The real world: tokio tasks and timers, the kernel's clocks and randomness. Owner: the process; one per runtime.
 
-use crate::blocking::Queue;
+use crate::blocking::{Queue, Threads};
 use crate::runtime::{BoxFuture, Env, Moment, TaskHandle};
 use crate::topology::unbind_thread;
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 pub struct OsRuntime {
     handle: Handle,
     boot_id: u128,
+    threads: Threads,
     computing: Queue,
 }
 
@@ -39,7 +40,13 @@ impl OsRuntime {
     #[must_use]
     pub fn with_boot_id(handle: Handle, boot_id: u128) -> Self {
         // With two threads per CPU, short work rarely waits for long work.
-        Self { handle, boot_id, computing: Queue::with_threads(2 * *CPUS) }
+        let computing = Queue::with_threads(2 * *CPUS);
+        Self { threads: Threads::of_runtime(handle.clone()), handle, boot_id, computing }
+    }
+
+    /// The same with threads of its own for blocking work.
+    pub(crate) fn for_daemon(self) -> Self {
+        Self { threads: Threads::of_daemon(self.handle.clone()), ..self }
     }
 
     /// The world of the tokio runtime that runs the caller.
@@ -164,7 +171,7 @@ impl crate::Runtime for OsRuntime {
         &self,
         work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
     ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        Box::pin(ended(self.handle.spawn_blocking(work)))
+        self.threads.run(work)
     }
 
     fn blocking_in(
@@ -172,14 +179,14 @@ impl crate::Runtime for OsRuntime {
         queue: &Queue,
         work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
     ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        queue.run(&self.handle, work)
+        queue.run(&self.threads, work)
     }
 
     fn compute(
         &self,
         work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
     ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        self.computing.run(&self.handle, work)
+        self.computing.run(&self.threads, work)
     }
 
     fn behind(&self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> BoxFuture<'static, Box<dyn Any + Send>> {

@@ -86,7 +86,7 @@ pub fn start(count: usize) -> io::Result<Env> {
 fn start_on(nodes: Vec<Option<NumaNode>>) -> io::Result<Env> {
     static GROUPS: AtomicU64 = AtomicU64::new(0);
     let id = GROUPS.fetch_add(1, Ordering::Relaxed);
-    let control = OsRuntime::new(Handle::try_current().map_err(io::Error::other)?)?;
+    let control = OsRuntime::new(Handle::try_current().map_err(io::Error::other)?)?.for_daemon();
     let assigned = Mutex::new(vec![Assigned::default(); nodes.len()]);
     let workers = nodes.into_iter().enumerate().map(|(number, node)| Worker::start(id, number, node));
     let group = Group { id, control, workers: workers.collect::<io::Result<_>>()?, assigned };
