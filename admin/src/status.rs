@@ -12,6 +12,7 @@ use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, Role, ScrubStarted, WhatIf};
 use xsan_control::status::{self, Observation};
 use xsan_control::what_if::outlook;
+use xsan_env::blocking::Queue;
 use xsan_types::NodeId;
 
 pub(super) fn routes() -> Routes {
@@ -76,7 +77,7 @@ async fn what_if(admin: Admin, Json(request): Json<WhatIf>) -> Answer<Outlook> {
     let lost: BTreeSet<NodeId> = request.lose.iter().map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
     let facts = admin.cluster.facts().await;
     // Placing the pools of a large cluster would delay the heartbeats of this thread.
-    Ok(Json(admin.cluster.env().compute(move || outlook(&facts, &lost)).await))
+    Ok(Json(admin.cluster.env().blocking_in(&Queue::named("planning"), move || outlook(&facts, &lost)).await))
 }
 
 async fn start_scrub(admin: Admin) -> Answer<ScrubStarted> {

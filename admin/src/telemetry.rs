@@ -13,6 +13,7 @@ use xsan_api::{
     VolumeActivity, VolumeBackups,
 };
 use xsan_cluster::ClusterError;
+use xsan_env::blocking::Queue;
 use xsan_telemetry::Telemetry;
 use xsan_telemetry::snapshot::Snapshot;
 
@@ -75,7 +76,13 @@ async fn what_if(admin: Admin, Query(query): Query<WhatIfQuery>) -> Answer<Outlo
     let lost: BTreeSet<_> = names.map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
     let snapshot = snapshot(&admin).await;
     // Placing the pools of a large cluster would delay the heartbeats of this thread.
-    Ok(Json(admin.cluster.env().compute(move || xsan_control::what_if::outlook(&snapshot.facts, &lost)).await))
+    Ok(Json(
+        admin
+            .cluster
+            .env()
+            .blocking_in(&Queue::named("planning"), move || xsan_control::what_if::outlook(&snapshot.facts, &lost))
+            .await,
+    ))
 }
 
 async fn list_trash(admin: Admin) -> Answer<Vec<TrashedVolume>> {
@@ -108,7 +115,7 @@ async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain }): Query<Sch
     }
     let snapshot = snapshot(&admin).await;
     let compare = move || xsan_control::schemes::compare(&snapshot.facts, failure_domain, pools::default_scheme);
-    Ok(Json(admin.cluster.env().compute(compare).await))
+    Ok(Json(admin.cluster.env().blocking_in(&Queue::named("planning"), compare).await))
 }
 
 async fn activity(admin: Admin, Path(name): Path<String>) -> Answer<VolumeActivity> {
