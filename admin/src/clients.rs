@@ -35,8 +35,7 @@ pub(super) async fn describe(cluster: &dyn Cluster, name: &str) -> Vec<String> {
 
 /// As [`describe`], from known facts.
 pub(super) fn of_volume(facts: &xsan_cluster::Facts, volume: xsan_types::VolumeId) -> Vec<String> {
-    let (disconnected, connections) =
-        (facts.disconnected_clients(volume), facts.volume(volume).map_or(0, |served| served.clients));
+    let (disconnected, connections) = (facts.disconnected_clients(volume), facts.connections(volume));
     let recorded = facts.view.attachments.get(&volume).into_iter().flatten();
     let mut clients: Vec<String> = recorded
         .map(|(client, attachment)| disconnected_client(&facts.view, client, attachment, ClientState::Unknown))

@@ -422,8 +422,6 @@ impl ClusterError {
             Self::Closing | Self::Left => ErrorKind::Closed,
             Self::Busy(_) => ErrorKind::Unavailable,
             Self::Node { .. } => ErrorKind::Unavailable,
-            // A concurrent change; the same request can succeed.
-            Self::Meta(MetaError::Outdated) => ErrorKind::Unavailable,
             Self::Meta(error) => error.kind(),
             Self::Format(error) => error.kind(),
             Self::ReplicaDamaged { .. } => ErrorKind::Corrupt,
@@ -585,7 +583,6 @@ impl ClusterError {
                  host that will not return, run `xsan node remove NAME --accept-data-loss`"
                     .into()
             }
-            Self::Meta(MetaError::Outdated) => "try again".into(),
             Self::Meta(MetaError::NameTaken) => "choose another name".into(),
             Self::Meta(MetaError::NoPolicy) => "see `xsan policy list`".into(),
             Self::Meta(MetaError::PolicyInUse) => {

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`qos`] | rate limits, reservations and guest latency |
 //! | [`cold_tier`] | the buckets of pools |
+//! | `attachments` | the clients that use volumes, also while they are disconnected |
 //! | [`volumes`] | attaches and detaches volumes in this process |
 //! | [`pools`] | opens pools, and keeps their maps current |
 //! | `incomplete` | keeps guests away from volumes that are being imported |
@@ -14,7 +15,6 @@
 //! | [`snapshots`] | snapshot schedules, releasing pins, flattening clones |
 //! | [`data_loss`], [`rebuild`] | finds lost ranges; rebuilds shards for other hosts |
 //! | [`protocol`] | the requests to the owner of a volume |
-//! | `attachments` | the clients that use volumes, also while they are disconnected |
 //! | `ownership` | takeover and handover between hosts |
 //! | `remote`, `routine` | reads and operations that go to the owner, and follow the volume when it moves |
 //! | `read_only` | sessions of clients that may not write |

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, Semaphore};
 use xsan_cluster::maps::answers;
 use xsan_cluster::rpc::Request;
 use xsan_cluster::{ClusterError, Member};
@@ -29,6 +29,8 @@ const RELEASE_FOR: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// How long one attempt to open a volume waits for a takeover or handover. The gateway then repeats it.
 const BUSY_MAX: Duration = Duration::from_secs(15);
+/// How long the leader has to choose the owner of a volume with a service address, before anyone but a writer opens it.
+const ASSIGNED_WITHIN: Duration = Duration::from_secs(5);
 /// The pause before a busy owner is asked again.
 pub(crate) const POLL_EVERY: Duration = Duration::from_millis(50);
 /// The pause before an owner that did not respond is asked again.
@@ -37,6 +39,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 const LEFT_FOR: Duration = Duration::from_secs(1);
 /// How long a released volume is not taken back automatically.
 const RELEASED_FOR: Duration = Duration::from_secs(5);
+/// How many reads of read-only clients may be at other nodes at a time.
+const FORWARDED_MAX: usize = 16;
 /// How often a move is attempted while other nodes open the volume at the same time.
 const MOVES_MAX: u32 = 10;
 /// How long a moved volume stays here without clients. QEMU reconnects 7 s after it was disconnected, then 15 s after.
@@ -70,6 +74,8 @@ pub(crate) struct Ownership {
     pub gateway: OnceLock<Server>,
     /// Notified when this process starts or stops serving a volume.
     pub changed: Notify,
+    /// Limits the requests of read-only clients at other nodes, because journal appends share their connections.
+    pub forwarded: Semaphore,
     /// When volumes were released to another node, and in which generation.
     released: Mutex<BTreeMap<VolumeId, (Moment, Generation)>>,
     /// The volumes that are being handed over.
@@ -88,6 +94,7 @@ impl Ownership {
             volumes,
             gateway: OnceLock::new(),
             changed: Notify::new(),
+            forwarded: Semaphore::new(FORWARDED_MAX),
             released,
             handovers,
             takeovers,
@@ -237,6 +244,10 @@ impl Ownership {
             if let Some(attached) = self.take_unserved(id, known, demand).await? {
                 return Ok(attached);
             }
+            // Competing takeovers may have left this node's record in place of the winner's, who then renews it.
+            if demand != Demand::Writer && self.is_recorded(&self.member.view(), id) {
+                self.env().sleep(RECORD_FOR).await;
+            }
         }
     }
 
@@ -254,7 +265,13 @@ impl Ownership {
         while self.env().now().since(since) < BUSY_MAX {
             let view = self.member.view();
             let known = view.hosts.served.get(&id).copied();
-            if self.is_leaving(&view, id) {
+            // This node may be unable to hold the address.
+            let is_for_leader = demand != Demand::Writer
+                && view.addresses.contains_key(&id)
+                && !self.is_recorded(&view, id)
+                && self.other_owner(&view, id).is_none()
+                && self.env().now().since(since) < ASSIGNED_WITHIN;
+            if is_for_leader || self.is_leaving(&view, id) {
                 self.env().sleep(POLL_EVERY).await;
                 continue;
             }
@@ -556,6 +573,13 @@ impl Ownership {
             if !(newer || deleted || status.health.is_final()) {
                 if let Some(volume) = view.volume(id) {
                     self.volumes.renamed(id, volume.name.as_str());
+                }
+                // A takeover records the next generation, so this record is left from one that has lost.
+                let is_false = |served: &Served| !self.member.is(served.node) && served.generation == status.generation;
+                if view.hosts.served.get(&id).is_some_and(is_false)
+                    && let Some(attached) = self.volumes.serving(id).filter(|attached| !attached.is_for_repair())
+                {
+                    self.announce(&attached);
                 }
                 continue;
             }

@@ -57,7 +57,10 @@ impl Session {
         while env.now().since(since) < RETRY_FOR {
             let outcome = match self.here() {
                 Some(here) => Some(locally(&here).await).filter(|outcome| !matches!(outcome, Err(ExportError::Moved))),
-                None => remotely().await,
+                None => {
+                    let _permit = self.ownership.forwarded.acquire().await;
+                    remotely().await
+                }
             };
             if let Some(outcome) = outcome {
                 return outcome;

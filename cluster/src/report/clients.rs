@@ -58,6 +58,14 @@ pub fn unreported_clients(
 }
 
 impl Facts {
+    /// The number of connections to a volume: those at its owner, and read-only ones at other nodes.
+    #[must_use]
+    pub fn connections(&self, volume: VolumeId) -> usize {
+        let others = self.reports().filter(|report| !report.volumes.contains_key(&volume));
+        let readers: usize = others.filter_map(|report| report.readers.get(&volume)).sum();
+        readers + self.volume(volume).map_or(0, |served| served.clients)
+    }
+
     /// The clients that use a volume without a known connection.
     #[must_use]
     pub fn disconnected_clients(&self, volume: VolumeId) -> Vec<DisconnectedClient> {

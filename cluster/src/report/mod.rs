@@ -113,6 +113,9 @@ pub struct NodeReport {
     /// Disconnected processes whose volume one of its clients has written to. They may have exited.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub write_conflicts: Vec<WriteConflict>,
+    /// The number of its read-only connections to each volume. It need not serve that volume (RFC 0067).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub readers: BTreeMap<VolumeId, usize>,
     /// The clients that it has refused, and that may still need their volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub locked_out: Vec<LockedOut>,

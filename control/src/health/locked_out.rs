@@ -4,10 +4,11 @@ use xsan_api::{ClientState, Problem};
 use xsan_cluster::report::{Facts, LockedOut, NodeReport};
 use xsan_types::{NodeId, VolumeId};
 
-/// Whether a node has a client of the volume that is connected, or known to be running.
+/// Whether a node has a writer of the volume that is connected, or a client that is known to be running.
 fn uses(report: &NodeReport, volume: VolumeId) -> bool {
     let mut disconnected = report.disconnected.get(&volume).into_iter().flatten();
-    report.volumes.get(&volume).is_some_and(|served| served.clients > 0)
+    let readers = report.readers.get(&volume).copied().unwrap_or(0);
+    report.volumes.get(&volume).is_some_and(|served| served.clients > readers)
         || disconnected.any(|client| client.state == ClientState::Running)
 }
 

@@ -234,7 +234,7 @@ pub(super) fn volume_infos(
                 .filter(|node| !node.address.is_empty())
                 .and_then(|node| view.node(node.id))
                 .map(|node| node.name.to_string()),
-            clients: told.map_or(0, |told| told.clients),
+            clients: facts.connections(volume.id),
             disconnected_clients: facts.disconnected_clients(volume.id),
             shared: view.is_shared(volume.id),
             generation: volume.register().generation.0,

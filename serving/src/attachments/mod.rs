@@ -92,6 +92,11 @@ impl Attachments {
         lock(&self.state).table.connections(volume)
     }
 
+    /// The number of read-only connections to each volume that has some.
+    pub fn readers(&self) -> BTreeMap<VolumeId, usize> {
+        lock(&self.state).table.readers()
+    }
+
     /// This process's disconnected clients of a volume. Those whose process has exited are released.
     pub fn disconnected(&self, volume: VolumeId) -> Vec<(ClientId, DisconnectedClient)> {
         let mut state = lock(&self.state);

@@ -123,6 +123,17 @@ impl Table {
         self.of(volume).map(|(_, entry)| entry.connections).sum()
     }
 
+    /// The number of read-only connections to each volume that has some.
+    pub fn readers(&self) -> BTreeMap<VolumeId, usize> {
+        let mut readers = BTreeMap::new();
+        for ((volume, _), entry) in
+            self.entries.iter().filter(|(key, entry)| is_reader(&key.1) && entry.connections > 0)
+        {
+            *readers.entry(*volume).or_default() += entry.connections;
+        }
+        readers
+    }
+
     /// The attachments of a volume that have no connection here, including those of other nodes.
     fn unconnected(&self, view: &MetaState, volume: VolumeId) -> Vec<(ClientId, Attachment)> {
         let mut all: BTreeMap<_, _> = recorded(view, volume).collect();
@@ -163,6 +174,13 @@ impl Table {
                 // Several nodes can run on one machine.
                 let moved = recorded(view, volume).filter(|(client, _)| client.key == key && client.node != node);
                 moved.for_each(|(client, _)| self.release((volume, client.clone())));
+                // Its grant was reduced, or an older release has recorded it, which did not mark readers.
+                let writer = key.strip_prefix(READER_PREFIX).map(|key| ClientId { node, key: key.to_owned() });
+                if let Some(writer) =
+                    writer.filter(|it| self.disconnected(view, volume).iter().any(|(client, _)| client == it))
+                {
+                    self.release((volume, writer));
+                }
                 (volume, ClientId { node, key })
             }
             Identity::Anonymous(from) => {

@@ -87,6 +87,10 @@ fn a_reader_neither_continues_a_guest_nor_conflicts_with_one() {
     assert_eq!(table.disconnected(&view, VOLUME).len(), 2);
     let writer = connect(&mut table, &view, Identity::Process("writer".into()));
     assert!(table.overwritten_by(&view, &writer).is_empty());
+
+    end(&mut table, &view, &writer, Interrupted);
+    connect(&mut table, &view, Identity::Process("writer".into()).read_only());
+    assert!(!table.is_attached(&view, &writer), "the process has returned as a reader");
 }
 
 #[test]

@@ -93,7 +93,9 @@ impl Observer for Admission {
         Box::pin(async move {
             let other_owner = self.ownership.upgrade().and_then(|ownership| {
                 let view = ownership.member.view();
-                ownership.other_owner(&view, view.volume_named(&name)?.id)
+                // An import is not a rival, and must not be disconnected.
+                let volume = view.volume_named(&name).filter(|volume| view.incomplete(volume.id).is_none())?;
+                ownership.other_owner(&view, volume.id)
             });
             if other_owner.is_some() {
                 self.attachments.refuse(&name, &peer).await;

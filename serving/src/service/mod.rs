@@ -168,6 +168,7 @@ impl Serving {
         report.write_conflicts = self.attachments.write_conflicts();
         let in_transit = self.ownership.in_transit();
         report.locked_out = self.attachments.locked_out();
+        report.readers = self.attachments.readers();
         for &id in volumes {
             self.volumes().report_one(report, id, self.clients(id));
             let disconnected = self.attachments.disconnected(id).into_iter().map(|(_, shown)| shown);
@@ -185,6 +186,7 @@ impl Serving {
         report.writers = self.running_writers();
         report.write_conflicts = self.attachments.write_conflicts();
         report.locked_out = self.attachments.locked_out();
+        report.readers = self.attachments.readers();
         report.taking.extend(self.ownership.in_transit());
         report.tiers = self.pools.tier_reports();
         report.kept_out =

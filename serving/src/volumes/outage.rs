@@ -1,5 +1,6 @@
 //! What a takeover needs to know about a power cut: its extent, and whether a client has outlived it (RFC 0064).
 
+use crate::attachments::is_reader;
 use lsm_block::store::Outage;
 use raft_meta::{ClientId, MetaState};
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +18,8 @@ pub(super) async fn assess(
 ) -> Outage {
     let Some(volume) = view.volume(id) else { return Outage::default() };
     let extent = witness.ask_all(env, view, volume, members).await;
-    let mut clients = view.attachments.get(&id).into_iter().flatten();
+    // A read-only client has no writes to miss.
+    let mut clients = view.attachments.get(&id).into_iter().flatten().filter(|(client, _)| !is_reader(client));
     Outage {
         is_beyond_tolerance: extent.is_beyond_tolerance,
         has_surviving_clients: clients

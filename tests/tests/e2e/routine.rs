@@ -15,8 +15,8 @@ async fn a_guest_starts_while_another_host_takes_a_snapshot_and_both_succeed() {
         hosts.ok(1, &["volume", "create", &volume, "--size", "8MiB"]);
         let mut snapshot = tool(&xsan_tests::cluster::program().to_string_lossy());
         snapshot.arg("--admin").arg(hosts.dir(2).join("admin.sock")).args(["snapshot", "create", &volume]);
-        snapshot.args((round % 2 == 1).then_some("other")).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut snapshot = snapshot.spawn().expect("a process");
+        snapshot.args((round % 2 == 1).then_some("--with=other")).stdout(Stdio::null()).stderr(Stdio::piped());
+        let snapshot = snapshot.spawn().expect("a process");
         // The guest comes at another phase of the snapshot in each round.
         tokio::time::sleep(std::time::Duration::from_millis(15 * round)).await;
         let mut guest = hosts.connect(1, &volume).await.expect("the guest is admitted");
@@ -46,6 +46,7 @@ async fn a_read_only_client_follows_its_volume_and_only_a_writer_locks_a_guest_o
     }
     let extents = late.block_status(0, 8 << 20, 0).await.expect("a forwarded map");
     assert_eq!(extents.iter().map(|(length, _)| *length).collect::<Vec<_>>(), [4096, (8 << 20) - 4096]);
+    assert_eq!(hosts.ok(1, &["volume", "stat", "vm1"])["clients"], 3);
     assert!(late.write(0, &[9; 4096], 0).await.is_err());
     assert_eq!(hosts.server_of(3, "vm1").as_deref(), Some("n1"));
 
