@@ -1,6 +1,6 @@
 //! The simulator's own promises: it repeats, fresh seeds hold, and it finds what is broken on purpose.
 
-use xsan_sim::daemons::{simulate_drain_after_changes, simulate_releases, simulate_two_failed_disks};
+use xsan_sim::daemons::{simulate_drain_after_changes, simulate_missed_report, simulate_two_failed_disks};
 use xsan_sim::{Canary, Options, first_seen, simulate, simulate_daemons, simulate_failed_disk};
 
 const SMALL: Options = Options {
@@ -132,8 +132,8 @@ fn a_drain_ends_after_any_change_of_an_open_volume() {
 }
 
 #[test]
-fn a_volume_is_checked_although_the_leader_had_an_outdated_report() {
-    simulate_releases(1).unwrap_or_else(|failure| panic!("{failure}"));
+fn an_idle_volume_is_opened_although_the_leader_has_missed_a_report() {
+    simulate_missed_report(1).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]

@@ -1,19 +1,26 @@
-//! Scenarios without failures, in which background jobs must end by themselves.
+//! Scenarios in which background jobs must end by themselves.
 
 use super::LIMITS;
 use super::fleet::{COPIES, Fleet, POOL};
 use super::idle::Idle;
+use super::network::Breakage;
 use crate::executor::{Dice, Executor};
 use crate::run::{Failure, Report, run_one};
 use crate::shape::Shape;
 use lsm_block::Tuning;
-use raft_meta::Command;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_control::repair::INTERVAL_MIN;
 
+const HOSTS: u64 = 4;
 const VOLUME_BYTES: u64 = 512 << 10;
 const DONE_WITHIN: Duration = Duration::from_secs(60);
+const QUIET_AFTER: Duration = Duration::from_secs(8);
+/// How long before the leader's request the link breaks.
+const EARLY: Duration = Duration::from_millis(100);
+/// A little longer than the leader waits for a report.
+const BLOCKED_FOR: Duration = Duration::from_millis(1_300);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Volumes are changed while they are open. Then their host is drained, and the pool that they have left is deleted.
@@ -22,7 +29,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A job does not end, or data is wrong.
 pub fn simulate_drain_after_changes(seed: u64) -> Result<Report, Box<Failure>> {
     run_one(seed, false, LIMITS, |executor| async move {
-        let fleet = cluster(&executor, seed, 4, Tuning::default()).await;
+        let fleet = cluster(&executor, seed).await;
         fleet.make_replicated_pool().await;
         let machine = Arc::clone(&fleet.machines()[0]);
         let (host, mut volumes) = (machine.daemon().expect("it runs").host, Vec::new());
@@ -54,36 +61,46 @@ pub fn simulate_drain_after_changes(seed: u64) -> Result<Report, Box<Failure>> {
     })
 }
 
-/// Volumes that nobody has checked are closed just before the leader looks at its copies of the reports, which still list them as
-/// served. Nothing else happens afterwards.
+/// An idle volume needs an owner, and the host that last served it fails to answer the leader once. Nothing else happens afterwards.
 ///
 /// # Errors
-/// A volume stays unchecked.
-pub fn simulate_releases(seed: u64) -> Result<Report, Box<Failure>> {
+/// Nobody opens the volume.
+pub fn simulate_missed_report(seed: u64) -> Result<Report, Box<Failure>> {
     run_one(seed, false, LIMITS, |executor| async move {
-        let fleet = cluster(&executor, seed, 3, Tuning { reconcile_after: DONE_WITHIN, ..Tuning::default() }).await;
-        let host = fleet.machines()[2].daemon().expect("it runs").host;
-        let pool = fleet.view().pool_named(POOL).expect("it was created").id;
-        for early in [20, 50, 100] {
-            let volume = Idle::written(&fleet, &host, format!("vm{early}"), VOLUME_BYTES).await;
-            // Only the first owner, which finds it empty, needs no check.
-            host.release(volume.id, true).await;
-            volume.write(&host).await;
-            fleet.env.sleep(3 * LOOK_EVERY).await;
-            // The leader looks a fixed time after any change.
-            fleet.command(Command::SetRebuildAfter { pool, seconds: 600 + early }).await;
-            fleet.env.sleep(xsan_control::repair::INTERVAL_MIN - Duration::from_millis(early.into())).await;
-            host.release(volume.id, true).await;
-            jobs_end(&fleet, "after a volume was closed").await;
+        let fleet = cluster(&executor, seed).await;
+        fleet.make_replicated_pool().await;
+        // The last host does not vote, so it never leads.
+        let machine = Arc::clone(&fleet.machines()[3]);
+        Idle::written(&fleet, &machine.daemon().expect("it runs").host, "idle".to_owned(), VOLUME_BYTES).await;
+        jobs_end(&fleet, "after a write").await;
+        machine.kill(&executor);
+        fleet.start(&machine).await;
+        jobs_end(&fleet, "after a restart").await;
+        let host = machine.daemon().expect("it runs").host;
+        let other = Idle::written(&fleet, &host, "other".to_owned(), VOLUME_BYTES).await;
+        fleet.env.sleep(QUIET_AFTER).await;
+
+        // The leader looks a fixed time after a change, and fetches the reports that have changed.
+        let check_at = fleet.env.now().after(INTERVAL_MIN);
+        fleet.request("POST /v1/volumes/idle/pool", json!({"pool": COPIES})).await;
+        host.release(other.id, true).await;
+        fleet.env.sleep(check_at.since(fleet.env.now()).saturating_sub(EARLY)).await;
+        // Its heartbeats still arrive, so the metadata does not change.
+        for caller in &fleet.machines()[..3] {
+            fleet.cables.break_link(&caller.address(), &machine.address(), Breakage::OneWay);
         }
+        fleet.env.sleep(BLOCKED_FOR).await;
+        fleet.cables.mend();
+        jobs_end(&fleet, "after a report was missed").await;
         Report::default()
     })
 }
 
-async fn cluster(executor: &Executor, seed: u64, hosts: u64, tuning: Tuning) -> Arc<Fleet> {
+async fn cluster(executor: &Executor, seed: u64) -> Arc<Fleet> {
     let mut dice = Dice::new(seed);
-    let shape = Shape { tuning, disk_delay_max: Duration::from_micros(200), ..Shape::draw(&mut dice) };
-    Fleet::counted(executor, &mut dice, shape, hosts).await
+    let shape =
+        Shape { tuning: Tuning::default(), disk_delay_max: Duration::from_micros(200), ..Shape::draw(&mut dice) };
+    Fleet::counted(executor, &mut dice, shape, HOSTS).await
 }
 
 async fn jobs_end(fleet: &Fleet, when: &str) {

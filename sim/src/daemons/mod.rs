@@ -19,7 +19,7 @@ mod scale;
 mod story;
 mod traffic;
 
-pub use jobs::{simulate_drain_after_changes, simulate_releases};
+pub use jobs::{simulate_drain_after_changes, simulate_missed_report};
 pub use scale::{Cost, simulate_scale};
 pub use traffic::{Count, Purpose};
 
