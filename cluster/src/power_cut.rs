@@ -6,7 +6,7 @@
 use crate::maps::{Maps, answers, domain};
 use crate::peers::Peers;
 use raft_meta::options::{BOOT_WAIT, Target};
-use raft_meta::{MetaState, Volume};
+use raft_meta::{MetaState, Node, Volume};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -44,7 +44,7 @@ impl Testimony {
 pub struct Extent {
     /// Those that are running again.
     pub nodes: BTreeSet<NodeId>,
-    /// They are in more failure domains than the volume tolerates, and have waited for the others long enough.
+    /// More failure domains have failed than the volume tolerates, and these hosts have waited for the others long enough.
     pub is_beyond_tolerance: bool,
 }
 
@@ -113,18 +113,22 @@ fn extent(view: &MetaState, volume: &Volume, members: &[SetMember], witnesses: &
     let overlaps = |testimony: &Testimony| restarts.iter().any(|restart| testimony.first_seen.contains(restart));
     let together = || witnesses.iter().filter(|(_, testimony)| overlaps(testimony));
     let wait_millis = view.option(Target::Pool(pool.id), BOOT_WAIT).unwrap_or(0).saturating_mul(1000);
-    let have_waited = together().filter(|(_, testimony)| testimony.running_millis >= wait_millis);
-    let domains = have_waited.filter_map(|(node, _)| view.node(*node)).flat_map(|node| {
-        let devices = view.devices_of(node.id).filter(|device| !view.is_given_up(device.id));
-        devices.map(move |device| domain(node, device.id, pool.failure_domain))
-    });
+    let have_waited =
+        together().filter(|(_, testimony)| testimony.running_millis >= wait_millis).map(|(node, _)| *node);
+    let have_waited: BTreeSet<NodeId> = have_waited.collect();
+    let domains = |test: &dyn Fn(&Node) -> bool| {
+        let devices = view.devices.values().filter(|device| !view.is_given_up(device.id));
+        let placed = devices.filter_map(|device| Some((view.node(device.node).filter(|node| test(node))?, device.id)));
+        placed.map(|(node, device)| domain(node, device, pool.failure_domain)).collect::<BTreeSet<_>>().len()
+    };
+    // If only witnesses are online, the domains that are down have failed too (R7). Three replicas on three hosts need that.
+    let witnessed = domains(&|node| have_waited.contains(&node.id));
+    let are_alone = witnessed > 1 && domains(&|node| answers(node.state) && !have_waited.contains(&node.id)) == 0;
+    let failed = if are_alone { domains(&|_| true) } else { witnessed };
     // While the volume changes its pool, the stronger promise holds.
     let pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
     let tolerates = pools.map(|pool| pool.scheme.tolerates()).max().unwrap_or(0);
-    Extent {
-        nodes: together().map(|(node, _)| *node).collect(),
-        is_beyond_tolerance: domains.collect::<BTreeSet<_>>().len() > tolerates,
-    }
+    Extent { nodes: together().map(|(node, _)| *node).collect(), is_beyond_tolerance: failed > tolerates }
 }
 
 #[cfg(test)]
@@ -139,15 +143,21 @@ mod tests {
 
     /// `witnesses`: each with its running time in seconds, and the incarnation under which it first saw device 1.
     fn is_proven(member: Incarnation, witnesses: &[(u32, u64, Incarnation)]) -> bool {
+        is_proven_for(Scheme::rs(2, 1).expect("a scheme"), 4, member, witnesses)
+    }
+
+    /// The same for another scheme, when only the first hosts of four are `online`.
+    fn is_proven_for(scheme: Scheme, online: u32, member: Incarnation, witnesses: &[(u32, u64, Incarnation)]) -> bool {
         let mut view = MetaState::new(ClusterId(1), false);
         let name = |text: &str| text.parse::<raft_meta::Name>().expect("a name");
         for number in 1..=4 {
             let (host, node, device) = (name(&format!("h{number}")), NodeId(number), DeviceId(number.into()));
             view.apply(&Command::AddNode { name: host.clone(), host, rack: None, zone: None }).expect("added");
             view.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
-            view.apply(&Command::SetNodeState { node, state: NodeState::Up }).expect("up");
+            let state = if number <= online { NodeState::Up } else { NodeState::Down };
+            view.apply(&Command::SetNodeState { node, state }).expect("set");
         }
-        let (scheme, ack) = (Scheme::rs(2, 1).expect("a scheme"), AckPolicy::Replicated);
+        let ack = AckPolicy::Replicated;
         let pool = Command::CreatePool { name: name("p"), scheme, failure_domain: None, pg_count: Some(4), ack };
         view.apply(&pool).expect("a pool");
         view.apply(&Command::CreateVolume { name: name("v"), pool: PoolId(1), size: 4096, ack: None })
@@ -174,6 +184,13 @@ mod tests {
         assert!(!is_proven(BEFORE, &[(1, 20, AFTER), (2, 900, BEFORE)]), "h2 had recovered before h1 failed");
         assert!(!is_proven(AFTER, &[(1, 20, AFTER), (2, 20, AFTER)]), "the member is newer than the power cut");
         assert!(!is_proven(BEFORE, &[(2, 20, AFTER), (3, 20, AFTER)]), "the member's host is no witness");
+    }
+
+    #[test]
+    fn two_witnesses_are_enough_for_three_replicas_only_if_no_other_host_is_online() {
+        let (scheme, two) = (Scheme::replica(3).expect("a scheme"), [(1, 20, AFTER), (2, 20, AFTER)]);
+        assert_eq!([2, 3].map(|online| is_proven_for(scheme, online, BEFORE, &two)), [true, false]);
+        assert!(!is_proven_for(scheme, 1, BEFORE, &two[..1]));
     }
 
     #[test]

@@ -152,7 +152,7 @@ impl Volume {
     }
 
     /// R7: with up to f failed nodes everything that was acknowledged survives, with more what was flushed.
-    fn count_failure(&self, state: &mut State, nodes: Bits) {
+    pub(super) fn count_failure(&self, state: &mut State, nodes: Bits) {
         state.failed |= nodes;
         if state.failed.count() <= u32::from(self.bounds.f) {
             return;

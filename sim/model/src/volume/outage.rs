@@ -42,6 +42,11 @@ impl Volume {
             outage.witnesses.remove(node);
         }
         outage.has_guest_died |= has_lost_power && node == GUEST_HOST;
+        // R7: a node that is down counts among the f if fewer than f + 1 others are online.
+        let running = self.running(state);
+        if running.count() <= self.bounds.f.into() {
+            self.count_failure(state, Bits::below(self.bounds.nodes()) - running);
+        }
     }
 
     /// More than f nodes have failed. The guest does not know that.
@@ -85,7 +90,13 @@ impl Volume {
             true => first_seen(*witness) == Some(restarted),
             false => first_seen(*witness).is_some(),
         };
-        !self.hold(Rule::OutageProven) || state.outage.witnesses.iter().filter(overlaps).count() > self.bounds.f.into()
+        let witnesses: Bits = state.outage.witnesses.iter().filter(overlaps).collect();
+        let are_alone = witnesses.count() > 1 && self.running(state) == witnesses;
+        !self.hold(Rule::OutageProven) || witnesses.count() > self.bounds.f.into() || are_alone
+    }
+
+    fn running(&self, state: &State) -> Bits {
+        (0..self.bounds.nodes()).filter(|node| state.node(*node).is_up).collect()
     }
 
     /// P10.4: the guest counts as running unless its host is a witness.
