@@ -179,7 +179,8 @@ fn with_and_without_tls_do_not_understand_each_other_and_say_so() {
         let said = refusal(&endpoint(&env, CLIENT), &secure(&env, &ca)).await;
         assert_says(&said, &["the peer uses TLS but this node does not"]);
         let client = endpoint(&env, CLIENT).with_tls(tls(&env, &ca, CLIENT));
-        assert_says(&refusal(&client, &pair(&env)).await, &["TLS handshake failed"]);
+        // Only the side without TLS can tell. It hangs up, which the other cannot distinguish from a peer that has given up.
+        assert_says(&refusal(&client, &pair(&env)).await, &["the peer closed the connection"]);
     });
 }
 
