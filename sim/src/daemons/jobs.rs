@@ -77,13 +77,13 @@ pub fn simulate_missed_report(seed: u64) -> Result<Report, Box<Failure>> {
         fleet.start(&machine).await;
         jobs_end(&fleet, "after a restart").await;
         let host = machine.daemon().expect("it runs").host;
-        let other = Idle::written(&fleet, &host, "other".to_owned(), VOLUME_BYTES).await;
+        Idle::written(&fleet, &host, "other".to_owned(), VOLUME_BYTES).await;
         fleet.env.sleep(QUIET_AFTER).await;
 
         // The leader looks a fixed time after a change, and fetches the reports that have changed.
         let check_at = fleet.env.now().after(INTERVAL_MIN);
         fleet.request("POST /v1/volumes/idle/pool", json!({"pool": COPIES})).await;
-        host.release(other.id, true).await;
+        fleet.request("DELETE /v1/volumes/other", json!({"force": true, "now": true})).await;
         fleet.env.sleep(check_at.since(fleet.env.now()).saturating_sub(EARLY)).await;
         // Its heartbeats still arrive, so the metadata does not change.
         for caller in &fleet.machines()[..3] {
