@@ -28,6 +28,14 @@ groups:
         annotations:
           summary: "XSAN reports the error {{ $labels.code }}. `xsan health` names the affected objects and the remedy."
 
+      - alert: XsanGuestLockedOut
+        expr: sum by (code) (xsan_health_problems{code="VOLUME_LOCKED_OUT"}) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A guest cannot open its volume, which is in use on another host. `xsan health` names both."
+
       - alert: XsanRedundancyShort
         # A new leader, and a pool that is being checked, say nothing for a moment.
         expr: >

@@ -23,13 +23,13 @@ pub(super) fn full_pools<'a>(seen: &'a Seen<'_>) -> impl Iterator<Item = Problem
 pub(super) fn quota(facts: &Facts, volume: &VolumeInfo) -> Option<Problem> {
     let (quota, live, name) = (volume.quota_bytes?, volume.live_bytes?, &volume.name);
     let percent = live.saturating_mul(100).checked_div(quota).unwrap_or(100);
-    if percent < QUOTA_PERCENT {
+    // Live data is an upper bound that includes recent overwrites, so only a rejected write is proof.
+    let has_rejected = facts.volume(VolumeId(volume.id)).is_some_and(|owner| owner.exceeds_quota);
+    if percent < QUOTA_PERCENT && !has_rejected {
         return None;
     }
-    // Live data is an upper bound that includes recent overwrites, so only a rejected write is proof.
-    let is_exhausted = facts.volume(VolumeId(volume.id)).is_some_and(|owner| owner.exceeds_quota);
     let quota = format_bytes(quota);
-    let (severity, message) = if is_exhausted {
+    let (severity, message) = if has_rejected && percent >= QUOTA_PERCENT {
         ("error", format!("volume {name} has reached its {quota} quota: writes of new data are rejected"))
     } else {
         (

@@ -103,7 +103,7 @@ fn the_cluster_is_ok_only_if_the_trashed_parent_of_a_clone_has_its_redundancy() 
 }
 
 #[test]
-fn a_volume_in_the_trash_counts_unless_it_is_lost_and_no_clone_reads_it() {
+fn a_volume_in_the_trash_counts_unless_it_is_lost_and_no_guest_can_read_it() {
     let mut cluster = Cluster::new(3, "2+1");
     (cluster.lacks, cluster.gaps) = (Some(vec![2]), Some(vec![vec![2]]));
     put_in_trash(&mut cluster);
@@ -112,6 +112,23 @@ fn a_volume_in_the_trash_counts_unless_it_is_lost_and_no_clone_reads_it() {
     served(&mut facts, cluster.volume).engine.segments_lost = 1;
     report(&mut facts, 1).findings[0].fault = serde_json::from_value(json!({ "is_lost": true, "why": "" })).ok();
     assert_eq!(status(&facts).health, "ok");
+}
+
+#[test]
+fn deleting_a_lost_parent_and_its_clone_ends_the_problem() {
+    let mut cluster = Cluster::new(3, "2+1");
+    let clone = add_clone(&mut cluster);
+    put_in_trash(&mut cluster);
+    let with_loss = |cluster: &Cluster| {
+        let mut facts = cluster.facts();
+        served(&mut facts, cluster.volume).engine.segments_lost = 1;
+        report(&mut facts, 1).findings[0].fault = serde_json::from_value(json!({ "is_lost": true, "why": "" })).ok();
+        status(&facts)
+    };
+    assert_eq!(label(&with_loss(&cluster).volumes[0].condition), "data lost");
+    cluster.state.apply(&TrashCommand::Put { volume: clone, now_millis: 0, seconds: 600 }.into()).expect("deleted");
+    let status = with_loss(&cluster);
+    assert_eq!((status.health.as_str(), status.pools[0].state.as_str()), ("ok", "whole"));
 }
 
 #[test]

@@ -7,16 +7,18 @@ use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::Facts;
 use xsan_types::{DeviceId, VolumeId};
 
-/// Whether the redundancy of a volume counts for the health of the cluster. That of a volume in the trash does, unless no clone reads
-/// it and repair cannot help: deleting such a volume is the remedy for its problem.
+/// Whether the redundancy of a volume counts for the health of the cluster. That of a volume in the trash does, unless repair cannot
+/// help and all its clones are in the trash too: deleting such volumes is the remedy for their problem.
 pub(crate) fn needs_redundancy(view: &MetaState, known: &Known<'_>, volume: &raft_meta::Volume) -> bool {
     let is_beyond_help = || {
         view.is_held(volume.id)
             || matches!(known.condition(volume), Condition::Closed(_))
             || !known.damaged(volume).is_empty()
+            || known.lost_origin(volume).is_some()
     };
+    let is_read = || view.readers_of(volume.id).into_iter().any(|clone| !view.is_trashed(clone));
     match view.trash.get(&volume.id) {
-        Some(trashed) if view.readers_of(volume.id).is_empty() => !trashed.is_given_up && !is_beyond_help(),
+        Some(trashed) if !is_read() => !trashed.is_given_up && !is_beyond_help(),
         _ => true,
     }
 }

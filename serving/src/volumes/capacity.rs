@@ -44,8 +44,8 @@ pub struct Limits {
     adding: AtomicU64,
     /// When the live data was last counted.
     counted: Mutex<Moment>,
-    /// The quota that rejected the last write of new data; 0 if that write was admitted.
-    refused_at: AtomicU64,
+    /// The bytes that the last write of new data would have added; 0 if it was admitted.
+    refused_bytes: AtomicU64,
 }
 
 impl Limits {
@@ -53,12 +53,19 @@ impl Limits {
     #[must_use]
     pub fn new(env: &Env, waiting: &Arc<WaitingWrites>) -> Self {
         let (env, waiting) = (env.clone(), Arc::clone(waiting));
-        Self { env, waiting, adding: AtomicU64::new(0), counted: Mutex::new(Moment(0)), refused_at: AtomicU64::new(0) }
+        Self {
+            env,
+            waiting,
+            adding: AtomicU64::new(0),
+            counted: Mutex::new(Moment(0)),
+            refused_bytes: AtomicU64::new(0),
+        }
     }
 
-    /// Whether this quota has rejected the last write of new data.
-    pub(super) fn has_refused(&self, quota: Option<u64>) -> bool {
-        quota == Some(self.refused_at.load(Ordering::Relaxed))
+    /// Whether the last write of new data was rejected, and still would not fit.
+    pub(super) fn has_refused(&self, live_bytes: u64, quota: Option<u64>) -> bool {
+        let refused = self.refused_bytes.load(Ordering::Relaxed);
+        refused > 0 && quota.is_some_and(|quota| live_bytes.saturating_add(refused) > quota)
     }
 }
 
@@ -130,13 +137,13 @@ fn must_end(attached: &Attached, client_left: &AtomicBool) -> bool {
 
 /// Admits a write if it fits into the quota.
 async fn admit(attached: &Attached, quota: u64, offset: u64, length: u64) -> Result<Adding<'_>, VolumeError> {
-    let Limits { env, adding, counted, refused_at, .. } = &attached.limits;
+    let Limits { env, adding, counted, refused_bytes, .. } = &attached.limits;
     let add = |bytes: u64| {
         let before = adding.fetch_add(bytes, Ordering::Relaxed);
         let added = Adding(adding, bytes);
         let fits = bytes > 0 && attached.volume.live_bytes() + before + bytes <= quota;
         if fits {
-            refused_at.store(0, Ordering::Relaxed);
+            refused_bytes.store(0, Ordering::Relaxed);
         }
         (fits || bytes == 0).then_some(added)
     };
@@ -164,5 +171,5 @@ async fn admit(attached: &Attached, quota: u64, offset: u64, length: u64) -> Res
             }
         }
     }
-    add(new).ok_or(VolumeError::QuotaReached).inspect_err(|_| refused_at.store(quota, Ordering::Relaxed))
+    add(new).ok_or(VolumeError::QuotaReached).inspect_err(|_| refused_bytes.store(new, Ordering::Relaxed))
 }

@@ -32,7 +32,8 @@ impl VolumeManager {
         let in_care = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
         let latency_us = attached.as_ref().map(|one| one.latency.report(&one.qos)).unwrap_or_default();
         let reservation_missed = attached.as_ref().is_some_and(|attached| attached.qos.is_missed());
-        let exceeds_quota = attached.as_ref().is_some_and(|one| one.limits.has_refused(one.quota()));
+        let exceeds_quota =
+            attached.as_ref().is_some_and(|one| one.limits.has_refused(one.volume.live_bytes(), one.quota()));
         let mut base = volume_report(status, clients);
         if let Some(attached) = &attached {
             base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));

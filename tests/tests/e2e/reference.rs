@@ -98,7 +98,10 @@ fn source_lines(path: &Path) -> Vec<String> {
         let entries = std::fs::read_dir(path).expect("a directory");
         return entries.flat_map(|entry| source_lines(&entry.expect("an entry").path())).collect();
     }
-    if path.extension().is_none_or(|extension| extension != "rs") || path.ends_with("health_codes.rs") {
+    if path.extension().is_none_or(|extension| extension != "rs")
+        || path.ends_with("health_codes.rs")
+        || path.ends_with("tests.rs")
+    {
         return Vec::new();
     }
     let text = read(path);
