@@ -70,7 +70,8 @@ pub async fn run(process: Arc<dyn Leader>) {
             drop(process.env().spawn("idle repair", work));
         }
         let due = lock(&queue).next_look(now);
-        let pause = due.unwrap_or(if repeats { BUSY_INTERVAL } else { QUIET_INTERVAL });
+        // The check may have used outdated copies of the reports, and no change of the metadata need follow.
+        let pause = due.unwrap_or(if repeats || versions.is_some() { BUSY_INTERVAL } else { QUIET_INTERVAL });
         let versions = versions.filter(|_| due.is_none());
         let changed = async {
             while applied.changed().await.is_ok() {
@@ -109,7 +110,7 @@ async fn wait_for_reports(process: &dyn Leader, pause: Duration, versions: Optio
 
 /// When to check again.
 struct Checked {
-    /// Soon: a volume is served, or a device is offline.
+    /// Soon: a volume is served, or something else can change while the metadata does not.
     repeats: bool,
     /// While the reports have these versions and the metadata does not change, another check would find the same.
     versions: Option<Versions>,
@@ -160,12 +161,11 @@ async fn check(
     let any_offline = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
     let is_taking_over = reports.all().any(|report| !report.taking.is_empty());
     let has_work = !steps.is_empty() || !view.set_aside.is_empty();
+    let is_unsettled = any_offline || is_taking_over || !silent.is_empty() || has_work;
+    let is_serving = view.live_volumes().any(|volume| volume.register().set.is_some() || known.is_served(volume));
     // Idle data becomes cold by time alone.
-    let is_settled = !any_offline && !is_taking_over && silent.is_empty() && !has_work && view.tiers.is_empty();
-    Checked {
-        repeats: any_offline || view.live_volumes().any(|volume| volume.register().set.is_some()),
-        versions: versions.filter(|_| is_settled),
-    }
+    let needs_time = is_unsettled || is_serving && !view.tiers.is_empty();
+    Checked { repeats: is_unsettled || is_serving, versions: versions.filter(|_| !needs_time) }
 }
 
 /// Repairs one volume after another, while the queue has due entries and the leader stays the same.
