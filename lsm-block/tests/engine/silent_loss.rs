@@ -256,7 +256,7 @@ async fn without_last_member<const N: usize>(
     rig.store.stop(devices[N - 1]);
     let registers = Arc::new(AfterOutage(rig.registers.clone(), outage));
     let config = VolumeConfig { registers, ..rig.config(Rig::tuning()) }.with_keys(rig.keys.clone());
-    let image = rig.read_all(&Arc::new(Volume::open(config).await.ok()?)).await;
+    let image = rig.read_all(&Volume::open(config).await.ok()?).await;
     Some(([0, 1, 2].map(|block| image[block * BLOCK]), rig.registers.suspicion(VOLUME).is_some()))
 }
 
