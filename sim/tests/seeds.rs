@@ -145,8 +145,8 @@ fn two_failed_disks_can_be_given_up_while_they_are_attached() {
 
 #[test]
 fn following_the_advice_of_health_loses_nothing_without_consent() {
-    // Two failed disks and salvage; a drain and a removal; the replacement of one disk.
-    for seed in [4, 15, 27] {
+    // A power cut that two of four hosts survive, without spares; a power cut with a clone and the trash; a reinstalled host.
+    for seed in [2, 6, 14] {
         if let Err(failure) = simulate_daemons(seed, Options { beyond: true, ..SMALL }) {
             panic!("{failure}\nagain: cargo xtask sim --beyond --daemons --seed {seed:#x} --faults 4 --trace");
         }
@@ -189,7 +189,7 @@ fn each_mode_detects_a_broken_rule() {
 
 /// Long searches, which only scripts/soak runs.
 mod soak {
-    use super::{Canary, Options, SMALL, are_seen, simulate};
+    use super::{Canary, Options, SMALL, are_seen, simulate, simulate_daemons};
 
     /// The care of idle volumes overtakes a gateway's take-over, and frees what that one is about to read.
     #[test]
@@ -197,6 +197,11 @@ mod soak {
         if let Err(failure) = simulate(0x1_6400_3004, Options { faults: 12, snapshots: true, ..SMALL }) {
             panic!("{failure}\nagain: cargo xtask sim --snapshots --seed 0x164003004 --faults 12 --trace");
         }
+    }
+
+    #[test]
+    fn a_move_that_a_lost_volume_blocks_ends_as_advised() {
+        simulate_daemons(0x66, Options { beyond: true, ..SMALL }).unwrap_or_else(|failure| panic!("{failure}"));
     }
 
     #[test]

@@ -125,10 +125,21 @@ impl Moves<'_> {
             return full;
         }
         let mut unsealed = carry.open_volumes.iter().filter_map(|id| self.facts.view.volume(*id));
-        let remedy = unsealed.find_map(|volume| self.obstacle(volume)?.remedy);
+        let remedy = unsealed.find_map(|volume| self.remedy_for_loss(volume).or_else(|| self.obstacle(volume)?.remedy));
         let mut offline = offline_devices(self.facts, pool);
         offline.remove(&carry.device);
         Some(Wait { reason, remedy: remedy.or_else(|| self.bring_back(&offline)) })
+    }
+
+    /// Nobody seals the open rows of a lost volume that does not open, and a salvage still reads them.
+    fn remedy_for_loss(&self, volume: &Volume) -> Option<String> {
+        let name = &volume.name;
+        let steps = match self.facts.view.is_trashed(volume.id) {
+            true => format!("restore it (`xsan volume restore {name}`), then salvage and delete it"),
+            false => format!("salvage it, then run `xsan volume delete {name} --now`"),
+        };
+        let is_closed = self.known.is_lost(volume) && !self.known.is_served(volume);
+        is_closed.then(|| format!("volume {name} is lost; if it does not open, {steps}"))
     }
 
     /// `None` if none of the `devices` can return.

@@ -193,7 +193,8 @@ impl Beyond {
     async fn check_outcome(&mut self) -> bool {
         let claims = self.claims().await;
         claims.iter().for_each(|claim| claim.volume.judge_loss(claim.is_lost));
-        let has_survived = !claims.iter().any(|claim| claim.is_lost);
+        // A lost volume that blocked a move is already deleted.
+        let has_survived = claims.len() == self.volumes.len() && !claims.iter().any(|claim| claim.is_lost);
         self.story.note(|| "all daemons are restarted".to_owned());
         let machines = self.fleet.machines();
         if self.fleet.canary == Canary::ShardsAreVolatile {

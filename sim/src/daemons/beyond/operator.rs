@@ -167,7 +167,7 @@ impl Operator {
             && match self.goal {
                 Goal::GivenUp => disks < DISKS_MIN || are_settled(),
                 Goal::Salvaged => is_complete && are_settled(),
-                Goal::Restored => is_complete && are_settled() && status.volumes.len() == self.volumes.len(),
+                Goal::Restored => is_complete && are_settled() && !self.volumes.iter().any(|it| view.is_trashed(it.id)),
                 Goal::Healthy => is_complete && status.health == "ok" && status.jobs.is_empty(),
             }
     }
@@ -282,12 +282,12 @@ impl Operator {
                 let Some(machine) = machine.filter(|_| is_advised) else { return Ok(false) };
                 return self.replace_device(&machine, status).await;
             }
-            ("VOLUME_LOST", _) if self.goal == Goal::Healthy => {
-                let deletion = json!({"force": true, "with_snapshots": true, "now": true});
-                return request(daemon, format!("DELETE /v1/volumes/{}", problem.subject), deletion).await;
-            }
+            ("VOLUME_LOST", _) if self.goal == Goal::Healthy => return delete(daemon, &problem.subject).await,
             ("VOLUME_LOST", _) if self.has_spares() => return self.salvage(daemon, problem).await,
             ("VOLUME_SUSPECT", _) => return self.clear_suspect(daemon, problem).await,
+            ("MOVE_WAITS", _) if suggests(problem, "xsan volume delete") && self.has_waited(RETIRED_WITHIN) => {
+                return self.delete_blocking(daemon, problem).await;
+            }
             _ if suggests(problem, "xsan volume restore") && self.has_waited(RETIRED_WITHIN) => {
                 return self.restore(daemon).await;
             }
@@ -466,6 +466,18 @@ impl Operator {
         Ok(self.salvaged.insert(name.clone()))
     }
 
+    /// Salvages a lost volume whose open rows block a move, and then deletes it.
+    async fn delete_blocking(&mut self, daemon: &Daemon, problem: &Problem) -> Result<bool, ApiError> {
+        let name = argument_of(&problem.advice, "xsan volume delete").unwrap_or_default();
+        let problem = &Problem { subject: name.to_owned(), ..problem.clone() };
+        let Some(volume) = self.volume_of(problem) else { return Ok(false) };
+        if !self.salvaged.contains(name) {
+            return self.salvage(daemon, problem).await;
+        }
+        volume.judge_loss(true);
+        delete(daemon, name).await
+    }
+
     /// `xsan volume clear-suspect`. A held volume is salvaged first, and needs consent.
     async fn clear_suspect(&mut self, daemon: &Daemon, problem: &Problem) -> Result<bool, ApiError> {
         let Some(volume) = self.volume_of(problem) else { return Ok(false) };
@@ -490,4 +502,9 @@ impl Operator {
 /// A command that changes something if it is accepted.
 async fn request(daemon: &Daemon, route: String, body: Value) -> Result<bool, ApiError> {
     daemon.call::<Value>(&route, &body).await.map(|_| true)
+}
+
+async fn delete(daemon: &Daemon, volume: &str) -> Result<bool, ApiError> {
+    let deletion = json!({"force": true, "with_snapshots": true, "now": true});
+    request(daemon, format!("DELETE /v1/volumes/{volume}"), deletion).await
 }
