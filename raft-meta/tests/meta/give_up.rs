@@ -59,5 +59,6 @@ fn tables_that_name_removed_devices_survive_a_snapshot() {
     assert_eq!(state.version(), GIVE_UP_SINCE);
     assert_eq!(decode_snapshot(&encode_snapshot(&state, 1)).unwrap().0, state);
     let bytes = encode_command(&Command::RemoveLostDevice { device: DeviceId(3) });
-    assert!(bytes.ends_with(&[52, 3]), "the command is stored as docs/format/meta.md says: {bytes:?}");
+    // The envelope's version, the command's number, and the id as text with its length.
+    assert_eq!(bytes, [&[1, 0, 52, 32][..], format!("{:032x}", 3).as_bytes()].concat());
 }
