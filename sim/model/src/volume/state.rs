@@ -418,6 +418,10 @@ impl Hash for State {
         self.sets.iter().take(usize::from(*set_count)).for_each(|set| set.hash(hasher));
         (nodes, owners, register, requests, told, self.news).hash(hasher);
         (self.failed, self.left, self.broken).hash(hasher);
+        // Most searches leave it empty.
+        if self.outage != super::outage::Outage::default() {
+            self.outage.hash(hasher);
+        }
     }
 }
 
