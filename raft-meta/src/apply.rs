@@ -380,6 +380,9 @@ impl MetaState {
             let mut compacted = self.register_of(id).ok_or(RegisterError::NotFound)?.into_owned();
             return Ok(Outcome::Register(compacted.change(id, writer, change)?.clone()));
         };
+        if self.version >= format::CONDITIONAL_TAKE_SINCE && *change == RegisterChange::Take {
+            volume.register.check_take(writer)?;
+        }
         let register = volume.register.change(id, writer, change)?.clone();
         let is_named = self.volume_names.get(&volume.name) == Some(&id);
         if volume.is_deleted() && (is_named || self.trash.contains_key(&id)) {

@@ -78,6 +78,8 @@ pub const SCALE_SINCE: u16 = 21;
 pub const RECORDS_SINCE: u16 = 22;
 /// The feature version from which a lost device can be removed while tables and journal sets name it (RFC 0065).
 pub const GIVE_UP_SINCE: u16 = 23;
+/// The feature version from which a take that names a generation fences no newer owner (RFC 0067).
+pub const CONDITIONAL_TAKE_SINCE: u16 = 23;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

@@ -148,6 +148,16 @@ impl VolumeRegister {
         Ok(&self.register)
     }
 
+    /// Refuses a take that names a generation, if the volume has been taken since. A repeated request passes.
+    pub(crate) fn check_take(&self, writer: Writer) -> Result<(), RegisterError> {
+        let current = self.register.generation;
+        let is_outdated = (1..current.0).contains(&writer.generation.0);
+        if is_outdated && self.last != Some((writer.token, writer.digest)) {
+            return Err(RegisterError::NewerOwner { current, writer: writer.generation });
+        }
+        Ok(())
+    }
+
     /// Only the owner of the register's generation, and only if it knows the register as it is.
     fn check_writer(&self, writer: Writer) -> Result<(), RegisterError> {
         let current = self.register.generation;

@@ -19,7 +19,7 @@ use xsan_control::repair::{
 };
 use xsan_env::Moment;
 use xsan_serving::volumes::{Attached, VolumeManager};
-use xsan_types::VolumeId;
+use xsan_types::{ErrorKind, VolumeId};
 
 /// The interval of checks in a quiet cluster: findings about idle volumes expire.
 const QUIET_INTERVAL: Duration = Duration::from_secs(3600);
@@ -180,6 +180,8 @@ async fn work(
         let made_progress = match repair_volume(&*process, id, seen).await {
             Ok(made_progress) => made_progress,
             Err(ClusterError::Closing) => false,
+            // A client was faster.
+            Err(error) if error.kind() == ErrorKind::Fenced => false,
             Err(error) => {
                 tracing::warn!(volume = %id, %error, "cannot check or repair an idle volume");
                 false

@@ -375,6 +375,18 @@ proptest! {
 }
 
 #[test]
+fn a_take_that_names_a_generation_fences_no_newer_owner() {
+    let mut state = state_after(&whole_cluster());
+    state.apply(&Command::RaiseVersion { version: raft_meta::format::CONDITIONAL_TAKE_SINCE }).unwrap();
+    let take = |seen, token| change(seen, 0, token, RegisterChange::Take);
+    ask(&mut state, &take(0, 1));
+    assert_eq!(ask(&mut state, &take(1, 2)).generation, Generation(2));
+    assert_eq!(ask(&mut state, &take(1, 2)).generation, Generation(2), "a repeated request");
+    assert_eq!(ask(&mut state, &take(0, 3)).generation, Generation(3), "a client's take has no condition");
+    assert!(matches!(refused(state.apply(&take(1, 2))), RegisterError::NewerOwner { .. }));
+}
+
+#[test]
 fn a_generation_that_gave_its_set_up_is_told_to_be_over_and_one_that_was_only_taken_is_not() {
     let mut state = state_after(&whole_cluster());
     let view = |state: &MetaState| state.volumes[&VOLUME].register_view();

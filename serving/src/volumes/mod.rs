@@ -273,7 +273,7 @@ impl VolumeManager {
     }
 
     /// Attaches an idle volume in order to check and repair it. If a client claims it, it stays; otherwise
-    /// [`VolumeManager::end_repair`] detaches it.
+    /// [`VolumeManager::end_repair`] detaches it. It fences no owner that takes the volume after this call has begun.
     ///
     /// # Errors
     /// As [`VolumeManager::attach`].
@@ -282,6 +282,7 @@ impl VolumeManager {
     }
 
     async fn attach_as(&self, id: VolumeId, for_repair: bool) -> Result<Arc<Attached>, ClusterError> {
+        let take_only_from = self.view().volume(id).filter(|_| for_repair).map(|volume| volume.register().generation);
         let _busy = self.0.busy.read().await;
         let mut closing = self.0.closing.subscribe();
         if *closing.borrow() {
@@ -306,7 +307,8 @@ impl VolumeManager {
         let store = self.store(record)?;
         let worker = self.0.env.assign(Work::Volume);
         let keys = self.keys_of(id);
-        let mut config = VolumeConfig { env: worker.clone(), ..self.config(record, Arc::clone(&store), &keys) };
+        let mut config = self.config(record, Arc::clone(&store), &keys, take_only_from);
+        config.env = worker.clone();
         if for_repair {
             // No guest is starting, so the check need not wait.
             config.tuning.reconcile_after = CHECK_AFTER;
@@ -371,7 +373,13 @@ impl VolumeManager {
         VolumeKeys::new(id, &self.0.meta, self.0.keyring.get().cloned())
     }
 
-    fn config(&self, record: &raft_meta::Volume, store: Arc<HomeStore>, keys: &Arc<VolumeKeys>) -> VolumeConfig {
+    fn config(
+        &self,
+        record: &raft_meta::Volume,
+        store: Arc<HomeStore>,
+        keys: &Arc<VolumeKeys>,
+        take_only_from: Option<Generation>,
+    ) -> VolumeConfig {
         let config = VolumeConfig {
             id: record.id,
             env: self.0.env.clone(),
@@ -382,6 +390,7 @@ impl VolumeManager {
                 pools: self.0.pools.clone(),
                 store: Arc::clone(&store),
                 witness: self.0.witness.get().cloned(),
+                take_only_from,
             }),
             store,
             cache: Arc::clone(&self.0.cache),
@@ -398,7 +407,7 @@ impl VolumeManager {
     /// # Errors
     /// Its pool is not open.
     pub fn config_of(&self, volume: &raft_meta::Volume) -> Result<VolumeConfig, ClusterError> {
-        Ok(self.config(volume, self.store(volume)?, &self.keys_of(volume.id)))
+        Ok(self.config(volume, self.store(volume)?, &self.keys_of(volume.id), None))
     }
 
     /// Opens a snapshot for reading.

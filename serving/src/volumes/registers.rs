@@ -21,6 +21,8 @@ pub(super) struct MetaRegisters {
     /// The store of that volume.
     pub store: Arc<HomeStore>,
     pub witness: Option<Arc<Witness>>,
+    /// If set, a takeover fails instead of fencing an owner that is newer than this.
+    pub take_only_from: Option<Generation>,
 }
 
 /// Directs a volume's new data to the pool that the metadata names. Returns false if that pool is not open here yet.
@@ -49,6 +51,7 @@ impl Registers for MetaRegisters {
         change: RegisterChange,
     ) -> BoxFuture<'static, Result<Register, RegisterError>> {
         let takes = matches!(change, RegisterChange::Take);
+        let generation = self.take_only_from.filter(|_| takes).unwrap_or(generation);
         let client = RegisterClient::new(Arc::clone(&self.meta));
         let answer = client.change(volume, generation, version, token, change);
         let (meta, pools, store) = (Arc::clone(&self.meta), self.pools.clone(), Arc::clone(&self.store));
@@ -183,6 +186,7 @@ mod tests {
             pools: pools.clone(),
             store: Arc::clone(&store),
             witness: None,
+            take_only_from: None,
         };
         let take = |token| registers.change(volume, Generation(0), 0, ChangeToken(token), RegisterChange::Take);
         meta.propose(HomeCommand::Change { volume, pool: PoolId(2) }.into()).await.expect("it moves");
