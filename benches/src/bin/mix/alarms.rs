@@ -13,8 +13,6 @@ const NAME: &str = "alarms";
 const OF_SLOW_HOSTS: [&str; 4] = ["NODE_SILENT", "DEVICE_SLOW", "JOURNAL_SHORT", "POSITIONS_MISSING"];
 /// Further warnings that are true while a host has failed.
 const OF_FAILURES: [&str; 4] = ["NODE_DOWN", "VOLUME_UNSERVED", "MOVE_WAITS", "VOLUME_INCOMPLETE"];
-/// An overloaded machine can silence several hosts at once. Loss and damage are false alarms even then.
-const OF_OVERLOAD: [&str; 5] = ["METADATA_SILENT", "LINK_BROKEN", "POOL_STALLED", "VOLUME_UNAVAILABLE", "VOLUME_WAITS"];
 const FALSE_EVENTS: [&str; 5] = ["data_lost", "damage_found", "volume_write_conflict", "volume_full", "device_full"];
 const FALSE_LOG_LINES: [&str; 4] = [" ERROR ", "panicked", "is corrupt", "TLS handshake failed"];
 
@@ -46,8 +44,7 @@ pub fn watch(world: &World) -> Result<()> {
             });
             let is_true = (OF_SLOW_HOSTS.contains(&&*code) && since.elapsed() < TIME_LIMIT)
                 || (OF_FAILURES.contains(&&*code) && world.has_failure_since(asked));
-            let is_overload = OF_OVERLOAD.contains(&&*code) && world.has_overload_since(asked);
-            if (!is_true || problem["severity"] == "error") && !is_overload && reported.insert(code) {
+            if (!is_true || problem["severity"] == "error") && reported.insert(code) {
                 world.report(NAME, &format!("false alarm at n{host}: {problem}"));
             }
         }

@@ -11,7 +11,6 @@ mod command;
 mod guest;
 mod image;
 mod operator;
-mod overload;
 mod random;
 mod resources;
 mod steps;
@@ -114,9 +113,7 @@ fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {
         }
         scope.spawn(|| world.act("alarms", || alarms::watch(world)));
         world.act("resources", || {
-            let mut overload = overload::Overload::new();
             while !actors.iter().all(|actor| actor.is_finished()) {
-                overload.look(world);
                 resources.sample(world)?;
                 world.pause(Duration::from_secs(1))?;
             }

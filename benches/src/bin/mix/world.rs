@@ -19,8 +19,6 @@ pub const POOLS: [&str; 3] = ["default", "mirror", "safe"];
 pub const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// Idle daemons use CPU time too, so the pace may be unattainable.
 const PACE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Hosts need about this long to notice that a starved peer responds again.
-const OVERLOAD_LASTS: Duration = Duration::from_secs(10);
 const LAST_STEPS: usize = 12;
 
 pub fn key_file(dir: &Path) -> PathBuf {
@@ -48,8 +46,6 @@ struct State {
     is_held: bool,
     /// When the cluster recovered from the last failure; `None` during one.
     calm_since: Option<Instant>,
-    /// When a daemon was last starved of CPU time, and for how long in all.
-    overloaded: (Option<Instant>, Duration),
     log: std::fs::File,
     counts: BTreeMap<&'static str, u64>,
     findings: Vec<String>,
@@ -65,7 +61,6 @@ impl World {
             offline: None,
             is_held: false,
             calm_since: Some(Instant::now()),
-            overloaded: (None, Duration::ZERO),
             log: std::fs::File::create(dir.join("steps.log"))?,
             counts: BTreeMap::new(),
             findings: Vec::new(),
@@ -182,21 +177,9 @@ impl World {
         if self.is_offline(host) { (host + 1) % HOSTS } else { host }
     }
 
-    /// A daemon was starved of CPU time during the past `interval`.
-    pub fn set_overloaded(&self, interval: Duration) {
-        self.note("overload", "a daemon is starved of CPU time");
-        let mut state = self.state();
-        state.overloaded = (Some(Instant::now()), state.overloaded.1 + interval);
-    }
-
-    /// Whether an overload, or the recovery from it, overlaps the time from `moment` until now.
-    pub fn has_overload_since(&self, moment: Instant) -> bool {
-        self.state().overloaded.0.is_some_and(|at| at + OVERLOAD_LASTS > moment)
-    }
-
-    /// The same for a failure or an overload.
+    /// Whether a failure, or the recovery from it, overlaps the time from `moment` until now.
     pub fn has_failure_since(&self, moment: Instant) -> bool {
-        self.has_overload_since(moment) || self.state().calm_since.is_none_or(|calm| calm > moment)
+        self.state().calm_since.is_none_or(|calm| calm > moment)
     }
 
     /// Records what an actor does. The time of day is that of the daemons' logs.
@@ -239,8 +222,8 @@ impl World {
         let cpu_seconds = self.cpu_seconds();
         let state = self.state();
         let counts: Vec<String> = state.counts.iter().map(|(step, count)| format!("{step} {count}")).collect();
-        let [seconds, overloaded] = [state.began.elapsed(), state.overloaded.1].map(|time| time.as_secs());
-        format!("{seconds} s, {overloaded} s overloaded, {cpu_seconds:.0} s of CPU time. Steps: {}", counts.join(", "))
+        let seconds = state.began.elapsed().as_secs();
+        format!("{seconds} s, {cpu_seconds:.0} s of CPU time. Steps: {}", counts.join(", "))
     }
 
     pub fn save_logs(&self, to: &Path) -> Result<()> {
