@@ -281,8 +281,8 @@ pub const HEALTH_CODES: &[HealthCode] = &[
     HealthCode {
         code: "POOL_FULL",
         severities: &["error"],
-        stalls: true,
-        meaning: "A pool has no free space. Writes to its volumes fail or wait.",
+        stalls: false,
+        meaning: "A pool has no free space. Writes to its volumes will fail or wait; reads and trims continue.",
         action: "Add devices, delete volumes or snapshots, or run fstrim in the guests.",
         page: "recover/full-pool.md",
     },
