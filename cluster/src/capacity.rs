@@ -84,7 +84,9 @@ fn fitting_bytes(pool: &Pool, room: &BTreeMap<DeviceId, u64>) -> u64 {
     let mut left: Vec<u64> = room.values().copied().collect();
     let groups = pool.places().positions.iter();
     let groups = groups.map(|group| group.iter().flatten().filter_map(|device| devices.binary_search(device).ok()));
-    let mut open: Vec<Vec<usize>> = groups.map(Iterator::collect).filter(|group: &Vec<_>| !group.is_empty()).collect();
+    // A group with fewer than k devices stores nothing.
+    let mut open: Vec<Vec<usize>> = groups.map(Iterator::collect).collect();
+    open.retain(|group| group.len() >= pool.scheme.k());
     let mut bytes = 0;
     while !open.is_empty() {
         let mut shards = vec![0; left.len()];
@@ -198,6 +200,15 @@ mod tests {
         assert_about(room.usable_bytes, 198);
         assert_about(room.free_bytes, 118);
         assert!(room.all_answer);
+    }
+
+    #[test]
+    fn a_pool_with_fewer_devices_than_data_shards_has_no_free_space() {
+        let mut state = cluster(Scheme::rs(2, 1).expect("a scheme"), &[100, 100, 100]);
+        for (device, usable_gib) in [(3, 198), (2, 0)] {
+            state.apply(&Command::LoseDevice { device: DeviceId(device) }).expect("given up");
+            assert_about(room(&state, &[]).free_bytes, usable_gib);
+        }
     }
 
     #[test]
