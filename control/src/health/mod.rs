@@ -173,18 +173,6 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
 
 struct Found(Vec<Problem>);
 
-/// A lost volume that has open rows on a device, or whose journal set names an emptied one. If it does not open, no owner seals
-/// those rows or replaces that set.
-fn lost_volume_on<'a>(seen: &Seen<'a>, device: &str) -> Option<&'a str> {
-    let view = &seen.facts.view;
-    let device = *view.devices.keys().find(|id| id.to_string() == device)?;
-    let carries = seen.facts.reports().flat_map(|report| &report.carries).filter(|carry| carry.device == device);
-    let journals = view.journals_on(device).filter(|_| !view.is_placed(device)).map(|volume| volume.id.0);
-    let blocking: Vec<u64> = carries.flat_map(|carry| &carry.open_volumes).map(|id| id.0).chain(journals).collect();
-    let mut lost = seen.volumes.iter().filter(|volume| volume.redundancy == "lost");
-    lost.find(|volume| blocking.contains(&volume.id)).map(|volume| volume.name.as_str())
-}
-
 /// Whether a node does what it is for.
 fn serves(node: &NodeStatus) -> bool {
     node.answers && node.state != "down" && node.state != "joining"
@@ -582,14 +570,6 @@ impl Found {
             let Some(reason) = &told.waits_for else { continue };
             let (pool, device, node) = (&told.pool, &told.device, &told.node);
             let text = format!("pool {pool}: data migration from device {device} of node {node} is waiting: {reason}");
-            if let Some(name) = lost_volume_on(seen, &told.device) {
-                let advice = format!(
-                    "volume {name} is lost, and may block this move until it is deleted: copy its data with \
-                     `xsan volume salvage {name} {name}-salvaged`, check the copy, then run `xsan volume delete {name} --now`"
-                );
-                self.add("MOVE_WAITS", severity, &told.device, text, advice);
-                continue;
-            }
             let severity = if told.lacks_room { "warning" } else { severity };
             let advice = told.remedy.as_deref().unwrap_or(
                 "XSAN retries automatically; if the wait persists, check `xsan device list` for failed disks, and the \

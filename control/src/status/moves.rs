@@ -111,8 +111,7 @@ impl Moves<'_> {
     fn of_journal(&self, volume: &Volume, device: DeviceId) -> Option<MoveStatus> {
         let pool = self.facts.view.pools.get(&volume.pool)?;
         let has_full_device = || !self.full(&pool.places().devices()).is_empty();
-        let remedy = self.obstacle(volume).and_then(|wait| wait.remedy);
-        let remedy = remedy.or_else(|| self.bring_back(&offline_devices(self.facts, pool)));
+        let remedy = self.remedy_for(volume).or_else(|| self.bring_back(&offline_devices(self.facts, pool)));
         let remedy = remedy.or_else(|| has_full_device().then(|| ADD_SPACE.to_owned()));
         let reason = format!("the device still holds the journal of volume {}", volume.name);
         Some(self.status(pool, device, Some(Wait { reason, remedy })))
@@ -125,21 +124,27 @@ impl Moves<'_> {
             return full;
         }
         let mut unsealed = carry.open_volumes.iter().filter_map(|id| self.facts.view.volume(*id));
-        let remedy = unsealed.find_map(|volume| self.remedy_for_loss(volume).or_else(|| self.obstacle(volume)?.remedy));
+        let remedy = unsealed.find_map(|volume| self.remedy_for(volume));
         let mut offline = offline_devices(self.facts, pool);
         offline.remove(&carry.device);
         Some(Wait { reason, remedy: remedy.or_else(|| self.bring_back(&offline)) })
     }
 
-    /// Nobody seals the open rows of a lost volume that does not open, and a salvage still reads them.
-    fn remedy_for_loss(&self, volume: &Volume) -> Option<String> {
+    /// What lets a volume leave a device. Nobody moves the open rows or the journal of a lost volume that does not open, and a
+    /// salvage still reads them.
+    fn remedy_for(&self, volume: &Volume) -> Option<String> {
         let name = &volume.name;
+        if !self.known.is_lost(volume) || self.known.is_served(volume) {
+            return self.obstacle(volume)?.remedy;
+        }
         let steps = match self.facts.view.is_trashed(volume.id) {
             true => format!("restore it (`xsan volume restore {name}`), then salvage and delete it"),
-            false => format!("salvage it, then run `xsan volume delete {name} --now`"),
+            false => format!(
+                "copy its data with `xsan volume salvage {name} {name}-salvaged`, check the copy, then run \
+                 `xsan volume delete {name} --now`"
+            ),
         };
-        let is_closed = self.known.is_lost(volume) && !self.known.is_served(volume);
-        is_closed.then(|| format!("volume {name} is lost; if it does not open, {steps}"))
+        Some(format!("volume {name} is lost; if it does not open, {steps}"))
     }
 
     /// `None` if none of the `devices` can return.
