@@ -49,7 +49,9 @@ impl Seen<'_> {
         };
         if let Some(loss) = self.loss_without(id) {
             let copy = if device.failed { "; add --copy-first if it can still be read" } else { "" };
-            return format!("keep the disk: {back}. If it is destroyed, give it up with {give_up}{copy}; {loss}");
+            return format!(
+                "keep the disk: {back}. If it is destroyed, give it up with {give_up}{copy}. That can cause permanent data loss: {loss}"
+            );
         }
         let remove = match self.or_remove(id) {
             remove if remove.is_empty() => format!(", or {give_up} to continue with less redundancy"),

@@ -139,7 +139,7 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if let Some(loss) = AtRisk::describe(&at_risk) {
         return format!(
             "{restart}, and keep its data disks; if its system disk is lost, join again with those disks: \
-             {replace}. If its data disks are destroyed, give it up with {give_up}; {loss}"
+             {replace}. Do not use blank disks instead. If its data disks are destroyed, give it up with {give_up}; {loss}"
         );
     }
     let rebuild = if node.devices.iter().all(|device| device.state != "in") {
