@@ -180,7 +180,7 @@ async fn read_disk(
     }
     let contents = xsan_node::survey::read(env, &disk, index.map(|index| Box::new(index) as Box<dyn ShardIndex>)).await;
     let contents = contents.map_err(|error| invalid(format!("{}: {error}", path.display())))?;
-    progress(&format!("{}: {} shards found", path.display(), contents.shards.len()));
+    progress(&format!("{}: {} found", path.display(), xsan_api::text::counted(contents.shards.len(), "shard")));
     Ok(SurveyedDisk { identity, stamp, metadata, volumes: traces(&disk, identity.device, &contents).await })
 }
 
