@@ -107,9 +107,38 @@ impl Image {
     }
 }
 
+/// Whether `found` is `images` after a prefix of the `changes`, each of which names its image. As after a power failure, the change
+/// that was in flight may have reached only some of its blocks.
+pub fn is_cut(mut images: Vec<Image>, changes: &[(usize, Change)], found: &[Vec<u8>]) -> bool {
+    if images.iter().map(|image| &image.bytes).eq(found) {
+        return true;
+    }
+    changes.iter().any(|(member, change)| {
+        let before = images[*member].bytes.clone();
+        images[*member].apply(change);
+        images.iter().zip(found).enumerate().all(|(index, (image, found))| {
+            let before = if index == *member { &before } else { &image.bytes };
+            let mut blocks = found.chunks(BLOCK).zip(before.chunks(BLOCK).zip(image.bytes.chunks(BLOCK)));
+            found.len() == before.len() && blocks.all(|(found, (old, new))| found == old || found == new)
+        })
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_snapshot_may_divide_only_its_last_change_and_only_between_blocks() {
+        let write = |byte| (0, Change::Write { offset: 0, data: vec![byte; 2 * BLOCK], is_fua: false });
+        let image = Image { bytes: vec![0; 2 * BLOCK], is_secret: false };
+        let accepts = |halves: [u8; 4]| {
+            let found = halves.map(|byte| vec![byte; BLOCK / 2]).concat();
+            is_cut(vec![image.clone()], &[write(1), write(2)], &[found])
+        };
+        assert!(accepts([0, 0, 0, 0]) && accepts([1, 1, 0, 0]) && accepts([2, 2, 1, 1]) && accepts([2, 2, 2, 2]));
+        assert!(!accepts([2, 2, 0, 0]) && !accepts([1, 0, 0, 0]));
+    }
 
     #[test]
     fn the_changes_of_a_batch_commute_and_one_wrong_byte_is_found() {

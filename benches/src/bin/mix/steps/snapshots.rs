@@ -1,7 +1,7 @@
 //! Snapshots and clones.
 
 use crate::client::{Client, Snapshot};
-use crate::image::{Change, Image};
+use crate::image::{Change, Image, is_cut};
 use std::time::Duration;
 use xsan_benches::process::Result;
 use xsan_gateway::nbd::proto::state;
@@ -49,12 +49,14 @@ fn take(client: &mut Client<'_>, volumes: &[usize]) -> Result<()> {
         found.push(reader.read_all()?);
         reader.close()?;
     }
-    let mut changes = changes.iter();
-    while !images.iter().map(|image| &image.bytes).eq(&found) {
-        let (member, change) =
-            changes.next().ok_or(format!("snapshot {name} of {names:?} is no prefix of the writes"))?;
-        images[*member].apply(change);
+    if !is_cut(images.clone(), &changes, &found) {
+        let compared = images.iter().zip(&found).map(|(image, found)| image.compare(0, found));
+        let (before, count) = (compared.collect::<Vec<_>>(), changes.len());
+        return Err(
+            format!("snapshot {name} of {names:?} is no prefix of {count} writes; before them: {before:?}").into()
+        );
     }
+    images.iter_mut().zip(found).for_each(|(image, found)| image.bytes = found);
     for (&volume, image) in volumes.iter().zip(images) {
         client.volumes[volume].snapshots.push(Snapshot { name: name.clone(), image });
     }
