@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// A host must be able to come back from anything in this time.
 const HEALED_SECONDS: u64 = 60;
+/// A fault can stop the clients for the rest of a round, which would then have little to check.
+const WRITES_BEFORE_FAULTS: u64 = 100;
 
 /// What happens to the hosts in a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,6 +153,7 @@ pub async fn round(
     hosts.ok(1, &["volume", "create", &volume, "--size", "129MiB"]);
     let clients = Clients::new(hosts, &volume);
     let running = clients.start(random);
+    clients.wait_for_writes(WRITES_BEFORE_FAULTS).await;
     let mut struck = BTreeSet::new();
     for fault in &faults {
         pause(random.between(100, 900)).await;

@@ -79,6 +79,16 @@ impl Clients {
         (1..=CLIENTS).map(|client| tokio::spawn(self.clone().run(client, random.fork()))).collect()
     }
 
+    /// Waits until they have sent so many writes, however slow the machine is.
+    pub(super) async fn wait_for_writes(&self, count: u64) {
+        let sent = async {
+            while self.values.load(Ordering::Relaxed) < count {
+                super::pause(20).await;
+            }
+        };
+        within(super::HEALED_SECONDS, "the clients write", sent).await;
+    }
+
     /// Ends them.
     pub(super) async fn end(&self, running: Vec<JoinHandle<()>>) {
         self.stop.store(true, Ordering::Relaxed);
