@@ -68,6 +68,8 @@ pub struct Bounds {
     pub outage: bool,
     /// All other failure domains were given up: new sets have one member, and no further failure is tolerated.
     pub alone: bool,
+    /// Only the nodes of the first set fail and count as hosts, as with three replicas on three hosts.
+    pub few: bool,
 }
 
 /// Shards that give a segment back.
@@ -89,6 +91,7 @@ impl Bounds {
             holes: false,
             outage: false,
             alone: false,
+            few: false,
         }
     }
 
@@ -105,6 +108,11 @@ impl Bounds {
     /// Nodes: one more than there are positions.
     pub fn nodes(&self) -> u8 {
         self.positions() + 1
+    }
+
+    /// How many of the nodes, from the first, can fail.
+    pub fn hosts(&self) -> u8 {
+        if self.few { self.members() } else { self.nodes() }
     }
 
     /// Reads words such as `f=2 w=2 take=1 reads`; `WORDS` says what they mean.
@@ -160,6 +168,7 @@ impl Bounds {
             "holes" => &mut self.holes,
             "outage" => &mut self.outage,
             "alone" => &mut self.alone,
+            "few" => &mut self.few,
             _ => return None,
         })
     }
@@ -173,4 +182,5 @@ restore (a process crashes and its disk is restored from an image), sc set chang
 seal, flush, ck checkpoints, clean (segments of copies), over (hand-overs); flags: reads, window (confirmations count for T),
 inflight (appends and `sealed` take time on a node), slow (answers of the register come late), garbage (nodes free old sets),
 shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (copies may miss positions on nodes that are down),
-outage (hosts prove a power cut, and a new owner may then go without silent members), alone (new sets have one member)";
+outage (hosts prove a power cut, and a new owner may then go without silent members), alone (new sets have one member),
+few (only the nodes of the first set fail and count as hosts)";

@@ -33,7 +33,7 @@ enum Stop {
 impl Volume {
     /// Every failure that may still happen, and nodes that come back.
     pub(super) fn failure_steps(&self, state: &State, steps: &mut Steps<State>) {
-        for node in 0..self.bounds.nodes() {
+        for node in 0..self.bounds.hosts() {
             if state.node(node).is_up {
                 self.stops(state, node, steps);
                 self.rot(state, node, steps);

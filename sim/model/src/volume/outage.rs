@@ -45,7 +45,7 @@ impl Volume {
         // R7: a node that is down counts among the f if fewer than f + 1 others are online.
         let running = self.running(state);
         if running.count() <= self.bounds.f.into() {
-            self.count_failure(state, Bits::below(self.bounds.nodes()) - running);
+            self.count_failure(state, Bits::below(self.bounds.hosts()) - running);
         }
     }
 
@@ -60,7 +60,7 @@ impl Volume {
 
     /// A witness asks the running nodes for their devices. Once it has seen all, it has recovered, unless a set still names it.
     pub(super) fn observe_steps(&self, state: &State, steps: &mut Steps<State>) {
-        let nodes = || 0..self.bounds.nodes();
+        let nodes = || 0..self.bounds.hosts();
         for witness in state.outage.witnesses.iter().filter(|node| state.node(*node).is_up) {
             let mut next = *state;
             let seen = &mut next.outage.first_seen[usize::from(witness)];
@@ -96,7 +96,7 @@ impl Volume {
     }
 
     fn running(&self, state: &State) -> Bits {
-        (0..self.bounds.nodes()).filter(|node| state.node(*node).is_up).collect()
+        (0..self.bounds.hosts()).filter(|node| state.node(*node).is_up).collect()
     }
 
     /// P10.4: the guest counts as running unless its host is a witness.
