@@ -9,6 +9,7 @@ use crate::name::Name;
 use crate::snapshots::Schedule;
 use crate::state::MetaState;
 use crate::tiers::is_place;
+use crate::time_zones::ScheduleId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use xsan_types::{NodeId, RegisterError, VolumeId};
@@ -29,7 +30,7 @@ pub struct BackupSettings {
     pub key_file: Option<String>,
     /// Interval and retention.
     pub rule: Schedule,
-    /// Runs are due at this many seconds after 1970, plus any multiple of the interval.
+    /// Runs are due at this many seconds after 1970 in the schedule's time zone, plus any multiple of the interval.
     pub offset_seconds: u32,
     /// Nodes that may run it; empty means all.
     pub nodes: BTreeSet<NodeId>,
@@ -42,7 +43,7 @@ pub struct BackupAttempt {
     pub number: u64,
     /// The node that runs it.
     pub node: NodeId,
-    /// The leader's wall clock at the start, in milliseconds since 1970.
+    /// The cluster's time at the start, in milliseconds since 1970.
     pub started_millis: u64,
 }
 
@@ -170,6 +171,7 @@ impl MetaState {
             }
             BackupCommand::Remove { name } => {
                 let removed = self.backup_schedules.remove(name).ok_or(MetaError::NoBackupSchedule)?;
+                self.remove_time_zone(ScheduleId::Backups(removed.id));
                 self.requeue_tombstones(removed.settings.volumes);
             }
             BackupCommand::Request { name } => {

@@ -6,8 +6,8 @@ use crate::attachments::AttachmentChange;
 use crate::backups::BackupCommand;
 use crate::format::{
     ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, GIVE_UP_SINCE, HOMES_SINCE,
-    INCOMPLETE_SINCE, LIMITS_SINCE, OPTIONS_SINCE, RECORDS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE,
-    SHARED_SINCE, SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
+    INCOMPLETE_SINCE, LIMITS_SINCE, OPTIONS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE,
+    SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
@@ -390,7 +390,7 @@ impl Command {
             Self::Backup(_) => BACKUP_SCHEDULES_SINCE,
             Self::Attachments(_) => ATTACHMENTS_SINCE,
             Self::Incomplete(_) => INCOMPLETE_SINCE,
-            Self::Records(_) => RECORDS_SINCE,
+            Self::Records(transaction) => transaction.version(),
             Self::RemoveLostDevice { .. } => GIVE_UP_SINCE,
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),
             Self::SetOptions { changes, .. } => {

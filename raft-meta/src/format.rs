@@ -21,7 +21,7 @@ pub const SNAPSHOT_VERSION: u16 = 19;
 /// Newest feature version that this release supports (RFC 0044): that of its newest command or option.
 pub const FEATURE_VERSION: u16 = {
     // Start with the version of the newest command.
-    let (mut newest, mut row) = (GIVE_UP_SINCE, 0);
+    let (mut newest, mut row) = (CLOCKS_SINCE, 0);
     while row < options::TABLE.len() {
         if options::TABLE[row].since > newest {
             newest = options::TABLE[row].since;
@@ -78,6 +78,8 @@ pub const SCALE_SINCE: u16 = 21;
 pub const RECORDS_SINCE: u16 = 22;
 /// The feature version from which a lost device can be removed while tables and journal sets name it (RFC 0065).
 pub const GIVE_UP_SINCE: u16 = 23;
+/// The feature version from which all hosts report their clocks (RFC 0068), and of the tables from `BackupGuests` on.
+pub const CLOCKS_SINCE: u16 = 24;
 /// The feature version from which a take that names a generation fences no newer owner (RFC 0067).
 pub const CONDITIONAL_TAKE_SINCE: u16 = 23;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster

@@ -5,6 +5,7 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
+use crate::format::{CLOCKS_SINCE, RECORDS_SINCE};
 use crate::hosts::TEXT_BYTES_MAX;
 use crate::state::MetaState;
 use serde::de::DeserializeOwned;
@@ -35,6 +36,23 @@ pub enum Table {
     Conversions,
     /// Hosts that lack the cluster key.
     MissingKeys,
+    /// The guests that backup schedules freeze and describe.
+    BackupGuests,
+    /// Segments that a cold tier has lost.
+    ColdLosses,
+    /// The progress of the scrub of cold tiers.
+    ColdScrub,
+    /// The time zones of schedules.
+    TimeZones,
+    /// Snapshot locks that a host without peers measures on its monotonic clock.
+    LockTimers,
+}
+
+impl Table {
+    /// The feature version that introduced it.
+    fn since(self) -> u16 {
+        if self < Self::BackupGuests { RECORDS_SINCE } else { CLOCKS_SINCE }
+    }
 }
 
 /// Identifies a record.
@@ -95,6 +113,12 @@ impl Transaction {
     #[must_use]
     pub fn names(&self, table: Table) -> bool {
         self.0.iter().any(|write| write.key.table == table)
+    }
+
+    /// The feature version that all hosts must support: that of the newest table that it names.
+    #[must_use]
+    pub fn version(&self) -> u16 {
+        self.0.iter().map(|write| write.key.table.since()).fold(RECORDS_SINCE, u16::max)
     }
 
     fn write(&mut self, view: &MetaState, key: RecordKey, value: Option<Vec<u8>>) {
@@ -168,6 +192,10 @@ impl MetaState {
 
     pub(crate) fn insert_record<R: Record>(&mut self, volume: Option<VolumeId>, name: &str, value: &R) {
         self.records.insert(key::<R>(volume, name), encode(value));
+    }
+
+    pub(crate) fn remove_record<R: Record>(&mut self, volume: Option<VolumeId>, name: &str) {
+        self.records.remove(&key::<R>(volume, name));
     }
 
     /// Gives a new clone an empty list of grants if its parent has a list, so that it is never open (RFC 0057).

@@ -8,6 +8,7 @@ use crate::error::MetaError;
 use crate::name::Name;
 use crate::register::VolumeRegister;
 use crate::state::{MetaState, Volume};
+use crate::time_zones::ScheduleId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::{CheckpointRef, RegisterChange, RegisterError, VolumeId};
@@ -75,7 +76,7 @@ pub enum SnapshotCommand {
         volume: VolumeId,
         /// Which.
         name: Name,
-        /// The wall clock of whoever was asked: a locked one is not deleted.
+        /// The cluster's time (RFC 0068): a locked one is not deleted.
         now_millis: u64,
     },
     /// Nobody can delete a snapshot before a date. An earlier date than the one that it has is refused.
@@ -256,7 +257,10 @@ impl MetaState {
                 match schedule {
                     Some(schedule) if schedule.every_seconds == 0 => return Err(RegisterError::Invalid.into()),
                     Some(schedule) => self.schedules.insert(*volume, *schedule),
-                    None => self.schedules.remove(volume),
+                    None => {
+                        self.remove_time_zone(ScheduleId::Snapshots(*volume));
+                        self.schedules.remove(volume)
+                    }
                 };
                 Ok(Outcome::Done)
             }

@@ -1,9 +1,9 @@
 //! Records: atomic, conditional, and deleted with their volume.
 
 use crate::support::{VOLUME, ask, change, state_after, whole_cluster};
-use raft_meta::format::{RECORDS_SINCE, decode_snapshot, encode_snapshot};
+use raft_meta::format::{CLOCKS_SINCE, RECORDS_SINCE, decode_snapshot, encode_command, encode_snapshot};
 use raft_meta::records::RECORD_BYTES_MAX;
-use raft_meta::{MetaError, MetaState, Record, Table, Transaction};
+use raft_meta::{Command, MetaError, MetaState, Record, ScheduleId, SnapshotCommand, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use xsan_types::{RegisterChange, VolumeId};
 
@@ -69,4 +69,19 @@ fn a_value_that_cannot_be_decoded_is_an_error_and_not_an_absent_record() {
     let mut state = before.clone();
     ask(&mut state, put(&before, None, &[("a", "text")])).unwrap();
     assert_eq!(state.record::<Other>(None, "a").unwrap_err(), MetaError::RecordInvalid(Table::Grants));
+}
+
+#[test]
+fn a_time_zone_needs_version_24_has_the_documented_bytes_and_is_deleted_with_its_schedule() {
+    let (mut state, schedule) = (state_after(&whole_cluster()), ScheduleId::Snapshots(VOLUME));
+    let mut transaction = Transaction::default();
+    transaction.set_time_zone(&state, schedule, None);
+    assert!(transaction.is_empty(), "UTC needs no record");
+    transaction.set_time_zone(&state, ScheduleId::Backups(0xab), Some("CET"));
+    assert!(encode_command(&transaction.clone().into()).ends_with(b"\x01\x00\x0c\x08000000ab\x00\x01\x04\x03CET"));
+    transaction.set_time_zone(&state, schedule, Some("Europe/Berlin"));
+    ask(&mut state, transaction).unwrap();
+    assert_eq!((state.version(), state.time_zone(schedule).as_deref()), (CLOCKS_SINCE, Some("Europe/Berlin")));
+    ask(&mut state, Command::Snapshot(SnapshotCommand::SetSchedule { volume: VOLUME, schedule: None })).unwrap();
+    assert_eq!(state.time_zone(schedule), None);
 }
