@@ -584,6 +584,12 @@ impl ClusterError {
                     .into()
             }
             Self::Meta(MetaError::NameTaken) => "choose another name".into(),
+            Self::Meta(MetaError::TooManyOrigins) => {
+                "run `xsan volume flatten VOLUME` on the snapshot's volume, and delete all snapshots that it has: they \
+                 keep it a clone. When `xsan volume stat VOLUME` no longer shows it as a clone, take a new snapshot and \
+                 clone that. Or copy the snapshot with `xsan volume export` and `xsan volume import`"
+                    .into()
+            }
             Self::Meta(MetaError::NoPolicy) => "see `xsan policy list`".into(),
             Self::Meta(MetaError::PolicyInUse) => {
                 "find its users with `xsan policy show NAME`, and unassign it with `xsan volume set VOLUME \

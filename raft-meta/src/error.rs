@@ -134,7 +134,7 @@ pub enum MetaError {
     #[error("the snapshot is locked until {0}")]
     SnapshotLocked(u64),
     /// The clone would read segments of too many volumes.
-    #[error("a clone can have at most {max} ancestors; flatten one of them first", max = crate::snapshots::ORIGINS_MAX)]
+    #[error("a clone can have at most {max} ancestors", max = crate::snapshots::ORIGINS_MAX)]
     TooManyOrigins,
     /// The metadata has changed since the command was decided.
     #[error("the metadata changed while the command was running")]
