@@ -233,7 +233,9 @@ struct Clock(Env);
 
 impl TimeProvider for Clock {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(Duration::from_millis(self.0.wall_millis())))
+        // Certificates are valid from 1975 on, and a clock without a battery starts in 1970.
+        const YEAR_2020_MILLIS: u64 = 1_577_836_800_000;
+        Some(UnixTime::since_unix_epoch(Duration::from_millis(self.0.wall_millis().max(YEAR_2020_MILLIS))))
     }
 }
 
