@@ -129,7 +129,8 @@ pub struct ShareVolume {
 pub struct SetAddress {
     /// `ADDRESS/PREFIX`; `None` removes the address.
     pub address: Option<String>,
-    /// The network interface, which has this name on every host; `None`: the one in the address's subnet.
+    /// The network interface, which has this name on every host; empty: the one in the address's subnet.
+    /// `None` keeps the volume's setting.
     pub interface: Option<String>,
 }
 

@@ -124,6 +124,11 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
             let access: VolumeAccess = client.post(&path(&volume), &grant).await?;
             let text = format!("granted {} access to volume {volume} for {}", mode(&grant), grant.grantee);
             output::done(output, &access, &text);
+            if !read_only && before.grants.iter().any(|old| old.read_only && old.grantee == grant.grantee) {
+                output::remark(
+                    "warning: this grant was read-only; to restore that, repeat the command with --read-only",
+                );
+            }
             if let Grantee::Socket { user } = &grant.grantee
                 && let Err(error) = xsan_api::user_id(user)
             {

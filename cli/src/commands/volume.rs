@@ -177,10 +177,13 @@ The volume is not served to guests until the import has finished.")]
         /// An unused IP address with its prefix length.
         #[arg(value_name = "ADDR/PREFIX", required_unless_present = "none", conflicts_with = "none")]
         address: Option<String>,
-        /// Network interface for the address; it must have this name on every host. Default: the interface in the
-        /// address's subnet.
+        /// Network interface for the address; it must have this name on every host. If omitted, the volume
+        /// keeps its setting.
         #[arg(long, conflicts_with = "none")]
         interface: Option<String>,
+        /// Use the interface in the address's subnet. This is the default for a volume without an address.
+        #[arg(long, conflicts_with_all = ["interface", "none"])]
+        no_interface: bool,
         /// Remove the address and disconnect the clients that use it.
         #[arg(long)]
         none: bool,
@@ -396,12 +399,12 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
             }
             output::done(output, &Done {}, &format!("volume {name}: {}", told.join("; ")));
         }
-        VolumeCommand::SetAddress { name, address, interface, none: _ } => {
+        VolumeCommand::SetAddress { name, address, interface, no_interface, none: _ } => {
             let told = match &address {
                 Some(address) => format!("volume {name} now has the service address {address}"),
                 None => format!("volume {name} no longer has a service address"),
             };
-            let request = SetAddress { address, interface };
+            let request = SetAddress { address, interface: interface.or(no_interface.then(String::new)) };
             let done: Done = client.post(&route!("/v1/volumes/{}/address", name), &request).await?;
             output::done(output, &done, &told);
         }
