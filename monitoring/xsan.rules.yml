@@ -71,6 +71,14 @@ groups:
         annotations:
           summary: "A scheduled backup has failed, is late, or skips a volume. `xsan health` names the schedule and the cause."
 
+      - alert: XsanClockSkew
+        expr: sum by (code) (xsan_health_problems{code="CLOCK_SKEW"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of a host differs from the others. `xsan health` names the host."
+
       - alert: XsanDiskFailed
         # Without the leader's metrics, the hosts' own reports of failed disks are used.
         expr: >

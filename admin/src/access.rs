@@ -49,7 +49,7 @@ async fn list_clients(admin: Admin) -> Answer<Vec<ClientInfo>> {
 async fn create_client(admin: Admin, Json(request): Json<CreateClient>) -> Answer<IssuedCertificate> {
     let cluster = &*admin.cluster;
     xsan_access::ensure_authority(member(cluster)?).await?;
-    let (id, now) = (cluster.env().random(), cluster.env().wall_millis());
+    let (id, now) = (cluster.env().random(), cluster.time().millis);
     Ok(Json(transact(cluster, |view, changes| clients::create(view, changes, &request, id, now)).await?))
 }
 
@@ -62,7 +62,7 @@ async fn rotate(
     Path(name): Path<String>,
     Json(request): Json<RotateClient>,
 ) -> Answer<IssuedCertificate> {
-    let (key, now) = (&request.public_key, admin.cluster.env().wall_millis());
+    let (key, now) = (&request.public_key, admin.cluster.time().millis);
     Ok(Json(transact(&*admin.cluster, |view, changes| clients::rotate(view, changes, &name, key, now)).await?))
 }
 

@@ -33,11 +33,11 @@ async fn ca(admin: Admin) -> Answer<ClusterCa> {
 
 async fn list(admin: Admin) -> Answer<Vec<ApiTokenInfo>> {
     admin.cluster.catch_up().await;
-    Ok(Json(tokens::list(&admin.cluster.view(), admin.cluster.env().wall_millis())?))
+    Ok(Json(tokens::list(&admin.cluster.view(), admin.cluster.time().latest_millis)?))
 }
 
 async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateApiToken>) -> Answer<CreatedApiToken> {
-    let now_millis = admin.cluster.env().wall_millis();
+    let now_millis = admin.cluster.time().millis;
     let created =
         member(&admin)?.transact(|view, changes| tokens::create(view, changes, &request, &caller, now_millis));
     Ok(Json(created.await?))

@@ -21,7 +21,7 @@ fn scheduler(admin: &Admin) -> Result<&Scheduler, Refusal> {
 
 async fn list(admin: Admin) -> Answer<Vec<BackupScheduleInfo>> {
     admin.cluster.catch_up().await;
-    Ok(Json(xsan_control::backups::status::infos(&admin.cluster.view(), admin.cluster.env().wall_millis())))
+    Ok(Json(xsan_control::backups::status::infos(&admin.cluster.view(), admin.cluster.time().millis)))
 }
 
 async fn set(admin: Admin, Path(name): Path<String>, Json(body): Json<SetBackupSchedule>) -> Answer<BackupScheduleSet> {

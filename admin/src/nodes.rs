@@ -36,7 +36,7 @@ async fn create_token(admin: Admin, Json(request): Json<CreateToken>) -> Answer<
 
 async fn list_tokens(admin: Admin) -> Answer<Vec<TokenInfo>> {
     admin.cluster.catch_up().await;
-    let (view, now) = (admin.cluster.view(), admin.cluster.env().wall_millis());
+    let (view, now) = (admin.cluster.view(), admin.cluster.time().millis);
     let tokens = view.hosts.tokens.iter().map(|(number, token)| TokenInfo {
         number: number.to_string(),
         uses_left: token.uses_left,

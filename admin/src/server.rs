@@ -59,8 +59,9 @@ fn view(admin: &Admin) -> View {
 /// What [`listen`] serves.
 #[must_use]
 pub fn site(admin: Admin) -> Site {
-    let env = admin.cluster.env().clone();
+    let (env, cluster) = (admin.cluster.env().clone(), Arc::clone(&admin.cluster));
     Site::new(env.clone(), view(&admin), router(admin), xsan_console::router(env))
+        .with_clock(Arc::new(move || cluster.time()))
 }
 
 /// Serves local connections that the caller has accepted, without the limits of [`serve`].
@@ -145,7 +146,7 @@ async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
 async fn confirm_token(admin: &Admin, headers: &HeaderMap) -> Result<(), ApiError> {
     for _ in 0..CONFIRMATION_ATTEMPTS {
         if admin.cluster.catch_up().await {
-            let caller = tokens::authenticate(&admin.cluster.view(), headers, admin.cluster.env().wall_millis());
+            let caller = tokens::authenticate(&admin.cluster.view(), headers, admin.cluster.time().latest_millis);
             return caller.map(drop).map_err(|refusal| (&refusal).into());
         }
     }

@@ -30,8 +30,12 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
 }
 
 pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts, nbd: &[String]) -> ClusterStatus {
-    let events = &cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
-    let now_millis = cluster.env().wall_millis();
+    let events = &mut cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
+    let (now_millis, own_millis) = (cluster.time().millis, cluster.env().wall_millis());
+    // Events are dated by this host's clock.
+    for event in events.iter_mut() {
+        event.at_millis = now_millis.saturating_sub(own_millis.saturating_sub(event.at_millis));
+    }
     let observation = Observation { facts, events, now_millis, nbd, nbd_socket: &nbd_socket(&facts.dir) };
     let mut status = status::cluster_status(&observation);
     status.problems.splice(..0, crate::access::notices(facts, nbd));

@@ -87,7 +87,7 @@ async fn what_if(admin: Admin, Query(query): Query<WhatIfQuery>) -> Answer<Outlo
 
 async fn list_trash(admin: Admin) -> Answer<Vec<TrashedVolume>> {
     let facts = &snapshot(&admin).await.facts;
-    Ok(Json(trash::infos(&facts.view, facts, None, admin.cluster.env().wall_millis())))
+    Ok(Json(trash::infos(&facts.view, facts, None, admin.cluster.time().millis)))
 }
 
 #[derive(serde::Deserialize, schemars::JsonSchema)]

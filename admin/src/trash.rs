@@ -93,7 +93,7 @@ async fn list(admin: Admin, Query(TrashQuery { name }): Query<TrashQuery>) -> An
         Some(name) => admin.cluster.facts_of(&|view| Some(view.trashed_named(name)?.id)).await,
         None => admin.cluster.facts().await,
     };
-    Ok(Json(infos(&admin.cluster.view(), &facts, name.as_deref(), admin.cluster.env().wall_millis())))
+    Ok(Json(infos(&admin.cluster.view(), &facts, name.as_deref(), admin.cluster.time().millis)))
 }
 
 /// The trashed volumes of `facts`, or the one with this name. `view` has all volumes.
@@ -196,10 +196,10 @@ async fn delete_for_good(cluster: &dyn Cluster, volume: &Volume, how: Deletion) 
 
 async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume) -> Result<Deleted, ClusterError> {
     refuse_read(view, volume)?;
-    let now_millis = cluster.env().wall_millis();
+    let now_millis = cluster.time().confirmed_millis;
     match cluster.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await {
         Ok(_) => {}
-        Err(ClusterError::Meta(MetaError::SnapshotLocked(_))) => return Err(locked_snapshot(view, volume)),
+        Err(ClusterError::Meta(MetaError::SnapshotLocked(_))) => return Err(locked_snapshot(cluster, view, volume)),
         Err(error) => return Err(error),
     }
     cluster.retire(volume.id).await.map(|()| Deleted::ForGood)
@@ -211,7 +211,7 @@ async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: Dele
         return Err(ClusterError::HasSnapshots { name: volume.name.to_string(), count });
     }
     cluster.vacate(id, how.force).await?;
-    let now_millis = cluster.env().wall_millis();
+    let now_millis = cluster.time().millis;
     let kept_seconds = kept_seconds(view, id, now_millis);
     // Time that passed before it came may be counted for it as well, once.
     let seconds = u32::try_from(kept_seconds + u64::from(PASS_SECONDS)).unwrap_or(u32::MAX);

@@ -44,8 +44,7 @@ pub(super) fn routes() -> Routes {
 
 async fn volume_status(admin: Admin, Path(name): Path<String>) -> Answer<Option<VolumeDetails>> {
     let facts = admin.cluster.facts_of(&|view| Some(view.volume_named(&name)?.id)).await;
-    let details =
-        |facts: &Facts| volume_details(facts, &name, admin.cluster.env().wall_millis(), &nbd_socket(&facts.dir));
+    let details = |facts: &Facts| volume_details(facts, &name, admin.cluster.time().millis, &nbd_socket(&facts.dir));
     let found = details(&facts);
     // The garbage of other volumes counts as free space.
     let seems_full = found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == "POOL_FULL");
@@ -123,7 +122,7 @@ fn volume_bytes(asked: u64) -> Result<u64, ClusterError> {
 fn service_address(asked: &SetAddress) -> Result<Option<ServiceAddress>, ClusterError> {
     let Some(text) = &asked.address else { return Ok(None) };
     let mut place: ServiceAddress = text.parse().map_err(|error| ClusterError::Invalid(format!("{error}")))?;
-    place.interface.clone_from(&asked.interface);
+    place.interface = asked.interface.clone().filter(|name| !name.is_empty());
     if !place.is_usable() {
         let text = format!("{:?} is not a valid interface name", place.interface.unwrap_or_default());
         return invalid(text);
@@ -141,7 +140,8 @@ fn refuse_taken(admin: &Admin, place: &ServiceAddress) -> Result<(), ClusterErro
 async fn set_address(admin: Admin, Path(name): Path<String>, Json(request): Json<SetAddress>) -> Answer<Done> {
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?.id;
-    let place = service_address(&request)?;
+    let interface = request.interface.or_else(|| view.addresses.get(&volume)?.place.interface.clone());
+    let place = service_address(&SetAddress { address: request.address, interface })?;
     if let Some(place) = &place {
         admin.cluster.check_address(name, place.clone()).await?;
     }

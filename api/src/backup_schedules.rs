@@ -13,8 +13,11 @@ pub struct SetBackupSchedule {
     pub place: Option<String>,
     /// The interval.
     pub every_seconds: Option<u32>,
-    /// The time of day of a run, in seconds after midnight UTC. Without it, a new schedule starts at once.
+    /// The time of day of a run, in seconds after midnight. Without it, a new schedule starts at once.
     pub at_seconds: Option<u32>,
+    /// The IANA time zone of `at_seconds`, `daily` and `weekly`, such as `Europe/Berlin`. A new schedule uses `UTC`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
     /// Keep this many of the newest backups. If this, `daily` and `weekly` are all 0, every backup is kept.
     pub keep: Option<u32>,
     /// Also keep the last backup of this many days.
@@ -63,6 +66,8 @@ pub struct BackupScheduleInfo {
     pub key_file: Option<String>,
     /// The interval.
     pub every_seconds: u32,
+    /// Its time zone; absent for UTC.
+    pub time_zone: Option<String>,
     /// See [`SetBackupSchedule::keep`].
     pub keep: u32,
     /// See [`SetBackupSchedule::daily`].

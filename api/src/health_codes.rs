@@ -78,6 +78,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/access.md",
     },
     HealthCode {
+        code: "CLOCK_SKEW",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The clock of a host differs from the others by more than 10 seconds. Schedules, locks and tokens \
+             follow the majority of the clocks.",
+        action: "Check the time on that host with `timedatectl`, and synchronize all hosts with NTP.",
+        page: "operate/clocks.md",
+    },
+    HealthCode {
         code: "DATA_DAMAGED",
         severities: &["error"],
         stalls: true,

@@ -75,6 +75,55 @@ pub struct SetSchedule {
     pub weekly: u32,
 }
 
+/// Creates or changes the snapshot schedule of a volume. Omitted fields keep their values; a new schedule needs an interval.
+/// An interval of 0 without any retention removes the schedule.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ChangeSchedule {
+    /// Seconds from one snapshot to the next.
+    pub every_seconds: Option<u32>,
+    /// How many of the newest snapshots are kept. A new schedule keeps 24.
+    pub keep: Option<u32>,
+    /// For how many days the last snapshot of each day is kept.
+    pub daily: Option<u32>,
+    /// For how many weeks the last snapshot of each week is kept.
+    pub weekly: Option<u32>,
+    /// The IANA time zone of those days and weeks, such as `Europe/Berlin`. A new schedule uses `UTC`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+}
+
+impl ChangeSchedule {
+    /// The request that sets every field of `schedule`, which older daemons require.
+    #[must_use]
+    pub fn to(schedule: SetSchedule, time_zone: Option<String>) -> Self {
+        let SetSchedule { every_seconds, keep, daily, weekly } = schedule;
+        Self {
+            every_seconds: Some(every_seconds),
+            keep: Some(keep),
+            daily: Some(daily),
+            weekly: Some(weekly),
+            time_zone,
+        }
+    }
+
+    /// The schedule that replaces `old`, with all zeroes for a removal; `None` if it would have no interval.
+    #[must_use]
+    pub fn applied_to(&self, old: Option<SetSchedule>) -> Option<SetSchedule> {
+        let every_seconds = self.every_seconds.or(old.map(|old| old.every_seconds))?;
+        let base = match every_seconds {
+            0 => SetSchedule::default(),
+            _ => old.unwrap_or(SetSchedule { keep: 24, ..SetSchedule::default() }),
+        };
+        Some(SetSchedule {
+            every_seconds,
+            keep: self.keep.unwrap_or(base.keep),
+            daily: self.daily.unwrap_or(base.daily),
+            weekly: self.weekly.unwrap_or(base.weekly),
+        })
+    }
+}
+
 /// The response to a rollback.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RolledBack {

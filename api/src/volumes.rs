@@ -58,6 +58,8 @@ pub struct VolumeInfo {
     pub snapshots: usize,
     /// Its snapshot schedule, if any.
     pub schedule: Option<SetSchedule>,
+    /// The time zone of that schedule; `None`: UTC.
+    pub schedule_time_zone: Option<String>,
     /// How long the next scheduled snapshot is overdue, if it is.
     pub snapshot_late_seconds: Option<u64>,
     /// The limit on its live data; `None`: no limit.

@@ -5,6 +5,7 @@
 pub mod announce;
 pub mod capacity;
 pub mod changes;
+pub mod clock;
 pub mod connectivity;
 pub mod error;
 pub mod events;
@@ -21,6 +22,7 @@ pub mod rpc;
 pub mod schedule;
 pub mod ticks;
 pub mod version;
+pub mod zone;
 
 pub use error::ClusterError;
 pub use events::Events;

@@ -5,7 +5,7 @@ use crate::maps::answers;
 use crate::peers::Peers;
 use crate::report::NodeReport;
 use crate::rpc::{self, Operation, Request};
-use raft_meta::format::{FEATURE_VERSION, RECORDS_SINCE, TURN_BACK_SINCE};
+use raft_meta::format::{FEATURE_VERSION, TURN_BACK_SINCE};
 use raft_meta::{Command, Consensus, MetaError, MetaState, NodeState, Outcome, RaftGroup, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -110,7 +110,7 @@ impl Member {
             if transaction.is_empty() {
                 return Ok(decision);
             }
-            self.check_all_know(RECORDS_SINCE).await?;
+            self.check_all_know(transaction.version()).await?;
             match self.consensus.propose(transaction.into()).await {
                 Err(MetaError::RecordChanged) => {}
                 outcome => return Ok(outcome.map(|_| decision)?),

@@ -1,6 +1,7 @@
 //! How a process reaches the storage of nodes: over the network, by a direct call, or through a simulated link.
 
 use std::sync::Arc;
+use xsan_env::Moment;
 use xsan_pool::Helper;
 use xsan_types::NodeId;
 use xsan_wire::NodeApi;
@@ -16,6 +17,11 @@ pub trait Peers: Send + Sync + 'static {
     /// Whether the link to a node is known to carry no data. Its devices are then offline for this process.
     fn is_cut_off(&self, _node: NodeId) -> bool {
         false
+    }
+
+    /// The wall clocks of the other hosts at `now`, as far as they are known.
+    fn clocks(&self, _now: Moment) -> Vec<u64> {
+        Vec::new()
     }
 
     /// The connection to a node; `None` if nodes are called directly.

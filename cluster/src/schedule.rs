@@ -1,5 +1,9 @@
 //! When a scheduled snapshot is due, and which ones the retention keeps. No I/O: the caller passes the current time.
+//!
+//! Snapshots are passed in the order of their creation. Their dates never decide which one is newer (RFC 0068).
 
+use crate::clock::FUTURE_MILLIS_MAX;
+use crate::zone::Zone;
 use raft_meta::{Name, Schedule, Snapshot};
 use std::collections::BTreeSet;
 
@@ -10,45 +14,67 @@ const WEEK_MILLIS: u64 = 7 * DAY_MILLIS;
 /// 1970 began on a Thursday; weeks begin on Mondays.
 const MONDAY_MILLIS: u64 = 3 * DAY_MILLIS;
 
-/// Milliseconds until the next snapshot is due; 0: now. Locked or named ones of people do not count.
+/// The date of the schedule's newest snapshot. Manual snapshots do not count.
+fn newest_millis(snapshots: &[Snapshot]) -> Option<u64> {
+    snapshots.iter().rfind(|one| one.is_scheduled).map(|one| one.created_millis)
+}
+
+/// Milliseconds until the next snapshot is due; 0: now.
 #[must_use]
 pub fn due_in(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> u64 {
-    let newest = snapshots.iter().filter(|one| one.is_scheduled).map(|one| one.created_millis).max();
-    // One from the future was made by a clock that was wrong.
-    let passed = newest.and_then(|newest| now_millis.checked_sub(newest));
-    passed.map_or(0, |passed| (u64::from(schedule.every_seconds) * 1000).saturating_sub(passed))
+    // After a snapshot with a wrong date, one more is taken at once, and the interval starts there.
+    let newest = newest_millis(snapshots).filter(|newest| newest.saturating_sub(now_millis) <= FUTURE_MILLIS_MAX);
+    newest.map_or(0, |at| at.saturating_add(u64::from(schedule.every_seconds) * 1000).saturating_sub(now_millis))
 }
 
 /// For how many seconds the next one is late. A volume that is being opened, and a checkpoint, take their time.
 #[must_use]
 pub fn late_by(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Option<u64> {
-    let newest = snapshots.iter().filter(|one| one.is_scheduled).map(|one| one.created_millis).max()?;
+    let newest = newest_millis(snapshots)?;
     let late = (now_millis.saturating_sub(newest) / 1000).saturating_sub(schedule.every_seconds.into());
     (late > LATE_SECONDS + u64::from(schedule.every_seconds) / 4).then_some(late)
 }
 
-/// Snapshots of the schedule that are kept no longer.
+/// The unlocked snapshots that a schedule in UTC no longer keeps.
 #[must_use]
 pub fn outdated(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Vec<Name> {
+    outdated_in(&Zone::default(), schedule, snapshots, now_millis)
+}
+
+/// The unlocked snapshots that a schedule no longer keeps. Its days and weeks are those of `zone`.
+#[must_use]
+pub fn outdated_in(zone: &Zone, schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Vec<Name> {
     let own = || snapshots.iter().filter(|one| one.is_scheduled);
-    let kept = kept(schedule, own().map(|one| (one.created_millis, &one.name)).collect());
+    let kept = kept_in_order(schedule, own().map(|one| (zone.local(one.created_millis), &one.name)).collect());
     let is_outdated = |one: &&Snapshot| !kept.contains(&one.name) && one.locked_until_millis <= now_millis;
     own().filter(is_outdated).map(|one| one.name.clone()).collect()
 }
 
-/// Which of these things a schedule keeps, by the times when they were made: the newest, and the last ones of days and weeks.
+/// As [`kept_in_order`], for items whose order is known only from their dates.
 #[must_use]
 pub fn kept<T: Copy + Ord>(schedule: &Schedule, mut made: Vec<(u64, T)>) -> BTreeSet<T> {
     made.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
-    let mut kept: BTreeSet<T> = made.iter().take(schedule.keep as usize).map(|(_, one)| *one).collect();
+    made.reverse();
+    kept_in_order(schedule, made)
+}
+
+/// The items that a schedule keeps: the newest, and the last ones of days and weeks. The dates only assign items to those periods.
+#[must_use]
+pub fn kept_in_order<T: Copy + Ord>(schedule: &Schedule, oldest_first: Vec<(u64, T)>) -> BTreeSet<T> {
+    let newest_first = || oldest_first.iter().rev();
+    let mut kept: BTreeSet<T> = newest_first().take(schedule.keep as usize).map(|(_, one)| *one).collect();
     for (length, offset, count) in [(DAY_MILLIS, 0, schedule.daily), (WEEK_MILLIS, MONDAY_MILLIS, schedule.weekly)] {
-        let mut periods = BTreeSet::new();
-        for (at, one) in &made {
-            let is_last = periods.insert(at.saturating_add(offset) / length);
+        let (mut periods, mut previous) = (BTreeSet::new(), None);
+        for (at, one) in newest_first() {
+            let period = at.saturating_add(offset) / length;
+            periods.insert(period);
             if periods.len() > count as usize {
                 break;
             }
-            kept.extend(is_last.then_some(*one));
+            // A period that a wrong clock has repeated counts once, and keeps the last item of each occurrence.
+            if previous.replace(period) != Some(period) {
+                kept.insert(*one);
+            }
         }
     }
     kept
@@ -97,6 +123,33 @@ mod tests {
         let expected: BTreeSet<u64> = (0..24).map(|hour| last - hour).chain(days).chain(weeks).collect();
         assert_eq!(hours, expected.into_iter().collect::<Vec<_>>());
         assert!(!snapshots[0].is_scheduled, "what people made is theirs");
+    }
+
+    #[test]
+    fn a_corrected_clock_causes_one_snapshot_and_retention_follows_the_order_of_creation() {
+        let schedule = Schedule { every_seconds: 3600, keep: 2, daily: 0, weekly: 0 };
+        let all = [made(HOUR), made(9 * HOUR), made(2 * HOUR), made(3 * HOUR)];
+        assert_eq!(due_in(&schedule, &all[..2], 2 * HOUR), 0);
+        assert_eq!(due_in(&schedule, &all[..3], 2 * HOUR), HOUR);
+        assert_eq!(due_in(&schedule, &all[..3], 2 * HOUR - 5), HOUR + 5, "hosts differ a little");
+        assert_eq!(outdated(&schedule, &all, 3 * HOUR), [made(HOUR).name, made(9 * HOUR).name]);
+        assert_eq!(late_by(&schedule, &all, 5 * HOUR), Some(3600));
+    }
+
+    #[test]
+    fn a_slow_clock_does_not_displace_the_last_item_of_the_day_that_it_shows() {
+        let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 3, weekly: 0 };
+        let items = [1, 2, 3, 2].into_iter().map(|day| day * DAY_MILLIS).zip(0..).collect();
+        assert_eq!(kept_in_order(&schedule, items), BTreeSet::from([0, 1, 2, 3]));
+    }
+
+    #[test]
+    fn days_end_at_midnight_in_the_time_zone() {
+        let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 2, weekly: 0 };
+        let all = [14, 23, 24].map(|hour| made(20_000 * DAY_MILLIS + hour * HOUR));
+        assert_eq!(outdated(&schedule, &all, 0), [all[0].name.clone()]);
+        let tokyo = Zone::parse("Asia/Tokyo").expect("a zone");
+        assert_eq!(outdated_in(&tokyo, &schedule, &all, 0), [all[1].name.clone()]);
     }
 
     #[test]

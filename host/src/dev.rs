@@ -569,6 +569,9 @@ impl Leader for DevCluster {
     fn env(&self) -> &Env {
         &self.member.env
     }
+    fn time(&self) -> xsan_cluster::clock::ClusterTime {
+        self.member.time()
+    }
     fn group(&self) -> &RaftGroup {
         &self.member.group
     }

@@ -406,6 +406,7 @@ impl Host {
         report.workers = Some(self.member.env.workers().max(1));
         report.stale_copies = self.copies.stale();
         report.links = self.links().monitor().report(self.member.env.now());
+        report.clock_skew_millis = self.member.time().skew_millis(self.member.env.wall_millis());
         report.away = self.memory.away(self.member.env.now());
         self.devices.fill_report(&mut report);
         if volumes.is_none() {
@@ -451,6 +452,9 @@ impl Host {
 impl Leader for Host {
     fn env(&self) -> &Env {
         &self.member.env
+    }
+    fn time(&self) -> xsan_cluster::clock::ClusterTime {
+        self.member.time()
     }
     fn group(&self) -> &RaftGroup {
         &self.member.group
@@ -559,7 +563,8 @@ impl Cluster for Host {
     fn join_token(&self, good_for: Duration, uses: u32) -> Done<'_, String> {
         Box::pin(async move {
             let Member { env, consensus, .. } = &self.member;
-            Ok(crate::join::new_token(env, &**consensus, self.identity().cluster, good_for, uses).await?.to_string())
+            let (cluster, now_millis) = (self.identity().cluster, self.member.time().millis);
+            Ok(crate::join::new_token_at(env, &**consensus, cluster, now_millis, good_for, uses).await?.to_string())
         })
     }
 }

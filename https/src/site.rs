@@ -11,6 +11,7 @@ use raft_meta::MetaState;
 use std::sync::Arc;
 use xsan_api::Origin;
 use xsan_api::client::{Client, ClientError, Transport};
+use xsan_cluster::clock::{Clock, ClusterTime};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 
@@ -22,6 +23,7 @@ pub type View = Arc<dyn Fn() -> Arc<MetaState> + Send + Sync>;
 pub struct Site {
     pub(crate) env: Env,
     view: View,
+    clock: Clock,
     api: TowerToHyperService<Router>,
     console: TowerToHyperService<Router>,
 }
@@ -30,7 +32,15 @@ impl Site {
     /// `api` comes from [`Routes::into_router`](crate::Routes::into_router). `console` receives all other paths.
     #[must_use]
     pub fn new(env: Env, view: View, api: Router, console: Router) -> Self {
-        Self { env, view, api: TowerToHyperService::new(api), console: TowerToHyperService::new(console) }
+        let own = env.clone();
+        let clock: Clock = Arc::new(move || ClusterTime::of_clock(own.wall_millis()));
+        Self { env, view, clock, api: TowerToHyperService::new(api), console: TowerToHyperService::new(console) }
+    }
+
+    /// Makes tokens expire by `clock` instead of this host's clock.
+    #[must_use]
+    pub fn with_clock(self, clock: Clock) -> Self {
+        Self { clock, ..self }
     }
 
     /// A client of the API in this process. It has no rights until it is given a token.
@@ -41,7 +51,7 @@ impl Site {
 
     /// Adds the origin and the outcome of authentication to a request. Returns whether it has a valid token.
     pub(crate) fn identify<B>(&self, request: &mut Request<B>, origin: Origin) -> bool {
-        let outcome = tokens::authenticate(&(self.view)(), request.headers(), self.env.wall_millis());
+        let outcome = tokens::authenticate(&(self.view)(), request.headers(), (self.clock)().latest_millis);
         let (extensions, is_valid) = (request.extensions_mut(), outcome.is_ok());
         extensions.insert(origin);
         match outcome {

@@ -156,8 +156,9 @@ impl Attempt {
         Ok(sent_bytes + self.store(repository, self.number).await?)
     }
 
+    /// The time by which locks have expired.
     fn now_millis(&self) -> u64 {
-        self.member().env.wall_millis()
+        self.member().time().confirmed_millis
     }
 
     fn timed_out(&self, limit: Duration) -> ApiError {
@@ -202,7 +203,7 @@ impl Attempt {
         };
         let name = snapshots::name(self.schedule.id, self.number).parse()?;
         let snapshot =
-            Snapshot { name, created_millis: self.now_millis(), locked_until_millis: 0, is_scheduled: false };
+            Snapshot { name, created_millis: self.member().time().millis, locked_until_millis: 0, is_scheduled: false };
         self.member().propose(Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).await.map(drop)
     }
 

@@ -11,13 +11,13 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The next command, or how long to wait for a change of the metadata.
 fn decide(member: &Member, orphans: &mut Orphans) -> Result<Command, Option<Duration>> {
-    let (view, now_millis) = (member.view(), member.env.wall_millis());
+    let (view, time) = (member.view(), member.time());
     if !member.leads() || view.version() < BACKUP_SCHEDULES_SINCE {
         return Err(None);
     }
-    match next_step(&view, now_millis, member.own().is_none()) {
+    match next_step(&view, time.millis, member.own().is_none()) {
         Step::Propose(command) => Ok(command.into()),
-        Step::Wait(wait) => orphans.next(&view, now_millis).ok_or(wait),
+        Step::Wait(wait) => orphans.next(&view, time.confirmed_millis).ok_or(wait),
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::BackupProgress;
+use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::{settings, status};
 use xsan_env::runtime::TaskHandle;
@@ -79,8 +80,10 @@ impl Scheduler {
         // Otherwise an unmounted share would be replaced by an empty repository.
         let may_create = request.place.is_some();
         request.place = request.place.as_deref().map(crate::system::normalize).transpose()?;
-        let now_millis = env.wall_millis();
-        let mut settings = settings::merge(&view, old.map(|old| &old.settings), request, now_millis)?;
+        let now_millis = self.member.time().millis;
+        let new_zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
+        let zone = new_zone.clone().or_else(|| old.map(|old| Zone::of_backups(&view, old.id))).unwrap_or_default();
+        let mut settings = settings::merge(&view, old.map(|old| &old.settings), request, zone.local(now_millis))?;
         let (repository, unchecked_nodes) = self.check(&view, &settings, may_create).await?;
         let is_moved = old.is_some_and(|old| old.settings.repository != repository);
         if is_moved && !may_create {
@@ -88,16 +91,19 @@ impl Scheduler {
             return Err(unavailable(&message, "check the mount; to use this repository, specify it with --to"));
         }
         settings.repository = repository;
+        let id = old.map_or_else(|| u32::try_from(env.random() >> 32).unwrap_or(0), |old| old.id);
+        if let Some(zone) = new_zone {
+            zone.store(&self.member, raft_meta::ScheduleId::Backups(id)).await?;
+        }
         // A command that changes nothing must not cancel a running attempt.
         if old.is_none_or(|old| old.settings != settings || old.running.is_none()) {
-            let id = old.map_or_else(|| u32::try_from(env.random() >> 32).unwrap_or(0), |old| old.id);
             self.member.propose(BackupCommand::Set { name: name.clone(), id, settings, now_millis }.into()).await?;
         }
         if is_moved {
             self.request_run(name.as_str()).await?;
         }
         let view = self.member.view();
-        let schedule = status::info(&view, &name, find(&view, name.as_str())?.1, env.wall_millis());
+        let schedule = status::info(&view, &name, find(&view, name.as_str())?.1, self.member.time().millis);
         Ok(BackupScheduleSet { schedule, unchecked_nodes })
     }
 

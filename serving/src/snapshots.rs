@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_api::text::name_of_time;
 use xsan_cluster::ClusterError;
-use xsan_cluster::schedule::{due_in, outdated};
+use xsan_cluster::clock::{Clock, ClusterTime};
+use xsan_cluster::schedule::{due_in, outdated_in};
+use xsan_cluster::zone::Zone;
 use xsan_env::{Env, Moment};
 use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
@@ -63,8 +65,14 @@ impl Timers {
     }
 }
 
-/// Performs that work for the attached volumes, until it is aborted.
+/// As [`follow_with`], for a process that knows only its own clock.
 pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
+    let own = env.clone();
+    follow_with(env, Arc::new(move || ClusterTime::of_clock(own.wall_millis())), volumes, meta).await;
+}
+
+/// Performs that work for the attached volumes, until it is aborted.
+pub async fn follow_with(env: Env, clock: Clock, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
     let (mut applied, mut arrivals) = (meta.subscribe(), volumes.arrivals());
     let (mut cursor, mut timers) = (VolumeCursor::default(), Timers::default());
     loop {
@@ -81,7 +89,7 @@ pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) 
             }
             let is_skipped = attached.is_for_repair() || view.incomplete(attached.id).is_some();
             if let Some(schedule) = view.schedules.get(&attached.id).filter(|_| !is_skipped) {
-                let due = run_schedule(&env, &volumes, &attached, *schedule, &meta);
+                let due = run_schedule(&env, &clock, &volumes, &attached, *schedule, &meta);
                 next = next.into_iter().chain([now.after(due)]).min();
             }
             if view.is_clone(attached.id) {
@@ -120,21 +128,22 @@ fn release_pins(env: &Env, attached: &Arc<Attached>, roots: Vec<u64>) {
 /// Starts the next scheduled snapshot if it is due. Returns when to check again.
 fn run_schedule(
     env: &Env,
+    clock: &Clock,
     volumes: &VolumeManager,
     attached: &Arc<Attached>,
     schedule: Schedule,
     meta: &Arc<dyn Consensus>,
 ) -> Duration {
-    let now_millis = env.wall_millis();
     let known: Vec<_> = volumes.view().snapshots_of(attached.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
-    let due = due_in(&schedule, &known, now_millis);
+    let due = due_in(&schedule, &known, clock().millis);
     if due > 0 {
         return Duration::from_millis(due);
     }
     if !attached.snapshot_tasks.is_creating.swap(true, Ordering::Relaxed) {
         let (env, volumes, attached, meta) = (env.clone(), volumes.clone(), Arc::clone(attached), Arc::clone(meta));
+        let clock = Arc::clone(clock);
         drop(env.clone().spawn("created a scheduled snapshot", async move {
-            if let Err(error) = snapshot_on_schedule(&env, &volumes, &attached, schedule, &*meta).await {
+            if let Err(error) = snapshot_on_schedule(&env, &clock, &volumes, &attached, &*meta).await {
                 tracing::warn!(volume = attached.name(), %error, "cannot create a scheduled snapshot; will retry");
                 env.sleep(RETRY_AFTER).await;
             }
@@ -147,22 +156,25 @@ fn run_schedule(
 
 async fn snapshot_on_schedule(
     env: &Env,
+    clock: &Clock,
     volumes: &VolumeManager,
     attached: &Arc<Attached>,
-    schedule: Schedule,
     meta: &dyn Consensus,
 ) -> Result<(), ClusterError> {
     let (volume, pin) = (attached.id, attached.pin(env).await?);
     // Taken after the pin, so that the content is no newer than the name says.
-    let now_millis = env.wall_millis();
-    let name = name_of_time(now_millis).parse()?;
-    let snapshot = Snapshot { name, created_millis: now_millis, locked_until_millis: 0, is_scheduled: true };
+    let ClusterTime { millis: created_millis, confirmed_millis: now_millis, .. } = clock();
+    let name = name_of_time(created_millis).parse()?;
+    let snapshot = Snapshot { name, created_millis, locked_until_millis: 0, is_scheduled: true };
     let pins = vec![PinId { volume, root: pin.segment.number }];
     meta.propose(Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).await?;
-    let known: Vec<_> = meta.view().snapshots_of(volume).map(|(_, _, snapshot)| snapshot.clone()).collect();
+    let view = meta.view();
+    // The retention may have been extended meanwhile.
+    let Some(schedule) = view.schedules.get(&volume).copied() else { return Ok(()) };
+    let known: Vec<_> = view.snapshots_of(volume).map(|(_, _, snapshot)| snapshot.clone()).collect();
     let unneeded = match repeated(volumes, volume, &known).await? {
         Some(name) => vec![name],
-        None => outdated(&schedule, &known, now_millis),
+        None => outdated_in(&Zone::of_snapshots(&view, volume), &schedule, &known, now_millis),
     };
     for name in unneeded {
         meta.propose(Command::Snapshot(SnapshotCommand::Delete { volume, name, now_millis })).await?;
@@ -173,8 +185,7 @@ async fn snapshot_on_schedule(
 /// The second newest scheduled snapshot, if it equals both of its neighbours. Identical snapshots would displace older ones that
 /// differ, and a guest that is shut down would lose its history.
 async fn repeated(volumes: &VolumeManager, id: VolumeId, known: &[Snapshot]) -> Result<Option<Name>, ClusterError> {
-    let mut scheduled: Vec<&Snapshot> = known.iter().filter(|one| one.is_scheduled).collect();
-    scheduled.sort_by_key(|one| std::cmp::Reverse(one.created_millis));
+    let scheduled: Vec<&Snapshot> = known.iter().rev().filter(|one| one.is_scheduled).collect();
     let [newest, middle, before, ..] = scheduled[..] else { return Ok(None) };
     let is_free = middle.locked_until_millis == 0;
     let is_repeated = is_free

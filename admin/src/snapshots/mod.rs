@@ -8,7 +8,9 @@ use super::handler::{find_volume, invalid};
 use crate::cluster::Cluster;
 use raft_meta::format::SNAPSHOTS_SINCE;
 use raft_meta::register::PINS_MAX;
-use raft_meta::{Command, MetaError, MetaState, Name, Outcome, Schedule, Snapshot, SnapshotCommand, Volume};
+use raft_meta::{
+    Command, MetaError, MetaState, Name, Outcome, Schedule, ScheduleId, Snapshot, SnapshotCommand, Volume,
+};
 use std::collections::BTreeSet;
 pub use xsan_api::text::name_of_time;
 #[doc(hidden)]
@@ -16,6 +18,7 @@ pub use xsan_api::{
     CloneSnapshot, CreateSnapshot, CreatedSnapshot, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
 };
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::zone::Zone;
 use xsan_types::{ErrorKind, VolumeId};
 
 /// A snapshot, by name: `VOLUME@SNAPSHOT`.
@@ -58,7 +61,7 @@ pub struct Wanted {
 /// A volume is not there, or cannot be asked; the name is taken. None is made then.
 pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -> Result<String, ClusterError> {
     cluster.check_all_know(SNAPSHOTS_SINCE).await?;
-    let (view, now) = (cluster.view(), cluster.env().wall_millis());
+    let (view, now) = (cluster.view(), cluster.time().millis);
     let known: BTreeSet<&String> = volumes.iter().collect();
     let is_taken = |name: &String| {
         let mut ids = known.iter().filter_map(|volume| view.volume_named(volume)).map(|volume| volume.id);
@@ -83,12 +86,12 @@ pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -
         }
     }
     let locked_until_millis =
-        if wanted.locked_for_millis > 0 { now.saturating_add(wanted.locked_for_millis) } else { 0 };
+        if wanted.locked_for_millis > 0 { cluster.start_lock(wanted.locked_for_millis).await? } else { 0 };
     let (names, is_scheduled): (Vec<String>, _) = (known.into_iter().cloned().collect(), wanted.is_scheduled);
     let attempt = || async {
         let pins = cluster.pin(names.clone()).await?;
         // What it holds is no newer.
-        let created_millis = cluster.env().wall_millis();
+        let created_millis = cluster.time().millis;
         let snapshot = Snapshot { name: name.clone(), created_millis, locked_until_millis, is_scheduled };
         propose(cluster, SnapshotCommand::Name { pins, snapshot }).await.map(drop)
     };
@@ -112,7 +115,7 @@ async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outc
 /// It is not there; it is locked.
 pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
     let (volume, name) = which.find(&cluster.view())?;
-    let now_millis = cluster.env().wall_millis();
+    let now_millis = cluster.time().confirmed_millis;
     propose_unless_locked(cluster, which, SnapshotCommand::Delete { volume, name, now_millis }).await
 }
 
@@ -122,14 +125,23 @@ async fn propose_unless_locked(
     command: SnapshotCommand,
 ) -> Result<(), ClusterError> {
     match propose(cluster, command).await {
-        Err(ClusterError::Meta(MetaError::SnapshotLocked(until))) => Err(locked(which, until)),
+        Err(ClusterError::Meta(MetaError::SnapshotLocked(until))) => Err(locked(cluster, which, until)),
         result => result.map(drop),
     }
 }
 
-fn locked(which: &Which, until: u64) -> ClusterError {
-    let Which { volume, snapshot } = which.clone();
-    ClusterError::SnapshotLocked { volume, snapshot, until: name_of_time(until).replace('.', ":") }
+fn locked(cluster: &dyn Cluster, which: &Which, until_millis: u64) -> ClusterError {
+    let (Which { volume, snapshot }, until) = (which.clone(), name_of_time(until_millis).replace('.', ":"));
+    if until_millis > cluster.env().wall_millis() {
+        return ClusterError::SnapshotLocked { volume, snapshot, until };
+    }
+    ClusterError::Refused {
+        kind: ErrorKind::Invalid,
+        message: format!(
+            "snapshot {volume}@{snapshot} is locked until {until}; only this host's clock shows that the time has passed"
+        ),
+        next_step: "check this host's clock, and that the other hosts are online; see docs/operate/clocks.md".into(),
+    }
 }
 
 /// Keeps everybody from deleting a snapshot for so long.
@@ -138,7 +150,7 @@ fn locked(which: &Which, until: u64) -> ClusterError {
 /// It is not there; it is locked for longer.
 pub async fn lock(cluster: &dyn Cluster, which: &Which, for_millis: u64) -> Result<(), ClusterError> {
     let (volume, name) = which.find(&cluster.view())?;
-    let until_millis = cluster.env().wall_millis().saturating_add(for_millis);
+    let until_millis = cluster.start_lock(for_millis).await?;
     propose_unless_locked(cluster, which, SnapshotCommand::Lock { volume, name, until_millis }).await
 }
 
@@ -227,6 +239,16 @@ const EVERY_SECONDS_MIN: u32 = 60;
 /// # Errors
 /// It is not there; the schedule keeps nothing, or more than a volume can have.
 pub async fn set_schedule(cluster: &dyn Cluster, name: &str, schedule: Option<Schedule>) -> Result<(), ClusterError> {
+    set_schedule_in(cluster, name, schedule, None).await
+}
+
+/// As [`set_schedule`], and sets the time zone if one is given.
+async fn set_schedule_in(
+    cluster: &dyn Cluster,
+    name: &str,
+    schedule: Option<Schedule>,
+    zone: Option<Zone>,
+) -> Result<(), ClusterError> {
     let volume = find_volume(&cluster.view(), name)?.id;
     if let Some(Schedule { every_seconds, keep, daily, weekly }) = schedule {
         let kept = u64::from(keep) + u64::from(daily) + u64::from(weekly);
@@ -238,6 +260,9 @@ pub async fn set_schedule(cluster: &dyn Cluster, name: &str, schedule: Option<Sc
             return invalid(text);
         }
         cluster.check_all_know(SNAPSHOTS_SINCE).await?;
+        if let Some(zone) = zone {
+            cluster.set_time_zone(ScheduleId::Snapshots(volume), zone).await?;
+        }
     }
     propose(cluster, SnapshotCommand::SetSchedule { volume, schedule }).await.map(drop)
 }
@@ -258,11 +283,11 @@ pub(crate) fn refuse_read(view: &MetaState, volume: &Volume) -> Result<(), Clust
 }
 
 /// Why a volume cannot be deleted that has a locked snapshot.
-pub(crate) fn locked_snapshot(view: &MetaState, volume: &Volume) -> ClusterError {
+pub(crate) fn locked_snapshot(cluster: &dyn Cluster, view: &MetaState, volume: &Volume) -> ClusterError {
     let last = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot);
     let last = last.max_by_key(|snapshot| snapshot.locked_until_millis);
     let snapshot = last.map_or_else(String::new, |snapshot| snapshot.name.to_string());
-    locked(&Which { volume: volume.name.to_string(), snapshot }, view.locked_until(volume.id))
+    locked(cluster, &Which { volume: volume.name.to_string(), snapshot }, view.locked_until(volume.id))
 }
 
 /// Deletes the snapshots of a volume that is to be deleted for good. Refused if clones need them, and without
@@ -292,8 +317,8 @@ pub(crate) async fn delete_all(
     if clients > 0 {
         return Err(ClusterError::InUse { name: name.to_owned(), clients });
     }
-    if view.locked_until(volume) > cluster.env().wall_millis() {
-        return Err(locked_snapshot(&view, record));
+    if view.locked_until(volume) > cluster.time().confirmed_millis {
+        return Err(locked_snapshot(cluster, &view, record));
     }
     for snapshot in snapshots {
         delete(cluster, &Which { volume: name.to_owned(), snapshot }).await?;

@@ -6,7 +6,7 @@ use super::{Which, make_clone};
 use crate::cluster::Cluster;
 use crate::handler::find_volume;
 use raft_meta::options::{Scope, Target};
-use raft_meta::{AddressCommand, Command, MetaState, PinId, PolicyCommand, SnapshotCommand};
+use raft_meta::{AddressCommand, Command, MetaState, PinId, PolicyCommand, ScheduleId, SnapshotCommand};
 use xsan_cluster::error::ClusterError;
 use xsan_types::VolumeId;
 
@@ -80,6 +80,9 @@ fn move_settings(view: &MetaState, old: VolumeId, new: VolumeId) -> Vec<Command>
     let mut commands = view.option_commands(Target::Volume(new), changes);
     if let Some(schedule) = view.schedules.get(&old) {
         commands.push(Command::Snapshot(SnapshotCommand::SetSchedule { volume: new, schedule: Some(*schedule) }));
+        let mut zone = raft_meta::Transaction::default();
+        zone.set_time_zone(view, ScheduleId::Snapshots(new), view.time_zone(ScheduleId::Snapshots(old)).as_deref());
+        commands.extend((!zone.is_empty()).then_some(Command::Records(zone)));
     }
     commands.extend(xsan_control::backups::settings::replace_volume(view, old, new));
     // Two volumes can share neither a reservation nor an address.

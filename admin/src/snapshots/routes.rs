@@ -7,9 +7,10 @@ use axum::extract::Path;
 use raft_meta::{MetaState, PinId, Schedule, Volume};
 use std::collections::BTreeMap;
 use xsan_api::{
-    Caller, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack, SetSchedule,
-    SnapshotInfo,
+    Caller, ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack,
+    SetSchedule, SnapshotInfo,
 };
+use xsan_cluster::zone::Zone;
 
 const OPERATOR_LOCK_DAYS_MAX: u64 = 90;
 
@@ -122,10 +123,18 @@ async fn make_clone(admin: Admin, Path(which): Path<Which>, Json(request): Json<
     done(snapshots::make_clone(&*admin.cluster, &which, &request.name).await)
 }
 
-async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Json<SetSchedule>) -> Answer<Done> {
-    let SetSchedule { every_seconds, keep, daily, weekly } = request;
-    let schedule = (request != SetSchedule::default()).then_some(Schedule { every_seconds, keep, daily, weekly });
-    done(snapshots::set_schedule(&*admin.cluster, &name, schedule).await)
+async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeSchedule>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let old = view.schedules.get(&find_volume(&view, &name)?.id);
+    let old =
+        old.map(|&Schedule { every_seconds, keep, daily, weekly }| SetSchedule { every_seconds, keep, daily, weekly });
+    let Some(new) = request.applied_to(old) else {
+        return invalid(format!("volume {name} has no snapshot schedule, and a new one needs an interval"));
+    };
+    let zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
+    let SetSchedule { every_seconds, keep, daily, weekly } = new;
+    let schedule = (new != SetSchedule::default()).then_some(Schedule { every_seconds, keep, daily, weekly });
+    done(snapshots::set_schedule_in(&*admin.cluster, &name, schedule, zone).await)
 }
 
 async fn flatten(admin: Admin, Path(name): Path<String>) -> Answer<Done> {

@@ -65,9 +65,12 @@ pub(super) struct SetArgs {
     /// Interval between backups, for example 1h, 1d or 1w.
     #[arg(long, value_parser = seconds, value_name = "TIME")]
     every: Option<u32>,
-    /// Time of day of a backup, in UTC. Without it, a new schedule starts at once.
+    /// Time of day of a backup, in the schedule's time zone. Without it, a new schedule starts at once.
     #[arg(long, value_parser = time_of_day, value_name = "HH:MM")]
     at: Option<u32>,
+    /// Time zone of --at, --daily and --weekly, for example Europe/Berlin. Default for a new schedule: UTC.
+    #[arg(long, value_name = "ZONE")]
+    time_zone: Option<String>,
     /// Keep this many of the newest backups. Without any retention option, all are kept.
     #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
     keep: Option<u32>,
@@ -155,6 +158,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         place: args.place,
         every_seconds: args.every,
         at_seconds: args.at,
+        time_zone: args.time_zone,
         // As in `backup prune`, the newest backup is always kept.
         keep: args.keep.map(|keep| keep.max(1)).or(reset),
         daily: args.daily.or(reset),
@@ -162,7 +166,13 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         key_file: args.key_file.or(args.no_key_file.then(String::new)),
         nodes: Some(args.nodes).filter(|nodes| args.all_nodes || !nodes.is_empty()),
     };
+    let old = list(client).await?.iter().find(|info| info.name == args.name).map(rule);
     let set: BackupScheduleSet = client.post(&route!("/v1/backup-schedules/{}", args.name), &request).await?;
+    if let Some(old) = old {
+        let command = format!("xsan backup schedule set {}", args.name);
+        super::retention::warn_if_shorter("backups", &command, old, rule(&set.schedule));
+    }
+    super::retention::check_time_zone(request.time_zone.as_deref(), set.schedule.time_zone.as_deref())?;
     output::show(output, &set, || show(&set.schedule));
     super::warnings::warn_of(client, "BACKUP_UNENCRYPTED", &args.name).await;
     if !set.unchecked_nodes.is_empty() {
@@ -172,6 +182,11 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         ));
     }
     Ok(())
+}
+
+fn rule(info: &BackupScheduleInfo) -> xsan_api::SetSchedule {
+    let &BackupScheduleInfo { every_seconds, keep, daily, weekly, .. } = info;
+    xsan_api::SetSchedule { every_seconds, keep, daily, weekly }
 }
 
 async fn list(client: &Client) -> Result<Vec<BackupScheduleInfo>, Failure> {
@@ -231,6 +246,7 @@ fn show(info: &BackupScheduleInfo) {
     line!("repository    {} (labels {}#…)", info.place, info.label);
     line!("key file      {}", info.key_file.as_deref().unwrap_or("none; backups are not encrypted"));
     line!("every         {}", output::duration(info.every_seconds.into()));
+    line!("time zone     {}", info.time_zone.as_deref().unwrap_or("UTC"));
     match info.keep {
         0 => line!("retention     all backups are kept"),
         keep => line!("retention     {keep} newest, {} daily, {} weekly", info.daily, info.weekly),

@@ -22,6 +22,7 @@ mod output;
 mod policy;
 mod pool;
 mod reservable;
+mod retention;
 mod salvage;
 mod serve;
 mod service;

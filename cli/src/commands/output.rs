@@ -436,7 +436,8 @@ pub(super) fn volume(volume: &VolumeInfo) {
     }
     if let Some(SetSchedule { every_seconds, keep, daily, weekly }) = volume.schedule {
         let every = duration(every_seconds.into());
-        line!("schedule    snapshot every {every}; keep the latest {keep}, {daily} daily and {weekly} weekly");
+        let zone = volume.schedule_time_zone.as_deref().unwrap_or("UTC");
+        line!("schedule    snapshot every {every}; keep the latest {keep}, {daily} daily and {weekly} weekly ({zone})");
     }
     if let Some(cold) = volume.cold_bytes.filter(|bytes| *bytes > 0) {
         line!("cold        {} in the pool's cold tier", format_bytes(cold));

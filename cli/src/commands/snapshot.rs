@@ -2,11 +2,12 @@
 
 use super::arguments::{SnapshotName, count, name, seconds, snapshot_name};
 use super::consent::confirm;
-use super::{Failure, Output, output};
-use clap::Subcommand;
+use super::{Failure, Output, output, retention};
+use clap::{ArgGroup, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::{
-    CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo, route,
+    ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, RolledBack, SetSchedule,
+    SnapshotInfo, route,
 };
 use xsan_types::format_bytes;
 
@@ -66,27 +67,38 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
     /// Set or remove the snapshot schedule of a volume.
     ///
     /// The schedule creates snapshots at a fixed interval and deletes old ones. It never deletes manual snapshots.
-    #[command(after_help = "Examples:
+    /// Options that you omit keep their values. It pauses while no node serves the volume.
+    #[command(
+        override_usage = "xsan snapshot schedule <OPTIONS> <VOLUME>",
+        group = ArgGroup::new("change").required(true).multiple(true).args([
+            "every", "keep", "daily", "weekly", "time_zone", "none",
+        ]),
+        after_help = "Examples:
   xsan snapshot schedule vm1 --every 1h --keep 24 --daily 7 --weekly 4
-  xsan snapshot schedule vm1 --none")]
+  xsan snapshot schedule vm1 --time-zone Europe/Berlin
+  xsan snapshot schedule vm1 --none"
+    )]
     Schedule {
         /// Volume name.
         #[arg(value_parser = name)]
         volume: String,
-        /// Interval between snapshots, for example 30min, 1h or daily.
-        #[arg(long, value_parser = seconds, value_name = "TIME", required_unless_present = "none")]
+        /// Interval between snapshots, for example 30min, 1h or daily. Required for a new schedule.
+        #[arg(long, value_parser = seconds, value_name = "TIME")]
         every: Option<u32>,
-        /// Number of most recent snapshots to keep.
-        #[arg(long, default_value_t = 24, value_name = "COUNT", value_parser = count::<u32>)]
-        keep: u32,
+        /// Number of most recent snapshots to keep. Default for a new schedule: 24.
+        #[arg(long, value_name = "COUNT", value_parser = count::<u32>)]
+        keep: Option<u32>,
         /// Also keep the last snapshot of each day, for this many days.
-        #[arg(long, default_value_t = 0, value_name = "COUNT", value_parser = count::<u32>)]
-        daily: u32,
+        #[arg(long, value_name = "COUNT", value_parser = count::<u32>)]
+        daily: Option<u32>,
         /// Also keep the last snapshot of each week, for this many weeks.
-        #[arg(long, default_value_t = 0, value_name = "COUNT", value_parser = count::<u32>)]
-        weekly: u32,
+        #[arg(long, value_name = "COUNT", value_parser = count::<u32>)]
+        weekly: Option<u32>,
+        /// Time zone of those days and weeks, for example Europe/Berlin. Default for a new schedule: UTC.
+        #[arg(long, value_name = "ZONE")]
+        time_zone: Option<String>,
         /// Remove the schedule. Existing snapshots are kept.
-        #[arg(long, conflicts_with = "every")]
+        #[arg(long, conflicts_with_all = ["every", "time_zone"])]
         none: bool,
     },
     /// Prevent deletion of a snapshot for a time.
@@ -170,18 +182,13 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
                 size_change(done.previous_size, done.size).map(|change| format!("\nits size changed {change}"));
             output::done(output, &done, &(text + &resized.unwrap_or_default()));
         }
-        SnapshotCommand::Schedule { volume, every, keep, daily, weekly, none: _ } => {
-            let request =
-                every.map(|every_seconds| SetSchedule { every_seconds, keep, daily, weekly }).unwrap_or_default();
-            let done: Done = client.post(&route!("/v1/volumes/{}/schedule", volume), &request).await?;
-            let text = match every {
-                Some(every) => format!(
-                    "volume {volume} now gets a snapshot every {}; the latest {keep}, {daily} daily and {weekly} weekly snapshots are kept",
-                    output::duration(every.into())
-                ),
-                None => format!("volume {volume} no longer has a snapshot schedule"),
-            };
-            output::done(output, &done, &text);
+        SnapshotCommand::Schedule { volume, none: true, .. } => {
+            let done: Done = client.post(&route!("/v1/volumes/{}/schedule", volume), &SetSchedule::default()).await?;
+            output::done(output, &done, &format!("volume {volume} no longer has a snapshot schedule"));
+        }
+        SnapshotCommand::Schedule { volume, every, keep, daily, weekly, time_zone, none: false } => {
+            let change = ChangeSchedule { every_seconds: every, keep, daily, weekly, time_zone };
+            set_schedule(client, &volume, change, output).await?;
         }
         SnapshotCommand::Lock { which, time } => {
             let request = LockSnapshot { seconds: time.into() };
@@ -189,6 +196,40 @@ pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Outpu
             let text = format!("snapshot {which} is locked for at least {}", output::duration(time.into()));
             output::done(output, &done, &text);
         }
+    }
+    Ok(())
+}
+
+async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, output: Output) -> Result<(), Failure> {
+    let before = client.volume(volume).await?;
+    let Some(new) = change.applied_to(before.schedule).filter(|new| new.every_seconds > 0) else {
+        let advice = "specify one, for example --every 1h".to_owned();
+        return Err(Failure::Usage(
+            format!("the snapshot schedule of volume {volume} needs an interval"),
+            Some(advice),
+        ));
+    };
+    let request = ChangeSchedule::to(new, change.time_zone);
+    let done: Done = client.post(&route!("/v1/volumes/{}/schedule", volume), &request).await?;
+    if let Some(old) = before.schedule {
+        retention::warn_if_shorter("snapshots", &format!("xsan snapshot schedule {volume}"), old, new);
+    }
+    let zone = match request.time_zone {
+        Some(_) => client.volume(volume).await?.schedule_time_zone,
+        None => before.schedule_time_zone,
+    };
+    retention::check_time_zone(request.time_zone.as_deref(), zone.as_deref())?;
+    let SetSchedule { every_seconds, keep, daily, weekly } = new;
+    let text = format!(
+        "volume {volume} now gets a snapshot every {}; the latest {keep}, {daily} daily and {weekly} weekly snapshots are kept ({})",
+        output::duration(every_seconds.into()),
+        zone.as_deref().unwrap_or("UTC")
+    );
+    output::done(output, &done, &text);
+    if before.state == "idle" {
+        output::remark(&format!(
+            "no node serves volume {volume}, so the schedule starts when a client connects or you run `xsan volume attach {volume}`"
+        ));
     }
     Ok(())
 }

@@ -219,6 +219,10 @@ impl Peers for Neighbours {
         self.links.monitor().fault(node).is_some()
     }
 
+    fn clocks(&self, now: Moment) -> Vec<u64> {
+        self.links.monitor().clocks(now)
+    }
+
     fn connection(&self, node: NodeId) -> Option<Arc<Peer>> {
         Some(self.links.peer(node))
     }

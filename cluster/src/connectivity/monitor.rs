@@ -2,6 +2,7 @@
 //!
 //! A verdict needs evidence, and elapsed time alone is none: a process that was stalled must not blame its links.
 
+use crate::clock::Reading;
 use crate::report::{FaultReport, LinkFault, LinkReport};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,6 +60,8 @@ struct Link {
     failures: Option<Failures>,
     /// When the peer last ended a silence.
     returned_at: Option<Moment>,
+    /// The peer's wall clock. It still counts while the peer is offline.
+    clock: Option<Reading>,
 }
 
 impl Link {
@@ -163,6 +166,18 @@ impl Monitor {
             link.failures = Some(Failures::default());
         }
         fails
+    }
+
+    /// A peer has answered a probe with its wall clock.
+    pub(super) fn set_clock(&mut self, peer: NodeId, reading: Reading) {
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.clock = Some(reading);
+        }
+    }
+
+    /// The known wall clocks of the peers.
+    pub(super) fn clocks(&self, now: Moment) -> Vec<u64> {
+        self.links.values().filter_map(|link| Some(link.clock?.millis_at(now))).collect()
     }
 
     /// What is wrong with the link to a peer.

@@ -3,6 +3,7 @@
 use super::links::Links;
 use super::monitor::{Monitor, Probed};
 use crate::Member;
+use crate::clock::Reading;
 use crate::report::LinkFault;
 use crate::ticks::until_next;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -10,11 +11,12 @@ use raft_meta::{Consensus, NodeState};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_env::Moment;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::NodeId;
 use xsan_wire::{CallError, Class, PeerInfo, Service, ServiceError, ServiceId};
 
-/// The only operation of [`ServiceId::PROBE`]: the answer is the request.
+/// The only operation of [`ServiceId::PROBE`]: the answer is the request, with the wall clock in its first 8 bytes.
 const ECHO: u16 = 1;
 /// More than two jumbo frames, so that at least one packet has the full size.
 static LARGE: [u8; 20 << 10] = [0; 20 << 10];
@@ -24,6 +26,8 @@ const TICK: Duration = Duration::from_millis(500);
 const PROBE_FOR: Duration = Duration::from_secs(10);
 const PING_EVERY: Duration = Duration::from_millis(250);
 const PING_FOR: Duration = Duration::from_secs(1);
+/// The clock in a slower answer is too inexact.
+const CLOCK_WITHIN: Duration = Duration::from_secs(3);
 
 /// Probes the links of this host, and answers the probes of other hosts.
 pub struct LinkProber {
@@ -46,7 +50,11 @@ impl Service for LinkProber {
         if self.update_link(from.node, |monitor| monitor.heard(from.node, from.instance, self.member.env.now())) {
             self.links.peer(from.node).end_backoff();
         }
-        let answer = if operation == ECHO { Ok(body.to_vec()) } else { Err(ServiceError::NotOffered) };
+        let mut echo = body.to_vec();
+        if let Some(clock) = echo.first_chunk_mut::<8>() {
+            *clock = self.member.env.wall_millis().to_le_bytes();
+        }
+        let answer = if operation == ECHO { Ok(echo) } else { Err(ServiceError::NotOffered) };
         Box::pin(std::future::ready(answer))
     }
 
@@ -95,6 +103,9 @@ impl LinkProber {
         let mut large = pin!(echo(Class::Bulk, &LARGE, PROBE_FOR));
         loop {
             let answer = env.timeout(PING_EVERY, large.as_mut()).await;
+            if let Some(Ok(body)) = &answer {
+                self.read_clock(node, body, began);
+            }
             match &answer {
                 Some(answer) if is_answer(answer) => return (node, Probed::Passed),
                 Some(Err(CallError::Full)) => return (node, Probed::Busy),
@@ -104,6 +115,15 @@ impl LinkProber {
             if answer.is_some() {
                 return (node, Probed::Failed { pings });
             }
+        }
+    }
+
+    /// Records the clock in the answer to a probe. An older release returns the zeros that it was sent.
+    fn read_clock(&self, peer: NodeId, answer: &[u8], began: Moment) {
+        let at = self.member.env.now();
+        let millis = answer.first_chunk::<8>().map_or(0, |clock| u64::from_le_bytes(*clock));
+        if millis > 0 && at.since(began) <= CLOCK_WITHIN {
+            self.links.monitor().set_clock(peer, Reading { millis, at });
         }
     }
 

@@ -149,6 +149,9 @@ pub struct NodeReport {
     /// Its links to other hosts.
     #[serde(default)]
     pub links: LinkReport,
+    /// How far its wall clock is ahead of the others, or behind if negative, if that matters (RFC 0068).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock_skew_millis: Option<i64>,
     /// Its disks that answer too slowly.
     #[serde(default)]
     pub slow_disks: Vec<SlowDisk>,

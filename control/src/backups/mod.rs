@@ -9,13 +9,13 @@ mod tests;
 
 use raft_meta::{BackupAttempt, BackupCommand, BackupSchedule, MetaState, NodeState, Volume};
 use std::time::Duration;
+use xsan_cluster::clock::FUTURE_MILLIS_MAX;
 use xsan_cluster::maps::answers;
+use xsan_cluster::zone::Zone;
 use xsan_types::{NodeId, VolumeId};
 
 /// Most attempts that one node runs at a time. They all use different locations.
 const ATTEMPTS_PER_NODE: usize = 4;
-/// A recorded time that is further in the future came from a wrong clock.
-const SKEW_MILLIS: u64 = 300_000;
 /// The delay after the first failure. It doubles with each further one.
 const RETRY_SECONDS: u64 = 10;
 const RETRY_SECONDS_MAX: u64 = 3600;
@@ -43,36 +43,35 @@ pub fn volumes<'a>(view: &'a MetaState, schedule: &BackupSchedule) -> Vec<&'a Vo
 }
 
 /// The first scheduled time that no successful attempt covers.
-fn due_millis(schedule: &BackupSchedule, now_millis: u64) -> u64 {
+fn due_millis(view: &MetaState, schedule: &BackupSchedule, now_millis: u64) -> u64 {
     // The offset of a schedule that starts at once is the second of its creation.
     let covered = schedule.success.map_or(schedule.since_millis.saturating_sub(1000), |it| it.attempt.started_millis);
-    if covered > now_millis.saturating_add(SKEW_MILLIS) {
+    if covered > now_millis.saturating_add(FUTURE_MILLIS_MAX) {
         return now_millis;
     }
     let every = u64::from(schedule.settings.rule.every_seconds.max(1)) * 1000;
-    let phase = u64::from(schedule.settings.offset_seconds) * 1000 % every;
-    covered.saturating_add(every - (covered % every + every - phase) % every)
+    Zone::of_backups(view, schedule.id).next(covered, u64::from(schedule.settings.offset_seconds) * 1000, every)
 }
 
 /// When the next attempt should start, considering requests and the backoff.
-fn start_millis(schedule: &BackupSchedule, now_millis: u64) -> u64 {
+fn start_millis(view: &MetaState, schedule: &BackupSchedule, now_millis: u64) -> u64 {
     if schedule.requested > schedule.attempts {
         return now_millis;
     }
     let is_requested = schedule.requested > schedule.success.map_or(0, |success| success.attempt.number);
-    let due = if is_requested { now_millis } else { due_millis(schedule, now_millis) };
+    let due = if is_requested { now_millis } else { due_millis(view, schedule, now_millis) };
     let retry = schedule.failure.as_ref().and_then(|failure| {
         let limit = RETRY_SECONDS_MAX.min(schedule.settings.rule.every_seconds.into());
         let delay = (RETRY_SECONDS << failure.count.saturating_sub(1).min(16)).min(limit);
         let ended = failure.attempt.started_millis.saturating_add(u64::from(failure.seconds) * 1000);
-        (ended <= now_millis.saturating_add(SKEW_MILLIS)).then(|| ended.saturating_add(delay * 1000))
+        (ended <= now_millis.saturating_add(FUTURE_MILLIS_MAX)).then(|| ended.saturating_add(delay * 1000))
     });
     due.max(retry.unwrap_or(0))
 }
 
 /// The seconds since a late backup was due; `None` if it is not late.
-fn late_seconds(schedule: &BackupSchedule, now_millis: u64) -> Option<u64> {
-    let overdue = now_millis.saturating_sub(due_millis(schedule, now_millis)) / 1000;
+fn late_seconds(view: &MetaState, schedule: &BackupSchedule, now_millis: u64) -> Option<u64> {
+    let overdue = now_millis.saturating_sub(due_millis(view, schedule, now_millis)) / 1000;
     (overdue > LATE_SECONDS + u64::from(schedule.settings.rule.every_seconds) / 4).then_some(overdue)
 }
 
@@ -130,7 +129,7 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
     });
     let mut wait = None;
     for schedule in idle {
-        let start = start_millis(schedule, now_millis);
+        let start = start_millis(view, schedule, now_millis);
         if start > now_millis {
             wait = Some(wait.unwrap_or(WAKE_MILLIS).min(start - now_millis));
         } else if let Ok(node) = choose_node(view, schedule, one_process) {

@@ -13,6 +13,7 @@ fn invalid<T>(message: &str) -> Result<T, ClusterError> {
 }
 
 /// Applies a request to the settings `old`. The caller checks the location, and fills in the repository's identity.
+/// `now_millis` is the local time in the schedule's time zone.
 ///
 /// # Errors
 /// A volume or node does not exist, or a value is missing or out of range.

@@ -26,7 +26,7 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         Some(SkippedVolume { name: view.volumes.get(id)?.name.to_string(), reason })
     });
     let running = live_attempt(view, schedule);
-    let next_millis = (running.is_none() && !volumes.is_empty()).then(|| start_millis(schedule, now_millis));
+    let next_millis = (running.is_none() && !volumes.is_empty()).then(|| start_millis(view, schedule, now_millis));
     // Busy nodes may be free by the time it is due.
     let waits_for = next_millis.and_then(|next| {
         choose_node(view, schedule, false).err().filter(|reason| next <= now_millis || *reason == NO_NODE_ONLINE)
@@ -38,13 +38,14 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         place: settings.place.clone(),
         key_file: settings.key_file.clone(),
         every_seconds: settings.rule.every_seconds,
+        time_zone: view.time_zone(raft_meta::ScheduleId::Backups(schedule.id)),
         keep: settings.rule.keep,
         daily: settings.rule.daily,
         weekly: settings.rule.weekly,
         nodes: settings.nodes.iter().map(|node| node_name(view, *node)).collect(),
         next_millis,
         waits_for: waits_for.map(str::to_owned),
-        late_seconds: late_seconds(schedule, now_millis).filter(|_| !volumes.is_empty()),
+        late_seconds: late_seconds(view, schedule, now_millis).filter(|_| !volumes.is_empty()),
         running: running.map(|attempt| run(view, attempt)),
         last_success: schedule.success.map(|it| BackupRun {
             seconds: Some(it.seconds),

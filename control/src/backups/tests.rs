@@ -74,6 +74,21 @@ fn a_schedule_runs_at_its_time_of_day_and_once_after_an_outage() {
 }
 
 #[test]
+fn a_schedule_keeps_its_local_time_of_day_when_summer_time_ends() {
+    let mut world = World::new();
+    world.daily(1, "/nas", Some(4 * 3600));
+    let mut zone = raft_meta::Transaction::default();
+    zone.set_time_zone(&world.0, raft_meta::ScheduleId::Backups(1), Some("Europe/Berlin"));
+    world.apply(zone);
+    // Summer time ends on day 20,023.
+    for day in 20_001..20_030 {
+        let due = (day * 24 + if day < 20_023 { 2 } else { 3 }) * HOUR;
+        assert!(world.start(due - 1).is_none() && world.start(due).is_some(), "day {day}");
+        world.finish(true);
+    }
+}
+
+#[test]
 fn a_clock_that_was_far_ahead_does_not_stop_backups() {
     let mut world = World::new();
     world.daily(1, "/nas", None);

@@ -1,5 +1,6 @@
 //! The problems that `xsan health` reports: what happened, what it means for guests, and what to do.
 
+mod clocks;
 pub(crate) mod disks;
 mod domains;
 mod give_up;
@@ -147,6 +148,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.0.extend(seen.volumes.iter().filter_map(|volume| space::quota(seen.facts, volume)));
     found.reservations(seen.volumes, seen.reservable);
     found.tiers(seen.tiers);
+    found.0.extend(clocks::problems(seen.facts));
     found.late_snapshots(seen.volumes);
     found.0.extend(crate::backups::status::problems(&seen.facts.view, seen.now_millis));
     found.0.extend(keys::problems(&seen.facts.view));

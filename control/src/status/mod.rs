@@ -42,7 +42,7 @@ pub struct Observation<'a> {
     pub facts: &'a Facts,
     /// The event log of the process that was asked.
     pub events: &'a [Event],
-    /// The wall clock, in milliseconds since 1970.
+    /// The cluster's time, in milliseconds since 1970.
     pub now_millis: u64,
     /// The NBD addresses of that process.
     pub nbd: &'a [String],

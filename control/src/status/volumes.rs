@@ -209,6 +209,7 @@ pub(super) fn volume_infos(
             schedule: view.schedules.get(&volume.id).map(|&Schedule { every_seconds, keep, daily, weekly }| {
                 SetSchedule { every_seconds, keep, daily, weekly }
             }),
+            schedule_time_zone: view.time_zone(raft_meta::ScheduleId::Snapshots(volume.id)),
             snapshot_late_seconds: told.filter(|_| view.incomplete(volume.id).is_none()).and_then(|_| {
                 let snapshots: Vec<_> = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
                 late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)

@@ -80,7 +80,7 @@ async fn answer_check(member: &Member, check: Check) -> Result<CheckAnswer, Clus
     };
     let candidacy = Candidacy {
         token: Some(ShownToken { number, secret_hash: JoinToken::hash_of(&secret) }),
-        now_millis: member.env.wall_millis(),
+        now_millis: member.time().millis,
         host: name.clone(),
         name,
         rack: None,
@@ -140,7 +140,7 @@ fn candidacy_of(request: &JoinRequest, now_millis: u64) -> Candidacy {
 async fn admit(admitter: &Admitter, request: &[u8], from: &str) -> Result<Admitted, ClusterError> {
     let member = &admitter.member;
     let request = parse(request)?;
-    let candidacy = candidacy_of(&request, member.env.wall_millis());
+    let candidacy = candidacy_of(&request, member.time().millis);
     if member.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNTOLD) {
         let text =
             "the XSAN release on this host is too old for the cluster: install the release that the other hosts run";

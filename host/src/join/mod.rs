@@ -142,7 +142,7 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
     Ok(token)
 }
 
-/// Makes a token.
+/// Creates a token that is valid from the time of this host's clock.
 ///
 /// # Errors
 /// No majority of the metadata answers.
@@ -153,6 +153,18 @@ pub async fn new_token(
     good_for: Duration,
     uses: u32,
 ) -> Result<JoinToken, ClusterError> {
+    new_token_at(env, consensus, cluster, env.wall_millis(), good_for, uses).await
+}
+
+/// Creates a token that is valid from `now_millis`.
+pub(crate) async fn new_token_at(
+    env: &Env,
+    consensus: &dyn Consensus,
+    cluster: ClusterId,
+    now_millis: u64,
+    good_for: Duration,
+    uses: u32,
+) -> Result<JoinToken, ClusterError> {
     let view = consensus.view();
     let Some(authority) = &view.hosts.authority else {
         return Err(ClusterError::Invalid(
@@ -160,7 +172,6 @@ pub async fn new_token(
         ));
     };
     let token = JoinToken::new(cluster, &authority.certificate, env.random()).map_err(refused)?;
-    let now_millis = env.wall_millis();
     let expires_millis = now_millis.saturating_add(u64::try_from(good_for.as_millis()).unwrap_or(u64::MAX));
     let record = TokenRecord { secret_hash: token.secret_hash(), expires_millis, uses_left: uses };
     consensus.propose(Command::AddToken { number: token.number(), token: record, now_millis }).await?;

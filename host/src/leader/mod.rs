@@ -10,6 +10,7 @@ use raft_meta::{Command, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use xsan_cluster::Done;
+use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::events::News;
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::{Detail, NodeReport, ReportCache, Reports, Versions};
@@ -40,6 +41,10 @@ impl LeaderState {
 pub trait Leader: Send + Sync + 'static {
     /// The environment.
     fn env(&self) -> &Env;
+    /// The cluster's time.
+    fn time(&self) -> ClusterTime {
+        ClusterTime::of_clock(self.env().wall_millis())
+    }
     /// Its replica of the metadata.
     fn group(&self) -> &RaftGroup;
     /// The volumes it serves.

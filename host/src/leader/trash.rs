@@ -96,7 +96,8 @@ async fn check(
     }
     let view = process.group().view();
     let taken = usage.update(process, &view).await;
-    let Some(volume) = next(&view, taken, process.env().wall_millis()) else {
+    let now_millis = process.time().confirmed_millis;
+    let Some(volume) = next(&view, taken, now_millis) else {
         let is_nearly_short = taken.values().any(|percent| *percent >= NEARLY_PERCENT);
         return Ok(if is_nearly_short { SHORT_INTERVAL } else { INTERVAL });
     };
@@ -105,7 +106,6 @@ async fn check(
         0 => "its retention has expired".to_owned(),
         _ => format!("its pool is {} % full", taken.get(&volume.pool).unwrap_or(&100)),
     });
-    let now_millis = process.env().wall_millis();
     process.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await?;
     if let Some(reason) = reason {
         let message = format!("volume {} is deleted permanently from the trash because {reason}", volume.name);

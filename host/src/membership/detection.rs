@@ -150,7 +150,7 @@ async fn judge(process: &dyn Leader, detector: &mut Detector, term: u64) -> u32 
             term,
             from: node.state,
             to: verdict.state,
-            now_millis: process.env().wall_millis(),
+            now_millis: process.time().millis,
             reason,
         };
         proposed += 1;

@@ -81,12 +81,15 @@ impl Serving {
     #[must_use]
     pub fn start(&self) -> Vec<TaskHandle> {
         let Member { env, consensus, .. } = self.member();
+        let (member, volumes) = (self.member().clone(), self.volumes().clone());
+        let schedules =
+            snapshots::follow_with(env.clone(), Arc::new(move || member.time()), volumes, Arc::clone(consensus));
         let mut tasks = vec![
             env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
             env.spawn("attachments", Arc::clone(&self.attachments).maintain()),
             env.spawn("keys", Arc::clone(&self.keys).follow()),
             env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
-            env.spawn("snapshots", snapshots::follow(env.clone(), self.volumes().clone(), Arc::clone(consensus))),
+            env.spawn("snapshots", schedules),
         ];
         if self.member().own().is_some() {
             let (announcer, member) = (Arc::clone(&self.announcer), self.member().clone());

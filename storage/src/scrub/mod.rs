@@ -135,9 +135,11 @@ impl Scrubber {
     }
 
     fn until_due(&self) -> Duration {
-        let report = self.report_mut();
+        let (mut report, now) = (self.report_mut(), self.env.wall_millis());
+        // The clock may have been set back.
+        report.began_millis = report.began_millis.min(now);
         let due = report.began_millis.saturating_add(u64::try_from(self.every.as_millis()).unwrap_or(u64::MAX));
-        let left = if report.is_running { 0 } else { due.saturating_sub(self.env.wall_millis()) };
+        let left = if report.is_running { 0 } else { due.saturating_sub(now) };
         Duration::from_millis(left)
     }
 

@@ -1,0 +1,70 @@
+//! What `xsan snapshot schedule` and `xsan backup schedule set` tell users about a change.
+
+use super::{Failure, output, refused};
+use xsan_api::SetSchedule;
+use xsan_api::text::exact_duration;
+
+/// How `new` keeps less than `old`. A schedule with `keep` 0 deletes nothing.
+fn reductions(old: SetSchedule, new: SetSchedule) -> Vec<String> {
+    match (old.keep, new.keep) {
+        (_, 0) => return Vec::new(),
+        (0, _) => return vec!["all were kept until now".to_owned()],
+        _ => {}
+    }
+    let counts = [("newest", old.keep, new.keep), ("daily", old.daily, new.daily), ("weekly", old.weekly, new.weekly)];
+    let lower = counts.into_iter().filter(|(_, old, new)| new < old);
+    let mut found: Vec<String> = lower.map(|(kind, old, new)| format!("{new} {kind} instead of {old}")).collect();
+    let [before, after] = [old, new].map(|rule| u64::from(rule.keep) * u64::from(rule.every_seconds));
+    if new.every_seconds < old.every_seconds && after < before {
+        found.push(format!("the newest cover {} instead of {}", exact_duration(after), exact_duration(before)));
+    }
+    found
+}
+
+/// Warns if a schedule now deletes more of its `items`. `command` changes that schedule.
+pub(super) fn warn_if_shorter(items: &str, command: &str, old: SetSchedule, new: SetSchedule) {
+    let reductions = reductions(old, new);
+    if reductions.is_empty() {
+        return;
+    }
+    let SetSchedule { every_seconds, keep, daily, weekly } = old;
+    let every = exact_duration(every_seconds.into()).replace(' ', "");
+    let options = match keep {
+        0 => "--keep-all".to_owned(),
+        _ => format!("--every {every} --keep {keep} --daily {daily} --weekly {weekly}"),
+    };
+    output::remark(&format!(
+        "warning: from its next run on, the schedule deletes {items} that it would have kept ({}); to undo this, run \
+         `{command} {options}`",
+        reductions.join(", ")
+    ));
+}
+
+/// Fails if a daemon of an older release has ignored the time zone of a request.
+pub(super) fn check_time_zone(requested: Option<&str>, stored: Option<&str>) -> Result<(), Failure> {
+    if requested.is_none_or(|name| stored.is_some() || name.eq_ignore_ascii_case("UTC")) {
+        return Ok(());
+    }
+    let message = "the schedule was set in UTC, because the daemon does not support time zones".to_owned();
+    Err(refused("unavailable", message, "upgrade all hosts, then repeat the command"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_change_that_keeps_less_is_named() {
+        let old = SetSchedule { every_seconds: 3600, keep: 24, daily: 7, weekly: 0 };
+        let all = SetSchedule { keep: 0, daily: 0, ..old };
+        assert_eq!(reductions(old, SetSchedule { daily: 2, weekly: 4, ..old }), ["2 daily instead of 7"]);
+        assert_eq!(
+            reductions(old, SetSchedule { every_seconds: 1800, ..old }),
+            ["the newest cover 12 h instead of 1 d"]
+        );
+        assert_eq!(reductions(all, old), ["all were kept until now"]);
+        for new in [old, all, SetSchedule { every_seconds: 1800, keep: 48, ..old }] {
+            assert!(reductions(old, new).is_empty(), "{new:?}");
+        }
+    }
+}
