@@ -138,6 +138,8 @@ struct State {
     story: Option<Vec<String>>,
     print: bool,
     failed: Option<String>,
+    /// The processes whose wall clocks were set, and how far they are ahead of the true time.
+    wall_clocks: BTreeMap<Owner, i64>,
 }
 
 /// The executor; clones share it.
@@ -163,6 +165,7 @@ impl Executor {
             story: Some(Vec::new()),
             print,
             failed: None,
+            wall_clocks: BTreeMap::new(),
         };
         Self { state: Arc::new(Mutex::new(state)), ready: Arc::default() }
     }
@@ -189,6 +192,11 @@ impl Executor {
             clock,
             dice: Mutex::new(Dice::new(owner.0)),
         }))
+    }
+
+    /// Sets the wall clock of a process ahead of the true time, which is that of [`WORLD`].
+    pub(crate) fn set_wall_clock(&self, owner: Owner, ahead_millis: i64) {
+        self.state().wall_clocks.insert(owner, ahead_millis);
     }
 
     /// Simulated time since the start of the run.
@@ -453,7 +461,12 @@ impl Runtime for Process {
     }
 
     fn wall_millis(&self) -> u64 {
-        1_700_000_000_000 + self.clock.wall_offset_millis + self.executor.state().now / 1_000_000
+        let state = self.executor.state();
+        let true_millis = 1_700_000_000_000 + state.now / 1_000_000;
+        match state.wall_clocks.get(&self.owner) {
+            Some(ahead) => true_millis.saturating_add_signed(*ahead),
+            None => true_millis + self.clock.wall_offset_millis,
+        }
     }
 
     fn random(&self) -> u64 {

@@ -474,7 +474,11 @@ impl Hosts {
             }
             let status = outcome.json();
             let is_made = status["pools"].as_array().is_some_and(|pools| !pools.is_empty());
-            if status["health"] == "ok" && is_made { Ok(()) } else { Err(status["reasons"].to_string()) }
+            // The clocks of machines differ on purpose.
+            let is_harmless = |problem: &Value| problem["severity"] == "info" || problem["code"] == "CLOCK_SKEW";
+            let is_only_skewed = status["problems"].as_array().is_some_and(|problems| problems.iter().all(is_harmless));
+            let is_ok = status["health"] == "ok" || (!self.machines.is_empty() && is_only_skewed);
+            if is_ok && is_made { Ok(()) } else { Err(status["reasons"].to_string()) }
         });
     }
 

@@ -66,6 +66,11 @@ impl Machine {
         self.tell("clock", Some(&text));
     }
 
+    /// Sets its date so far ahead of the true one.
+    pub fn set_date(&mut self, ahead_millis: i64) {
+        self.jump(ahead_millis - self.wall_millis);
+    }
+
     /// Its disks are new ones.
     pub fn forget_disks(&self) {
         // There is nothing to forget before the first start.

@@ -181,7 +181,6 @@ async fn next_success(fleet: &Fleet, otherwise: &str) {
     until(fleet, otherwise, || std::future::ready(succeeded() > started)).await;
 }
 
-/// Asks the leader: the simulated clocks differ by days, and its clock has dated the attempts.
 async fn is_late_and_failed(fleet: &Fleet) -> bool {
     let leader = fleet.machines().iter().filter_map(|machine| machine.daemon()).find(|it| it.host.member().leads());
     let Some(leader) = leader else { return false };
@@ -210,7 +209,9 @@ pub(super) async fn check(fleet: &Fleet) {
     }
     let most_snapshots = || {
         let view = fleet.view();
-        view.volumes.keys().map(|volume| view.snapshots_of(*volume).count()).max().unwrap_or(0)
+        let of_backups =
+            |volume| view.snapshots_of(volume).filter(|(.., it)| it.name.as_str().starts_with("backup-")).count();
+        view.volumes.keys().copied().map(of_backups).max().unwrap_or(0)
     };
     until(fleet, "no backup starts after the faults", || std::future::ready(newest(fleet).running.is_some())).await;
     let node = newest(fleet).running.and_then(|attempt| Some(fleet.view().node(attempt.node)?.name.to_string()));

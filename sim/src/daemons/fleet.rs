@@ -19,7 +19,6 @@ use std::time::Duration;
 use xsan_api::ClusterStatus;
 use xsan_env::Env;
 use xsan_gateway::Transport;
-use xsan_host::admin::status::cluster_status;
 use xsan_types::{Scheme, VolumeId};
 
 /// The pool that every cluster has: 2+1.
@@ -135,7 +134,7 @@ impl Fleet {
 
     /// What `xsan status` says.
     pub(super) async fn status(&self) -> ClusterStatus {
-        cluster_status(&*self.any().expect("a daemon runs").host, &[]).await
+        super::clocks::status_despite_skew(&self.any().expect("a daemon runs")).await
     }
 
     /// A person's word, while a majority answers.
@@ -224,6 +223,8 @@ impl Fleet {
             Err(error) => self.executor.fail(error),
         }
         if let Some((daemon, share)) = machine.daemon().zip(self.share.as_ref()) {
+            // In these runs only one clock is wrong.
+            self.executor.set_wall_clock(daemon.owner, 0);
             backups::start(&daemon, share);
         }
     }

@@ -59,7 +59,7 @@ impl DiskDriver for NoMoreDisks {
 /// A daemon that runs.
 #[derive(Clone)]
 pub(super) struct Daemon {
-    owner: Owner,
+    pub owner: Owner,
     pub env: Env,
     pub host: Arc<Host>,
     gateway: Server,

@@ -7,6 +7,7 @@
 mod admin;
 mod backups;
 mod beyond;
+mod clocks;
 mod fleet;
 mod guest;
 mod healing;
@@ -40,7 +41,7 @@ const FAULTS_PER_LOSS: u64 = 6;
 /// Beyond what the pool tolerates, one disaster counts as so many faults.
 const FAULTS_PER_DISASTER: u64 = 4;
 
-/// Runs one seed; of `options` only the number of faults, `beyond`, `snapshots` (a backup schedule runs), the canary and whether the story is told.
+/// Runs one seed; of `options` only the number of faults, `beyond`, `snapshots` (schedules run while a clock jumps), the canary and whether the story is told.
 ///
 /// # Errors
 /// A promise was broken, a task panicked, or the run does not end.
@@ -89,9 +90,12 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         Canary::NeverProbes => _ = Healing::begin(story).await.disk_dies_in_a_quiet_pool().await,
         Canary::GivenUpIsAway => Healing::begin(story).await.too_many_disks_are_lost().await,
         _ if options.snapshots => {
-            backups::schedule(&fleet).await;
-            story.tell(options.faults).await;
-            backups::check(&fleet).await;
+            let with_backups = async {
+                backups::schedule(&fleet).await;
+                story.tell(options.faults).await;
+                backups::check(&fleet).await;
+            };
+            clocks::during(&fleet, Dice::new(dice.word()), with_backups).await;
         }
         _ => {
             story.tell(options.faults).await;

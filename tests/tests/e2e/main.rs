@@ -21,6 +21,7 @@ mod bench;
 mod cache;
 mod certificates;
 mod clients;
+mod clocks;
 mod cold;
 mod commands;
 mod console;

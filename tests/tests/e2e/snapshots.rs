@@ -242,6 +242,22 @@ fn a_schedule_makes_snapshots_and_lets_old_ones_go() {
         let listed = cluster.ok(&["snapshot", "list", "vm1"]);
         if listed[0]["is_scheduled"] == true { Ok(()) } else { Err(listed.to_string()) }
     });
+    let change = |options: &str| {
+        let changed = cluster.run(&format!("snapshot schedule vm1 {options}").split(' ').collect::<Vec<_>>());
+        assert_eq!(changed.code, 0, "{changed:?}");
+        changed.stderr
+    };
+    assert!(!change("--daily 7 --time-zone Europe/Berlin").contains("warning"));
+    assert!(!change("--every 2m").contains("warning"));
+    let volume = cluster.ok(&["volume", "stat", "vm1"]);
+    assert_eq!(volume["schedule"], serde_json::json!({ "every_seconds": 120, "keep": 2, "daily": 7, "weekly": 0 }));
+    assert_eq!(volume["schedule_time_zone"], "Europe/Berlin");
+    let warning = change("--daily 1");
+    assert!(
+        warning.contains("1 daily instead of 7") && warning.contains("--every 2min --keep 2 --daily 7"),
+        "{warning}"
+    );
+    assert_eq!(cluster.run(&["snapshot", "schedule", "vm1", "--time-zone", "Berlin"]).code, INVALID);
     cluster.ok(&["snapshot", "schedule", "vm1", "--none"]);
 }
 

@@ -5,6 +5,7 @@ use super::audit::Audit;
 use super::workload::Tracked;
 use super::{DISKS_MIN, HOSTS_MIN, recovery, salvage};
 use crate::canary::Canary;
+use crate::daemons::clocks::status_despite_skew;
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::{Daemon, Machine};
 use crate::executor::Dice;
@@ -17,7 +18,6 @@ use xsan_api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, 
 use xsan_cluster::error::ClusterError;
 use xsan_control::survival::data_loss;
 use xsan_env::Moment;
-use xsan_host::admin::status::cluster_status;
 use xsan_host::{Cluster, Host};
 use xsan_types::DeviceId;
 
@@ -114,7 +114,7 @@ impl Operator {
             } else {
                 let daemon = &running[self.dice.below(running.len() as u64) as usize];
                 self.follow_up_on_drain(daemon).await;
-                let status = cluster_status(&*daemon.host, &[]).await;
+                let status = status_despite_skew(daemon).await;
                 self.audit.check(&self.fleet, &self.volumes, &status).await;
                 if self.is_done(&daemon.host.view(), &status) {
                     return self.note(|| format!("the operator has reached {goal:?}"));
