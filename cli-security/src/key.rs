@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{HostKeys, KeyRotation, KeyStatus, RotateKey};
-use xsan_keys::key::KEYS_MAX;
 use xsan_keys::source::TEXT_BYTES_MAX;
 use xsan_keys::{ClusterKey, KeyId};
 use xsan_terminal::output::{self, line};
@@ -90,14 +89,12 @@ fn generate(path: &Path) -> io::Result<KeyId> {
     }
     let mut old = Vec::new();
     (&file).take(TEXT_BYTES_MAX as u64).read_to_end(&mut old)?;
-    if !old.is_empty() && ClusterKey::parse_all(&old).map_err(invalid)?.len() == KEYS_MAX {
-        return Err(invalid(format!("it already has {KEYS_MAX} keys")));
-    }
-    if old.last().is_some_and(|last| *last != b'\n') {
-        file.write_all(b"\n")?;
-    }
     let key = ClusterKey::generate();
-    file.write_all(key.text().as_bytes())?;
+    let addition = key.addition_to(&old).map_err(invalid)?;
+    if old.len() + addition.len() > TEXT_BYTES_MAX {
+        return Err(invalid(format!("it would be larger than {} KiB; remove some comments", TEXT_BYTES_MAX >> 10)));
+    }
+    file.write_all(&addition)?;
     file.sync_all()?;
     File::open(std::fs::canonicalize(path)?.parent().unwrap_or(Path::new("/")))?.sync_all()?;
     Ok(key.id())

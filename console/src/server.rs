@@ -148,7 +148,7 @@ impl Visit {
 
     /// Every request with a token is redirected, so that the token does not stay in the address bar.
     async fn log_in(&self, fields: &Fields) -> Result<Response, ClientError> {
-        let token = fields.text("token");
+        let token = &xsan_env::input::token(fields.text("token"));
         if token.is_empty() {
             return Ok(respond(StatusCode::OK, login_page(fields.text("reason"))));
         }

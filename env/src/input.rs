@@ -43,42 +43,108 @@ pub fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<String> {
     decode_text(&read(path, bytes_max)?)
 }
 
-/// Decodes text as editors save it: UTF-8, UTF-16 or UTF-32 with or without a byte order mark, or else Latin-1. All line
-/// endings become LF.
+/// How a text file stores its characters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// UTF-8.
+    Utf8,
+    /// UTF-16, little-endian. Windows calls it "Unicode".
+    Utf16Le,
+    /// UTF-16, big-endian.
+    Utf16Be,
+    /// UTF-32, little-endian.
+    Utf32Le,
+    /// UTF-32, big-endian.
+    Utf32Be,
+    /// Windows-1252, which extends Latin-1. Windows calls it "ANSI".
+    Windows1252,
+}
+
+/// The characters 0x80 to 0x9f of Windows-1252. All others have their Unicode number.
+const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
+
+fn windows_1252(byte: u8) -> char {
+    let special = byte.checked_sub(0x80).filter(|index| *index < 0x20);
+    special.and_then(|index| WINDOWS_1252.chars().nth(index.into())).unwrap_or(byte.into())
+}
+
+impl Encoding {
+    /// By the byte order mark, or else by the first character.
+    #[must_use]
+    pub fn of(bytes: &[u8]) -> Self {
+        match bytes {
+            [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => Self::Utf32Le,
+            [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0xff, ..] => Self::Utf32Be,
+            [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Self::Utf16Le,
+            [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Self::Utf16Be,
+            _ if std::str::from_utf8(bytes).is_ok() => Self::Utf8,
+            _ => Self::Windows1252,
+        }
+    }
+
+    /// Adds no byte order mark. `None`: the encoding lacks one of the characters.
+    #[must_use]
+    pub fn encode(self, text: &str) -> Option<Vec<u8>> {
+        let numbers = text.chars().map(u32::from);
+        match self {
+            Self::Utf8 => Some(text.into()),
+            Self::Utf16Le => Some(text.encode_utf16().flat_map(u16::to_le_bytes).collect()),
+            Self::Utf16Be => Some(text.encode_utf16().flat_map(u16::to_be_bytes).collect()),
+            Self::Utf32Le => Some(numbers.flat_map(u32::to_le_bytes).collect()),
+            Self::Utf32Be => Some(numbers.flat_map(u32::to_be_bytes).collect()),
+            Self::Windows1252 => text.chars().map(|c| (0..=u8::MAX).find(|byte| windows_1252(*byte) == c)).collect(),
+        }
+    }
+
+    /// Passes each character to `visit`. `None`: the bytes are not text in this encoding.
+    fn decode(self, bytes: &[u8], mut visit: impl FnMut(char)) -> Option<()> {
+        let next = |c: Option<char>| c.filter(|c| *c != '\0').map(&mut visit);
+        match self {
+            Self::Utf8 => std::str::from_utf8(bytes).ok()?.chars().map(Some).try_for_each(next),
+            Self::Utf16Le | Self::Utf16Be => {
+                let unit = if self == Self::Utf16Le { u16::from_le_bytes } else { u16::from_be_bytes };
+                let (units, []) = bytes.as_chunks::<2>() else { return None };
+                char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok).try_for_each(next)
+            }
+            Self::Utf32Le | Self::Utf32Be => {
+                let unit = if self == Self::Utf32Le { u32::from_le_bytes } else { u32::from_be_bytes };
+                let (units, []) = bytes.as_chunks::<4>() else { return None };
+                units.iter().copied().map(unit).map(char::from_u32).try_for_each(next)
+            }
+            // Any bytes are valid in it, so only control characters reveal a binary file.
+            Self::Windows1252 => {
+                let is_text = |c: &char| !c.is_ascii_control() || c.is_ascii_whitespace();
+                bytes.iter().map(|byte| Some(windows_1252(*byte)).filter(is_text)).try_for_each(next)
+            }
+        }
+    }
+}
+
+/// Decodes text as editors save it, in any [`Encoding`], with or without a byte order mark. All line endings become LF.
+///
+/// The result is the only copy in memory, so the caller can erase a secret.
 ///
 /// # Errors
 /// `InvalidInput` if the bytes are not text.
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    let text = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => utf32(bytes, u32::from_le_bytes),
-        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0xff, ..] => utf32(bytes, u32::from_be_bytes),
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => utf16(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => utf16(bytes, u16::from_be_bytes),
-        _ => std::str::from_utf8(bytes).ok().map(str::to_owned).or_else(|| latin1(bytes)),
+    let not_text = || io::Error::new(io::ErrorKind::InvalidInput, "the file is not text; save it as UTF-8");
+    let (encoding, mut length) = (Encoding::of(bytes), 0);
+    encoding.decode(bytes, |c| length += c.len_utf8()).ok_or_else(not_text)?;
+    let (mut text, mut previous) = (String::with_capacity(length), '\0');
+    let push = |c| match (std::mem::replace(&mut previous, c), c) {
+        ('\r', '\n') => {}
+        (_, '\u{feff}') if text.is_empty() => {}
+        (_, '\r') => text.push('\n'),
+        _ => text.push(c),
     };
-    let text = text.filter(|text| !text.contains('\0'));
-    let text =
-        text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the file is not text; save it as UTF-8"))?;
+    encoding.decode(bytes, push).ok_or_else(not_text)?;
     // DOS programs end a file with Ctrl-Z.
-    Ok(text.trim_start_matches('\u{feff}').trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n"))
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let units = bytes.chunks(2).map(|pair| pair.try_into().ok().map(unit)).collect::<Option<Vec<u16>>>()?;
-    String::from_utf16(&units).ok()
-}
-
-fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Option<String> {
-    bytes.chunks(4).map(|four| char::from_u32(unit(four.try_into().ok()?))).collect()
-}
-
-fn latin1(bytes: &[u8]) -> Option<String> {
-    let is_text = bytes.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace());
-    is_text.then(|| bytes.iter().copied().map(char::from).collect())
+    text.truncate(text.trim_end_matches('\x1a').len());
+    Ok(text)
 }
 
 /// Undoes what web pages and word processors do to pasted text: typographic quotes and spaces become ASCII, and invisible
-/// characters are removed.
+/// characters are removed. Like [`decode_text`], it makes no other copy.
 #[must_use]
 pub fn plain(text: &str) -> String {
     let plain = |c: char| match c {
@@ -88,7 +154,19 @@ pub fn plain(text: &str) -> String {
         c if c.is_whitespace() && !c.is_ascii() => Some(' '),
         c => Some(c),
     };
-    text.chars().filter_map(plain).collect()
+    let mut result = String::with_capacity(text.len());
+    result.extend(text.chars().filter_map(plain));
+    result
+}
+
+/// A token or key that XSAN has generated, as it was typed, pasted or saved. It contains no white space and no quotes, so those
+/// were added by a mail program or a person.
+#[must_use]
+pub fn token(text: &str) -> String {
+    let mut token = plain(text);
+    // `$(cat FILE)` keeps the byte order mark of UTF-16, which then is not valid UTF-8.
+    token.retain(|c| !c.is_whitespace() && !['"', '\'', '`', char::REPLACEMENT_CHARACTER].contains(&c));
+    token
 }
 
 /// Like [`read_text`], for certificates and keys. PEM parsers accept neither indentation nor invisible characters.
@@ -150,7 +228,26 @@ mod tests {
             forms.iter().for_each(|bytes| assert_eq!(decode_text(bytes).expect("text"), "# é\na=1\n", "{bytes:?}"));
         }
         assert_eq!(decode_text(b"# \xe9\n").expect("Latin-1"), "# é\n");
+        assert_eq!(decode_text(b"\x80\x93\x9f\xa0").expect("Windows-1252"), "€“Ÿ\u{a0}");
         assert!(decode_text(b"\x30\x82\x01\x0a").is_err() && decode_text(&[0; 8]).is_err());
+    }
+
+    #[test]
+    fn encoded_text_is_recognized_and_decoded() {
+        use Encoding::{Utf8, Utf16Be, Utf16Le, Utf32Be, Utf32Le, Windows1252};
+        for encoding in [Utf8, Utf16Le, Utf16Be, Utf32Le, Utf32Be, Windows1252] {
+            let bytes = encoding.encode("5 € für\n").expect("it has these characters");
+            assert_eq!((Encoding::of(&bytes), &*decode_text(&bytes).expect("text")), (encoding, "5 € für\n"));
+        }
+        assert_eq!(Windows1252.encode("я"), None);
+    }
+
+    #[test]
+    fn a_token_is_read_as_people_paste_it() {
+        for text in ["a-b_c", " \u{201c}a-b\r\n_c\u{201d}\u{a0}", "\u{feff}'a-b_c\u{200b}'", "\u{fffd}\u{fffd}a-b_c\r"]
+        {
+            assert_eq!(token(text), "a-b_c");
+        }
     }
 
     #[test]

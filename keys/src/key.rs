@@ -6,6 +6,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Write};
 use std::str::FromStr;
+use xsan_env::input::{self, Encoding};
 use xsan_types::{ClusterId, VolumeId};
 use zeroize::Zeroizing;
 
@@ -85,11 +86,13 @@ impl ClusterKey {
     /// # Errors
     /// What is wrong, without quoting the text.
     pub fn parse_all(text: &[u8]) -> Result<Vec<Self>, String> {
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-        let lines = (1_usize..).zip(text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii));
-        let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with(b"#"));
-        let parse = |(number, line): (usize, &[u8])| {
-            from_hex(line).map(Self).ok_or_else(|| format!("line {number} is not a key of 64 hexadecimal digits"))
+        // A comment may contain any bytes.
+        let text = Zeroizing::new(input::decode_text(text).unwrap_or_else(|_| String::from_utf8_lossy(text).into()));
+        let lines = (1_usize..).zip(text.lines().map(|line| Zeroizing::new(input::token(line))));
+        let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+        let parse = |(number, line): (usize, Zeroizing<String>)| {
+            let key = from_hex(line.as_bytes());
+            key.map(Self).ok_or_else(|| format!("line {number} is not a key of 64 hexadecimal digits"))
         };
         let keys: Vec<Self> = lines.take(KEYS_MAX + 1).map(parse).collect::<Result<_, _>>()?;
         match keys.len() {
@@ -108,6 +111,25 @@ impl ClusterKey {
         let _ = self.0.iter().try_for_each(|byte| write!(text, "{byte:02x}"));
         text.push('\n');
         text
+    }
+
+    /// The bytes that add this key to a key file with the content `file`, in the encoding of that file.
+    ///
+    /// # Errors
+    /// Why the file cannot take it, without quoting the text.
+    pub fn addition_to(&self, file: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
+        if !file.is_empty() && Self::parse_all(file)?.len() == KEYS_MAX {
+            return Err(format!("it already has {KEYS_MAX} keys"));
+        }
+        let encode = |text: &str| Zeroizing::new(Encoding::of(file).encode(text).unwrap_or_default());
+        let (newline, text) = (encode("\n"), encode(&self.text()));
+        let separator = if file.is_empty() || file.ends_with(&newline) { &[][..] } else { &newline[..] };
+        let addition = Zeroizing::new([separator, &text[..]].concat());
+        // An unreadable file would take all encrypted volumes offline.
+        match Self::parse_all(&Zeroizing::new([file, &addition[..]].concat())) {
+            Ok(keys) if keys.last().map(Self::id) == Some(self.id()) => Ok(addition),
+            _ => Err("it would become unreadable; save it as UTF-8 first".to_owned()),
+        }
     }
 
     fn derive(&self, purpose: &str) -> hmac::Tag {
@@ -176,6 +198,28 @@ mod tests {
             damaged[at] ^= 1;
             assert!(key.unwrap(&postcard::from_bytes(&damaged).unwrap(), ClusterId(1), VolumeId(2)).is_none());
         }
+    }
+
+    #[test]
+    fn a_key_file_is_read_and_extended_however_an_editor_has_saved_it() {
+        let (old, new) = (ClusterKey::parse_all(KEY.as_bytes()).unwrap().remove(0), ClusterKey::generate());
+        let ids = |file: &[u8]| ClusterKey::parse_all(file).unwrap().iter().map(ClusterKey::id).collect::<Vec<_>>();
+        let texts = [
+            format!("\u{feff}# für\r\n{KEY}\r\n"),
+            format!("# für\r{KEY}\r"),
+            format!(" \u{201c}{} {}\u{201d}\u{a0}", &KEY[..32], &KEY[32..]),
+        ];
+        let encodings =
+            [Encoding::Utf8, Encoding::Utf16Le, Encoding::Utf16Be, Encoding::Utf32Le, Encoding::Windows1252];
+        for text in texts {
+            for file in encodings.iter().filter_map(|encoding| encoding.encode(&text)) {
+                assert_eq!(ids(&file), [old.id()], "{file:?}");
+                let addition = new.addition_to(&file).unwrap();
+                assert_eq!(ids(&[&file[..], &addition[..]].concat()), [old.id(), new.id()], "{file:?}");
+            }
+        }
+        assert_eq!(*new.addition_to(b"").unwrap(), new.text().as_bytes());
+        assert!(new.addition_to(format!("{KEY}\n\x1a").as_bytes()).is_err());
     }
 
     #[test]

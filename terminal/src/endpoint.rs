@@ -44,7 +44,7 @@ impl Endpoint {
     pub fn client(&self) -> Result<Client, Failure> {
         let env = OsRuntime::current();
         let client = match self.url() {
-            Some(url) => Client::https(env, url, &self.ca()?)?.with_token(self.token()?.trim()),
+            Some(url) => Client::https(env, url, &self.ca()?)?.with_token(&input::token(&self.token()?)),
             None => Client::new(env, self.admin.clone().or_else(node_dir::installed_socket).ok_or_else(no_admin)?),
         };
         let notify =
@@ -71,6 +71,7 @@ impl Endpoint {
         }
         let next_step =
             "pass --admin-token-file FILE or set XSAN_ADMIN_TOKEN; `xsan api-token create` on a host prints one";
-        std::env::var(TOKEN_VARIABLE).map_err(|_| usage("a URL requires an API token", next_step))
+        let token = std::env::var_os(TOKEN_VARIABLE).ok_or_else(|| usage("a URL requires an API token", next_step))?;
+        Ok(token.to_string_lossy().into_owned())
     }
 }

@@ -25,8 +25,14 @@ const PASSES: u32 = 3;
 const LANES: u32 = 1;
 
 /// What a user encrypts backups with: a passphrase, or the content of a file.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Eq)]
 pub struct UserKey(Vec<u8>);
+
+impl PartialEq for UserKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.secret() == other.secret()
+    }
+}
 
 impl fmt::Debug for UserKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -38,8 +44,13 @@ impl UserKey {
     /// Ends of lines behind it do not count, since editors add them. `None` if nothing is left.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Option<Self> {
-        let end = bytes.iter().rposition(|byte| !b"\r\n".contains(byte))?;
-        Some(Self(bytes[..=end].to_vec()))
+        Some(Self(bytes.to_vec())).filter(|key| !key.secret().is_empty())
+    }
+
+    /// The bytes that count.
+    fn secret(&self) -> &[u8] {
+        let end = self.0.iter().rposition(|byte| !b"\r\n".contains(byte));
+        &self.0[..end.map_or(0, |last| last + 1)]
     }
 
     /// Whether it has no text besides a byte order mark and white space.
@@ -51,7 +62,8 @@ impl UserKey {
     /// This key, and then the same text as other editors save it.
     pub(crate) fn forms(&self) -> Vec<Self> {
         let mut forms = vec![self.clone()];
-        for form in key_text::forms(&self.0).iter().filter_map(|bytes| Self::new(bytes)) {
+        let files = key_text::text(&self.0).map(|text| key_text::forms(&text)).unwrap_or_default();
+        for form in files.iter().filter_map(|bytes| Self::new(bytes)) {
             if !forms.contains(&form) {
                 forms.push(form);
             }
@@ -59,11 +71,19 @@ impl UserKey {
         forms
     }
 
+    /// This key, unless other forms of its text would not lead to it. Then the text in UTF-8, without surrounding white space.
+    pub(crate) fn for_new_repository(&self) -> Self {
+        let clean = key_text::text(&self.0).and_then(|text| Self::new(text.trim().as_bytes()));
+        // Random bytes can look like text. The file itself must open the repository in any case.
+        let is_better = |clean: &Self| !clean.forms().contains(self) && self.forms().contains(clean);
+        clean.filter(is_better).unwrap_or_else(|| self.clone())
+    }
+
     fn lock(&self, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
         let params = Params::new(MEMORY_KIB, PASSES, LANES, Some(32)).expect("the numbers are in Argon2's bounds");
         let mut key = [0; 32];
         let argon = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-        argon.hash_password_into(&self.0, salt, &mut key).expect("the lengths are in Argon2's bounds");
+        argon.hash_password_into(self.secret(), salt, &mut key).expect("the lengths are in Argon2's bounds");
         LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the key has the algorithm's length"))
     }
 }
@@ -92,7 +112,8 @@ impl Head {
             let locked = &mut rest[..32];
             locked.copy_from_slice(&secret);
             // The salt is new, so the lock is, and 0 is used once.
-            let tag = user.lock(&salt).seal_in_place_separate_tag(nonce(), Aad::from(&*before), locked);
+            let tag =
+                user.for_new_repository().lock(&salt).seal_in_place_separate_tag(nonce(), Aad::from(&*before), locked);
             rest[32..48].copy_from_slice(tag.expect("32 bytes are not too many").as_ref());
         }
         let hash = blake3::hash(&bytes[..HASH_AT]);

@@ -3,74 +3,96 @@
 //! A repository is locked with the bytes of the first key file, so that file opens it with every release. A file with the
 //! same text in another form opens it too, because each form is tried.
 
-const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
+use xsan_env::input::{Encoding, decode_text, plain};
+
 const BOM: char = '\u{feff}';
 /// A longer file was not typed.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
 /// The text of a file, with LF line endings and without a byte order mark or trailing line endings. `None` if it is binary.
 pub fn text(bytes: &[u8]) -> Option<String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        // The last byte of a big-endian line ending may have been removed.
-        let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16(&units).ok()
-    };
-    let text = match bytes {
-        _ if bytes.len() > TEXT_BYTES_MAX => return None,
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ => {
-            let bytes = bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes);
-            let latin1 = |_| bytes.iter().copied().map(char::from).collect();
-            String::from_utf8(bytes.to_vec()).unwrap_or_else(latin1)
-        }
-    };
-    let text = text.replace("\r\n", "\n").replace('\r', "\n").trim_end_matches('\n').to_owned();
-    (!text.chars().any(|char| char.is_control() && !char.is_whitespace())).then_some(text)
+    let text = decode_text(Some(bytes).filter(|bytes| bytes.len() <= TEXT_BYTES_MAX)?).ok()?;
+    let is_binary = text.chars().any(|char| char.is_control() && !char.is_whitespace());
+    (!is_binary).then(|| text.trim_end_matches('\n').to_owned())
 }
 
-/// Files that an editor may have saved for the text of this one, most likely first. Some may be equal.
-pub fn forms(bytes: &[u8]) -> Vec<Vec<u8>> {
-    let Some(text) = text(bytes) else { return Vec::new() };
+/// Files that an editor may have saved for a text, most likely first. Some may be equal. Each takes a tenth of a second to try.
+pub fn forms(text: &str) -> Vec<Vec<u8>> {
+    let (trimmed, pasted) = (text.trim(), plain(text));
+    // macOS and some input methods store `é` as two characters.
+    let composed = ComposingNormalizerBorrowed::new_nfc().normalize(trimmed);
+    let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(trimmed);
     let mut forms = Vec::new();
-    for text in [text.as_str(), text.trim()] {
+    for text in [text, trimmed, &*composed, &*decomposed, pasted.trim()] {
+        let mut add = |encoding: Encoding, text: &str| forms.extend(encoding.encode(text));
         for ending in ["\n", "\r\n"] {
             let text = text.replace('\n', ending);
-            forms.extend([text.clone().into_bytes(), format!("{BOM}{text}").into_bytes()]);
-            forms.extend(text.chars().map(|char| u8::try_from(char).ok()).collect::<Option<Vec<u8>>>());
+            add(Encoding::Utf8, &text);
+            add(Encoding::Utf8, &format!("{BOM}{text}"));
+            add(Encoding::Windows1252, &text);
             // In UTF-16, a trailing line ending is part of the key.
-            for text in [format!("{BOM}{text}{ending}"), format!("{BOM}{text}")] {
-                forms.push(text.encode_utf16().flat_map(u16::to_le_bytes).collect());
-                forms.push(text.encode_utf16().flat_map(u16::to_be_bytes).collect());
+            for text in [format!("{text}{ending}"), text] {
+                add(Encoding::Utf16Le, &format!("{BOM}{text}"));
+                add(Encoding::Utf16Be, &format!("{BOM}{text}"));
+                add(Encoding::Utf16Le, &text);
             }
         }
+        add(Encoding::Utf8, &text.replace('\n', "\r"));
+        // The Windows command `echo TEXT > FILE` adds a space.
+        add(Encoding::Utf8, &format!("{} ", text.trim()));
     }
     forms
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Encoding::{self, Utf8, Utf16Be, Utf16Le, Utf32Be, Utf32Le, Windows1252};
     use crate::UserKey;
 
+    fn key((encoding, text): (Encoding, &str)) -> UserKey {
+        UserKey::new(&encoding.encode(text).unwrap()).unwrap()
+    }
+
     #[test]
-    fn every_saved_form_of_a_passphrase_leads_to_every_other() {
-        let utf16 = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
-        let files = [
-            "grün\nzwei".into(),
-            "grün\r\nzwei\r\n".into(),
-            "\u{feff}grün\nzwei\n".into(),
-            b"gr\xfcn\r\nzwei".to_vec(),
-            utf16("\u{feff}grün\r\nzwei\r\n", u16::to_le_bytes),
-            utf16("\u{feff}grün\r\nzwei", u16::to_le_bytes),
-            utf16("\u{feff}grün\nzwei\n", u16::to_be_bytes),
-        ];
-        let keys = files.map(|file: Vec<u8>| UserKey::new(&file).unwrap());
-        for (number, key) in keys.iter().enumerate() {
+    fn every_saved_form_of_a_passphrase_opens_a_repository_that_any_other_has_created() {
+        let usual = [
+            (Utf8, "grün\n5€"),
+            (Utf8, "grün\r\n5€\r\n"),
+            (Utf8, "grün\r5€\r"),
+            (Utf8, "grün\n5€ \r\n"),
+            (Utf8, "\u{feff}grün\n5€\n"),
+            (Utf8, "gru\u{308}n\n5€"),
+            (Windows1252, "grün\r\n5€"),
+            (Utf16Le, "\u{feff}grün\r\n5€\r\n"),
+            (Utf16Le, "\u{feff}gru\u{308}n\r\n5€"),
+            (Utf16Le, "grün\n5€\n"),
+            (Utf16Be, "\u{feff}grün\n5€\n"),
+        ]
+        .map(key);
+        let unusual = [
+            (Utf8, "\n grün\n5€\t\u{a0}\n\n"),
+            (Utf16Le, "\u{feff}grün\r\n5€ \r\n\r\n"),
+            (Utf16Be, "grün\r\n5€\r\n"),
+            (Utf32Le, "\u{feff}grün\n5€\n"),
+            (Utf32Be, "gru\u{308}n\n5€\n"),
+        ]
+        .map(key);
+        assert!(usual.iter().all(|key| key.for_new_repository() == *key), "older releases try only these bytes");
+        let all = || usual.iter().chain(&unusual);
+        for (number, key) in all().enumerate() {
             let forms = key.forms();
             assert!(forms[0] == *key, "file {number} is tried first as it is");
-            assert!(keys.iter().all(|other| forms.contains(other)), "file {number}");
+            assert!(all().all(|creator| forms.contains(&creator.for_new_repository())), "file {number}");
         }
-        assert_eq!(UserKey::new(b"\x00\x01binary").unwrap().forms().len(), 1);
-        assert!(UserKey::new("\u{feff}\r\n".as_bytes()).unwrap().is_blank() && !keys[0].is_blank());
+    }
+
+    #[test]
+    fn a_binary_key_has_one_form() {
+        let binary = UserKey::new(b"\x01\x02binary ").unwrap();
+        let forms = binary.forms();
+        assert!(forms.len() == 1 && binary.for_new_repository() == forms[0]);
+        let blank = key((Utf8, "\u{feff}\r\n"));
+        assert!(blank.is_blank() && blank.for_new_repository() == blank && !binary.is_blank());
     }
 }

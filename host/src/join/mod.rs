@@ -70,12 +70,7 @@ pub struct TokenText(pub JoinToken);
 impl std::str::FromStr for TokenText {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // Mail programs wrap a token, and `$(cat FILE)` keeps a byte order mark.
-        let text: String = xsan_env::input::plain(text).split_whitespace().collect();
-        text.trim_matches(['"', '\'', '`'])
-            .parse()
-            .map(Self)
-            .map_err(|error: xsan_wire::join::TokenError| error.to_string())
+        xsan_env::input::token(text).parse().map(Self).map_err(|error: xsan_wire::join::TokenError| error.to_string())
     }
 }
 

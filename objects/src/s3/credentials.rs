@@ -72,6 +72,8 @@ fn keys(profile: &str, section: &Section) -> Result<Option<AwsCredential>, Place
 
 /// `object_store` panics if a value is not valid in a header.
 pub(super) fn header_value(name: &'static str, value: &str) -> Result<String, PlaceError> {
+    let value = xsan_env::input::plain(value);
+    let value = value.trim();
     match value.chars().all(|char| char.is_ascii_graphic()) {
         true => Ok(value.to_owned()),
         false => Err(PlaceError::Character(name)),
@@ -83,7 +85,8 @@ fn run(command: &str, now_millis: u64) -> Result<(AwsCredential, Option<Duration
     let words = shlex::split(command).unwrap_or_default();
     let (program, arguments) = words.split_first().ok_or("it is not a valid command line")?;
     let output = process::output(program, arguments, PROCESS_TIMEOUT).map_err(|error| format!("{program}: {error}"))?;
-    let json: Value = serde_json::from_slice(&output).map_err(|_| format!("{program} did not print JSON"))?;
+    let json = xsan_env::input::decode_text(&output).ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
+    let json = json.ok_or_else(|| format!("{program} did not print JSON"))?;
     if json["Version"] != 1 {
         return Err(format!("the output of {program} lacks \"Version\": 1"));
     }
