@@ -229,15 +229,46 @@ mod tests {
     use xsan_env::net::{Listener, UnixOptions};
     use xsan_env::{BufPool, OsRuntime};
 
-    #[tokio::test]
-    async fn a_new_connection_repeats_the_interrupt_and_offers_no_cache_mode() {
+    /// A connected disk, and what keeps its server running.
+    async fn served_disk() -> (VirtioDisk, impl Sized) {
         let (env, pool, dir) = (OsRuntime::current(), BufPool::new(0, 0), tempfile::tempdir().expect("a directory"));
         let export: Arc<dyn Export> = Arc::new(MemoryExport::new("v", 1 << 20, true, pool.clone()));
-        let server = Server::new(env.clone(), pool, Arc::new(MemoryExports::new([export])), Limits::default());
+        let server = Server::new(env, pool, Arc::new(MemoryExports::new([export])), Limits::default());
         let socket = dir.path().join("virtio");
-        let _listening =
+        let listening =
             server.listen_for_virtio(Listener::unix(&socket, &UnixOptions::default()).await.expect("a socket"));
         let disk = Guest::new().expect("memory").connect(&socket).await.expect("a connection");
+        (disk, (listening, server, dir))
+    }
+
+    #[tokio::test]
+    async fn a_guest_has_hundreds_of_memory_regions_and_its_disk_works_while_one_is_replaced() {
+        let (mut disk, _server) = served_disk().await;
+        let number = |(answer, _): (Vec<u8>, _)| u64::from_ne_bytes(answer.try_into().expect("a word"));
+        assert_ne!(number(ask(&disk.stream, 15, &[]).await.expect("features")) & 1 << 15, 0);
+        let slots = number(ask(&disk.stream, 36, &[]).await.expect("the limit"));
+        assert_eq!(slots, 256);
+        let dimm = SharedFile::memory(c"dimm", 4096).expect("memory");
+        for slot in 1..slots {
+            let region = words(&[0, slot << 32, 4096, USER + (slot << 32), 0]);
+            tell(&disk.stream, 37, &region, Some(&dimm)).await.expect("sent");
+            ask(&disk.stream, 1, &[]).await.expect("it was accepted");
+        }
+        let (main, file) = (words(&[0, 0, MEMORY as u64, USER, 0]), disk.guest.file.try_clone().expect("a copy"));
+        for (code, file) in [(38, None), (37, Some(&file))] {
+            tell(&disk.stream, code, &main, file).await.expect("sent");
+            ask(&disk.stream, 1, &[]).await.expect("it was accepted");
+            disk.begin(0, 1, 0, 4096, &[7; 4096]);
+            let answered = OsRuntime::current().timeout(Duration::from_secs(30), disk.answered()).await;
+            assert_eq!(answered.expect("in time").expect("an answer"), (0, true));
+        }
+        tell(&disk.stream, 37, &words(&[0, 1 << 50, 4096, 0, 0]), Some(&dimm)).await.expect("sent");
+        assert!(ask(&disk.stream, 1, &[]).await.is_err(), "one region too many");
+    }
+
+    #[tokio::test]
+    async fn a_new_connection_repeats_the_interrupt_and_offers_no_cache_mode() {
+        let (env, (disk, _server)) = (OsRuntime::current(), served_disk().await);
         let interrupt = poll_fn(|context| disk.call.poll_happened(context));
         assert!(env.timeout(Duration::from_secs(30), interrupt).await.is_some(), "no interrupt");
         let (features, _) = ask(&disk.stream, 1, &[]).await.expect("features");

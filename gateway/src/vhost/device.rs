@@ -19,6 +19,7 @@ use crate::nbd::transmission::{Outcome, Work};
 use crate::server::Shared;
 use crate::sessions::{Guard, Order};
 use crate::turns::Turn;
+use futures::future::BoxFuture;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
@@ -115,6 +116,8 @@ struct Device {
     protocol_features: u64,
     cache: CacheMode,
     ram: Ram,
+    /// Expires when the regions that QEMU has removed are no longer needed.
+    release_timer: Option<BoxFuture<'static, ()>>,
     kept: Option<Kept>,
     rings: Vec<Ring>,
     ops: InFlight<Note, Work>,
@@ -170,6 +173,7 @@ async fn transmit(shared: Arc<Shared>, mut stream: Stream, export: Arc<dyn Expor
         protocol_features: 0,
         cache: CacheMode::default(),
         ram: Ram::default(),
+        release_timer: None,
         kept: None,
         rings: std::iter::repeat_with(Ring::default).take(QUEUES_MAX).collect(),
         ops: InFlight::default(),
@@ -233,6 +237,7 @@ impl Device {
                 progress = checked.map_err(|Abandoned| End::Left)?;
             }
             if !progress {
+                self.release_removed_memory(context);
                 self.account.settle(self.load.bytes());
                 return Ok(());
             }

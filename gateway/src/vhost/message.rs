@@ -44,6 +44,9 @@ pub(super) enum Request {
     GetProtocolFeatures,
     SetProtocolFeatures(u64),
     SetMemory(Vec<Region>),
+    CountRegions,
+    AddRegion(Region),
+    RemoveRegion(Region),
     SetQueueSize {
         queue: usize,
         size: u32,
@@ -200,6 +203,11 @@ impl Request {
             }
             31 => Self::GetTracking(input.tracking()?),
             32 => Self::SetTracking(input.tracking()?),
+            36 => Self::CountRegions,
+            37 | 38 => {
+                let (_padding, region) = (input.u64()?, input.region()?);
+                if header.code == 37 { Self::AddRegion(region) } else { Self::RemoveRegion(region) }
+            }
             // Who owns the session, and where errors are told.
             3 | 4 | 14 => Self::Noted,
             code => Self::Unknown(code),

@@ -2,17 +2,20 @@
 
 use super::{Device, End, Incoming, QUEUES_MAX, Ring, Running};
 use crate::turns::Turn;
-use crate::vhost::memory::{Outside, Ram};
-use crate::vhost::message::{HEADER_BYTES, Header, Region, Request, config_changed};
+use crate::vhost::memory::{Outside, REGIONS_MAX, Ram};
+use crate::vhost::message::{HEADER_BYTES, Header, Request, config_changed};
 use crate::vhost::queue::{Place, Queue};
 use crate::vhost::request::{RANGES_MAX, SECTOR};
 use crate::vhost::tracking::Kept;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use xsan_env::Stream;
 use xsan_env::shared::{Event, SharedFile, Signal};
 
-/// Pieces of memory that a guest may have.
-const REGIONS_MAX: usize = 32;
+/// More files than any message has.
+const FILES_MAX: usize = 32;
+/// How long a removed memory region stays usable. QEMU adds its replacements at once.
+const REMOVED_USABLE_FOR: Duration = Duration::from_secs(5);
 /// Longest range that is discarded or zeroed at a time, in sectors.
 const RANGE_SECTORS_MAX: u32 = (1 << 30) / SECTOR as u32;
 
@@ -46,8 +49,8 @@ mod feature {
 }
 
 /// The protocol's own: several queues, answers to every message, messages to QEMU, a description of the device,
-/// requests that are kept.
-const PROTOCOL_FEATURES: u64 = 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12;
+/// requests that are kept, memory regions one by one.
+const PROTOCOL_FEATURES: u64 = 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12 | 1 << 15;
 
 impl Device {
     pub(super) fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
@@ -64,8 +67,7 @@ impl Device {
                 _ => 0,
             };
             bytes.truncate(have + count);
-            // No message has more.
-            files.truncate(REGIONS_MAX);
+            files.truncate(FILES_MAX);
             return match read {
                 Poll::Pending => Ok(false),
                 Poll::Ready(Ok(0)) => Err(End::Left),
@@ -96,6 +98,7 @@ impl Device {
             }
             Request::GetProtocolFeatures => return self.reply(&header, &PROTOCOL_FEATURES.to_ne_bytes(), None),
             Request::CountQueues => return self.reply(&header, &(QUEUES_MAX as u64).to_ne_bytes(), None),
+            Request::CountRegions => return self.reply(&header, &(REGIONS_MAX as u64).to_ne_bytes(), None),
             Request::GetConfig { offset, bytes } => return self.describe(&header, offset, bytes),
             Request::GetTracking(asked) => {
                 let (told, file) = Kept::make(asked)?;
@@ -117,7 +120,16 @@ impl Device {
                 }
             }
             Request::SetProtocolFeatures(features) => self.protocol_features = features,
-            Request::SetMemory(regions) => self.set_memory(regions, files)?,
+            Request::SetMemory(regions) => self.ram = Ram::new(regions, files).map_err(End::Broken)?,
+            Request::AddRegion(region) => {
+                let file =
+                    files.pop().ok_or_else(|| End::Broken("ADD_MEM_REG carried no file descriptor".to_owned()))?;
+                self.ram.add(region, file).map_err(End::Broken)?;
+            }
+            Request::RemoveRegion(region) => {
+                self.ram.remove(region).map_err(End::Broken)?;
+                self.release_timer = Some(self.shared.env.sleep(REMOVED_USABLE_FOR));
+            }
             Request::SetTracking(told) => {
                 let file =
                     files.pop().ok_or_else(|| End::Broken("SET_INFLIGHT_FD carried no file descriptor".to_owned()))?;
@@ -157,12 +169,10 @@ impl Device {
         Ok(())
     }
 
-    fn set_memory(&mut self, regions: Vec<Region>, files: Vec<SharedFile>) -> Result<(), End> {
-        if regions.len() > REGIONS_MAX {
-            return Err(End::Broken(format!("{} memory regions exceed the limit of {REGIONS_MAX}", regions.len())));
+    pub(super) fn release_removed_memory(&mut self, context: &mut Context<'_>) {
+        if self.release_timer.take_if(|timer| timer.as_mut().poll(context).is_ready()).is_some() {
+            self.ram.release_removed();
         }
-        self.ram = Ram::new(regions, files).map_err(End::Broken)?;
-        Ok(())
     }
 
     /// The disk as the guest's driver knows it (`virtio_blk_config`).
