@@ -54,7 +54,8 @@ impl Smartctl {
             return hangs;
         }
         let mut command = Command::new(self.replacement.as_deref().unwrap_or("smartctl".as_ref()));
-        command.args(["--json", "--health", "--attributes"]).arg(&disk);
+        // Health, attributes and two logs. Wrappers rely on the disk being the fourth argument.
+        command.args(["--json", "-HAlssd", "--log=defects"]).arg(&disk);
         // The daemon's environment holds the credentials of S3.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);

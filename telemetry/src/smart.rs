@@ -1,4 +1,4 @@
-//! Decodes the output of `smartctl --json --health --attributes` (smartmontools 7.0 and later), for ATA, SCSI and NVMe disks.
+//! Decodes the output of `smartctl --json` (smartmontools 7.0 and later), for ATA, SCSI and NVMe disks.
 
 use serde_json::Value;
 use xsan_api::{Smart, SmartState};
@@ -78,14 +78,35 @@ fn failure(status: &Value) -> (SmartState, String) {
 
 /// Signs of wear on a disk that passes.
 fn wear(json: &Value) -> Option<String> {
-    let used = json["nvme_smart_health_information_log"]["percentage_used"].as_u64().filter(|used| *used >= 100);
-    used.map(|used| format!("it has used {used} % of its rated endurance")).or_else(|| {
-        attributes(json).find_map(|attribute| {
-            let name = attribute["name"].as_str().filter(|name| ATA_UNREADABLE.contains(name))?;
-            let count = attribute["raw"]["value"].as_u64().filter(|count| *count > 0)?;
-            Some(format!("it has unreadable sectors ({name} is {count})"))
-        })
+    if let Some(used) = endurance_used(json).filter(|used| *used >= 100) {
+        return Some(format!("it has used {used} % of its rated endurance"));
+    }
+    let ata = attributes(json).filter_map(|attribute| {
+        let name = attribute["name"].as_str().filter(|name| ATA_UNREADABLE.contains(name))?;
+        Some((name, &attribute["raw"]["value"]))
+    });
+    let others = [
+        ("its count of pending defects", &json["scsi_pending_defects"]["count"]),
+        ("its count of media errors", &json["nvme_smart_health_information_log"]["media_errors"]),
+    ];
+    ata.chain(others).find_map(|(name, count)| {
+        let count = count.as_u64().filter(|count| *count > 0)?;
+        Some(format!("it has found unreadable sectors ({name} is {count})"))
     })
+}
+
+/// In percent. Each protocol has a field, and current versions of smartctl add a common one. The attributes of ATA are not
+/// used, because vendors give the same one different meanings.
+fn endurance_used(json: &Value) -> Option<u64> {
+    let pages = json["ata_device_statistics"]["pages"].as_array().into_iter().flatten();
+    let statistics = pages.filter_map(|page| page["table"].as_array()).flatten();
+    let ata = statistics.filter(|it| it["name"] == "Percentage Used Endurance Indicator").map(|it| &it["value"]);
+    let others = [
+        &json["endurance_used"]["current_percent"],
+        &json["nvme_smart_health_information_log"]["percentage_used"],
+        &json["scsi_percentage_used_endurance_indicator"],
+    ];
+    ata.chain(others).filter_map(Value::as_u64).max()
 }
 
 #[cfg(test)]
@@ -108,7 +129,15 @@ mod tests {
             json!({"smart_status": {"passed": true}, "nvme_smart_health_information_log": {"percentage_used": 104}});
         let denied =
             json!({"smartctl": {"messages": [{"string": "open failed: Permission denied", "severity": "error"}]}});
+        let passed = |key: &str, value: Value| json!({"smart_status": {"passed": true}, key: value});
+        let statistic = json!({"name": "Percentage Used Endurance Indicator", "value": 101});
         let cases = [
+            (passed("ata_device_statistics", json!({"pages": [{"table": [statistic]}]})), 0, Warning, "101 %"),
+            (passed("scsi_percentage_used_endurance_indicator", json!(100)), 0, Warning, "100 %"),
+            (passed("endurance_used", json!({"current_percent": 102})), 0, Warning, "102 %"),
+            (passed("endurance_used", json!({"current_percent": 99})), 4, Passed, ""),
+            (passed("scsi_pending_defects", json!({"count": 2})), 0, Warning, "defects is 2"),
+            (passed("nvme_smart_health_information_log", json!({"media_errors": 3})), 0, Warning, "errors is 3"),
             (ata("Reallocated_Sector_Ct", "", true, 3), 0, Passed, ""),
             (ata("Airflow_Temperature_Cel", "now", false, 60), 32, Passed, ""),
             (ata("Spin_Up_Time", "past", true, 0), 32, Passed, ""),
