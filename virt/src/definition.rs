@@ -76,14 +76,40 @@ fn shared_socket(socket: &str) -> PathBuf {
     folder.map_or_else(|| socket.into(), |folder| folder.with_file_name("nbd.sock"))
 }
 
-/// Whether the guest shares its memory with other processes, which a vhost-user disk requires.
-pub(crate) fn shares_memory(xml: &str) -> bool {
-    let is_shared = |node: Node<'_, '_>| match node.tag_name().name() {
-        "access" => node.attribute("mode") == Some("shared"),
-        "cell" => node.attribute("memAccess") == Some("shared"),
-        _ => false,
-    };
-    Document::parse(xml).is_ok_and(|document| document.descendants().any(is_shared))
+/// Why the guest's memory is unfit for a vhost-user disk.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum UnfitMemory {
+    /// Some of it is not shared with other processes.
+    Private,
+    /// It is not a memfd. libvirt then uses a file, also for huge pages, which the daemon refuses.
+    InFile,
+    /// A memory device, such as an NVDIMM, has a file of its own.
+    DeviceFile,
+}
+
+pub(crate) fn check_memory(xml: &str) -> Result<(), UnfitMemory> {
+    let document = Document::parse(xml).map_err(|_| UnfitMemory::Private)?;
+    let named = |name: &'static str| document.descendants().filter(move |node| node.has_tag_name(name));
+    let backing = |name: &str, attribute: &str| child(named("memoryBacking").next()?, name)?.attribute(attribute);
+    let default = backing("access", "mode");
+    // A NUMA cell overrides the default, and a memory device overrides its cell.
+    let cells = named("numa").flat_map(|numa| numa.children()).filter(|node| node.has_tag_name("cell"));
+    let mut modes: Vec<Option<&str>> = cells.map(|cell| cell.attribute("memAccess").or(default)).collect();
+    if modes.is_empty() {
+        modes.push(default);
+    }
+    modes.extend(named("memory").filter_map(|device| device.attribute("access")).map(Some));
+    if modes.iter().any(|mode| *mode != Some("shared")) {
+        Err(UnfitMemory::Private)
+    } else if backing("source", "type") != Some("memfd") {
+        Err(UnfitMemory::InFile)
+    } else if named("memory")
+        .any(|device| child(device, "source").is_some_and(|source| child(source, "path").is_some()))
+    {
+        Err(UnfitMemory::DeviceFile)
+    } else {
+        Ok(())
+    }
 }
 
 fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
@@ -93,6 +119,26 @@ fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'i
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_memory_that_the_daemon_accepts_is_fit_for_a_virtio_disk() {
+        use UnfitMemory::{DeviceFile, InFile, Private};
+        let (memfd, shared) = ("<source type='memfd'/>", "<access mode='shared'/>");
+        let check = |backing: &[&str], rest: &str| {
+            check_memory(&format!("<domain><memoryBacking>{}</memoryBacking>{rest}</domain>", backing.concat()))
+        };
+        let numa = |cells: &str| format!("<cpu><numa><cell memAccess='shared'/>{cells}</numa></cpu>");
+        assert_eq!(check(&[memfd, shared, "<hugepages/>"], &numa("<cell/>")), Ok(()));
+        assert_eq!(check(&[memfd], &numa("")), Ok(()));
+        assert_eq!(check(&[memfd], ""), Err(Private));
+        assert_eq!(check(&[memfd], &numa("<cell/>")), Err(Private));
+        assert_eq!(check(&[memfd, shared], &numa("<cell memAccess='private'/>")), Err(Private));
+        assert_eq!(check(&[memfd, shared], "<devices><memory model='dimm' access='private'/></devices>"), Err(Private));
+        assert_eq!(check(&[shared, "<hugepages/>"], ""), Err(InFile));
+        assert_eq!(check(&[shared, "<source type='file'/>"], ""), Err(InFile));
+        let nvdimm = "<devices><memory model='nvdimm'><source><path>/a</path></source></memory></devices>";
+        assert_eq!(check(&[memfd, shared], nvdimm), Err(DeviceFile));
+    }
 
     #[test]
     fn disks_of_other_protocols_and_outside_the_devices_are_not_volumes() {

@@ -32,6 +32,35 @@ pub async fn element(client: &Client, name: &str, target: &str, use_virtio: bool
     if use_virtio { virtio(&status, volume, &access, target).await } else { nbd(&status, volume, &access, target) }
 }
 
+/// The logical sector size that a guest sees. Partition tables count in sectors, so it must match the data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum SectorSize {
+    /// Almost all disks.
+    #[default]
+    #[value(name = "512")]
+    Bytes512,
+    /// 4Kn disks.
+    #[value(name = "4096", aliases = ["4k", "4K", "4KiB"])]
+    Bytes4096,
+}
+
+impl SectorSize {
+    /// Refuses a size that the kind of disk cannot have.
+    pub fn check(self, use_virtio: bool) -> Result<(), Error> {
+        if use_virtio && self != Self::Bytes512 {
+            return Err(error(Invalid, "a virtio disk always has 512-byte sectors", "omit --virtio to use NBD"));
+        }
+        Ok(())
+    }
+
+    /// Sets it in the element of an NBD disk.
+    #[must_use]
+    pub fn apply(self, element: &str) -> String {
+        let sizes = "  <blockio logical_block_size='4096' physical_block_size='4096'/>\n</disk>";
+        if self == Self::Bytes4096 { element.replace("</disk>", sizes) } else { element.to_owned() }
+    }
+}
+
 /// Who may open a volume. A daemon of an older release admits everyone.
 pub(crate) async fn access(client: &Client, name: &str) -> Result<VolumeAccess, Error> {
     match client.get(&route!("/v1/volumes/{}/grants", name)).await {

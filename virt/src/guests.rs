@@ -1,7 +1,7 @@
 //! The volumes of this host's guests: listing, attaching, detaching and resizing them.
 
-use crate::definition::{self, Disk};
-use crate::disk::Socket;
+use crate::definition::{self, Disk, UnfitMemory};
+use crate::disk::{SectorSize, Socket};
 use crate::error::{Error, error};
 use crate::libvirt::{Libvirt, Scope, connect};
 use crate::{disk, monitor};
@@ -186,13 +186,20 @@ fn or_both(scope: Scope, is_active: bool) -> Scope {
 }
 
 /// Adds a volume to a guest, as a disk. An empty `scope` means both for NBD, and the next start for vhost-user.
-pub async fn attach(
+pub async fn attach(client: &Client, domain: &str, name: &str, disk: NewDisk, scope: Scope) -> Result<Attached, Error> {
+    attach_with(client, domain, name, disk, SectorSize::default(), scope).await
+}
+
+/// Like [`attach`], with the sector size of an NBD disk.
+pub async fn attach_with(
     client: &Client,
     domain: &str,
     name: &str,
     NewDisk { target, virtio }: NewDisk,
+    sector_size: SectorSize,
     scope: Scope,
 ) -> Result<Attached, Error> {
+    sector_size.check(virtio)?;
     let status = client.status().await?;
     status.volume(name)?.check_complete()?;
     let (volume, libvirt) = (status.volume(name)?, &connect().await?);
@@ -217,7 +224,7 @@ pub async fn attach(
         require_shared_memory(libvirt, domain, scope).await?;
         disk::virtio(&status, volume, &access, &target).await?
     } else {
-        disk::nbd(&status, volume, &access, &target)?
+        sector_size.apply(&disk::nbd(&status, volume, &access, &target)?)
     };
     match libvirt.attach_device(domain, &xml, scope).await {
         // QEMU does not pass the daemon's reason on.
@@ -239,18 +246,17 @@ pub async fn attach(
 /// libvirt would accept the disk, and the guest would then fail to start.
 async fn require_shared_memory(libvirt: &impl Libvirt, domain: &str, scope: Scope) -> Result<(), Error> {
     for inactive in [scope.live.then_some(false), scope.config.then_some(true)].into_iter().flatten() {
-        if !definition::shares_memory(&libvirt.definition(domain, inactive).await?) {
-            let next = format!(
-                "omit --virtio, or run `virsh edit {}`, add `<memoryBacking><source type='memfd'/><access \
-                 mode='shared'/></memoryBacking>` under <domain>, and restart the guest",
-                quote::shell(domain)
-            );
-            return Err(error(
-                Invalid,
-                format!("a virtio disk needs shared memory, which guest {domain} lacks"),
-                &next,
-            ));
-        }
+        let Err(unfit) = definition::check_memory(&libvirt.definition(domain, inactive).await?) else { continue };
+        let backing =
+            "set `<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>` under <domain>";
+        let (needs, edit) = match unfit {
+            UnfitMemory::Private => ("shared memory", format!("{backing}, make no NUMA cell or DIMM private")),
+            UnfitMemory::InFile => ("shared memory in a memfd", format!("{backing} (<hugepages> can stay)")),
+            UnfitMemory::DeviceFile => ("all memory in a memfd", "remove the NVDIMM or virtio-pmem device".to_owned()),
+        };
+        let next =
+            format!("omit --virtio, or run `virsh edit {}`, {edit}, and restart the guest", quote::shell(domain));
+        return Err(error(Invalid, format!("a virtio disk needs {needs}, which guest {domain} lacks"), &next));
     }
     Ok(())
 }

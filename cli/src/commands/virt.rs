@@ -12,7 +12,7 @@ use xsan_api::text::counted;
 use xsan_env::quote;
 use xsan_types::format_bytes;
 use xsan_virt::check::{self, Finding};
-use xsan_virt::disk::{self, target};
+use xsan_virt::disk::{self, SectorSize, target};
 use xsan_virt::guests::{self, Attachment, NewDisk};
 use xsan_virt::migration::{self, HOOK_PATH};
 use xsan_virt::{Scope, resume};
@@ -31,6 +31,9 @@ pub(super) enum VirtCommand {
         /// you pass --live.
         #[arg(long)]
         virtio: bool,
+        /// Logical sector size in bytes. It must be the one with which the volume was partitioned.
+        #[arg(long, value_enum, default_value = "512", value_name = "BYTES")]
+        sector_size: SectorSize,
         #[command(flatten)]
         when: When,
     },
@@ -68,6 +71,9 @@ pub(super) enum VirtCommand {
         /// The guest needs shared memory: `<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>`.
         #[arg(long)]
         virtio: bool,
+        /// Logical sector size in bytes. It must be the one with which the volume was partitioned.
+        #[arg(long, value_enum, default_value = "512", value_name = "BYTES")]
+        sector_size: SectorSize,
     },
     #[command(flatten)]
     Backup(super::backup::GuestCommand),
@@ -120,8 +126,9 @@ impl From<When> for Scope {
 /// Some commands need no daemon, so `client` may be an error.
 pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, output: Output) -> Result<(), Failure> {
     match command {
-        VirtCommand::Attach { which: Which { domain, volume }, target, virtio, when } => {
-            let disk = guests::attach(&client?, &domain, &volume, NewDisk { target, virtio }, when.into()).await?;
+        VirtCommand::Attach { which: Which { domain, volume }, target, virtio, sector_size, when } => {
+            let new = NewDisk { target, virtio };
+            let disk = guests::attach_with(&client?, &domain, &volume, new, sector_size, when.into()).await?;
             let since = if disk.live { "" } else { " from its next start" };
             let text = format!("volume {volume} is attached as disk {} of guest {domain}{since}", disk.target);
             output::done(output, &disk, &text);
@@ -147,8 +154,9 @@ pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, o
             let text = format!("volume {volume} of guest {domain} resized to {}", format_bytes(size));
             output::done(output, &json!({ "size": size }), &text);
         }
-        VirtCommand::Xml { volume, target, virtio } => {
-            let xml = disk::element(&client?, &volume, &target, virtio).await?;
+        VirtCommand::Xml { volume, target, virtio, sector_size } => {
+            sector_size.check(virtio)?;
+            let xml = sector_size.apply(&disk::element(&client?, &volume, &target, virtio).await?);
             output::done(output, &json!({ "xml": xml }), xml.trim_end());
         }
         VirtCommand::Backup(command) => super::backup::run_guest(client, command, output).await?,

@@ -173,6 +173,10 @@ fn a_virtio_disk_limits_its_queues_and_is_not_attached_a_second_time() {
     let element = cluster.ok(&["virt", "xml", "data1", "--virtio"]);
     assert!(element["xml"].as_str().is_some_and(|xml| xml.contains(" queues='16'")), "{element}");
 
+    let large = ["virt", "xml", "data1", "--sector-size", "4096"];
+    assert!(cluster.ok(&large)["xml"].as_str().is_some_and(|xml| xml.contains("logical_block_size='4096'")));
+    assert_eq!(cluster.run(&[&large[..], &["--virtio"]].concat()).code, 2);
+
     let programs = with_virsh(&cluster);
     std::fs::write(programs.join("disks"), element["xml"].as_str().expect("text")).expect("the guest's disk");
     let refused = virt(&cluster, &path_with(&programs), &["attach", "web1", "data1"]);
@@ -190,6 +194,10 @@ fn virtio_disks_are_managed_like_nbd_disks_and_follow_the_name() {
     let refused = ask(&attach);
     assert!(refused.code == 2 && refused.stderr.contains("needs shared memory"), "{refused:?}");
     let memory = "<memoryBacking><access mode='shared'/></memoryBacking>\n";
+    std::fs::write(programs.join("disks"), memory).expect("a definition");
+    let refused = ask(&attach);
+    assert!(refused.code == 2 && refused.stderr.contains("in a memfd"), "{refused:?}");
+    let memory = memory.replace("<access", "<source type='memfd'/><access");
     std::fs::write(programs.join("disks"), memory).expect("a definition");
     assert!(ask(&attach).json()["xml"].as_str().is_some_and(|xml| xml.contains("/virtio/by-name/vm1'")));
     let disk = ask(&["list"]).json()[0].clone();
