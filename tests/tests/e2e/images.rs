@@ -132,6 +132,64 @@ fn an_incomplete_image_is_refused() {
 }
 
 #[test]
+fn an_import_has_all_current_data_of_a_disk_or_names_the_file_that_does() {
+    if !installed(&["qemu-img", "qemu-nbd", "qemu-io", "gzip"]) {
+        return;
+    }
+    let cluster = Cluster::started();
+    let import = |file: &str, more: &[&str]| {
+        cluster.run(&[&["volume", "import", &name(&beside(&cluster, file))], more].concat())
+    };
+    shell(
+        &cluster,
+        "yes | head -c 1M >a.raw
+         qemu-img convert -O vpc -o subformat=fixed,force_size=on a.raw a.vhd
+         qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse a.raw vm.vmdk
+         qemu-img create -q -f vmdk -b vm.vmdk -F vmdk vm-000001.vmdk
+         qemu-io -c 'write -P 7 0 512' vm-000001.vmdk; qemu-img convert vm-000001.vmdk current.raw
+         cp a.raw 4kn.raw; qemu-img create -q -f qcow2 -b 4kn.raw -F raw 4kn.qcow2",
+    );
+    let change = |file: &str, edit: &dyn Fn(&mut [u8])| {
+        let mut bytes = std::fs::read(beside(&cluster, file)).expect("read");
+        edit(&mut bytes);
+        std::fs::write(beside(&cluster, file), bytes).expect("written");
+    };
+    // As Virtual PC writes it: with a disk geometry that is smaller than the disk.
+    change("a.vhd", &|bytes| {
+        let footer = &mut bytes[MIB..];
+        footer[28..32].copy_from_slice(b"vpc ");
+        footer[56..60].copy_from_slice(&[0, 30, 4, 17]);
+        footer[64..68].fill(0);
+        let sum: u32 = footer.iter().copied().map(u32::from).sum();
+        footer[64..68].copy_from_slice(&(!sum).to_be_bytes());
+    });
+    assert_eq!(import("a.vhd", &["vhd"]).code, 0);
+    assert_content(&cluster, "vhd", "a.raw");
+
+    for file in ["vm.vmdk", "vm-s001.vmdk"] {
+        assert_refused(&cluster, &import(file, &["new", "--trusted"]), INVALID, "vm-000001.vmdk");
+    }
+    assert_eq!(import("vm-000001.vmdk", &["current", "--trusted"]).code, 0);
+    assert_content(&cluster, "current", "current.raw");
+    assert_eq!(import("vm.vmdk", &["older", "--trusted", "--ignore-snapshots"]).code, 0);
+
+    change("4kn.raw", &|bytes| {
+        bytes[..8192].fill(0);
+        bytes[450..459].copy_from_slice(&[0x83, 0, 0, 0, 1, 0, 0, 0, 255]);
+        bytes[510..512].copy_from_slice(b"\x55\xaa");
+        bytes[4096..4100].copy_from_slice(b"XFSB");
+    });
+    for (file, words) in [("4kn.raw", "is a backing file of"), ("4kn.qcow2", "--sector-size 4096")] {
+        let imported = import(file, &[&file[4..], "--trusted"]);
+        assert!(imported.code == 0 && imported.stderr.contains(words), "{imported:?}");
+    }
+    shell(&cluster, "head -c 512K 4kn.raw >cut.raw; gzip -k cut.raw");
+    for file in ["cut.raw", "cut.raw.gz"] {
+        assert_refused(&cluster, &import(file, &["new"]), CORRUPT, "its last partition ends at 1048576");
+    }
+}
+
+#[test]
 fn raw_images_need_no_other_program_and_pass_through_pipes() {
     let cluster = Cluster::started();
     let raw = raw_image(&cluster, 20 * MIB);
@@ -541,6 +599,9 @@ fn what_is_no_image_or_no_volume_is_told_in_words() {
         (&["import", &file("a.ovf", b"<?xml"), "new"], INVALID, "not valid XML"),
         (&["import", &file("page.img", b"<!DOCTYPE html>"), "new"], INVALID, "web page"),
         (&["import", &file("cut.img", &partitioned), "new"], CORRUPT, "its last partition ends at"),
+        (&["import", &file("vzdump", b"VMA\0"), "new"], INVALID, "Proxmox VE backup"),
+        (&["import", &file("vm.bak", &[1; 512]), "new"], INVALID, "no known image format"),
+        (&["import", &file("odd.raw", b"1"), "new"], CORRUPT, "end within a sector"),
         (&["import", &page, "new"], INVALID, "--format raw"),
         (&["import", &footless, "new"], INVALID, "--format raw"),
         (&["import", &missing, "new"], NOT_FOUND, "no.raw"),

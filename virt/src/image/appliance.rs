@@ -80,17 +80,18 @@ impl Appliance {
         Self { name: path.display().to_string(), files, description: (file, description) }
     }
 
-    /// Its disks, in the order of its description.
-    pub fn disks(&self) -> Result<Vec<ApplianceDisk>, Error> {
+    /// Its disks, in the order of its description. One that is invalid does not prevent the import of another.
+    pub fn disks(&self) -> Result<Vec<Result<ApplianceDisk, Error>>, Error> {
         let disks = ovf::disks(&self.text(&self.description.1)?).map_err(|why| self.invalid(&why, ""))?;
         if disks.len() > DISKS_MAX {
             return Err(self.invalid(&format!("it has more than {DISKS_MAX} disks"), ""));
         }
-        let disk = |disk| match disk {
-            OvfDisk::Blank(size) => Ok(ApplianceDisk::Blank(size)),
-            OvfDisk::File(file) => self.locate(&file),
+        let disk = |disk: Result<OvfDisk, String>| match disk {
+            Ok(OvfDisk::Blank(size)) => Ok(ApplianceDisk::Blank(size)),
+            Ok(OvfDisk::File(file)) => self.locate(&file),
+            Err(why) => Err(self.invalid(&why, "import each of its other disks with --disk N")),
         };
-        disks.into_iter().map(disk).collect()
+        Ok(disks.into_iter().map(disk).collect())
     }
 
     fn locate(&self, file: &OvfFile) -> Result<ApplianceDisk, Error> {

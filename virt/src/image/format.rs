@@ -29,8 +29,8 @@ pub enum Format {
     Parallels,
 }
 
-/// The beginning of a file: enough of it for every format.
-pub(super) const HEAD_BYTES: u64 = 64 << 10;
+/// The beginning of a file: enough of it for every format, and for the superblock of Btrfs.
+pub(super) const HEAD_BYTES: u64 = 68 << 10;
 /// At the beginning or the end of Virtual PC's images.
 pub(super) const VPC: &[u8] = b"conectix";
 /// Where VMware's images say what they belong to.
@@ -39,8 +39,13 @@ const VMDK_TEXT: std::ops::Range<usize> = 512..512 + 20 * 512;
 /// The extensions of compressed files.
 const COMPRESSED: [&str; 7] = [".gz", ".gzip", ".xz", ".zst", ".zstd", ".bz2", ".lz4"];
 
-/// File name extensions of archives and descriptions, which are never raw disks.
-const NOT_RAW: [&str; 9] = ["ova", "ovf", "mf", "vmx", "tar", "tgz", "zip", "7z", "rar"];
+/// File name extensions of archives, backups and descriptions, which are never raw disks.
+const NOT_RAW: &[&str] = &[
+    "ova", "ovf", "mf", "vmx", "tar", "tgz", "zip", "7z", "rar", "vma", "xva", "vbk", "vib", "vrb", "tib", "tibx",
+    "avhd", "avhdx",
+];
+/// Those that raw disks commonly have. VMware keeps raw data in `-flat.vmdk`.
+const RAW: [&str; 8] = ["raw", "img", "bin", "dd", "iso", "disk", "image", "vmdk"];
 
 impl Format {
     /// By how a file begins.
@@ -77,7 +82,7 @@ impl Format {
     /// What of an image's data is in files that it names; `None`: it is whole.
     pub(super) fn elsewhere(self, head: &[u8]) -> Option<String> {
         let number = |at: usize| head.get(at..at + 8).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
-        let backing = || format!("its backing file {}", backing_name(head).unwrap_or_default());
+        let backing = || format!("its backing file {}", self.backing_name(head).unwrap_or_default());
         let text = head.get(VMDK_TEXT.start..head.len().min(VMDK_TEXT.end)).unwrap_or_default();
         match self {
             Self::Qcow | Self::Qcow2 if number(8) != [0; 8] => Some(backing()),
@@ -92,6 +97,26 @@ impl Format {
             _ => None,
         }
     }
+
+    /// The path of the backing file, in the head of one of QEMU's own formats.
+    pub(super) fn backing_name(self, head: &[u8]) -> Option<String> {
+        let (at, length) = match self {
+            Self::Qed => (little(head, 56, 4)?, little(head, 60, 4)?),
+            _ => (big(head, 8, 8)?, big(head, 16, 4)?),
+        };
+        let name = head.get(usize::try_from(at).ok()?..)?.get(..length as usize)?;
+        (at != 0).then(|| String::from_utf8_lossy(name).into_owned())
+    }
+}
+
+/// A big-endian number of at most eight bytes.
+pub(super) fn big(bytes: &[u8], at: usize, length: usize) -> Option<u64> {
+    Some(bytes.get(at..at + length)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+}
+
+/// A little-endian number of at most eight bytes.
+pub(super) fn little(bytes: &[u8], at: usize, length: usize) -> Option<u64> {
+    Some(bytes.get(at..at + length)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
 /// Whether the footer of a VHD, or its copy at the start, marks a differencing disk. QEMU would read it without its parent.
@@ -108,13 +133,17 @@ pub(super) fn is_named_not_raw(file: &Path) -> bool {
     is_other || (Format::named(file).is_some_and(|format| format != Format::Raw) && !name.ends_with("-flat.vmdk"))
 }
 
+/// Whether a file name in lower case has an extension that is unusual for a raw disk. No list has every backup product.
+pub(super) fn has_foreign_extension(file: &Path) -> bool {
+    let extension = file.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
+    (1..=6).contains(&extension.len())
+        && extension.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        && !RAW.contains(&extension)
+}
+
 /// A file name in lower case without its last extension, if that is one of a compressed file.
 pub(super) fn without_compression(name: &str) -> Option<&str> {
     COMPRESSED.iter().find_map(|extension| name.strip_suffix(extension))
-}
-
-pub(super) fn is_tar(head: &[u8]) -> bool {
-    head.get(257..262) == Some(b"ustar")
 }
 
 /// Whether the beginning of an archive names a file that is typical of an OVA.
@@ -136,26 +165,17 @@ pub(super) fn is_sparse_vmdk(head: &[u8]) -> bool {
     head.starts_with(b"KDMV") || head.starts_with(b"COWD")
 }
 
+/// Whether a file has data of a VMDK, but no descriptor: a piece of a split disk, or the changes since a snapshot.
+pub(super) fn is_vmdk_extent(head: &[u8]) -> bool {
+    let lacks_descriptor =
+        head.len() >= VMDK_TEXT.end && !embedded_descriptor(head).windows(3).any(|key| key == b"CID");
+    let is_sesparse = head.starts_with(b"\xbe\xba\xfe\xca\0\0\0\0");
+    is_sesparse || is_sparse_vmdk(head) && lacks_descriptor
+}
+
 /// The descriptor inside a sparse VMDK.
 pub(super) fn embedded_descriptor(head: &[u8]) -> &[u8] {
     head.get(VMDK_TEXT.start..head.len().min(VMDK_TEXT.end)).filter(|_| head.starts_with(b"KDMV")).unwrap_or_default()
-}
-
-/// The name in the head of a qcow2 image.
-fn backing_name(head: &[u8]) -> Option<String> {
-    let at = u64::from_be_bytes(head.get(8..16)?.try_into().ok()?);
-    let length = u32::from_be_bytes(head.get(16..20)?.try_into().ok()?);
-    let name = head.get(usize::try_from(at).ok()?..)?.get(..length as usize)?;
-    Some(String::from_utf8_lossy(name).into_owned())
-}
-
-/// The command that unpacks a file, if it is an archive.
-pub(super) fn unpacked_by(head: &[u8]) -> Option<&'static str> {
-    match head {
-        [b'P', b'K', 3, 4, ..] => Some("unzip"),
-        [b'7', b'z', 0xbc, 0xaf, 0x27, 0x1c, ..] => Some("7z x"),
-        _ => is_tar(head).then_some("tar -xf"),
-    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use super::format::Format;
 use super::input::{self, Content, Opened};
 use super::part::Part;
 use super::qemu::{self, Served};
+use super::raw::Inspection;
 use super::source::Source;
 use super::volume::NewVolume;
 use super::{COPY_AGAIN, of_file, of_image};
@@ -46,6 +47,8 @@ pub struct ImportOptions {
     pub disk: Option<usize>,
     /// Whether to ignore the manifest of an appliance.
     pub skip_checksums: bool,
+    /// Whether to import an image although another file has the changes since a snapshot of it.
+    pub ignore_snapshots: bool,
     /// Where temporary files go. `None`: `$TMPDIR`, or `/var/tmp`.
     pub temp_dir: Option<PathBuf>,
 }
@@ -152,6 +155,7 @@ impl Job {
     /// The disks to import with the names of their volumes, after their checksums were verified.
     async fn plan(&self, appliance: Appliance) -> Result<Vec<(ApplianceDisk, String)>, Error> {
         let (volume, disks) = (&self.options.volume, self.select(appliance.disks()?)?);
+        let disks: Vec<ApplianceDisk> = disks.into_iter().collect::<Result<_, _>>()?;
         let further: Vec<String> = (2..=disks.len()).map(|number| format!("{volume}-disk{number}")).collect();
         for name in &further {
             self.check_name(name).await?;
@@ -181,7 +185,7 @@ impl Job {
         }
     }
 
-    fn select(&self, mut disks: Vec<ApplianceDisk>) -> Result<Vec<ApplianceDisk>, Error> {
+    fn select<T>(&self, mut disks: Vec<T>) -> Result<Vec<T>, Error> {
         let (options, count) = (&self.options, disks.len());
         let has = format!("the appliance has {}", counted(count, "disk"));
         let next = format!("select one with --disk N, where N is 1 to {count}");
@@ -204,7 +208,7 @@ impl Job {
         current: &mut Option<Destination>,
         before_copy: &impl AsyncFn(&VolumeInfo, u64),
     ) -> Result<(), Error> {
-        let Readable { mut source, size, is_pipe, _served } = readable(image, content).await?;
+        let Readable { mut source, size, is_pipe, _served } = readable(image, content, &self.observer).await?;
         let ranges: Vec<Range<u64>> = match &mut source {
             Some(source) => source.data().await.map_err(|cause| of_source(image, &cause))?,
             None => Vec::new(),
@@ -249,7 +253,7 @@ impl Job {
     }
 }
 
-async fn readable(name: &str, content: Content) -> Result<Readable, Error> {
+async fn readable(name: &str, content: Content, observer: &Observer) -> Result<Readable, Error> {
     let of = |source, size| Readable { source, size, is_pipe: false, _served: None };
     Ok(match content {
         Content::Blank(size) => of(None, Some(size)),
@@ -259,7 +263,8 @@ async fn readable(name: &str, content: Content) -> Result<Readable, Error> {
         }
         Content::Stream { reader, size, is_pipe } => Readable { is_pipe, ..of(Some(Source::Stream(reader, 0)), size) },
         Content::Qemu(image, part) => {
-            let (served, disk) = qemu::open(&image).await?;
+            let (served, mut disk) = qemu::open(&image).await?;
+            Inspection::of_disk(name, &mut disk, observer).await.map_err(|cause| of_source(name, &cause))?;
             let size = disk.size();
             Readable { _served: Some((served, part)), ..of(Some(Source::Image(disk)), Some(size)) }
         }

@@ -3,11 +3,13 @@
 //! Everything here blocks.
 
 use super::appliance::{Appliance, ApplianceDisk};
+use super::chain::{Layer, Links, Neighbours};
 use super::compression::Compression;
-use super::format::{self, Format, HEAD_BYTES, VPC, is_differencing_vhd, is_named_not_raw};
+use super::format::{self, Format, HEAD_BYTES, VPC, is_differencing_vhd};
 use super::import::{Event, ImportOptions, Observer};
 use super::part::{Joined, Part, in_memory};
-use super::{COPY_AGAIN, IN_USE, of_file, partitions, qcow, qemu, vmdk};
+use super::raw::{self, Inspection};
+use super::{COPY_AGAIN, IN_USE, container, of_file, qcow, qemu, vhdx, vmdk};
 use crate::error::{Error, error};
 use std::fs::File;
 use std::io::{self, Cursor, IsTerminal, Read, Seek, SeekFrom, Write};
@@ -16,10 +18,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_env::input::SMALL_FILE_BYTES_MAX;
+use xsan_env::quote;
 use xsan_types::ErrorKind::{Corrupt, Invalid, Unavailable};
 
 /// A compressed file can contain itself.
 const COMPRESSION_LAYERS_MAX: usize = 3;
+const MERGE: &str = "merge the snapshots in the hypervisor first, by deleting them or by cloning the disk";
 const STANDARD_INPUT: &str = "standard input";
 
 /// The content of one disk.
@@ -83,12 +87,16 @@ pub(super) fn open(options: &ImportOptions, observer: &Observer) -> Result<Opene
         }
         let may_be_ova =
             input.path.is_some() || input.hint.ends_with(".ova") || format::mentions_appliance(&input.head);
-        if format::is_tar(&input.head) && may_be_ova {
+        if container::is_tar(&input.head) && may_be_ova {
             let archive = input.seekable(bytes)?;
             if let Some(appliance) = Appliance::in_archive(&input.name, &archive)? {
                 return Ok(Opened::Appliance(appliance));
             }
             bytes = Bytes::Part(archive);
+        }
+        if let Some(neighbours) = input.path.and_then(Neighbours::of) {
+            input.check_complete(&neighbours)?;
+            input.check_current(&neighbours)?;
         }
     }
     input.content(bytes).map(Opened::Image)
@@ -228,6 +236,9 @@ impl<'a> Input<'a> {
     /// Decides how the decompressed bytes are read.
     fn content(&self, bytes: Bytes) -> Result<Content, Error> {
         let format = self.stated_format().unwrap_or_else(|| Format::of(&self.head));
+        if self.stated_format() != Some(Format::Raw) && format::is_vmdk_extent(&self.head) {
+            return Err(self.extent(None));
+        }
         // A fixed VHD is a raw image with a footer.
         let may_be_vhd = self.stated_format().is_none() && Format::named(Path::new(&self.hint)) == Some(Format::Vpc);
         if format == Format::Raw && !may_be_vhd && matches!(bytes, Bytes::Stream(..)) {
@@ -235,29 +246,22 @@ impl<'a> Input<'a> {
         }
         self.check_self_contained(format)?;
         let part = self.seekable(bytes)?;
-        let footer = part.length.checked_sub(512).and_then(|offset| part.slice(offset, 512));
-        let footer =
-            footer.map(|footer| footer.head(512)).transpose().map_err(|cause| self.failed(cause))?.unwrap_or_default();
+        let footer = part.read_at(part.length.saturating_sub(512), 512).map_err(|cause| self.failed(cause))?;
         let format = if self.stated_format().is_none() && footer.starts_with(VPC) { Format::Vpc } else { format };
         if format == Format::Raw {
             return self.raw(Bytes::Part(part));
         }
-        if format == Format::Vpc && (is_differencing_vhd(&self.head) || is_differencing_vhd(&footer)) {
-            let text = format!("image {} is a differencing VHD: it contains only the changes to its parent", self.name);
-            return Err(error(
-                Invalid,
-                text,
-                "merge it with its parent first, for example with Convert-VHD in Hyper-V",
-            ));
-        }
+        self.check_supported(format, &part, &footer)?;
         if let Some(end) = qcow::compressed_end(&part, format).filter(|end| *end > part.length) {
             let text =
                 format!("{} is truncated: it has {} bytes, but the image needs at least {end}", self.name, part.length);
             return Err(error(Corrupt, text, COPY_AGAIN));
         }
         let (name, length) = (self.name.clone(), Some(part.length));
-        let Some(path) = self.path else {
-            return Ok(Content::Qemu(qemu::Image { name, source: part.qemu_name(), format, length, size: None }, part));
+        // A VHD needs options, which a path cannot carry.
+        let Some(path) = self.path.filter(|_| format != Format::Vpc) else {
+            let source = part.qemu_name(format);
+            return Ok(Content::Qemu(qemu::Image { name, source, format, length, size: None }, part));
         };
         let source = std::path::absolute(path).map_err(|cause| self.failed(cause))?;
         let image = qemu::Image { name, source, format, length: None, size: None };
@@ -283,14 +287,15 @@ impl<'a> Input<'a> {
         let mut file = in_memory().map_err(failed)?;
         file.write_all(normal.as_bytes()).map_err(failed)?;
         let part = Part::whole(file, normal.len() as u64);
-        Ok(Content::Qemu(qemu::Image { source: part.qemu_name(), ..image }, part))
+        Ok(Content::Qemu(qemu::Image { source: part.qemu_name(Format::Vmdk), ..image }, part))
     }
 
     fn check_self_contained(&self, format: Format) -> Result<(), Error> {
         let name = &self.name;
-        if format == Format::Vmdk && vmdk::lacks_parent(format::embedded_descriptor(&self.head)) {
+        let embedded = String::from_utf8_lossy(format::embedded_descriptor(&self.head));
+        if format == Format::Vmdk && vmdk::lacks_parent(embedded.split('\0').next().unwrap_or_default()) {
             let text = format!("image {name} is a snapshot whose parent is unknown: it contains only the changes");
-            return Err(error(Invalid, text, "consolidate the guest's snapshots in VMware first"));
+            return Err(error(Invalid, text, MERGE));
         }
         let Some(other) = format.elsewhere(&self.head) else { return Ok(()) };
         let next = match self.path {
@@ -306,69 +311,90 @@ impl<'a> Input<'a> {
         ))
     }
 
+    /// Refuses what QEMU would misread, or refuse without naming the cause.
+    fn check_supported(&self, format: Format, image: &Part, footer: &[u8]) -> Result<(), Error> {
+        let name = &self.name;
+        let differencing = match format {
+            Format::Vpc => (is_differencing_vhd(&self.head) || is_differencing_vhd(footer)).then_some("VHD"),
+            Format::Vhdx => Links::of(image).parent.map(|_| "VHDX"),
+            Format::Vdi => Links::of(image).parent.map(|_| "VDI"),
+            _ => None,
+        };
+        if let Some(kind) = differencing {
+            let text = format!("image {name} is a differencing {kind}: it contains only the changes to its parent");
+            return Err(error(Invalid, text, MERGE));
+        }
+        if format == Format::Vhdx && vhdx::sector_size(image) == Some(4096) {
+            let text = format!("image {name} is a VHDX with 4096-byte sectors, which QEMU cannot read");
+            return Err(error(Invalid, text, "attach it to a machine, and import a raw copy of that disk"));
+        }
+        Ok(())
+    }
+
+    /// Refuses one of several files of a disk.
+    fn check_complete(&self, neighbours: &Neighbours) -> Result<(), Error> {
+        let descriptor = neighbours.descriptor();
+        let is_partial = |descriptor: &Layer| descriptor.is_split() || descriptor.links.parent.is_some();
+        if format::is_vmdk_extent(&self.head) || descriptor.is_some_and(is_partial) {
+            return Err(self.extent(descriptor.map(|descriptor| neighbours.newest().pop().unwrap_or(descriptor))));
+        }
+        if neighbours.is_parallels_layer() && !self.options.ignore_snapshots {
+            return Err(error(Invalid, format!("image {} is one layer of a disk with snapshots", self.name), MERGE));
+        }
+        Ok(())
+    }
+
+    fn extent(&self, descriptor: Option<&Layer>) -> Error {
+        let text =
+            format!("{} is only a part of a VMDK: a piece of a split disk, or the changes since a snapshot", self.name);
+        let next = match descriptor {
+            Some(descriptor) => format!("import its descriptor {} with --trusted", quote::shell(&descriptor.path)),
+            None => "put all files of the disk in one directory, and import the descriptor with --trusted; it is the \
+                     small .vmdk file without a suffix such as -s001, -delta or -sesparse"
+                .to_owned(),
+        };
+        error(Invalid, text, &next)
+    }
+
+    /// Refuses an image whose later changes are in another file.
+    fn check_current(&self, neighbours: &Neighbours) -> Result<(), Error> {
+        let newest = neighbours.newest();
+        let Some(first) = newest.first().filter(|_| !self.options.ignore_snapshots) else { return Ok(()) };
+        let more = if newest.len() > 1 { format!(" and {} more", newest.len() - 1) } else { String::new() };
+        let (name, child) = (&self.name, quote::shell(&first.path));
+        // With QEMU's formats, a parent is usually a template, which people import on purpose.
+        if newest.iter().all(|layer| matches!(layer.links.format, Format::Qcow2 | Format::Qcow | Format::Qed)) {
+            (self.observer)(Event::Note(format!(
+                "warning: {name} is a backing file of {child}{more}; the volume will lack what was written there"
+            )));
+            return Ok(());
+        }
+        let remedy = if first.can_be_imported() { "import the newer file with --trusted" } else { MERGE };
+        let text = format!("image {name} is the state at a snapshot: later writes are in {child}{more}");
+        Err(error(Invalid, text, &format!("{remedy}; to import the older state, pass --ignore-snapshots")))
+    }
+
     fn raw(&self, bytes: Bytes) -> Result<Content, Error> {
         let is_detected = self.stated_format().is_none();
         if is_detected {
-            self.check_raw()?;
+            let is_file = self.name != STANDARD_INPUT && !self.is_member && !self.is_decompressed;
+            let file = if is_file { quote::shell(&self.options.image) } else { "FILE".to_owned() };
+            let or_raw = if self.is_member { "" } else { "; if it is a raw image, pass --format raw" };
+            raw::check_kind(&self.name, Path::new(&self.hint), &self.head, &file, or_raw)?;
         }
-        let needed = partitions::end(&self.head).filter(|_| is_detected).unwrap_or(0);
-        match bytes {
-            Bytes::Part(part) if part.length < needed => {
-                Err(error(Corrupt, format!("image {}: {}", self.name, truncated(part.length, needed)), COPY_AGAIN))
+        let inspection = Inspection::new(&self.name, self.head.clone(), self.observer, is_detected);
+        let (reader, length) = match bytes {
+            Bytes::Part(part) => {
+                inspection.of_file(&part).map_err(|cause| self.failed(cause))?;
+                if part.is_at_start() {
+                    return Ok(Content::File(part));
+                }
+                self.stream(Bytes::Part(part))
             }
-            Bytes::Part(part) if part.is_at_start() => Ok(Content::File(part)),
-            bytes => {
-                let (reader, length) = self.stream(bytes);
-                let size = Some(length).filter(|length| *length > 0 && !self.is_decompressed);
-                let reader = Box::new(AtLeast { reader, read: 0, needed });
-                Ok(Content::Stream { reader, size, is_pipe: size.is_none() && !self.is_decompressed })
-            }
-        }
-    }
-
-    /// Any bytes are a valid raw image, so this refuses what is probably something else.
-    fn check_raw(&self) -> Result<(), Error> {
-        let name = &self.name;
-        let or_raw = if self.is_member { "" } else { "; if it is a raw image, pass --format raw" };
-        let (text, next) = if let Some(command) = format::unpacked_by(&self.head) {
-            let is_file = name != STANDARD_INPUT && !self.is_member;
-            let file =
-                if is_file { xsan_env::quote::shell(&self.options.image).to_string() } else { "FILE".to_owned() };
-            let next = format!("unpack it with `{command} {file}`, and import the disk image that it contains");
-            (format!("{name} is an archive, not a disk image or an OVA"), next)
-        } else if format::is_markup(&self.head) {
-            (format!("{name} is a web page or an XML document, not a disk image"), format!("{COPY_AGAIN}{or_raw}"))
-        } else if is_named_not_raw(Path::new(&self.hint)) {
-            let text = format!("{name} has no known image format, and its name is not that of a raw image");
-            (text, format!("it may be truncated, or not a disk image{or_raw}"))
-        } else {
-            return Ok(());
+            Bytes::Stream(reader, length) => (inspection.of_stream(reader), length),
         };
-        Err(error(Invalid, text, &next))
-    }
-}
-
-fn truncated(length: u64, needed: u64) -> String {
-    format!(
-        "it is truncated: it has {length} bytes, but its last partition ends at {needed} (--format raw skips this check)"
-    )
-}
-
-/// Fails if a raw image ends before its last partition does.
-struct AtLeast {
-    reader: Box<dyn Read + Send>,
-    read: u64,
-    needed: u64,
-}
-
-impl Read for AtLeast {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.reader.read(buffer)?;
-        self.read += count as u64;
-        if count == 0 && !buffer.is_empty() && self.read < self.needed {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, truncated(self.read, self.needed)));
-        }
-        Ok(count)
+        let size = Some(length).filter(|length| *length > 0 && !self.is_decompressed);
+        Ok(Content::Stream { reader, size, is_pipe: size.is_none() && !self.is_decompressed })
     }
 }
 

@@ -3,7 +3,9 @@
 //! One copy loop serves all formats. A raw image is a file, and `qemu-nbd` serves any other image like a volume.
 
 mod appliance;
+mod chain;
 mod compression;
+mod container;
 mod copy;
 mod destination;
 mod export;
@@ -15,8 +17,10 @@ mod part;
 mod partitions;
 mod qcow;
 mod qemu;
+mod raw;
 mod source;
 mod target;
+mod vhdx;
 mod vmdk;
 mod volume;
 

@@ -5,6 +5,9 @@ use roxmltree::{Document, Node};
 use std::collections::BTreeMap;
 use xsan_env::input::plain;
 
+/// A property can name another one, or itself.
+const REFERENCES_MAX: usize = 8;
+
 /// A virtual disk of an appliance.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OvfDisk {
@@ -24,8 +27,8 @@ pub(super) struct OvfFile {
     pub is_chunked: bool,
 }
 
-/// The disks of an appliance, in the order of its description.
-pub(super) fn disks(text: &str) -> Result<Vec<OvfDisk>, String> {
+/// The disks of an appliance, or what is wrong with each, in the order of its description.
+pub(super) fn disks(text: &str) -> Result<Vec<Result<OvfDisk, String>>, String> {
     let pasted = plain(text);
     let document =
         Document::parse(text.trim_start()).or_else(|error| Document::parse(pasted.trim_start()).or(Err(error)));
@@ -40,9 +43,17 @@ pub(super) fn disks(text: &str) -> Result<Vec<OvfDisk>, String> {
             return Err(format!("disk {id:?} contains only the changes to a parent disk"));
         }
         let Some(reference) = attribute(disk, "fileRef") else {
-            return capacity(disk)
+            let stated = attribute(disk, "capacity").unwrap_or_default();
+            let invalid = || match property_name(stated) {
+                Some(name) => {
+                    format!("the capacity of disk {id:?} is the property {name:?}, which has no valid default")
+                }
+                None => format!("disk {id:?} has no file and no valid capacity"),
+            };
+            return resolve(&document, stated)
+                .and_then(|count| capacity(disk, count))
                 .map(OvfDisk::Blank)
-                .ok_or_else(|| format!("disk {id:?} has no file and no valid capacity"));
+                .ok_or_else(invalid);
         };
         let file = elements("File", &["References"]).find(|file| attribute(*file, "id") == Some(reference));
         let file = file.ok_or_else(|| format!("its description does not list the file of disk {id:?}"))?;
@@ -53,7 +64,7 @@ pub(super) fn disks(text: &str) -> Result<Vec<OvfDisk>, String> {
         }))
     };
     // OVF 0.9 has only generic sections.
-    let disks: Vec<OvfDisk> = elements("Disk", &["DiskSection", "Section"]).map(disk).collect::<Result<_, _>>()?;
+    let disks: Vec<_> = elements("Disk", &["DiskSection", "Section"]).map(disk).collect();
     if disks.is_empty() { Err("its description lists no disks".to_owned()) } else { Ok(disks) }
 }
 
@@ -63,15 +74,45 @@ fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     Some(value).filter(|value| !value.is_empty())
 }
 
+/// The name in `${NAME}`.
+fn property_name(value: &str) -> Option<&str> {
+    value.strip_prefix("${")?.strip_suffix('}')
+}
+
+/// The value itself, or the default of the property that it names.
+fn resolve<'a>(document: &'a Document, mut value: &'a str) -> Option<&'a str> {
+    let elements = |name: &'static str| document.descendants().filter(move |node| node.tag_name().name() == name);
+    let is_default = |node: &Node| matches!(attribute(*node, "default"), Some("true" | "1"));
+    let configuration = elements("Configuration").find(is_default).or_else(|| elements("Configuration").next());
+    let configuration = configuration.and_then(|node| attribute(node, "id"));
+    // A product section can qualify its keys, as CLASS.KEY.INSTANCE.
+    let full_key = |property: &Node| {
+        let of_section = |name: &str| attribute(property.parent()?, name);
+        let parts = [of_section("class"), attribute(*property, "key"), of_section("instance")];
+        parts.into_iter().flatten().collect::<Vec<_>>().join(".")
+    };
+    let applies = |node: &Node| {
+        let ids = attribute(*node, "configuration").unwrap_or_default();
+        node.tag_name().name() == "Value" && ids.split_whitespace().any(|id| Some(id) == configuration)
+    };
+    for _ in 0..REFERENCES_MAX {
+        let Some(name) = property_name(value) else { return Some(value) };
+        let by_key = || elements("Property").find(|property| attribute(*property, "key") == Some(name));
+        let property = elements("Property").find(|property| full_key(property) == name).or_else(by_key)?;
+        value = attribute(property.children().find(applies).unwrap_or(property), "value")?;
+    }
+    None
+}
+
 /// The units are written like `byte * 2^30`.
-fn capacity(disk: Node) -> Option<u64> {
+fn capacity(disk: Node, count: &str) -> Option<u64> {
     let units = attribute(disk, "capacityAllocationUnits").unwrap_or("byte");
     let factor = |text: &str| match text.trim().split_once('^') {
         Some((base, power)) => base.trim().parse::<u64>().ok()?.checked_pow(power.trim().parse().ok()?),
         None if text.trim().eq_ignore_ascii_case("byte") => Some(1),
         None => text.trim().parse().ok(),
     };
-    let count: u64 = attribute(disk, "capacity")?.parse().ok()?;
+    let count: u64 = count.parse().ok()?;
     units.split('*').try_fold(count, |bytes, text| bytes.checked_mul(factor(text)?))
 }
 
@@ -108,16 +149,25 @@ mod tests {
 
     #[test]
     fn disks_are_found_with_their_files_and_sizes() {
+        let properties = "<Configuration o:id='small'/><Configuration o:id='large' o:default='true'/>
+            <ProductSection o:class='c'><Property o:key='a' o:value='5'/><Property o:key='loop' o:value='${loop}'/>
+            <Property o:key='b' o:value='1'><Value o:configuration='huge large' o:value='${a}'/></Property></ProductSection>";
         let ovf = |disks: &str| {
             let files =
                 "<References><File o:id='f' o:href='a.vmdk' o:size='7'/><File o:id='c' o:href='a.iso'/></References>";
             super::disks(&format!(
-                "\n<?xml version='1.0'?><Envelope xmlns:o='x'>{files}<DiskSection>{disks}</DiskSection></Envelope>"
-            ))
+                "\n<?xml version='1.0'?><Envelope xmlns:o='x'>{files}<DiskSection>{disks}</DiskSection>{properties}</Envelope>"
+            ))?
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()
         };
         let file = OvfDisk::File(OvfFile { href: "a.vmdk".into(), size: Some(7), is_chunked: false });
         let found = ovf("<Disk o:fileRef='f'/><Disk o:capacity='3' o:capacityAllocationUnits='byte * 2^30'/>");
         assert_eq!(found, Ok(vec![file, OvfDisk::Blank(3 << 30)]));
+        for name in ["a", "c.a", "b"] {
+            assert_eq!(ovf(&format!("<Disk o:capacity='${{{name}}}'/>")), Ok(vec![OvfDisk::Blank(5)]), "{name}");
+        }
+        assert!(ovf("<Disk o:capacity='${loop}'/>").is_err_and(|why| why.contains("\"loop\"")));
         for wrong in ["", "<Disk o:fileRef='g'/>", "<Disk o:fileRef='f' o:parentRef='d'/>", "<Disk o:capacity='${x}'/>"]
         {
             assert!(ovf(wrong).is_err(), "{wrong}");

@@ -1,6 +1,7 @@
 //! A range of a file, such as a member of an archive, and the temporary files for images that QEMU cannot read in place.
 
 use super::copy::{PIECE_BYTES, Piece};
+use super::format::Format;
 use super::of_file;
 use crate::error::{Error, error};
 use serde_json::json;
@@ -47,16 +48,29 @@ impl Part {
         self.clone().take(count).read_to_end(&mut bytes).map(|_| bytes)
     }
 
-    /// The name under which QEMU opens it, while this process keeps it open.
-    pub fn qemu_name(&self) -> PathBuf {
+    /// At most `count` bytes from `offset`. There are none beyond its end.
+    pub fn read_at(&self, offset: u64, count: u64) -> io::Result<Vec<u8>> {
+        self.slice(offset, self.length.saturating_sub(offset)).map_or(Ok(Vec::new()), |rest| rest.head(count))
+    }
+
+    /// The name under which QEMU opens it as an image of `format`, while this process keeps it open.
+    pub fn qemu_name(&self, format: Format) -> PathBuf {
         let path = format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd());
-        if self.is_at_start() {
+        if self.is_at_start() && format != Format::Vpc {
             return path.into();
         }
-        // QEMU accepts only whole sectors, to which tar pads its members.
-        let (size, file) = (self.length.next_multiple_of(512), json!({ "driver": "file", "filename": path }));
-        format!("json:{}", json!({ "file": { "driver": "raw", "offset": self.offset, "size": size, "file": file } }))
-            .into()
+        let mut file = json!({ "filename": path });
+        if !self.is_at_start() {
+            // QEMU accepts only whole sectors, to which tar pads its members.
+            let size = self.length.next_multiple_of(512);
+            file = json!({ "driver": "raw", "offset": self.offset, "size": size, "file": file });
+        }
+        let mut options = json!({ "file": file });
+        if format == Format::Vpc {
+            // For some creators QEMU would compute the size from the disk geometry, which omits the last sectors.
+            options["force_size_calc"] = "current_size".into();
+        }
+        format!("json:{options}").into()
     }
 
     /// Copies `stream` to a sparse file in `dir`. The file has no name, so it disappears however this process ends.

@@ -21,20 +21,15 @@ pub(super) fn descriptor(bytes: &[u8]) -> Option<String> {
 /// A descriptor as QEMU expects it, with paths relative to `dir` made absolute, and the size of its disk in bytes.
 pub(super) fn normalize(text: &str, dir: &Path) -> Result<(String, u64), String> {
     let (mut normal, mut size) = ("# Disk DescriptorFile\n".to_owned(), 0u64);
-    for (number, line) in (1..).zip(text.lines()) {
-        // Between straight quotes, typographic characters belong to a file name.
-        let line = if line.contains('"') { line.to_owned() } else { plain(line) };
+    for (number, line) in (1..).zip(lines(text)) {
         let (line, wrong) = (line.trim(), || format!("line {number} is not a valid extent"));
-        let first = line.split_whitespace().next().unwrap_or_default();
-        if ACCESS_MODES.iter().any(|mode| first.eq_ignore_ascii_case(mode)) {
+        if is_extent(line) {
             let (extent, sectors) = extent(line, dir).ok_or_else(wrong)?;
             size = sectors.checked_mul(512).and_then(|bytes| size.checked_add(bytes)).ok_or_else(wrong)?;
             normal += &extent;
-        } else if let Some((key, value)) = line.split_once('=')
-            && let Some(key) = KEYS.iter().find(|known| known.eq_ignore_ascii_case(key.trim()))
+        } else if let Some((key, value)) = setting(line)
+            && let Some(key) = KEYS.iter().find(|known| known.eq_ignore_ascii_case(key))
         {
-            let value = value.split('"').nth(1).or_else(|| value.split('#').next()).unwrap_or_default();
-            let value = value.trim().trim_matches('\'');
             normal += &match *key {
                 "parentFileNameHint" => format!("{key}=\"{}\"\n", dir.join(value).display()),
                 "createType" => format!("{key}=\"{value}\"\n"),
@@ -42,18 +37,53 @@ pub(super) fn normalize(text: &str, dir: &Path) -> Result<(String, u64), String>
             };
         }
     }
-    if lacks_parent(normal.as_bytes()) {
-        Err("it has a parentCID, but names no parent".to_owned())
+    if lacks_parent(text) {
+        Err("it belongs to a snapshot, but names no parent".to_owned())
     } else {
         Ok((normal, size))
     }
 }
 
+fn lines(text: &str) -> impl Iterator<Item = String> {
+    // Between straight quotes, typographic characters belong to a file name.
+    text.lines().map(|line| if line.contains('"') { line.to_owned() } else { plain(line) })
+}
+
+fn is_extent(line: &str) -> bool {
+    let first = line.split_whitespace().next().unwrap_or_default();
+    ACCESS_MODES.iter().any(|mode| first.eq_ignore_ascii_case(mode))
+}
+
+/// The key and the value of `KEY = "VALUE"`.
+fn setting(line: &str) -> Option<(&str, &str)> {
+    let (key, value) = line.split_once('=')?;
+    let value = value.split('"').nth(1).or_else(|| value.split('#').next()).unwrap_or_default();
+    Some((key.trim(), value.trim().trim_matches('\'')))
+}
+
+/// The value of a key, unless it is empty.
+pub(super) fn value(text: &str, key: &str) -> Option<String> {
+    lines(text).find_map(|line| {
+        let found = setting(&line).filter(|(found, value)| found.eq_ignore_ascii_case(key) && !value.is_empty());
+        found.map(|(_, value)| value.to_owned())
+    })
+}
+
+/// The UUID of the `image` or of its `parent`. VirtualBox links snapshots by these alone.
+pub(super) fn virtualbox_id(text: &str, of: &str) -> Option<String> {
+    value(text, &format!("ddb.uuid.{of}")).filter(|id| id.contains(|c: char| c.is_ascii_hexdigit() && c != '0'))
+}
+
+/// The paths of the files with the data.
+pub(super) fn extent_files(text: &str) -> Vec<String> {
+    lines(text).filter(|line| is_extent(line)).filter_map(|line| Some(line.split('"').nth(1)?.to_owned())).collect()
+}
+
 /// Whether a descriptor belongs to a snapshot, but does not name its parent. QEMU would read zeroes in place of the parent's data.
-pub(super) fn lacks_parent(descriptor: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(descriptor);
-    let id = text.lines().find_map(|line| line.strip_prefix("parentCID="));
-    id.is_some_and(|id| !id.trim().eq_ignore_ascii_case("ffffffff")) && !text.contains("parentFileNameHint")
+pub(super) fn lacks_parent(text: &str) -> bool {
+    let has_parent = value(text, "parentCID").is_some_and(|id| !id.eq_ignore_ascii_case("ffffffff"))
+        || virtualbox_id(text, "parent").is_some();
+    has_parent && value(text, "parentFileNameHint").is_none()
 }
 
 /// Rewrites `ACCESS SECTORS TYPE "FILE" [OFFSET]`, and returns it with its sectors.
@@ -79,7 +109,7 @@ mod tests {
         let normal =
             "# Disk DescriptorFile\ncreateType=\"vmfs\"\nRW 8 FLAT \"/d/a b.vmdk\" 0\nRW 16 VMFS \"/c.vmdk\"\n";
         assert_eq!(normalize(&text, Path::new("/d")), Ok((normal.to_owned(), 24 * 512)));
-        for wrong in ["RW 8 ZERO", "RW x FLAT \"a\"", "parentCID=12345678"] {
+        for wrong in ["RW 8 ZERO", "RW x FLAT \"a\"", "parentCID=12345678", "ddb.uuid.parent=\"0a-00\""] {
             assert!(normalize(wrong, Path::new("/d")).is_err(), "{wrong}");
         }
     }

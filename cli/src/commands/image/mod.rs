@@ -47,6 +47,9 @@ pub(super) struct ImportArgs {
     /// Do not verify the checksums in the manifest of an appliance.
     #[arg(long)]
     skip_checksums: bool,
+    /// Import the image although it has a snapshot, whose later changes are in another file.
+    #[arg(long)]
+    ignore_snapshots: bool,
     /// Directory for a temporary copy, which a compressed or piped image needs unless it is raw. Default: $TMPDIR or /var/tmp.
     #[arg(long, value_name = "DIR")]
     temp_dir: Option<PathBuf>,
@@ -101,9 +104,22 @@ struct Imported<'a> {
 }
 
 pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) -> Result<(), Failure> {
-    let ImportArgs { image, volume, size, new, existing, format, trusted, disk, skip_checksums, temp_dir } = args;
+    let ImportArgs {
+        image,
+        volume,
+        size,
+        new,
+        existing,
+        format,
+        trusted,
+        disk,
+        skip_checksums,
+        ignore_snapshots,
+        temp_dir,
+    } = args;
     let new = (!existing).then(|| new.into());
-    let options = ImportOptions { image, format, trusted, volume, size, new, disk, skip_checksums, temp_dir };
+    let options =
+        ImportOptions { image, format, trusted, volume, size, new, disk, skip_checksums, ignore_snapshots, temp_dir };
     let progress = Arc::new(Progress::new(0));
     let shown = Arc::clone(&progress);
     let observer = move |event| match event {
