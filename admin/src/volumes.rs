@@ -6,11 +6,12 @@ use axum::Json;
 use axum::extract::Path;
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::format::RESERVATIONS_SINCE;
-use raft_meta::options::{Changes, QUOTA, SHARED, Tag, Target};
+use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, Tag, Target};
 use raft_meta::{
     AckPolicy, AddressCommand, Command, HomeCommand, MetaError, MetaState, Name, Outcome, PolicyCommand,
     ServiceAddress, Term,
 };
+use std::sync::Arc;
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{
     Caller, ChangeVolume, CreateVolume, Done, Role, SetAck, SetAddress, SetPool, SetQuota, ShareVolume, VolumeDetails,
@@ -74,6 +75,7 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let mut changes = Changes::from([
         options::checked(SHARED, Some(request.shared.into()))?,
         options::checked(QUOTA, request.quota_bytes)?,
+        (ENCRYPT, request.encrypt.then_some(1)),
     ]);
     changes.retain(|_, value| value.is_some());
     options::check_supported(&*admin.cluster, &changes).await?;
@@ -89,18 +91,31 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
         (None, Some(policy)) => PolicyCommand::CreateVolume { name, pool, size, ack, policy }.into(),
         (None, None) => Command::CreateVolume { name, pool, size, ack },
     };
-    let Outcome::Volume(volume) = admin.cluster.propose(create).await? else {
-        return invalid("internal error: unexpected result from the metadata service");
-    };
-    if let Some(place) = place {
-        let command = AddressCommand::Set { volume, place: Some(place) };
-        admin.cluster.propose(Command::ServiceAddress(command)).await?;
-    }
-    options::set(&*admin.cluster, Target::Volume(volume), changes).await?;
-    if policy.is_some() {
-        admin.cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await?;
-    }
-    Ok(Json(Done {}))
+    let cluster = Arc::clone(&admin.cluster);
+    detached(admin, async move {
+        let Outcome::Volume(volume) = cluster.propose(create).await? else {
+            return invalid("internal error: unexpected result from the metadata service");
+        };
+        let configure = async {
+            options::set(&*cluster, Target::Volume(volume), changes).await?;
+            if let Some(place) = place {
+                cluster.propose(Command::ServiceAddress(AddressCommand::Set { volume, place: Some(place) })).await?;
+            }
+            if policy.is_some() {
+                cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await?;
+            }
+            Ok::<(), ClusterError>(())
+        };
+        done(configure.await.map_err(|error| ClusterError::Refused {
+            kind: error.kind(),
+            message: format!(
+                "volume {} was created, but may lack some of the requested settings: {error}",
+                request.name
+            ),
+            next_step: format!("delete it with `xsan volume delete {}`, and create it again", request.name),
+        }))
+    })
+    .await
 }
 
 /// Refuses a name that is in use. The metadata catches a concurrent request.

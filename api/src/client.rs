@@ -241,6 +241,13 @@ impl Client {
         self.post("/v1/what-if", &WhatIf { lose }).await
     }
 
+    /// Fails unless the daemon knows this field of a request type. Older releases ignore unknown fields, so a client must check
+    /// before it relies on a new one.
+    pub async fn require_field(&self, request: &str, field: &str) -> Result<(), ClientError> {
+        let document: serde_json::Value = self.get("/v1/openapi.json").await?;
+        document["components"]["schemas"][request]["properties"].get(field).map(drop).ok_or(ClientError::Older)
+    }
+
     /// Sends a request with any method.
     pub async fn call<A: DeserializeOwned>(
         &self,

@@ -108,6 +108,9 @@ pub struct CreateVolume {
     pub policy: Option<String>,
     /// Marks it as incomplete from the start.
     pub incomplete: Option<crate::MarkIncomplete>,
+    /// Encrypt it. A pool or a policy can require that regardless.
+    #[serde(default)]
+    pub encrypt: bool,
 }
 
 /// Limits the live data of a volume.

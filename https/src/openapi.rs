@@ -1,35 +1,75 @@
 //! Generates the OpenAPI 3.1 document from the declared routes.
 
 use crate::routes::{Routes, Rule, Types};
-use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
+use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
 use xsan_api::ApiError;
+
+const SCHEMAS: &str = "/components/schemas";
+const DESCRIPTION: &str = "A request is refused with status 400 if it has a field or a query parameter that this document \
+                           does not list. Responses may gain fields, which clients must ignore.";
 
 /// The document that describes `routes`.
 #[must_use]
 pub fn document<S: Clone + Send + Sync + 'static>(routes: &Routes<S>) -> Value {
-    let settings = SchemaSettings::draft2020_12().with(|it| it.definitions_path = "/components/schemas".into());
+    let settings = SchemaSettings::draft2020_12().with(|it| it.definitions_path = SCHEMAS.into());
+    let mut requests = settings.clone().with_transform(RecursiveTransform(close)).into_generator();
     let mut generator = settings.into_generator();
-    let mut paths = json!({});
+    let (mut paths, mut bodies) = (json!({}), Vec::new());
     for (rule, types) in routes.described() {
-        paths[rule.path][rule.method.as_str().to_lowercase()] = operation(rule, types, &mut generator);
+        let method = rule.method.as_str().to_lowercase();
+        paths[rule.path][&method] = operation(rule, types, &mut generator);
+        bodies.extend(types.request.map(|request| (rule.path, method, Value::from(request(&mut requests)))));
     }
     let error =
         json!({ "description": "An error", "content": json_content(generator.subschema_for::<ApiError>().into()) });
+    let (mut schemas, of_requests) = (generator.take_definitions(true), requests.take_definitions(true));
+    // A type that occurs in responses too needs a second schema, because only that of requests is closed.
+    let differs = |name: &&String| schemas.get(*name).is_some_and(|open| *open != of_requests[*name]);
+    let shared: Vec<String> = of_requests.keys().filter(differs).cloned().collect();
+    for (name, schema) in of_requests {
+        let name = if shared.contains(&name) { name + "Request" } else { name };
+        schemas.insert(name, refer_to_requests(schema, &shared));
+    }
+    for (path, method, schema) in bodies {
+        let content = json_content(refer_to_requests(schema, &shared));
+        paths[path][method]["requestBody"] = json!({ "required": true, "content": content });
+    }
     json!({
         "openapi": "3.1.0",
-        "info": { "title": "XSAN admin API", "version": env!("CARGO_PKG_VERSION") },
+        "info": { "title": "XSAN admin API", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
         "security": [{ "token": [] }],
         "paths": paths,
         "components": {
-            "schemas": generator.take_definitions(true),
+            "schemas": schemas,
             "responses": { "Error": error },
             "securitySchemes": {
                 "token": { "type": "http", "scheme": "bearer", "description": "An API token. The admin socket needs none." },
             },
         },
     })
+}
+
+/// Forbids unknown fields, unless the object is a map.
+fn close(schema: &mut Schema) {
+    if schema.get("type").is_some_and(|kind| kind == "object") && schema.get("additionalProperties").is_none() {
+        schema.insert("additionalProperties".to_owned(), false.into());
+    }
+}
+
+/// Redirects the references to `shared` types to their closed schemas.
+fn refer_to_requests(value: Value, shared: &[String]) -> Value {
+    let is_shared = |text: &str| shared.iter().any(|name| text == format!("#{SCHEMAS}/{name}"));
+    match value {
+        Value::String(text) if is_shared(&text) => Value::String(text + "Request"),
+        Value::Array(items) => items.into_iter().map(|item| refer_to_requests(item, shared)).collect(),
+        Value::Object(fields) => {
+            fields.into_iter().map(|(name, field)| (name, refer_to_requests(field, shared))).collect()
+        }
+        other => other,
+    }
 }
 
 fn json_content(schema: Value) -> Value {
@@ -47,7 +87,7 @@ fn operation(rule: &Rule, types: Types, generator: &mut SchemaGenerator) -> Valu
         Some(response) => json_content(response(generator).into()),
         None => json!({ "text/plain": { "schema": { "type": "string" } } }),
     };
-    let mut operation = json!({
+    json!({
         "operationId": operation_id(rule),
         "summary": rule.summary,
         "description": format!("Requires at least the role `{}`.", rule.role),
@@ -57,11 +97,7 @@ fn operation(rule: &Rule, types: Types, generator: &mut SchemaGenerator) -> Valu
             "200": { "description": "Success", "content": content },
             "default": { "$ref": "#/components/responses/Error" },
         },
-    });
-    if let Some(request) = types.request {
-        operation["requestBody"] = json!({ "required": true, "content": json_content(request(generator).into()) });
-    }
-    operation
+    })
 }
 
 /// One parameter for each field of a struct.

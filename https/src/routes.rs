@@ -1,5 +1,7 @@
-//! Declares each route once, with its role and its summary. The router, the role check and the OpenAPI document all derive from
+//! Declares each route once, with its role and its summary. The router, its checks and the OpenAPI document all derive from
 //! these declarations.
+
+mod request;
 
 use crate::guard::{self, Unauthenticated};
 use crate::response;
@@ -179,7 +181,9 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     ) -> Router<S> {
         let rules: Arc<[Rule]> = self.rules().cloned().collect();
         let routes = self.declared.into_iter();
-        let router = routes.fold(Router::new(), |router, (rule, _, route)| router.route(rule.path, route));
+        let router = routes.fold(Router::new(), |router, (rule, types, route)| {
+            router.route(rule.path, route.route_layer(from_fn_with_state(types, request::check)))
+        });
         outer(inner(router).route_layer(from_fn(enforce))).route_layer(from_fn_with_state(rules, attach_rule))
     }
 }

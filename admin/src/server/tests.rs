@@ -1,6 +1,8 @@
 //! Every route with every role, in one process.
 #![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
 
+mod requests;
+
 use super::*;
 use crate::cluster::Cluster;
 use raft_meta::{MetaState, Transaction};
@@ -99,7 +101,7 @@ async fn outcome(client: &Client, route: &str, body: &Value) -> String {
     match client.call::<Value>(method.parse().expect("a method"), &path.replace(['{', '}'], ""), body).await {
         Err(ClientError::Refused(error)) => error.kind,
         Err(ClientError::Older) => panic!("{route} is not served"),
-        // Text in place of JSON comes from the handler or its extractors, so the request was permitted.
+        // Text in place of JSON comes from the handler, so the request was permitted.
         _ => String::new(),
     }
 }

@@ -47,6 +47,9 @@ pub(super) enum VolumeCommand {
         /// Storage policy (see `xsan policy`). Default: the pool's policy.
         #[arg(long, value_name = "NAME", value_parser = name)]
         policy: Option<String>,
+        /// Encrypt the volume. This cannot be turned off. Default: only if its pool or its policy requires it.
+        #[arg(long)]
+        encrypt: bool,
     },
     /// Create a volume from a disk image (qcow2, vmdk, vhdx, raw and others), or volumes from an OVA.
     #[command(after_help = "Examples:
@@ -320,7 +323,21 @@ async fn set_pool(client: &Client, name: &str, pool: String) -> Result<String, F
 
 pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output) -> Result<(), Failure> {
     match command {
-        VolumeCommand::Create { name, size, pool, ack, address, interface, shared, quota: quota_bytes, policy } => {
+        VolumeCommand::Create {
+            name,
+            size,
+            pool,
+            ack,
+            address,
+            interface,
+            shared,
+            quota: quota_bytes,
+            policy,
+            encrypt,
+        } => {
+            if encrypt {
+                client.require_field("CreateVolume", "encrypt").await?;
+            }
             let address = address.map(|address| SetAddress { address: Some(address), interface });
             let is_default_pool = pool.is_none() && policy.is_none();
             let request = CreateVolume {
@@ -333,6 +350,7 @@ pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output)
                 quota_bytes,
                 policy,
                 incomplete: None,
+                encrypt,
             };
             let _: Done = client.post("/v1/volumes", &request).await?;
             let volume = warnings::find_and_warn(client, &name).await?;

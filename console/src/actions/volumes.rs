@@ -45,7 +45,7 @@ pub(super) fn page_of(volume: &str) -> String {
 }
 
 async fn create(cx: &Context) -> Planned<'_> {
-    let (input, policies) = (&cx.fields, cx.policy_names());
+    let (input, policies, encrypt) = (&cx.fields, cx.policy_names(), cx.fields.is_set("encrypt"));
     let command = Command::new("volume create").input(input.text("name"), "NAME");
     let command = command.flag("size", true).input(input.text("size"), "SIZE");
     Ok(Plan {
@@ -55,14 +55,18 @@ async fn create(cx: &Context) -> Planned<'_> {
             (Input::required("size", "Size", "For example 100GiB. Only written data takes space.").render(input))
             (select_name("pool", "Pool", input.text("pool"), "Default", &cx.pool_names()))
             (select_name("policy", "Policy", input.text("policy"), "The pool's policy", &policies))
+            (checkbox(input, "encrypt", "Encrypt it even if its pool and policy do not. This cannot be turned off."))
         },
         loss: None,
-        command: command.option("pool", input.text("pool")).option("policy", input.text("policy")),
+        command: command
+            .option("pool", input.text("pool"))
+            .option("policy", input.text("policy"))
+            .flag("encrypt", encrypt),
         back: "/volumes".to_owned(),
         run: Box::pin(async move {
             let (name, size) = (input.name("name")?, fields::size("size", input.text("size"))?);
             let (pool, policy) = (input.optional("pool"), input.optional("policy"));
-            let request = CreateVolume { name: name.clone(), size, pool, policy, ..CreateVolume::default() };
+            let request = CreateVolume { name: name.clone(), size, pool, policy, encrypt, ..CreateVolume::default() };
             let _: Done = cx.client.post("/v1/volumes", &request).await?;
             done(format!("volume {name} created"), page_of(&name))
         }),

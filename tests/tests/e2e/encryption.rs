@@ -104,6 +104,10 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     cluster.ok(&["volume", "salvage", "secret-clone", "rescued"]);
     contents.push(("rescued".into(), contents[2].1.clone()));
 
+    let own = cluster.ok(&["volume", "create", "own", "--size", "4MiB", "--pool", "other", "--encrypt"]);
+    assert_eq!(own["encryption"]["state"], "encrypted");
+    cluster.ok(&["volume", "delete", "own", "--now", "--yes"]);
+
     // The cleaner copies all live data, into a pool that does not encrypt, and from there to the bucket.
     for clone in ["secret-clone", "public-clone"] {
         cluster.ok(&["volume", "flatten", clone]);
@@ -187,6 +191,8 @@ async fn volumes_are_encrypted_online_repaired_without_the_key_and_survive_its_r
     }
     let refused = hosts.run(1, &encrypt);
     assert!(refused.code == 2 && refused.stderr.contains("n3: neither key_file nor"), "{refused:?}");
+    assert_eq!(hosts.run(1, &["volume", "create", "new", "--size", "4MiB", "--encrypt"]).code, 2);
+    assert!(hosts.run(1, &["volume", "stat", "new"]).stderr.contains("does not exist"));
     add_setting(&hosts.dir(3), &format!("key_command = ['cat', {:?}]", key_file(&hosts, 3)));
 
     let (budget, ledger) = (Arc::new(AtomicU64::new(48 * MIB as u64)), Arc::clone(&ledgers[0].1));
