@@ -7,11 +7,16 @@ use axum::extract::{Query, Request};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
+use futures::future::join_all;
 use percent_encoding::percent_decode_str;
-use xsan_api::{ApiError, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, Origin, PAGE_MAX, Role};
+use raft_meta::MetaState;
+use xsan_api::{
+    ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, Origin, PAGE_MAX, Role,
+};
 use xsan_audit::{Attempt, history, redact};
 use xsan_cluster::ClusterError;
-use xsan_https::{Rule, Unauthenticated};
+use xsan_https::{Rule, Unauthenticated, response};
+use xsan_types::{ErrorKind, VolumeId};
 
 pub(super) fn routes() -> Routes {
     Routes::new().get("/v1/audit", Role::Admin, "Search the audit log", audit).get(
@@ -43,7 +48,7 @@ async fn events(admin: Admin, Query(query): Query<EventQuery>) -> Answer<EventPa
 /// Records a permitted change before and after its execution, and every refusal.
 pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Response {
     let Some(log) = admin.cluster.audit() else { return next.run(request).await };
-    let mut attempt = attempt(&request);
+    let attempt = attempt(&request);
     let known = request.extensions().get::<Caller>().zip(request.extensions().get::<Rule>());
     if !known.is_some_and(|(caller, rule)| rule.is_change() && caller.role >= rule.role) {
         let response = next.run(request).await;
@@ -55,15 +60,39 @@ pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Respo
     let (head, body) = request.into_parts();
     // The listener has already read and limited the body.
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-    let (parameters, is_reduced) = redact::parameters(&body);
+    let query = Query::try_from_uri(&head.uri).map(|Query(pairs)| pairs).unwrap_or_default();
+    let (parameters, is_reduced) = redact::parameters_with_query(&body, query);
     let has_secret = is_reduced || redact::has_secret(&attempt.request);
-    attempt.parameters = parameters;
-    let entry = log.begin(attempt).await;
-    let response = next.run(Request::from_parts(head, Body::from(body))).await;
+    let (mut pieces, is_complete) = redact::pieces(&parameters);
+    let is_hidden = !is_complete && head.extensions.get::<Caller>().is_some_and(|caller| caller.role < Role::Admin);
+    if is_hidden {
+        pieces.truncate(1);
+    }
+    let count = pieces.len();
+    let begun = pieces.into_iter().zip(1..).map(|(parameters, number): (String, usize)| {
+        let part = if count > 1 { format!(" (part {number} of {count})") } else { String::new() };
+        log.begin(Attempt { request: format!("{}{part}", attempt.request), parameters, ..attempt.clone() })
+    });
+    let entries = join_all(begun).await;
+    let response = if is_hidden {
+        let message = "the request is too long to be recorded in the audit log";
+        response::error(ApiError::new(ErrorKind::Invalid, message, "split it, or use a token with the role admin"))
+    } else {
+        next.run(Request::from_parts(head, Body::from(body))).await
+    };
     let result = result_of(response.status());
     let error = (result != AuditResult::Ok).then(|| error_of(&response, has_secret));
-    log.finish(entry, result, error.as_deref()).await;
+    let volume_id = response.extensions().get::<VolumeId>().map(|volume| volume.0);
+    let finished = entries.into_iter().map(|entry| AuditEntry { volume_id, ..entry });
+    join_all(finished.map(|entry| log.finish(entry, result, error.as_deref()))).await;
     response
+}
+
+/// The volume that a path names. [`observe`] records it if the response carries it as an extension.
+pub(super) fn volume_of(view: &MetaState, path: &str) -> Option<VolumeId> {
+    let rest = path.strip_prefix("/v1/volumes/").or_else(|| path.strip_prefix("/v1/options/volume/"))?;
+    let name = percent_decode_str(rest.split('/').next()?).decode_utf8_lossy();
+    Some(view.volume_named(&name)?.id)
 }
 
 fn attempt(request: &Request) -> Attempt {

@@ -135,9 +135,15 @@ async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
     } else if request.method() != Method::GET {
         admin.cluster.catch_up().await;
     }
-    let response = next.run(request).await;
-    if is_change {
-        telemetry::note_change(&admin);
+    if !is_change {
+        return next.run(request).await;
+    }
+    // Only now is the view that of the handler.
+    let volume = audit::volume_of(&admin.cluster.view(), request.uri().path());
+    let mut response = next.run(request).await;
+    telemetry::note_change(&admin);
+    if let Some(volume) = volume {
+        response.extensions_mut().insert(volume);
     }
     response
 }

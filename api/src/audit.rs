@@ -64,8 +64,11 @@ pub struct AuditEntry {
     pub address: Option<String>,
     /// The method and path, for example `DELETE /v1/volumes/vm1`.
     pub request: String,
-    /// The request's body as JSON text, without secrets. It may be empty or truncated.
+    /// The request's body and query as JSON text, without secrets. Long text continues in further entries.
     pub parameters: String,
+    /// The ID of the volume that the path named when the request was executed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_id: Option<u64>,
     /// How it ended.
     pub result: AuditResult,
     /// Why it did not succeed.

@@ -153,6 +153,7 @@ mod tests {
             address: None,
             request: format!("DELETE /v1/volumes/vm{at_millis}"),
             parameters: String::new(),
+            volume_id: None,
             result,
             error: None,
         };

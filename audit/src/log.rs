@@ -2,7 +2,7 @@
 
 use crate::entries::Entries;
 use crate::file::LogFile;
-use crate::redact::clean;
+use crate::redact::{PIECE_BYTES_MAX, clean};
 use crate::replication::{self, Audit, Replica, Reply};
 use raft_meta::Consensus;
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub struct Attempt {
     pub address: Option<String>,
     /// What was requested.
     pub request: String,
-    /// The result of [`crate::redact::parameters`], or empty.
+    /// One of the [`crate::redact::pieces`] of its parameters.
     pub parameters: String,
 }
 
@@ -128,7 +128,8 @@ impl AuditLog {
             actor: clean(&attempt.actor, 128),
             address: attempt.address.map(|address| clean(&address, 128)),
             request: clean(&attempt.request, 256),
-            parameters: clean(&attempt.parameters, 1024),
+            parameters: clean(&attempt.parameters, PIECE_BYTES_MAX),
+            volume_id: None,
             result: AuditResult::Unknown,
             error: None,
         }
@@ -136,10 +137,10 @@ impl AuditLog {
 
     /// Stores an entry here and on the other hosts. It waits for two copies, but not for long.
     async fn publish(&self, entry: AuditEntry) {
-        let AuditEntry { id, via, actor, address, request, parameters, result, error, .. } = &entry;
+        let AuditEntry { id, via, actor, address, request, parameters, volume_id, result, error, .. } = &entry;
         match result {
             AuditResult::Unknown => tracing::info!(id, via, actor, address, request, parameters, "audit: request"),
-            _ => tracing::info!(id, actor, address, request, %result, error, "audit: result"),
+            _ => tracing::info!(id, actor, address, request, volume_id, %result, error, "audit: result"),
         }
         self.merge(vec![entry.clone()]);
         futures::join!(self.flush(), replication::broadcast(&self.member, entry));

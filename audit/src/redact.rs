@@ -1,20 +1,22 @@
 //! Keeps secrets and control characters out of the audit log. Pure.
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// What replaces a value that is not recorded.
 pub const WITHHELD: &str = "(withheld)";
 
 /// The fields whose text is recorded, besides options. A new field is withheld until it is listed.
-const PUBLIC_FIELDS: &str = "ack address client clients default failure_domain id interface kind name network \
-                             node nodes on_full operation path place policy pool replaces role scheme snapshot source to \
-                             unprotected_writes user volume volumes";
+const PUBLIC_FIELDS: &str = "ack address client clients default failure_domain guest id interface kind name network \
+                             node nodes on_full operation path place policy pool replaces role scheme snapshot source \
+                             time_zone to unprotected_writes user volume volumes";
 /// How join tokens and API tokens begin. Users may paste them where a name belongs.
 const TOKEN_PREFIXES: [&str; 2] = ["xsan1-", xsan_api::API_TOKEN_PREFIX];
-/// A token has at least this many characters.
-const TOKEN_BYTES_MIN: usize = 40;
-/// The fields of a shorter request stay in alphabetical order.
-const SORTED_BYTES_MAX: usize = 512;
+/// Every token is longer than a name can be, so a caller cannot name an object such that it is withheld.
+const TOKEN_BYTES_MIN: usize = 64;
+/// The parameters of one entry.
+pub(crate) const PIECE_BYTES_MAX: usize = 2048;
+/// The entries of one request.
+const PIECES_MAX: usize = 16;
 
 fn is_public(field: &str) -> bool {
     PUBLIC_FIELDS.split(' ').any(|public| public == field) || is_option(field)
@@ -41,30 +43,43 @@ fn is_word(c: char) -> bool {
 /// A JSON body without its secrets, and whether anything was withheld.
 #[must_use]
 pub fn parameters(body: &[u8]) -> (String, bool) {
-    match serde_json::from_slice(body) {
-        Ok(Value::Object(fields)) => {
-            let mut value = Value::Object(fields);
-            let is_reduced = reduce(&mut value, false);
-            (text_of(&value), is_reduced)
-        }
-        _ if body.is_empty() => (String::new(), false),
-        _ => (WITHHELD.to_owned(), true),
-    }
+    parameters_with_query(body, Vec::new())
 }
 
-/// The log cuts long text and the API ignores unknown fields, so in a long request the listed fields come first.
-fn text_of(value: &Value) -> String {
-    let text = value.to_string();
-    match value.as_object() {
-        Some(fields) if fields.is_empty() => String::new(),
-        Some(fields) if text.len() > SORTED_BYTES_MAX => {
-            let mut fields: Vec<_> = fields.iter().collect();
-            fields.sort_by_key(|(name, _)| (!is_public(name), name.len()));
-            let fields: Vec<_> =
-                fields.iter().map(|(name, value)| format!("{}:{value}", Value::from(name.as_str()))).collect();
-            format!("{{{}}}", fields.join(","))
+/// As [`parameters`], with the parameters of the query in a field `query`.
+#[must_use]
+pub fn parameters_with_query(body: &[u8], query: Vec<(String, String)>) -> (String, bool) {
+    let mut fields = match serde_json::from_slice(body) {
+        Ok(Value::Object(fields)) => fields,
+        _ if body.is_empty() => Map::new(),
+        _ => return (WITHHELD.to_owned(), true),
+    };
+    if !query.is_empty() {
+        let typed = |(name, text): (String, String)| match text.parse() {
+            Ok(flag) => (name, Value::Bool(flag)),
+            Err(_) => (name, Value::String(text)),
+        };
+        fields.insert("query".to_owned(), query.into_iter().map(typed).collect());
+    }
+    let mut value = Value::Object(fields);
+    let is_reduced = reduce(&mut value, false);
+    (if value.as_object().is_some_and(Map::is_empty) { String::new() } else { value.to_string() }, is_reduced)
+}
+
+/// Splits parameters among entries, after a comma if possible. There is at least one piece. Also returns whether all of the text fits.
+#[must_use]
+pub fn pieces(parameters: &str) -> (Vec<String>, bool) {
+    let text = clean(parameters, PIECES_MAX * PIECE_BYTES_MAX);
+    let (mut pieces, mut rest) = (Vec::new(), text.as_str());
+    loop {
+        let limit = (0..=rest.len().min(PIECE_BYTES_MAX)).rfind(|at| rest.is_char_boundary(*at)).unwrap_or(0);
+        let comma = rest[..limit].rfind(',').filter(|_| limit < rest.len());
+        let (piece, more) = rest.split_at(comma.map_or(limit, |at| at + 1));
+        pieces.push(piece.to_owned());
+        rest = more;
+        if rest.is_empty() || pieces.len() == PIECES_MAX {
+            return (pieces, rest.is_empty());
         }
-        _ => text,
     }
 }
 
@@ -137,9 +152,31 @@ mod tests {
     }
 
     #[test]
+    fn no_valid_name_is_withheld() {
+        for prefix in TOKEN_PREFIXES {
+            let name = format!("{prefix:0<63}");
+            assert!(name.parse::<raft_meta::Name>().is_ok() && format!("{name}0").parse::<raft_meta::Name>().is_err());
+            let (path, body) = (format!("DELETE /v1/volumes/{name}"), json!({ "name": name }).to_string());
+            assert_eq!((clean(&path, 256), parameters(body.as_bytes())), (path, (body, false)));
+        }
+    }
+
+    #[test]
+    fn the_query_is_recorded_beside_the_body() {
+        let query = [("accept_data_loss", "true"), ("key", "777")].map(|(name, text)| (name.into(), text.into()));
+        let expected = json!({"lost": true, "query": {"accept_data_loss": true, "key": WITHHELD}});
+        assert_eq!(parameters_with_query(br#"{"lost":true}"#, query.into()), (expected.to_string(), true));
+    }
+
+    #[test]
     fn padding_does_not_displace_the_parameters() {
-        let body = json!({"a".repeat(2000): 0, "name": "vm1", "now": true});
-        assert!(parameters(body.to_string().as_bytes()).0.starts_with(r#"{"name":"vm1","now":true,"#));
+        let volumes: Vec<String> = (0..400).map(|number| format!("{number:063}")).collect();
+        for text in [json!({"volumes": volumes}).to_string(), "é".repeat(3000), String::new()] {
+            let (pieces, is_complete) = pieces(&text);
+            assert!(is_complete && pieces.concat() == text && !pieces.is_empty());
+            assert!(pieces.iter().all(|piece| piece.len() <= PIECE_BYTES_MAX));
+        }
+        assert!(!pieces(&"0".repeat(PIECES_MAX * PIECE_BYTES_MAX + 1)).1);
     }
 
     #[test]

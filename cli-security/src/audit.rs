@@ -88,8 +88,15 @@ fn describe(entry: &AuditEntry) -> String {
     let AuditEntry { at_millis, node, via, actor, address, request, parameters, result, error, .. } = entry;
     let mut line = format!("{}  {:<7}  {actor} via {via}", time_of(*at_millis), result.name());
     let (address, error) = (address.as_deref().unwrap_or_default(), error.as_deref().unwrap_or_default());
-    let parts =
-        [(" from ", address), (" on ", &node[..]), (": ", &request[..]), (" ", &parameters[..]), ("\n    ", error)];
+    let volume = entry.volume_id.map(|id| format!("(volume ID {id})")).unwrap_or_default();
+    let parts = [
+        (" from ", address),
+        (" on ", &node[..]),
+        (": ", &request[..]),
+        (" ", &parameters[..]),
+        (" ", &volume[..]),
+        ("\n    ", error),
+    ];
     for (separator, text) in parts.into_iter().filter(|(_, text)| !text.is_empty()) {
         line.extend([separator, text]);
     }

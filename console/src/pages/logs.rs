@@ -97,7 +97,7 @@ pub(super) async fn audit(cx: &Context) -> Result<Page, ClientError> {
                     }
                 }
                 td.request {
-                    p.code { (entry.request) }
+                    p.code { (entry.request) @if let Some(id) = entry.volume_id { span.muted { " (volume ID " (id) ")" } } }
                     @if !matches!(entry.parameters.as_str(), "" | "{}") { p.code.muted { (entry.parameters) } }
                     @if let Some(error) = &entry.error { p.small { (words::sentence(error)) } }
                 }

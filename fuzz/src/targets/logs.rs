@@ -20,6 +20,7 @@ fn sample(_: &mut Dice) -> Vec<u8> {
         address: None,
         request: "POST /v1/volumes".into(),
         parameters: r#"{"name":"vm1"}"#.into(),
+        volume_id: Some(1),
         result,
         error: Some("exists".into()),
     };

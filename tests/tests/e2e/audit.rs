@@ -14,7 +14,7 @@ fn requests(log: &Value) -> Vec<String> {
 #[test]
 fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_have_crashed() {
     let mut hosts = Hosts::started(3);
-    hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
+    let volume = hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     let token = hosts.ok(1, &["cluster", "token"])["token"].as_str().expect("a token").to_owned();
     let api_token = hosts.ok(1, &["api-token", "create", "deploy", "--role", "viewer"]);
     let api_token = api_token["token"].as_str().expect("a token").to_owned();
@@ -56,6 +56,7 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
     let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(hosts.dir(3)).expect("its directory"));
     assert_eq!(requests(&found), ["ok DELETE /v1/volumes/vm1"]);
     assert!(found[0]["actor"] == format!("uid {uid}") && found[0]["node"] == "n1", "{found}");
+    assert_eq!(found[0]["volume_id"], volume["id"]);
 
     hosts.restart(1);
     eventually(30, "n1 has the log again without being asked", || {
