@@ -184,7 +184,9 @@ impl Server {
             if let Err(error) = place.shared.serve_one(stream, &entry).await {
                 let cause = std::error::Error::source(&error);
                 // Such as a probe of the port, or a peer that has stopped waiting for this node.
-                if entry.peer().is_none() && matches!(error, ConnectError::Ended | ConnectError::Io(_)) {
+                if entry.peer().is_none()
+                    && matches!(error, ConnectError::Ended | ConnectError::Io(_) | ConnectError::Silent)
+                {
                     tracing::debug!(peer = address, %error, cause, "connection ended during its handshake");
                 } else {
                     tracing::info!(peer = address, %error, cause, "peer connection ended");

@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::task::{Context, Poll, ready};
-use tokio::net::{TcpListener, UnixListener, UnixSocket, UnixStream};
+use tokio::net::{TcpListener, TcpSocket, UnixListener, UnixSocket, UnixStream};
 use tokio::sync::{Mutex, mpsc};
 
 /// Connections that may wait for `accept`; more are refused (TCP: delayed) by the kernel.
@@ -24,6 +24,16 @@ pub struct UnixOptions {
     pub mode: u32,
     /// Group of the socket file; `None` keeps the process' group.
     pub group: Option<String>,
+}
+
+impl UnixOptions {
+    /// The number of the group. It may block.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown group, and those of the name service.
+    pub fn group_id(&self) -> io::Result<Option<u32>> {
+        self.group.as_deref().map(group_id).transpose()
+    }
 }
 
 impl Default for UnixOptions {
@@ -86,7 +96,11 @@ impl Listener {
     /// # Errors
     /// Those of the operating system.
     pub async fn tcp(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self::Tcp(TcpListener::bind(address).await?))
+        // `TcpListener::bind` has a backlog of 128, fewer than the connections that reach a restarted host at once.
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        Ok(Self::Tcp(socket.listen(BACKLOG)?))
     }
 
     /// Listens on a unix socket. Mode and group are in force before the first connection can be made. A socket file
@@ -100,7 +114,7 @@ impl Listener {
         remove_stale(&path).await?;
         let fail = |operation| move |source| (operation, source);
         let listen = || -> Result<(UnixListener, SocketFile), (&'static str, io::Error)> {
-            let group = options.group.as_deref().map(group_id).transpose().map_err(fail("find the group of"))?;
+            let group = options.group_id().map_err(fail("find the group of"))?;
             let socket = UnixSocket::new_stream().map_err(fail("create"))?;
             socket.bind(&path).map_err(fail("bind"))?;
             // From here on the file is removed again if anything fails.

@@ -146,3 +146,16 @@ async fn a_stale_socket_is_replaced_and_another_file_is_not() {
     assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists);
     assert!(file.exists());
 }
+
+#[tokio::test]
+async fn hundreds_of_connections_can_wait_to_be_accepted() {
+    const WAITING: usize = 200;
+    let limit = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap_or_default();
+    let limit = limit.trim().parse().unwrap_or(0).min(WAITING);
+    let listener = Listener::tcp("127.0.0.1:0".parse().expect("an address")).await.expect("bound");
+    let address = listener.tcp_address().expect("tcp");
+    // A closed connection keeps its place in the queue, and a full queue ignores new ones.
+    for _ in 0..limit {
+        std::net::TcpStream::connect_timeout(&address, std::time::Duration::from_secs(10)).expect("connected");
+    }
+}

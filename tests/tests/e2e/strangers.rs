@@ -244,3 +244,19 @@ async fn spew(mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Un
     let mut answer = Vec::new();
     let _ = tokio::time::timeout(Duration::from_secs(45), stream.read_to_end(&mut answer)).await;
 }
+
+#[test]
+fn probes_of_the_port_for_other_hosts_are_not_logged() {
+    let mut hosts = Hosts::started(1);
+    let connect = || std::net::TcpStream::connect(setting(&hosts.dir(1), "address")).expect("the port");
+    let (closed, silent) = (connect(), connect());
+    closed.shutdown(std::net::Shutdown::Write).expect("closed");
+    let probes = [closed, silent].map(|mut probe| {
+        // Until the daemon has given up.
+        let _ = std::io::Read::read_to_end(&mut probe, &mut Vec::new());
+        probe
+    });
+    hosts.stop();
+    let log = std::fs::read_to_string(hosts.dir(1).join("xsan.log")).expect("the log");
+    assert!(!log.contains("peer connection ended"), "{probes:?}: {log}");
+}
