@@ -261,6 +261,8 @@ impl Client {
 
     /// Not generic, so that the HTTP client is compiled only once.
     async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, ClientError> {
+        // Some proxies refuse a GET request with a body.
+        let body = if method == Method::GET { Vec::new() } else { body };
         let mut request = Request::builder()
             .method(method)
             .uri(path)

@@ -6,6 +6,8 @@ const REFRESH_MS = 1500;
 const STALE_MS = 6000;
 const ABORT_MS = 15000;
 const TYPING_MS = 150;
+/** Relative to this script, because a proxy may serve the console below a path. */
+const LOGIN = new URL("../login?reason=expired", document.querySelector("script")?.src);
 /** These attributes hold the user's input. */
 const KEPT = ["value", "checked", "selected", "open"];
 
@@ -100,7 +102,7 @@ async function refresh() {
   const sentAt = Date.now();
   try {
     const response = await fetch(address(), { headers: { "x-refresh": "1" }, signal: request.signal });
-    if (response.status === 401) return location.assign("/login?reason=expired");
+    if (response.status === 401) return location.assign(LOGIN);
     if (response.status >= 500) throw new Error(response.statusText);
     show(await response.text());
     [loadedAt, hasFailed] = [sentAt, false];

@@ -8,6 +8,7 @@ mod actions;
 mod context;
 mod fields;
 mod pages;
+mod prefix;
 mod server;
 mod session;
 mod view;

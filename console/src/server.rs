@@ -5,7 +5,7 @@ use crate::fields::Fields;
 use crate::session::{self, Jar, Slot};
 use crate::view::layout::{self, Notice, Page, Section};
 use crate::view::widgets::{Tone, callout, command, failure};
-use crate::{actions, pages};
+use crate::{actions, pages, prefix};
 use axum::extract::{Extension, Form, State};
 use axum::http::header::{self, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
@@ -39,7 +39,8 @@ pub fn router(env: Env) -> Router {
     let assets = ASSETS.into_iter().fold(Router::new(), |router, (path, kind, text)| {
         router.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }))
     });
-    assets.fallback_service(get(serve).post(serve).with_state(env)).layer(middleware::map_response(protect))
+    let router = assets.fallback_service(get(serve).post(serve).with_state(env));
+    router.layer(middleware::from_fn(prefix::apply)).layer(middleware::map_response(protect))
 }
 
 async fn protect(mut response: Response) -> Response {

@@ -39,7 +39,14 @@ impl Jar {
             Slot::Session => "session",
             Slot::Notice => "notice",
         };
-        format!("{}xsan-{slot}-{}", if self.is_tls { "__Host-" } else { "" }, port.unwrap_or(0))
+        // Browsers accept `__Host-` only for the root.
+        let scope = if self.path() == "/" { "__Host-" } else { "__Secure-" };
+        format!("{}xsan-{slot}-{}", if self.is_tls { scope } else { "" }, port.unwrap_or(0))
+    }
+
+    /// Other applications behind the same proxy must not receive the token.
+    fn path(&self) -> String {
+        format!("{}/", crate::prefix::of(&self.headers).unwrap_or_default())
     }
 
     pub(crate) fn get(&self, slot: Slot) -> Option<String> {
@@ -53,7 +60,8 @@ impl Jar {
     pub(crate) fn set(&self, slot: Slot, value: &str) -> HeaderValue {
         let kept: String = value.char_indices().take_while(|(at, _)| *at < VALUE_BYTES_MAX).map(|(_, c)| c).collect();
         let cookie = Cookie::build((self.name(slot), utf8_percent_encode(&kept, NON_ALPHANUMERIC).to_string()));
-        let mut cookie = cookie.path("/").http_only(true).same_site(SameSite::Strict).secure(self.is_tls).build();
+        let mut cookie =
+            cookie.path(self.path()).http_only(true).same_site(SameSite::Strict).secure(self.is_tls).build();
         if value.is_empty() {
             cookie.make_removal();
         }

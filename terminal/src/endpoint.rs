@@ -16,7 +16,7 @@ const TOKEN_VARIABLE: &str = "XSAN_ADMIN_TOKEN";
 #[derive(Debug, Args)]
 #[allow(missing_docs, reason = "clap would show it as the description of the program")]
 pub struct Endpoint {
-    /// Admin socket of the daemon, or its URL: `https://HOST:PORT`. Default: /var/lib/xsan/admin.sock.
+    /// Admin socket of the daemon, or its URL: `https://HOST:PORT[/PATH]`. Default: /var/lib/xsan/admin.sock.
     #[arg(long, global = true, help_heading = GLOBAL, env = "XSAN_ADMIN", value_name = "SOCKET|URL")]
     pub admin: Option<PathBuf>,
     /// File that contains the API token for a URL. Default: the value of XSAN_ADMIN_TOKEN.

@@ -60,6 +60,7 @@ mod reference;
 mod remote;
 mod replicas;
 mod returns;
+mod reverse_proxy;
 mod room;
 mod routine;
 mod s3;
