@@ -63,6 +63,22 @@ groups:
         annotations:
           summary: "A pool is more than 80 % full. `xsan health` names the pool and estimates when it will be full."
 
+      - alert: XsanRestartBlocked
+        expr: sum by (code) (xsan_health_problems{code="RESTART_BLOCKED"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node would not start again. `xsan health` names the setting or the file to correct."
+
+      - alert: XsanCertificateFailing
+        expr: sum by (code) (xsan_health_problems{code=~"CERTIFICATE_INVALID|CERTIFICATE_EXPIRING"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "An HTTPS certificate is unusable or expires soon. `xsan health` names the node and the file."
+
       - alert: XsanBackupFailing
         expr: sum by (code) (xsan_health_problems{code=~"BACKUP_FAILED|BACKUP_LATE|BACKUP_VOLUME_SKIPPED"}) > 0
         for: 15m

@@ -34,14 +34,15 @@ pub async fn serve(admin: Admin, listener: Listener) {
 /// Listens on TCP for the console and for API requests with a token. Returns the URL, and the server to spawn.
 ///
 /// # Errors
-/// The address or the certificate cannot be used. Only a loopback address may be used without a certificate.
+/// The address cannot be used. Only a loopback address may be used without a certificate. An unusable certificate is no error,
+/// because it must not keep the disks of a host offline.
 pub async fn listen(
     admin: Admin,
     address: SocketAddr,
     source: Option<CertificateSource>,
 ) -> Result<(String, impl Future<Output = ()> + Send + 'static), ClusterError> {
     let certificate = match source {
-        Some(source) => Some(Certificate::open(admin.cluster.env().clone(), source, view(&admin)).await?),
+        Some(source) => Some(Certificate::new(admin.cluster.env().clone(), source, view(&admin))),
         None if address.ip().is_loopback() => None,
         None => return Err(ClusterError::Invalid(format!("{address} is not a loopback address, so it requires TLS"))),
     };

@@ -70,6 +70,23 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/capacity.md",
     },
     HealthCode {
+        code: "CERTIFICATE_EXPIRING",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The HTTPS certificate of a node, or one in its chain, expires within 14 days.",
+        action: "Replace the files. No restart is needed.",
+        page: "operate/remote-administration.md",
+    },
+    HealthCode {
+        code: "CERTIFICATE_INVALID",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The HTTPS certificate of a node is unreadable, does not match its key, has expired or is not valid \
+             yet. Disks and volumes are not affected.",
+        action: "Correct or replace the files. No restart is needed.",
+        page: "operate/remote-administration.md",
+    },
+    HealthCode {
         code: "CLIENTS_INVALID",
         severities: &["info"],
         stalls: false,
@@ -352,6 +369,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         meaning: "A volume received fewer IOPS than reserved, although all other volumes were throttled.",
         action: "Run `xsan explain NAME`. If the problem persists, lower the reservations.",
         page: "use/policies.md",
+    },
+    HealthCode {
+        code: "RESTART_BLOCKED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A running daemon would not start again, or would start without one of its disks, because its \
+             settings or its files have changed.",
+        action: "Correct what the message names before you stop the node.",
+        page: "operate/daemon.md",
     },
     HealthCode {
         code: "SINGLE_VOTER",

@@ -132,6 +132,12 @@ impl Problem {
         Self { code, severity, subject, message, advice: advice.into(), objects }
     }
 
+    /// Whether it keeps the daemon of this node from starting again.
+    #[must_use]
+    pub fn blocks_restart_of(&self, node: &str) -> bool {
+        self.subject == node && matches!(self.code.as_str(), "RESTART_BLOCKED" | "SYSTEM_DISK_FULL")
+    }
+
     /// Whether it keeps the cluster from being `ok`.
     #[must_use]
     pub fn affects_health(&self) -> bool {

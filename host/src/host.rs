@@ -9,6 +9,7 @@ use crate::membership::{Membership, Scrub, detection, gate};
 pub use crate::parts::HostOptions;
 use crate::parts::Parts;
 use crate::recover::fence::FenceService;
+use crate::restart::{RestartCheck, Running};
 use crate::settings::Settings;
 use crate::settings::devices::SettingsFile;
 use crate::{Cluster, certificates, events, leader};
@@ -26,7 +27,7 @@ use xsan_cluster::events::{Events, News};
 use xsan_cluster::maps::answers;
 use xsan_cluster::member::{PartialReport, Report};
 use xsan_cluster::peers::Peers;
-use xsan_cluster::report::{Facts, NodeReport, Reports};
+use xsan_cluster::report::{Facts, NodeReport, Reports, StartReport};
 use xsan_cluster::rpc::{Handlers, Operation};
 use xsan_cluster::{ClusterError, Done, Member};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
@@ -66,6 +67,7 @@ pub struct Host {
     buffers: BufPool,
     copies: Arc<Copies>,
     settings_file: Arc<SettingsFile>,
+    restart: RestartCheck,
     node: Arc<Node>,
     devices: Arc<Devices>,
     admitter: Admitter,
@@ -176,6 +178,7 @@ impl Host {
             logs,
             copies,
             settings_file,
+            restart: RestartCheck::default(),
             devices,
             buffers,
             node,
@@ -400,7 +403,9 @@ impl Host {
         report.nbd_socket = Some(xsan_api::socket_alias::nbd_socket(&self.dir));
         report.carries = self.follower.carries();
         report.scrub = Some(self.scrubber.report());
-        report.system_disk = crate::system_disk::examine(&self.member, &self.dir).await;
+        let start = async { if volumes.is_none() { self.start_report(&report).await } else { None } };
+        (report.system_disk, report.start) =
+            futures::future::join(crate::system_disk::examine(&self.member, &self.dir), start).await;
         report.backups = self.scheduler.progress();
         report.memory = Some(self.budget.status());
         report.workers = Some(self.member.env.workers().max(1));
@@ -413,6 +418,20 @@ impl Host {
             self.telemetry.fill_report(&mut report);
         }
         report
+    }
+
+    /// `None` for a host that was not started from a file, as in the simulator.
+    async fn start_report(&self, report: &NodeReport) -> Option<StartReport> {
+        let (file, view) = (self.settings_file.path.get()?.clone(), self.view());
+        let works = |device: &DeviceId| {
+            view.devices.contains_key(device) && report.devices.iter().any(|it| it.id == *device && !it.failed)
+        };
+        let disks =
+            self.devices.served().into_iter().filter(|(_, device)| works(device)).map(|(path, _)| path).collect();
+        let (env, dir, settings) = (self.env().clone(), self.dir.clone(), self.settings.clone());
+        let generation = self.endpoint.tls().map_or(0, |tls| tls.generation());
+        let running = Running { env, dir, file, settings, view, node: self.node_id(), generation, disks };
+        self.restart.report(self.env(), running).await
     }
 
     /// The report of a node, which may be this one; `None` if it does not respond in time.

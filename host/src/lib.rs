@@ -9,7 +9,7 @@
 //! | [`membership`] | heartbeats and failure detection |
 //! | [`leader`] | the loops of the metadata leader: rebalancing, repair of idle volumes, the trash |
 //! | [`recover`] | restoring a lost quorum |
-//! | [`events`], [`system_disk`] | sources of this host's report |
+//! | [`events`], [`system_disk`], `restart` | sources of this host's report |
 #![forbid(unsafe_code)]
 #![allow(
     clippy::disallowed_methods,
@@ -50,6 +50,7 @@ pub mod leader;
 pub mod membership;
 pub mod parts;
 pub mod recover;
+mod restart;
 pub mod settings;
 pub mod system_disk;
 mod telemetry;

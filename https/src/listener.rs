@@ -125,6 +125,10 @@ pub async fn serve(env: Env, listener: Listener, router: Router, limits: &'stati
 
 /// Serves `site` until the task is aborted. Without a certificate it uses plain HTTP, which is safe only on loopback.
 pub async fn serve_site(listener: Listener, site: Site, certificate: Option<Certificate>) {
+    // Reports unusable files at the start, and lets the first connections find the certificate.
+    if let Some(files) = certificate.as_ref().filter(|certificate| certificate.is_from_files()) {
+        files.config().await;
+    }
     accept(site.env.clone(), listener, Served::Site(Box::new(site), certificate.map(Box::new)), &SITE).await;
 }
 

@@ -1,5 +1,7 @@
 //! The certificate of the HTTPS listener. It is replaced while the listener runs, and an idle host does not poll for changes.
 
+mod validity;
+
 use crate::site::View;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose};
 use rustls::ServerConfig;
@@ -11,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_cluster::ClusterError;
+use xsan_cluster::report::{CertificateReport, CertificateState};
 use xsan_env::{Env, Moment, input};
 use xsan_types::ClusterId;
 
@@ -55,16 +58,27 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Loads the certificate. That of the cluster's CA is issued on demand, because a new host may not have the metadata yet.
+    /// A certificate that is loaded when it is needed. Connections fail for as long as that is impossible.
+    #[must_use]
+    pub fn new(env: Env, source: Source, view: View) -> Self {
+        Self { env, source, view, loaded: Mutex::default() }
+    }
+
+    /// As [`Certificate::new`], but files are loaded at once.
     ///
     /// # Errors
     /// The files cannot be read or used.
     pub async fn open(env: Env, source: Source, view: View) -> Result<Self, ClusterError> {
-        let certificate = Self { env, source, view, loaded: Mutex::default() };
-        if matches!(certificate.source, Source::Files { .. }) {
+        let certificate = Self::new(env, source, view);
+        if certificate.is_from_files() {
             certificate.reload().await?;
         }
         Ok(certificate)
+    }
+
+    /// Otherwise it needs the cluster's CA, which a new host does not have yet.
+    pub(crate) fn is_from_files(&self) -> bool {
+        matches!(self.source, Source::Files { .. })
     }
 
     fn lock(&self) -> MutexGuard<'_, Loaded> {
@@ -105,9 +119,7 @@ impl Certificate {
             return Ok(());
         }
         let config = match &self.source {
-            Source::Files { chain, key } => server_config(&pem).map_err(|error| {
-                format!("{} and {} are not a certificate and its key: {error}", chain.display(), key.display())
-            }),
+            Source::Files { chain, key } => server_config(&pem).map_err(|error| mismatch(chain, key, &*error)),
             Source::Cluster(names) => issue(view.cluster, &pem.key, names)
                 .and_then(|issued| server_config(&issued))
                 .map_err(|error| format!("cannot issue a certificate: {error}")),
@@ -116,6 +128,32 @@ impl Certificate {
         tracing::info!("loaded the HTTPS certificate");
         Ok(())
     }
+}
+
+/// Checks the files of a certificate as the listener would. It blocks.
+#[must_use]
+pub fn examine(chain: &Path, key: &Path) -> CertificateReport {
+    let period = || {
+        let pem = read(chain, key).map_err(|error| error.to_string())?;
+        server_config(&pem).map_err(|error| mismatch(chain, key, &*error))?;
+        // Clients need every certificate of the chain.
+        let mut period = (0, u64::MAX);
+        for certificate in CertificateDer::pem_slice_iter(pem.certificate.as_bytes()).map_while(Result::ok) {
+            let own =
+                validity::of(&certificate).map_err(|_| format!("{} has a malformed certificate", chain.display()))?;
+            period = (period.0.max(own.0), period.1.min(own.1));
+        }
+        Ok::<_, String>(period)
+    };
+    let state = match period() {
+        Ok((from_millis, until_millis)) => CertificateState::Loaded { from_millis, until_millis },
+        Err(reason) => CertificateState::Unusable(reason),
+    };
+    CertificateReport { path: chain.display().to_string(), state }
+}
+
+fn mismatch(chain: &Path, key: &Path, error: &dyn Error) -> String {
+    format!("{} and {} are not a certificate and its key: {error}", chain.display(), key.display())
 }
 
 fn read(chain: &Path, key: &Path) -> Result<Pem, ClusterError> {

@@ -198,6 +198,10 @@ async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Fai
     let guests = guests_left(&status, name);
     outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
     let mut may_stop = outlook.survives == Some(true) && guests.is_none();
+    for problem in status.problems.iter().filter(|problem| problem.blocks_restart_of(name)) {
+        may_stop = false;
+        outlook.reasons.push(format!("{} ({})", problem.message, problem.advice));
+    }
     if status.volumes.iter().any(|volume| volume.encryption.state != EncryptionState::Off) {
         // A daemon keeps its key when the key's source is gone, but only until it restarts.
         match client.get::<KeyStatus>("/v1/keys").await {

@@ -1,4 +1,4 @@
-//! What a host reports about its network links, its system disk and its backups.
+//! What a host reports about its network links, its system disk, its next start and its backups.
 
 use raft_meta::raft::Condition;
 use serde::{Deserialize, Serialize};
@@ -50,6 +50,49 @@ pub struct SystemDiskReport {
     pub low_space: Option<(u64, u64)>,
     /// The state of its metadata replica.
     pub replica: Condition,
+}
+
+/// What a host has found in the files that its daemon reads when it starts. Fields are added, never changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StartReport {
+    /// Why the daemon would not start, or would start without a disk that it has now.
+    pub obstacles: Vec<Obstacle>,
+    /// The certificate files of the HTTPS listener.
+    pub certificates: Vec<CertificateReport>,
+}
+
+/// One reason against a restart.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Obstacle {
+    /// What is wrong.
+    pub cause: String,
+    /// What to do on that host.
+    pub remedy: String,
+}
+
+/// A certificate chain that the administrator has supplied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateReport {
+    /// Its file.
+    pub path: String,
+    /// What the file contains.
+    pub state: CertificateState,
+}
+
+/// Whether a certificate can be served.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CertificateState {
+    /// It cannot be read, or does not match its key.
+    Unusable(String),
+    /// It matches its key.
+    Loaded {
+        /// When the entire chain becomes valid, since 1970.
+        from_millis: u64,
+        /// When the first certificate of the chain expires.
+        until_millis: u64,
+    },
 }
 
 /// The progress of a scheduled backup that a host runs (RFC 0048).

@@ -170,6 +170,9 @@ pub struct NodeReport {
     /// What is wrong with its system disk or its metadata replica, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system_disk: Option<SystemDiskReport>,
+    /// Whether it can restart, and its HTTPS certificate. Release c4a0cf54 and older report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<StartReport>,
     /// Its memory budget. Release 8acb475 and older report none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<xsan_api::MemoryStatus>,

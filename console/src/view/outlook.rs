@@ -15,8 +15,11 @@ pub(crate) fn stranded<'a>(status: &'a ClusterStatus, nodes: &[&str]) -> Vec<&'a
 
 pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) -> Markup {
     let stranded = stranded(status, nodes);
+    let blocking = status.problems.iter().filter(|problem| nodes.iter().any(|node| problem.blocks_restart_of(node)));
+    let blocking: Vec<&str> = blocking.map(|problem| problem.message.as_str()).collect();
     let (tone, verdict) = match outlook.survives {
         Some(true) if !stranded.is_empty() => (Tone::Warning, "all data stays available, but guests are interrupted"),
+        Some(true) if !blocking.is_empty() => (Tone::Warning, "all volumes stay available, but a restart would fail"),
         Some(true) if outlook.no_rebuild.is_some() => {
             (Tone::Warning, "all volumes stay available, but their redundancy cannot be restored")
         }
@@ -40,6 +43,7 @@ pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) 
     let body = html! {
         p { strong { "Without " (nodes.join(", ")) ", " (verdict) "." } }
         ul {
+            @for message in &blocking { li { (sentence(message)) } }
             @for reason in &outlook.reasons { li { (sentence(reason)) } }
             @for (label, volumes) in &lists { @if !volumes.is_empty() { li { (label) ": " (names(volumes)) "." } } }
             @if let Some(reason) = &outlook.no_rebuild { li { "No complete rebuild is possible. " (sentence(reason)) } }

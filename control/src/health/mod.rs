@@ -12,6 +12,7 @@ mod metadata_copy;
 mod outage;
 mod redundancy;
 mod space;
+mod start;
 pub mod suspects;
 mod system_disk;
 mod unprotected;
@@ -152,6 +153,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.late_snapshots(seen.volumes);
     found.0.extend(crate::backups::status::problems(&seen.facts.view, seen.now_millis));
     found.0.extend(keys::problems(&seen.facts.view));
+    found.0.extend(start::problems(seen.facts, seen.now_millis));
     found.addresses(seen.volumes);
     found.redundancy(seen);
     found.0.extend(domains::shared_domains(&seen.facts.view));

@@ -59,6 +59,7 @@ mod recover;
 mod reference;
 mod remote;
 mod replicas;
+mod restart;
 mod returns;
 mod reverse_proxy;
 mod room;
