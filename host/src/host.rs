@@ -5,6 +5,7 @@ use crate::join::Admitter;
 use crate::join::identity::Identity;
 use crate::leader::{Leader, LeaderState};
 use crate::membership::detection::{Beats, Heard};
+use crate::membership::new_addresses::NewAddresses;
 use crate::membership::{Membership, Scrub, detection, gate};
 pub use crate::parts::HostOptions;
 use crate::parts::Parts;
@@ -97,9 +98,11 @@ impl Host {
         crate::settings::check_block_cache(settings.block_cache_bytes()?)?;
         let parts = Parts::of_machine(env, dir, settings, options).await?;
         let stored = events::open(env, dir).await?;
-        let host = Self::run_with_logs(env, parts, stored, options.page_cache_bytes, options.tuning)?;
+        let new_addresses = NewAddresses::read(dir, parts.identity.node, &parts.settings.address);
+        let host = Self::run_with_files(env, parts, stored, new_addresses, options.page_cache_bytes, options.tuning)?;
         let checks = env.spawn("disk checks", Arc::clone(&host.telemetry).check_disks(Arc::<Self>::clone(&host)));
-        host.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(checks);
+        let addresses = env.spawn("new addresses", Arc::clone(&host.membership).retire_new_addresses());
+        host.tasks.lock().unwrap_or_else(PoisonError::into_inner).extend([checks, addresses]);
         Ok(host)
     }
 
@@ -108,13 +111,14 @@ impl Host {
     /// # Errors
     /// A pool of the metadata cannot be served.
     pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
-        Self::run_with_logs(env, parts, Stored::in_memory(), page_cache_bytes, tuning)
+        Self::run_with_files(env, parts, Stored::in_memory(), NewAddresses::default(), page_cache_bytes, tuning)
     }
 
-    fn run_with_logs(
+    fn run_with_files(
         env: &Env,
         parts: Parts,
         stored: Stored,
+        new_addresses: NewAddresses,
         page_cache_bytes: usize,
         tuning: Tuning,
     ) -> Result<Arc<Self>, ClusterError> {
@@ -155,7 +159,8 @@ impl Host {
         let prober = link_prober(&serving, &links);
         let (beats, heard) = Beats::new();
         let (address, instance) = (settings.address.clone(), endpoint.instance());
-        let membership = Arc::new(Membership { member: member.clone(), links, identity, address, instance, beats });
+        let membership =
+            Arc::new(Membership { member: member.clone(), links, identity, address, new_addresses, instance, beats });
         let logs = Logs::new(&member, stored);
         let events = Arc::clone(&logs.events);
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {

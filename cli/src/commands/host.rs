@@ -44,6 +44,8 @@ pub(super) enum ClusterCommand {
   h1# xsan pool create --ec 2+1 && xsan volume create vm1 --size 100GiB")]
     Init(Box<NewNode>),
     /// Restore quorum when most or all node directories are lost for good, from a surviving replica or from the data disks.
+    ///
+    /// If the metadata is intact and the hosts have new addresses, it only tells them where the others are.
     Recover(Box<recover::RecoverArgs>),
     /// Create a join token for more hosts, or list and revoke tokens.
     #[command(args_conflicts_with_subcommands = true)]

@@ -163,8 +163,8 @@ pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
         return format!("repair the broken links, and start the hosts that are down; {effect}");
     }
     format!(
-        "start the hosts that are down; {effect}. If they are permanently lost, stop the daemon on every \
-         surviving host, then run `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
+        "start the hosts that are down; {effect}. If they are permanently lost, or all have new addresses, stop the \
+         daemon on every surviving host, then run `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
     )
 }
 

@@ -3,6 +3,7 @@
 pub mod detection;
 pub mod gate;
 mod introduction;
+pub(crate) mod new_addresses;
 pub(crate) mod rejoin;
 
 #[doc(hidden)]
@@ -10,6 +11,7 @@ pub use crate::compat::serving::membership::*;
 pub use introduction::NewAddress;
 
 use self::detection::{Beats, Heartbeat};
+use self::new_addresses::NewAddresses;
 use crate::join::identity::Identity;
 use raft_meta::detector::Options;
 use raft_meta::raft::Status;
@@ -43,6 +45,8 @@ pub(crate) struct Membership {
     pub identity: Identity,
     /// Where other hosts connect to this one.
     pub address: String,
+    /// Where the other hosts are, until the metadata knows.
+    pub new_addresses: NewAddresses,
     /// Identifies this process.
     pub instance: u64,
     /// The queue of the failure detector.
@@ -66,10 +70,14 @@ impl Membership {
 
     /// Gives the links the addresses and replicas of the other nodes.
     pub fn learn(&self, view: &MetaState) {
-        for (&node, record) in &view.hosts.nodes {
+        let new = self.new_addresses.lock().clone();
+        let recorded = view.hosts.nodes.iter().map(|(node, record)| (node, &record.address));
+        for (&node, address) in recorded.filter(|(node, _)| !new.contains_key(*node)).chain(&new) {
             if !self.member.is(node) {
-                self.links.learn_address(node, &record.address);
+                self.links.learn_address(node, address);
             }
+        }
+        for (&node, record) in &view.hosts.nodes {
             self.links.learn_replica(ReplicaId(record.replica), node);
         }
         for (&replica, member) in &self.member.group.status().borrow().members {

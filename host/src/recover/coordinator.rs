@@ -3,6 +3,7 @@
 use super::messages::{Answer, Chunk, Decision, Request, Step, encode};
 use super::{Progress, REPEAT, Survivor, explain_wait, fence, invalid};
 use crate::join::Place;
+use crate::membership::new_addresses::Addresses;
 use raft_meta::Authority;
 use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::format::{MEMBERS_MAX, encode_raft_snapshot};
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::maps::node_name;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Listener};
 use xsan_types::ClusterId;
@@ -34,6 +36,8 @@ pub struct Coordinator {
     session: watch::Sender<Session>,
     /// Started when the first other host is needed.
     server: Option<Server>,
+    /// There is no plan because enough replicas are intact.
+    has_quorum: bool,
 }
 
 /// Participants are known by their new replicas.
@@ -59,7 +63,7 @@ impl Coordinator {
     pub fn new(survivor: Survivor) -> Result<Self, ClusterError> {
         let ca = Ca::new(survivor.survey.cluster).map_err(invalid)?;
         let session = watch::Sender::new(Session { surveys: vec![survivor.survey.clone()], ..Session::default() });
-        Ok(Self { survivor, ca, session, server: None })
+        Ok(Self { survivor, ca, session, server: None, has_quorum: false })
     }
 
     /// Waits until every node that `without` does not name has reported, and makes the plan. It changes nothing.
@@ -84,7 +88,10 @@ impl Coordinator {
                     nodes[0]
                 ),
                 Err(refusal @ Refusal::NoMetadata) => refusal.to_string(),
-                Err(refusal) => return Err(invalid(refusal)),
+                Err(refusal) => {
+                    self.has_quorum = matches!(refusal, Refusal::HasQuorum(_));
+                    return Err(invalid(refusal));
+                }
             };
             if self.server.is_none() {
                 self.listen(progress).await?;
@@ -95,6 +102,41 @@ impl Coordinator {
         };
         self.refuse_running(&planned).await?;
         Ok(planned)
+    }
+
+    /// After [`Coordinator::plan`] has refused: the names and new addresses of the nodes that have moved, if the cluster lacks
+    /// nothing else. [`Coordinator::relocate`] then applies them.
+    #[must_use]
+    pub fn moved_nodes(&self) -> BTreeMap<String, String> {
+        let session = self.session.borrow();
+        let states = session.surveys.iter().filter_map(|survey| Some(&survey.metadata.as_ref()?.state));
+        let mut moved = BTreeMap::new();
+        for state in states.filter(|_| self.has_quorum) {
+            for (node, address) in session.addresses() {
+                if state.hosts.nodes.get(&node).is_some_and(|record| record.address != address) {
+                    moved.insert(node_name(state, node), address);
+                }
+            }
+        }
+        moved
+    }
+
+    /// Gives every host the addresses of all others.
+    ///
+    /// # Errors
+    /// A host has not stored them. The command can be repeated.
+    pub async fn relocate(self, progress: Progress<'_>) -> Result<Place, ClusterError> {
+        // A host whose command has stopped still has its new address.
+        let addresses = self.session.borrow().addresses();
+        let mut missed = self.roll_call(progress).await;
+        let place = self.survivor.relocate(addresses.clone());
+        self.decide(|_| Decision::Relocate(addresses.clone()), progress).await;
+        let session = self.session.borrow();
+        missed.extend(session.names_not_in(&session.done));
+        match missed.is_empty() {
+            true => place,
+            false => Err(invalid(format!("{} did not confirm the new addresses; {REPEAT}", missed.join(", ")))),
+        }
     }
 
     /// A daemon that runs may have quorum, or serve guests.
@@ -294,6 +336,10 @@ impl SessionService {
 }
 
 impl Session {
+    fn addresses(&self) -> Addresses {
+        self.surveys.iter().filter_map(|survey| Some((survey.node, survey.address.clone()?))).collect()
+    }
+
     /// The names of the participants that are not among `replicas`.
     fn names_not_in(&self, replicas: &BTreeSet<u64>) -> Vec<String> {
         let states = || self.surveys.iter().filter_map(|survey| Some(&survey.metadata.as_ref()?.state));

@@ -5,6 +5,7 @@ use super::invalid;
 use super::survey::{STAGED, Survivor};
 use crate::join::identity::Identity;
 use crate::join::{Place, identity};
+use crate::membership::new_addresses::{self, Addresses};
 use crate::settings;
 use crate::settings::{NODE_PORT, Settings};
 use raft_meta::raft::Machine;
@@ -66,6 +67,26 @@ impl Survivor {
         identity.write(&dir)?;
         // Beside an identity the marker has no effect.
         let _ = std::fs::remove_file(dir.join(MARKER));
+        // The recovered metadata has the current addresses.
+        let _ = std::fs::remove_file(dir.join(new_addresses::FILE));
+        Ok(Place { dir, settings, device_bytes: None, sharers: 1, backend: Backend::Auto })
+    }
+
+    /// Tells this host where the others are now. Its replica and its identity stay.
+    pub(super) fn relocate(&self, addresses: Addresses) -> Result<Place, ClusterError> {
+        let dir = self.options.dir.clone();
+        let (Some(before), Some(address), Ok(Some(_))) = (&self.settings, &self.survey.address, Identity::read(&dir))
+        else {
+            return Err(invalid(
+                "this host has lost its node directory, but the others still have quorum. Start their daemons, then run `xsan node \
+                 join --replace` here",
+            ));
+        };
+        let settings = Settings { listen: self.listen(address), address: address.clone(), ..before.clone() };
+        if settings != *before {
+            settings.write(&dir.join(settings::FILE))?;
+        }
+        new_addresses::write(&dir, addresses)?;
         Ok(Place { dir, settings, device_bytes: None, sharers: 1, backend: Backend::Auto })
     }
 

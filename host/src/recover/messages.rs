@@ -1,6 +1,7 @@
 //! What a participant and the coordinator exchange over the join transport (docs/protocol/wire.md). All hosts of a recovery run
 //! the same release. Surveys and decisions are larger than one message, so they travel in chunks.
 
+use crate::membership::new_addresses::Addresses;
 use serde::{Deserialize, Serialize};
 use xsan_wire::join::JOIN_BYTES_MAX;
 
@@ -78,6 +79,8 @@ pub(super) enum Decision {
         /// The first Raft snapshot of the new group.
         snapshot: Vec<u8>,
     },
+    /// The replicas have a quorum, and only need these addresses of the nodes.
+    Relocate(Addresses),
 }
 
 pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {

@@ -37,6 +37,7 @@ pub async fn participate(
     let outcome = match link.fetch().await? {
         Decision::Unchanged => Ok(None),
         Decision::Cancelled(reason) => Err(invalid(format!("nothing was changed on this host: {reason}"))),
+        Decision::Relocate(addresses) => survivor.relocate(addresses).map(Some),
         Decision::Install { certificate, snapshot } => {
             Ok(Some(survivor.install(&decode_raft_snapshot(&snapshot)?, certificate).await?))
         }

@@ -493,3 +493,28 @@ async fn an_encrypted_volume_is_recovered_with_the_data_disks_and_the_rotated_ke
     site.check(2).await;
     assert_eq!(site.ok(1, &["volume", "stat", "v"])["encryption"]["state"], "encrypted");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_that_all_have_new_addresses_find_each_other_and_keep_their_certificates() {
+    let mut site = Site::new(3, ["--ec", "2+1"]);
+    site.write(1).await;
+    site.kill(&[1, 2, 3]);
+    // Each gets the address of another one, so the old addresses respond, but with the wrong node.
+    let old = [1, 2, 3].map(|host| site.address(host));
+    site.ports.rotate_left(1);
+    for (host, old) in (1..=3).zip(old) {
+        let settings = site.text(&format!("h{host}/xsan.toml")).replace(&old, &site.address(host));
+        std::fs::write(site.dir(host).join("xsan.toml"), settings).expect("written");
+    }
+    let identity = site.text("h2/identity.json");
+    assert_eq!(site.recover(&[1, 2, 3], &[]), Value::Null, "there is no plan");
+    site.start(&[1, 2, 3]);
+    eventually(SECONDS, "the metadata has the addresses", || {
+        let left = (1..=3).find(|host| site.dir(*host).join("new-addresses.json").exists());
+        left.map_or(Ok(()), |host| Err(format!("h{host} still has its list")))
+    });
+    site.kill(&[1, 2, 3]);
+    site.start(&[1, 2, 3]);
+    site.check(2).await;
+    assert!(site.text("h2/identity.json") == identity);
+}

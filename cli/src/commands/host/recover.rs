@@ -7,6 +7,7 @@ use crate::commands::{Failure, Output, node_dir, output};
 use clap::Args;
 use raft_meta::recover::{Plan, Summary, Verdict};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -68,6 +69,9 @@ struct Recovered {
     recovered: bool,
     /// On the first host only.
     plan: Option<Summary>,
+    /// On the first host, if only addresses have changed: the new ones, by node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    addresses: BTreeMap<String, String>,
 }
 
 pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Output) -> Result<(), Failure> {
@@ -75,11 +79,15 @@ pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Outpu
     let options = args.options(client.as_ref().and_then(|client| client.socket().parent()))?;
     refuse_running(&options.dir).await?;
     let survivor = Survivor::survey(&env, options, &output::remark).await?;
+    let mut addresses = BTreeMap::new();
     let (place, plan) = match args.token.as_ref().zip(args.peer.as_deref()) {
         Some((token, peer)) => (participate(survivor, &token.0, &with_port(peer), &output::remark).await?, None),
         None => {
             let mut coordinator = Coordinator::new(survivor)?;
-            match agree(&env, &mut coordinator, &args, output).await {
+            let agreed = agree(&env, &mut coordinator, &args, output).await;
+            addresses = coordinator.moved_nodes();
+            match agreed {
+                Err(_) if !addresses.is_empty() => (relocate(coordinator, &addresses, args.dry_run).await?, None),
                 Ok(plan) if args.dry_run => {
                     coordinator.cancel(None, &output::remark).await;
                     (None, Some(plan.summary))
@@ -103,8 +111,23 @@ pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Outpu
             format!("{} is recovered and running; see `xsan health`", place.settings.name)
         }
     };
-    output::done(output, &Recovered { recovered: place.is_some(), plan }, &text);
+    output::done(output, &Recovered { recovered: place.is_some(), plan, addresses }, &text);
     Ok(())
+}
+
+/// Nothing is discarded, so this needs no consent.
+async fn relocate(
+    coordinator: Coordinator,
+    moved: &BTreeMap<String, String>,
+    dry_run: bool,
+) -> Result<Option<Place>, Failure> {
+    let moved: Vec<String> = moved.iter().map(|(name, address)| format!("{name} is now at {address}")).collect();
+    output::remark(&format!("the metadata is intact, so the hosts need only the new addresses: {}", moved.join(", ")));
+    if dry_run {
+        coordinator.cancel(None, &output::remark).await;
+        return Ok(None);
+    }
+    Ok(Some(coordinator.relocate(&output::remark).await?))
 }
 
 /// The daemon comes up only with a quorum, so it depends on the command having succeeded on the other hosts.
