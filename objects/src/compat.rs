@@ -1,8 +1,8 @@
-//! Public items of earlier releases. They use explicit settings only: no profile, proxy or CA bundle.
+//! Public items of earlier releases. For S3 they use explicit settings only: no profile, proxy or CA bundle.
 
 use crate::os::{Directory, check_root};
 use crate::place::Patience;
-use crate::{Objects, Place, PlaceError, s3};
+use crate::{Objects, Place, PlaceError, StoreError, Unfinished, s3};
 use object_store::ClientOptions;
 use object_store::client::{HttpClient, HttpConnector};
 use std::sync::Arc;
@@ -116,4 +116,23 @@ impl Place {
             }
         })
     }
+}
+
+/// Removes all stale temporary files below a prefix, whatever their names, and returns their size.
+pub(crate) async fn remove_unfinished<O: Objects + ?Sized>(objects: &O, prefix: String) -> Result<u64, StoreError> {
+    let mut files = objects.list_unfinished(prefix).await?;
+    files.retain(Unfinished::is_stale);
+    let bytes = files.iter().map(|file| file.bytes).sum();
+    objects.delete(files.into_iter().map(|file| file.name).collect()).await.map(|()| bytes)
+}
+
+/// Removes all temporary files below a prefix that have no writer, and returns the objects that are being written.
+pub(crate) async fn remove_abandoned<O: Objects + ?Sized>(
+    objects: &O,
+    prefix: String,
+) -> Result<Vec<String>, StoreError> {
+    let files = objects.list_unfinished(prefix).await?;
+    let (running, abandoned): (Vec<_>, Vec<_>) = files.into_iter().partition(|file| file.idle.is_none());
+    objects.delete(abandoned.into_iter().map(|file| file.name).collect()).await?;
+    Ok(running.into_iter().map(|file| file.object).collect())
 }

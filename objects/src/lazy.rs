@@ -1,7 +1,7 @@
 //! A store that is opened on first use.
 
 use crate::place::Patience;
-use crate::{Listed, Objects, Place, StoreError};
+use crate::{Listed, Objects, Place, StoreError, Unfinished};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
@@ -60,12 +60,8 @@ impl Objects for Lazy {
         Box::pin(async move { self.opened().await?.delete(names).await })
     }
 
-    fn remove_unfinished(&self, prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
-        Box::pin(async move { self.opened().await?.remove_unfinished(prefix).await })
-    }
-
-    fn remove_abandoned(&self, prefix: String) -> BoxFuture<'_, Result<Vec<String>, StoreError>> {
-        Box::pin(async move { self.opened().await?.remove_abandoned(prefix).await })
+    fn list_unfinished(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Unfinished>, StoreError>> {
+        Box::pin(async move { self.opened().await?.list_unfinished(prefix).await })
     }
 
     fn make_private(&self, prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {

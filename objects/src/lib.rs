@@ -17,6 +17,7 @@ pub use place::{Place, PlaceError};
 pub use remote::Remote;
 
 use std::ops::Range;
+use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::ErrorKind;
 
@@ -53,6 +54,27 @@ pub struct Listed {
     pub written_at: u64,
 }
 
+/// A file with the name of a write that has not finished. It may be someone else's file: check `object` before deleting it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unfinished {
+    /// Its own name, for [`Objects::delete`].
+    pub name: String,
+    /// The name of the object that it would become.
+    pub object: String,
+    /// Its size.
+    pub bytes: u64,
+    /// The time since it was last written, by the store's clock; `None` while its writer is known to run.
+    pub idle: Option<Duration>,
+}
+
+impl Unfinished {
+    /// Whether its writer is dead, even on a file system without locks: no write of an object pauses for a day.
+    #[must_use]
+    pub fn is_stale(&self) -> bool {
+        self.idle > Some(Duration::from_secs(24 * 3600))
+    }
+}
+
 /// A store of objects.
 ///
 /// What was written is there as a whole or not at all, and outlasts a crash once it was answered. Whoever lists or reads
@@ -74,14 +96,17 @@ pub trait Objects: Send + Sync + 'static {
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>>;
     /// Deletes objects; fine when there are none.
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>>;
-    /// Removes what writes below a prefix left behind when they were killed over a day ago. Returns the bytes freed.
-    fn remove_unfinished(&self, _prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
-        Box::pin(async { Ok(0) })
-    }
-    /// Removes what killed writes below a prefix left behind, however recently. Returns the names of the objects that are still
-    /// being written, which [`Objects::list`] omits.
-    fn remove_abandoned(&self, _prefix: String) -> BoxFuture<'_, Result<Vec<String>, StoreError>> {
+    /// The running and the killed writes below a prefix, which [`Objects::list`] omits.
+    fn list_unfinished(&self, _prefix: String) -> BoxFuture<'_, Result<Vec<Unfinished>, StoreError>> {
         Box::pin(async { Ok(Vec::new()) })
+    }
+    #[doc(hidden)]
+    fn remove_unfinished(&self, prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
+        Box::pin(compat::remove_unfinished(self, prefix))
+    }
+    #[doc(hidden)]
+    fn remove_abandoned(&self, prefix: String) -> BoxFuture<'_, Result<Vec<String>, StoreError>> {
+        Box::pin(compat::remove_abandoned(self, prefix))
     }
     /// Denies other local users access to the existing objects below a prefix. New objects are always private.
     fn make_private(&self, _prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {

@@ -257,11 +257,18 @@ impl Bucket for Tier {
             let prefix = names::of_volume(inner.cluster, volume);
             // Whoever lists looks for garbage, and an interrupted upload may hold plain data of a volume that is now encrypted.
             // This comes first, so that an upload that completes meanwhile is in one of the two lists.
-            let running = inner.objects.remove_abandoned(prefix.clone()).await.map_err(words)?;
+            let mut unfinished = inner.objects.list_unfinished(prefix.clone()).await.map_err(words)?;
+            let segment = |name: &String| names::parse(inner.cluster, volume, name);
+            unfinished.retain(|file| segment(&file.object).is_some());
+            let abandoned: Vec<_> = unfinished.extract_if(.., |file| file.idle.is_some()).map(|it| it.name).collect();
+            if !abandoned.is_empty() {
+                inner.objects.delete(abandoned).await.map_err(words)?;
+            }
             let listed = inner.objects.list(prefix).await.map_err(words)?;
             inner.check_mark().await?;
+            let running = unfinished.into_iter().map(|file| file.object);
             let all: BTreeSet<String> = listed.into_iter().map(|object| object.name).chain(running).collect();
-            Ok(all.iter().filter_map(|name| names::parse(volume, name)).collect())
+            Ok(all.iter().filter_map(segment).collect())
         })
     }
 }

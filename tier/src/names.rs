@@ -21,13 +21,12 @@ pub(crate) fn of_mark(cluster: ClusterId) -> String {
 }
 
 /// The segment of a volume that an object holds; `None`: somebody else's object.
-pub(crate) fn parse(volume: VolumeId, name: &str) -> Option<SegmentName> {
-    let (_, name) = name.rsplit_once('/')?;
-    let mut parts = name.split('-');
+pub(crate) fn parse(cluster: ClusterId, volume: VolumeId, name: &str) -> Option<SegmentName> {
+    let mut parts = name.rsplit_once('/')?.1.split('-');
     let number = parts.next()?.parse().ok()?;
     let generation = Generation(parts.next()?.parse().ok()?);
     let pg = PgId { pool: PoolId(parts.next()?.parse().ok()?), index: parts.next()?.parse().ok()? };
-    parts.next().is_none().then_some(SegmentName { volume, generation, number, pg })
+    Some(SegmentName { volume, generation, number, pg }).filter(|segment| of_segment(cluster, *segment) == name)
 }
 
 #[cfg(test)]
@@ -40,9 +39,10 @@ mod tests {
         let segment = SegmentName { volume: VolumeId(12), generation: Generation(4), number: 90_001, pg };
         let name = of_segment(ClusterId(0xab), segment);
         assert_eq!(name, "000000000000000000000000000000ab/12/90001-4-3-17");
-        assert_eq!(parse(segment.volume, &name), Some(segment));
-        for other in ["readme", "a/readme", "a/1-2-3", "a/1-2-3-4-5", "a/1-2-3-x", ""] {
-            assert_eq!(parse(segment.volume, other), None, "{other}");
+        assert_eq!(parse(ClusterId(0xab), segment.volume, &name), Some(segment));
+        for other in ["readme", "1-2-3", "1-2-3-4-5", "1-2-3-x", "2026-01-02-03", "copy/1-2-3-4", ""] {
+            let name = of_volume(ClusterId(0xab), segment.volume) + other;
+            assert_eq!(parse(ClusterId(0xab), segment.volume, &name), None, "{other}");
         }
     }
 }

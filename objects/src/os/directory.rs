@@ -2,7 +2,7 @@
 
 use super::{Threads, files};
 use crate::progress::STALLED_AFTER;
-use crate::{Listed, Objects, StoreError};
+use crate::{Listed, Objects, StoreError, Unfinished};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -11,9 +11,6 @@ use std::time::Duration;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::ErrorKind;
-
-/// No write of an object pauses for a day.
-const ABANDONED_AFTER_MILLIS: u64 = 24 * 3600 * 1000;
 
 pub(crate) struct Directory {
     env: Env,
@@ -82,15 +79,8 @@ impl Objects for Directory {
         self.run("delete", first, move |root, _, progress| files::delete(root, &names, progress))
     }
 
-    fn remove_unfinished(&self, prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
-        let before = self.env.wall_millis().saturating_sub(ABANDONED_AFTER_MILLIS);
-        self.run("clean up", prefix, move |root, prefix, progress| {
-            files::remove_temporary(root, prefix, before, progress)
-        })
-    }
-
-    fn remove_abandoned(&self, prefix: String) -> BoxFuture<'_, Result<Vec<String>, StoreError>> {
-        self.run("clean up", prefix, files::remove_abandoned)
+    fn list_unfinished(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Unfinished>, StoreError>> {
+        self.run("list", prefix, files::list_unfinished)
     }
 
     fn make_private(&self, prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {

@@ -3,7 +3,7 @@
 //! An object is written as `NAME#NUMBER`, flushed, and then given its name. Files are private to the user, whatever the umask.
 //! The writer locks its temporary file, so that one without a lock is known to be abandoned.
 
-use crate::Listed;
+use crate::{Listed, Unfinished};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Bytes between two reports of progress.
 const STEP_BYTES: usize = 1 << 20;
@@ -175,34 +175,43 @@ fn rename_under_lock(from: &Path, to: &Path) -> io::Result<()> {
 /// Any error fails the list, because callers delete whatever no listed object refers to.
 pub(super) fn list(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec<Listed>> {
     let mut files = files_below(root, prefix, progress)?;
-    files.retain(|file| !is_temporary(&file.name));
+    files.retain(|file| object_of(&file.name).is_none());
     Ok(files)
 }
 
-/// Removes the temporary files that were last written before `before_millis`, and returns their size.
-pub(super) fn remove_temporary(root: &Path, prefix: &str, before_millis: u64, progress: &dyn Fn()) -> io::Result<u64> {
-    let mut files = files_below(root, prefix, progress)?;
-    files.retain(|file| is_temporary(&file.name) && file.written_at < before_millis);
-    let bytes = files.iter().map(|file| file.bytes).sum();
-    delete(root, &files.into_iter().map(|file| file.name).collect::<Vec<_>>(), progress).map(|()| bytes)
+/// The files that have the names of temporary files.
+pub(super) fn list_unfinished(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec<Unfinished>> {
+    let (mut unfinished, mut now) = (Vec::new(), None);
+    for Listed { name, bytes, written_at } in files_below(root, prefix, progress)? {
+        let Some(object) = object_of(&name).map(str::to_owned) else { continue };
+        let may_run = match found(File::open(path_of(root, &name)?)) {
+            Ok(Some(file)) => matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)),
+            Ok(None) => continue,
+            // Another user's file.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => true,
+            Err(error) => return Err(error),
+        };
+        // If the file system is full, nothing counts as old.
+        let now = *now.get_or_insert_with(|| current_time(root).unwrap_or(0));
+        let idle = (!may_run).then(|| Duration::from_millis(now.saturating_sub(written_at)));
+        unfinished.push(Unfinished { name, object, bytes, idle });
+    }
+    Ok(unfinished)
 }
 
-/// Removes the temporary files that no writer has locked, and returns the names of the objects that the others will become.
-pub(super) fn remove_abandoned(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec<String>> {
-    let mut running = Vec::new();
-    for Listed { name, .. } in files_below(root, prefix, progress)? {
-        let Some((object, _)) = name.rsplit_once('#').filter(|_| is_temporary(&name)) else { continue };
-        let Some(file) = found(File::open(path_of(root, &name)?))? else { continue };
-        let is_locked = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
-        // NFS keeps an open file under another name.
-        drop(file);
-        if is_locked {
-            running.push(object.to_owned());
-        } else {
-            delete(root, &[name], progress)?;
-        }
-    }
-    Ok(running)
+/// The time that the file system gives a new file. A file server's clock may differ from this host's.
+fn current_time(root: &Path) -> io::Result<u64> {
+    let (file, path) = create_temporary(root, &root.join("xsan-clock"))?;
+    let metadata = file.metadata();
+    // NFS keeps an open file under another name.
+    drop(file);
+    fs::remove_file(path)?;
+    modified_millis(&metadata?)
+}
+
+fn modified_millis(metadata: &fs::Metadata) -> io::Result<u64> {
+    let millis = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    Ok(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
 fn files_below(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec<Listed>> {
@@ -219,8 +228,7 @@ fn files_below(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec
             if metadata.is_dir() {
                 pending.push(format!("{prefix}{name}/"));
             } else if metadata.is_file() {
-                let written_at = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-                let written_at = u64::try_from(written_at).unwrap_or(u64::MAX);
+                let written_at = modified_millis(&metadata)?;
                 listed.push(Listed { name: format!("{prefix}{name}"), bytes: metadata.len(), written_at });
             }
         }
@@ -228,9 +236,10 @@ fn files_below(root: &Path, prefix: &str, progress: &dyn Fn()) -> io::Result<Vec
     check_root(root).map(|()| listed)
 }
 
-fn is_temporary(name: &str) -> bool {
-    name.rsplit_once('#')
-        .is_some_and(|(_, number)| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()))
+/// The name of the object that a temporary file becomes; `None` for any other file.
+fn object_of(name: &str) -> Option<&str> {
+    let (object, number) = name.rsplit_once('#')?;
+    (!number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(object)
 }
 
 /// Also removes the directories that become empty.
@@ -285,19 +294,24 @@ mod tests {
             assert_eq!(fs::read(&path).unwrap(), winners);
         }
         assert_eq!(list(&root, "", &|| {}).unwrap().len(), 60, "temporary files are not listed");
-        let removed = |before_millis| remove_temporary(&root, "", before_millis, &|| {}).unwrap();
-        assert_eq!((removed(1), removed(u64::MAX), fs::read_dir(&root).unwrap().count()), (0, 3 * 60, 60));
+        assert_eq!(list_unfinished(&root, "", &|| {}).unwrap().len(), 3 * 60);
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn an_abandoned_write_is_removed_and_a_running_one_is_reported() {
+    fn a_write_that_runs_is_not_idle_whatever_its_date() {
         let root = scratch("abandoned");
         assert!(write(&root, "a/complete", b"x", true, &|| {}).unwrap());
-        let (_, abandoned) = create_temporary(&root, &root.join("a/killed")).unwrap();
-        let (_writer, running) = create_temporary(&root, &root.join("a/running")).unwrap();
-        assert_eq!(remove_abandoned(&root, "a/", &|| {}).unwrap(), ["a/running"]);
-        assert_eq!([abandoned, running, root.join("a/complete")].map(|path| path.exists()), [false, true, true]);
+        let create = |name| create_temporary(&root, &root.join(name)).unwrap().0;
+        drop(create("a/killed"));
+        create("a/old").set_modified(UNIX_EPOCH).unwrap();
+        let running = create("a/running");
+        running.set_modified(UNIX_EPOCH).unwrap();
+        let mut files = list_unfinished(&root, "a/", &|| {}).unwrap();
+        files.sort_by(|one, other| one.name.cmp(&other.name));
+        let states: Vec<_> = files.iter().map(|it| (it.object.as_str(), it.idle.is_some(), it.is_stale())).collect();
+        assert_eq!(states, [("a/killed", true, false), ("a/old", true, true), ("a/running", false, false)]);
+        assert_eq!(fs::read_dir(&root).unwrap().count(), 1, "reading the clock leaves no file");
         fs::remove_dir_all(root).unwrap();
     }
 
