@@ -117,3 +117,15 @@ pub struct BackupRun {
     /// What failed.
     pub error: Option<String>,
 }
+
+/// Whether a snapshot has a name that backups give their own: `backup-schedule-ID-ATTEMPT` or `backup-REPOSITORY-TIME`. Backups
+/// store such snapshots without being asked, so only an admin may create one.
+#[must_use]
+pub fn is_backup_snapshot(name: &str) -> bool {
+    let after_id = |prefix: &str| {
+        let (id, rest) = name.strip_prefix(prefix)?.split_once('-')?;
+        let is_id = id.len() == 8 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then(|| rest.replace(|character: char| character.is_ascii_digit(), "0"))
+    };
+    after_id("backup-schedule-").is_some() || after_id("backup-").is_some_and(|time| time == "0000-00-00T00.00.00Z")
+}

@@ -4,7 +4,7 @@ use crate::os::BackupLock;
 use crate::transfer::{Transfer, cluster_id};
 use crate::{Error, Location, Observer, Store, error, short_id, snapshots};
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, PINS_MAX, SnapshotInfo};
+use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, PINS_MAX, SnapshotInfo, is_backup_snapshot};
 use xsan_backup::Backup;
 use xsan_types::ErrorKind::{Invalid, NotFound};
 
@@ -87,7 +87,7 @@ impl<'a> Run<'a> {
             }
         }
         let (mut earlier, prefix) = (snapshots::list(client).await?, snapshots::prefix(&location.place));
-        earlier.retain(|snapshot| snapshot.name.starts_with(&prefix));
+        earlier.retain(|snapshot| snapshot.name.starts_with(&prefix) && is_backup_snapshot(&snapshot.name));
         let store = open(location, earlier.last(), observer).await?;
         earlier.retain(|snapshot| volumes.contains(&snapshot.volume));
         Ok(Self { transfer: Transfer::new(client, store, status, observer).await?, volumes, earlier, _locks: locks })

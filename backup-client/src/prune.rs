@@ -4,7 +4,8 @@ use crate::{Catalog, Error, Store, series};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Pruned};
 
-/// A retention rule. It receives the times and IDs of a series of backups, and returns those to keep.
+/// A retention rule. It receives the dates and IDs of a series of backups, oldest first, and returns those to keep. The dates
+/// may be out of order.
 pub type Retain<'a> = &'a (dyn Fn(Vec<(u64, BackupId)>) -> BTreeSet<BackupId> + Sync);
 /// Selects backups.
 pub type Filter<'a> = &'a (dyn Fn(&Backup) -> bool + Sync);
@@ -59,6 +60,13 @@ impl Prune {
         Ok(Self { catalog, backups, guests })
     }
 
+    /// Also deletes these backups of volumes, and the guest records that name one of them.
+    pub fn add(&mut self, backups: Vec<BackupId>) {
+        let guests = self.catalog.guests.backups.iter().filter(|guest| disks(guest).any(|id| backups.contains(&id)));
+        self.guests.extend(guests.map(|guest| guest.id));
+        self.backups.extend(backups);
+    }
+
     /// Deletes the backups, and all data that no other backup needs.
     ///
     /// # Errors
@@ -106,33 +114,20 @@ fn kept<S: Copy + Ord>(rule: Retain<'_>, all: impl Iterator<Item = (S, u64, Back
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::select::tests::{backup, catalog};
-    use xsan_backup::{Consistency, GuestDisk};
-    use xsan_types::ClusterId;
+    use crate::select::tests::{backup, catalog, guest};
 
     /// Guest backups 11 and 12 have the disks 1, 2 and 3, 4. Backup 5 is a newer one of the first volume alone.
     fn plan(options: &PruneOptions<'_>) -> (Vec<u128>, Vec<u128>) {
         let volumes = [(1, 1, 10), (2, 2, 10), (3, 1, 20), (4, 2, 20), (5, 1, 30)];
         let mut catalog = catalog(volumes.map(|(id, volume, at)| backup(id, "vm", volume, at)).to_vec());
-        let disk = |id: u128| GuestDisk { target: String::new(), volume: String::new(), backup: BackupId(id << 96) };
-        let guest = |(id, made_at, disks): (u128, u64, [u128; 2])| GuestBackup {
-            id: BackupId(id << 96),
-            cluster: ClusterId(1),
-            made_at,
-            consistency: Consistency::Frozen,
-            name: "web".into(),
-            definition: String::new(),
-            disks: disks.map(disk).to_vec(),
-            skipped: Vec::new(),
-        };
-        catalog.guests.backups = [(11, 10, [1, 2]), (12, 20, [3, 4])].map(guest).to_vec();
+        catalog.guests.backups = vec![guest(11, 10, &[1, 2]), guest(12, 20, &[3, 4])];
         let prune = Prune::of(catalog, options).unwrap();
         let numbers = |ids: Vec<BackupId>| ids.iter().map(|id| id.0 >> 96).collect();
         (numbers(prune.backups), numbers(prune.guests))
     }
 
     fn newest(made: Vec<(u64, BackupId)>) -> BTreeSet<BackupId> {
-        made.into_iter().max().map(|(_, id)| id).into_iter().collect()
+        made.last().map(|(_, id)| *id).into_iter().collect()
     }
 
     #[test]

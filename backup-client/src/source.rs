@@ -36,6 +36,7 @@ impl Snapshot {
         snapshot: &SnapshotInfo,
         since: Option<&SnapshotInfo>,
     ) -> Result<Self, Error> {
+        check_ids(client, snapshot, since).await?;
         let export = format!("{}@{}", volume.name, snapshot.name);
         let (allocation, mut idle) = (image::open(volume, &export).await?, Vec::new());
         for _ in 0..READERS {
@@ -45,18 +46,23 @@ impl Snapshot {
             Some(since) => Some(compare(volume, &export, &since.name).await),
             None => None,
         };
-        // NBD addresses snapshots by name, and a name can be reused for other content. An ID cannot.
-        let existing = snapshots::list(client).await?;
-        for SnapshotInfo { volume, name, id, .. } in since.into_iter().chain([snapshot]) {
-            if !snapshots::find(&existing, volume, name).is_ok_and(|found| found.id == *id) {
-                let text = format!("snapshot {volume}@{name} was deleted during the backup");
-                return Err(error(ErrorKind::NotFound, text, "run the command again"));
-            }
-        }
+        check_ids(client, snapshot, since).await?;
         let changes = changes.transpose().map_err(|cause| image::of_volume(&export, &cause))?;
         let (bytes, maps) = (allocation.size(), tokio::sync::Mutex::new((allocation, changes)));
         Ok(Self { bytes, maps, idle: Mutex::new(idle), permits: Semaphore::new(READERS) })
     }
+}
+
+/// NBD addresses snapshots by name, and a name can be reused for other content. An ID cannot.
+async fn check_ids(client: &Client, snapshot: &SnapshotInfo, since: Option<&SnapshotInfo>) -> Result<(), Error> {
+    let existing = snapshots::list(client).await?;
+    for SnapshotInfo { volume, name, id, .. } in since.into_iter().chain([snapshot]) {
+        if !snapshots::find(&existing, volume, name).is_ok_and(|found| found.id == *id) {
+            let text = format!("snapshot {volume}@{name} was deleted during the backup");
+            return Err(error(ErrorKind::NotFound, text, "run the command again"));
+        }
+    }
+    Ok(())
 }
 
 /// A connection that reports only the changes of `export` since another snapshot.

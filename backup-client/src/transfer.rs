@@ -2,11 +2,12 @@
 
 use crate::source::Snapshot;
 use crate::{Error, Observer, Store, error, short_id, snapshots};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use xsan_api::client::Client;
 use xsan_api::{ClusterStatus, SnapshotInfo, VolumeInfo};
 use xsan_backup::Error as RepositoryError;
-use xsan_backup::{Backup, BackupId, List, NewBackup};
+use xsan_backup::{Backup, BackupId, List, NewBackup, Provenance, snapshot_number};
 use xsan_types::{ClusterId, ErrorKind, VolumeId};
 
 /// Backs up snapshots, incrementally where possible. It creates and deletes no snapshot, and takes no lock.
@@ -74,6 +75,10 @@ impl<'a> Transfer<'a> {
             return Ok(backup);
         }
         let volume = self.status.volume(&snapshot.volume)?;
+        if !snapshot.id.starts_with(&format!("{}@", VolumeId(volume.id))) {
+            let text = format!("volume {} was renamed during the backup", volume.name);
+            return Err(error(ErrorKind::NotFound, text, "run the command again"));
+        }
         if volume.encryption.is_on() && !self.store.is_encrypted {
             self.observer.notice(&format!(
                 "warning: volume {} is encrypted, but its backup at {} is not; use a new repository with --key-file",
@@ -106,10 +111,11 @@ impl<'a> Transfer<'a> {
         Ok(backups.into_iter().rfind(|backup| !lacking.contains(&backup.id)).cloned())
     }
 
-    /// The intact backup that is nearest in time, among those whose snapshot still exists.
+    /// The intact backup whose snapshot is nearest to this one, among those that still exist.
     fn base(&self, snapshot: &SnapshotInfo, mut others: Vec<SnapshotInfo>) -> Option<(BackupId, SnapshotInfo)> {
         others.retain(|other| other.volume == snapshot.volume);
-        others.sort_by_key(|other| other.created_millis.abs_diff(snapshot.created_millis));
+        let number = |snapshot: &SnapshotInfo| snapshot_number(&snapshot.id).unwrap_or(0);
+        others.sort_by_key(|other| number(other).abs_diff(number(snapshot)));
         for other in others {
             for backup in self.backups_of(&other).into_iter().rev() {
                 if self.is_intact(backup) {
@@ -138,7 +144,11 @@ impl<'a> Transfer<'a> {
             made_at: Some(snapshot.created_millis),
             base,
         };
-        Ok(self.store.repository.back_up(Arc::new(source), new, self.observer.progress()).await)
+        let highest = self.list.backups.iter().filter_map(|backup| backup.provenance.sequence).max();
+        let sequence = Some(highest.map_or(NonZeroU64::MIN, |highest| highest.saturating_add(1)));
+        let provenance = Provenance { sequence, was_encrypted: Some(volume.encryption.is_on()) };
+        let repository = self.store.repository.clone().with_provenance(provenance);
+        Ok(repository.back_up(Arc::new(source), new, self.observer.progress()).await)
     }
 }
 

@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 /// The guest records of a repository.
 #[derive(Debug, Default)]
 pub struct Guests {
-    /// Oldest first.
+    /// By date. Only the backups of their disks give the true order.
     pub backups: Vec<GuestBackup>,
     /// The records that cannot be read, and why.
     pub damaged: Vec<(BackupId, Fault)>,
@@ -33,7 +33,8 @@ impl Repository {
     /// Those of the store.
     pub async fn guests(&self) -> Result<Guests, Error> {
         let listed = self.objects.list(name::GUESTS.into()).await?;
-        let ids: Vec<BackupId> = listed.iter().filter_map(|object| name::parse_guest(&object.name)).collect();
+        let ids: Vec<BackupId> =
+            listed.iter().filter_map(|object| name::parse_id(&object.name, name::GUESTS)).collect();
         let records = stream::iter(ids).map(|id| async move {
             let parse = |object| guest::read(&self.key, id, object);
             let record = repository::read(&*self.objects, name::guest(id), None, GUEST_BYTES_MAX, parse).await;

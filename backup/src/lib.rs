@@ -2,7 +2,7 @@
 //!
 //! [`Place`] says where, [`Repository`] does everything: [`Repository::back_up`] from a [`Source`],
 //! [`Repository::restore`] to a [`Target`], [`Repository::verify`], [`Repository::prune`]. Reading order: `volume`,
-//! `repository`, `create`, `view`, `restore`, `verify`, `marks`, `prune`, `guests`; below them, without I/O, `plan`, `index` and `format`.
+//! `repository`, `create`, `view`, `restore`, `verify`, `marks`, `prune`, `guests`; below them, without I/O, `order`, `plan`, `index` and `format`.
 #![forbid(unsafe_code)]
 
 mod create;
@@ -12,6 +12,7 @@ mod guests;
 mod index;
 mod inventory;
 mod marks;
+mod order;
 mod packs;
 mod plan;
 mod prune;
@@ -27,8 +28,9 @@ pub use format::Fault;
 pub use format::guest::{Consistency, GuestBackup, GuestDisk};
 pub use format::head::UserKey;
 pub use format::name::BackupId;
-pub use format::record::Backup;
+pub use format::record::{Backup, Provenance};
 pub use guests::Guests;
+pub use order::snapshot_number;
 pub use plan::Change;
 pub use prune::{GIVEN_UP_AFTER, Pruned};
 pub use repository::{List, Repository};

@@ -10,15 +10,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
-use xsan_env::Moment;
 use xsan_objects::Listed;
 
-/// How often a prune that decides renews its mark.
+/// How often a prune that decides shows that it is alive.
 const MARKED_EVERY: Duration = Duration::from_secs(60);
-/// A prune whose mark is so old is dead.
+/// A prune is taken for dead if the dates of all its marks differ by more than this from the present.
 const DEAD_AFTER: Duration = Duration::from_secs(600);
-/// A prune whose own mark is so old forgets what it has decided: others may take it for dead soon.
-const MARK_HOLDS_FOR: Duration = Duration::from_secs(300);
 /// A backup that has sent nothing for so long is dead.
 pub const GIVEN_UP_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 /// One that nobody will go on with is given up so many times sooner: after an hour. It may still be at work.
@@ -80,8 +77,7 @@ impl Needed {
             return self.backups.contains(&id);
         }
         // What has a name of another form was not written by a backup.
-        let writer = name::parse(name, name::INDEX).map(|(writer, _)| writer);
-        writer.is_none_or(|writer| self.drafts.contains(&writer) || self.runs.contains(&writer))
+        name::parse_part(name).is_none_or(|writer| self.drafts.contains(&writer) || self.runs.contains(&writer))
     }
 }
 
@@ -96,19 +92,20 @@ impl Repository {
     /// When another prune is at work, when the store fails, and when a root or draft is damaged: nobody knows what it needs, so
     /// nothing is deleted until it is pruned itself.
     pub async fn prune(&self, backups: &[BackupId], give_up_after: Duration) -> Result<Pruned, Error> {
-        let begun_at = self.env.now();
-        let mark = format!("{}{}", name::PRUNES, BackupId(self.env.random_u128()));
+        let id = self.env.random_u128();
+        // The first mark is never written again, so it is missing for good once another prune has replaced this one.
+        let [mark, heartbeat] = [id, id ^ 1].map(|id| name::prune(BackupId(id)));
         self.objects.put(mark.clone(), Vec::new()).await?;
-        let deciding = self.decide(&mark, backups, give_up_after);
-        let (decided, marked_at) = self.while_marked(&mark, begun_at, deciding).await;
-        let is_in_time = self.env.now().since(marked_at) < MARK_HOLDS_FOR;
+        let deciding = async {
+            let decided = self.decide(&mark, backups, give_up_after).await?;
+            let marks = self.objects.list(name::PRUNES.into()).await?;
+            marks.iter().any(|object| object.name == mark).then_some(decided).ok_or(Error::PruneRuns)
+        };
+        let decided = self.with_heartbeat(&heartbeat, deciding).await;
         // What is needed by nothing stays so. Others may decide while this one deletes.
-        let unmarked = self.objects.delete(vec![mark]).await;
+        let unmarked = self.objects.delete(vec![mark, heartbeat]).await;
         let decided = decided?;
         unmarked?;
-        if !is_in_time {
-            return Err(Error::PruneRuns);
-        }
         let bytes = decided.unneeded.iter().map(|object| object.bytes).sum();
         let pruned = Pruned { objects: decided.unneeded.len(), bytes, ..decided.pruned };
         self.delete(decided.unneeded.into_iter().map(|object| object.name).collect()).await?;
@@ -122,27 +119,26 @@ impl Repository {
     /// # Errors
     /// Those of the store.
     pub async fn remove_unfinished(&self) -> Result<u64, Error> {
-        let mut bytes = 0;
+        let mut files = Vec::new();
         for prefix in [name::PACKS, name::INDEX, name::DRAFTS, name::BACKUPS, name::PRUNES, name::DAMAGED, name::GUESTS]
         {
-            bytes += self.objects.remove_unfinished(prefix.into()).await?;
+            files.extend(self.objects.list_unfinished(prefix.into()).await?);
         }
+        files.retain(|file| name::is_own(&file.object) && file.is_stale());
+        let bytes = files.iter().map(|file| file.bytes).sum();
+        self.delete(files.into_iter().map(|file| file.name).collect()).await?;
         Ok(bytes)
     }
 
-    /// Does `work` and renews the mark meanwhile; answers when it last began to.
-    async fn while_marked<T>(&self, mark: &str, mut marked_at: Moment, work: impl Future<Output = T>) -> (T, Moment) {
+    /// Does `work`, and writes a mark periodically meanwhile.
+    async fn with_heartbeat<T>(&self, mark: &str, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             if let Some(done) = self.env.timeout(MARKED_EVERY, work.as_mut()).await {
-                return (done, marked_at);
+                return done;
             }
-            let now = self.env.now();
-            // A late one would hide that another prune may have begun.
-            let is_in_time = now.since(marked_at) < MARK_HOLDS_FOR;
-            if is_in_time && self.objects.put(mark.to_owned(), Vec::new()).await.is_ok() {
-                marked_at = now;
-            }
+            // If this keeps failing, another prune may take over, which this one notices.
+            drop(self.objects.put(mark.to_owned(), Vec::new()).await);
         }
     }
 
@@ -166,26 +162,31 @@ impl Repository {
         listed.extend(self.objects.list(name::INDEX.into()).await?);
         listed.extend(self.objects.list(name::DAMAGED.into()).await?);
         let given_up = self.clear_drafts(&listed, now, give_up_after).await?;
-        let mut needed = Needed::default();
-        let mut unfinished = Vec::new();
-        for id in self.drafts().await? {
-            // Without its draft it is complete, and its root is read below.
-            if let Some(draft) = self.draft(id).await? {
-                needed.add(&draft.runs);
-                needed.drafts.extend(draft.drafts.iter().copied().chain([id]));
-                unfinished.push(draft.backup);
-            }
-        }
-        let (mut tombstones, mut complete) = (Vec::new(), Vec::new());
-        for (id, root) in self.roots().await? {
-            match root {
-                Root::Backup(record) => {
-                    needed.add(&record.runs);
-                    needed.backups.insert(id);
-                    complete.push(record.backup);
+        let (mut needed, mut read_drafts, mut read_roots) = (Needed::default(), BTreeSet::new(), BTreeSet::new());
+        let (mut unfinished, mut tombstones, mut complete) = (Vec::new(), Vec::new(), Vec::new());
+        // A prune that was taken for dead may still remove a base that a new backup has just seen. The second pass finds that backup.
+        for _ in 0..2 {
+            for id in self.drafts().await? {
+                // Without its draft it is complete, and its root is read below.
+                if read_drafts.insert(id)
+                    && let Some(draft) = self.draft(id).await?
+                {
+                    needed.add(&draft.runs);
+                    needed.drafts.extend(draft.drafts.iter().copied().chain([id]));
+                    unfinished.push(draft.backup);
                 }
-                Root::Pruned => tombstones.push(id),
-                Root::GivenUp => {}
+            }
+            for (id, root) in self.roots(&read_roots).await? {
+                read_roots.insert(id);
+                match root {
+                    Root::Backup(record) => {
+                        needed.add(&record.runs);
+                        needed.backups.insert(id);
+                        complete.push(record.backup);
+                    }
+                    Root::Pruned => tombstones.push(id),
+                    Root::GivenUp => {}
+                }
             }
         }
         listed.retain(|object| !needed.has(&object.name));
@@ -201,8 +202,8 @@ impl Repository {
         let now = now.ok_or(Error::PruneRuns)?;
         let (dead, alive): (Vec<_>, Vec<_>) = marks
             .into_iter()
-            .filter(|object| object.name != mark)
-            .partition(|object| Duration::from_millis(now.saturating_sub(object.written_at)) > DEAD_AFTER);
+            .filter(|object| object.name != mark && name::is_own(&object.name))
+            .partition(|object| Duration::from_millis(now.abs_diff(object.written_at)) > DEAD_AFTER);
         if !alive.is_empty() {
             return Err(Error::PruneRuns);
         }
@@ -227,7 +228,7 @@ impl Repository {
         }
         let complete = if drafts.is_empty() { Vec::new() } else { self.list().await?.backups };
         let mut given_up = 0;
-        for id in drafts.iter().filter_map(|object| Some(name::parse(&object.name, name::DRAFTS)?.0)) {
+        for id in drafts.iter().filter_map(|object| name::parse_id(&object.name, name::DRAFTS)) {
             let idle = Duration::from_millis(now.saturating_sub(newest.get(&id).copied().unwrap_or(now)));
             let is_over = match self.summary(id).await? {
                 Ok(_) => true,
@@ -256,10 +257,11 @@ impl Repository {
         }
     }
 
-    async fn roots(&self) -> Result<Vec<(BackupId, Root<Record>)>, Error> {
+    /// The roots and tombstones that are not `known` yet.
+    async fn roots(&self, known: &BTreeSet<BackupId>) -> Result<Vec<(BackupId, Root<Record>)>, Error> {
         let listed = self.objects.list(name::BACKUPS.into()).await?;
-        let ids: Vec<BackupId> =
-            listed.iter().filter_map(|object| Some(name::parse(&object.name, name::BACKUPS)?.0)).collect();
+        let mut ids: Vec<BackupId> = listed.iter().filter_map(|it| name::parse_id(&it.name, name::BACKUPS)).collect();
+        ids.retain(|id| !known.contains(id));
         let roots = stream::iter(ids).map(|id| async move {
             match self.root(id).await? {
                 Ok(root) => Ok(Some((id, root))),
@@ -275,6 +277,5 @@ impl Repository {
 
 /// Whether a newer backup of the same volume is complete.
 fn is_overtaken(draft: &Backup, complete: &[Backup]) -> bool {
-    let volume = |backup: &Backup| (backup.cluster, backup.volume);
-    complete.iter().any(|backup| volume(backup) == volume(draft) && backup.made_at > draft.made_at)
+    complete.iter().any(|backup| backup.has_volume_of(draft) && backup.position() > draft.position())
 }

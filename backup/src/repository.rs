@@ -6,7 +6,7 @@ use crate::format::guard::{RepositoryKey, SALT_BYTES};
 use crate::format::head::{HEAD_BYTES, Head, UserKey};
 use crate::format::name::{self, BackupId};
 use crate::format::pack::PACK_BLOCKS;
-use crate::format::record::{self, Backup, RECORD_BYTES_MAX, Record, Root, SUMMARY_END};
+use crate::format::record::{self, Backup, Provenance, RECORD_BYTES_MAX, Record, Root, SUMMARY_END};
 use crate::verify::Depth;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
@@ -29,12 +29,14 @@ pub struct Repository {
     pub(crate) pack_blocks: u64,
     /// The label of new backups.
     pub(crate) label: Option<String>,
+    /// The provenance of new backups.
+    pub(crate) provenance: Provenance,
 }
 
 /// Backups that are there, and those that cannot be read.
 #[derive(Debug, Default)]
 pub struct List {
-    /// Oldest first.
+    /// Oldest first: those of one volume in the order of their snapshots, and otherwise by date.
     pub backups: Vec<Backup>,
     /// Those whose root is damaged, and what is wrong with it.
     pub damaged: Vec<(BackupId, Fault)>,
@@ -84,7 +86,8 @@ impl Repository {
     }
 
     fn with_key(env: Env, objects: Arc<dyn Objects>, key: RepositoryKey) -> Self {
-        Self { env, objects, key: Arc::new(key), compress: true, pack_blocks: PACK_BLOCKS, label: None }
+        let (key, provenance) = (Arc::new(key), Provenance::default());
+        Self { env, objects, key, compress: true, pack_blocks: PACK_BLOCKS, label: None, provenance }
     }
 
     /// The repository's random ID, as 32 hex digits.
@@ -97,6 +100,12 @@ impl Repository {
     #[must_use]
     pub fn with_label(self, label: &str) -> Self {
         Self { label: Some(label.to_owned()).filter(|label| !label.is_empty()), ..self }
+    }
+
+    /// The same repository, with what new backups record of their origin.
+    #[must_use]
+    pub fn with_provenance(self, provenance: Provenance) -> Self {
+        Self { provenance, ..self }
     }
 
     /// Whether a delete has shown that the store keeps deleted objects as old versions.
@@ -130,7 +139,7 @@ impl Repository {
     /// Those of the store.
     pub async fn list(&self) -> Result<List, Error> {
         let listed = self.objects.list(name::BACKUPS.into()).await?;
-        let ids = listed.iter().filter_map(|object| Some((name::parse(&object.name, name::BACKUPS)?.0, object.bytes)));
+        let ids = listed.iter().filter_map(|object| Some((name::parse_id(&object.name, name::BACKUPS)?, object.bytes)));
         let summaries = stream::iter(ids.collect::<Vec<_>>()).map(|(id, bytes)| async move {
             let summary = if bytes < SUMMARY_END { Ok(Err(Fault::Short)) } else { self.summary(id).await };
             summary.map(|summary| (id, summary))
@@ -145,7 +154,7 @@ impl Repository {
                 Err(fault) => list.damaged.push((id, fault)),
             }
         }
-        list.backups.sort_by_key(|backup| (backup.made_at, backup.id));
+        crate::order::sort(&mut list.backups);
         Ok(list)
     }
 
@@ -182,7 +191,7 @@ impl Repository {
     /// Everybody who has a draft.
     pub(crate) async fn drafts(&self) -> Result<Vec<BackupId>, Error> {
         let listed = self.objects.list(name::DRAFTS.into()).await?;
-        Ok(listed.iter().filter_map(|object| Some(name::parse(&object.name, name::DRAFTS)?.0)).collect())
+        Ok(listed.iter().filter_map(|object| name::parse_id(&object.name, name::DRAFTS)).collect())
     }
 
     pub(crate) fn salt(&self) -> [u8; SALT_BYTES] {

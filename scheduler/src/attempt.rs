@@ -7,6 +7,7 @@ use std::time::Duration;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{ApiError, kind_name};
 use xsan_cluster::report::BackupProgress;
+use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::retention::{Retention, label, series};
 use xsan_control::backups::{snapshots, volumes};
@@ -255,6 +256,7 @@ impl Attempt {
             let retention = Retention {
                 series: series(&self.name, &self.schedule),
                 rule,
+                zone: Zone::of_backups(&view, self.schedule.id),
                 volumes: volumes(&view, &self.schedule).iter().map(|volume| volume.id).collect(),
                 previous: self.schedule.success.map(|success| success.attempt.number),
                 current: self.number,

@@ -45,6 +45,7 @@ pub async fn begin(repository: &Repository, bytes: u64, new: NewBackup) -> Resul
         base: new.base,
         sent_bytes: 0,
         label: repository.label.clone(),
+        provenance: repository.provenance,
     };
     let tries = match earlier_tries(repository, &backup).await? {
         Tries::Complete(backup) => return Ok(Start::Complete(backup)),

@@ -26,6 +26,7 @@ pub struct NewBackup {
     /// Its name, for people.
     pub name: String,
     /// Identity of the snapshot: whatever has the same one must have the same content, for ever. A name that people give is none.
+    /// It should end with `@` and a number that grows with each snapshot of the volume, which then orders its backups.
     pub snapshot: String,
     /// When it was made, in milliseconds since 1970; `None`: just now.
     pub made_at: Option<u64>,

@@ -59,9 +59,14 @@ pub fn guest(id: BackupId) -> String {
     format!("{GUESTS}{id}")
 }
 
-/// The ID in the name of a guest record.
-pub fn parse_guest(name: &str) -> Option<BackupId> {
-    parse(name, GUESTS).filter(|(_, rest)| rest.is_empty()).map(|(id, _)| id)
+/// Name of a prune's mark.
+pub fn prune(id: BackupId) -> String {
+    format!("{PRUNES}{id}")
+}
+
+/// The ID in a name that consists of `prefix` and an ID.
+pub fn parse_id(name: &str, prefix: &str) -> Option<BackupId> {
+    parse(name, prefix).filter(|(_, rest)| rest.is_empty()).map(|(id, _)| id)
 }
 
 /// All parts of the run that it wrote lie below.
@@ -119,6 +124,21 @@ pub fn parse_pack(name: &str) -> Option<(BackupId, u32, u64)> {
     let number = u32::from_str_radix(number, 16).ok()?;
     let bytes = u64::from_str_radix(bytes, 16).ok()?;
     (pack(id, number, bytes) == name).then_some((id, number, bytes))
+}
+
+/// The writer in the name of a part.
+pub fn parse_part(name: &str) -> Option<BackupId> {
+    let (id, rest) = parse(name, INDEX)?;
+    let number = u32::from_str_radix(rest.strip_prefix('/')?, 16).ok()?;
+    (part(id, number) == name).then_some(id)
+}
+
+/// Whether a repository writes objects of this name. Its directory may also hold other files, which are never deleted.
+pub fn is_own(name: &str) -> bool {
+    [BACKUPS, DRAFTS, GUESTS, PRUNES].iter().any(|prefix| parse_id(name, prefix).is_some())
+        || parse_pack(name).is_some()
+        || parse_part(name).is_some()
+        || parse_damaged(name).is_some()
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use super::part::STORED_PART_BYTES_MAX;
 use super::squeeze::{squeeze, unsqueeze};
 use crate::index::LBA_END;
 use crate::index::needs::{Need, PackSet};
+use std::num::NonZeroU64;
 use xsan_types::{BLOCK_BYTES, ClusterId, VolumeId};
 
 const SUMMARY_BYTES: usize = 512;
@@ -45,6 +46,17 @@ pub struct Backup {
     pub sent_bytes: u64,
     /// The series that it belongs to, such as a schedule.
     pub label: Option<String>,
+    /// What it records of its origin.
+    pub provenance: Provenance,
+}
+
+/// What a backup records of its origin. Earlier releases recorded nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Provenance {
+    /// Higher than that of every backup that the repository had when this one began.
+    pub sequence: Option<NonZeroU64>,
+    /// Whether its volume was encrypted.
+    pub was_encrypted: Option<bool>,
 }
 
 /// Part of a run.
@@ -177,8 +189,11 @@ fn put_summary(backup: &Backup, into: &mut Vec<u8>) {
     into.extend_from_slice(&backup.base.map_or(0, |base| base.0).to_le_bytes());
     put_text(into, &backup.name);
     put_text(into, &backup.snapshot);
-    // An empty text equals the padding, which older releases write here and do not read.
+    // From here on, absent values equal the padding, which older releases write and do not read.
     put_text(into, backup.label.as_deref().unwrap_or_default());
+    let Provenance { sequence, was_encrypted } = backup.provenance;
+    into.extend_from_slice(&sequence.map_or(0, NonZeroU64::get).to_le_bytes());
+    into.push(was_encrypted.map_or(0, |was| 1 + u8::from(was)));
     assert!(into.len() - start <= SUMMARY_BYTES, "texts are held against their bound first");
     into.resize(start + SUMMARY_BYTES, 0);
 }
@@ -200,7 +215,10 @@ fn summary(id: BackupId, bytes: &[u8]) -> Result<Root<Backup>, Fault> {
     let base = Some(BackupId(reader.u128()?)).filter(|base| base.0 != 0);
     let (name, snapshot) = (reader.text()?, reader.text()?);
     let label = Some(reader.text()?).filter(|label| !label.is_empty());
-    Ok(Root::Backup(Backup { id, cluster, volume, name, snapshot, bytes, made_at, base, sent_bytes, label }))
+    let (sequence, [encryption]) = (NonZeroU64::new(reader.u64()?), reader.array::<1>()?);
+    let provenance = Provenance { sequence, was_encrypted: (encryption > 0).then_some(encryption > 1) };
+    let backup = Backup { id, cluster, volume, name, snapshot, bytes, made_at, base, sent_bytes, label, provenance };
+    Ok(Root::Backup(backup))
 }
 
 fn put_run(into: &mut Vec<u8>, run: &Run) {
@@ -297,6 +315,7 @@ mod tests {
             base: Some(BackupId(4)),
             sent_bytes: 4711,
             label: Some("nightly".into()),
+            provenance: Provenance { sequence: NonZeroU64::new(0x102), was_encrypted: Some(true) },
         };
         let runs = vec![run(5, vec![need(5, &[(0, 0)]), need(2, &[(0, 2), (5, u32::MAX)])]), run(3, vec![])];
         Record { backup, runs, drafts: vec![BackupId(8)] }
@@ -313,6 +332,18 @@ mod tests {
         assert_eq!(read_draft(&key, BackupId(5), root), Err(Fault::Magic));
         let draft = encode(&key, Kind::Draft, &record, [0; SALT_BYTES]);
         assert_eq!(read_draft(&key, BackupId(5), draft), Ok(record));
+    }
+
+    #[test]
+    fn the_provenance_follows_the_label_and_fits_beside_the_longest_texts() {
+        let mut bytes = Vec::new();
+        put_summary(&record().backup, &mut bytes);
+        assert_eq!(bytes[78..96], *b"\x07nightly\x02\x01\0\0\0\0\0\0\x02\0");
+        let text = "x".repeat(TEXT_BYTES_MAX);
+        let longest = Backup { name: text.clone(), snapshot: text.clone(), label: Some(text), ..record().backup };
+        bytes.clear();
+        put_summary(&longest, &mut bytes);
+        assert_eq!(summary(longest.id, &bytes), Ok(Root::Backup(longest)));
     }
 
     proptest::proptest! {

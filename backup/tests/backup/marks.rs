@@ -1,10 +1,10 @@
 //! What a look has found is known to those who come later.
 
 use crate::store::{Faulty, memory, names};
-use crate::support::{Random, Volume, assert_restores, back_up, env, quiet, repository};
+use crate::support::{Random, Snapshot, Volume, assert_restores, back_up, env, new_backup, quiet, repository};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use xsan_backup::{BackupId, Depth, Repository};
+use xsan_backup::{BackupId, Depth, NewBackup, Repository};
 use xsan_types::BLOCK_BYTES;
 
 async fn look(repository: &Repository, depth: Depth) -> BTreeMap<BackupId, Depth> {
@@ -80,4 +80,15 @@ async fn how_much_data_a_backup_has_is_known_before_it_is_restored() {
         let blocks = kept.volume.0.iter().filter(|&&block| block != 0).count() as u64;
         assert_eq!(repository.data_bytes(kept.backup.id).await.unwrap(), blocks * BLOCK_BYTES);
     }
+}
+
+#[tokio::test]
+async fn backups_are_listed_in_the_order_of_their_snapshots_whatever_their_dates() {
+    let repository = repository(memory(), 16).await;
+    for (snapshot, made_at) in [("v1@10", 5), ("v1@9", 900), ("v1@100", 1)] {
+        let new = NewBackup { snapshot: snapshot.into(), made_at: Some(made_at), ..new_backup(0, None) };
+        repository.back_up(Snapshot::new(&Volume(vec![1]), None), new, quiet()).await.unwrap();
+    }
+    let listed: Vec<_> = repository.list().await.unwrap().backups.into_iter().map(|backup| backup.snapshot).collect();
+    assert_eq!(listed, ["v1@9", "v1@10", "v1@100"]);
 }

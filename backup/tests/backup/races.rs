@@ -185,3 +185,44 @@ async fn packs_that_are_about_to_go_are_sent_again() {
     assert_eq!(pruned.await.unwrap().unwrap().given_up, 1);
     assert_restores(&sound, &kept, "made beside a slow prune").await;
 }
+
+/// A wrong clock makes a prune take another one for dead, which then deletes its mark and continues.
+#[tokio::test]
+async fn a_prune_that_was_taken_for_dead_deletes_no_data() {
+    let objects = memory();
+    let first = back_up(&repository(objects.clone(), 16).await, &Volume((1..50).collect()), 0, None).await.unwrap();
+    let other = objects.clone();
+    let take_over = async move {
+        let marks = other.list("prunes/".into()).await.unwrap();
+        other.delete(marks.into_iter().map(|mark| mark.name).collect()).await.unwrap();
+    };
+    let slow = Repository::open(env(), Before::new(&objects, "list packs/", Box::pin(take_over)), None).await.unwrap();
+    assert!(matches!(slow.prune(&[first.backup.id], Duration::MAX).await, Err(Error::PruneRuns)));
+    assert!(names(&objects).await.iter().any(|name| name.starts_with("packs/")));
+}
+
+#[tokio::test]
+async fn a_backup_keeps_the_data_of_a_base_that_a_replaced_prune_removes() {
+    let objects = memory();
+    let sound = repository(objects.clone(), 16).await;
+    let mut volume = Volume((1..50).collect());
+    let base = back_up(&sound, &volume, 0, None).await.unwrap();
+    volume.0[7] = 777;
+    let snapshot = Snapshot::new(&volume, Some(&base.volume));
+    let source = Arc::new(Paused { snapshot, reached: Semaphore::new(0), go: Semaphore::new(0) });
+
+    let (backup, store, paused, id) = (sound.clone(), objects.clone(), source.clone(), base.backup.id);
+    let (made, making) = tokio::sync::oneshot::channel();
+    // The prune has looked at the drafts, and is about to look at the roots.
+    let meanwhile = async move {
+        let reading = paused.clone();
+        tokio::spawn(async move { made.send(backup.back_up(reading, new_backup(1, Some(id)), quiet()).await) });
+        drop(paused.reached.acquire().await.unwrap());
+        store.delete(vec![format!("backups/{id}")]).await.unwrap();
+    };
+    let pruning = Before::new(&objects, "list backups/", Box::pin(meanwhile));
+    Repository::open(env(), pruning, None).await.unwrap().prune(&[], Duration::MAX).await.unwrap();
+    source.go.add_permits(1000);
+    let backup = making.await.unwrap().unwrap();
+    assert_restores(&sound, &Kept { backup, volume }, "made beside a replaced prune").await;
+}

@@ -72,5 +72,36 @@ async fn a_prune_that_was_killed_is_not_waited_for_long() {
     assert!(matches!(repository.prune(&[], Duration::MAX).await, Err(Error::PruneRuns)));
     mark.set_modified(made - Duration::from_secs(11 * 60)).unwrap();
     repository.prune(&[], Duration::MAX).await.unwrap();
+    let mark = std::fs::File::create(path.join("prunes").join("6".repeat(32))).unwrap();
+    mark.set_modified(made + Duration::from_secs(365 * 86_400)).unwrap();
+    repository.prune(&[], Duration::MAX).await.expect("the clock of the killed prune was ahead");
+    std::fs::remove_dir_all(&path).unwrap();
+}
+
+#[tokio::test]
+async fn a_prune_deletes_only_the_files_of_the_repository() {
+    let path = std::env::temp_dir().join(format!("xsan-foreign-{}", std::process::id()));
+    std::fs::create_dir_all(&path).unwrap();
+    let objects = Place::Directory(path.clone()).open(&env()).await.unwrap();
+    let repository = Repository::create(env(), objects, None).await.unwrap();
+    let id = crate::support::back_up(&repository, &Volume(vec![1]), 0, None).await.unwrap().backup.id;
+    let other = "5".repeat(32);
+    let foreign = [
+        "backups/office/Invoice #1042".to_owned(),
+        format!("backups/{id}.bak"),
+        format!("drafts/{other}.txt"),
+        format!("index/{other}/notes"),
+        "packs/track#1".to_owned(),
+        "prunes/recipe".to_owned(),
+    ];
+    let own = format!("packs/{other}/00000000-1#1");
+    for file in foreign.iter().chain([&own]).map(|name| path.join(name)) {
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::File::create(file).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    assert_eq!(repository.prune(&[], Duration::ZERO).await.unwrap().given_up, 0);
+    repository.remove_unfinished().await.unwrap();
+    assert!(foreign.iter().all(|name| path.join(name).exists()) && !path.join(own).exists());
+    assert!(repository.list().await.unwrap().damaged.is_empty());
     std::fs::remove_dir_all(&path).unwrap();
 }

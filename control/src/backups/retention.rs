@@ -2,7 +2,8 @@
 
 use raft_meta::{BackupSchedule, Name, Schedule};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_cluster::schedule::kept;
+use xsan_cluster::schedule::kept_in_order;
+use xsan_cluster::zone::Zone;
 use xsan_types::VolumeId;
 
 /// The label that a schedule's backups start with. It includes the ID, so a later schedule of the same name does not prune them.
@@ -39,6 +40,8 @@ pub struct Retention {
     pub series: String,
     /// The numbers of backups to keep; `keep` is at least 1.
     pub rule: Schedule,
+    /// Where its days and weeks begin.
+    pub zone: Zone,
     /// The volumes that the schedule backs up now. The backups of others are kept.
     pub volumes: BTreeSet<VolumeId>,
     /// The number of the last earlier attempt that succeeded.
@@ -78,9 +81,8 @@ impl Retention {
         // The second pass prevents damaged backups from displacing intact ones.
         for only_intact in [false, true] {
             let counted = backups.iter().filter(|(number, it)| !has_failed(*number) && (it.is_intact || !only_intact));
-            let made: Vec<(u64, u128)> = counted.map(|(_, backup)| (backup.made_at, backup.id)).collect();
-            keep.extend(made.iter().take(self.rule.keep as usize).map(|(_, id)| *id));
-            keep.extend(kept(&Schedule { keep: 0, ..self.rule }, made));
+            let oldest_first = counted.rev().map(|(_, backup)| (self.zone.local(backup.made_at), backup.id));
+            keep.extend(kept_in_order(&self.rule, oldest_first.collect()));
         }
         backups.iter().map(|(_, backup)| backup.id).filter(|id| !keep.contains(id)).collect()
     }
@@ -98,7 +100,8 @@ mod tests {
 
     fn outdated(previous: u64, current: u64, is_complete: bool, backups: &[Stored]) -> Vec<u128> {
         let (rule, volumes) = (Schedule { every_seconds: 60, keep: 2, daily: 0, weekly: 0 }, [VolumeId(1)].into());
-        Retention { series: "s".into(), rule, volumes, previous: Some(previous), current, is_complete }
+        let zone = Zone::default();
+        Retention { series: "s".into(), rule, zone, volumes, previous: Some(previous), current, is_complete }
             .outdated(backups)
     }
 

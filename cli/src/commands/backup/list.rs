@@ -35,6 +35,8 @@ pub(super) struct BackupInfo {
     made_at_millis: Option<u64>,
     size: Option<u64>,
     sent_bytes: Option<u64>,
+    /// Absent in the backups of earlier releases.
+    volume_encrypted: Option<bool>,
     /// Why it cannot be restored as it was.
     damage: Option<String>,
 }
@@ -50,6 +52,7 @@ impl BackupInfo {
             made_at_millis: Some(backup.made_at),
             size: Some(backup.bytes),
             sent_bytes: Some(backup.sent_bytes),
+            volume_encrypted: backup.provenance.was_encrypted,
             damage: None,
         }
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use xsan_api::text::counted;
 use xsan_backup::{Backup, BackupId, List, Place, Pruned};
 use xsan_backup_client::{Commands, Prune, PruneOptions, Retain, parse_place};
-use xsan_cluster::schedule::kept;
+use xsan_cluster::schedule::kept_in_order;
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
@@ -61,7 +61,7 @@ struct Done {
 pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure> {
     let store = locate(&args.place, &args.key).await?.open().await?;
     let filter = |backup: &Backup| args.volume.as_ref().is_none_or(|name| backup.name == *name);
-    let retain = rule(&args).map(|rule| move |made| kept(&rule, made));
+    let retain = rule(&args).map(|rule| move |made| kept_in_order(&rule, made));
     let retain = retain.as_ref().map(|retain| retain as Retain<'_>);
     let options = PruneOptions { retain, filter: Some(&filter), ids: &args.backups, unreadable: true };
     let prune = Prune::plan(&store, &options).await?;

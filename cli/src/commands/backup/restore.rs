@@ -6,9 +6,9 @@ use crate::commands::arguments::name;
 use crate::commands::image::{NewVolume, unless_interrupted};
 use crate::commands::{Failure, Output, output, warnings};
 use clap::Args;
+use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{ClusterStatus, EncryptionState, VolumeInfo};
 use xsan_backup_client::{Backup, Place, Restore, Store, parse_place, short_id};
 
 #[derive(Debug, Args)]
@@ -43,6 +43,9 @@ pub(super) struct Origin {
 pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
     let (store, catalog) = read(&args.from.place, &args.from.key).await?;
     let backup = catalog.volume(&args.backup)?;
+    if backup.name == args.backup {
+        catalog.warnings(backup).iter().for_each(|warning| output::remark(warning));
+    }
     restore_all(client, &store, &[(backup, args.volume.clone())], &args.from).await?;
     let volume = warnings::find_and_warn(client, &args.volume).await?;
     let (id, of, made, uri) = (short_id(backup.id), &backup.name, time_of(backup.made_at), &volume.uri);
@@ -83,19 +86,28 @@ pub(super) async fn restore_all(
     result
 }
 
-/// A backup does not record whether its volume was encrypted. If that volume is gone, it may have been, as long as others are.
+/// Refuses to put the data of an encrypted volume into a plain one.
 fn refuse_plain_copies(status: &ClusterStatus, backups: &[(&Backup, String)]) -> Result<(), Failure> {
-    let encrypts = |volume: &VolumeInfo| volume.encryption.state != EncryptionState::Off;
-    let is_encrypted = |name: &str| status.volumes.iter().find(|volume| volume.name == name).map(encrypts);
+    let is_encrypted = |name: &str| status.volume(name).ok().map(|volume| volume.encryption.is_on());
     for (backup, name) in backups.iter().filter(|(_, name)| is_encrypted(name) == Some(false)) {
-        let original = is_encrypted(&backup.name).filter(|_| backup.name != *name);
-        if original.unwrap_or_else(|| status.volumes.iter().any(encrypts)) {
-            let was = if original.is_some() { "is" } else { "may have been" };
-            return Err(Failure::Usage(
-                format!("volume {} {was} encrypted, but the new volume {name} would not be", backup.name),
-                Some("choose a --pool or --policy that encrypts, or pass --allow-plain".into()),
-            ));
-        }
+        let original = &backup.name;
+        let was = match (backup.provenance.was_encrypted, is_encrypted(original).filter(|_| original != name)) {
+            (_, Some(true)) => "is",
+            (Some(true), _) => "was",
+            (Some(false), _) | (None, Some(false)) => continue,
+            // The backup is of an earlier release, and its volume is gone.
+            (None, None) if status.volumes.iter().any(|volume| volume.encryption.is_on()) => "may have been",
+            (None, None) => {
+                output::remark(&format!(
+                    "warning: the backup does not record whether volume {original} was encrypted; the new volume {name} is not"
+                ));
+                continue;
+            }
+        };
+        return Err(Failure::Usage(
+            format!("volume {original} {was} encrypted, but the new volume {name} would not be"),
+            Some("choose a --pool or --policy that encrypts, or pass --allow-plain".into()),
+        ));
     }
     Ok(())
 }
