@@ -80,7 +80,7 @@ groups:
           summary: "An HTTPS certificate is unusable or expires soon. `xsan health` names the node and the file."
 
       - alert: XsanBackupFailing
-        expr: sum by (code) (xsan_health_problems{code=~"BACKUP_FAILED|BACKUP_LATE|BACKUP_VOLUME_SKIPPED"}) > 0
+        expr: sum by (code) (xsan_health_problems{code=~"BACKUP_FAILED|BACKUP_LATE|BACKUP_NO_NODE|BACKUP_VOLUME_SKIPPED"}) > 0
         for: 15m
         labels:
           severity: warning

@@ -1,10 +1,12 @@
 //! Requests about backup schedules (RFC 0048).
 
-use super::handler::{Admin, Answer, Refusal, Routes, detached, done};
+use super::handler::{Admin, Answer, Refusal, Routes, detached, done, require};
 use axum::Json;
 use axum::extract::Path;
-use xsan_api::{BackupRequested, BackupScheduleInfo, BackupScheduleSet, Done, Role, SetBackupSchedule};
+use raft_meta::MetaState;
+use xsan_api::{BackupRequested, BackupScheduleInfo, BackupScheduleSet, Caller, Done, Role, SetBackupSchedule};
 use xsan_scheduler::Scheduler;
+use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -13,6 +15,14 @@ pub(super) fn routes() -> Routes {
         .delete("/v1/backup-schedules/{name}", Role::Admin, "Delete a backup schedule", remove)
         // Every run prunes, so repeated runs would replace all older backups.
         .post("/v1/backup-schedules/{name}/run", Role::Admin, "Run a backup schedule now", run)
+}
+
+/// A backup opens its snapshots by name, so volumes that swap names at that moment could get each other's data.
+pub(super) fn check_rename(caller: &Caller, view: &MetaState, volume: VolumeId) -> Result<(), Refusal> {
+    let is_read =
+        view.backup_schedules.values().any(|it| it.running.is_some() && it.settings.volumes.contains(&volume));
+    let role = if is_read { Role::Admin } else { Role::Operator };
+    require(caller, role, "rename a volume while its scheduled backup is running")
 }
 
 fn scheduler(admin: &Admin) -> Result<&Scheduler, Refusal> {

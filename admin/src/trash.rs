@@ -108,9 +108,14 @@ pub(super) fn infos(view: &MetaState, facts: &Facts, name: Option<&str>, now_mil
 
 async fn restore_volume(
     admin: Admin,
+    caller: Caller,
     Path(name): Path<String>,
     Json(request): Json<RestoreVolume>,
 ) -> Answer<RestoredVolume> {
+    let view = admin.cluster.view();
+    if let Some(volume) = view.trashed_named(&name).filter(|_| request.name.is_some()) {
+        super::backup_schedules::check_rename(&caller, &view, volume.id)?;
+    }
     let (name, lost_address) = restore(&*admin.cluster, &name, request.name).await?;
     Ok(Json(RestoredVolume { name, lost_address }))
 }

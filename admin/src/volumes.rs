@@ -240,6 +240,7 @@ async fn change_volume(
     };
     let Some(new) = request.name.as_ref().filter(|new| **new != name) else { return done(resize.await) };
     super::incomplete::refuse(&view, id, &name)?;
+    super::backup_schedules::check_rename(&caller, &view, id)?;
     // After a reconnect, clients would find no disk or another one.
     let in_use = |clients| {
         let text = format!(

@@ -28,6 +28,23 @@ pub struct SetBackupSchedule {
     pub key_file: Option<String>,
     /// Names of the nodes that may run it; empty for all.
     pub nodes: Option<Vec<String>>,
+    /// Name of a libvirt guest to freeze, and whose definition is stored; empty for none. Its volumes are added to the schedule.
+    pub guest: Option<String>,
+    /// Whether the guest is frozen for the snapshots.
+    pub freeze: Option<FreezeMode>,
+}
+
+/// Whether the file systems of a running guest are frozen for its snapshots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum FreezeMode {
+    /// If that is impossible, the backup is crash-consistent.
+    #[default]
+    IfPossible,
+    /// If that is impossible, the backup fails.
+    Required,
+    /// The backup is crash-consistent.
+    Never,
 }
 
 /// The response to [`SetBackupSchedule`].
@@ -76,7 +93,11 @@ pub struct BackupScheduleInfo {
     pub weekly: u32,
     /// The nodes that may run it; empty for all.
     pub nodes: Vec<String>,
-    /// When the next attempt is due, in milliseconds since 1970; absent while one runs or if all volumes are skipped.
+    /// The guest whose definition is stored.
+    pub guest: Option<String>,
+    /// Whether that guest is frozen.
+    pub freeze: Option<FreezeMode>,
+    /// When the next attempt is due, in milliseconds since 1970; absent while one runs or if none can ever start.
     pub next_millis: Option<u64>,
     /// Why the next attempt cannot start.
     pub waits_for: Option<String>,

@@ -45,6 +45,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/backup-schedules.md",
     },
     HealthCode {
+        code: "BACKUP_NO_NODE",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "All nodes that may run a backup schedule were removed, so it can never run.",
+        action: "Run `xsan backup schedule set NAME` with `--node NODE` or `--all-nodes`.",
+        page: "use/backup-schedules.md",
+    },
+    HealthCode {
         code: "BACKUP_UNENCRYPTED",
         severities: &["warning"],
         stalls: false,

@@ -6,6 +6,7 @@
 use crate::{Error, error, os};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -123,6 +124,15 @@ impl Freezer {
         // In its own process group, it and its `virsh` receive no signals from the terminal.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         Self { env, domain: domain.to_owned(), command, holder: None }
+    }
+
+    /// The holder is `xsan virt hold-frozen`, of the program that is running.
+    #[must_use]
+    pub fn of_this_program(env: Env, domain: &str) -> Self {
+        // This path still works after an upgrade has replaced the program.
+        let mut holder = std::process::Command::new("/proc/self/exe");
+        holder.arg0("xsan").args(["virt", "hold-frozen", "--", domain]);
+        Self::new(env, domain, holder)
     }
 
     /// Freezes the guest. Returns the reason if that is impossible. Call [`Self::thaw`] in every case.

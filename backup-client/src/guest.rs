@@ -2,13 +2,16 @@
 
 use crate::create::{Run, check_can_snapshot};
 use crate::freeze::{Freezer, SNAPSHOT_TIMEOUT};
-use crate::{Error, Location, Observer, definition, error};
+use crate::{Error, Location, Observer, Store, definition, error};
+use serde::{Deserialize, Serialize};
+use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
 use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk};
-use xsan_env::quote;
+use xsan_env::{Env, quote};
 use xsan_types::ErrorKind::{Invalid, Unavailable};
+use xsan_types::{ClusterId, VolumeId};
 use xsan_virt::guests::{self, volumes_in};
-use xsan_virt::libvirt::{Libvirt, State, connect};
+use xsan_virt::libvirt::{Libvirt, connect};
 
 /// Whether a running guest's file systems are frozen for the snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +35,90 @@ pub struct GuestOptions {
     pub whole: bool,
 }
 
+/// A guest of this host. Sent between hosts as JSON: fields are added, never changed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Guest {
+    /// Its name.
+    pub name: String,
+    /// libvirt's domain XML, including passwords.
+    pub definition: String,
+    /// Its disks that are volumes of this cluster; at least one.
+    pub volumes: Vec<GuestVolume>,
+    /// The target devices of its other disks, except removable media.
+    pub skipped: Vec<String>,
+    /// It runs, or is paused.
+    pub is_active: bool,
+    /// It is paused.
+    pub is_paused: bool,
+}
+
+/// A disk of a [`Guest`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct GuestVolume {
+    /// The target device.
+    pub target: String,
+    /// The volume's name.
+    pub name: String,
+    /// Its ID.
+    pub id: VolumeId,
+}
+
+impl Guest {
+    /// Asks libvirt, and warns of what a backup cannot contain.
+    pub async fn read(status: &ClusterStatus, domain: &str, observer: &Observer) -> Result<Self, Error> {
+        let libvirt = connect().await?;
+        let definition = libvirt.full_definition(domain).await?;
+        let current = volumes_in(&libvirt.definition(domain, false).await?, status)?;
+        let state = libvirt.state(domain).await?;
+        let Disks { volumes, skipped } = Disks::of(volumes_in(&definition, status)?, current);
+        let (name, files) = definition::describe(&definition)?;
+        if volumes.is_empty() {
+            let text = format!("no disk of guest {name} is a volume of this cluster");
+            return Err(error(Invalid, text, "`xsan virt list` shows the volumes of this host's guests"));
+        }
+        for target in &skipped {
+            observer.notice(&format!(
+                "warning: disk {target} of guest {name} is not a volume of this cluster and is not backed up"
+            ));
+        }
+        for file in files {
+            observer.notice(&format!(
+                "warning: guest {name} has {file}, which libvirt stores on this host; copy that separately"
+            ));
+        }
+        Ok(Self { name, definition, volumes, skipped, is_active: state.is_active(), is_paused: state.is_paused() })
+    }
+
+    /// Stores its record. A volume that has none of `backups` is listed as skipped.
+    pub async fn store(
+        &self,
+        store: &Store,
+        cluster: ClusterId,
+        backups: &[Backup],
+        consistency: Consistency,
+    ) -> Result<GuestBackup, Error> {
+        let mut guest = GuestBackup {
+            id: BackupId(store.env.random_u128()),
+            cluster,
+            made_at: backups.first().map_or(0, |backup| backup.made_at),
+            consistency,
+            name: self.name.clone(),
+            definition: self.definition.clone(),
+            disks: Vec::new(),
+            skipped: self.skipped.clone(),
+        };
+        for volume in &self.volumes {
+            let target = volume.target.clone();
+            match backups.iter().rfind(|backup| backup.volume == volume.id) {
+                Some(backup) => guest.disks.push(GuestDisk { target, volume: backup.name.clone(), backup: backup.id }),
+                None => guest.skipped.push(target),
+            }
+        }
+        store.repository.add_guest(&guest).await.map_err(|cause| store.error(&cause))?;
+        Ok(guest)
+    }
+}
+
 /// Returns the guest's backup and those of its volumes. If it is cancelled, call [`Freezer::thaw`].
 pub async fn back_up_guest(
     client: &Client,
@@ -40,109 +127,76 @@ pub async fn back_up_guest(
     freezer: &mut Freezer,
     observer: &Observer,
 ) -> Result<(GuestBackup, Vec<Backup>), Error> {
-    let (libvirt, domain, status) = (connect().await?, options.domain.as_str(), client.status().await?);
-    let definition = libvirt.full_definition(domain).await?;
-    let current = volumes_in(&libvirt.definition(domain, false).await?, &status)?;
-    let Disks { volumes, skipped } = Disks::of(volumes_in(&definition, &status)?, current);
-    let (name, files) = definition::describe(&definition)?;
-    if volumes.is_empty() {
-        let text = format!("no disk of guest {name} is a volume of this cluster");
-        return Err(error(Invalid, text, "`xsan virt list` shows the volumes of this host's guests"));
-    }
-    for target in &skipped {
-        observer.notice(&format!(
-            "warning: disk {target} of guest {name} is not a volume of this cluster and is not backed up"
-        ));
-    }
-    for file in files {
-        observer.notice(&format!(
-            "warning: guest {name} has {file}, which libvirt stores on this host; copy that separately"
-        ));
-    }
-    let names: Vec<String> = volumes.iter().map(|(_, volume)| volume.clone()).collect();
+    let status = client.status().await?;
+    let guest = Guest::read(&status, &options.domain, observer).await?;
+    let names: Vec<String> = guest.volumes.iter().map(|volume| volume.name.clone()).collect();
     check_can_snapshot(client, &status, &names).await?;
-    if options.freeze == Freeze::Required && libvirt.state(domain).await?.is_paused() {
-        return Err(freeze_required(format!("guest {domain} was not frozen: it is paused")));
+    if options.freeze == Freeze::Required && guest.is_paused {
+        return Err(freeze_required(format!("guest {} was not frozen: it is paused", options.domain)));
     }
     let mut run = Run::begin(client, location, status, &names, observer).await?;
     run.complete_interrupted().await?;
-
-    let state = libvirt.state(domain).await?;
-    let (snapshot, mut consistency) = snapshot(&run, &state, options, freezer).await?;
-    if consistency == Consistency::ShutOff && libvirt.state(domain).await?.is_active() {
-        observer.notice(&format!("warning: guest {name} has started meanwhile; this backup is crash-consistent"));
-        consistency = Consistency::Crash;
-    }
+    let (snapshot, consistency) = snapshot_guest(&location.env, options, freezer, observer, run.snapshot()).await?;
     let backups = run.finish(&snapshot, options.whole).await?;
-
-    let disk = |(target, volume): (String, String)| {
-        Some(GuestDisk { backup: backups.iter().find(|backup| backup.name == volume)?.id, target, volume })
-    };
-    let guest = GuestBackup {
-        id: BackupId(location.env.random_u128()),
-        cluster: run.transfer.cluster,
-        made_at: backups.first().map_or(0, |backup| backup.made_at),
-        consistency,
-        name,
-        definition,
-        disks: volumes.into_iter().filter_map(disk).collect(),
-        skipped,
-    };
-    let store = &run.transfer.store;
-    store.repository.add_guest(&guest).await.map_err(|cause| store.error(&cause))?;
-    Ok((guest, backups))
+    Ok((guest.store(&run.transfer.store, run.transfer.cluster, &backups, consistency).await?, backups))
 }
 
 fn freeze_required(text: String) -> Error {
-    error(Unavailable, text, "correct that, or omit --require-freeze for a crash-consistent backup")
+    error(Unavailable, text, "correct that, or do not require the freeze; the backup is then crash-consistent")
 }
 
-/// Snapshots the volumes, with the guest frozen if possible. Returns the name of the snapshots.
-async fn snapshot(
-    run: &Run<'_>,
-    state: &State,
+/// Runs `snapshot`, with the guest frozen if possible. Call [`Freezer::thaw`] afterwards, also if it fails or is cancelled.
+pub async fn snapshot_guest<T>(
+    env: &Env,
     options: &GuestOptions,
     freezer: &mut Freezer,
-) -> Result<(String, Consistency), Error> {
+    observer: &Observer,
+    snapshot: impl Future<Output = Result<T, Error>> + Send,
+) -> Result<(T, Consistency), Error> {
+    let (libvirt, domain) = (connect().await?, options.domain.as_str());
+    let state = libvirt.state(domain).await?;
     if !state.is_active() {
+        let created = snapshot.await?;
+        let has_started = libvirt.state(domain).await?.is_active();
+        if has_started {
+            observer.notice(&format!("warning: guest {domain} has started meanwhile; this backup is crash-consistent"));
+        }
         // A saved guest has its memory, and its unwritten data, in a file.
-        let is_clean = !["saved", "crashed", "destroyed"].iter().any(|reason| state.0.contains(reason));
-        return Ok((run.snapshot().await?, if is_clean { Consistency::ShutOff } else { Consistency::Crash }));
+        let is_clean = !has_started && !["saved", "crashed", "destroyed"].iter().any(|reason| state.0.contains(reason));
+        return Ok((created, if is_clean { Consistency::ShutOff } else { Consistency::Crash }));
     }
     let not_frozen = |reason: &str| {
-        let text = format!("guest {} was not frozen: {reason}", options.domain);
+        let text = format!("guest {domain} was not frozen: {reason}");
         if options.freeze == Freeze::Required {
             return Err(freeze_required(text));
         }
-        run.transfer
-            .observer
-            .notice(&format!("warning: {text}; this backup is crash-consistent, as after a power failure"));
+        observer.notice(&format!("warning: {text}; this backup is crash-consistent, as after a power failure"));
         Ok(Consistency::Crash)
     };
     if options.freeze == Freeze::Never {
-        return Ok((run.snapshot().await?, Consistency::Crash));
+        return Ok((snapshot.await?, Consistency::Crash));
     }
     let obstacle = if state.is_paused() { Some("it is paused".into()) } else { freezer.freeze().await? };
     if let Some(reason) = obstacle {
         let consistency = not_frozen(&reason)?;
-        return Ok((run.snapshot().await?, consistency));
+        return Ok((snapshot.await?, consistency));
     }
-    let created = run.transfer.store.env.timeout(SNAPSHOT_TIMEOUT, run.snapshot()).await;
+    let created = env.timeout(SNAPSHOT_TIMEOUT, snapshot).await;
     let held = freezer.thaw().await?;
-    let name = created.ok_or_else(|| {
-        let (seconds, guest) = (SNAPSHOT_TIMEOUT.as_secs(), quote::shell(&options.domain));
+    let created = created.ok_or_else(|| {
+        let (seconds, guest) = (SNAPSHOT_TIMEOUT.as_secs(), quote::shell(domain));
         let text = format!("the cluster did not create the snapshots within {seconds} s; guest {guest} was thawed");
         error(Unavailable, text, "check `xsan health`, and run the command again")
     })??;
-    Ok((name, if held { Consistency::Frozen } else { not_frozen("it was thawed before the snapshots were complete")? }))
+    let consistency =
+        if held { Consistency::Frozen } else { not_frozen("it was thawed before the snapshots were complete")? };
+    Ok((created, consistency))
 }
 
 /// The disks of a guest.
 #[derive(Default)]
 struct Disks {
-    /// Target devices and their volumes.
-    volumes: Vec<(String, String)>,
-    /// The target devices of the other disks, except removable media.
+    volumes: Vec<GuestVolume>,
     skipped: Vec<String>,
 }
 
@@ -160,7 +214,9 @@ impl Disks {
         let mut disks = Self::default();
         for disk in persistent.into_iter().chain(current) {
             match disk.volume {
-                Some(volume) => disks.volumes.push((disk.target, volume.name)),
+                Some(volume) => {
+                    disks.volumes.push(GuestVolume { target: disk.target, name: volume.name, id: VolumeId(volume.id) })
+                }
                 None if disk.is_removable => {}
                 None => disks.skipped.push(disk.target),
             }

@@ -24,7 +24,7 @@ mod transfer;
 pub use commands::Commands;
 pub use create::{CreateOptions, create};
 pub use definition::adapt_definition;
-pub use guest::{Freeze, GuestOptions, back_up_guest};
+pub use guest::{Freeze, Guest, GuestOptions, GuestVolume, back_up_guest, snapshot_guest};
 pub use observer::Observer;
 pub use prune::{Filter, Prune, PruneOptions, Retain};
 pub use restore::Restore;

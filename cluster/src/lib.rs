@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod announce;
+pub mod backup_guests;
 pub mod capacity;
 pub mod changes;
 pub mod clock;

@@ -43,6 +43,8 @@ pub enum Operation {
     Clients = 30,
     Allocation = 31,
     DevicesChanged = 40,
+    FindGuest = 44,
+    SnapshotGuest = 45,
     IoHistory = 60,
     Audit = 59,
 }

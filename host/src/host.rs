@@ -623,6 +623,8 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
         Some(host.upgrade()?.copies.any_holds(position).await)
     });
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.serve(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.find_guest(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.snapshot_guest(request).await });
     handlers.on(&host, |host, _, request: xsan_telemetry::IoHistory| async move {
         Some(host.upgrade()?.telemetry.serve(&request))
     });

@@ -1,17 +1,20 @@
 //! One attempt to run a schedule. An older attempt may still be running on a partitioned host (RFC 0048).
 
+use crate::guests;
+use crate::pins::{Group, of_cluster};
 use crate::runner::{Damage, Destination, Repository, Runner, Snapshots};
-use raft_meta::{BackupSchedule, Command, Name, Snapshot, SnapshotCommand, Volume};
+use raft_meta::{BackupSchedule, Command, MetaState, Name, Volume};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{ApiError, kind_name};
+use xsan_api::{ApiError, FreezeMode, kind_name};
+use xsan_cluster::Member;
+use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::report::BackupProgress;
 use xsan_cluster::zone::Zone;
-use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::retention::{Retention, label, series};
 use xsan_control::backups::{snapshots, volumes};
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, quote};
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
 
@@ -85,15 +88,6 @@ fn describe(error: &ApiError) -> String {
     error.next_step.as_ref().map_or_else(|| error.message.clone(), |advice| format!("{} ({advice})", error.message))
 }
 
-fn of_cluster(error: impl Into<ClusterError>) -> ApiError {
-    let error = error.into();
-    ApiError::new(error.kind(), error.to_string(), &error.next_step().unwrap_or_default())
-}
-
-fn names(volumes: &[&Volume]) -> Vec<String> {
-    volumes.iter().map(|volume| volume.name.to_string()).collect()
-}
-
 impl Attempt {
     fn member(&self) -> &Member {
         self.serving.member()
@@ -106,10 +100,11 @@ impl Attempt {
             Err(error) => return Outcome::failed(describe(&error)),
         };
         match self.back_up(&*repository).await {
-            Ok(sent_bytes) => {
+            Ok((sent_bytes, of_guest)) => {
                 let error = self.prune(&*repository, true).await.err().map(|error| describe(&error));
                 let error = error.map(|text| format!("the backup is complete, but old ones were not deleted: {text}"));
-                let error = self.damage(&*repository).await.or(error);
+                let of_guest = of_guest.map(|error| format!("the volumes were backed up, but {}", describe(&error)));
+                let error = self.damage(&*repository).await.or(of_guest).or(error);
                 Outcome { sent_bytes: Some(sent_bytes), error }
             }
             Err(error) => {
@@ -138,12 +133,13 @@ impl Attempt {
         })
     }
 
-    /// Returns the bytes sent.
-    async fn back_up(&self, repository: &dyn Repository) -> Result<u64, ApiError> {
+    /// Returns the bytes sent, and what is missing from the backup of the guest.
+    async fn back_up(&self, repository: &dyn Repository) -> Result<(u64, Option<ApiError>), ApiError> {
         let mut sent_bytes = 0;
         let view = self.member().newest_view().await.map_err(of_cluster)?;
         if let Some(earlier) = snapshots::interrupted(&view, &self.schedule, self.number) {
-            match self.store(repository, earlier).await {
+            let group = self.group(earlier, &snapshots::volumes_with(&view, &self.schedule, earlier));
+            match self.store(repository, earlier, &group).await {
                 Ok(bytes) => sent_bytes = bytes,
                 // A snapshot that is unreadable or gone must not block newer backups, or accumulate.
                 Err(error) if [ErrorKind::Corrupt, ErrorKind::NotFound].map(kind_name).contains(&&*error.kind) => {
@@ -153,8 +149,59 @@ impl Attempt {
                 Err(error) => return Err(error),
             }
         }
-        self.create_snapshots().await.map_err(of_cluster)?;
-        Ok(sent_bytes + self.store(repository, self.number).await?)
+        let view = self.member().view();
+        let group = self.own_group(&view)?;
+        let (bytes, of_guest) = match ScheduledGuest::of(&view, self.schedule.id).map_err(of_cluster)? {
+            Some(guest) => self.back_up_guest(repository, &guest, &group).await?,
+            None => (self.back_up_volumes(repository, &group).await?, None),
+        };
+        Ok((sent_bytes + bytes, of_guest))
+    }
+
+    async fn back_up_volumes(&self, repository: &dyn Repository, group: &Group) -> Result<u64, ApiError> {
+        group.create(&self.serving).await?;
+        self.store(repository, self.number, group).await
+    }
+
+    async fn back_up_guest(
+        &self,
+        repository: &dyn Repository,
+        scheduled: &ScheduledGuest,
+        group: &Group,
+    ) -> Result<(u64, Option<ApiError>), ApiError> {
+        let found = match guests::find(self.member(), &*self.runner, &scheduled.domain, &group.volumes).await {
+            Ok(found) => found,
+            Err(error) if scheduled.freeze == FreezeMode::Required => return Err(error),
+            Err(error) => return Ok((self.back_up_volumes(repository, group).await?, Some(error))),
+        };
+        let consistency = found.snapshot(&self.serving, &*self.runner, scheduled, group).await?;
+        let sent_bytes = self.store(repository, self.number, group).await?;
+        let label = label(&series(&self.name, &self.schedule), self.number);
+        let adding = self.member().env.timeout(STALL_TIMEOUT, repository.add_guest(&label, &found.guest, consistency));
+        adding.await.ok_or_else(|| self.timed_out(STALL_TIMEOUT))??;
+        // The schedule does not follow the guest's disks by itself: they are found by names, which an operator can change.
+        let omitted = found.guest.volumes.iter().find(|volume| !group.volumes.contains(&volume.id)).map(|volume| {
+            let text = format!("volume {} of guest {} is not in the schedule", volume.name, scheduled.domain);
+            let command = format!("xsan backup schedule set {} --guest {}", self.name, quote::shell(&scheduled.domain));
+            ApiError::new(ErrorKind::Invalid, text, &format!("add it with `{command}`"))
+        });
+        Ok((sent_bytes, omitted))
+    }
+
+    fn group(&self, number: u64, volumes: &[&Volume]) -> Group {
+        Group { name: snapshots::name(self.schedule.id, number), volumes: volumes.iter().map(|it| it.id).collect() }
+    }
+
+    /// The snapshots to create. One that exists has data of an unknown time, and must not displace an older backup.
+    fn own_group(&self, view: &MetaState) -> Result<Group, ApiError> {
+        let group = self.group(self.number, &volumes(view, &self.schedule));
+        let Some(volume) = snapshots::volumes_with(view, &self.schedule, self.number).pop() else { return Ok(group) };
+        let text = format!("snapshot {}@{} existed before this attempt", volume.name, group.name);
+        let advice = format!(
+            "if this recurs, delete the snapshots with higher numbers; see `xsan snapshot list {}`",
+            volume.name
+        );
+        Err(ApiError::new(ErrorKind::Exists, text, &advice))
     }
 
     /// The time by which locks have expired.
@@ -186,37 +233,13 @@ impl Attempt {
         Ok(repository)
     }
 
-    async fn create_snapshots(&self) -> Result<(), ClusterError> {
-        let view = self.member().view();
-        // A restarted daemon whose replica was behind repeats its attempt.
-        if !snapshots::volumes_with(&view, &self.schedule, self.number).is_empty() {
-            return Ok(());
-        }
-        let names = names(&volumes(&view, &self.schedule));
-        xsan_serving::snapshots::until_named(|| self.pin_and_name(&names)).await
-    }
-
-    async fn pin_and_name(&self, names: &[String]) -> Result<(), ClusterError> {
-        let pins = match names {
-            [] => return Err(ClusterError::Invalid("all volumes of the schedule are deleted or incomplete".into())),
-            [name] => vec![self.serving.pin(name).await?],
-            names => self.serving.pin_group(names).await?,
-        };
-        let name = snapshots::name(self.schedule.id, self.number).parse()?;
-        let snapshot =
-            Snapshot { name, created_millis: self.member().time().millis, locked_until_millis: 0, is_scheduled: false };
-        self.member().propose(Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).await.map(drop)
-    }
-
     /// Stores the snapshots of an attempt, and deletes those that they supersede.
-    async fn store(&self, repository: &dyn Repository, number: u64) -> Result<u64, ApiError> {
+    async fn store(&self, repository: &dyn Repository, number: u64, group: &Group) -> Result<u64, ApiError> {
         let (env, meter) = (&self.member().env, Arc::clone(&self.meter));
-        let volumes = names(&snapshots::volumes_with(&self.member().view(), &self.schedule, number));
-        if volumes.is_empty() {
-            return Err(ApiError::new(ErrorKind::NotFound, "the snapshots were deleted during the backup", ""));
-        }
+        // Another host may have created them.
+        let volumes = group.volume_names(&*self.member().newest_view().await.map_err(of_cluster)?)?;
         let label = label(&series(&self.name, &self.schedule), number);
-        let group = Snapshots { name: snapshots::name(self.schedule.id, number), volumes, label };
+        let group = Snapshots { name: group.name.clone(), volumes, label };
         meter.with(|reading| *reading = Reading::new(env.now()));
         let on_progress = Arc::new(move |done_bytes, total_bytes| {
             meter.with(|reading| *reading = Reading { changed: meter.env.now(), done_bytes, total_bytes, ..*reading });

@@ -5,18 +5,22 @@
 //! | `operations`, `check` | setting, running and removing a schedule, and the check of its repository on every host |
 //! | `leader` | assigns attempts to nodes, and deletes the snapshots of removed schedules |
 //! | `worker`, `attempt` | runs the attempts of this process |
+//! | `pins`, `guests` | creates the snapshots of an attempt, with the guest frozen |
 //! | `runner`, `system` | the interface to repositories, and its implementation outside the simulator |
 #![forbid(unsafe_code)]
 
 mod attempt;
 mod check;
+mod guests;
 mod leader;
 mod operations;
+mod pins;
 mod runner;
 mod system;
 mod worker;
 
 pub use check::CheckBackup;
+pub use guests::{FindGuest, GuestState, SnapshotGuest};
 pub use operations::Scheduler;
 pub use runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
 pub use system::SystemRunner;

@@ -1,15 +1,18 @@
 //! The scheduler of a process, and the operations that the admin API offers.
 
 use crate::check::{Check, CheckBackup};
+use crate::guests::{self, FindGuest, GuestState, SnapshotGuest};
 use crate::leader;
 use crate::runner::{Destination, Runner};
 use crate::worker::Worker;
-use raft_meta::format::BACKUP_SCHEDULES_SINCE;
+use raft_meta::format::{BACKUP_SCHEDULES_SINCE, CLOCKS_SINCE};
 use raft_meta::{BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, Node};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup};
+use xsan_backup_client::Guest;
+use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::BackupProgress;
 use xsan_cluster::zone::Zone;
@@ -25,6 +28,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The backup scheduler of a process.
 pub struct Scheduler {
     member: Member,
+    serving: Arc<Serving>,
     worker: Arc<Worker>,
     runner: OnceLock<Arc<dyn Runner>>,
 }
@@ -45,7 +49,8 @@ impl Scheduler {
     /// Creates a scheduler that does nothing until it is started.
     #[must_use]
     pub fn new(serving: &Arc<Serving>) -> Self {
-        Self { member: serving.member().clone(), worker: Worker::new(serving), runner: OnceLock::new() }
+        let (member, worker) = (serving.member().clone(), Worker::new(serving));
+        Self { member, serving: Arc::clone(serving), worker, runner: OnceLock::new() }
     }
 
     /// Starts its tasks. Aborting them cancels the attempts of this process.
@@ -60,6 +65,20 @@ impl Scheduler {
     /// Serves another host's request; `None` if the scheduler has not started.
     pub async fn serve(&self, request: CheckBackup) -> Option<Result<String, ApiError>> {
         Some(request.perform(&self.member.env, &**self.runner.get()?).await)
+    }
+
+    /// As [`Scheduler::serve`].
+    pub async fn find_guest(&self, request: FindGuest) -> Option<Result<Guest, ApiError>> {
+        Some(request.perform(&**self.runner.get()?).await)
+    }
+
+    /// As [`Scheduler::serve`].
+    pub async fn snapshot_guest(&self, request: SnapshotGuest) -> Option<Result<GuestState, ApiError>> {
+        Some(request.perform(&self.serving, &**self.runner.get()?).await)
+    }
+
+    fn runner(&self) -> Result<&Arc<dyn Runner>, ClusterError> {
+        self.runner.get().ok_or_else(|| unavailable("the daemon is still starting", "try again"))
     }
 
     /// The progress of the attempts that this process runs.
@@ -80,10 +99,12 @@ impl Scheduler {
         // Otherwise an unmounted share would be replaced by an empty repository.
         let may_create = request.place.is_some();
         request.place = request.place.as_deref().map(crate::system::normalize).transpose()?;
+        let (guest, disks) = self.merge_guest(&view, old, &mut request).await?;
         let now_millis = self.member.time().millis;
         let new_zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
         let zone = new_zone.clone().or_else(|| old.map(|old| Zone::of_backups(&view, old.id))).unwrap_or_default();
         let mut settings = settings::merge(&view, old.map(|old| &old.settings), request, zone.local(now_millis))?;
+        settings.volumes.extend(disks);
         let (repository, unchecked_nodes) = self.check(&view, &settings, may_create).await?;
         let is_moved = old.is_some_and(|old| old.settings.repository != repository);
         if is_moved && !may_create {
@@ -95,6 +116,8 @@ impl Scheduler {
         if let Some(zone) = new_zone {
             zone.store(&self.member, raft_meta::ScheduleId::Backups(id)).await?;
         }
+        // First, because a new schedule may start at once.
+        ScheduledGuest::set(&self.member, id, guest.as_ref()).await?;
         // A command that changes nothing must not cancel a running attempt.
         if old.is_none_or(|old| old.settings != settings || old.running.is_none()) {
             self.member.propose(BackupCommand::Set { name: name.clone(), id, settings, now_millis }.into()).await?;
@@ -107,6 +130,38 @@ impl Scheduler {
         Ok(BackupScheduleSet { schedule, unchecked_nodes })
     }
 
+    /// The guest of a schedule after a request, and its volumes if the request names it. A new schedule needs no other volumes.
+    async fn merge_guest(
+        &self,
+        view: &MetaState,
+        old: Option<&BackupSchedule>,
+        request: &mut SetBackupSchedule,
+    ) -> Result<(Option<ScheduledGuest>, Vec<VolumeId>), ClusterError> {
+        let known = old.map(|old| ScheduledGuest::of(view, old.id)).transpose()?.flatten();
+        let freeze = request.freeze.or(known.as_ref().map(|known| known.freeze)).unwrap_or_default();
+        let (domain, volumes) = match request.guest.take() {
+            None => (known.map(|known| known.domain), Vec::new()),
+            Some(domain) if domain.is_empty() => (None, Vec::new()),
+            Some(domain) => {
+                self.member.check_all_know(CLOCKS_SINCE).await?;
+                let found = guests::find(&self.member, &**self.runner()?, &domain, &[]).await;
+                let found = found.map_err(|error| ClusterError::Refused {
+                    kind: ErrorKind::NotFound,
+                    message: error.message,
+                    next_step: error.next_step.unwrap_or_default(),
+                })?;
+                (Some(found.guest.name), found.guest.volumes)
+            }
+        };
+        if domain.is_none() && request.freeze.is_some() {
+            return Err(ClusterError::Invalid("--freeze applies only to a schedule that has a guest (--guest)".into()));
+        }
+        if old.is_none() {
+            request.volumes.get_or_insert_default().extend(volumes.iter().map(|volume| volume.name.clone()));
+        }
+        Ok((domain.map(|domain| ScheduledGuest { domain, freeze }), volumes.iter().map(|volume| volume.id).collect()))
+    }
+
     /// Returns the repository's identity, and the names of the nodes that are offline.
     async fn check(
         &self,
@@ -114,7 +169,7 @@ impl Scheduler {
         settings: &BackupSettings,
         may_create: bool,
     ) -> Result<(String, Vec<String>), ClusterError> {
-        let runner = self.runner.get().ok_or_else(|| unavailable("the daemon is still starting", "try again"))?;
+        let runner = self.runner()?;
         let allowed = view.nodes.keys().filter(|node| settings.nodes.is_empty() || settings.nodes.contains(node));
         let (online, offline): (Vec<&Node>, Vec<&Node>) =
             allowed.filter_map(|node| view.node(*node)).partition(|node| answers(node.state));
@@ -172,7 +227,7 @@ impl Scheduler {
     /// Requests a run, unless one is in progress: a second backup right after it would only displace an older one.
     ///
     /// # Errors
-    /// The schedule does not exist or has no usable volume.
+    /// The schedule does not exist or has no usable volume or node.
     pub async fn request_run(&self, name: &str) -> Result<BackupRequested, ClusterError> {
         let view = self.member.newest_view().await?;
         let (known, schedule) = find(&view, name)?;
@@ -181,6 +236,9 @@ impl Scheduler {
         }
         if xsan_control::backups::volumes(&view, schedule).is_empty() {
             return Err(unavailable("all volumes of the schedule are deleted or incomplete", "see `xsan health`"));
+        }
+        if status::has_no_node(&view, schedule) {
+            return Err(unavailable("all nodes of the schedule were removed", &status::node_advice(name)));
         }
         self.member.propose(BackupCommand::Request { name: known.clone() }.into()).await?;
         Ok(BackupRequested { attempt: find(&self.member.view(), name)?.1.requested, already_running: false })
@@ -191,7 +249,9 @@ impl Scheduler {
     /// # Errors
     /// The schedule does not exist.
     pub async fn remove(&self, name: &str) -> Result<(), ClusterError> {
-        let name = find(&self.member.view(), name)?.0.clone();
-        self.member.propose(BackupCommand::Remove { name }.into()).await.map(drop)
+        let view = self.member.view();
+        let (name, schedule) = find(&view, name)?;
+        self.member.propose(BackupCommand::Remove { name: name.clone() }.into()).await?;
+        ScheduledGuest::set(&self.member, schedule.id, None).await
     }
 }

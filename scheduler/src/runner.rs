@@ -4,9 +4,12 @@ use raft_meta::BackupSettings;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use xsan_api::ApiError;
-use xsan_backup::{List, Objects};
+use xsan_backup::{Consistency, List, Objects};
+use xsan_backup_client::Guest;
+use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_control::backups::retention::Retention;
 use xsan_env::runtime::BoxFuture;
+use xsan_types::ErrorKind;
 
 /// An operation on a repository. Dropping it cancels the operation.
 pub type Pending<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
@@ -49,12 +52,24 @@ pub struct Damage {
     pub verify: String,
 }
 
-/// Gives this host access to repositories.
+fn without_guests<'a, T: Send + 'a>() -> Pending<'a, T> {
+    Box::pin(std::future::ready(Err(ApiError::new(ErrorKind::NotFound, "this process knows no guests", ""))))
+}
+
+/// Gives this host access to repositories, and to its guests.
 pub trait Runner: Send + Sync + 'static {
     /// The objects at a destination, with or without a repository. It fails if the key file cannot be read.
     fn objects<'a>(&'a self, destination: &'a Destination) -> Pending<'a, Arc<dyn Objects>>;
     /// Opens the repository. If there is none, it is created only if `may_create`.
     fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>>;
+    /// Reads the definition of a guest of this host.
+    fn find_guest<'a>(&'a self, _domain: &'a str) -> Pending<'a, Guest> {
+        without_guests()
+    }
+    /// Runs `snapshot` while a guest of this host is frozen, as far as its schedule asks for that.
+    fn while_frozen<'a>(&'a self, _guest: &'a ScheduledGuest, _snapshot: Pending<'a, ()>) -> Pending<'a, Consistency> {
+        without_guests()
+    }
 }
 
 /// An open repository.
@@ -63,6 +78,10 @@ pub trait Repository: Send + Sync {
     fn id(&self) -> String;
     /// Backs up the snapshots, and returns the bytes sent. It neither creates nor deletes a snapshot.
     fn store<'a>(&'a self, snapshots: &'a Snapshots, on_progress: OnProgress) -> Pending<'a, u64>;
+    /// Stores the definition of a guest whose disks are the backups with this label.
+    fn add_guest<'a>(&'a self, _label: &'a str, _guest: &'a Guest, _consistency: Consistency) -> Pending<'a, ()> {
+        without_guests()
+    }
     /// Deletes the backups that are outdated. Returns false if another prune is running.
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool>;
     /// The backups of a series that a verification has marked as damaged.

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Semaphore;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ApiError, SnapshotInfo};
-use xsan_backup::{Background, BackupId, List, Objects, Place, Progress};
+use xsan_api::{ApiError, FreezeMode, SnapshotInfo};
+use xsan_backup::{Background, BackupId, Consistency, List, Objects, Place, Progress};
+use xsan_backup_client::freeze::Freezer;
 use xsan_backup_client::{
-    Location, Observer, Prune, PruneOptions, Store, back_up_snapshots, parse_place, read_key, series,
+    Freeze, Guest, GuestOptions, Location, Observer, Prune, PruneOptions, Store, back_up_snapshots, parse_place,
+    read_key, series, snapshot_guest,
 };
 use xsan_cluster::ClusterError;
+use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_control::backups::retention::{Retention, Stored};
 use xsan_env::{Env, quote};
 use xsan_types::{ClusterId, ErrorKind};
@@ -42,6 +45,10 @@ fn convert(error: ClientError) -> ApiError {
 
 fn with_advice(error: ClientError, advice: &str) -> ApiError {
     ApiError { next_step: Some(advice.to_owned()), ..convert(error) }
+}
+
+fn logger() -> Observer {
+    Observer::new(|notice| tracing::info!(notice, "notice from a scheduled backup"))
 }
 
 /// The [`Runner`] of a daemon.
@@ -103,6 +110,29 @@ impl Runner for SystemRunner {
             Ok(Box::new(Open { env, client, cluster: self.cluster, store }) as Box<dyn Repository>)
         })
     }
+
+    fn find_guest<'a>(&'a self, domain: &'a str) -> Pending<'a, Guest> {
+        Box::pin(async move {
+            let status = Client::new(self.env.clone(), self.admin_socket.clone()).status().await.map_err(convert)?;
+            Guest::read(&status, domain, &logger()).await.map_err(convert)
+        })
+    }
+
+    fn while_frozen<'a>(&'a self, guest: &'a ScheduledGuest, snapshot: Pending<'a, ()>) -> Pending<'a, Consistency> {
+        Box::pin(async move {
+            let freeze = match guest.freeze {
+                FreezeMode::IfPossible => Freeze::IfPossible,
+                FreezeMode::Required => Freeze::Required,
+                FreezeMode::Never => Freeze::Never,
+            };
+            let options = GuestOptions { domain: guest.domain.clone(), freeze, whole: false };
+            let mut freezer = Freezer::of_this_program(self.env.clone(), &guest.domain);
+            let snapshot = async { snapshot.await.map_err(ClientError::from) };
+            let created = snapshot_guest(&self.env, &options, &mut freezer, &logger(), snapshot).await;
+            freezer.thaw().await.map_err(convert)?;
+            created.map(|((), consistency)| consistency).map_err(convert)
+        })
+    }
 }
 
 #[derive(Clone)]
@@ -114,14 +144,15 @@ struct Open {
 }
 
 impl Open {
-    async fn store_one(&self, snapshots: &Snapshots, volume: &str, observer: &Observer) -> Result<u64, ClientError> {
-        let mut found: Vec<SnapshotInfo> = self.client.get("/v1/snapshots").await?;
-        found.retain(|snapshot| snapshot.name == snapshots.name && snapshot.volume == volume);
-        if found.is_empty() {
-            return Err(ApiError::new(ErrorKind::NotFound, "it was renamed or deleted during the backup", "").into());
+    /// One lookup for all volumes, so that no rename can make the backup read one twice and another not at all.
+    async fn find(&self, snapshots: &Snapshots) -> Result<Vec<SnapshotInfo>, ApiError> {
+        let mut found: Vec<SnapshotInfo> = self.client.get("/v1/snapshots").await.map_err(convert)?;
+        found.retain(|snapshot| snapshot.name == snapshots.name && snapshots.volumes.contains(&snapshot.volume));
+        if found.len() < snapshots.volumes.len() {
+            let text = "a volume or its snapshot was renamed or deleted during the backup";
+            return Err(ApiError::new(ErrorKind::NotFound, text, ""));
         }
-        let store = self.store.clone().with_label(&snapshots.label);
-        Ok(back_up_snapshots(&self.client, &store, &found, observer).await?.iter().map(|it| it.sent_bytes).sum())
+        Ok(found)
     }
 }
 
@@ -134,21 +165,32 @@ impl Repository for Open {
         let (this, snapshots) = (self.clone(), snapshots.clone());
         Box::pin(Background::run(&self.env, async move {
             let (mut sent_bytes, done_bytes) = (0, Arc::new(AtomicU64::new(0)));
-            for volume in &snapshots.volumes {
+            let store = this.store.clone().with_label(&snapshots.label);
+            for snapshot in this.find(&snapshots).await? {
                 let (earlier, done_bytes) = (done_bytes.load(Ordering::Relaxed), Arc::clone(&done_bytes));
                 let on_progress = Arc::clone(&on_progress);
                 on_progress(earlier, earlier);
-                let observer = Observer::new(|notice| tracing::info!(notice, "notice from a scheduled backup"));
-                let observer = observer.with_progress(Arc::new(move |Progress { done, total }| {
+                let observer = logger().with_progress(Arc::new(move |Progress { done, total }| {
                     done_bytes.store(earlier.saturating_add(done), Ordering::Relaxed);
                     on_progress(earlier.saturating_add(done), earlier.saturating_add(total));
                 }));
-                sent_bytes += this.store_one(&snapshots, volume, &observer).await.map_err(|error| {
+                let stored = back_up_snapshots(&this.client, &store, std::slice::from_ref(&snapshot), &observer).await;
+                let backups = stored.map_err(|error| {
                     let error = convert(error);
-                    ApiError { message: format!("volume {volume}: {}", error.message), ..error }
+                    ApiError { message: format!("volume {}: {}", snapshot.volume, error.message), ..error }
                 })?;
+                sent_bytes += backups.iter().map(|backup| backup.sent_bytes).sum::<u64>();
             }
             Ok(sent_bytes)
+        }))
+    }
+
+    fn add_guest<'a>(&'a self, label: &'a str, guest: &'a Guest, consistency: Consistency) -> Pending<'a, ()> {
+        let (this, label, guest) = (self.clone(), label.to_owned(), guest.clone());
+        Box::pin(Background::run(&self.env, async move {
+            let mut backups = this.store.list().await.map_err(convert)?.backups;
+            backups.retain(|backup| backup.cluster == this.cluster && backup.label.as_ref() == Some(&label));
+            guest.store(&this.store, this.cluster, &backups, consistency).await.map(drop).map_err(convert)
         }))
     }
 
@@ -181,7 +223,8 @@ impl Repository for Open {
                 made_at: backup.made_at,
                 is_intact: !list.marked.contains_key(&backup.id),
             });
-            prune.backups = retention.outdated(&own.collect::<Vec<_>>()).into_iter().map(BackupId).collect();
+            let outdated = retention.outdated(&own.collect::<Vec<_>>());
+            prune.add(outdated.into_iter().map(BackupId).collect());
             match prune.run(&this.store).await {
                 Ok(_) => Ok(true),
                 Err(xsan_backup::Error::PruneRuns) => Ok(false),

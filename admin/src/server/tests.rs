@@ -146,6 +146,8 @@ async fn some_requests_to_operator_routes_need_an_admin() {
         ("PATCH /v1/volumes/a", json!({ "size": 4096, "shrink": true })),
         ("POST /v1/volumes", json!({ "name": "a", "size": 4096, "address": { "address": "10.0.0.1/24" } })),
         ("POST /v1/volumes/a/snapshots/s/lock", json!({ "seconds": 91 * 86_400 })),
+        ("POST /v1/snapshots", json!({ "volumes": [], "name": "backup-schedule-0000002a-7" })),
+        ("POST /v1/snapshots", json!({ "volumes": [], "name": "backup-1f2e3d4c-2026-01-31T23.59.00Z" })),
         ("POST /v1/nodes/a/drain", json!({ "cancel": true })),
         ("PATCH /v1/options/pool/a", json!({})),
         ("PATCH /v1/options/policy/a", json!({})),

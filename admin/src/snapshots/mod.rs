@@ -192,12 +192,15 @@ pub(crate) enum Kept {
 }
 
 /// As [`roll_back`]. A volume that is too damaged for that is replaced by a clone of the snapshot.
-pub(crate) async fn roll_back_or_replace(cluster: &dyn Cluster, which: &Which) -> Result<Kept, ClusterError> {
-    if let Some(kept) = replace::resume(cluster, which).await? {
+pub(crate) async fn roll_back_or_replace(
+    cluster: &dyn Cluster,
+    view: &MetaState,
+    which: &Which,
+) -> Result<Kept, ClusterError> {
+    if let Some(kept) = replace::resume(cluster, view, which).await? {
         return Ok(Kept::Volume(kept));
     }
-    let view = cluster.view();
-    which.find(&view)?;
+    which.find(view)?;
     let rollback = async {
         match roll_back(cluster, which).await {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
@@ -207,7 +210,7 @@ pub(crate) async fn roll_back_or_replace(cluster: &dyn Cluster, which: &Which) -
         }
     };
     let in_use = |clients| ClusterError::RollbackInUse { name: which.volume.clone(), clients };
-    while_unused(cluster, find_volume(&view, &which.volume)?, in_use, rollback).await
+    while_unused(cluster, find_volume(view, &which.volume)?, in_use, rollback).await
 }
 
 /// Makes a volume that begins with the content of a snapshot. Nothing is copied.

@@ -17,7 +17,7 @@ fn with_suffix(name: &str, suffix: &str) -> String {
     name.chars().take(STEM_CHARS_MAX).chain(suffix.chars()).collect()
 }
 
-fn clone_name(which: &Which) -> String {
+pub(super) fn clone_name(which: &Which) -> String {
     with_suffix(&which.volume, ".rollback")
 }
 
@@ -49,8 +49,11 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
 }
 
 /// Completes a replacement that was interrupted between its two renames. Returns the new name of the damaged volume, if so.
-pub(super) async fn resume(cluster: &dyn Cluster, which: &Which) -> Result<Option<String>, ClusterError> {
-    let view = cluster.view();
+pub(super) async fn resume(
+    cluster: &dyn Cluster,
+    view: &MetaState,
+    which: &Which,
+) -> Result<Option<String>, ClusterError> {
     let (None, Some(new)) = (view.volume_named(&which.volume), view.volume_named(&clone_name(which))) else {
         return Ok(None);
     };

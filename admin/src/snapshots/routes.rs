@@ -78,6 +78,9 @@ fn check_lock(caller: &Caller, seconds: u64) -> Result<(), Refusal> {
 async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateSnapshot>) -> Answer<CreatedSnapshot> {
     let CreateSnapshot { volumes, name, lock_seconds } = request;
     check_lock(&caller, lock_seconds)?;
+    if name.as_deref().is_some_and(xsan_api::is_backup_snapshot) {
+        require(&caller, Role::Admin, "give a snapshot a name that is reserved for backups")?;
+    }
     if volumes.is_empty() {
         return invalid("a snapshot requires at least one volume");
     }
@@ -104,13 +107,17 @@ async fn lock(
     done(snapshots::lock(&*admin.cluster, &which, millis).await)
 }
 
-async fn roll_back(admin: Admin, Path(which): Path<Which>) -> Answer<RolledBack> {
+async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> Answer<RolledBack> {
     detached(admin.clone(), async move {
         let view = admin.cluster.view();
         let volume = view.volume_named(&which.volume);
+        // Only their names identify its two volumes, and it gives the grants of one to the other.
+        if volume.is_none() && view.volume_named(&snapshots::replace::clone_name(&which)).is_some() {
+            require(&caller, Role::Admin, "complete an interrupted rollback")?;
+        }
         let previous_size = volume.map(|volume| volume.register().size);
         let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
-        let (before, kept_volume) = match snapshots::roll_back_or_replace(&*admin.cluster, &which).await? {
+        let (before, kept_volume) = match snapshots::roll_back_or_replace(&*admin.cluster, &view, &which).await? {
             Kept::Snapshot(before) => (before, None),
             Kept::Volume(kept) => (String::new(), Some(kept)),
         };

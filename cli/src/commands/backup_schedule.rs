@@ -3,11 +3,14 @@
 use super::arguments::{count, name, seconds};
 use super::output::{self, line};
 use super::{Failure, Output, refused};
+use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, SetBackupSchedule, route};
+use xsan_api::{
+    BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, FreezeMode, SetBackupSchedule, route,
+};
 use xsan_backup_client::Commands;
 use xsan_env::os;
 use xsan_types::format_bytes;
@@ -24,6 +27,7 @@ pub(super) enum ScheduleCommand {
     #[command(after_help = "Examples:
   xsan backup schedule set nightly vm1 --to /mnt/nas/xsan --every 1d --at 02:00 --daily 7 --weekly 8
   xsan backup schedule set db db-data db-log --to s3://bucket/xsan --every 1h --keep 48 --key-file /etc/xsan/backup.key
+  xsan backup schedule set web --guest web1 --to /mnt/nas/xsan --every 1d --keep 14
   xsan backup schedule set nightly --weekly 12")]
     Set(SetArgs),
     /// List schedules.
@@ -95,6 +99,24 @@ pub(super) struct SetArgs {
     /// Run backups on any node. This is the default.
     #[arg(long, conflicts_with = "nodes")]
     all_nodes: bool,
+    /// Freeze this libvirt guest for the snapshots, and store its definition. Its volumes are added to the schedule.
+    #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "GUEST")]
+    guest: Option<String>,
+    /// Back up only the volumes from now on.
+    #[arg(long, conflicts_with_all = ["guest", "freeze"])]
+    no_guest: bool,
+    /// Whether to freeze the guest. With `if-possible`, the default, a guest that cannot be frozen gets a crash-consistent
+    /// backup; with `required`, the backup fails.
+    #[arg(long, value_parser = freeze_mode(), value_name = "MODE")]
+    freeze: Option<FreezeMode>,
+}
+
+fn freeze_mode() -> impl TypedValueParser<Value = FreezeMode> {
+    PossibleValuesParser::new(["if-possible", "required", "never"]).map(|text| match text.as_str() {
+        "required" => FreezeMode::Required,
+        "never" => FreezeMode::Never,
+        _ => FreezeMode::IfPossible,
+    })
 }
 
 fn absolute(text: &str) -> Result<String, String> {
@@ -152,7 +174,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
 }
 
 async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failure> {
-    let reset = args.keep_all.then_some(0);
+    let (reset, wants_guest) = (args.keep_all.then_some(0), args.guest.is_some() || args.freeze.is_some());
     let request = SetBackupSchedule {
         volumes: Some(args.volumes).filter(|volumes| !volumes.is_empty()),
         place: args.place,
@@ -165,6 +187,8 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         weekly: args.weekly.or(reset),
         key_file: args.key_file.or(args.no_key_file.then(String::new)),
         nodes: Some(args.nodes).filter(|nodes| args.all_nodes || !nodes.is_empty()),
+        guest: args.guest.or(args.no_guest.then(String::new)),
+        freeze: args.freeze,
     };
     let old = list(client).await?.iter().find(|info| info.name == args.name).map(rule);
     let set: BackupScheduleSet = client.post(&route!("/v1/backup-schedules/{}", args.name), &request).await?;
@@ -213,6 +237,9 @@ async fn wait_for(client: &Client, name: &str, attempt: u64) -> Result<BackupRun
         if info.volumes.is_empty() {
             return Err(refused("unavailable", format!("schedule {name} has no volume left"), "see `xsan health`"));
         }
+        if let Some(reason) = info.waits_for.as_ref().filter(|_| info.next_millis.is_none()) {
+            return Err(refused("unavailable", format!("schedule {name} cannot run: {reason}"), "see `xsan health`"));
+        }
         if let Some(reason) = info.waits_for.as_ref().filter(|_| announced != info.waits_for) {
             output::remark(&format!("waiting: {reason}"));
         }
@@ -243,6 +270,14 @@ fn show(info: &BackupScheduleInfo) {
     line!("schedule      {}", info.name);
     line!("volumes       {}", info.volumes.join(", "));
     info.skipped.iter().for_each(|volume| line!("skipped       {} ({})", volume.name, volume.reason));
+    if let Some(guest) = &info.guest {
+        let frozen = match info.freeze.unwrap_or_default() {
+            FreezeMode::IfPossible => "frozen if possible",
+            FreezeMode::Required => "must be frozen",
+            FreezeMode::Never => "not frozen",
+        };
+        line!("guest         {guest} ({frozen})");
+    }
     line!("repository    {} (labels {}#…)", info.place, info.label);
     line!("key file      {}", info.key_file.as_deref().unwrap_or("none; backups are not encrypted"));
     line!("every         {}", output::duration(info.every_seconds.into()));

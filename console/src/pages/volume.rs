@@ -153,6 +153,7 @@ fn timeline(
             p.foot.muted.small {
                 "Schedule " (schedule.name) " backs it up every " (exact_duration(schedule.every_seconds.into()))
                 @if let Some(zone) = &schedule.time_zone { " (" (zone) ")" }
+                @if let Some(guest) = &schedule.guest { " with guest " (guest) }
                 @if let Some(next) = schedule.next_millis { ", next " (words::relative(next, cx.now_millis)) } "."
                 @if let Some(error) = schedule.last_failure.as_ref().and_then(|run| run.error.as_deref()) {
                     " The last attempt failed: " (words::prose(error))

@@ -4,8 +4,11 @@ use super::{NO_NODE_ONLINE, choose_node, late_seconds, live_attempt, retention, 
 use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Name};
 use xsan_api::text::{in_words, time_of};
 use xsan_api::{BackupRun, BackupScheduleInfo, JobStatus, ObjectKind, Problem, SkippedVolume};
+use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::report::Facts;
 use xsan_types::{NodeId, format_bytes};
+
+const NODES_REMOVED: &str = "all of its nodes were removed";
 
 fn node_name(view: &MetaState, node: NodeId) -> String {
     view.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
@@ -14,6 +17,21 @@ fn node_name(view: &MetaState, node: NodeId) -> String {
 fn run(view: &MetaState, attempt: BackupAttempt) -> BackupRun {
     let BackupAttempt { number, node, started_millis } = attempt;
     BackupRun { attempt: number, node: node_name(view, node), started_millis, ..BackupRun::default() }
+}
+
+/// Whether all nodes that may run a schedule were removed.
+#[must_use]
+pub fn has_no_node(view: &MetaState, schedule: &BackupSchedule) -> bool {
+    let allowed = &schedule.settings.nodes;
+    !allowed.is_empty() && allowed.iter().all(|node| view.node(*node).is_none())
+}
+
+/// How to give a schedule other nodes.
+#[must_use]
+pub fn node_advice(name: &str) -> String {
+    format!(
+        "run `xsan backup schedule set {name} --all-nodes`, or name the nodes that reach its repository with --node"
+    )
 }
 
 /// The status of one schedule.
@@ -26,7 +44,9 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         Some(SkippedVolume { name: view.volumes.get(id)?.name.to_string(), reason })
     });
     let running = live_attempt(view, schedule);
-    let next_millis = (running.is_none() && !volumes.is_empty()).then(|| start_millis(view, schedule, now_millis));
+    let (no_node, guest) = (has_no_node(view, schedule), ScheduledGuest::of(view, schedule.id).ok().flatten());
+    let next_millis =
+        (running.is_none() && !volumes.is_empty() && !no_node).then(|| start_millis(view, schedule, now_millis));
     // Busy nodes may be free by the time it is due.
     let waits_for = next_millis.and_then(|next| {
         choose_node(view, schedule, false).err().filter(|reason| next <= now_millis || *reason == NO_NODE_ONLINE)
@@ -44,7 +64,9 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         weekly: settings.rule.weekly,
         nodes: settings.nodes.iter().map(|node| node_name(view, *node)).collect(),
         next_millis,
-        waits_for: waits_for.map(str::to_owned),
+        freeze: guest.as_ref().map(|guest| guest.freeze),
+        guest: guest.map(|guest| guest.domain),
+        waits_for: no_node.then_some(NODES_REMOVED).or(waits_for).map(str::to_owned),
         late_seconds: late_seconds(view, schedule, now_millis).filter(|_| !volumes.is_empty()),
         running: running.map(|attempt| run(view, attempt)),
         last_success: schedule.success.map(|it| BackupRun {
@@ -98,7 +120,11 @@ pub fn jobs<'a>(facts: &'a Facts, infos: &'a [BackupScheduleInfo], now_millis: u
 #[must_use]
 pub fn problems(view: &MetaState, now_millis: u64) -> Vec<Problem> {
     let infos = infos(view, now_millis);
-    infos.iter().flat_map(|info| [skipped(view, info), failed(info), late(info, now_millis)]).flatten().collect()
+    infos
+        .iter()
+        .flat_map(|info| [skipped(view, info), no_node(info), failed(info), late(info, now_millis)])
+        .flatten()
+        .collect()
 }
 
 fn skipped(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
@@ -115,6 +141,13 @@ fn skipped(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
     };
     let advice = format!("restore or complete those volumes, or {command}; their existing backups are kept");
     (!reasons.is_empty()).then(|| Problem::new("BACKUP_VOLUME_SKIPPED", "warning", name, message, advice))
+}
+
+fn no_node(info: &BackupScheduleInfo) -> Option<Problem> {
+    let (name, reason) = (&info.name, info.waits_for.as_ref().filter(|reason| *reason == NODES_REMOVED)?);
+    let message = format!("backup schedule {name} can never run: {reason} ({})", info.nodes.join(", "));
+    let problem = Problem::new("BACKUP_NO_NODE", "warning", name, message, node_advice(name));
+    Some(problem.about(ObjectKind::Volume, &info.volumes))
 }
 
 fn failed(info: &BackupScheduleInfo) -> Option<Problem> {

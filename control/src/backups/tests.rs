@@ -168,3 +168,14 @@ fn no_attempt_is_announced_while_all_nodes_of_a_schedule_are_offline() {
         assert!(status::problems(&world.0, now)[0].advice.contains(NO_NODE_ONLINE));
     }
 }
+
+#[test]
+fn a_schedule_whose_nodes_were_all_removed_is_reported_at_once() {
+    let mut world = World::new();
+    world.daily(1, "/nas", Some(0));
+    world.0.backup_schedules.values_mut().for_each(|schedule| schedule.settings.nodes = [NodeId(3)].into());
+    assert!(world.codes(NOON).is_empty());
+    world.0.nodes.get_mut(&NodeId(3)).unwrap().state = NodeState::Removed;
+    assert_eq!(world.codes(NOON), ["BACKUP_NO_NODE"]);
+    assert_eq!(status::infos(&world.0, NOON)[0].next_millis, None);
+}

@@ -19,22 +19,22 @@ use futures::stream::BoxStream;
 use xsan_types::ErrorKind::{NotFound, Unavailable};
 
 /// A connection to libvirt. `domain` is the name, ID or UUID of a guest.
-#[allow(async_fn_in_trait, reason = "callers do not spawn these futures")]
+#[allow(async_fn_in_trait, reason = "only the futures that the daemon awaits must be `Send`")]
 pub trait Libvirt {
     /// The versions of the daemon and its hypervisor.
     async fn versions(&self) -> Result<Versions, Error>;
     /// The names of all guests.
     async fn domains(&self) -> Result<Vec<String>, Error>;
     /// Whether the guest runs, and why.
-    async fn state(&self, domain: &str) -> Result<State, Error>;
+    fn state(&self, domain: &str) -> impl Future<Output = Result<State, Error>> + Send;
     /// The current domain XML or, if `inactive`, the one for the guest's next start.
-    async fn definition(&self, domain: &str, inactive: bool) -> Result<String, Error>;
+    fn definition(&self, domain: &str, inactive: bool) -> impl Future<Output = Result<String, Error>> + Send;
     /// The domain XML for the guest's next start, including secrets such as the VNC password.
-    async fn full_definition(&self, domain: &str) -> Result<String, Error>;
+    fn full_definition(&self, domain: &str) -> impl Future<Output = Result<String, Error>> + Send;
     /// Freezes the guest's file systems through its agent, and returns their number.
     async fn freeze(&self, domain: &str) -> Result<u32, Error>;
     /// Thaws the guest's file systems, and returns their number.
-    async fn thaw(&self, domain: &str) -> Result<u32, Error>;
+    fn thaw(&self, domain: &str) -> impl Future<Output = Result<u32, Error>> + Send;
     /// Adds the device that `xml` defines.
     async fn attach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error>;
     /// Removes a device. A running guest may release it only after this returns.

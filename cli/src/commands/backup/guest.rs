@@ -12,7 +12,6 @@ use crate::commands::{Failure, Output, output, refused};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::Write;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
@@ -32,7 +31,7 @@ pub(in crate::commands) enum GuestCommand {
   xsan virt restore web1 --from /mnt/nas/xsan --xml web1.xml
   virsh define web1.xml")]
     Restore(RestoreArgs),
-    /// Freeze a guest until standard input closes. `xsan virt backup` runs this command.
+    /// Freeze a guest until standard input closes. Backups of guests run this command.
     #[command(hide = true)]
     HoldFrozen { domain: String },
 }
@@ -98,10 +97,7 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
         (_, true) => Freeze::Never,
         _ => Freeze::IfPossible,
     };
-    // This path still works after an upgrade has replaced the program.
-    let mut holder = std::process::Command::new("/proc/self/exe");
-    holder.arg0("xsan").args(["virt", "hold-frozen", "--", &domain]);
-    let mut freezer = Freezer::new(os::OsRuntime::current(), &domain, holder);
+    let mut freezer = Freezer::of_this_program(os::OsRuntime::current(), &domain);
     let (options, (progress, observer)) = (GuestOptions { domain, freeze, whole: to.whole }, observer());
     let working = async {
         let location = locate(&to.place, &to.key).await?;
