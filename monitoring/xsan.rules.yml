@@ -3,7 +3,7 @@ groups:
   - name: xsan
     rules:
       - alert: XsanDataLost
-        expr: sum by (code) (xsan_health_problems{code=~"VOLUME_LOST|VOLUME_SUSPECT|DATA_DAMAGED"}) > 0
+        expr: sum by (code) (xsan_health_problems{code=~"VOLUME_LOST|VOLUME_SUSPECT|DATA_DAMAGED|COLD_DATA_LOST"}) > 0
         labels:
           severity: critical
         annotations:
@@ -21,7 +21,7 @@ groups:
         # Every error that the two rules above do not cover, such as a missing key, a full pool or an exhausted quota.
         expr: >
           sum by (code) (xsan_health_problems{severity="error",
-          code!~"VOLUME_LOST|VOLUME_SUSPECT|DATA_DAMAGED|POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT"}) > 0
+          code!~"VOLUME_LOST|VOLUME_SUSPECT|DATA_DAMAGED|COLD_DATA_LOST|POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT"}) > 0
         for: 1m
         labels:
           severity: critical
@@ -85,7 +85,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A scheduled backup has failed, is late, or skips a volume. `xsan health` names the schedule and the cause."
+          summary: "A scheduled backup has failed, is late, cannot run, or skips a volume. `xsan health` names the schedule and the cause."
 
       - alert: XsanClockSkew
         expr: sum by (code) (xsan_health_problems{code="CLOCK_SKEW"}) > 0

@@ -85,6 +85,12 @@ async fn what_if(admin: Admin, Json(request): Json<WhatIf>) -> Answer<Outlook> {
 }
 
 async fn start_scrub(admin: Admin) -> Answer<ScrubStarted> {
+    // The disks are scrubbed even without a quorum. `xsan scrub report` shows whether the cold tier was.
+    if let Some(serving) = admin.cluster.serving()
+        && let Err(error) = xsan_serving::cold_scrub::request(serving.member()).await
+    {
+        tracing::warn!(%error, "cannot start the scrub of the cold tiers");
+    }
     Ok(Json(ScrubStarted { silent: admin.cluster.scrub().await }))
 }
 

@@ -112,6 +112,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/clocks.md",
     },
     HealthCode {
+        code: "COLD_DATA_LOST",
+        severities: &["error"],
+        stalls: true,
+        meaning: "Objects of a volume are missing from the cold tier, or are damaged. Reads of that data fail.",
+        action: "Restore the objects and run `xsan scrub start`, or rewrite the ranges that `xsan volume lost NAME` lists.",
+        page: "use/cold-data.md",
+    },
+    HealthCode {
         code: "DATA_DAMAGED",
         severities: &["error"],
         stalls: true,
@@ -549,6 +557,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
 /// last, and are spelled out: `NEW_CODE` becomes "new code".
 pub(crate) const LABELS: &[(&str, &str)] = &[
     ("VOLUME_LOST", "data lost"),
+    ("COLD_DATA_LOST", "data lost"),
     ("DATA_DAMAGED", "damaged"),
     ("KEY_MISSING", "key missing"),
     ("POOL_FULL", "pool full"),

@@ -42,6 +42,22 @@ pub struct TierInfo {
     pub requests: Requests,
     /// The hosts that cannot use the tier.
     pub troubles: Vec<TierTrouble>,
+    /// The scrub, which covers all tiers.
+    #[serde(default)]
+    pub scrub: TierScrub,
+}
+
+/// The scrub of the cold tiers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct TierScrub {
+    /// The bytes that the running pass has read; absent if none runs.
+    pub read_bytes: Option<u64>,
+    /// When the last pass ended, in milliseconds since 1970; absent before the first.
+    pub ended_millis: Option<u64>,
+    /// That pass read every object. Otherwise it only checked that objects in S3 exist.
+    pub was_full: bool,
+    /// The volumes that it could not check.
+    pub unchecked_volumes: u32,
 }
 
 /// A host that cannot use a cold tier.

@@ -7,6 +7,7 @@ pub mod backup_guests;
 pub mod capacity;
 pub mod changes;
 pub mod clock;
+pub mod cold;
 pub mod connectivity;
 pub mod error;
 pub mod events;

@@ -9,6 +9,7 @@
 //! | [`cold_tier`] | the buckets of pools |
 //! | `attachments` | the clients that use volumes, also while they are disconnected |
 //! | [`volumes`] | attaches and detaches volumes in this process |
+//! | [`cold_scrub`] | verifies the objects of cold tiers |
 //! | [`pools`] | opens pools, and keeps their maps current |
 //! | `incomplete` | keeps guests away from volumes that are being imported |
 //! | [`export`] | volumes and snapshots as the gateway sees them |
@@ -24,6 +25,7 @@
 
 pub mod addresses;
 mod attachments;
+pub mod cold_scrub;
 pub mod cold_tier;
 mod compat;
 pub mod data_loss;

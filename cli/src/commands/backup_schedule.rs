@@ -174,7 +174,10 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
 }
 
 async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failure> {
-    let (reset, wants_guest) = (args.keep_all.then_some(0), args.guest.is_some() || args.freeze.is_some());
+    if args.guest.is_some() || args.freeze.is_some() {
+        client.require_field("SetBackupSchedule", "guest").await?;
+    }
+    let reset = args.keep_all.then_some(0);
     let request = SetBackupSchedule {
         volumes: Some(args.volumes).filter(|volumes| !volumes.is_empty()),
         place: args.place,

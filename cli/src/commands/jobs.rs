@@ -1,7 +1,7 @@
 //! `xsan job` and `xsan scrub`: background work.
 
 use super::output::{self, line};
-use super::{Failure, Output, warnings};
+use super::{Failure, Output, tier, warnings};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ pub(super) enum JobCommand {
 pub(super) enum ScrubCommand {
     /// Start a scrub on all nodes now.
     ///
-    /// The scrub is throttled when it slows guest I/O.
+    /// The scrub is throttled when it slows guest I/O. It also reads all data in cold tiers, for which an S3 provider may charge.
     Start,
     /// Show each node's last scrub, current progress and the damage found.
     Report,
@@ -108,9 +108,14 @@ pub(super) async fn scrub(client: &Client, command: ScrubCommand, output: Output
             output::done(output, &started, &text);
         }
         ScrubCommand::Report => {
-            let nodes = client.status().await?.nodes;
+            let (status, tiers) = (client.status().await?, tier::fetch(client).await.unwrap_or_default());
+            let nodes = &status.nodes;
             let reports: BTreeMap<_, _> = nodes.iter().map(|node| (&node.name, &node.scrub)).collect();
-            output::show(output, &reports, || report(&nodes));
+            output::show(output, &reports, || {
+                report(nodes);
+                tiers.iter().for_each(|one| line!("cold tier of pool {}: {}", one.pool, tier::scrub(one)));
+                status.problems.iter().filter(|it| it.code == "COLD_DATA_LOST").for_each(|it| line!("{}", it.message));
+            });
         }
     }
     Ok(())

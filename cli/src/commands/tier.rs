@@ -3,8 +3,8 @@
 use super::{Failure, Output, output};
 use clap::Subcommand;
 use xsan_api::client::Client;
-use xsan_api::text::{counted, in_words};
-use xsan_api::{Done, SetTier, TierInfo, route};
+use xsan_api::text::{counted, in_words, time_of};
+use xsan_api::{Done, SetTier, TierInfo, TierScrub, route};
 use xsan_types::format_bytes;
 
 /// After so long data is cold, if nobody says otherwise.
@@ -16,7 +16,7 @@ pub(super) enum TierCommand {
     Status,
 }
 
-async fn fetch(client: &Client) -> Result<Vec<TierInfo>, Failure> {
+pub(super) async fn fetch(client: &Client) -> Result<Vec<TierInfo>, Failure> {
     Ok(client.get("/v1/tiers").await?)
 }
 
@@ -61,6 +61,7 @@ fn in_text(tier: &TierInfo) -> String {
         counted(requests.lists, "list"),
         counted(requests.deletes, "delete")
     ));
+    lines.push(format!("  scrub:     {}", scrub(tier)));
     for trouble in &tier.troubles {
         lines.push(format!(
             "  {} has been unable to use the tier for {}: {}",
@@ -70,6 +71,19 @@ fn in_text(tier: &TierInfo) -> String {
         ));
     }
     lines.join("\n")
+}
+
+/// The last scrub of a tier, and the one that is running.
+pub(super) fn scrub(tier: &TierInfo) -> String {
+    let TierScrub { read_bytes, ended_millis, was_full, unchecked_volumes } = tier.scrub;
+    let depth = if was_full { "all objects read" } else { "existence of objects checked" };
+    let last = ended_millis.map_or_else(|| "none completed".to_owned(), |at| format!("{}, {depth}", time_of(at)));
+    let unchecked = match unchecked_volumes {
+        0 => String::new(),
+        count => format!(", except for {} (see the leader's log)", counted(count as usize, "volume")),
+    };
+    let running = read_bytes.map_or_else(String::new, |bytes| format!("; running, {} read", format_bytes(bytes)));
+    format!("{last}{unchecked}{running}")
 }
 
 /// What keeps data in a tier that has no live data.

@@ -1,6 +1,7 @@
 //! The problems that `xsan health` reports: what happened, what it means for guests, and what to do.
 
 mod clocks;
+mod cold;
 pub(crate) mod disks;
 mod domains;
 mod give_up;
@@ -171,6 +172,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.silent_metadata(seen);
     found.0.extend(suspects::problems(seen.volumes));
     found.0.extend(incomplete::problems(seen.volumes));
+    found.0.extend(cold::problems(&seen.facts.view));
     found.lost(seen.volumes);
     found.0
 }

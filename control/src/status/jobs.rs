@@ -54,7 +54,7 @@ fn list(
     let drains = nodes.iter().filter_map(|node| drain(node, moves)).map(|job| pause(job, Job::Moves));
     // A rebuild that runs goes on: data is less safe until it is done.
     let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
-    let scrubs = nodes.iter().filter_map(scrub).map(|job| pause(job, Job::Scrub));
+    let scrubs = nodes.iter().filter_map(scrub).chain(cold_scrub(tiers)).map(|job| pause(job, Job::Scrub));
     let of_volumes = |job: fn(&VolumeInfo) -> Option<JobStatus>| {
         volumes.iter().filter_map(move |volume| Some(unless_blocked(job(volume)?, volume, engine(volume))))
     };
@@ -210,6 +210,11 @@ fn scrub(node: &NodeStatus) -> Option<JobStatus> {
     })
 }
 
+fn cold_scrub(tiers: &[TierInfo]) -> Option<JobStatus> {
+    let done_bytes = Some(tiers.first()?.scrub.read_bytes?);
+    Some(JobStatus { done_bytes, ..job("scrub", "cold tier".into(), false, None) })
+}
+
 /// A job without figures of its progress.
 fn job(kind: &str, subject: String, is_waiting: bool, reason: Option<String>) -> JobStatus {
     let state = if is_waiting { "waits" } else { "runs" }.into();
@@ -230,6 +235,7 @@ mod tests {
                 bytes: live_bytes,
                 live_bytes,
                 unknown: Vec::new(),
+                scrub: Default::default(),
                 snapshots: 0,
                 clones: Vec::new(),
                 recall_reads: 0,

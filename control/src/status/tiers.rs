@@ -2,8 +2,9 @@
 
 use raft_meta::Volume;
 use std::collections::BTreeSet;
-use xsan_api::{TierInfo, TierTrouble};
+use xsan_api::{TierInfo, TierScrub, TierTrouble};
 use xsan_cluster::capacity::Held;
+use xsan_cluster::cold::ColdScrub;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Facts, TierReport};
 
@@ -31,9 +32,19 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
             recall_reads: live_bytes.div_ceil(xsan_tier::PIECE_BYTES),
             requests: told.iter().map(|report| report.requests).sum(),
             troubles: troubles(facts, pool.id),
+            scrub: scrub(ColdScrub::of(&facts.view).unwrap_or_default(), &tier.place),
         })
     };
     facts.view.pools.values().filter_map(info).collect()
+}
+
+fn scrub(ColdScrub { running, last, .. }: ColdScrub, place: &str) -> TierScrub {
+    TierScrub {
+        read_bytes: running.map(|pass| pass.read_bytes),
+        ended_millis: last.map(|(_, ended_millis)| ended_millis),
+        was_full: last.is_some_and(|(pass, _)| pass.is_requested || place.starts_with('/')),
+        unchecked_volumes: last.map_or(0, |(pass, _)| pass.unchecked),
+    }
 }
 
 fn troubles(facts: &Facts, pool: xsan_types::PoolId) -> Vec<TierTrouble> {

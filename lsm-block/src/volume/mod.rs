@@ -41,7 +41,7 @@ use crate::store::{Registers, SegmentStore};
 use repair::lost_bytes;
 use request::Operation;
 use shared::Shared;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -56,6 +56,7 @@ pub use segments::memory::SegmentMemory;
 pub use shared::{Health, Piece, VolumeCounters, VolumeStatus};
 pub use snapshot::Snapshot;
 pub use snapshot::barrier::Hold;
+pub use tier::scrub::ColdSegments;
 
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -301,6 +302,27 @@ impl Volume {
     pub fn lost(&self) -> Outcome<Vec<Range<u64>>> {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move { lost_bytes::in_lost_segments(&shared).await })
+    }
+
+    /// The listed cold segments that cannot be read, by number, with the blocks that have failed.
+    #[must_use]
+    pub fn cold_losses(&self) -> BTreeMap<u64, Range<u32>> {
+        let mut losses = self.shared.losses.cold();
+        losses.retain(|number, _| self.shared.index.segment(*number).is_some());
+        losses
+    }
+
+    /// Changes when a read finds a cold segment lost, or readable again.
+    #[must_use]
+    pub fn cold_loss_changes(&self) -> watch::Receiver<()> {
+        self.shared.losses.cold_changes()
+    }
+
+    /// Takes over what a scrub or an earlier owner has found of a cold segment: its lost blocks, or that it is intact.
+    pub fn set_cold_loss(&self, number: u64, blocks: Option<Range<u32>>) {
+        if self.shared.index.segment(number).is_some_and(|record| record.is_cold) {
+            self.shared.losses.set_cold(number, blocks);
+        }
     }
 
     /// Reads the blocks of a range, and answers the bytes of those that are lost, in order.

@@ -88,6 +88,7 @@ impl Serving {
             env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
             env.spawn("attachments", Arc::clone(&self.attachments).maintain()),
             env.spawn("keys", Arc::clone(&self.keys).follow()),
+            env.spawn("cold scrub", crate::cold_scrub::run(self.member().clone(), self.volumes().clone())),
             env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
             env.spawn("snapshots", schedules),
         ];

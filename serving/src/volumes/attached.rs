@@ -2,6 +2,7 @@
 
 use super::Inner;
 use super::capacity::Limits;
+use super::cold_losses::Recorded;
 use super::encryption::VolumeKeys;
 use super::migration::Migration;
 use super::pins::Pins;
@@ -47,6 +48,7 @@ pub struct Attached {
     pub(super) migration: Migration,
     pub(super) keys: Arc<VolumeKeys>,
     pub(super) limits: Limits,
+    pub(super) cold_losses: Recorded,
     pub(super) name: RwLock<String>,
     /// Cleared under the lock of the map of attached volumes.
     pub(super) for_repair: AtomicBool,
@@ -85,6 +87,7 @@ impl Attached {
             store,
             keys,
             migration: Migration::default(),
+            cold_losses: Recorded::default(),
             limits: Limits::new(&manager.env, &manager.waiting),
             name: RwLock::new(record.name.to_string()),
             for_repair: AtomicBool::new(for_repair),

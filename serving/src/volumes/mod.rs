@@ -4,6 +4,7 @@
 mod attached;
 pub mod capacity;
 mod changes;
+mod cold_losses;
 mod encryption;
 pub mod findings;
 mod migration;
@@ -475,6 +476,7 @@ impl VolumeManager {
 
     fn follow_one(&self, attached: &Arc<Attached>, view: &MetaState) {
         encryption::follow(attached, view);
+        cold_losses::follow(attached);
         // Two tasks call this, so `view` may be older than one that was already applied.
         let is_old = view.epoch.0 < attached.store.home().change;
         let Some(record) = view.volume(attached.id).filter(|_| !is_old) else { return };

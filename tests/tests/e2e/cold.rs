@@ -221,3 +221,51 @@ async fn the_status_counts_cold_data_in_its_own_bucket_and_names_what_needs_it()
     let tiers = cluster.ok(&["tier", "status"]);
     assert!(tiers[0]["bytes"].as_u64() >= Some(12 * MIB) && tiers[1]["bytes"] == 0, "{tiers}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cold_loss_that_a_read_or_a_scrub_finds_is_known_to_later_owners_until_the_object_is_back() {
+    let (mut cluster, bucket, content) = cold_volume().await;
+    cluster.stop();
+    let volume = entries(&entries(&bucket)[0]).into_iter().find(|path| path.is_dir()).expect("the volume's directory");
+    let objects: Vec<_> = entries(&volume).into_iter().map(|it| (std::fs::read(&it).expect("an object"), it)).collect();
+    let store = |is_damaged: bool| {
+        for (bytes, path) in &objects {
+            let mut bytes = bytes.clone();
+            bytes[4096] ^= u8::from(is_damaged);
+            std::fs::write(path, bytes).expect("written");
+        }
+    };
+    let reports = |cluster: &Cluster, is_lost: bool| {
+        eventually(60, &format!("health reports a loss: {is_lost}"), || {
+            let health = cluster.run(&["health"]).stdout;
+            if health.contains("COLD_DATA_LOST") == is_lost { Ok(()) } else { Err(health) }
+        });
+    };
+    let scrub = |cluster: &Cluster| {
+        cluster.ok(&["scrub", "start"]);
+        eventually(60, "the scrub ends", || match cluster.ok(&["tier", "status"])[0]["scrub"].clone() {
+            scrub if scrub["read_bytes"].is_null() && scrub["unchecked_volumes"] == 0 => Ok(()),
+            scrub => Err(scrub.to_string()),
+        });
+    };
+    store(true);
+    cluster.start();
+    scrub(&cluster);
+    reports(&cluster, true);
+    store(false);
+    scrub(&cluster);
+    reports(&cluster, false);
+
+    cluster.stop();
+    store(true);
+    cluster.start();
+    assert!(cluster.guest("vm1").await.read(0, 12 * MIB).await.is_err());
+    reports(&cluster, true);
+    cluster.stop();
+    cluster.start();
+    let mut guest = cluster.guest("vm1").await;
+    assert!(cluster.ok(&["volume", "stat", "vm1"])["engine"]["segments_lost"].as_u64() > Some(0));
+    store(false);
+    assert!(guest.read(0, 12 * MIB).await.expect("a read") == content);
+    reports(&cluster, false);
+}

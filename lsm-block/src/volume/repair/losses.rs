@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::sync::watch;
 use xsan_env::{Buf, Env};
 use xsan_types::{Generation, VolumeId, VolumeState};
 
@@ -19,7 +20,6 @@ enum Loss {
     /// Too few shards are left. Repair finds that out, and finds it repaired.
     Shards,
     /// The bucket does not give these blocks. An empty range stands for the footer.
-    /// Only reads find that out: nothing else checks objects.
     Blocks(Range<u32>),
 }
 
@@ -36,6 +36,8 @@ struct Owner {
 #[derive(Clone, Default)]
 pub struct Losses {
     list: Arc<Mutex<BTreeMap<u64, Loss>>>,
+    /// Changes when a read adds or removes a cold segment.
+    cold_changes: watch::Sender<()>,
     /// `None` for the reader of a snapshot, which reports nothing.
     owner: Option<Owner>,
 }
@@ -43,7 +45,7 @@ pub struct Losses {
 impl Losses {
     pub fn for_owner(config: &VolumeConfig, generation: Generation) -> Self {
         let (env, registers) = (config.env.clone(), Arc::clone(&config.registers));
-        Self { list: Arc::default(), owner: Some(Owner { env, registers, volume: config.id, generation }) }
+        Self { owner: Some(Owner { env, registers, volume: config.id, generation }), ..Self::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Loss>> {
@@ -96,6 +98,27 @@ impl Losses {
     /// The footer of a cold segment cannot be read.
     pub fn lacks_footer(&self, number: u64) {
         self.lock().entry(number).or_insert(Loss::Blocks(0..0));
+        self.cold_changes.send_replace(());
+    }
+
+    /// The cold segments, with their failed blocks.
+    pub fn cold(&self) -> BTreeMap<u64, Range<u32>> {
+        let blocks = |(number, loss): (&u64, &Loss)| match loss {
+            Loss::Blocks(blocks) => Some((*number, blocks.clone())),
+            Loss::Shards => None,
+        };
+        self.lock().iter().filter_map(blocks).collect()
+    }
+
+    pub fn cold_changes(&self) -> watch::Receiver<()> {
+        self.cold_changes.subscribe()
+    }
+
+    pub fn set_cold(&self, number: u64, blocks: Option<Range<u32>>) {
+        match blocks {
+            Some(blocks) => self.lock().insert(number, Loss::Blocks(blocks)),
+            None => self.lock().remove(&number),
+        };
     }
 
     /// Notes how a read of blocks of a cold segment ends.
@@ -107,6 +130,7 @@ impl Losses {
                 Ok(_) => losses.were_read(number, &blocks),
                 Err(StoreError::Corrupt { .. }) if losses.is_confirmed(number).await => {
                     losses.lock().insert(number, Loss::Blocks(blocks));
+                    losses.cold_changes.send_replace(());
                 }
                 Err(_) => {}
             }
@@ -125,6 +149,7 @@ impl Losses {
         }
         if failed.start >= failed.end {
             losses.remove(&number);
+            self.cold_changes.send_replace(());
         }
     }
 }

@@ -3,6 +3,8 @@
 //! A segment is read and verified in full, uploaded, and read back. The live list then marks it cold, and its shards are freed
 //! once a registered checkpoint says so (P13). When guests read cold data, the cleaner copies the live blocks back.
 
+pub(super) mod scrub;
+
 use super::checkpoint::Checkpointer;
 use super::context::{Context, Event};
 use super::read::confirm;

@@ -1,0 +1,32 @@
+//! Data that a cold tier has lost (RFC 0069).
+
+use raft_meta::{MetaState, Volume};
+use xsan_api::text::counted;
+use xsan_api::{ObjectKind, Problem};
+use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses};
+
+pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
+    if view.tiers.is_empty() {
+        return Vec::new();
+    }
+    view.live_volumes().filter_map(|volume| lost(view, volume)).collect()
+}
+
+fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
+    let (name, count) = (volume.name.to_string(), ColdLosses::of(view, volume.id).0.len());
+    if count == 0 {
+        return None;
+    }
+    let at_least = if count >= COLD_LOSSES_MAX { "at least " } else { "" };
+    let objects = counted(count, "missing or damaged object");
+    let message = format!("the cold tier has {at_least}{objects} of volume {name} or its snapshots");
+    let otherwise = match view.is_trashed(volume.id) {
+        true => "restore the volume from the trash to see what is affected, or purge it".to_owned(),
+        false => {
+            format!("rewrite the ranges that `xsan volume lost {name}` lists, and delete the snapshots that have them")
+        }
+    };
+    let advice = format!("restore the objects in the bucket and run `xsan scrub start`; otherwise {otherwise}");
+    let problem = Problem::new("COLD_DATA_LOST", "error", &name, message, advice);
+    Some(problem.about(ObjectKind::Volume, (!view.is_trashed(volume.id)).then_some(&name)))
+}

@@ -1,0 +1,264 @@
+//! The leader scrubs the cold tiers, and records what they have lost (RFC 0069). It reads checkpoints, and opens no volume.
+
+use crate::volumes::VolumeManager;
+use lsm_block::volume::ColdSegments;
+use lsm_block::{StoreError, VolumeError};
+use raft_meta::format::CLOCKS_SINCE;
+use raft_meta::{Consensus, Job, MetaState, Transaction, Volume};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+use xsan_cluster::changes::Cursor;
+use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses, ColdPass, ColdScrub};
+use xsan_cluster::{ClusterError, Member};
+use xsan_env::Moment;
+use xsan_objects::Place;
+use xsan_types::VolumeId;
+
+/// The time from the start of one pass to that of the next.
+const EVERY: Duration = Duration::from_secs(7 * 24 * 3600);
+/// How often the progress is recorded.
+const SAVE_EVERY: Duration = Duration::from_secs(60);
+/// The read rate of a pass that was not requested.
+const BYTES_PER_SECOND: f64 = (32 << 20) as f64;
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+fn is_enabled(view: &MetaState) -> bool {
+    !view.tiers.is_empty() && view.version() >= CLOCKS_SINCE
+}
+
+/// Starts a pass that reads every object, unless one is running.
+///
+/// # Errors
+/// There is no quorum.
+pub async fn request(member: &Member) -> Result<(), ClusterError> {
+    if !is_enabled(&member.view()) {
+        return Ok(());
+    }
+    let change = member.transact(|view, transaction| {
+        let scrub = ColdScrub::of(view).unwrap_or_default();
+        if !scrub.running.is_some_and(|pass| pass.is_requested) {
+            scrub.begin(member.time().millis, true).put(view, transaction);
+        }
+        Ok(())
+    });
+    change.await
+}
+
+/// Runs until it is aborted or the metadata shuts down.
+pub(crate) async fn run(member: Member, volumes: VolumeManager) {
+    let scrubber = Scrubber { member, volumes };
+    futures::future::join(scrubber.scrub(), scrubber.forget_freed()).await;
+}
+
+struct Scrubber {
+    member: Member,
+    volumes: VolumeManager,
+}
+
+impl Scrubber {
+    /// The future completes when the metadata or its leader has changed since this call; with false if it has shut down.
+    fn next_change(&self) -> impl Future<Output = bool> + use<> {
+        let (mut status, mut applied) = (self.member.group.status(), self.member.group.subscribe());
+        status.borrow_and_update();
+        applied.borrow_and_update();
+        async move {
+            tokio::select! {
+                biased;
+                changed = status.changed() => changed.is_ok(),
+                changed = applied.changed() => changed.is_ok(),
+            }
+        }
+    }
+
+    async fn scrub(&self) {
+        let env = &self.member.env;
+        loop {
+            let (changed, view) = (self.next_change(), self.member.view());
+            let wait = match self.advance(&view).await {
+                Ok(next) => {
+                    let mut transaction = Transaction::default();
+                    next.put(&view, &mut transaction);
+                    // A request may have replaced the pass meanwhile.
+                    if self.member.propose(transaction.into()).await.is_ok() {
+                        continue;
+                    }
+                    Some(RETRY_AFTER)
+                }
+                Err(wait) => wait,
+            };
+            drop(view);
+            let is_running = match wait {
+                Some(wait) => env.timeout(wait, changed).await.unwrap_or(true),
+                None => changed.await,
+            };
+            if !is_running {
+                return;
+            }
+        }
+    }
+
+    /// The next state of the scrub, or how long to wait for a change of the metadata.
+    async fn advance(&self, view: &MetaState) -> Result<ColdScrub, Option<Duration>> {
+        if !is_enabled(view) || !self.member.leads() || view.is_paused(Job::Scrub) {
+            return Err(None);
+        }
+        let now_millis = self.member.time().millis;
+        let Some(scrub) = ColdScrub::of(view) else {
+            return Ok(ColdScrub { began_millis: now_millis, ..ColdScrub::default() });
+        };
+        let Some(mut pass) = scrub.running else {
+            // A start that is dated in the future does not prevent passes.
+            let left = EVERY.saturating_sub(Duration::from_millis(now_millis.abs_diff(scrub.began_millis)));
+            return if left.is_zero() { Ok(scrub.begin(now_millis, false)) } else { Err(Some(left)) };
+        };
+        let until = self.member.env.now().after(SAVE_EVERY);
+        let mut ids: Vec<VolumeId> = view.live_volumes().map(|it| it.id).filter(|id| id.0 >= pass.volume).collect();
+        ids.sort_unstable();
+        for id in ids {
+            if id.0 != pass.volume {
+                (pass.volume, pass.segment) = (id.0, 0);
+            }
+            match self.scrub_volume(id, &mut pass, until).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(ColdScrub { running: Some(pass), ..scrub }),
+                Err(error) => {
+                    tracing::warn!(volume = %id, %error, "cannot scrub the cold data of a volume");
+                    pass.unchecked = pass.unchecked.saturating_add(1);
+                }
+            }
+        }
+        Ok(ColdScrub { running: None, last: Some((pass, self.member.time().millis)), ..scrub })
+    }
+
+    /// The cold segments of a volume's newest checkpoint; `None` if it has no checkpoint, or was deleted.
+    async fn open(&self, id: VolumeId) -> Result<Option<ColdSegments>, ClusterError> {
+        let checkpoint = |view: &MetaState| view.volume(id).and_then(|volume| volume.register().checkpoint);
+        let mut view = self.member.newest_view().await?;
+        while let Some((volume, root)) = view.volume(id).zip(checkpoint(&view)) {
+            let config = self.volumes.config_of(volume)?;
+            let error = match ColdSegments::open(&config, root).await {
+                Ok(cold) => return Ok(Some(cold)),
+                Err(error) => error,
+            };
+            // The owner deletes a checkpoint that it has replaced.
+            view = self.member.newest_view().await?;
+            if checkpoint(&view) == Some(root) {
+                return Err(error.into());
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the volume is complete. Otherwise `pass` says where to continue.
+    async fn scrub_volume(&self, id: VolumeId, pass: &mut ColdPass, until: Moment) -> Result<bool, ClusterError> {
+        let (env, view) = (&self.member.env, self.member.view());
+        let Some(volume) = view.volume(id).filter(|_| crate::volumes::may_read_cold_data(&view, id)) else {
+            return Ok(true);
+        };
+        let Some(cold) = self.open(id).await?.filter(|cold| !cold.all().is_empty()) else { return Ok(true) };
+        // An S3 server checks its own disks and charges for reads, so an object that it lists is read only on request.
+        let trusted = match pass.is_requested || has_only_directories(&view, volume) {
+            true => BTreeSet::new(),
+            false => match cold.stored().await {
+                Ok(stored) => stored,
+                Err(error) => return self.wait_for_bucket(error).await,
+            },
+        };
+        let (ColdLosses(known), first, state) = (ColdLosses::of(&view, id), pass.segment, ColdScrub::of(&view));
+        for sealed in cold.all() {
+            let (name, was_lost) = (sealed.name, known.contains_key(&sealed.name.number));
+            // The data that a clone shares is scrubbed with its parent.
+            if name.number < first || !was_lost && (name.volume != id || trusted.contains(&name)) {
+                continue;
+            }
+            let now = self.member.view();
+            let is_due_to_save = pass.segment > first && env.now() >= until;
+            if is_due_to_save || !self.member.leads() || now.is_paused(Job::Scrub) || ColdScrub::of(&now) != state {
+                return Ok(false);
+            }
+            let lost = match cold.check(sealed).await {
+                Ok(lost) => lost,
+                Err(error) => return self.wait_for_bucket(error).await,
+            };
+            if lost.is_some() != was_lost {
+                self.record(id, name.number, lost).await?;
+            }
+            (pass.segment, pass.read_bytes) = (name.number + 1, pass.read_bytes.saturating_add(sealed.bytes));
+            if !pass.is_requested {
+                env.sleep(Duration::from_secs_f64(sealed.bytes as f64 / BYTES_PER_SECOND)).await;
+            }
+        }
+        Ok(true)
+    }
+
+    /// A request to a bucket is repeated until it succeeds, because health reports the failure until then.
+    async fn wait_for_bucket(&self, error: VolumeError) -> Result<bool, ClusterError> {
+        if !matches!(error, VolumeError::Store(StoreError::Bucket { .. })) {
+            return Err(error.into());
+        }
+        self.member.env.sleep(RETRY_AFTER).await;
+        Ok(false)
+    }
+
+    async fn record(&self, id: VolumeId, number: u64, lost: Option<Range<u32>>) -> Result<(), ClusterError> {
+        if lost.is_some() {
+            // The owner deletes the object of a segment that it has freed.
+            let is_full = ColdLosses::of(&self.member.view(), id).0.len() >= COLD_LOSSES_MAX;
+            if is_full || !self.open(id).await?.is_some_and(|cold| cold.contains(number)) {
+                return Ok(());
+            }
+            tracing::warn!(volume = %id, number, "an object of the cold tier is missing or damaged");
+        }
+        let change = self.member.transact(|view, transaction| {
+            let change = ColdLosses::change(view, id, |losses| {
+                losses.remove(&number);
+                losses.extend(lost.clone().map(|blocks| (number, blocks)));
+            });
+            *transaction = change.unwrap_or_default();
+            Ok(())
+        });
+        change.await
+    }
+
+    /// Removes the losses of segments that nothing needs any more, for example because their data was overwritten.
+    async fn forget_freed(&self) {
+        let (mut cursor, mut pending) = (Cursor::default(), BTreeSet::new());
+        loop {
+            let (changed, view) = (self.next_change(), self.member.view());
+            if is_enabled(&view) && self.member.leads() {
+                let ids = cursor.advance(&view);
+                pending.extend(ids.unwrap_or_else(|| view.live_volumes().map(|volume| volume.id).collect()));
+                pending.retain(|id| !ColdLosses::of(&view, *id).0.is_empty());
+            } else {
+                (cursor, pending) = Default::default();
+            }
+            drop(view);
+            if pending.is_empty() {
+                if !changed.await {
+                    return;
+                }
+                continue;
+            }
+            for id in std::mem::take(&mut pending) {
+                pending.extend(self.forget_freed_of(id).await.is_err().then_some(id));
+            }
+            self.member.env.sleep(RETRY_AFTER).await;
+        }
+    }
+
+    async fn forget_freed_of(&self, id: VolumeId) -> Result<(), ClusterError> {
+        // First, because a loss that is recorded later may be of a segment that only a later checkpoint calls cold.
+        let view = self.member.view();
+        let Some(cold) = self.open(id).await? else { return Ok(()) };
+        match ColdLosses::change(&view, id, |losses| losses.retain(|number, _| cold.contains(*number))) {
+            Some(transaction) => self.member.propose(transaction.into()).await.map(drop),
+            None => Ok(()),
+        }
+    }
+}
+
+fn has_only_directories(view: &MetaState, volume: &Volume) -> bool {
+    let mut tiers = view.pools_of(volume).filter_map(|pool| view.tiers.get(&pool));
+    tiers.all(|tier| matches!(tier.place.parse(), Ok(Place::Directory(_))))
+}

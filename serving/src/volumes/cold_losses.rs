@@ -1,0 +1,78 @@
+//! Keeps the cold losses that a volume's engine knows equal to those in the metadata, so that they survive a failover (RFC 0069).
+
+use super::Attached;
+use crate::lock;
+use raft_meta::Transaction;
+use raft_meta::format::CLOCKS_SINCE;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use xsan_cluster::cold::ColdLosses;
+use xsan_env::Env;
+
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct Recorded {
+    /// The recorded losses that the engine was told of. What differs from them later, its reads have found.
+    numbers: Mutex<BTreeSet<u64>>,
+    is_watched: AtomicBool,
+}
+
+/// Tells the engine what has changed in the metadata.
+pub(super) fn follow(attached: &Arc<Attached>) {
+    let mut told = lock(&attached.cold_losses.numbers);
+    // Under the lock, so that no older view follows a newer one.
+    let view = attached.meta.view();
+    if !super::may_read_cold_data(&view, attached.id) {
+        return;
+    }
+    let ColdLosses(mut recorded) = ColdLosses::of(&view, attached.id);
+    let before = std::mem::replace(&mut *told, recorded.keys().copied().collect());
+    for number in before.symmetric_difference(&told) {
+        attached.volume.set_cold_loss(*number, recorded.remove(number));
+        attached.note_failure();
+    }
+    if !attached.cold_losses.is_watched.swap(true, Ordering::Relaxed) {
+        let (mut changes, stopped) = (attached.volume.cold_loss_changes(), attached.volume.stopped());
+        let (env, weak) = (attached.env.clone(), Arc::downgrade(attached));
+        let watching = async move {
+            loop {
+                record(&env, &weak).await;
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        drop(attached.env.spawn("cold losses", async move {
+            tokio::select! {
+                biased;
+                _ = stopped => {}
+                () = watching => {}
+            }
+        }));
+    }
+}
+
+/// What the engine's reads have found since it was told of the metadata.
+fn findings(attached: &Attached) -> Option<Transaction> {
+    let told = lock(&attached.cold_losses.numbers);
+    let known = attached.volume.cold_losses();
+    // The leader removes the segments that were freed.
+    let is_listed = |number: u64| attached.volume.index().segment(number).is_some_and(|record| record.is_cold);
+    ColdLosses::change(&attached.meta.view(), attached.id, |recorded| {
+        recorded.retain(|number, _| !told.contains(number) || known.contains_key(number) || !is_listed(*number));
+        recorded.extend(known.into_iter().filter(|(number, _)| !told.contains(number)));
+    })
+}
+
+async fn record(env: &Env, attached: &Weak<Attached>) {
+    while let Some((meta, transaction)) = attached.upgrade().and_then(|it| Some((Arc::clone(&it.meta), findings(&it)?)))
+    {
+        if meta.view().version() >= CLOCKS_SINCE && meta.propose(transaction.into()).await.is_ok() {
+            return;
+        }
+        env.sleep(RETRY_AFTER).await;
+    }
+}
