@@ -161,6 +161,42 @@ async fn some_requests_to_operator_routes_need_an_admin() {
 }
 
 #[tokio::test]
+async fn an_operator_cannot_redirect_backups_or_grants_by_renaming_volumes() {
+    use raft_meta::{AckPolicy, BackupAttempt, BackupCommand, BackupSettings, Command, Name, NodeState, Schedule};
+    use xsan_types::{DeviceId, NodeId, PoolId, Scheme, VolumeId};
+    let (host, anonymous) = Host::start();
+    let (name, node) = (|text: &str| text.parse::<Name>().expect("a name"), NodeId(1));
+    let (scheme, ack) = (Scheme::replica(1).expect("a scheme"), AckPolicy::Replicated);
+    let settings = BackupSettings {
+        volumes: [VolumeId(1)].into(),
+        place: "/nas".into(),
+        repository: "r".into(),
+        key_file: None,
+        rule: Schedule { every_seconds: 60, keep: 1, daily: 0, weekly: 0 },
+        offset_seconds: 0,
+        nodes: [].into(),
+    };
+    for command in [
+        Command::AddNode { name: name("n1"), host: name("h1"), rack: None, zone: None },
+        Command::AddDevice { device: DeviceId(1), node, capacity: 1 << 30 },
+        Command::SetNodeState { node, state: NodeState::Up },
+        Command::CreatePool { name: name("p"), scheme, failure_domain: None, pg_count: Some(1), ack },
+        Command::CreateVolume { name: name("a.rollback"), pool: PoolId(1), size: 4096, ack: None },
+        BackupCommand::Set { name: name("s"), id: 1, settings, now_millis: 0 }.into(),
+        BackupCommand::Start { id: 1, attempt: BackupAttempt { number: 1, node, started_millis: 0 } }.into(),
+    ] {
+        Arc::make_mut(host.quorum.lock().expect("locked").as_mut().expect("a quorum"))
+            .apply(&command)
+            .expect("applied");
+    }
+    let client = anonymous.with_token(&host.token("a", Role::Operator, host.env.wall_millis()).await);
+    assert_eq!(outcome(&client, "PATCH /v1/volumes/a.rollback", &json!({ "name": "b" })).await, FORBIDDEN);
+    assert_eq!(outcome(&client, "POST /v1/volumes/a/snapshots/s/rollback", &json!({})).await, FORBIDDEN);
+    let harmless = json!({ "volumes": [], "name": "backup-20260131-nightly" });
+    assert_ne!(outcome(&client, "POST /v1/snapshots", &harmless).await, FORBIDDEN);
+}
+
+#[tokio::test]
 async fn a_host_that_missed_a_revocation_allows_only_viewing() {
     let (host, anonymous) = Host::start();
     let client = anonymous.with_token(&host.token("a", Role::Admin, host.env.wall_millis()).await);

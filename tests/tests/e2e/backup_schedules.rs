@@ -121,3 +121,26 @@ fn a_schedule_prunes_only_its_own_backups_and_reports_a_missing_repository() {
         expect(snapshots.as_array().is_some_and(Vec::is_empty), &snapshots)
     });
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_was_prepared_for_a_schedule_does_not_replace_its_backups() {
+    let cluster = Cluster::started();
+    let place = cluster.dir().with_extension("nas").display().to_string();
+    std::fs::create_dir(&place).expect("a directory");
+    cluster.create_volume("vm1", "16MiB");
+    let set = cluster.ok(&[arguments("backup schedule set db vm1 --every 1d --keep 1 --to"), vec![&place]].concat());
+    let show = || cluster.ok(&arguments("backup schedule show db"));
+    eventually(60, "the first backup", || expect(!show()["last_success"].is_null(), &show()));
+    let id = &set["schedule"]["label"].as_str().expect("a label")[3..];
+    let next = show()["last_success"]["attempt"].as_u64().expect("a number") + 1;
+    cluster.ok(&["snapshot", "create", &format!("vm1@backup-schedule-{id}-{next}")]);
+    let data = noise(MIB);
+    cluster.guest("vm1").await.write(0, &data, 0).await.expect("a write");
+
+    let run = arguments("backup schedule run db --wait");
+    if cluster.run(&run).code != 0 {
+        cluster.ok(&run);
+    }
+    cluster.ok(&["backup", "restore", "vm1", "restored", "--from", &place]);
+    assert!(cluster.guest("restored").await.read(0, 1 << 20).await.expect("a read") == data);
+}

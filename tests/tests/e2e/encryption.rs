@@ -146,6 +146,9 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
         "other",
     ]);
     assert!(restore.code == 2 && restore.stderr.contains("--allow-plain"), "{restore:?}");
+    let elsewhere =
+        Cluster::started().run(&["backup", "restore", "secret", "new", "--from", &backups.to_string_lossy()]);
+    assert!(elsewhere.code == 2 && elsewhere.stderr.contains("secret was encrypted"), "{elsewhere:?}");
     cluster.stop();
     // The parent directory also has the log.
     let all = cluster.dir().join("..");

@@ -36,8 +36,12 @@ struct Guest {
 
 impl Guest {
     fn new() -> Self {
-        let cluster = Cluster::started();
+        let mut cluster = Cluster::new(&["--device-size", "2GiB"]);
         let dir = cluster.dir().with_extension("guest");
+        let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap_or_default());
+        let admin = cluster.home().join("admin.sock").display().to_string();
+        cluster.set_environment([("PATH", path), ("XSAN", program().display().to_string()), ("XSAN_ADMIN", admin)]);
+        cluster.start();
         std::fs::create_dir_all(dir.join("repository")).expect("a folder");
         std::fs::write(dir.join("virsh"), VIRSH).expect("a program");
         std::fs::set_permissions(dir.join("virsh"), PermissionsExt::from_mode(0o755)).expect("one that runs");
@@ -127,6 +131,27 @@ async fn a_guest_is_frozen_for_its_snapshots_and_is_restored_with_its_definition
     std::fs::remove_file(guest.dir.join("repository/backups").join(disk)).expect("a root");
     let found = guest.run("backup verify repository");
     assert_eq!((found.code, &found.json()["damaged_guests"][0]["guest"]), (3, &json!("web1")), "{found:?}");
+}
+
+#[test]
+fn a_schedule_freezes_its_guest_and_stores_its_definition() {
+    let guest = Guest::new();
+    let show = || guest.cluster.ok(&["backup", "schedule", "show", "web"]);
+    let run = || guest.cluster.run(&["backup", "schedule", "run", "web", "--wait"]);
+    let set = guest.ok("backup schedule set web --guest web1 --to repository --every 1d --keep 1");
+    assert_eq!(set["schedule"]["volumes"], json!(["sys", "data"]));
+    eventually(60, "a backup", || if show()["last_success"].is_null() { Err(show().to_string()) } else { Ok(()) });
+    assert_eq!(guest.read("log"), "freeze 0\nthaw 2\n");
+    assert_eq!(guest.ok("backup list repository --guests")[0]["consistency"], "frozen");
+    assert_eq!(guest.ok("backup definition web1 --from repository")["xml"], guest.read("domain.xml"));
+
+    std::fs::write(guest.dir.join("no-agent"), "").expect("a file");
+    guest.ok("backup schedule set web sys");
+    assert!(run().stderr.contains("volume data of guest web1 is not in the schedule"));
+    let listed = guest.ok("backup list repository --guests");
+    assert_eq!((&listed[0]["consistency"], &listed[1]), (&json!("crash-consistent"), &Value::Null), "{listed}");
+    guest.ok("backup schedule set web --guest web1 --freeze required");
+    assert!(run().stderr.contains("no guest agent"));
 }
 
 #[test]
