@@ -113,12 +113,15 @@ impl Running {
     fn check_disks(&self, next: &Settings) -> Checked {
         let resolve = |path: &PathBuf| path.canonicalize().ok();
         let listed: BTreeSet<PathBuf> = next.device_paths(&self.dir).iter().filter_map(resolve).collect();
-        // A new path may lead to a disk that was renamed.
-        if listed.len() >= self.disks.len() {
+        let is_lost = |path: &&PathBuf| resolve(path).is_none_or(|path| !listed.contains(&path));
+        let lost: Vec<&PathBuf> = self.disks.iter().filter(is_lost).collect();
+        // A disk whose path has vanished may have been renamed to one that is new in the settings.
+        let known: BTreeSet<PathBuf> =
+            self.settings.device_paths(&self.dir).iter().chain(&self.disks).filter_map(resolve).collect();
+        if lost.len() <= listed.difference(&known).count() && lost.iter().all(|path| !path.exists()) {
             return Ok(());
         }
-        let is_lost = |path: &&PathBuf| resolve(path).is_none_or(|path| !listed.contains(&path));
-        let lost: Vec<String> = self.disks.iter().filter(is_lost).map(|path| path.display().to_string()).collect();
+        let lost: Vec<String> = lost.iter().map(|path| path.display().to_string()).collect();
         let remedy = format!("restore the path, or correct `devices` in {}", self.file.display());
         Err(obstacle(format!("`devices` no longer leads to its disk {}", lost.join(", ")), remedy))
     }

@@ -48,7 +48,7 @@ async fn health_predicts_a_failed_start_and_a_bad_certificate_stops_only_https()
         ("socket_group = 'no-such-group'".to_owned(), "socket_group"),
         ("block_cache = '1000TiB'".to_owned(), "block_cache"),
         (format!("metrics_listen = '{taken}'"), "in use"),
-        ("devices = []".to_owned(), "device.img"),
+        ("devices = ['/dev/null']".to_owned(), "device.img"),
     ];
     for (line, words) in edits {
         std::fs::write(&file, format!("{line}\n{settings}")).expect("written");
