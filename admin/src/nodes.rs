@@ -125,7 +125,24 @@ async fn drain_node(
 
 async fn set_maintenance(admin: Admin, Path(name): Path<String>, Json(request): Json<Maintenance>) -> Answer<Done> {
     let (node, seconds) = (find_node(&admin, &name)?, request.seconds);
+    if seconds > 0 {
+        await_restart_check(&admin, node).await;
+    }
     done(admin.cluster.propose(Command::SetMaintenance { node, seconds }).await)
+}
+
+/// Waits until the status has a restart check of `node` that began after this call, so that an old one cannot approve a restart.
+/// A node reports a check that hangs as an obstacle, which ends the wait too.
+async fn await_restart_check(admin: &Admin, node: NodeId) {
+    let (env, began) = (admin.cluster.env(), admin.cluster.env().now());
+    loop {
+        let facts = admin.cluster.facts().await;
+        let check = facts.nodes.iter().find(|it| it.id == node).and_then(|it| it.told()?.start.as_ref());
+        if check.is_none_or(|check| u128::from(check.age_millis) <= env.now().since(began).as_millis()) {
+            return;
+        }
+        env.sleep(Duration::from_millis(200)).await;
+    }
 }
 
 async fn stop_node(admin: Admin, Path(name): Path<String>, Json(request): Json<StopNode>) -> Answer<Done> {

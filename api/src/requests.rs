@@ -109,7 +109,7 @@ pub struct CreateVolume {
     /// Marks it as incomplete from the start.
     pub incomplete: Option<crate::MarkIncomplete>,
     /// Encrypt it. A pool or a policy can require that regardless.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypt: bool,
 }
 

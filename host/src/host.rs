@@ -436,7 +436,7 @@ impl Host {
         let (env, dir, settings) = (self.env().clone(), self.dir.clone(), self.settings.clone());
         let generation = self.endpoint.tls().map_or(0, |tls| tls.generation());
         let running = Running { env, dir, file, settings, view, node: self.node_id(), generation, disks };
-        self.restart.report(self.env(), running).await
+        Some(self.restart.report(self.env(), running).await)
     }
 
     /// The report of a node, which may be this one; `None` if it does not respond in time.

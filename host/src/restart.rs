@@ -17,7 +17,8 @@ const HANGS_AFTER: Duration = Duration::from_secs(30);
 #[derive(Default)]
 struct State {
     running_since: Option<Moment>,
-    last: Option<StartReport>,
+    /// When the last finished check began, and its result.
+    last: Option<(Moment, StartReport)>,
 }
 
 /// Runs one check at a time, and only on request.
@@ -25,18 +26,18 @@ struct State {
 pub(crate) struct RestartCheck(Arc<watch::Sender<State>>);
 
 impl RestartCheck {
-    /// The result of a new check, or of the previous one if that is slow. `None`: no check has finished yet.
-    pub async fn report(&self, env: &Env, running: Running) -> Option<StartReport> {
+    /// The result of a new check, or of the previous one if that is slow.
+    pub async fn report(&self, env: &Env, running: Running) -> StartReport {
         let begin = |state: &mut State| {
             let is_idle = state.running_since.is_none();
             state.running_since.get_or_insert(env.now());
             is_idle
         };
         if self.0.send_if_modified(begin) {
-            let (state, runtime) = (Arc::clone(&self.0), env.clone());
+            let (state, runtime, began) = (Arc::clone(&self.0), env.clone(), env.now());
             drop(env.spawn("restart check", async move {
                 let report = runtime.blocking(move || running.examine()).await;
-                state.send_replace(State { running_since: None, last: Some(report) });
+                state.send_replace(State { running_since: None, last: Some((began, report)) });
             }));
         }
         let mut changes = self.0.subscribe();
@@ -44,12 +45,16 @@ impl RestartCheck {
         env.timeout(WAIT_FOR, finished).await;
         let state = self.0.borrow();
         if state.running_since.is_none_or(|since| env.now().since(since) < HANGS_AFTER) {
-            return state.last.clone();
+            let Some((began, report)) = &state.last else {
+                return StartReport { age_millis: u64::MAX, ..StartReport::default() };
+            };
+            let age_millis = u64::try_from(env.now().since(*began).as_millis()).unwrap_or(u64::MAX);
+            return StartReport { age_millis, ..report.clone() };
         }
         let obstacle = Obstacle {
             cause: "reading its settings, its directory or its HTTPS certificate does not finish".to_owned(),
             remedy: "check the file systems that hold them".to_owned(),
         };
-        Some(StartReport { obstacles: vec![obstacle], ..StartReport::default() })
+        StartReport { obstacles: vec![obstacle], ..StartReport::default() }
     }
 }

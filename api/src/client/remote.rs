@@ -48,8 +48,9 @@ impl Client {
     pub fn https(env: Env, url: &str, ca_pem: &str) -> Result<Self, ApiError> {
         let invalid = |message: &str, next_step| ApiError::new(ErrorKind::Invalid, message, next_step);
         // The message does not quote the URL, which may contain a password.
-        let parsed = parse_url(url)
-            .ok_or_else(|| invalid("the URL of a daemon must have the form https://HOST:PORT[/PATH]", ""))?;
+        let parsed = parse_url(url).ok_or_else(|| {
+            invalid("the URL of a daemon must have the form https://HOST:PORT[/PATH], without /v1", "")
+        })?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(ca_pem.as_bytes()).map_while(Result::ok));
         if roots.is_empty() {
@@ -68,6 +69,8 @@ impl Client {
 fn parse_url(url: &str) -> Option<Url> {
     let url: Uri = url.parse().ok()?;
     let authority = url.authority().filter(|_| url.scheme_str() == Some("https") && url.query().is_none())?;
+    // Requests add `/v1` themselves.
+    let prefix = Some(url.path().trim_end_matches('/')).filter(|prefix| !prefix.ends_with("/v1"))?;
     let host = authority.host();
     let port = match authority.as_str().strip_prefix(host)? {
         "" => 443,
@@ -77,7 +80,7 @@ fn parse_url(url: &str) -> Option<Url> {
         address: format!("{host}:{port}"),
         authority: authority.as_str().parse().ok()?,
         name: host.trim_matches(['[', ']']).to_owned().try_into().ok()?,
-        prefix: url.path().trim_end_matches('/').to_owned(),
+        prefix: prefix.to_owned(),
     })
 }
 
@@ -150,7 +153,8 @@ mod tests {
             |url| super::parse_url(url).map(|url| format!("{} {:?} {}", url.address, url.authority, url.prefix));
         assert_eq!(parts("https://h1/").as_deref(), Some("h1:443 \"h1\" "));
         assert_eq!(parts("https://[::1]:7443/a/b/").as_deref(), Some("[::1]:7443 \"[::1]:7443\" /a/b"));
-        for wrong in ["http://h1:1", "https://h1:70000", "https://h1:1@h1", "https://h1?a", "https://"] {
+        for wrong in ["http://h1:1", "https://h1:70000", "https://h1:1@h1", "https://h1/v1", "https://h1?a", "https://"]
+        {
             assert_eq!(parts(wrong), None, "{wrong}");
         }
     }

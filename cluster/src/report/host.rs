@@ -60,6 +60,8 @@ pub struct StartReport {
     pub obstacles: Vec<Obstacle>,
     /// The certificate files of the HTTPS listener.
     pub certificates: Vec<CertificateReport>,
+    /// How long ago the check began. A slow one is not awaited, so the result may be that of an earlier report.
+    pub age_millis: u64,
 }
 
 /// One reason against a restart.

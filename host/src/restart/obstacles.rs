@@ -57,6 +57,7 @@ impl Running {
         StartReport {
             obstacles: checks.into_iter().filter_map(Result::err).collect(),
             certificates: files.into_iter().map(|(chain, key)| xsan_https::tls::examine(chain, key)).collect(),
+            age_millis: 0,
         }
     }
 
