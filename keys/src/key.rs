@@ -86,7 +86,8 @@ impl ClusterKey {
     /// # Errors
     /// What is wrong, without quoting the text.
     pub fn parse_all(text: &[u8]) -> Result<Vec<Self>, String> {
-        // A comment may contain any bytes.
+        // A comment may contain any bytes, also after the byte order mark of UTF-8.
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
         let text = Zeroizing::new(input::decode_text(text).unwrap_or_else(|_| String::from_utf8_lossy(text).into()));
         let lines = (1_usize..).zip(text.lines().map(|line| Zeroizing::new(input::token(line))));
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -218,6 +219,7 @@ mod tests {
                 assert_eq!(ids(&[&file[..], &addition[..]].concat()), [old.id(), new.id()], "{file:?}");
             }
         }
+        assert_eq!(ids(&[&b"\xef\xbb\xbf# f\xfcr\n"[..], KEY.as_bytes()].concat()), [old.id()]);
         assert_eq!(*new.addition_to(b"").unwrap(), new.text().as_bytes());
         assert!(new.addition_to(format!("{KEY}\n\x1a").as_bytes()).is_err());
     }

@@ -71,14 +71,6 @@ impl UserKey {
         forms
     }
 
-    /// This key, unless other forms of its text would not lead to it. Then the text in UTF-8, without surrounding white space.
-    pub(crate) fn for_new_repository(&self) -> Self {
-        let clean = key_text::text(&self.0).and_then(|text| Self::new(text.trim().as_bytes()));
-        // Random bytes can look like text. The file itself must open the repository in any case.
-        let is_better = |clean: &Self| !clean.forms().contains(self) && self.forms().contains(clean);
-        clean.filter(is_better).unwrap_or_else(|| self.clone())
-    }
-
     fn lock(&self, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
         let params = Params::new(MEMORY_KIB, PASSES, LANES, Some(32)).expect("the numbers are in Argon2's bounds");
         let mut key = [0; 32];
@@ -112,8 +104,7 @@ impl Head {
             let locked = &mut rest[..32];
             locked.copy_from_slice(&secret);
             // The salt is new, so the lock is, and 0 is used once.
-            let tag =
-                user.for_new_repository().lock(&salt).seal_in_place_separate_tag(nonce(), Aad::from(&*before), locked);
+            let tag = user.lock(&salt).seal_in_place_separate_tag(nonce(), Aad::from(&*before), locked);
             rest[32..48].copy_from_slice(tag.expect("32 bytes are not too many").as_ref());
         }
         let hash = blake3::hash(&bytes[..HASH_AT]);

@@ -12,7 +12,11 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 
 /// The text of a file, with LF line endings and without a byte order mark or trailing line endings. `None` if it is binary.
 pub fn text(bytes: &[u8]) -> Option<String> {
-    let text = decode_text(Some(bytes).filter(|bytes| bytes.len() <= TEXT_BYTES_MAX)?).ok()?;
+    let bytes = Some(bytes).filter(|bytes| bytes.len() <= TEXT_BYTES_MAX)?;
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    // A program that knows nothing of UTF-16 may have added or removed one byte of a line ending.
+    let is_odd_utf16 = matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && !bytes.len().is_multiple_of(2);
+    let text = decode_text(&bytes[..bytes.len() - usize::from(is_odd_utf16)]).ok()?;
     let is_binary = text.chars().any(|char| char.is_control() && !char.is_whitespace());
     (!is_binary).then(|| text.trim_end_matches('\n').to_owned())
 }
@@ -55,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn every_saved_form_of_a_passphrase_opens_a_repository_that_any_other_has_created() {
+    fn every_saved_form_of_a_passphrase_opens_a_repository_that_a_usual_form_has_created() {
         let usual = [
             (Utf8, "grün\n5€"),
             (Utf8, "grün\r\n5€\r\n"),
@@ -78,21 +82,20 @@ mod tests {
             (Utf32Be, "gru\u{308}n\n5€\n"),
         ]
         .map(key);
-        assert!(usual.iter().all(|key| key.for_new_repository() == *key), "older releases try only these bytes");
-        let all = || usual.iter().chain(&unusual);
-        for (number, key) in all().enumerate() {
+        let appended = [Utf16Le.encode("\u{feff}grün\n5€").unwrap(), b"\n".to_vec()].concat();
+        let appended = UserKey::new(&appended).unwrap();
+        for (number, key) in usual.iter().chain(&unusual).chain([&appended]).enumerate() {
             let forms = key.forms();
             assert!(forms[0] == *key, "file {number} is tried first as it is");
-            assert!(all().all(|creator| forms.contains(&creator.for_new_repository())), "file {number}");
+            assert!(usual.iter().all(|creator| forms.contains(creator)), "file {number}");
         }
     }
 
     #[test]
     fn a_binary_key_has_one_form() {
         let binary = UserKey::new(b"\x01\x02binary ").unwrap();
-        let forms = binary.forms();
-        assert!(forms.len() == 1 && binary.for_new_repository() == forms[0]);
+        assert_eq!(binary.forms().len(), 1);
         let blank = key((Utf8, "\u{feff}\r\n"));
-        assert!(blank.is_blank() && blank.for_new_repository() == blank && !binary.is_blank());
+        assert!(blank.is_blank() && !binary.is_blank());
     }
 }

@@ -171,6 +171,9 @@ fn an_import_has_all_current_data_of_a_disk_or_names_the_file_that_does() {
     }
     assert_eq!(import("vm-000001.vmdk", &["current", "--trusted"]).code, 0);
     assert_content(&cluster, "current", "current.raw");
+    shell(&cluster, "qemu-img create -q -f vmdk -b vm.vmdk -F vmdk vm-000002.vmdk; truncate -s 1MB decimal.raw");
+    assert_refused(&cluster, &import("vm.vmdk", &["new", "--trusted"]), INVALID, "the snapshots branch");
+    assert_eq!(import("decimal.raw", &["decimal"]).code, 0);
     assert_eq!(import("vm.vmdk", &["older", "--trusted", "--ignore-snapshots"]).code, 0);
 
     change("4kn.raw", &|bytes| {

@@ -336,7 +336,10 @@ impl<'a> Input<'a> {
         let descriptor = neighbours.descriptor();
         let is_partial = |descriptor: &Layer| descriptor.is_split() || descriptor.links.parent.is_some();
         if format::is_vmdk_extent(&self.head) || descriptor.is_some_and(is_partial) {
-            return Err(self.extent(descriptor.map(|descriptor| neighbours.newest().pop().unwrap_or(descriptor))));
+            // Of several branches, any may be the current one.
+            let newest = neighbours.newest();
+            let only = newest.first().copied().filter(|_| newest.len() == 1);
+            return Err(self.extent(descriptor.map(|descriptor| only.unwrap_or(descriptor))));
         }
         if neighbours.is_parallels_layer() && !self.options.ignore_snapshots {
             return Err(error(Invalid, format!("image {} is one layer of a disk with snapshots", self.name), MERGE));
@@ -360,17 +363,21 @@ impl<'a> Input<'a> {
     fn check_current(&self, neighbours: &Neighbours) -> Result<(), Error> {
         let newest = neighbours.newest();
         let Some(first) = newest.first().filter(|_| !self.options.ignore_snapshots) else { return Ok(()) };
-        let more = if newest.len() > 1 { format!(" and {} more", newest.len() - 1) } else { String::new() };
-        let (name, child) = (&self.name, quote::shell(&first.path));
+        let children: Vec<String> = newest.iter().map(|layer| quote::shell(&layer.path)).collect();
+        let (name, children) = (&self.name, children.join(", "));
         // With QEMU's formats, a parent is usually a template, which people import on purpose.
         if newest.iter().all(|layer| matches!(layer.links.format, Format::Qcow2 | Format::Qcow | Format::Qed)) {
             (self.observer)(Event::Note(format!(
-                "warning: {name} is a backing file of {child}{more}; the volume will lack what was written there"
+                "warning: {name} is a backing file of {children}; the volume will lack what was written there"
             )));
             return Ok(());
         }
-        let remedy = if first.can_be_imported() { "import the newer file with --trusted" } else { MERGE };
-        let text = format!("image {name} is the state at a snapshot: later writes are in {child}{more}");
+        let remedy = match newest.len() {
+            _ if !first.can_be_imported() => MERGE,
+            1 => "import the newer file with --trusted",
+            _ => "the snapshots branch; import the file that the guest's .vmx names, with --trusted",
+        };
+        let text = format!("image {name} is the state at a snapshot: later writes are in {children}");
         Err(error(Invalid, text, &format!("{remedy}; to import the older state, pass --ignore-snapshots")))
     }
 
@@ -382,7 +389,12 @@ impl<'a> Input<'a> {
             let or_raw = if self.is_member { "" } else { "; if it is a raw image, pass --format raw" };
             raw::check_kind(&self.name, Path::new(&self.hint), &self.head, &file, or_raw)?;
         }
-        let inspection = Inspection::new(&self.name, self.head.clone(), self.observer, is_detected);
+        // With --format raw, an appliance or a compressed file could be imported as it is.
+        let or_skip = match self.is_member || self.is_decompressed {
+            true => "",
+            false => " (--format raw skips this check)",
+        };
+        let inspection = Inspection::new(&self.name, self.head.clone(), self.observer, is_detected.then_some(or_skip));
         let (reader, length) = match bytes {
             Bytes::Part(part) => {
                 inspection.of_file(&part).map_err(|cause| self.failed(cause))?;

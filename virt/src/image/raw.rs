@@ -36,13 +36,21 @@ pub(super) struct Inspection {
     name: String,
     survey: Survey,
     observer: Observer,
-    /// Whether an incomplete disk is refused. Otherwise it causes a warning.
-    is_strict: bool,
+    /// The advice with which an incomplete disk is refused. `None`: it causes only a warning.
+    advice: Option<&'static str>,
+    is_like_a_disk: bool,
 }
 
 impl Inspection {
-    pub fn new(name: &str, head: Vec<u8>, observer: &Observer, is_strict: bool) -> Self {
-        Self { name: name.to_owned(), survey: Survey::new(head), observer: Arc::clone(observer), is_strict }
+    pub fn new(name: &str, head: Vec<u8>, observer: &Observer, advice: Option<&'static str>) -> Self {
+        let is_like_a_disk = partitions::is_like_a_disk(&head);
+        Self {
+            name: name.to_owned(),
+            survey: Survey::new(head),
+            observer: Arc::clone(observer),
+            advice,
+            is_like_a_disk,
+        }
     }
 
     /// Fails with `InvalidData` if the image is truncated.
@@ -64,7 +72,7 @@ impl Inspection {
         if size == 0 {
             return Ok(());
         }
-        let mut inspection = Self::new(name, disk.read(0, HEAD_BYTES.min(size)).await?, observer, false);
+        let mut inspection = Self::new(name, disk.read(0, HEAD_BYTES.min(size)).await?, observer, None);
         for offset in inspection.survey.wanted().into_iter().filter(|offset| *offset < size) {
             inspection.survey.feed(offset, &disk.read(offset, HEAD_BYTES.min(size - offset)).await?);
         }
@@ -74,15 +82,17 @@ impl Inspection {
     fn conclude(self, length: u64) -> io::Result<()> {
         let (name, layout) = (&self.name, self.survey.layout());
         let warn = |text: String| (self.observer)(Event::Note(format!("warning: {text}")));
-        let refuse = |why| io::Error::new(io::ErrorKind::InvalidData, format!("{why} (--format raw skips this check)"));
+        let advice = self.advice.unwrap_or_default();
+        let refuse = |why| io::Error::new(io::ErrorKind::InvalidData, format!("{why}{advice}"));
         if let Some(Layout { end, last, .. }) = layout.filter(|layout| length < layout.end) {
             let why = format!("it has {length} bytes, but its {last} ends at {end}");
-            if self.is_strict {
+            if self.advice.is_some() {
                 return Err(refuse(format!("it is truncated: {why}")));
             }
             warn(format!("the disk in {name} seems to be truncated: {why}"));
         }
-        if self.is_strict && !length.is_multiple_of(512) {
+        // `truncate -s 100MB` makes a valid disk of such a length.
+        if self.advice.is_some() && !self.is_like_a_disk && !length.is_multiple_of(512) {
             return Err(refuse(format!("it is truncated, or not a disk: its {length} bytes end within a sector")));
         }
         if layout.is_some_and(|layout| layout.sector == LARGE_SECTOR) {
