@@ -84,14 +84,17 @@ async fn what_if(admin: Admin, Json(request): Json<WhatIf>) -> Answer<Outlook> {
     Ok(Json(admin.cluster.env().blocking_in(&Queue::named("planning"), move || outlook(&facts, &lost)).await))
 }
 
-async fn start_scrub(admin: Admin) -> Answer<ScrubStarted> {
+async fn start_scrub(admin: Admin, caller: xsan_api::Caller) -> Answer<ScrubStarted> {
+    let silent = admin.cluster.scrub().await;
+    // Reading a bucket can cost money.
+    let reads_all = caller.role == Role::Admin;
     // The disks are scrubbed even without a quorum. `xsan scrub report` shows whether the cold tier was.
     if let Some(serving) = admin.cluster.serving()
-        && let Err(error) = xsan_serving::cold_scrub::request(serving.member()).await
+        && let Err(error) = xsan_serving::cold_scrub::request(serving.member(), reads_all).await
     {
         tracing::warn!(%error, "cannot start the scrub of the cold tiers");
     }
-    Ok(Json(ScrubStarted { silent: admin.cluster.scrub().await }))
+    Ok(Json(ScrubStarted { silent }))
 }
 
 async fn pause_job(admin: Admin, Path(job): Path<Job>, Json(request): Json<PauseJob>) -> Answer<Done> {

@@ -60,8 +60,15 @@ impl Prune {
         Ok(Self { catalog, backups, guests })
     }
 
-    /// Also deletes these backups of volumes, and the guest records that name one of them.
-    pub fn add(&mut self, backups: Vec<BackupId>) {
+    /// Also deletes these backups of volumes, and the guest records that name one of them. For each disk of a guest, the newest
+    /// intact backup of the guest that has it stays: later runs may lack the guest, or that disk.
+    pub fn add(&mut self, mut backups: Vec<BackupId>) {
+        let mut newest = BTreeMap::new();
+        for guest in self.catalog.guests.backups.iter().filter(|guest| self.catalog.is_intact(guest)) {
+            newest.extend(guest.disks.iter().map(|disk| ((guest.cluster, &guest.name, &disk.target), guest)));
+        }
+        let kept: BTreeSet<BackupId> = newest.into_values().flat_map(disks).collect();
+        backups.retain(|id| !kept.contains(id));
         let guests = self.catalog.guests.backups.iter().filter(|guest| disks(guest).any(|id| backups.contains(&id)));
         self.guests.extend(guests.map(|guest| guest.id));
         self.backups.extend(backups);
@@ -143,6 +150,17 @@ mod tests {
             labels.map(|(id, label)| Backup { label: label.map(Into::into), ..backup(id, "vm", 1, id as u64) });
         let prune = Prune::of(catalog(backups.to_vec()), &PruneOptions { retain: Some(&newest), ..Default::default() });
         assert_eq!(prune.unwrap().backups, [BackupId(2 << 96)]);
+    }
+
+    #[test]
+    fn a_schedule_keeps_the_newest_backup_of_a_guest_that_has_each_disk() {
+        let mut catalog = catalog((1..=6).map(|id| backup(id, "vm", 1, 0)).collect());
+        catalog.guests.backups = vec![guest(11, 0, &[1, 2]), guest(12, 0, &[3, 4]), guest(13, 0, &[5])];
+        catalog.guests.backups[..2].iter_mut().for_each(|guest| guest.disks[1].target = "vdb".into());
+        let mut prune = Prune::of(catalog, &PruneOptions::default()).unwrap();
+        prune.add((1..=5).map(|id| BackupId(id << 96)).collect());
+        assert_eq!(prune.backups, [1, 2].map(|id| BackupId(id << 96)));
+        assert_eq!(prune.guests, [BackupId(11 << 96)]);
     }
 
     #[test]

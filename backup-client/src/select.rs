@@ -88,7 +88,8 @@ impl Catalog {
         let pairs = own.iter().flat_map(|disk| others.iter().map(move |other| (disk, other)));
         match pairs.min_by_key(|(disk, other)| !disk.has_volume_of(other)) {
             Some((disk, other)) => disk.is_as_new_as(other),
-            None => one.made_at >= other.made_at,
+            // A record without disks cannot be restored.
+            None => others.is_empty(),
         }
     }
 

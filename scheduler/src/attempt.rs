@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{ApiError, FreezeMode, kind_name};
+use xsan_backup::Consistency;
 use xsan_cluster::Member;
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::report::BackupProgress;
@@ -174,7 +175,17 @@ impl Attempt {
             Err(error) if scheduled.freeze == FreezeMode::Required => return Err(error),
             Err(error) => return Ok((self.back_up_volumes(repository, group).await?, Some(error))),
         };
-        let consistency = found.snapshot(&self.serving, &*self.runner, scheduled, group).await?;
+        let (consistency, not_frozen) = match found.snapshot(&self.serving, &*self.runner, scheduled, group).await {
+            Ok(consistency) => (consistency, None),
+            Err(error) if scheduled.freeze == FreezeMode::Required => return Err(error),
+            // A guest whose agent hangs must not stop the backups of its volumes.
+            Err(error) => {
+                if group.volume_names(&*self.member().newest_view().await.map_err(of_cluster)?).is_err() {
+                    group.create(&self.serving).await?;
+                }
+                (Consistency::Crash, Some(error))
+            }
+        };
         let sent_bytes = self.store(repository, self.number, group).await?;
         let label = label(&series(&self.name, &self.schedule), self.number);
         let adding = self.member().env.timeout(STALL_TIMEOUT, repository.add_guest(&label, &found.guest, consistency));
@@ -185,7 +196,7 @@ impl Attempt {
             let command = format!("xsan backup schedule set {} --guest {}", self.name, quote::shell(&scheduled.domain));
             ApiError::new(ErrorKind::Invalid, text, &format!("add it with `{command}`"))
         });
-        Ok((sent_bytes, omitted))
+        Ok((sent_bytes, not_frozen.or(omitted)))
     }
 
     fn group(&self, number: u64, volumes: &[&Volume]) -> Group {

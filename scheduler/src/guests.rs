@@ -121,20 +121,22 @@ impl Found {
         snapshots: &Group,
     ) -> Result<Consistency, ApiError> {
         let member = serving.member();
-        // It may run on a host that did not respond, or that is not in the cluster.
-        if !self.guest.is_active && is_in_use(&*member.newest_view().await.map_err(of_cluster)?, &self.guest) {
-            if guest.freeze == FreezeMode::Required {
-                let text =
-                    format!("guest {} was not frozen: its volumes are in use, but no node runs it", guest.domain);
-                return Err(ApiError::new(ErrorKind::Unavailable, text, "check libvirt on the guest's host"));
-            }
-            return snapshots.create(serving).await.map(|()| Consistency::Crash);
-        }
         let request = SnapshotGuest { guest: guest.clone(), snapshots: snapshots.clone() };
         let response = match self.node {
             Some(node) => member.call(node, &request, SNAPSHOT_TIMEOUT).await,
             None => member.env.timeout(SNAPSHOT_TIMEOUT, request.perform(serving, runner)).await,
         };
-        response.unwrap_or_else(|| Err(silent())).map(|GuestState(consistency)| consistency)
+        let GuestState(consistency) = response.unwrap_or_else(|| Err(silent()))?;
+        // It may have migrated, or run on a host that did not respond or is not in the cluster.
+        let was_inactive =
+            consistency == Consistency::ShutOff || !self.guest.is_active && consistency == Consistency::Crash;
+        if !was_inactive || !is_in_use(&*member.newest_view().await.map_err(of_cluster)?, &self.guest) {
+            return Ok(consistency);
+        }
+        if guest.freeze == FreezeMode::Required {
+            let text = format!("guest {} was not frozen: its volumes are in use, but no node runs it", guest.domain);
+            return Err(ApiError::new(ErrorKind::Unavailable, text, "check libvirt on the guest's host"));
+        }
+        Ok(Consistency::Crash)
     }
 }

@@ -22,23 +22,24 @@ const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// The read rate of a pass that was not requested.
 const BYTES_PER_SECOND: f64 = (32 << 20) as f64;
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+const BUCKET_TRIES: usize = 3;
 
 fn is_enabled(view: &MetaState) -> bool {
     !view.tiers.is_empty() && view.version() >= CLOCKS_SINCE
 }
 
-/// Starts a pass that reads every object, unless one is running.
+/// Starts a pass, unless a similar one is running. With `reads_all`, it reads every object, without pauses.
 ///
 /// # Errors
 /// There is no quorum.
-pub async fn request(member: &Member) -> Result<(), ClusterError> {
+pub async fn request(member: &Member, reads_all: bool) -> Result<(), ClusterError> {
     if !is_enabled(&member.view()) {
         return Ok(());
     }
     let change = member.transact(|view, transaction| {
         let scrub = ColdScrub::of(view).unwrap_or_default();
-        if !scrub.running.is_some_and(|pass| pass.is_requested) {
-            scrub.begin(member.time().millis, true).put(view, transaction);
+        if scrub.running.is_none_or(|pass| reads_all && !pass.is_requested) {
+            scrub.begin(member.time().millis, reads_all).put(view, transaction);
         }
         Ok(())
     });
@@ -118,6 +119,9 @@ impl Scrubber {
         for id in ids {
             if id.0 != pass.volume {
                 (pass.volume, pass.segment) = (id.0, 0);
+                if self.member.env.now() >= until {
+                    return Ok(ColdScrub { running: Some(pass), ..scrub });
+                }
             }
             match self.scrub_volume(id, &mut pass, until).await {
                 Ok(true) => {}
@@ -160,45 +164,62 @@ impl Scrubber {
         // An S3 server checks its own disks and charges for reads, so an object that it lists is read only on request.
         let trusted = match pass.is_requested || has_only_directories(&view, volume) {
             true => BTreeSet::new(),
-            false => match cold.stored().await {
-                Ok(stored) => stored,
-                Err(error) => return self.wait_for_bucket(error).await,
-            },
+            false => self.with_retries(|| cold.stored()).await?,
         };
         let (ColdLosses(known), first, state) = (ColdLosses::of(&view, id), pass.segment, ColdScrub::of(&view));
+        let parents: BTreeSet<VolumeId> = cold.all().iter().map(|it| it.name.volume).filter(|it| *it != id).collect();
+        let inherited: BTreeSet<u64> =
+            parents.into_iter().flat_map(|it| ColdLosses::of(&view, it).0.into_keys()).collect();
+        let mut failure = None;
         for sealed in cold.all() {
             let (name, was_lost) = (sealed.name, known.contains_key(&sealed.name.number));
-            // The data that a clone shares is scrubbed with its parent.
-            if name.number < first || !was_lost && (name.volume != id || trusted.contains(&name)) {
+            // The data that a clone shares is read again only if its parent has lost it.
+            let is_due = if name.volume == id { !trusted.contains(&name) } else { inherited.contains(&name.number) };
+            if name.number < first || !(was_lost || is_due) {
                 continue;
             }
             let now = self.member.view();
-            let is_due_to_save = pass.segment > first && env.now() >= until;
+            let is_due_to_save = failure.is_none() && pass.segment > first && env.now() >= until;
             if is_due_to_save || !self.member.leads() || now.is_paused(Job::Scrub) || ColdScrub::of(&now) != state {
                 return Ok(false);
             }
-            let lost = match cold.check(sealed).await {
+            let lost = match self.with_retries(|| cold.check(sealed)).await {
                 Ok(lost) => lost,
-                Err(error) => return self.wait_for_bucket(error).await,
+                Err(error) => {
+                    // The other objects are still checked if the bucket responds.
+                    cold.stored().await?;
+                    failure = Some(error);
+                    continue;
+                }
             };
             if lost.is_some() != was_lost {
                 self.record(id, name.number, lost).await?;
             }
-            (pass.segment, pass.read_bytes) = (name.number + 1, pass.read_bytes.saturating_add(sealed.bytes));
+            pass.read_bytes = pass.read_bytes.saturating_add(sealed.bytes);
+            // An interrupted pass must meet the failure again.
+            if failure.is_none() {
+                pass.segment = name.number + 1;
+            }
             if !pass.is_requested {
                 env.sleep(Duration::from_secs_f64(sealed.bytes as f64 / BYTES_PER_SECOND)).await;
             }
         }
-        Ok(true)
+        failure.map_or(Ok(true), |error| Err(error.into()))
     }
 
-    /// A request to a bucket is repeated until it succeeds, because health reports the failure until then.
-    async fn wait_for_bucket(&self, error: VolumeError) -> Result<bool, ClusterError> {
-        if !matches!(error, VolumeError::Store(StoreError::Bucket { .. })) {
-            return Err(error.into());
+    /// Repeats a request that the bucket has failed. The tries are limited, so that one object cannot stop the pass.
+    async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, VolumeError>
+    where
+        F: Future<Output = Result<T, VolumeError>>,
+    {
+        for _ in 1..BUCKET_TRIES {
+            match request().await {
+                Err(VolumeError::Store(StoreError::Bucket { .. })) => {}
+                result => return result,
+            }
+            self.member.env.sleep(RETRY_AFTER).await;
         }
-        self.member.env.sleep(RETRY_AFTER).await;
-        Ok(false)
+        request().await
     }
 
     async fn record(&self, id: VolumeId, number: u64, lost: Option<Range<u32>>) -> Result<(), ClusterError> {

@@ -21,7 +21,9 @@ fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
     let objects = counted(count, "missing or damaged object");
     let message = format!("the cold tier has {at_least}{objects} of volume {name} or its snapshots");
     let otherwise = match view.is_trashed(volume.id) {
-        true => "restore the volume from the trash to see what is affected, or purge it".to_owned(),
+        true => {
+            "check its clones with `xsan volume lost`, or restore it from the trash to see what is affected".to_owned()
+        }
         false => {
             format!("rewrite the ranges that `xsan volume lost {name}` lists, and delete the snapshots that have them")
         }

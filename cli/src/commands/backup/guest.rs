@@ -131,6 +131,9 @@ async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(
             let next = format!("choose another backup from `{list}`, or restore the other disks with `{restore}`");
             return Err(refused("not_found", text, &next));
         };
+        if guest.name == args.backup {
+            catalog.warnings(backup).iter().for_each(|warning| output::remark(warning));
+        }
         disks.push((disk.target.as_str(), volume.clone()));
         // A volume can be attached twice.
         if !backups.iter().any(|(_, other)| *other == volume) {
