@@ -8,9 +8,14 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Moment;
+use xsan_types::ErrorKind;
 
 /// Health reports a clock that differs by more.
 const SKEW_MILLIS_MAX: u64 = 10_000;
+
+/// How often, and how many times, a host that has just started looks for the clock of a peer before it refuses a lock.
+const READING_EVERY: Duration = Duration::from_millis(250);
+const READING_TRIES: u32 = 40;
 
 /// A recorded time that is further in the future came from a wrong clock.
 pub const FUTURE_MILLIS_MAX: u64 = 300_000;
@@ -116,12 +121,17 @@ impl Member {
     #[must_use]
     pub fn time(&self) -> ClusterTime {
         let (view, now) = (self.view(), self.env.now());
-        let others = self.peers.clocks(now);
-        // Below that version, the other hosts may never report a clock.
-        let is_unconfirmed = others.is_empty() && view.version() >= CLOCKS_SINCE && self.has_peers(&view);
-        let time = ClusterTime::of_clocks(self.env.wall_millis(), others);
-        let limit = if is_unconfirmed { Some(0) } else { timed_millis(&view, self.env.boot_id(), now) };
+        let time = ClusterTime::of_clocks(self.env.wall_millis(), self.peers.clocks(now));
+        let limit = match self.has_peers(&view) {
+            true => self.lacks_readings(&view).then_some(0),
+            false => timed_millis(&view, self.env.boot_id(), now),
+        };
         ClusterTime { confirmed_millis: time.millis.min(limit.unwrap_or(u64::MAX)), ..time }
+    }
+
+    /// Whether other hosts have clocks, and none is known. Below that version, they may never report one.
+    fn lacks_readings(&self, view: &MetaState) -> bool {
+        view.version() >= CLOCKS_SINCE && self.has_peers(view) && self.peers.clocks(self.env.now()).is_empty()
     }
 
     fn has_peers(&self, view: &MetaState) -> bool {
@@ -129,13 +139,25 @@ impl Member {
         self.own().is_some() && view.nodes.values().any(|node| is_member(node.state) && !self.is(node.id))
     }
 
-    /// Returns the end of a lock that starts now. If no other clock is known, it also starts a timer for the lock.
+    /// Returns the end of a lock that starts now. A host without peers also starts a timer for the lock.
     ///
     /// # Errors
-    /// The timer cannot be stored.
+    /// No clock of a peer is known, or the timer cannot be stored.
     pub async fn start_lock(&self, for_millis: u64) -> Result<u64, ClusterError> {
+        let mut tries = 0;
+        while self.lacks_readings(&self.view()) {
+            tries += 1;
+            if tries > READING_TRIES {
+                return Err(ClusterError::Refused {
+                    kind: ErrorKind::Unavailable,
+                    message: "cannot lock a snapshot, because no other host has confirmed this host's clock".into(),
+                    next_step: "see `xsan health`, and try again when another host is online".into(),
+                });
+            }
+            self.env.sleep(READING_EVERY).await;
+        }
         let (view, now, started_millis) = (self.view(), self.env.now(), self.time().latest_millis);
-        if self.peers.clocks(now).is_empty() && (view.version() >= CLOCKS_SINCE || !self.has_peers(&view)) {
+        if !self.has_peers(&view) {
             let ends_nanos = now.after(Duration::from_millis(for_millis)).0;
             let timer = LockTimer { boot_id: self.env.boot_id(), started_millis, started_nanos: now.0, ends_nanos };
             let store = |view: &MetaState, changes: &mut Transaction| {

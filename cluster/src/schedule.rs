@@ -64,16 +64,22 @@ pub fn kept_in_order<T: Copy + Ord>(schedule: &Schedule, oldest_first: Vec<(u64,
     let newest_first = || oldest_first.iter().rev();
     let mut kept: BTreeSet<T> = newest_first().take(schedule.keep as usize).map(|(_, one)| *one).collect();
     for (length, offset, count) in [(DAY_MILLIS, 0, schedule.daily), (WEEK_MILLIS, MONDAY_MILLIS, schedule.weekly)] {
+        let period_of = |(at, _): &(u64, T)| at.saturating_add(offset) / length;
+        // Where dates run backwards, one of two is wrong. Neither counts, so that a wrong one displaces no true period.
+        let pairs = oldest_first.windows(2).map(|pair| [period_of(&pair[0]), period_of(&pair[1])]);
+        let doubtful: BTreeSet<u64> = pairs.filter(|[older, newer]| older > newer).flatten().collect();
         let (mut periods, mut previous) = (BTreeSet::new(), None);
-        for (at, one) in newest_first() {
-            let period = at.saturating_add(offset) / length;
-            periods.insert(period);
-            if periods.len() > count as usize {
+        for item in newest_first() {
+            let period = period_of(item);
+            if !doubtful.contains(&period) {
+                periods.insert(period);
+            }
+            if count == 0 || periods.len() > count as usize {
                 break;
             }
             // A period that a wrong clock has repeated counts once, and keeps the last item of each occurrence.
             if previous.replace(period) != Some(period) {
-                kept.insert(*one);
+                kept.insert(item.1);
             }
         }
     }
@@ -137,10 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_clock_does_not_displace_the_last_item_of_the_day_that_it_shows() {
+    fn a_wrong_date_displaces_no_daily_item_and_is_deleted_in_its_turn() {
         let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 3, weekly: 0 };
-        let items = [1, 2, 3, 2].into_iter().map(|day| day * DAY_MILLIS).zip(0..).collect();
-        assert_eq!(kept_in_order(&schedule, items), BTreeSet::from([0, 1, 2, 3]));
+        let kept_of =
+            |days: &[u64]| kept_in_order(&schedule, days.iter().map(|day| day * DAY_MILLIS).zip(0..).collect());
+        for days in [[1, 2, 3, 2], [1, 2, 9, 3], [1, 2, 0, 3]] {
+            assert_eq!(kept_of(&days), BTreeSet::from([0, 1, 2, 3]), "{days:?}");
+        }
+        assert_eq!(kept_of(&[2, 9, 3, 4, 5, 6, 7]), BTreeSet::from([4, 5, 6]));
     }
 
     #[test]

@@ -193,11 +193,13 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         guest: args.guest.or(args.no_guest.then(String::new)),
         freeze: args.freeze,
     };
-    let old = list(client).await?.iter().find(|info| info.name == args.name).map(rule);
+    let old = list(client).await?.into_iter().find(|info| info.name == args.name);
     let set: BackupScheduleSet = client.post(&route!("/v1/backup-schedules/{}", args.name), &request).await?;
     if let Some(old) = old {
         let command = format!("xsan backup schedule set {}", args.name);
-        super::retention::warn_if_shorter("backups", &command, old, rule(&set.schedule));
+        super::retention::warn_if_shorter("backups", &command, rule(&old), rule(&set.schedule));
+        let (before, after) = (old.time_zone.as_deref(), set.schedule.time_zone.as_deref());
+        super::retention::warn_if_zone_changed("backups", &command, rule(&old), before, after);
     }
     super::retention::check_time_zone(request.time_zone.as_deref(), set.schedule.time_zone.as_deref())?;
     output::show(output, &set, || show(&set.schedule));

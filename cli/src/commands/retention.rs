@@ -40,6 +40,23 @@ pub(super) fn warn_if_shorter(items: &str, command: &str, old: SetSchedule, new:
     ));
 }
 
+/// Warns if the days and weeks of a schedule now end at another time, which changes the last item of each.
+pub(super) fn warn_if_zone_changed(
+    items: &str,
+    command: &str,
+    rule: SetSchedule,
+    old: Option<&str>,
+    new: Option<&str>,
+) {
+    if old != new && (rule.daily > 0 || rule.weekly > 0) {
+        output::remark(&format!(
+            "warning: days and weeks now end at another time, so the next run may delete some daily and weekly {items}; to \
+             undo this, run `{command} --time-zone {}`",
+            old.unwrap_or("UTC")
+        ));
+    }
+}
+
 /// Fails if a daemon of an older release has ignored the time zone of a request.
 pub(super) fn check_time_zone(requested: Option<&str>, stored: Option<&str>) -> Result<(), Failure> {
     if requested.is_none_or(|name| stored.is_some() || name.eq_ignore_ascii_case("UTC")) {

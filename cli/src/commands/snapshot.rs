@@ -211,13 +211,21 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
     };
     let request = ChangeSchedule::to(new, change.time_zone);
     let done: Done = client.post(&route!("/v1/volumes/{}/schedule", volume), &request).await?;
-    if let Some(old) = before.schedule {
-        retention::warn_if_shorter("snapshots", &format!("xsan snapshot schedule {volume}"), old, new);
-    }
     let zone = match request.time_zone {
         Some(_) => client.volume(volume).await?.schedule_time_zone,
-        None => before.schedule_time_zone,
+        None => before.schedule_time_zone.clone(),
     };
+    if let Some(old) = before.schedule {
+        let command = format!("xsan snapshot schedule {volume}");
+        retention::warn_if_shorter("snapshots", &command, old, new);
+        retention::warn_if_zone_changed(
+            "snapshots",
+            &command,
+            old,
+            before.schedule_time_zone.as_deref(),
+            zone.as_deref(),
+        );
+    }
     retention::check_time_zone(request.time_zone.as_deref(), zone.as_deref())?;
     let SetSchedule { every_seconds, keep, daily, weekly } = new;
     let text = format!(
