@@ -207,7 +207,11 @@ async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume
         Err(ClusterError::Meta(MetaError::SnapshotLocked(_))) => return Err(locked_snapshot(cluster, view, volume)),
         Err(error) => return Err(error),
     }
-    cluster.retire(volume.id).await.map(|()| Deleted::ForGood)
+    match cluster.retire(volume.id).await {
+        // The leader also deletes what was given up, and may be faster.
+        Err(error) if error.kind() != xsan_types::ErrorKind::NotFound => Err(error),
+        _ => Ok(Deleted::ForGood),
+    }
 }
 
 async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: Deletion) -> Result<u64, ClusterError> {
