@@ -8,9 +8,9 @@ use xsan_types::VolumeId;
 /// `None`: the volume is complete.
 pub(super) fn incomplete_info(facts: &Facts, volume: VolumeId) -> Option<IncompleteInfo> {
     let (view, mark) = (&facts.view, facts.view.incomplete(volume)?);
-    let owner = view.hosts.served.get(&volume).and_then(|served| view.node(served.node));
-    let reports = |owner| facts.nodes.iter().any(|node| node.id == owner && node.told().is_some());
-    let is_silent = owner.is_some_and(|owner| answers(owner.state) && !reports(owner.id));
+    // The writer may run on any host.
+    let is_online = |node| view.node(node).is_some_and(|node| answers(node.state));
+    let is_silent = facts.nodes.iter().any(|node| is_online(node.id) && node.told().is_none());
     // Only the writer can connect.
     let is_connected = facts.volume(volume).is_some_and(|report| report.clients > 0);
     // A writer that has lost its connection stays attached until its process is known to have exited (RFC 0047).

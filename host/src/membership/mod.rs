@@ -32,6 +32,8 @@ const DOWN_ANSWERS_WITHIN: Duration = Duration::from_millis(250);
 
 /// How often a status asks a host that is marked up.
 const REPORT_ATTEMPTS: usize = 3;
+/// The pause between those attempts. It exceeds the first backoff of a broken connection.
+const RECONNECT_WITHIN: Duration = Duration::from_millis(100);
 
 /// Asks a host to scrub its devices now.
 #[derive(Serialize, Deserialize)]
@@ -176,23 +178,23 @@ impl Membership {
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Repeats a request that has timed out while the node's heartbeats still arrive: it is busy, not offline.
+    /// Repeats a request that has failed while the node's heartbeats still arrive: it is busy, not offline. A short stall also
+    /// breaks the connection, which fails other requests at once.
     async fn ask_while_up<F>(&self, node: NodeId, report_of: impl Fn(NodeId) -> F) -> Option<NodeReport>
     where
         F: Future<Output = Option<NodeReport>>,
     {
         let Member { env, group, .. } = &self.member;
-        for _ in 0..REPORT_ATTEMPTS {
-            let began = env.now();
+        for attempt in 0..REPORT_ATTEMPTS {
+            if attempt > 0 {
+                env.sleep(RECONNECT_WITHIN).await;
+            }
             if let Some(report) = report_of(node).await {
                 return Some(report);
             }
             let is_up = self.member.view().node(node).is_some_and(|node| node.state == NodeState::Up)
                 && group.status().borrow().leader.is_some();
-            if !is_up
-                || env.now().since(began) < DOWN_ANSWERS_WITHIN
-                || self.links.unreachable(env.now()).contains(&node)
-            {
+            if !is_up || self.links.unreachable(env.now()).contains(&node) {
                 break;
             }
         }

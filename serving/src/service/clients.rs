@@ -16,6 +16,9 @@ use xsan_types::VolumeId;
 const RESPOND_WITHIN: Duration = Duration::from_secs(3);
 /// The same for a host that is marked down. It may still have clients.
 const DOWN_RESPOND_WITHIN: Duration = Duration::from_millis(500);
+/// For how long, and how often, a failed request to a node that is up is repeated.
+const RETRY_FOR: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long a release waits for the metadata.
 const RELEASE_FOR: Duration = Duration::from_secs(10);
 
@@ -74,7 +77,16 @@ impl Serving {
             |node: &&Node| node.state != NodeState::Removed && member.own().is_some_and(|own| own != node.id);
         let calls = view.nodes.values().filter(is_other).map(|node| async {
             let timeout = if answers(node.state) { RESPOND_WITHIN } else { DOWN_RESPOND_WITHIN };
-            Some((node.id, member.call(node.id, request, timeout).await?))
+            let began = member.env.now();
+            // A short stall of a node breaks its connection, and its former clients would then seem to be connected.
+            let is_up = || member.view().node(node.id).is_some_and(|node| node.state == NodeState::Up);
+            loop {
+                match member.call(node.id, request, timeout).await {
+                    Some(known) => return Some((node.id, known)),
+                    None if is_up() && member.env.now().since(began) < RETRY_FOR => member.env.sleep(RETRY_AFTER).await,
+                    None => return None,
+                }
+            }
         });
         let calls = futures::future::join_all(calls);
         let (here, others) = futures::future::join(self.clients_here(request.clone()), calls).await;
