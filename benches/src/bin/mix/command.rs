@@ -83,6 +83,14 @@ impl Xsan<'_> {
             if was_repeated && self.done_if == Some(kind) {
                 return Ok(Answer { documents: Vec::new(), is_negative: false, was_repeated, host });
             }
+            let advised = error["next_step"].as_str().and_then(|step| step.split_once("`xsan volume release "));
+            if let Some((volume, _)) = advised.and_then(|(_, rest)| rest.split_once('`'))
+                && world.may_await_client(volume)
+                && began.elapsed() < TIME_LIMIT
+            {
+                world.xsan(self.actor, host, format!("volume release {volume}")).run()?;
+                continue;
+            }
             let is_leftover = was_repeated && self.undo.is_some() && kind == "exists";
             let is_explained = (TEMPORARY.contains(&kind) || is_leftover) && world.has_failure_since(began);
             if !is_explained || began.elapsed() > TIME_LIMIT {

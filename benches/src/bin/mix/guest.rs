@@ -112,12 +112,14 @@ impl<'a> Guest<'a> {
                 }
                 self.size()?;
             }
+            self.world.note_disconnect(&self.how.export);
         }
         Ok(())
     }
 
     pub fn size(&mut self) -> Result<usize> {
-        self.call(async |connection| Ok(connection.size() as usize))
+        // The read shows that the connection still works.
+        self.call(async |connection| connection.read(0, 512).await.map(|_| connection.size() as usize))
     }
 
     /// Sends all changes at once.

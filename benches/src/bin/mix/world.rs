@@ -1,7 +1,7 @@
 //! What all threads share: the cluster, the current failure, the pace, and the record of steps and findings.
 
 use crate::Options;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,8 @@ pub const POOLS: [&str; 3] = ["default", "mirror", "safe"];
 pub const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// Idle daemons use CPU time too, so the pace may be unattainable.
 const PACE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A host records a disconnect within about a second.
+const RECORDED_WITHIN: Duration = Duration::from_secs(3);
 const LAST_STEPS: usize = 12;
 
 pub fn key_file(dir: &Path) -> PathBuf {
@@ -46,6 +48,10 @@ struct State {
     is_held: bool,
     /// When the cluster recovered from the last failure; `None` during one.
     calm_since: Option<Instant>,
+    /// When a guest last disconnected from each export.
+    disconnects: BTreeMap<String, Instant>,
+    /// The exports whose host may have failed before it recorded a disconnect.
+    unrecorded: BTreeSet<String>,
     log: std::fs::File,
     counts: BTreeMap<&'static str, u64>,
     findings: Vec<String>,
@@ -61,6 +67,8 @@ impl World {
             offline: None,
             is_held: false,
             calm_since: Some(Instant::now()),
+            disconnects: BTreeMap::new(),
+            unrecorded: BTreeSet::new(),
             log: std::fs::File::create(dir.join("steps.log"))?,
             counts: BTreeMap::new(),
             findings: Vec::new(),
@@ -162,6 +170,18 @@ impl World {
     pub fn set_offline(&self, host: Option<usize>) {
         let mut state = self.state();
         (state.offline, state.calm_since) = (host, None);
+        let recent =
+            std::mem::take(&mut state.disconnects).into_iter().filter(|(_, at)| at.elapsed() < RECORDED_WITHIN);
+        state.unrecorded.extend(recent.map(|(export, _)| export));
+    }
+
+    pub fn note_disconnect(&self, export: &str) {
+        self.state().disconnects.insert(export.to_owned(), Instant::now());
+    }
+
+    /// Whether a failure explains that XSAN still waits for a client of this volume.
+    pub fn may_await_client(&self, volume: &str) -> bool {
+        self.state().unrecorded.iter().any(|export| export.split('#').next() == Some(volume))
     }
 
     pub fn set_recovered(&self) {
