@@ -18,10 +18,12 @@ fn all_there(view: &MetaState, known: &Known<'_>) -> bool {
     view.devices.keys().filter(|device| view.is_placed(**device)).all(|device| known.is_present(*device))
 }
 
-/// Pools with a position on a node that is down.
-fn pools_without_a_host(view: &MetaState) -> BTreeSet<PoolId> {
+/// Pools with a position on a node that is down, or on a device that was given up.
+fn degraded_pools(view: &MetaState) -> BTreeSet<PoolId> {
     let down = view.nodes.values().filter(|node| node.state == NodeState::Down);
-    let devices: Vec<DeviceId> = down.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).collect();
+    let offline = down.flat_map(|node| view.devices_of(node.id)).map(|device| device.id);
+    let given_up = view.lost_devices.iter().chain(view.removed_devices.iter()).copied();
+    let devices: Vec<DeviceId> = offline.chain(given_up).collect();
     let short = view.pools.values().filter(|pool| devices.iter().any(|device| pool.table.holds(*device)));
     short.map(|pool| pool.id).collect()
 }
@@ -43,7 +45,7 @@ impl Watch {
     /// What has changed since.
     pub fn news(&mut self, view: &MetaState, known: &Known<'_>, reports: &Reports) -> News {
         let mut news = News::new();
-        let short = pools_without_a_host(view);
+        let short = degraded_pools(view);
         let (mut lacking, mut unchecked) = (0, 0);
         for volume in view.live_volumes().filter(|volume| needs_redundancy(view, known, volume)) {
             let condition = known.condition(volume);
@@ -94,7 +96,7 @@ impl Watch {
 impl Watch {
     fn look_for_losses(&mut self, view: &MetaState, known: &Known<'_>, news: &mut News) {
         let before = std::mem::take(&mut self.lost);
-        for volume in view.live_volumes() {
+        for volume in view.live_volumes().filter(|volume| needs_redundancy(view, known, volume)) {
             let Condition::Closed(Fault { is_lost: true, why }) = known.condition(volume) else { continue };
             self.lost.insert(volume.id);
             if !before.contains(&volume.id) {

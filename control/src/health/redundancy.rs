@@ -117,7 +117,9 @@ impl Found {
     pub(super) fn damage(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
         let mut counts: BTreeMap<_, usize> = BTreeMap::new();
         for damage in node.scrub.iter().flat_map(|report| &report.damage) {
-            let is_held = node.devices.iter().any(|one| one.id == damage.device.to_string() && one.state != "empty");
+            // A device that does not work has its own problem, and all its shards count as missing.
+            let mut working = node.devices.iter().filter(|one| !(one.failed || one.missing || one.given_up));
+            let is_held = working.any(|one| one.id == damage.device.to_string() && one.state != "empty");
             if let Some(left) = damage.left.as_ref().filter(|_| is_held) {
                 *counts.entry((damage.volume, damage.device, left)).or_default() += 1;
             }

@@ -165,12 +165,16 @@ fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
 /// One job for each volume that has counted its degraded segments, and one for all others that wait for the same thing.
 fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
     let job = |subject, wait: Option<RepairWait>, count: Option<String>| {
-        let reasons: Vec<&str> = count.as_deref().into_iter().chain(wait.map(RepairWait::reason)).collect();
+        let remedy = wait.filter(|wait| *wait == RepairWait::NoTarget).map(RepairWait::advice);
+        let reasons: Vec<&str> =
+            count.as_deref().into_iter().chain(wait.map(RepairWait::reason)).chain(remedy).collect();
         let is_waiting = !matches!(wait, None | Some(RepairWait::Checking));
         job("repair", subject, is_waiting, (!reasons.is_empty()).then(|| reasons.join("; ")))
     };
     let (mut jobs, mut uncounted) = (Vec::new(), BTreeMap::<_, Vec<&str>>::new());
-    for volume in volumes.iter().filter(|volume| volume.redundancy == "mending") {
+    let is_due =
+        |volume: &&VolumeInfo| volume.redundancy == "mending" || volume.repair_waits == Some(RepairWait::NoTarget);
+    for volume in volumes.iter().filter(is_due) {
         match volume.engine.as_ref().filter(|engine| engine.segments_with_holes > 0) {
             Some(engine) => {
                 let count = format!("{} of {} segments degraded", engine.segments_with_holes, engine.segments);

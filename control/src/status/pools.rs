@@ -2,7 +2,7 @@
 
 use crate::health::Filling;
 use crate::survival::Survival;
-use crate::survival::offline::{has_too_few_shards, names_of_away, offline_devices};
+use crate::survival::offline::{has_too_few_shards, names_of_away, needs_redundancy, offline_devices};
 use std::collections::BTreeSet;
 use xsan_api::{PoolRoom, PoolStatus, VolumeInfo};
 use xsan_cluster::capacity::Room;
@@ -75,13 +75,16 @@ pub(super) fn pool_statuses(
     let view = &facts.view;
     let status = |(pool, room): (&raft_meta::Pool, &Room)| {
         let (away, verdict) = (offline_devices(facts, pool), survival.pools.get(&pool.id).cloned().unwrap_or_default());
-        let has_losses = view.volumes_in(pool.id).any(|volume| has_too_few_shards(facts, known, volume));
+        let has_losses = view
+            .volumes_in(pool.id)
+            .any(|volume| has_too_few_shards(facts, known, volume) && needs_redundancy(view, known, volume));
         let waits_for = names_of_away(facts, &verdict.waits_for);
         let names = names_of_away(facts, &away);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
         let leaving = with_leaving.len() - own.len();
         let in_trash = trash.iter().filter(|volume| volume.pool == pool.name.as_str());
+        let counted_trash = in_trash.clone().count();
         let with_trash: Vec<&VolumeInfo> = with_leaving.into_iter().chain(in_trash).collect();
         let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
         let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
@@ -97,7 +100,7 @@ pub(super) fn pool_statuses(
             volumes: own.len(),
             survives: if has_losses { Some(0) } else { verdict.spare },
             quorum_survives: survival.quorum.spare(view, pool.failure_domain),
-            state: pool_state(&names, &waits_for, &with_trash, leaving),
+            state: pool_state(&names, &waits_for, &with_trash, leaving, counted_trash),
             condition: None,
             away: names,
             needed_back: verdict.needed_back,
@@ -113,9 +116,17 @@ pub(super) fn pool_statuses(
 }
 
 /// How a pool is, for people.
-fn pool_state(away: &[String], waits_for: &[String], volumes: &[&VolumeInfo], leaving: usize) -> String {
+fn pool_state(
+    away: &[String],
+    waits_for: &[String],
+    volumes: &[&VolumeInfo],
+    leaving: usize,
+    trashed: usize,
+) -> String {
     let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
-    let of_all = |some: usize, what: &str| format!("{some} of {} volumes {what}", volumes.len());
+    // The list of volumes omits the trash, so the totals would seem to disagree.
+    let trash = if trashed > 0 { format!(" (including {trashed} in the trash)") } else { String::new() };
+    let of_all = |some: usize, what: &str| format!("{some} of {} volumes{trash} {what}", volumes.len());
     match (count("lost"), away, count("mending"), count("unchecked")) {
         (lost @ 1.., ..) => of_all(lost, "lost"),
         _ if !waits_for.is_empty() && !volumes.is_empty() => format!("waits for {}", waits_for.join(", ")),

@@ -111,7 +111,8 @@ fn a_volume_in_the_trash_counts_unless_it_is_lost_and_no_guest_can_read_it() {
     assert!(status(&facts).reasons[0].starts_with("volume v (in the trash) is degraded"));
     served(&mut facts, cluster.volume).engine.segments_lost = 1;
     report(&mut facts, 1).findings[0].fault = serde_json::from_value(json!({ "is_lost": true, "why": "" })).ok();
-    assert_eq!(status(&facts).health, "ok");
+    let status = status(&facts);
+    assert_eq!((status.health.as_str(), status.pools[0].survives), ("ok", Some(1)));
 }
 
 #[test]
@@ -238,4 +239,41 @@ fn no_check_is_promised_for_a_volume_that_cannot_be_opened() {
     owner.take_overs_waiting.insert(cluster.volume, "n3 does not answer".into());
     let at_risk = data_loss(&facts, &[DeviceId(3)].into());
     assert!(at_risk[0].why.ends_with("n3 does not answer"), "{}", at_risk[0].why);
+}
+
+/// A 2+1 pool whose third host was given up and removed.
+fn remove_third_host(cluster: &mut Cluster) {
+    let (node, device) = (NodeId(3), DeviceId(3));
+    let removed = Command::SetNodeState { node, state: NodeState::Removed };
+    for command in [Command::LoseDevice { device }, Command::RemoveLostDevice { device }, removed] {
+        cluster.state.apply(&command).expect("removed");
+    }
+    cluster.down = vec![3];
+}
+
+#[test]
+fn positions_on_a_removed_disk_are_missing_in_status_jobs_and_events() {
+    let mut cluster = Cluster::new(3, "2+1");
+    remove_third_host(&mut cluster);
+    let facts = cluster.facts();
+    let status = status(&facts);
+    assert_eq!(status.volumes[0].lacks, ["a removed disk"]);
+    assert!(status.jobs.iter().any(|job| job.job == "repair" && job.state == "waits"), "{:?}", status.jobs);
+    let reports = xsan_cluster::report::Reports { nodes: std::collections::BTreeMap::new(), others: Vec::new() };
+    let known = Known::new(&facts.view, facts.reports());
+    let news = crate::events::Watch::default().news(&facts.view, &known, &reports);
+    assert!(news.iter().any(|event| event.0 == "redundancy_lost"), "{news:?}");
+}
+
+#[test]
+fn damage_on_a_failed_device_is_not_reported_again() {
+    let cluster = Cluster::new(3, "2+1");
+    let mut facts = cluster.facts();
+    let (device, volume, left) = (DeviceId(2), cluster.volume, Some("unreadable".to_owned()));
+    let damage = vec![xsan_api::Damage { at_millis: 0, device, volume, shard: String::new(), id: None, left }];
+    report(&mut facts, 2).scrub = Some(xsan_api::ScrubReport { damage, ..Default::default() });
+    assert!(codes(&status(&facts)).contains(&"DATA_DAMAGED"));
+    report(&mut facts, 2).devices[0].failed = true;
+    let status = status(&facts);
+    assert_eq!((status.health.as_str(), status.volumes[0].redundancy.as_str()), ("degraded", "lacking"));
 }

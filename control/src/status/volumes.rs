@@ -4,7 +4,9 @@ use super::encryption::encryption;
 use super::parents::{in_trash, inherit_redundancy};
 use super::pool_moves::pool_move;
 use super::repair::RepairFacts;
-use crate::survival::offline::{Away, names_of_away, names_of_nodes, offline_devices};
+use crate::survival::offline::{
+    Away, damaged_devices, name_of_removed, names_of_away, names_of_nodes, offline_devices,
+};
 use crate::survival::{Scenario, Survival, assess_with};
 use raft_meta::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
@@ -168,7 +170,7 @@ pub(super) fn volume_infos(
             ends.is_some_and(|[one, other]| survival.broken_links.contains(&[one.min(other), one.max(other)]))
         };
         let intake = |device| if is_cut_off(device) { Intake::Gone } else { intake(known, device) };
-        let (redundancy, lacks) = redundancy(&condition, away, known.damaged(volume), intake);
+        let (redundancy, lacks) = redundancy(&condition, away, damaged_devices(view, known, volume), intake);
         let repair_waits = match redundancy {
             "mending" => repair_facts(facts, volume).wait(),
             "lacking"
@@ -230,7 +232,7 @@ pub(super) fn volume_infos(
             condition: None,
             redundancy: redundancy.to_owned(),
             repair_waits,
-            lacks: names_of_nodes(facts, &lacks),
+            lacks: names_of_nodes(facts, &lacks).into_iter().chain(name_of_removed(facts, &lacks)).collect(),
             node: server
                 .filter(|node| !node.address.is_empty())
                 .and_then(|node| view.node(node.id))

@@ -13,7 +13,7 @@ pub(crate) fn needs_redundancy(view: &MetaState, known: &Known<'_>, volume: &raf
     let is_beyond_help = || {
         view.is_held(volume.id)
             || matches!(known.condition(volume), Condition::Closed(_))
-            || !known.damaged(volume).is_empty()
+            || !damaged_devices(view, known, volume).is_empty()
             || known.lost_origin(volume).is_some()
     };
     let is_read = || view.readers_of(volume.id).into_iter().any(|clone| !view.is_trashed(clone));
@@ -21,6 +21,11 @@ pub(crate) fn needs_redundancy(view: &MetaState, known: &Known<'_>, volume: &raf
         Some(trashed) if !is_read() => !trashed.is_given_up && !is_beyond_help(),
         _ => true,
     }
+}
+
+/// The working devices with damaged shards of a volume. All shards of any other device count as missing already.
+pub(crate) fn damaged_devices(view: &MetaState, known: &Known<'_>, volume: &raft_meta::Volume) -> BTreeSet<DeviceId> {
+    known.damaged(volume).into_iter().filter(|device| known.is_present(*device) && !view.is_given_up(*device)).collect()
 }
 
 /// Why waiting will not get a volume checked. `present` is the outcome without further failures.
@@ -87,10 +92,10 @@ pub(crate) fn names_of_nodes(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec
 pub(crate) fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
     let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device) || facts.has_failed(**device));
     let disks = names_of_nodes(facts, &missing).into_iter().map(|node| format!("a disk of {node}"));
-    let removed = devices.iter().any(|device| facts.view.removed_devices.contains(device));
-    names_of_nodes(facts, &silent)
-        .into_iter()
-        .chain(disks)
-        .chain(removed.then(|| "a removed disk".to_owned()))
-        .collect()
+    names_of_nodes(facts, &silent).into_iter().chain(disks).chain(name_of_removed(facts, devices)).collect()
+}
+
+/// One name for those of these devices that were removed, and so have no node.
+pub(crate) fn name_of_removed(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Option<String> {
+    devices.iter().any(|device| facts.view.removed_devices.contains(device)).then(|| "a removed disk".to_owned())
 }
