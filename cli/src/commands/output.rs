@@ -89,7 +89,7 @@ pub(super) fn moving(progress: &MoveStatus) -> String {
     let rest = match (&progress.waits_for, progress.eta_seconds) {
         (Some(reason), _) => format!("waiting: {reason}"),
         (None, Some(seconds)) => format!("{}/s, {} left", format_bytes(progress.rate), duration(seconds)),
-        (None, None) if progress.is_rebuilt => "rebuilding from other devices because it is offline".to_owned(),
+        (None, None) if progress.is_rebuilt => "rebuilding from other devices".to_owned(),
         (None, None) => "starting".to_owned(),
     };
     format!("pool {}: {done} of {total} moved off device {device} of {}: {rest}", progress.pool, progress.node)

@@ -2,6 +2,7 @@
 
 use super::{Found, Seen};
 use crate::headroom::{domains, misfit};
+use raft_meta::{MetaState, Pool, Volume};
 use xsan_api::text::counted;
 use xsan_api::{DeviceInfo, NodeStatus};
 
@@ -12,6 +13,11 @@ pub(super) fn node_command(node: &str) -> String {
 
 fn device_command(device: &str) -> String {
     format!("`xsan device remove {device} --accept-data-loss`")
+}
+
+/// Whether a pool has lost positions that the remaining devices cannot take.
+pub(super) fn is_undersized(view: &MetaState, pool: &Pool) -> bool {
+    !view.lost_targets(pool).is_empty() && misfit(view, pool).is_some()
 }
 
 impl Seen<'_> {
@@ -71,9 +77,7 @@ impl Found {
     /// Pools that have fewer failure domains left than their scheme has shards.
     pub(super) fn undersized_pools(&mut self, seen: &Seen<'_>) {
         let view = &seen.facts.view;
-        for pool in
-            view.pools.values().filter(|pool| !view.lost_targets(pool).is_empty() && misfit(view, pool).is_some())
-        {
+        for pool in view.pools.values().filter(|pool| is_undersized(view, pool)) {
             let (name, level, scheme) = (pool.name.as_str(), pool.failure_domain, pool.scheme);
             let left = domains(view, pool);
             let effect = match left < scheme.k() {
@@ -84,14 +88,7 @@ impl Found {
                 "pool {name} needs {} with disks, but has {left}: {effect}",
                 counted(scheme.width(), level.to_string())
             );
-            let smaller = match view.volumes_in(pool.id).next() {
-                None => format!("delete the pool with `xsan pool delete {name}`"),
-                Some(_) => format!(
-                    "create a pool that fits (`xsan pool create NEW --replicas {}`), move each volume there (`xsan volume set \
-                     VOLUME --pool NEW`), and run `xsan pool delete {name}` when they have moved",
-                    left.clamp(1, 3)
-                ),
-            };
+            let smaller = next_step_to_delete(view, pool, left);
             let advice = format!(
                 "add a disk to a host that has none (`xsan device add PATH`) or add a host (`xsan cluster token`), and the \
                  rebuild starts automatically; or {smaller}"
@@ -99,4 +96,37 @@ impl Found {
             self.warn("POOL_UNDERSIZED", name, text, advice);
         }
     }
+}
+
+/// What must be done next to delete a pool that has `left` failure domains.
+fn next_step_to_delete(view: &MetaState, pool: &Pool, left: usize) -> String {
+    let delete = format!("`xsan pool delete {}`", pool.name);
+    let users = || view.volumes_in(pool.id);
+    let clones = || users().flat_map(|parent| view.readers_of(parent.id)).filter_map(|clone| view.volume(clone));
+    let is_trashed = |volume: &&Volume| view.is_trashed(volume.id);
+    let step = if users().any(|volume| volume.pool == pool.id && !is_trashed(&volume)) {
+        format!(
+            "create a pool that fits (`xsan pool create NEW --replicas {}`) and move each volume there (`xsan volume set \
+             VOLUME --pool NEW`)",
+            left.clamp(1, 3)
+        )
+    } else if let Some(clone) = clones().find(|clone| !is_trashed(clone) && !view.flattening.contains(&clone.id)) {
+        format!("flatten the clone that still reads from the pool (`xsan volume flatten {}`)", clone.name)
+    } else if let Some(unread) =
+        clones().chain(users()).filter(is_trashed).find(|volume| view.readers_of(volume.id).is_empty())
+    {
+        let name = unread.name.as_str();
+        match view.volume_named(name) {
+            // The command would delete the other volume of that name.
+            Some(_) => format!("wait until the deleted volume {name} expires from the trash (see `xsan volume trash`)"),
+            None => {
+                format!("purge the volume in the trash that still uses the pool (`xsan volume delete {name} --now`)")
+            }
+        }
+    } else if users().next().is_some() {
+        "let the jobs in `xsan job list` finish, and delete the snapshots that they wait for".to_owned()
+    } else {
+        return format!("delete the pool with {delete}");
+    };
+    format!("{step}, then run {delete} when nothing uses the pool")
 }

@@ -208,8 +208,13 @@ impl Found {
                 "{} is the only metadata voter: if it is lost, the cluster stops until you run `xsan cluster recover`",
                 voter.name
             );
-            let advice = "add a third host (`xsan cluster token`); with two hosts, guest I/O is also blocked while either \
-                 host is down";
+            let advice = match seen.nodes.iter().filter(|node| node.state != "removed").count() {
+                1 => "add two more hosts (`xsan cluster token`); the metadata needs three to survive the loss of one",
+                _ => {
+                    "add a third host (`xsan cluster token`); with two hosts, guest I/O is also blocked while either \
+                 host is down"
+                }
+            };
             self.add("SINGLE_VOTER", "info", &voter.name, text, advice);
         }
     }

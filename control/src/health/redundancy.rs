@@ -1,5 +1,6 @@
 //! Volumes whose shards are missing, damaged or not checked. Those in the trash count: clones read them, and they can be restored.
 
+use super::give_up::is_undersized;
 use super::{Found, Seen, serves, subject, these, volume_names};
 use crate::survival::offline::check_blocked_by;
 use std::collections::BTreeMap;
@@ -28,6 +29,11 @@ fn repair_advice(seen: &Seen<'_>, volumes: &[&VolumeInfo], lacks: &[String], wai
         Some(wait @ RepairWait::Offline) => {
             let cause = seen.advice_for_running(lacks).or_else(|| bring_back(lacks, seen.nodes));
             return cause.unwrap_or_else(|| wait.advice().to_owned());
+        }
+        Some(wait @ RepairWait::NoTarget)
+            if seen.facts.view.pools.values().any(|pool| is_undersized(&seen.facts.view, pool)) =>
+        {
+            &format!("{}; to continue without one, follow the advice for POOL_UNDERSIZED", wait.advice())
         }
         Some(wait) => wait.advice(),
     };

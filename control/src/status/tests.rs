@@ -241,11 +241,10 @@ fn no_check_is_promised_for_a_volume_that_cannot_be_opened() {
     assert!(at_risk[0].why.ends_with("n3 does not answer"), "{}", at_risk[0].why);
 }
 
-/// A 2+1 pool whose third host was given up and removed.
-fn remove_third_host(cluster: &mut Cluster) {
-    let (node, device) = (NodeId(3), DeviceId(3));
-    let removed = Command::SetNodeState { node, state: NodeState::Removed };
-    for command in [Command::LoseDevice { device }, Command::RemoveLostDevice { device }, removed] {
+/// Stops the third host, and gives up and removes its disk.
+fn remove_third_disk(cluster: &mut Cluster) {
+    let device = DeviceId(3);
+    for command in [Command::LoseDevice { device }, Command::RemoveLostDevice { device }] {
         cluster.state.apply(&command).expect("removed");
     }
     cluster.down = vec![3];
@@ -254,7 +253,7 @@ fn remove_third_host(cluster: &mut Cluster) {
 #[test]
 fn positions_on_a_removed_disk_are_missing_in_status_jobs_and_events() {
     let mut cluster = Cluster::new(3, "2+1");
-    remove_third_host(&mut cluster);
+    remove_third_disk(&mut cluster);
     let facts = cluster.facts();
     let status = status(&facts);
     assert_eq!(status.volumes[0].lacks, ["a removed disk"]);
@@ -275,5 +274,19 @@ fn damage_on_a_failed_device_is_not_reported_again() {
     assert!(codes(&status(&facts)).contains(&"DATA_DAMAGED"));
     report(&mut facts, 2).devices[0].failed = true;
     let status = status(&facts);
-    assert_eq!((status.health.as_str(), status.volumes[0].redundancy.as_str()), ("degraded", "lacking"));
+    assert!(!codes(&status).contains(&"DATA_DAMAGED"), "{:?}", status.reasons);
+    assert_eq!(status.volumes[0].redundancy, "lacking");
+}
+
+#[test]
+fn the_advice_for_an_undersized_pool_names_the_next_step() {
+    let mut cluster = Cluster::new(3, "2+1");
+    remove_third_disk(&mut cluster);
+    let advises = |cluster: &Cluster, command: &str| {
+        let problems = status(&cluster.facts()).problems;
+        problems.iter().any(|problem| problem.code == "POOL_UNDERSIZED" && problem.advice.contains(command))
+    };
+    assert!(advises(&cluster, "--pool NEW"));
+    put_in_trash(&mut cluster);
+    assert!(advises(&cluster, "`xsan volume delete v --now`") && !advises(&cluster, "--pool NEW"));
 }
