@@ -262,7 +262,9 @@ async fn a_cold_loss_that_a_read_or_a_scrub_finds_is_known_to_later_owners_until
     assert!(cluster.guest("vm1").await.read(0, 12 * MIB).await.is_err());
     reports(&cluster, true);
     cluster.stop();
-    cluster.start();
+    // It is stalled, so it does not count as ready.
+    cluster.spawn();
+    reports(&cluster, true);
     let mut guest = cluster.guest("vm1").await;
     assert!(cluster.ok(&["volume", "stat", "vm1"])["engine"]["segments_lost"].as_u64() > Some(0));
     store(false);
