@@ -191,7 +191,9 @@ fn write_settings(Place { dir, settings, .. }: &Place) -> Result<(), ClusterErro
     // The directory may have held another node.
     unfinished::clear(dir);
     settings::changes::record_name(dir, &settings.name)?;
-    settings.write(&dir.join(settings::FILE))
+    let file = dir.join(settings::FILE);
+    // Comments in an unchanged file stay.
+    if Settings::read(&file).is_ok_and(|stored| stored == *settings) { Ok(()) } else { settings.write(&file) }
 }
 
 struct Named {

@@ -6,14 +6,14 @@ use crate::commands::node_dir::DIR;
 use crate::commands::{Failure, output};
 use clap::Args;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use xsan_cluster::error::ClusterError;
 use xsan_env::Env;
 use xsan_env::addresses::assigned;
 use xsan_env::os_disk::Backend;
 use xsan_host::join::preflight::Intent;
-use xsan_host::join::{Place, unfinished};
-use xsan_host::settings::{NODE_PORT, Settings};
+use xsan_host::join::{Place, identity, unfinished};
+use xsan_host::settings::{self, NODE_PORT, Settings};
 use xsan_storage::disks::stable_name;
 use xsan_types::ClusterId;
 
@@ -23,7 +23,7 @@ pub(in crate::commands) struct NewNode {
     /// `xsan device scan` lists this host's disks. Default: a file in the node's directory.
     #[arg(long, value_name = "PATH")]
     device: Vec<PathBuf>,
-    /// Directory for the node's settings, identity and metadata.
+    /// Directory for the node's settings, identity and metadata. If it has an xsan.toml, its settings replace the defaults.
     #[arg(long, default_value = DIR)]
     dir: PathBuf,
     /// Name of the node. Default: the value of --host.
@@ -64,30 +64,43 @@ pub(in crate::commands) struct NewNode {
 
 impl NewNode {
     pub(super) fn place(&self, peer: Option<&str>) -> Result<Place, Failure> {
-        let host = self.host.clone().map_or_else(host_name, Ok)?;
-        let address = match &self.address {
-            Some(address) => with_port(address),
-            None => {
+        let dir = std::path::absolute(&self.dir).map_err(ClusterError::io("cannot resolve the directory"))?;
+        let stored = stored_settings(&dir)?;
+        let host = self.host.clone().or_else(|| stored.as_ref().map(|stored| stored.host.clone()));
+        let host = host.map_or_else(host_name, Ok)?;
+        // The stored address leads to the stored socket, so it does not apply to another one.
+        let same_socket = stored.as_ref().filter(|stored| self.listen.is_none_or(|listen| listen == stored.listen));
+        let address = match (&self.address, same_socket) {
+            (Some(address), _) => with_port(address),
+            (None, Some(stored)) => stored.address.clone(),
+            (None, None) => {
                 let listen = self.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, NODE_PORT).into());
                 SocketAddr::new(own_address(listen.ip(), peer)?, listen.port()).to_string()
             }
         };
-        let listen = self.listen.unwrap_or_else(|| SocketAddr::new(any_address(&address), NODE_PORT));
+        let before = stored.unwrap_or_else(|| {
+            Settings::new(&host, &host, SocketAddr::new(any_address(&address), NODE_PORT), &address)
+        });
         let devices: std::io::Result<Vec<PathBuf>> =
             self.device.iter().map(|path| std::path::absolute(path).map(stable_name)).collect();
         let devices = devices.map_err(ClusterError::io("cannot resolve the path of a device"))?;
         if self.device_size.is_some() && !devices.is_empty() {
             output::remark("warning: --device-size has no effect with --device");
         }
+        // `--device-size` asks for the file in the node's directory.
+        let stored_devices = before.devices.filter(|_| self.device_size.is_none());
         let settings = Settings {
-            rack: self.rack.clone(),
-            zone: self.zone.clone(),
-            nbd: self.nbd,
-            metrics_listen: self.metrics_listen,
-            devices: Some(devices).filter(|devices| !devices.is_empty()),
-            ..Settings::new(self.name.as_ref().unwrap_or(&host), &host, listen, &address)
+            name: self.name.clone().unwrap_or(before.name),
+            host,
+            rack: self.rack.clone().or(before.rack),
+            zone: self.zone.clone().or(before.zone),
+            listen: self.listen.unwrap_or(before.listen),
+            address,
+            nbd: self.nbd.or(before.nbd),
+            metrics_listen: self.metrics_listen.or(before.metrics_listen),
+            devices: if devices.is_empty() { stored_devices } else { Some(devices) },
+            ..before
         };
-        let dir = std::path::absolute(&self.dir).map_err(ClusterError::io("cannot resolve the directory"))?;
         Ok(Place { dir, settings, device_bytes: self.device_size, sharers: 1, backend: Backend::Auto })
     }
 
@@ -113,6 +126,17 @@ impl NewNode {
     }
 }
 
+/// The settings that an earlier node has left in `dir`. The directory of a member is refused or resumed instead.
+fn stored_settings(dir: &Path) -> Result<Option<Settings>, Failure> {
+    let file = dir.join(settings::FILE);
+    if !file.exists() || dir.join(identity::FILE).exists() {
+        return Ok(None);
+    }
+    Settings::read(&file)
+        .map(Some)
+        .map_err(|error| Failure::from(error).and("correct that file, or remove it to use the defaults"))
+}
+
 fn host_name() -> Result<String, Failure> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
     Ok(name.map_err(ClusterError::io("cannot read the host name"))?.trim().to_owned())
@@ -132,4 +156,35 @@ fn any_address(address: &str) -> IpAddr {
         }
     };
     if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        node: NewNode,
+    }
+
+    #[test]
+    fn a_join_keeps_the_settings_that_it_does_not_name() {
+        let dir = std::env::temp_dir().join(format!("xsan-new-node-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).expect("created");
+        let stored = Settings {
+            rack: Some("r1".into()),
+            zone: Some("z1".into()),
+            devices: Some(vec![dir.join("disk")]),
+            key_file: Some(dir.join("cluster.key")),
+            workers: 3,
+            ..Settings::new("n3", "h3", (Ipv4Addr::LOCALHOST, 7403).into(), "127.0.0.1:7403")
+        };
+        stored.write(&dir.join(settings::FILE)).expect("written");
+        let line = Line::parse_from(["join", "--dir", dir.to_str().expect("text"), "--rack", "r2"]);
+        let settings = line.node.place(None).ok().map(|place| place.settings);
+        assert_eq!(settings, Some(Settings { rack: Some("r2".into()), ..stored }));
+        std::fs::remove_dir_all(dir).expect("removed");
+    }
 }
