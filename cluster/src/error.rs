@@ -569,12 +569,18 @@ impl ClusterError {
             Self::Foreign { .. } => {
                 "return the disk to its original host; to move or reuse it, see docs/recover/disk.md".into()
             }
-            Self::Member(_) => {
-                "see `xsan status`; to join another cluster, remove the node from this one first: see \
-                 docs/operate/hosts-and-disks.md, \"Removing a host\"".into()
-            }
+            Self::Member(dir) => format!(
+                "if a recovery left this host out, do not remove the node: stop its daemon, run `rm {}`, and join \
+                 with --replace. Otherwise see `xsan status`; to join another cluster, remove the node from this \
+                 one first: see docs/operate/hosts-and-disks.md, \"Removing a host\"",
+                shell(dir.join("identity.json"))
+            ),
             Self::Busy(dir) => {
-                format!("stop the other process, or connect to it: `xsan --admin {} status`", shell(dir.join("admin.sock")))
+                format!(
+                    "a daemon that is stopping can need some seconds, so try again; otherwise stop the other process, \
+                     or connect to it: `xsan --admin {} status`",
+                    shell(dir.join("admin.sock"))
+                )
             }
             Self::Disk(_) => "specify a blank, unused disk; `lsblk -f` lists the disks and their contents".into(),
             Self::NodeCount { found, .. } => format!("omit `--nodes`, or pass `--nodes {found}`"),

@@ -129,7 +129,8 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if seen.facts.view.is_left_out(NodeId(node.id)) {
         let remove = if is_given_up { format!("`xsan node remove {name}`") } else { give_up };
         return format!(
-            "keep its daemon stopped, and join it again with its data disks: {replace}; if it will not return, run {remove}"
+            "keep its daemon stopped, delete identity.json from its node directory if it is still there, and join it again \
+             with its data disks: {replace}; if it will not return, run {remove}"
         );
     }
     if is_given_up {
