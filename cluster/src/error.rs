@@ -527,7 +527,7 @@ impl ClusterError {
                  try again".into(),
             Self::WouldLoseData(_) => {
                 "no device was marked lost; bring back the hosts and disks that `xsan health` lists, or pass \
-                 --accept-data-loss (for a failed disk that can still be read, with --copy-first)".into()
+                 --accept-data-loss".into()
             }
             Self::NoAnswer(_) => "see `xsan status`".into(),
             Self::NoMember(_) => "create a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),

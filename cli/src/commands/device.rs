@@ -45,7 +45,7 @@ pub(super) enum DeviceCommand {
         #[command(flatten)]
         consent: Consent,
         /// Give up the device although it works, without moving its data first.
-        #[arg(long, requires = "accept_data_loss", conflicts_with = "copy_first")]
+        #[arg(long, conflicts_with = "copy_first")]
         force: bool,
         /// Return without waiting for the data to move. Run the command again later to finish.
         #[arg(long)]
@@ -155,7 +155,17 @@ async fn removal_request(
 ) -> Result<RemoveDevice, Failure> {
     let (id, mut accept_data_loss) = (&device.id, consent.accept_data_loss);
     if !device.given_up && (device.missing || device.failed || node.state == "down" || force) {
-        accept_data_loss = consent::to_loss(client, &route!("/v1/devices/{}/data-loss", id), accept_data_loss).await?;
+        let accepted = consent::to_loss(client, &route!("/v1/devices/{}/data-loss", id), accept_data_loss).await;
+        accept_data_loss = accepted.map_err(|failure| match device.failed && !consent.copy_first && !force {
+            true => failure.and("if the disk can still be read, also pass --copy-first"),
+            false => failure,
+        })?;
+        if force && !accept_data_loss {
+            return Err(Failure::Usage(
+                format!("no volume would lose data without device {id} now, but --force requires --accept-data-loss"),
+                Some("add --accept-data-loss to give up the device, or omit --force".into()),
+            ));
+        }
         if device.missing && !accept_data_loss {
             confirm(
                 consent.yes,
