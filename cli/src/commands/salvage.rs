@@ -74,7 +74,7 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
     };
     // The report is worth hours of work, and exists nowhere else.
     let report = Report { source, volume: if renamed.is_ok() { new } else { incomplete }, salvaged };
-    output::show(output, &report, || print(&report));
+    output::show(output, &report, || print(&report, source_size));
     renamed.map_err(|error| Failure::from(error).and(&format!("the complete copy is volume {}", report.volume)))?;
     if report.salvaged.is_exact { Ok(()) } else { Err(Failure::Unhealthy) }
 }
@@ -113,7 +113,7 @@ async fn show_progress(client: &Client, path: &str) -> Infallible {
     }
 }
 
-fn print(report: &Report) {
+fn print(report: &Report, source_size: u64) {
     let Report { source, volume, salvaged } = report;
     print_doubtful(&salvaged.lost, "lost: the latest data cannot be read, so the new volume contains zeroes there");
     print_doubtful(
@@ -125,11 +125,18 @@ fn print(report: &Report) {
         line!("note: {note}");
     }
     line!("{} of volume {source} copied to volume {volume}", format_bytes(salvaged.copied_bytes));
-    match salvaged.is_exact {
-        true => line!("volume {volume} is identical to volume {source}"),
-        false => line!(
-            "all other ranges are identical to volume {source}; check the guest's file systems before you use volume {volume}"
-        ),
+    line!("{}", conclusion(report, source_size));
+}
+
+fn conclusion(Report { source, volume, salvaged }: &Report, source_size: u64) -> String {
+    if salvaged.is_exact {
+        return format!("volume {volume} is identical to volume {source}");
+    }
+    let check = format!("check the guest's file systems before you use volume {volume}");
+    let doubtful = salvaged.lost.bytes.saturating_add(salvaged.unconfirmed.bytes).saturating_add(salvaged.empty.bytes);
+    match doubtful < source_size {
+        true => format!("all other ranges are identical to volume {source}; {check}"),
+        false => format!("no range is known to be identical to volume {source}; {check}"),
     }
 }
 
@@ -139,4 +146,18 @@ fn print_doubtful(doubtful: &Doubtful, meaning: &str) {
     }
     line!("{} {meaning}", format_bytes(doubtful.bytes));
     lost::print_ranges(&doubtful.ranges);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_ranges_are_called_identical_only_if_there_are_any() {
+        let [lost, unconfirmed, empty] = [4096; 3].map(|bytes| Doubtful { bytes, ranges: Vec::new() });
+        let salvaged = Salvaged { is_exact: false, copied_bytes: 4096, lost, unconfirmed, empty, notes: Vec::new() };
+        let report = Report { source: "a".into(), volume: "b".into(), salvaged };
+        assert!(conclusion(&report, 4 * 4096).starts_with("all other ranges"));
+        assert!(conclusion(&report, 3 * 4096).starts_with("no range"));
+    }
 }
