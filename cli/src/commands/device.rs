@@ -157,7 +157,7 @@ async fn removal_request(
     if !device.given_up && (device.missing || device.failed || node.state == "down" || force) {
         let accepted = consent::to_loss(client, &route!("/v1/devices/{}/data-loss", id), accept_data_loss).await;
         accept_data_loss = accepted.map_err(|failure| match device.failed && !consent.copy_first && !force {
-            true => failure.and("if the disk can still be read, also pass --copy-first"),
+            true => failure.and("if the disk can still be read, use --accept-data-loss with --copy-first"),
             false => failure,
         })?;
         if force && !accept_data_loss {
