@@ -96,7 +96,7 @@ impl Watch {
 impl Watch {
     fn look_for_losses(&mut self, view: &MetaState, known: &Known<'_>, news: &mut News) {
         let before = std::mem::take(&mut self.lost);
-        for volume in view.live_volumes().filter(|volume| needs_redundancy(view, known, volume)) {
+        for volume in view.live_volumes() {
             let Condition::Closed(Fault { is_lost: true, why }) = known.condition(volume) else { continue };
             self.lost.insert(volume.id);
             if !before.contains(&volume.id) {
