@@ -158,7 +158,8 @@ mod tests {
         let entry: (usize, &[u8]) = (446, &[0x80, 0, 0, 0, 0x83, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0]);
         assert_eq!(layout(&[entry]), None);
         assert_eq!(layout(&[entry, SIGNATURE]), Some((512, 768 * 512)));
-        let (small, large): ((usize, &[u8]), (usize, &[u8])) = ((256 * 512, b"XFSB"), (256 * 4096 + 1080, b"\x53\xef"));
+        let small: (usize, &[u8]) = (256 * 512, b"XFSB");
+        let large: (usize, &[u8]) = (256 * 4096 + 1080, b"\x53\xef");
         assert_eq!(layout(&[entry, SIGNATURE, large]), Some((4096, 768 * 4096)));
         assert_eq!(layout(&[entry, SIGNATURE, small, large]), Some((512, 768 * 512)));
         assert_eq!(layout(&[entry, SIGNATURE, (462, b"N")]), None, "boot code");
