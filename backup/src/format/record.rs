@@ -338,7 +338,7 @@ mod tests {
     fn the_provenance_follows_the_label_and_fits_beside_the_longest_texts() {
         let mut bytes = Vec::new();
         put_summary(&record().backup, &mut bytes);
-        assert_eq!(bytes[78..96], *b"\x07nightly\x02\x01\0\0\0\0\0\0\x02\0");
+        assert_eq!(bytes[77..95], *b"\x07nightly\x02\x01\0\0\0\0\0\0\x02\0");
         let text = "x".repeat(TEXT_BYTES_MAX);
         let longest = Backup { name: text.clone(), snapshot: text.clone(), label: Some(text), ..record().backup };
         bytes.clear();

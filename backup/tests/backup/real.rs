@@ -72,6 +72,7 @@ async fn a_prune_that_was_killed_is_not_waited_for_long() {
     assert!(matches!(repository.prune(&[], Duration::MAX).await, Err(Error::PruneRuns)));
     mark.set_modified(made - Duration::from_secs(11 * 60)).unwrap();
     repository.prune(&[], Duration::MAX).await.unwrap();
+    std::fs::create_dir_all(path.join("prunes")).unwrap();
     let mark = std::fs::File::create(path.join("prunes").join("6".repeat(32))).unwrap();
     mark.set_modified(made + Duration::from_secs(365 * 86_400)).unwrap();
     repository.prune(&[], Duration::MAX).await.expect("the clock of the killed prune was ahead");

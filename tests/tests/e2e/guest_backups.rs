@@ -149,7 +149,8 @@ fn a_schedule_freezes_its_guest_and_stores_its_definition() {
     guest.ok("backup schedule set web sys");
     assert!(run().stderr.contains("volume data of guest web1 is not in the schedule"));
     let listed = guest.ok("backup list repository --guests");
-    assert_eq!((&listed[0]["consistency"], &listed[1]), (&json!("crash-consistent"), &Value::Null), "{listed}");
+    let states = [0, 1, 2].map(|number| listed[number]["consistency"].as_str());
+    assert_eq!(states, [Some("frozen"), Some("crash-consistent"), None], "the last complete one stays: {listed}");
     guest.ok("backup schedule set web --guest web1 --freeze required");
     assert!(run().stderr.contains("no guest agent"));
 }
