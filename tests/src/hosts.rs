@@ -280,8 +280,16 @@ impl Hosts {
 
     /// SIGKILL; returns when the process is gone.
     pub fn kill(&mut self, node: usize) {
+        let process = self.pid(node).map(|pid| PathBuf::from(format!("/proc/{pid}")));
         self.signal(node, "KILL");
         self.reap(node);
+        // A dying process loses its command line before it closes its sockets.
+        let Some(process) = process else { return };
+        eventually(10, "a killed node has closed its files", || {
+            let threads = std::fs::read_dir(process.join("task")).map_or(0, Iterator::count);
+            let stat = std::fs::read_to_string(process.join("stat")).unwrap_or_default();
+            if threads == 0 || threads == 1 && stat.contains(") Z ") { Ok(()) } else { Err(stat) }
+        });
     }
 
     /// SIGKILL to all that run, before the first is waited for.
