@@ -30,10 +30,10 @@ fn served(facts: &mut Facts, volume: VolumeId) -> &mut VolumeReport {
     report(facts, 1).volumes.get_mut(&volume).expect("served")
 }
 
-/// Checks that the cluster is stalled, and that the status of all volumes and that of volume `v` give the same reason.
-fn assert_unusable(facts: &Facts, expected: &str) {
+/// Checks the state of the cluster, and that the status of all volumes and that of volume `v` give the same reason.
+fn assert_unusable(facts: &Facts, health: &str, expected: &str) {
     let (status, details) = (status(facts), volume_details(facts, "v", 0, Path::new("")).expect("a volume"));
-    assert_eq!((status.health.as_str(), label(&status.volumes[0].condition)), ("stalled", expected));
+    assert_eq!((status.health.as_str(), label(&status.volumes[0].condition)), (health, expected));
     assert!(details.volume.reason.is_some() && details.volume.condition == status.volumes[0].condition);
 }
 
@@ -142,7 +142,7 @@ fn a_volume_without_its_key_is_not_healthy() {
         missing.put(&cluster.state, None, &MissingKey::name(Some(NodeId(node))), &MissingKey("no file".into()));
         cluster.state.apply(&missing.into()).expect("recorded");
     }
-    assert_unusable(&cluster.facts(), "key missing");
+    assert_unusable(&cluster.facts(), "stalled", "key missing");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_full_pool_is_not_healthy_although_no_write_is_failing() {
     served(&mut facts, cluster.volume).space = space(1 << 30);
     assert_eq!(status(&facts).health, "ok", "cleaning frees space");
     served(&mut facts, cluster.volume).space = space(1900 << 20);
-    assert_unusable(&facts, "pool full");
+    assert_unusable(&facts, "degraded", "pool full");
     let status = status(&facts);
     assert_eq!(
         [label(&status.pools[0].condition), label(&status.nodes[1].devices[0].condition)],
@@ -170,7 +170,7 @@ fn a_quota_is_an_error_once_it_rejects_writes() {
     served(&mut facts, cluster.volume).space = Some(Space { live_bytes: 1 << 20, ..Space::default() });
     assert_eq!(status(&facts).health, "degraded");
     served(&mut facts, cluster.volume).exceeds_quota = true;
-    assert_unusable(&facts, "quota reached");
+    assert_unusable(&facts, "stalled", "quota reached");
 }
 
 #[test]
