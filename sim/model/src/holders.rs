@@ -3,7 +3,8 @@
 //! One group of two copies on up to four nodes, and one segment, which may begin as acknowledged rows. The planner is
 //! arbitrary: at any time it gives one position or both any target that the rule allows. Nodes and owners learn of it
 //! late, and a restarted node may know an older map than before. One disk is lost, and a node that holds no position
-//! may be unplugged.
+//! may be unplugged. A disk that is given up (RFC 0065) counts as lost, but learns nothing of that, and goes on answering
+//! those who have an older map.
 
 use crate::bits::Bits;
 use crate::check::{Model, Steps};
@@ -26,6 +27,7 @@ rules! {
         PlanClearsMarks = "plan-clears-marks", "rule 4: what a holder observed before the latest plan does not count";
         FreesWhatIsSeen = "frees-what-is-seen", "rule 5: a node frees only what the target has, under the newest map";
         WaitsAtLimit = "waits-at-limit", "rule 6: a position with the most holders moves only to one of them, unless its target is lost";
+        LateSealsChecked = "late-seals-checked", "P7: a segment that was being sealed when the map changed is checked under the new map";
     }
 }
 
@@ -76,10 +78,21 @@ struct Reader {
     left: Bits,
 }
 
+/// A disk that was given up while it works.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct GivenUp {
+    node: u8,
+    /// The first map that omits it.
+    map: u8,
+    /// Positions of which it has a shard or rows. They do not count as copies.
+    holds: Bits,
+}
+
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Budget {
     plans: u8,
     lost: u8,
+    given_up: u8,
     unplugged: u8,
     restarts: u8,
     reads: u8,
@@ -112,6 +125,9 @@ pub struct State {
     gone: Bits,
     /// Nodes that have started and not heard of a map since.
     unsure: Bits,
+    given_up: Option<GivenUp>,
+    /// The owner will check the segment again. Only tracked once a disk was given up.
+    is_check_due: bool,
     has_misread: bool,
     left: Budget,
 }
@@ -138,7 +154,7 @@ impl Ruled for Holders {
     const NAME: &'static str = "holders";
     const WORDS: &'static str = "\
 nodes (3 or 4), plan (times a position gets another target, up to 3), limit (holders of a position), \
-drop (the segment, whose rows are left over), lost (a disk for good), restart (a node, which forgets maps), \
+drop (the segment, whose rows are left over), lost (a disk for good), give-up (a disk that still works, in place of lost), restart (a node, which forgets maps), \
 unplug (a node that no map names), read; flags: sealed (the segment is there from the beginning), rows (it is there as rows), \
 moving (both positions have just got other places; after nodes=4), hopeless (another segment of the volume is lost), \
 single (only one position moves)";
@@ -157,6 +173,7 @@ single (only one position moves)";
         (HolderRule::PlanClearsMarks, "sealed single plan=3"),
         (HolderRule::FreesWhatIsSeen, "sealed plan=1"),
         (HolderRule::WaitsAtLimit, "nodes=4 sealed single plan=2 limit=2"),
+        (HolderRule::LateSealsChecked, "single plan=1 give-up=1"),
         // RFC 0031: without that rebuild, the other rules still keep the last copy.
         (HolderRule::BackfilledBeforeMark, "hopeless sealed single plan=2 lost=1 unplug=1 read=1"),
         (HolderRule::RowsBeforeMark, "hopeless rows single plan=2 lost=1 unplug=1"),
@@ -186,6 +203,7 @@ single (only one position moves)";
                 "moving" if model.nodes == NODES => model.moving = number != 0,
                 "plan" if number <= 3 => model.budget.plans = number,
                 "lost" if number <= 1 => model.budget.lost = number,
+                "give-up" if number <= 1 => model.budget.given_up = number,
                 "unplug" => model.budget.unplugged = number,
                 "restart" => model.budget.restarts = number,
                 "read" => model.budget.reads = number,
@@ -193,6 +211,9 @@ single (only one position moves)";
             }
             Some(())
         })?;
+        if model.budget.lost + model.budget.given_up > 1 {
+            return Err("two copies survive one failure: give lost or give-up, not both".to_owned());
+        }
         Ok(model)
     }
 }
@@ -216,6 +237,11 @@ impl State {
         !self.gone.has(node)
     }
 
+    /// The disk that was given up, if it is that of `node` and `map` still names it.
+    fn still_asked(&mut self, node: u8, map: u8) -> Option<&mut GivenUp> {
+        self.given_up.as_mut().filter(|disk| disk.node == node && map < disk.map)
+    }
+
     /// Positions that a node had once, by a map.
     fn left_by(&self, node: u8, map: u8) -> impl Iterator<Item = usize> {
         let Map { former, .. } = *self.map(map);
@@ -228,6 +254,7 @@ impl State {
         used.extend(&mut self.known);
         used.extend(self.sent.iter_mut().flatten().map(|sent| &mut sent.map));
         used.extend(self.backfills.iter_mut().flatten().map(|backfill| &mut backfill.map));
+        used.extend(self.given_up.as_mut().map(|disk| &mut disk.map));
         used.extend(self.reader.as_mut().map(|reader| &mut reader.map));
         used
     }
@@ -238,12 +265,31 @@ impl Holders {
         self.rules.hold(rule)
     }
 
-    /// Whether a node takes a shard that was sent under a map.
-    fn takes(&self, state: &State, node: u8, position: usize, map: u8) -> bool {
-        let known = state.known[usize::from(node)];
-        state.is_there(node)
-            && !state.unsure.has(node)
-            && (map > known || state.map(known).target[position] == node || !self.hold(HolderRule::OldWritesRefused))
+    /// The state after a node has stored a shard that was sent under a map; `None` if it refuses, or is gone.
+    /// A node that `has_rows` seals them in place under any map.
+    fn store(&self, state: &State, node: u8, position: usize, map: u8, has_rows: bool) -> Option<State> {
+        let (known, mut next) = (state.known[usize::from(node)], *state);
+        let is_admitted = !state.unsure.has(node)
+            && (map > known || state.map(known).target[position] == node || !self.hold(HolderRule::OldWritesRefused));
+        if let Some(disk) = next.still_asked(node, map) {
+            disk.holds.add(position as u8);
+        } else if state.is_there(node) {
+            next.shards[position].add(node);
+        } else {
+            return None;
+        }
+        (has_rows || is_admitted).then_some(next)
+    }
+
+    /// The state once the owner has the newest map.
+    fn informed(&self, state: &State) -> State {
+        let is_covered = match state.segment {
+            Segment::Sealed => true,
+            Segment::Sealing => self.hold(HolderRule::LateSealsChecked),
+            Segment::Open | Segment::Dropped => false,
+        };
+        let is_news = state.given_up.is_some() && state.known_to_owner < state.newest;
+        State { known_to_owner: state.newest, is_check_due: state.is_check_due || is_news && is_covered, ..*state }
     }
 
     fn owner_steps(&self, state: &State, steps: &mut Steps<State>) {
@@ -252,8 +298,11 @@ impl Holders {
             return;
         }
         if state.known_to_owner < state.newest {
-            steps
-                .add(State { known_to_owner: state.newest, ..*state }, || "the owner learns the newest map".to_owned());
+            steps.add(self.informed(state), || "the owner learns the newest map".to_owned());
+        }
+        let is_in_place = |position: usize| state.shards[position].has(state.now().target[position]);
+        if state.is_check_due && state.segment == Segment::Sealed && POSITIONS.into_iter().all(is_in_place) {
+            steps.add(State { is_check_due: false, ..*state }, || "the owner finds both copies in place".to_owned());
         }
         if state.left.drops > 0 && state.reader.is_none() {
             let mut next = State { segment: Segment::Dropped, sent: [None; 2], shards: [Bits::NONE; 2], ..*state };
@@ -286,16 +335,19 @@ impl Holders {
     fn write_steps(&self, state: &State, steps: &mut Steps<State>) {
         for position in POSITIONS {
             let Some(Sent { node, map }) = state.sent[position] else { continue };
-            let mut next = *state;
-            next.sent[position] = None;
-            if state.open[position].has(node) || self.takes(state, node, position, map) {
+            let mut before = *state;
+            before.sent[position] = None;
+            let is_kept = before.still_asked(node, map).is_some_and(|disk| disk.holds.has(position as u8));
+            let stored = self.store(&before, node, position, map, is_kept || state.open[position].has(node));
+            if let Some(mut next) = stored {
                 next.open[position].remove(node);
-                next.shards[position].add(node);
                 next.answered.add(position as u8);
                 steps.add(next, || format!("n{node} stores shard {position}, answers"));
-            } else {
-                next.known_to_owner = state.newest;
-                steps.add(next, || format!("n{node} refuses shard {position}, or is gone: the owner looks at the map"));
+            }
+            if stored.is_none() || !state.is_there(node) {
+                steps.add(self.informed(&before), || {
+                    format!("n{node} refuses shard {position}, or is gone: the owner looks at the map")
+                });
             }
         }
     }
@@ -355,13 +407,10 @@ impl Holders {
     fn bring(&self, state: &State, node: u8, backfill: Backfill, steps: &mut Steps<State>) {
         for position in backfill.holds.iter().map(usize::from) {
             let target = state.map(backfill.map).target[position];
-            if self.takes(state, target, position, backfill.map) {
-                let mut next = *state;
-                next.shards[position].add(target);
-                next.backfills[usize::from(node)] =
-                    Some(Backfill { holds: backfill.holds - Bits::one(position as u8), ..backfill });
-                steps.add(next, || format!("n{node} brings shard {position} to n{target}"));
-            }
+            let Some(mut next) = self.store(state, target, position, backfill.map, false) else { continue };
+            next.backfills[usize::from(node)] =
+                Some(Backfill { holds: backfill.holds - Bits::one(position as u8), ..backfill });
+            steps.add(next, || format!("n{node} brings shard {position} to n{target}"));
         }
     }
 
@@ -492,6 +541,12 @@ impl Holders {
             if state.left.lost > 0 {
                 next.left.lost -= 1;
                 steps.add_failure(next, || format!("the disk of n{node} is lost"));
+            } else if state.left.given_up > 0 {
+                next.left.given_up -= 1;
+                next.commit(*now);
+                let held = POSITIONS.into_iter().filter(|at| (state.shards[*at] | state.open[*at]).has(node));
+                next.given_up = Some(GivenUp { node, map: next.newest, holds: held.map(|at| at as u8).collect() });
+                steps.add_failure(next, || format!("the disk of n{node} is given up"));
             } else if state.left.unplugged > 0 && !is_named {
                 next.left.unplugged -= 1;
                 steps.add(next, || format!("n{node}, which no map names, is unplugged"));
@@ -525,13 +580,15 @@ impl Holders {
     fn ask(&self, state: &State, reader: Reader, node: u8, start: impl Fn(u8, u8) -> Reader) -> (State, String) {
         let position = usize::from(reader.position);
         let mut next = *state;
-        if (state.shards[position] | state.open[position]).has(node) {
+        let given_up = next.still_asked(node, reader.map).copied();
+        let is_kept = given_up.is_some_and(|disk| disk.holds.has(reader.position));
+        if is_kept || (state.shards[position] | state.open[position]).has(node) {
             next.reader = None;
             return (next, format!("n{node} has shard {position}"));
         }
         // A newer map also says that a node is gone for good. Until the reader knows it, that node is away, and waited
         // for.
-        let is_newer = state.known[usize::from(node)] > reader.map || !state.is_there(node);
+        let is_newer = state.known[usize::from(node)] > reader.map || !state.is_there(node) && given_up.is_none();
         if state.newest > reader.map && is_newer && self.hold(HolderRule::NewerMapReported) {
             next.reader = Some(start(state.newest, 0));
             return (next, format!("n{node} knows a newer map: the reader begins again with it"));
@@ -585,7 +642,8 @@ impl Model for Holders {
     /// Maps that nobody knows any more make no difference.
     fn forget(&self, state: &mut State) {
         // What a node knew that is gone makes no difference either.
-        for node in state.gone.iter() {
+        let still_answers = state.given_up.map_or(Bits::NONE, |disk| Bits::one(disk.node));
+        for node in (state.gone - still_answers).iter() {
             state.known[usize::from(node)] = state.newest;
         }
         let mut used: Vec<u8> = state.used_maps().into_iter().map(|map| *map).collect();
@@ -618,8 +676,10 @@ impl Model for Holders {
         let placed = POSITIONS.into_iter().filter(|at| state.shards[*at].has(now.target[*at])).count();
         // Of a lost volume the owner may rebuild the second copy later.
         let is_missing = placed < if self.hopeless { 1 } else { POSITIONS.len() };
+        // An owner with an old map can seal on a disk that was given up, also after that has been emptied.
+        let is_noticed = state.is_check_due || state.given_up.is_some() && state.known_to_owner < state.newest;
         // What a node took by an old map that it had started with is brought to its target later.
-        if state.segment == Segment::Sealed && rests && is_missing && self.budget.restarts == 0 {
+        if state.segment == Segment::Sealed && rests && is_missing && !is_noticed && self.budget.restarts == 0 {
             return Some("nothing moves any more, and a copy is missing");
         }
         (state.has_misread && is_held).then_some("what was acknowledged is taken for something that never was")
