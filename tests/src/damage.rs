@@ -24,6 +24,14 @@ impl Damage {
     pub fn flip(path: &Path, range: std::ops::Range<u64>, count: usize, random: &mut Random) -> Self {
         let pages = pages_in_use(path, range);
         assert!(!pages.is_empty(), "{} holds nothing there", path.display());
+        Self::flip_pages(path, &pages, count, random)
+    }
+
+    /// Flips `count` random bits in the pages at these offsets, whatever they hold by now.
+    ///
+    /// # Panics
+    /// The file cannot be read and written.
+    pub fn flip_pages(path: &Path, pages: &[u64], count: usize, random: &mut Random) -> Self {
         let end = std::fs::metadata(path).expect("the file").len();
         let mut flips = Vec::with_capacity(count);
         for _ in 0..count {

@@ -126,7 +126,9 @@ impl LoopDisk {
                 break;
             }
         }
-        unmounted.map(drop)
+        // A mount namespace that another test has created meanwhile has a copy of the mount, and XFS and btrfs refuse a
+        // second mount of one file system. Removing the mount point detaches all copies.
+        unmounted.and_then(|_| std::fs::remove_dir(&files).map_err(|error| format!("{}: {error}", files.display())))
     }
 }
 

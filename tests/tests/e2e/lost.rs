@@ -31,7 +31,8 @@ fn damage(hosts: &Hosts, node: usize, blocks: &[usize], random: &mut Random) {
     let contents: Vec<Vec<u8>> = blocks.iter().copied().map(content).collect();
     for (at, found) in (0..).step_by(BLOCK).zip(std::fs::read(&path).expect("the device").chunks(BLOCK)) {
         if contents.iter().any(|content| content == found) {
-            Damage::flip(&path, at..at + BLOCK as u64, 500, random);
+            // It may be a journal copy that has been freed since it was read.
+            Damage::flip_pages(&path, &[at], 500, random);
         }
     }
 }
