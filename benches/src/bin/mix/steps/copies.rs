@@ -35,6 +35,10 @@ fn pick_source(client: &mut Client<'_>) -> Result<(usize, String, Image)> {
 
 pub fn backup(client: &mut Client<'_>) -> Result<()> {
     let (_, source, image) = pick_source(client)?;
+    back_up(client, &source, image)
+}
+
+fn back_up(client: &mut Client<'_>, source: &str, image: Image) -> Result<()> {
     let words = format!("backup create {source} --to {}", repository(client, image.is_secret)?);
     let id = client.xsan(words).run()?.json()["id"].as_str().ok_or("a backup has no ID")?.to_owned();
     // A snapshot that has a backup gets no second one.
@@ -49,10 +53,23 @@ pub fn restore(client: &mut Client<'_>) -> Result<()> {
     }
     let Backup { id, image } = &client.backups[client.random.below(client.backups.len())];
     let (id, image) = (id.clone(), image.clone());
+    restore_from(client, &id, image)
+}
+
+/// The name of a volume restores its newest state, although one of its snapshots was backed up later.
+pub fn restore_newest(client: &mut Client<'_>) -> Result<()> {
+    let (volume, snapshot, export) = snapshots::pick(client)?;
+    let (name, image) = (client.volumes[volume].name.clone(), client.volumes[volume].image.clone());
+    back_up(client, &name, image.clone())?;
+    back_up(client, &export, snapshot.image)?;
+    restore_from(client, &name, image)
+}
+
+fn restore_from(client: &mut Client<'_>, backup: &str, image: Image) -> Result<()> {
     let (name, pool) = (client.new_name("restored"), pool_for(client, &image));
     let from = repository(client, image.is_secret)?;
     client
-        .xsan(format!("backup restore {id} {name} --pool {pool} --allow-plain --from {from}"))
+        .xsan(format!("backup restore {backup} {name} --pool {pool} --allow-plain --from {from}"))
         .filling(&name)
         .run()?;
     client.adopt(name, image, 0)

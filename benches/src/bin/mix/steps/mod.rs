@@ -45,6 +45,7 @@ pub const STEPS: &[Step] = &[
     step("flatten", 2, snapshots::flatten),
     step("backup", 3, copies::backup),
     step("restore", 1, copies::restore),
+    step("restore-newest", 1, copies::restore_newest),
     step("export-import", 1, copies::export_and_import),
     step("read-only-client", 2, access::read_only_client),
 ];
