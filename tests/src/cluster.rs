@@ -19,10 +19,10 @@ pub type Guest = Client<UnixStream>;
 const AT_ONCE: u64 = 2;
 /// Free bytes that a test asks for before it starts.
 const FREE_BYTES: u64 = 8 << 30;
-/// A start takes no longer, whatever happened before.
-pub const READY_SECONDS: u64 = 30;
+/// A start takes no longer, whatever happened before. The first one creates six indexes, with hundreds of syncs.
+pub const READY_SECONDS: u64 = 60;
 /// With a process for each node it has to make a pool of them first, and others may run beside it.
-const PROCESSES_READY_SECONDS: u64 = 60;
+const PROCESSES_READY_SECONDS: u64 = 120;
 
 static RUNNING: (Mutex<u64>, Condvar) = (Mutex::new(0), Condvar::new());
 static NUMBER: AtomicU64 = AtomicU64::new(0);
