@@ -163,6 +163,8 @@ pub struct SegmentRead {
     pub wanted_by: WantedBy,
     /// It is a listed segment of data: if devices do not have it, the pool's bucket may (P13). Nothing else is waited for there.
     pub may_be_cold: bool,
+    /// A live list calls the segment cold. If the bucket is asked and lacks it, the read fails without waiting for offline devices.
+    pub is_cold: bool,
 }
 
 impl SegmentRead {
@@ -175,13 +177,14 @@ impl SegmentRead {
         wanted_by: WantedBy,
     ) -> Self {
         let (offset, length) = (u64::from(position) * BLOCK_BYTES, crcs.len() as u32 * BLOCK_BYTES as u32);
-        Self { segment, segment_bytes, offset, length, check: Check::Blocks(crcs), wanted_by, may_be_cold: false }
+        let check = Check::Blocks(crcs);
+        Self { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold: false, is_cold: false }
     }
 
     /// The engine's read of its own metadata, such as a footer or an index page, which has one checksum.
     pub(crate) fn metadata(segment: SegmentName, segment_bytes: u64, offset: u64, length: u32, crc: Crc32c) -> Self {
         let (check, wanted_by) = (Check::Whole(crc), WantedBy::Engine);
-        Self { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold: false }
+        Self { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold: false, is_cold: false }
     }
 }
 

@@ -140,8 +140,8 @@ async fn from_bucket(
     for tried in 0..TRIES {
         let answer = bucket.get(read.segment, range.clone(), tried > 0).await;
         match shared.cold.note(Kind::Read, shared.env.now(), answer)? {
-            // Nobody has it: whoever comes back, it is lost.
-            None if error == StoreError::NotFound => break,
+            // No device that returns can help: too many lack the segment, or they free its shards.
+            None if error == StoreError::NotFound || read.is_cold => break,
             None => return Err(error),
             Some(bytes) if bytes.len() == read.length as usize && read.check.holds(&bytes) => {
                 shared.stats.cold_reads.inc();

@@ -313,6 +313,7 @@ pub(crate) fn or_stand_ins(
     Box::pin(async move {
         let error = match first.await {
             Ok(buf) => return Ok(buf),
+            Err(error @ StoreError::Corrupt { .. }) if has_asked_bucket && read.is_cold => return Err(error),
             Err(error) => error,
         };
         // The bucket calls a segment corrupt that is nowhere.

@@ -96,6 +96,7 @@ fn a_segment_is_read_from_any_k_devices_and_holes_are_filled() {
         check: crc,
         wanted_by: WantedBy::Engine,
         may_be_cold: false,
+        is_cold: false,
     };
     let good = || read(Check::Blocks(vec![crc32c(&[2; 4096])]));
     store.stop(DeviceId(1));
@@ -147,6 +148,7 @@ fn rows_are_complete_on_all_positions_or_fail() {
         check: Check::Whole(crc32c(&[9; 4096])),
         wanted_by: WantedBy::Engine,
         may_be_cold: false,
+        is_cold: false,
     };
     assert!(now(store.read(read)).is_ok(), "k units are enough");
     assert_eq!(now(rows.finish(block(3))), Err(StoreError::Unavailable { device: DeviceId(3) }));

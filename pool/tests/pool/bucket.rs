@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_env::Buf;
-use xsan_pool::{Answer, Bucket};
-use xsan_types::{SegmentName, VolumeId, crc32c};
+use xsan_pool::{Answer, Bucket, StandIns};
+use xsan_types::{ErrorKind, SegmentName, VolumeId, crc32c};
 
 /// What a server does with some of its requests.
 #[derive(Default)]
@@ -68,10 +68,10 @@ impl Bucket for Server {
 const BYTES: usize = 300_000;
 
 async fn read(cluster: &Cluster, bytes: &[u8]) -> Result<Buf, StoreError> {
-    read_as(cluster, bytes, true).await
+    read_as(cluster, bytes, true, false).await
 }
 
-async fn read_as(cluster: &Cluster, bytes: &[u8], may_be_cold: bool) -> Result<Buf, StoreError> {
+async fn read_as(cluster: &Cluster, bytes: &[u8], may_be_cold: bool, is_cold: bool) -> Result<Buf, StoreError> {
     let offset = 4096 * 3;
     let wanted = &bytes[offset..offset + 200_000];
     let read = SegmentRead {
@@ -82,6 +82,7 @@ async fn read_as(cluster: &Cluster, bytes: &[u8], may_be_cold: bool) -> Result<B
         check: Check::Whole(crc32c(wanted)),
         wanted_by: WantedBy::Guest,
         may_be_cold,
+        is_cold,
     };
     let found = cluster.pool.read(read).await;
     assert!(found.as_ref().is_ok_and(|found| **found == *wanted) || found.is_err(), "wrong bytes were returned");
@@ -100,7 +101,7 @@ async fn what_no_device_has_is_read_from_the_bucket_and_never_wrong() {
         cluster.pool.free_shards(vec![segment(1)]).await.unwrap();
         assert!(read(&cluster, &bytes).await.is_ok());
         assert_eq!(
-            read_as(&cluster, &bytes, false).await.unwrap_err(),
+            read_as(&cluster, &bytes, false, false).await.unwrap_err(),
             StoreError::NotFound,
             "the bucket is not asked"
         );
@@ -115,6 +116,23 @@ async fn what_no_device_has_is_read_from_the_bucket_and_never_wrong() {
             tokio::task::yield_now().await;
         }
         assert!(matches!(read(&cluster, &bytes).await, Err(StoreError::Corrupt { .. })), "it is nowhere");
+    }
+}
+
+#[tokio::test]
+async fn a_read_of_a_missing_object_does_not_wait_for_offline_devices() {
+    for scheme in schemes() {
+        let (mut cluster, server) = (Cluster::new(scheme, 0), Arc::new(Server::default()));
+        let bytes = Dice(1).bytes(BYTES);
+        cluster.update(|view| view.stand_ins = StandIns::IfSpace);
+        cluster.pool.seal(segment(1), vec![Buf::copied(&bytes)]).await.unwrap();
+        cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(server as Arc<dyn Bucket>));
+        cluster.pool.free_shards(vec![segment(1)]).await.unwrap();
+        cluster.take_down(&[0]);
+        let unknown = read_as(&cluster, &bytes, true, false).await.unwrap_err();
+        assert_eq!(unknown.kind(), ErrorKind::Unavailable, "{scheme}: the offline device may have it");
+        let cold = read_as(&cluster, &bytes, true, true).await.unwrap_err();
+        assert_eq!(cold.kind(), ErrorKind::Corrupt, "{scheme}");
     }
 }
 

@@ -198,8 +198,10 @@ impl Cluster {
         check: Check,
     ) -> Result<Buf, StoreError> {
         let (segment_bytes, offset, length) = (body.len() as u64, offset as u64, length as u32);
-        let (segment, wanted_by, may_be_cold) = (name, WantedBy::Guest, false);
-        self.pool.read(SegmentRead { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold }).await
+        let (segment, wanted_by, may_be_cold, is_cold) = (name, WantedBy::Guest, false, false);
+        self.pool
+            .read(SegmentRead { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold, is_cold })
+            .await
     }
 
     /// Reads everything and some random ranges, in both ways, and compares.

@@ -147,6 +147,7 @@ async fn a_request_that_makes_no_sense_is_refused() {
         check: Check::Blocks(vec![Crc32c(0); crcs]),
         wanted_by: WantedBy::Guest,
         may_be_cold: false,
+        is_cold: false,
     };
     for wrong in [
         read(1, 4096, 1, 1 << 20),

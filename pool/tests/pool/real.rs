@@ -96,8 +96,10 @@ impl Real {
         let crcs = body[offset..offset + length].chunks(4096).map(crc32c).collect();
         let check = Check::Blocks(crcs);
         let (segment_bytes, offset, length) = (body.len() as u64, offset as u64, length as u32);
-        let (segment, wanted_by, may_be_cold) = (name, WantedBy::Guest, false);
-        self.pool.read(SegmentRead { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold }).await
+        let (segment, wanted_by, may_be_cold, is_cold) = (name, WantedBy::Guest, false, false);
+        self.pool
+            .read(SegmentRead { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold, is_cold })
+            .await
     }
 
     async fn check_reads(&self, name: SegmentName, body: &[u8], dice: &mut Dice, why: &str) {

@@ -76,7 +76,7 @@ impl Recovery<'_> {
     async fn read_footer(&self, sealed: &SealedSegment) -> Result<(Footer, Tags), VolumeError> {
         let decompressor = Decompressor::new(self.config);
         loop {
-            match footers::read_footer(&decompressor, sealed, false).await {
+            match footers::read_footer(&decompressor, sealed, footers::Tier::Devices).await {
                 // Fewer than k shards: wait, never skip (C11).
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
                 result => return result.map(|(footer, tags, _)| (footer, tags)),

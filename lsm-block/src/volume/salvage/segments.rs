@@ -87,12 +87,13 @@ impl<'a> Reader<'a> {
             check,
             wanted_by: WantedBy::Background,
             may_be_cold: stored.may_be_cold,
+            is_cold: false,
         };
         self.unless_lost(|| self.decompressor.read(read.clone(), stored.is_compressed)).await
     }
 
     pub async fn footer(&self, sealed: &SealedSegment) -> Result<Option<(Footer, Protection)>, VolumeError> {
-        let read = self.unless_lost(|| footers::read_footer(&self.decompressor, sealed, true)).await?;
+        let read = self.unless_lost(|| footers::read_footer(&self.decompressor, sealed, footers::Tier::Either)).await?;
         Ok(read.map(|(footer, tags, _)| {
             let protection = Protection::of(&footer, &tags);
             (footer, protection)

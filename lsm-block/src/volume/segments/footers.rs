@@ -120,17 +120,25 @@ pub fn sealed_line(footer: &Footer, bytes: &[u8]) -> SealedSegment {
     }
 }
 
+/// What a reader knows about where a segment is stored (P13).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Tier {
+    Devices,
+    Either,
+    Cold,
+}
+
 /// Reads the footer of a sealed segment, its tags, and its bytes. Nothing is waited for.
 pub async fn read_footer(
     decompressor: &Arc<Decompressor>,
     sealed: &SealedSegment,
-    may_be_cold: bool,
+    tier: Tier,
 ) -> Result<(Footer, Tags, Buf), VolumeError> {
     let wrong = |error| VolumeError::Footer { segment: sealed.name, error };
     let length = u32::try_from(sealed.bytes.saturating_sub(sealed.footer_offset));
     let length = length.map_err(|_| wrong(FooterError::Damaged))?;
     let read = SegmentRead::metadata(sealed.name, sealed.bytes, sealed.footer_offset, length, sealed.footer_crc);
-    let read = SegmentRead { may_be_cold, ..read };
+    let read = SegmentRead { may_be_cold: tier != Tier::Devices, is_cold: tier == Tier::Cold, ..read };
     let bytes = match sealed.is_compressed() {
         true => decompressor.read_rest(&read).await?,
         false => decompressor.read(read, false).await?,

@@ -4,7 +4,7 @@
 //! read they look the segment up in the owner's registered checkpoint.
 
 use super::compression::Decompressor;
-use super::footers::{BlockRef, changes_of, read_footer};
+use super::footers::{BlockRef, Tier, changes_of, read_footer};
 use super::tag_pages::TagPages;
 use crate::error::VolumeError;
 use crate::index::{Index, MapRef, PageKey, Place, SegmentLocation};
@@ -227,6 +227,7 @@ impl SegmentReader {
             check: Check::Unverified,
             wanted_by,
             may_be_cold: false,
+            is_cold: false,
         });
         Box::pin(async move { read.await.ok() })
     }
@@ -251,8 +252,8 @@ impl SegmentReader {
     pub fn read_stored(&self, listed: &SegmentLocation, at: &SegmentLocation, blocks: Blocks) -> StoreResult<Buf> {
         let (stored, wanted) = (at.stored, blocks.position..blocks.position.saturating_add(blocks.crcs.len() as u32));
         let read = SegmentRead::blocks(stored.name, stored.bytes, blocks.position, blocks.crcs, blocks.wanted_by);
-        let read =
-            self.decompressor.read(SegmentRead { may_be_cold: blocks.is_thorough, ..read }, stored.is_compressed());
+        let read = SegmentRead { may_be_cold: blocks.is_thorough, is_cold: at.is_cold, ..read };
+        let read = self.decompressor.read(read, stored.is_compressed());
         // Whether a bucket has lost a segment is known only by reading it there.
         match listed.is_cold && listed.stored.name == stored.name {
             true => self.losses.watch(stored.name.number, wanted, read),
@@ -307,7 +308,8 @@ impl SegmentReader {
         let stored = match known.filter(|known| known.name == location.stored.name) {
             Some(known) => known,
             None => {
-                let (footer, tags, _) = read_footer(&self.decompressor, &location.stored, true).await?;
+                let tier = if location.is_cold { Tier::Cold } else { Tier::Either };
+                let (footer, tags, _) = read_footer(&self.decompressor, &location.stored, tier).await?;
                 let blocks = changes_of(&footer).into_iter().filter_map(BlockRef::of).collect();
                 Arc::new(Description { name: footer.segment, crcs: footer.crcs.into(), tags: Arc::new(tags), blocks })
             }

@@ -8,7 +8,7 @@ pub(super) mod scrub;
 use super::checkpoint::Checkpointer;
 use super::context::{Context, Event};
 use super::read::confirm;
-use super::segments::footers::read_footer;
+use super::segments::footers::{Tier, read_footer};
 use super::shared::Shared;
 use crate::error::VolumeError;
 use crate::segment::compressed::page_crc;
@@ -198,7 +198,7 @@ async fn read_segment(shared: &Shared, sealed: &SealedSegment) -> Result<Vec<Buf
         let crcs: Vec<Crc32c> = pages.map(|number| page_crc(sealed.name, number)).collect();
         return read_from_start(shared, sealed, &crcs).await;
     }
-    let (footer, _, footer_bytes) = read_footer(&shared.decompressor, sealed, true).await?;
+    let (footer, _, footer_bytes) = read_footer(&shared.decompressor, sealed, Tier::Either).await?;
     let mut body = read_from_start(shared, sealed, &footer.crcs).await?;
     // The last row may not be full.
     let gap = sealed.footer_offset.saturating_sub(footer.crcs.len() as u64 * BLOCK_BYTES) as usize;

@@ -5,7 +5,7 @@ use crate::error::VolumeError;
 use crate::store::{SegmentRead, SegmentStore, WantedBy, Work};
 use crate::volume::VolumeConfig;
 use crate::volume::segments::compression::Decompressor;
-use crate::volume::segments::footers::read_footer;
+use crate::volume::segments::footers::{Tier, read_footer};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ impl ColdSegments {
     pub async fn check(&self, sealed: &SealedSegment) -> Result<Option<Range<u32>>, VolumeError> {
         // A permit is not held while the bucket is read: a bucket that hangs must not delay repairs.
         drop(self.store.turn(Work::Scrub).await);
-        let footer = match read_footer(&self.decompressor, sealed, true).await {
+        let footer = match read_footer(&self.decompressor, sealed, Tier::Cold).await {
             Ok((footer, ..)) => footer,
             Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(Some(0..sealed.blocks() as u32)),
             Err(error) => return Err(error),
@@ -68,7 +68,8 @@ impl ColdSegments {
         let mut lost: Option<Range<u32>> = None;
         for (position, crcs) in (0..).step_by(READ_BLOCKS).zip(footer.crcs.chunks(READ_BLOCKS)) {
             let read = SegmentRead::blocks(sealed.name, sealed.bytes, position, crcs.to_vec(), WantedBy::Background);
-            match self.decompressor.read(SegmentRead { may_be_cold: true, ..read }, sealed.is_compressed()).await {
+            let read = SegmentRead { may_be_cold: true, is_cold: true, ..read };
+            match self.decompressor.read(read, sealed.is_compressed()).await {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::Corrupt => {
                     lost = Some(lost.map_or(position, |lost| lost.start)..position + crcs.len() as u32);
