@@ -32,10 +32,14 @@ async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotat
     Ok(Json(keyring(&*admin.cluster)?.rotate(to).await?))
 }
 
+/// Whether changes turn encryption on.
+pub(super) fn enables_encryption(changes: &Changes) -> bool {
+    [ENCRYPT, POOL_ENCRYPT, POLICY_ENCRYPT].iter().any(|tag| matches!(changes.get(tag), Some(Some(_))))
+}
+
 /// Refuses changes that turn encryption on while a host lacks the cluster key: writes of its guests would wait.
 pub(super) async fn check_changes(cluster: &dyn Cluster, changes: &Changes) -> Result<(), ClusterError> {
-    let enables = [ENCRYPT, POOL_ENCRYPT, POLICY_ENCRYPT].iter().any(|tag| matches!(changes.get(tag), Some(Some(_))));
-    if enables { keyring(cluster)?.enable().await } else { Ok(()) }
+    if enables_encryption(changes) { keyring(cluster)?.enable().await } else { Ok(()) }
 }
 
 /// Checks that this host can read the source of a copy, and encrypts the target if the source is encrypted.

@@ -9,6 +9,7 @@ mod backup_schedules;
 pub mod certificates;
 mod clients;
 pub mod cluster;
+mod creation;
 mod devices;
 mod give_up;
 mod handler;

@@ -1,13 +1,13 @@
 //! Storage policies (RFC 0019) and IOPS reservations (RFC 0022).
 
-use super::handler::{Admin, Answer, Routes, done, find_policy, find_pool, find_volume, invalid};
-use super::options;
+use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, invalid};
+use super::{creation, options};
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::options::{
     ACK, BURST, COMPRESS, Changes, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, POLICY_ENCRYPT, POOL, Target, changed_terms,
 };
-use raft_meta::{MetaState, Name, PolicyCommand, Terms};
+use raft_meta::{Creation, MetaState, Name, NewObject, PolicyCommand, Terms};
 pub use xsan_api::{CreatePolicy, NO_TERM, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
 use xsan_api::{Done, Role};
 use xsan_cluster::error::ClusterError;
@@ -84,14 +84,11 @@ async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Done>
     let mut changes = changes_of(&view, request.terms)?;
     options::complete_limits(&view, &Target::Policy(name.clone()), &mut changes)?;
     let terms = changed_terms(Terms::new(), &changes);
-    // This option is not a term, so it needs a second command.
+    // Only this option is not a term.
     changes.retain(|tag, value| *tag == POLICY_ENCRYPT && value.is_some());
     options::check_supported(&*admin.cluster, &changes).await?;
-    admin.cluster.propose(PolicyCommand::Create { name: name.clone(), terms }.into()).await?;
-    for command in view.option_commands(Target::Policy(name), changes) {
-        admin.cluster.propose(command).await?;
-    }
-    Ok(Json(Done {}))
+    let new = Creation { name, object: NewObject::Policy(terms), options: changes };
+    detached(admin.clone(), async move { done(creation::create(&*admin.cluster, &new).await) }).await
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<PolicyTerms>) -> Answer<Done> {

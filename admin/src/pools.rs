@@ -1,13 +1,13 @@
 //! Creating, changing and deleting pools.
 
-use super::handler::{Admin, Answer, Routes, done, find_pool, invalid};
-use super::options;
+use super::handler::{Admin, Answer, Routes, detached, done, find_pool, invalid};
+use super::{creation, options};
 use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::format::ABSENCE_SINCE;
 use raft_meta::options::{Changes, ON_FULL, POOL_ENCRYPT, REBUILD_AFTER, Target, UNPROTECTED_WRITES};
-use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome};
+use raft_meta::{AckPolicy, Command, Creation, MetaState, Name, NewObject};
 use std::collections::BTreeSet;
 use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, Role};
 use xsan_cluster::error::ClusterError;
@@ -43,8 +43,11 @@ async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<Created
     let mut changes = changes_of(ChangePool { on_full, unprotected_writes, rebuild_after_seconds, encrypt })?;
     // Older hosts need not support an option that keeps its default. They never rebuild by default, though.
     changes.retain(|tag, value| value.is_some() || *tag == REBUILD_AFTER);
-    create_with_options(&*admin.cluster, &name, scheme, failure_domain, changes).await?;
-    Ok(Json(CreatedPool { name }))
+    detached(admin.clone(), async move {
+        create_with_options(&*admin.cluster, &name, scheme, failure_domain, changes).await?;
+        Ok(Json(CreatedPool { name }))
+    })
+    .await
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangePool>) -> Answer<Done> {
@@ -93,10 +96,8 @@ async fn create_with_options(
              `xsan option reset pool {name} rebuild-after`"
         ),
     }
-    let command = Command::CreatePool { name, scheme, failure_domain, pg_count: None, ack: AckPolicy::Replicated };
-    if let Outcome::Pool(pool) = cluster.propose(command).await? {
-        options::set(cluster, Target::Pool(pool), changes).await?;
-    }
+    let object = NewObject::Pool { scheme, failure_domain, ack: AckPolicy::Replicated };
+    creation::create(cluster, &Creation { name, object, options: changes }).await?;
     // Repair needs features when a host is gone and cannot be asked, so they are enabled now (RFC 0011).
     let supported = supported_version(|version| cluster.check_all_know(version)).await;
     if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))

@@ -1,15 +1,15 @@
 //! Creating, changing and attaching volumes. Deleting is in `trash`.
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, invalid, require};
-use super::{clients, options, pools, trash};
+use super::{clients, creation, options, pools, trash};
 use axum::Json;
 use axum::extract::Path;
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::format::RESERVATIONS_SINCE;
 use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, Tag, Target};
 use raft_meta::{
-    AckPolicy, AddressCommand, Command, HomeCommand, MetaError, MetaState, Name, Outcome, PolicyCommand,
-    ServiceAddress, Term,
+    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, Outcome,
+    PolicyCommand, ServiceAddress, Term,
 };
 use std::sync::Arc;
 use xsan_api::socket_alias::nbd_socket;
@@ -86,34 +86,16 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     }
     let (pool, mark) = (pool.id, super::incomplete::supported(&admin, request.incomplete).await?);
     // Older hosts do not support the command that creates a volume with its policy.
-    let create = match (mark, policy.take_if(|_| view.version() >= RESERVATIONS_SINCE)) {
-        (Some(mark), policy) => raft_meta::IncompleteCommand::Create { name, pool, size, ack, policy, mark }.into(),
-        (None, Some(policy)) => PolicyCommand::CreateVolume { name, pool, size, ack, policy }.into(),
-        (None, None) => Command::CreateVolume { name, pool, size, ack },
-    };
-    let cluster = Arc::clone(&admin.cluster);
+    let later_policy = policy.take_if(|_| view.version() < RESERVATIONS_SINCE);
+    let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
+    let (cluster, new) = (Arc::clone(&admin.cluster), Creation { name, object, options: changes });
     detached(admin, async move {
-        let Outcome::Volume(volume) = cluster.propose(create).await? else {
-            return invalid("internal error: unexpected result from the metadata service");
-        };
-        let configure = async {
-            options::set(&*cluster, Target::Volume(volume), changes).await?;
-            if let Some(place) = place {
-                cluster.propose(Command::ServiceAddress(AddressCommand::Set { volume, place: Some(place) })).await?;
-            }
-            if policy.is_some() {
-                cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await?;
-            }
-            Ok::<(), ClusterError>(())
-        };
-        done(configure.await.map_err(|error| ClusterError::Refused {
-            kind: error.kind(),
-            message: format!(
-                "volume {} was created, but may lack some of the requested settings: {error}",
-                request.name
-            ),
-            next_step: format!("delete it with `xsan volume delete {}`, and create it again", request.name),
-        }))
+        let created = creation::create(&*cluster, &new).await?;
+        if let (Outcome::Volume(volume), policy @ Some(_)) = (created, later_policy) {
+            let assigned = cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await;
+            assigned.map_err(|error| creation::unfinished(&new, &error))?;
+        }
+        Ok(Json(Done {}))
     })
     .await
 }

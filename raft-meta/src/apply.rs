@@ -55,6 +55,7 @@ impl MetaState {
             Command::CreateVolume { name, pool, size, ack } => {
                 self.create_volume(name, *pool, *size, *ack).map(Outcome::Volume)
             }
+            Command::Create(creation) => self.apply_creation(creation),
             Command::RenameVolume { volume, name } => self.rename_volume(*volume, name),
             Command::SetVolumePolicy { volume, ack } => {
                 self.open_volume(*volume)?.ack = *ack;

@@ -360,6 +360,8 @@ pub enum Command {
         /// The device.
         device: DeviceId,
     },
+    /// Creates a volume, pool or policy together with its settings (RFC 0044).
+    Create(Box<crate::Creation>),
 }
 
 impl Command {
@@ -392,6 +394,7 @@ impl Command {
             Self::Incomplete(_) => INCOMPLETE_SINCE,
             Self::Records(transaction) => transaction.version(),
             Self::RemoveLostDevice { .. } => GIVE_UP_SINCE,
+            Self::Create(creation) => creation.version(),
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),
             Self::SetOptions { changes, .. } => {
                 changes.keys().map(|tag| tag.definition().since).fold(OPTIONS_SINCE, u16::max)

@@ -19,6 +19,7 @@ mod changes;
 pub mod command;
 pub mod consensus;
 pub mod copy;
+mod creation;
 pub mod detector;
 pub mod disks;
 pub mod encryption;
@@ -57,6 +58,7 @@ pub use attachments::{ATTACHMENT_TEXT_MAX, ATTACHMENTS_MAX, Attachment, Attachme
 pub use backups::{BackupAttempt, BackupCommand, BackupFailure, BackupSchedule, BackupSettings, BackupSuccess};
 pub use command::{Command, Outcome};
 pub use consensus::{Consensus, RegisterClient};
+pub use creation::{Creation, NewObject};
 pub use detector::{Beat, Detector, Observed, Reason, Verdict};
 pub use disks::DiskCommand;
 pub use encryption::{Conversion, MissingKey};

@@ -1,0 +1,53 @@
+//! Creates a volume, pool or policy with its settings: in one step if all hosts support that, otherwise in several.
+
+use crate::cluster::Cluster;
+use crate::keys;
+use raft_meta::format::CREATION_SINCE;
+use raft_meta::{Creation, NewObject, Outcome};
+use xsan_cluster::error::ClusterError;
+
+pub(super) async fn create(cluster: &dyn Cluster, creation: &Creation) -> Result<Outcome, ClusterError> {
+    if creation.is_one_step() {
+        return cluster.propose(creation.first_step()).await;
+    }
+    if is_atomic(cluster, creation).await? {
+        // The version is raised first, because a refused command stays in the log without raising it.
+        if let Some(raise) = cluster.view().raise_command(CREATION_SINCE) {
+            cluster.propose(raise).await?;
+        }
+        return cluster.propose(creation.clone().into()).await;
+    }
+    let created = cluster.propose(creation.first_step()).await?;
+    for step in creation.further_steps(&cluster.view(), &created) {
+        cluster.propose(step).await.map_err(|error| unfinished(creation, &error))?;
+    }
+    Ok(created)
+}
+
+/// Only encryption justifies raising the feature version early, which rules out a downgrade.
+async fn is_atomic(cluster: &dyn Cluster, creation: &Creation) -> Result<bool, ClusterError> {
+    if !keys::enables_encryption(&creation.options) {
+        return Ok(cluster.view().version() >= CREATION_SINCE);
+    }
+    // Older releases create encrypted pools and policies, so that must keep working during an upgrade.
+    let is_required = matches!(creation.object, NewObject::Volume { .. });
+    match cluster.check_all_know(CREATION_SINCE).await {
+        Err(ClusterError::OlderHosts(_) | ClusterError::SilentHosts(_)) if !is_required => Ok(false),
+        checked => checked.map(|()| true),
+    }
+}
+
+/// The error of a step that follows the creation of the object.
+pub(super) fn unfinished(creation: &Creation, error: &ClusterError) -> ClusterError {
+    let kind = match creation.object {
+        NewObject::Volume { .. } => "volume",
+        NewObject::Pool { .. } => "pool",
+        NewObject::Policy(_) => "policy",
+    };
+    let name = &creation.name;
+    ClusterError::Refused {
+        kind: error.kind(),
+        message: format!("{kind} {name} was created, but may lack some of the requested settings: {error}"),
+        next_step: format!("delete it with `xsan {kind} delete {name}`, and create it again"),
+    }
+}

@@ -1,0 +1,122 @@
+//! Creates a volume, pool or policy together with its settings (RFC 0044), so that it never exists without them.
+
+use crate::addresses::{AddressCommand, ServiceAddress};
+use crate::command::{Command, Outcome};
+use crate::error::MetaError;
+use crate::format::CREATION_SINCE;
+use crate::incomplete::{Incomplete, IncompleteCommand};
+use crate::name::Name;
+use crate::options::{Changes, Target};
+use crate::policies::{PolicyCommand, Terms};
+use crate::state::{AckPolicy, MetaState};
+use serde::{Deserialize, Serialize};
+use xsan_placement::FailureDomain;
+use xsan_types::{PoolId, Scheme};
+
+/// An object and its options. Its outcome is that of [`Creation::first_step`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Creation {
+    /// The name of the object.
+    pub name: Name,
+    /// What is created.
+    pub object: NewObject,
+    /// Its options.
+    pub options: Changes,
+}
+
+/// What a [`Creation`] creates. Stored in the log like [`Command`]: new variants go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewObject {
+    /// A volume.
+    Volume {
+        /// Its pool.
+        pool: PoolId,
+        /// Bytes, a multiple of 4096.
+        size: u64,
+        /// Default: the pool's.
+        ack: Option<AckPolicy>,
+        /// Its policy.
+        policy: Option<Name>,
+        /// Marks it as incomplete.
+        mark: Option<Incomplete>,
+        /// Its service address.
+        address: Option<ServiceAddress>,
+    },
+    /// A pool with the default number of placement groups.
+    Pool {
+        /// Its redundancy.
+        scheme: Scheme,
+        /// As in [`Command::CreatePool`].
+        failure_domain: Option<FailureDomain>,
+        /// The ack mode of new volumes.
+        ack: AckPolicy,
+    },
+    /// A policy.
+    Policy(Terms),
+}
+
+impl From<Creation> for Command {
+    fn from(creation: Creation) -> Self {
+        Self::Create(Box::new(creation))
+    }
+}
+
+impl Creation {
+    pub(crate) fn version(&self) -> u16 {
+        self.options.keys().map(|tag| tag.definition().since).fold(CREATION_SINCE, u16::max)
+    }
+
+    /// Whether [`Creation::first_step`] is all that it needs.
+    #[must_use]
+    pub fn is_one_step(&self) -> bool {
+        self.options.is_empty() && !matches!(self.object, NewObject::Volume { address: Some(_), .. })
+    }
+
+    /// The command that creates the object. Older hosts support it too.
+    #[must_use]
+    pub fn first_step(&self) -> Command {
+        let name = self.name.clone();
+        match self.object.clone() {
+            NewObject::Volume { pool, size, ack, policy, mark: Some(mark), .. } => {
+                IncompleteCommand::Create { name, pool, size, ack, policy, mark }.into()
+            }
+            NewObject::Volume { pool, size, ack, policy: Some(policy), .. } => {
+                PolicyCommand::CreateVolume { name, pool, size, ack, policy }.into()
+            }
+            NewObject::Volume { pool, size, ack, .. } => Command::CreateVolume { name, pool, size, ack },
+            NewObject::Pool { scheme, failure_domain, ack } => {
+                Command::CreatePool { name, scheme, failure_domain, pg_count: None, ack }
+            }
+            NewObject::Policy(terms) => PolicyCommand::Create { name, terms }.into(),
+        }
+    }
+
+    /// The commands that apply the settings, given the state and the outcome after the first step.
+    #[must_use]
+    pub fn further_steps(&self, state: &MetaState, created: &Outcome) -> Vec<Command> {
+        let target = match *created {
+            Outcome::Volume(volume) => Target::Volume(volume),
+            Outcome::Pool(pool) => Target::Pool(pool),
+            _ => Target::Policy(self.name.clone()),
+        };
+        let mut steps = state.option_commands(target, self.options.clone());
+        if let (NewObject::Volume { address: place @ Some(_), .. }, Outcome::Volume(volume)) = (&self.object, created) {
+            steps.push(Command::ServiceAddress(AddressCommand::Set { volume: *volume, place: place.clone() }));
+        }
+        steps
+    }
+}
+
+impl MetaState {
+    /// Applies all steps or none.
+    pub(crate) fn apply_creation(&mut self, creation: &Creation) -> Result<Outcome, MetaError> {
+        let mut after = self.clone();
+        after.apply(&Command::RaiseVersion { version: creation.version() })?;
+        let created = after.apply(&creation.first_step())?;
+        for step in creation.further_steps(&after, &created) {
+            after.apply(&step)?;
+        }
+        *self = after;
+        Ok(created)
+    }
+}
