@@ -11,8 +11,10 @@ use futures::future::join_all;
 use percent_encoding::percent_decode_str;
 use raft_meta::MetaState;
 use xsan_api::{
-    ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, Origin, PAGE_MAX, Role,
+    ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, FORBIDDEN, Origin,
+    PAGE_MAX, Role,
 };
+use xsan_audit::entries::PROTECTED_DAYS;
 use xsan_audit::{Attempt, history, redact};
 use xsan_cluster::ClusterError;
 use xsan_https::{Rule, Unauthenticated, response};
@@ -57,6 +59,11 @@ pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Respo
         }
         return response;
     }
+    if !log.admits(&attempt) {
+        let response = response::error(too_many_changes(&attempt.actor));
+        log.record_refusal(attempt, AuditResult::Denied, &error_of(&response, false));
+        return response;
+    }
     let (head, body) = request.into_parts();
     // The listener has already read and limited the body.
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
@@ -64,7 +71,7 @@ pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Respo
     let (parameters, is_reduced) = redact::parameters_with_query(&body, query);
     let has_secret = is_reduced || redact::has_secret(&attempt.request);
     let (mut pieces, is_complete) = redact::pieces(&parameters);
-    let is_hidden = !is_complete && head.extensions.get::<Caller>().is_some_and(|caller| caller.role < Role::Admin);
+    let is_hidden = !is_complete && attempt.role < Some(Role::Admin);
     if is_hidden {
         pieces.truncate(1);
     }
@@ -88,6 +95,18 @@ pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Respo
     response
 }
 
+fn too_many_changes(actor: &str) -> ApiError {
+    ApiError {
+        kind: FORBIDDEN.into(),
+        message: format!(
+            "{actor} has used its share of the audit log, which keeps every change by an operator for {PROTECTED_DAYS} days"
+        ),
+        next_step: Some(
+            "have an admin check its changes with `xsan audit`; then wait, or use another token".to_owned(),
+        ),
+    }
+}
+
 /// The volume that a path names. [`observe`] records it if the response carries it as an extension.
 pub(super) fn volume_of(view: &MetaState, path: &str) -> Option<VolumeId> {
     let rest = path.strip_prefix("/v1/volumes/").or_else(|| path.strip_prefix("/v1/options/volume/"))?;
@@ -109,6 +128,7 @@ fn attempt(request: &Request) -> Attempt {
     Attempt {
         via,
         actor: actor.unwrap_or_else(|| "anonymous".to_owned()),
+        role: extensions.get::<Caller>().map(|caller| caller.role),
         address: origin.and_then(|origin| origin.address).map(|address| address.to_string()),
         request: format!("{} {}", request.method(), percent_decode_str(request.uri().path()).decode_utf8_lossy()),
         parameters: String::new(),

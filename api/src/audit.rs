@@ -1,6 +1,6 @@
 //! The audit log, and the history of events.
 
-use crate::Event;
+use crate::{Event, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -60,6 +60,9 @@ pub struct AuditEntry {
     pub via: String,
     /// Who sent it, for example `uid 0`, `token deploy` or `anonymous`.
     pub actor: String,
+    /// The role of the sender, if it was authenticated by the admin API.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
     /// The sender's network address, if it has one.
     pub address: Option<String>,
     /// The method and path, for example `DELETE /v1/volumes/vm1`.

@@ -1,7 +1,7 @@
 //! The audit log as a bounded set. Hosts that have merged the same entries, in any order, hold the same set. Pure.
 
 use std::collections::BTreeMap;
-use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult, PAGE_MAX};
+use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult, PAGE_MAX, Role};
 use xsan_types::checksum::crc32c;
 
 /// Hexadecimal digits of an id's logical clock. Eight random ones follow.
@@ -9,9 +9,29 @@ const CLOCK_DIGITS: usize = 16;
 /// The text of an entry. Those of this release stay below it.
 const ENTRY_BYTES_MAX: usize = 4096;
 
-/// The entries that are kept of each result.
-fn limit(result: AuditResult) -> usize {
-    if result == AuditResult::Ok { 10_000 } else { 1000 }
+/// An operator's change stays in the log for at least this many days.
+pub const PROTECTED_DAYS: u64 = 7;
+
+/// Entries displace only those of their own class: a role below admin or `None`, and a result.
+pub(crate) type Class = (Option<Role>, AuditResult);
+
+/// The requests of operators that took effect, or may have.
+const OPERATOR_CHANGES: Class = (Some(Role::Operator), AuditResult::Ok);
+
+pub(crate) fn class(role: Option<Role>, result: AuditResult) -> Class {
+    match (role.filter(|role| *role < Role::Admin), result) {
+        (Some(Role::Operator), AuditResult::Unknown) => OPERATOR_CHANGES,
+        other => other,
+    }
+}
+
+/// The entries that are kept of each class.
+fn limit(class: Class) -> usize {
+    match class {
+        OPERATOR_CHANGES => 30_000,
+        (_, AuditResult::Ok) => 10_000,
+        _ => 1000,
+    }
 }
 
 /// The size of a page for the `limit` of a query.
@@ -25,8 +45,8 @@ pub type Version = (String, bool);
 /// The entries of one host.
 #[derive(Default)]
 pub struct Entries {
-    /// By result and id, with the revision that added each.
-    by_result: BTreeMap<AuditResult, BTreeMap<String, (u64, AuditEntry)>>,
+    /// By class and id, with the revision that added each.
+    by_class: BTreeMap<Class, BTreeMap<String, (u64, AuditEntry)>>,
     revision: u64,
     clock: u64,
 }
@@ -72,11 +92,11 @@ impl Entries {
     /// The entry with this id.
     #[must_use]
     pub fn get(&self, id: &str) -> Option<&AuditEntry> {
-        self.by_result.values().find_map(|entries| entries.get(id)).map(|(_, entry)| entry)
+        self.by_class.values().find_map(|entries| entries.get(id)).map(|(_, entry)| entry)
     }
 
     fn all(&self) -> impl Iterator<Item = &(u64, AuditEntry)> {
-        self.by_result.values().flat_map(BTreeMap::values)
+        self.by_class.values().flat_map(BTreeMap::values)
     }
 
     /// Whether this version of an entry would be news.
@@ -89,15 +109,29 @@ impl Entries {
     pub fn merge(&mut self, entry: AuditEntry) {
         let Some(clock) = clock_of(&entry).filter(|_| self.lacks(&entry.id, is_final(&entry))) else { return };
         self.clock = self.clock.max(clock);
-        self.by_result.entry(AuditResult::Unknown).or_default().remove(&entry.id);
-        let (revision, limit) = (self.revision + 1, limit(entry.result));
-        let entries = self.by_result.entry(entry.result).or_default();
+        for entries in self.by_class.values_mut() {
+            entries.remove(&entry.id);
+        }
+        let (revision, class) = (self.revision + 1, class(entry.role, entry.result));
+        let entries = self.by_class.entry(class).or_default();
         entries.insert(entry.id.clone(), (revision, entry));
-        let dropped = if entries.len() > limit { entries.pop_first() } else { None };
+        let dropped = if entries.len() > limit(class) { entries.pop_first() } else { None };
         // An entry that is too old to be kept is no change.
         if dropped.is_none_or(|(_, (added, _))| added != revision) {
             self.revision = revision;
         }
+    }
+
+    /// Whether an operator may make another change. It needs more free space in the class than its protected entries use, so it
+    /// displaces no protected entry, and always leaves space for the other operators.
+    #[must_use]
+    pub fn admits_operator(&self, actor: &str, now_millis: u64) -> bool {
+        let changes = self.by_class.get(&OPERATOR_CHANGES).into_iter().flat_map(BTreeMap::values);
+        // An entry that a wrong clock dated far ahead must not count forever.
+        let protected = changes.filter(|(_, entry)| entry.at_millis.abs_diff(now_millis) < PROTECTED_DAYS * 86_400_000);
+        let (all, own) =
+            protected.fold((0, 0), |(all, own), (_, entry)| (all + 1, own + usize::from(entry.actor == actor)));
+        own < limit(OPERATOR_CHANGES).saturating_sub(all)
     }
 
     /// The entries that were added after `revision`.
@@ -144,12 +178,23 @@ mod tests {
     use super::*;
 
     fn add(entries: &mut Entries, at_millis: u64, result: AuditResult) -> AuditEntry {
+        add_as(entries, "token deploy", None, at_millis, result)
+    }
+
+    fn add_as(
+        entries: &mut Entries,
+        actor: &str,
+        role: Option<Role>,
+        at_millis: u64,
+        result: AuditResult,
+    ) -> AuditEntry {
         let entry = AuditEntry {
             id: entries.next_id(at_millis, at_millis),
             at_millis,
             node: "n1".into(),
             via: "https".into(),
-            actor: "token deploy".into(),
+            actor: actor.into(),
+            role,
             address: None,
             request: format!("DELETE /v1/volumes/vm{at_millis}"),
             parameters: String::new(),
@@ -174,6 +219,49 @@ mod tests {
         let revision = entries.revision();
         entries.merge(first);
         assert_eq!(entries.revision(), revision, "a dropped entry would be exchanged forever");
+    }
+
+    #[test]
+    fn no_role_displaces_the_entries_of_another() {
+        let roles = [Role::Viewer, Role::Operator, Role::Admin].map(Some);
+        for (busy, result, count) in
+            [(1, AuditResult::Ok, 30_001), (2, AuditResult::Ok, 10_001), (0, AuditResult::Denied, 1001)]
+        {
+            let mut entries = Entries::default();
+            let first = roles.map(|role| add_as(&mut entries, "token a", role, 1, result));
+            for _ in 0..count {
+                add_as(&mut entries, "token b", roles[busy], 2, result);
+            }
+            assert_eq!(first.map(|entry| entries.get(&entry.id).is_some()), [0, 1, 2].map(|role| role != busy));
+        }
+    }
+
+    #[test]
+    fn a_busy_operator_is_refused_before_it_displaces_a_recent_change_or_blocks_another_operator() {
+        let (mut entries, operator, week) = (Entries::default(), Some(Role::Operator), 7 * 86_400_000);
+        let first = add_as(&mut entries, "token a", operator, week, AuditResult::Ok);
+        // A client that disconnects leaves no result.
+        let results = [AuditResult::Ok, AuditResult::Unknown].into_iter().cycle();
+        for result in results.take(14_998) {
+            add_as(&mut entries, "token a", operator, week, result);
+        }
+        for _ in 0..2000 {
+            add_as(&mut entries, "token a", operator, week, AuditResult::Failed);
+        }
+        assert!(entries.admits_operator("token a", week), "failed requests do not count");
+        add_as(&mut entries, "token a", operator, week, AuditResult::Ok);
+        assert!(!entries.admits_operator("token a", 2 * week - 1) && entries.admits_operator("token b", week));
+        assert_eq!(entries.get(&first.id), Some(&first));
+        assert!(entries.admits_operator("token a", 2 * week), "the entries are old");
+        assert!(entries.admits_operator("token a", 0), "the entries have a wrong date");
+    }
+
+    #[test]
+    fn a_result_replaces_an_entry_whose_role_an_older_host_has_dropped() {
+        let mut entries = Entries::default();
+        let begun = add(&mut entries, 1, AuditResult::Unknown);
+        entries.merge(AuditEntry { role: Some(Role::Operator), result: AuditResult::Ok, ..begun.clone() });
+        assert_eq!(entries.versions(), [(begun.id, true)]);
     }
 
     #[test]

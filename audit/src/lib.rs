@@ -23,7 +23,7 @@ use xsan_env::{Directory, Env, TaskHandle};
 const AUDIT_FILE: &str = "audit-1.log";
 const EVENTS_FILE: &str = "events-1.log";
 /// A file is rewritten when it would exceed this many lines. A request takes two.
-const AUDIT_LINES_MAX: usize = 40_000;
+const AUDIT_LINES_MAX: usize = 100_000;
 const EVENT_LINES_MAX: usize = 2 * HISTORY_MAX;
 
 /// The files of both logs, with their content.

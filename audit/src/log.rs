@@ -1,6 +1,6 @@
 //! Records requests in the audit log of this host and of the others.
 
-use crate::entries::Entries;
+use crate::entries::{Class, Entries, class};
 use crate::file::LogFile;
 use crate::redact::{PIECE_BYTES_MAX, clean};
 use crate::replication::{self, Audit, Replica, Reply};
@@ -10,13 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::text::counted;
-use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult};
+use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult, Role};
 use xsan_cluster::Member;
 use xsan_cluster::maps::node_name;
 
-/// A host records this many refusals of each result per interval, and counts the rest.
+/// A host records this many refusals of each class per interval, and counts the rest.
 const REFUSALS_MAX: u64 = 20;
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(60);
+const ACTOR_BYTES_MAX: usize = 128;
 /// How long a first page waits for the comparison with another host.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between a change and the comparison, in which the broadcast usually makes both logs equal.
@@ -31,6 +32,8 @@ pub struct Attempt {
     pub via: &'static str,
     /// Who sent it.
     pub actor: String,
+    /// The sender's role.
+    pub role: Option<Role>,
     /// The sender's network address.
     pub address: Option<String>,
     /// What was requested.
@@ -45,8 +48,8 @@ pub struct AuditLog {
     entries: Mutex<Entries>,
     revisions: watch::Sender<u64>,
     file: LogFile,
-    /// The refusals in the current interval of each result.
-    refusals: Mutex<BTreeMap<AuditResult, u64>>,
+    /// The refusals in the current interval of each class.
+    refusals: Mutex<BTreeMap<Class, u64>>,
 }
 
 impl AuditLog {
@@ -66,8 +69,15 @@ impl AuditLog {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn refusals(&self) -> MutexGuard<'_, BTreeMap<AuditResult, u64>> {
+    fn refusals(&self) -> MutexGuard<'_, BTreeMap<Class, u64>> {
         self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a change may be executed. An admin's always may, because the log must not block the repair of a cluster.
+    #[must_use]
+    pub fn admits(&self, attempt: &Attempt) -> bool {
+        attempt.role != Some(Role::Operator)
+            || self.entries().admits_operator(&clean(&attempt.actor, ACTOR_BYTES_MAX), self.member.env.wall_millis())
     }
 
     /// Records a request that is about to be executed. Its result is unknown until [`AuditLog::finish`].
@@ -84,9 +94,10 @@ impl AuditLog {
 
     /// Records a request that was not executed, or only counts it if there are many. It does not wait for storage.
     pub fn record_refusal(self: &Arc<Self>, attempt: Attempt, result: AuditResult, reason: &str) {
-        let count = *self.refusals().entry(result).and_modify(|count| *count += 1).or_insert(1);
+        let class = class(attempt.role, result);
+        let count = *self.refusals().entry(class).and_modify(|count| *count += 1).or_insert(1);
         if count == 1 {
-            drop(self.member.env.spawn("audit refusals", Arc::clone(self).end_interval(result, attempt.via)));
+            drop(self.member.env.spawn("audit refusals", Arc::clone(self).end_interval(class, attempt.via)));
         }
         if count <= REFUSALS_MAX {
             let (log, entry, reason) = (Arc::clone(self), self.entry(attempt), reason.to_owned());
@@ -94,12 +105,12 @@ impl AuditLog {
         }
     }
 
-    async fn end_interval(self: Arc<Self>, result: AuditResult, via: &'static str) {
+    async fn end_interval(self: Arc<Self>, (role, result): Class, via: &'static str) {
         self.member.env.sleep(REFUSAL_INTERVAL).await;
-        let omitted = self.refusals().remove(&result).unwrap_or(0).saturating_sub(REFUSALS_MAX);
+        let omitted = self.refusals().remove(&(role, result)).unwrap_or(0).saturating_sub(REFUSALS_MAX);
         if omitted > 0 {
             let request = format!("{} in the last minute", counted(omitted, "more refused request"));
-            let entry = self.entry(Attempt { via, actor: "various".to_owned(), request, ..Attempt::default() });
+            let entry = self.entry(Attempt { via, actor: "various".to_owned(), role, request, ..Attempt::default() });
             self.finish(entry, result, None).await;
         }
     }
@@ -125,7 +136,8 @@ impl AuditLog {
             at_millis,
             node: self.member.own().map(|node| node_name(&self.member.view(), node)).unwrap_or_default(),
             via: attempt.via.to_owned(),
-            actor: clean(&attempt.actor, 128),
+            actor: clean(&attempt.actor, ACTOR_BYTES_MAX),
+            role: attempt.role,
             address: attempt.address.map(|address| clean(&address, 128)),
             request: clean(&attempt.request, 256),
             parameters: clean(&attempt.parameters, PIECE_BYTES_MAX),

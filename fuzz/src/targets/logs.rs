@@ -17,6 +17,7 @@ fn sample(_: &mut Dice) -> Vec<u8> {
         node: "n1".into(),
         via: "socket".into(),
         actor: "uid 0".into(),
+        role: Some(xsan_api::Role::Admin),
         address: None,
         request: "POST /v1/volumes".into(),
         parameters: r#"{"name":"vm1"}"#.into(),

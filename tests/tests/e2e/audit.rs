@@ -57,6 +57,7 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
     assert_eq!(requests(&found), ["ok DELETE /v1/volumes/vm1"]);
     assert!(found[0]["actor"] == format!("uid {uid}") && found[0]["node"] == "n1", "{found}");
     assert_eq!(found[0]["volume_id"], volume["id"]);
+    assert_eq!(found[0]["role"], "admin");
 
     hosts.restart(1);
     eventually(30, "n1 has the log again without being asked", || {
