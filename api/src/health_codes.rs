@@ -81,7 +81,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "CERTIFICATE_EXPIRING",
         severities: &["warning"],
         stalls: false,
-        meaning: "The HTTPS certificate of a node, or one in its chain, expires within 14 days.",
+        meaning: "The HTTPS certificate of a node, or one in its chain, is in the last sixth of its lifetime and expires within 14 days.",
         action: "Replace the files. No restart is needed.",
         page: "operate/remote-administration.md",
     },

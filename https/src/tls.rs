@@ -133,22 +133,15 @@ impl Certificate {
 /// Checks the files of a certificate as the listener would. It blocks.
 #[must_use]
 pub fn examine(chain: &Path, key: &Path) -> CertificateReport {
-    let period = || {
+    let periods = || -> Result<Vec<(u64, u64)>, String> {
         let pem = read(chain, key).map_err(|error| error.to_string())?;
         server_config(&pem).map_err(|error| mismatch(chain, key, &*error))?;
         // Clients need every certificate of the chain.
-        let mut period = (0, u64::MAX);
-        for certificate in CertificateDer::pem_slice_iter(pem.certificate.as_bytes()).map_while(Result::ok) {
-            let own =
-                validity::of(&certificate).map_err(|_| format!("{} has a malformed certificate", chain.display()))?;
-            period = (period.0.max(own.0), period.1.min(own.1));
-        }
-        Ok::<_, String>(period)
+        let certificates = CertificateDer::pem_slice_iter(pem.certificate.as_bytes()).map_while(Result::ok);
+        let malformed = |_| format!("{} has a malformed certificate", chain.display());
+        certificates.map(|certificate| validity::of(&certificate).map_err(malformed)).collect()
     };
-    let state = match period() {
-        Ok((from_millis, until_millis)) => CertificateState::Loaded { from_millis, until_millis },
-        Err(reason) => CertificateState::Unusable(reason),
-    };
+    let state = periods().map_or_else(CertificateState::Unusable, CertificateState::Loaded);
     CertificateReport { path: chain.display().to_string(), state }
 }
 

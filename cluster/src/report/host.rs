@@ -88,13 +88,8 @@ pub struct CertificateReport {
 pub enum CertificateState {
     /// It cannot be read, or does not match its key.
     Unusable(String),
-    /// It matches its key.
-    Loaded {
-        /// When the entire chain becomes valid, since 1970.
-        from_millis: u64,
-        /// When the first certificate of the chain expires.
-        until_millis: u64,
-    },
+    /// It matches its key. Each certificate of the chain is valid between these two times, in milliseconds since 1970.
+    Loaded(Vec<(u64, u64)>),
 }
 
 /// The progress of a scheduled backup that a host runs (RFC 0048).

@@ -4,8 +4,9 @@ use xsan_api::text::time_of;
 use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::{CertificateReport, CertificateState, Facts, Obstacle};
 
-/// Automatic renewal usually begins 30 days before the end, so by now it has failed several times.
-const EXPIRING_MILLIS: u64 = 14 * 86_400_000;
+/// A certificate is reported in the last sixth of its lifetime, because automatic renewal usually begins in the last third.
+const EXPIRING_DIVISOR: u64 = 6;
+const EXPIRING_MILLIS_MAX: u64 = 14 * 86_400_000;
 
 pub(super) fn problems(facts: &Facts, now_millis: u64) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -25,26 +26,64 @@ fn obstacle(name: &str, Obstacle { cause, remedy }: &Obstacle) -> Problem {
 }
 
 fn certificate(name: &str, CertificateReport { path, state }: &CertificateReport, now_millis: u64) -> Option<Problem> {
-    let renew = "renew it, including any intermediate certificate";
-    let (code, fault, remedy) = match *state {
-        CertificateState::Unusable(ref reason) => (
+    let (code, fault, remedy) = match state {
+        CertificateState::Unusable(reason) => (
             "CERTIFICATE_INVALID",
             format!("cannot be used, so HTTPS works only while the daemon still holds an earlier one: {reason}"),
             "correct the files of `admin_certificate` and `admin_key`",
         ),
-        CertificateState::Loaded { until_millis, .. } if until_millis < now_millis => {
-            ("CERTIFICATE_INVALID", format!("({path}) expired at {}", time_of(until_millis)), renew)
+        CertificateState::Loaded(periods) => {
+            let renew = "renew it, including any intermediate certificate";
+            let from = periods.iter().map(|period| period.0).max()?;
+            let ends = periods.iter().filter(|period| is_ending(**period, now_millis)).map(|period| period.1);
+            match ends.min() {
+                Some(until) if until < now_millis => {
+                    ("CERTIFICATE_INVALID", format!("({path}) expired at {}", time_of(until)), renew)
+                }
+                _ if from > now_millis => (
+                    "CERTIFICATE_INVALID",
+                    format!("({path}) is not valid before {}", time_of(from)),
+                    "check the hosts' clocks, or install a certificate that is valid now",
+                ),
+                until => ("CERTIFICATE_EXPIRING", format!("({path}) expires at {}", time_of(until?)), renew),
+            }
         }
-        CertificateState::Loaded { from_millis, .. } if from_millis > now_millis => (
-            "CERTIFICATE_INVALID",
-            format!("({path}) is not valid before {}", time_of(from_millis)),
-            "check the hosts' clocks, or install a certificate that is valid now",
-        ),
-        CertificateState::Loaded { until_millis, .. } if until_millis - now_millis < EXPIRING_MILLIS => {
-            ("CERTIFICATE_EXPIRING", format!("({path}) expires at {}", time_of(until_millis)), renew)
-        }
-        CertificateState::Loaded { .. } => return None,
     };
     let advice = format!("{remedy}; {name} reads replaced files without a restart");
     Some(Problem::new(code, "warning", name, format!("the HTTPS certificate of node {name} {fault}"), advice))
+}
+
+/// Whether a certificate has expired, or should have been renewed by now.
+fn is_ending((from, until): (u64, u64), now_millis: u64) -> bool {
+    until.saturating_sub(now_millis) <= (until.saturating_sub(from) / EXPIRING_DIVISOR).min(EXPIRING_MILLIS_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The code for a chain whose periods are given in hours from now.
+    fn code(hours: &[(i64, i64)]) -> Option<String> {
+        let now: u64 = 1_800_000_000_000;
+        let at = |hours: i64| now.saturating_add_signed(hours * 3_600_000);
+        let state = CertificateState::Loaded(hours.iter().map(|(from, until)| (at(*from), at(*until))).collect());
+        certificate("n1", &CertificateReport { path: "https.pem".into(), state }, now).map(|problem| problem.code)
+    }
+
+    #[test]
+    fn each_certificate_of_a_chain_is_reported_relative_to_its_own_lifetime() {
+        let (expiring, invalid) = (Some("CERTIFICATE_EXPIRING"), Some("CERTIFICATE_INVALID"));
+        for (chain, expected) in [
+            (&[(-1, 23)][..], None),
+            (&[(-17, 7)], None),
+            (&[(-21, 3)], expiring),
+            (&[(-350 * 24, 15 * 24)], None),
+            (&[(-352 * 24, 13 * 24)], expiring),
+            (&[(-1, 23), (-352 * 24, 13 * 24)], expiring),
+            (&[(-1, 23), (-24, -1)], invalid),
+            (&[(1, 25)], invalid),
+        ] {
+            assert_eq!(code(chain).as_deref(), expected, "{chain:?}");
+        }
+    }
 }

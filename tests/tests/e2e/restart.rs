@@ -71,7 +71,7 @@ async fn health_predicts_a_failed_start_and_a_bad_certificate_stops_only_https()
     let periods = [
         (-9, -1, "CERTIFICATE_INVALID", "expired at"),
         (1, 99, "CERTIFICATE_INVALID", "not valid before"),
-        (-9, 9, "CERTIFICATE_EXPIRING", "expires at"),
+        (-81, 9, "CERTIFICATE_EXPIRING", "expires at"),
     ];
     for (from, until, code, words) in periods {
         issue(&dir, from, until);
