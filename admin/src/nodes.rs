@@ -136,9 +136,11 @@ async fn set_maintenance(admin: Admin, Path(name): Path<String>, Json(request): 
 async fn await_restart_check(admin: &Admin, node: NodeId) {
     let (env, began) = (admin.cluster.env(), admin.cluster.env().now());
     loop {
+        // A report ages while slower nodes respond, so the time is taken before any of them is asked.
+        let waited = env.now().since(began);
         let facts = admin.cluster.facts().await;
         let check = facts.nodes.iter().find(|it| it.id == node).and_then(|it| it.told()?.start.as_ref());
-        if check.is_none_or(|check| u128::from(check.age_millis) <= env.now().since(began).as_millis()) {
+        if check.is_none_or(|check| u128::from(check.age_millis) <= waited.as_millis()) {
             return;
         }
         env.sleep(Duration::from_millis(200)).await;
