@@ -116,20 +116,20 @@ impl NewNode {
         place: &mut Place,
         cluster: Option<ClusterId>,
     ) -> Result<bool, Failure> {
-        let devices = place.settings.devices.clone();
+        let Settings { rack, zone, devices, .. } = place.settings.clone();
         let asks_same = |stored: &Settings| {
             self.name.as_ref().is_none_or(|name| *name == stored.name)
                 && self.host.as_ref().is_none_or(|host| *host == stored.host)
-                && (&self.rack, &self.zone, &devices) == (&stored.rack, &stored.zone, &stored.devices)
+                && (&rack, &zone, &devices) == (&stored.rack, &stored.zone, &stored.devices)
         };
         Ok(unfinished::resume(env, place, cluster, self.skip_network_checks, asks_same).await?)
     }
 }
 
-/// The settings that an earlier node has left in `dir`. The directory of a member is refused or resumed instead.
+/// The settings that an earlier node or an unfinished attempt has left in `dir`. The directory of a member is refused instead.
 fn stored_settings(dir: &Path) -> Result<Option<Settings>, Failure> {
     let file = dir.join(settings::FILE);
-    if !file.exists() || dir.join(identity::FILE).exists() {
+    if !file.exists() || (dir.join(identity::FILE).exists() && !unfinished::is_marked(dir)) {
         return Ok(None);
     }
     Settings::read(&file)
@@ -183,8 +183,12 @@ mod tests {
         };
         stored.write(&dir.join(settings::FILE)).expect("written");
         let line = Line::parse_from(["join", "--dir", dir.to_str().expect("text"), "--rack", "r2"]);
-        let settings = line.node.place(None).ok().map(|place| place.settings);
-        assert_eq!(settings, Some(Settings { rack: Some("r2".into()), ..stored }));
+        let settings = || line.node.place(None).ok().map(|place| place.settings);
+        let expected = Some(Settings { rack: Some("r2".into()), ..stored });
+        assert_eq!(settings(), expected);
+        std::fs::write(dir.join(identity::FILE), "").expect("written");
+        unfinished::mark(&dir).expect("marked");
+        assert_eq!(settings(), expected, "the command is repeated after its daemon failed to start");
         std::fs::remove_dir_all(dir).expect("removed");
     }
 }
