@@ -6,6 +6,10 @@ const REFRESH_MS = 1500;
 const STALE_MS = 6000;
 const ABORT_MS = 15000;
 const TYPING_MS = 150;
+/** The longest that a pressed button delays an update. Menus and drags may not report the release. */
+const PRESS_MS = 3000;
+/** On a touch screen, the click follows the release. */
+const RELEASE_MS = 100;
 /** Relative to this script, because a proxy may serve the console below a path. */
 const LOGIN = new URL("../login?reason=expired", document.querySelector("script")?.src);
 /** These attributes hold the user's input. */
@@ -17,6 +21,8 @@ let hasFailed = false;
 /** @type {AbortController | undefined} */
 let pending;
 let timer = 0;
+/** Until then a click is under way, which would be lost if its target moved. */
+let clickEndsAt = 0;
 
 /**
  * Nodes with the same key represent the same thing, so the focus never ends up on another volume's button.
@@ -84,6 +90,9 @@ function markStale() {
 function show(html) {
   const page = new DOMParser().parseFromString(html, "text/html");
   const focused = document.activeElement;
+  // An error may be temporary, so it appears above the form and does not discard the user's input.
+  const form = document.querySelector("form.action");
+  if (form && !page.querySelector("form.action")) page.getElementById("page")?.append(form.cloneNode(true));
   for (const old of document.querySelectorAll("[data-refresh]")) {
     const fresh = page.getElementById(old.id);
     if (!fresh) throw new Error("the response is not a page of the console");
@@ -104,7 +113,10 @@ async function refresh() {
     const response = await fetch(address(), { headers: { "x-refresh": "1" }, signal: request.signal });
     if (response.status === 401) return location.assign(LOGIN);
     if (response.status >= 500) throw new Error(response.statusText);
-    show(await response.text());
+    const html = await response.text();
+    while (performance.now() < clickEndsAt) await new Promise((resume) => setTimeout(resume, RELEASE_MS));
+    request.signal.throwIfAborted();
+    show(html);
     [loadedAt, hasFailed] = [sentAt, false];
   } catch {
     if (pending === request) hasFailed = true;
@@ -130,6 +142,10 @@ if (document.querySelector("[data-refresh]")) {
     markStale();
     schedule(0);
   });
+  document.addEventListener("pointerdown", () => (clickEndsAt = performance.now() + PRESS_MS));
+  for (const type of ["pointerup", "pointercancel"]) {
+    document.addEventListener(type, () => (clickEndsAt = performance.now() + RELEASE_MS));
+  }
   document.addEventListener("input", (event) => {
     const form = event.target instanceof Element ? event.target.closest("form[data-live]") : null;
     if (!form) return;

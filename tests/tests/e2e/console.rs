@@ -145,12 +145,12 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     browser.open("/trash");
     // While the form is open, another volume takes over the name in the trash.
     browser.press("a[href^='/actions/purge-volume']");
-    browser.wait_for("#command", "xsan volume delete vm3 --now");
-    cluster.ok(&["volume", "create", "vm3", "--size", "1M"]);
-    cluster.ok(&["volume", "delete", "vm3", "--yes"]);
-    // The refresh that shows the new name must not coincide with the input.
-    browser.wait_for("#command", "xsan volume delete vm3-2 --now");
     browser.fill("confirm", "vm3");
+    cluster.ok(&["volume", "create", "vm3", "--size", "1M"]);
+    browser.wait_for("#page", "also has the name vm3");
+    cluster.ok(&["volume", "delete", "vm3", "--yes"]);
+    browser.wait_for("#command", "xsan volume delete vm3-2 --now");
+    assert_eq!(browser.evaluate("document.querySelector('#confirm').value"), "vm3", "an error keeps the input");
     browser.press("#submit");
     assert!(browser.text("#notice").contains("Not confirmed"), "{}", browser.text("main"));
     browser.open("/trash");
