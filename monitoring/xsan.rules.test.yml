@@ -63,6 +63,36 @@ tests:
           - { labels: '{alertname="XsanGuestsWait",code="VOLUME_WAITS"}', value: 1 }
           - { labels: '{alertname="XsanHealthError",code="KEY_MISSING"}', value: 1 }
           - { labels: '{alertname="XsanHealthError",code="POOL_FULL"}', value: 1 }
+  - name: lost cold data is reported at once, and lasting warnings after 15 minutes
+    interval: 1m
+    input_series:
+      - { series: 'up{job="san",instance="h1"}', values: 1x20 }
+      - { series: 'xsan_node_up{job="san",instance="h1",node="h1"}', values: 1x20 }
+      - { series: 'xsan_reservable_iops{job="san",instance="h1"}', values: 0x20 }
+      - { series: 'xsan_health_problems{code="COLD_DATA_LOST",severity="error"}', values: 1x20 }
+      - { series: 'xsan_health_problems{code="RESTART_BLOCKED",severity="warning"}', values: 1x20 }
+      - { series: 'xsan_health_problems{code="CERTIFICATE_EXPIRING",severity="warning"}', values: 1x20 }
+      - { series: 'xsan_health_problems{code="CERTIFICATE_INVALID",severity="warning"}', values: 1x20 }
+      - { series: 'xsan_health_problems{code="BACKUP_NO_NODE",severity="warning"}', values: 1x20 }
+      - { series: 'xsan_health_problems{code="CLOCK_SKEW",severity="warning"}', values: 1x20 }
+    promql_expr_test:
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 0m
+        exp_samples:
+          - { labels: '{alertname="XsanDataLost",code="COLD_DATA_LOST"}', value: 1 }
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples:
+          - { labels: '{alertname="XsanDataLost",code="COLD_DATA_LOST"}', value: 1 }
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="XsanDataLost",code="COLD_DATA_LOST"}', value: 1 }
+          - { labels: '{alertname="XsanRestartBlocked",code="RESTART_BLOCKED"}', value: 1 }
+          - { labels: '{alertname="XsanCertificateFailing",code="CERTIFICATE_EXPIRING"}', value: 1 }
+          - { labels: '{alertname="XsanCertificateFailing",code="CERTIFICATE_INVALID"}', value: 1 }
+          - { labels: '{alertname="XsanBackupFailing",code="BACKUP_NO_NODE"}', value: 1 }
+          - { labels: '{alertname="XsanClockSkew",code="CLOCK_SKEW"}', value: 1 }
   - name: refused connections are reported
     interval: 1m
     input_series:
