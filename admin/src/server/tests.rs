@@ -1,11 +1,12 @@
 //! Every route with every role, in one process.
 #![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
 
+mod changes;
 mod requests;
 
 use super::*;
-use crate::cluster::Cluster;
-use raft_meta::{MetaState, Transaction};
+use crate::cluster::{Cluster, Done};
+use raft_meta::{Command, MetaError, MetaState, Outcome, ServiceAddress, Transaction};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -30,6 +31,8 @@ struct Host {
     replica: Mutex<Arc<MetaState>>,
     /// The newest metadata; `None`: there is no quorum.
     quorum: Mutex<Option<Arc<MetaState>>>,
+    /// How many more commands it can commit.
+    proposals: Mutex<usize>,
 }
 
 impl Cluster for Host {
@@ -63,6 +66,20 @@ impl Cluster for Host {
         let is_current = newest.map(|newest| *self.replica.lock().expect("locked") = newest).is_some();
         Box::pin(async move { is_current })
     }
+    fn propose(&self, command: Command) -> Done<'_, Outcome> {
+        let apply = || -> Result<Outcome, MetaError> {
+            let (mut left, mut quorum) = (self.proposals.lock().expect("locked"), self.quorum.lock().expect("locked"));
+            *left = left.checked_sub(1).ok_or(MetaError::NoAnswer)?;
+            let state = quorum.as_mut().ok_or(MetaError::NoAnswer)?;
+            let outcome = Arc::make_mut(state).apply(&command);
+            *self.replica.lock().expect("locked") = Arc::clone(state);
+            outcome
+        };
+        Box::pin(std::future::ready(apply().map_err(ClusterError::from)))
+    }
+    fn check_address(&self, _: String, _: ServiceAddress) -> Done<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 impl Host {
@@ -71,7 +88,7 @@ impl Host {
         let state = Arc::new(MetaState::new(ClusterId(1), false));
         let (replica, quorum) = (Mutex::new(Arc::clone(&state)), Mutex::new(Some(state)));
         let (env, registry, events) = (OsRuntime::current(), Registry::new(), Events::default());
-        let host = Arc::new(Self { env, registry, events, replica, quorum });
+        let host = Arc::new(Self { env, registry, events, replica, quorum, proposals: Mutex::new(0) });
         let client = site(Admin { cluster: host.clone(), nbd: Arc::default() }).client(Origin::default());
         (host, client)
     }
@@ -162,7 +179,7 @@ async fn some_requests_to_operator_routes_need_an_admin() {
 
 #[tokio::test]
 async fn an_operator_cannot_redirect_backups_or_grants_by_renaming_volumes() {
-    use raft_meta::{AckPolicy, BackupAttempt, BackupCommand, BackupSettings, Command, Name, NodeState, Schedule};
+    use raft_meta::{AckPolicy, BackupAttempt, BackupCommand, BackupSettings, Name, NodeState, Schedule};
     use xsan_types::{DeviceId, NodeId, PoolId, Scheme, VolumeId};
     let (host, anonymous) = Host::start();
     let (name, node) = (|text: &str| text.parse::<Name>().expect("a name"), NodeId(1));
