@@ -135,7 +135,11 @@ pub(super) async fn run(client: &Client, command: NodeCommand, output: Output) -
             let request = Maintenance { seconds: time.unwrap_or(0) };
             let done: Done = client.post(&route!("/v1/nodes/{}/maintenance", name), &request).await?;
             match time {
-                Some(_) => may_stop(client, &name, output).await?,
+                Some(_) => {
+                    // The node starts without it, but may then refuse HTTPS.
+                    warnings::warn_of(client, "CERTIFICATE_INVALID", &name).await;
+                    may_stop(client, &name, output).await?;
+                }
                 None => output::done(output, &done, &format!("node {name} is no longer in maintenance mode")),
             }
         }

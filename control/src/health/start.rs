@@ -29,7 +29,7 @@ fn certificate(name: &str, CertificateReport { path, state }: &CertificateReport
     let (code, fault, remedy) = match state {
         CertificateState::Unusable(reason) => (
             "CERTIFICATE_INVALID",
-            format!("cannot be used, so HTTPS works only while the daemon still holds an earlier one: {reason}"),
+            format!("cannot be loaded, so HTTPS is down or will be after the next restart: {reason}"),
             "correct the files of `admin_certificate` and `admin_key`",
         ),
         CertificateState::Loaded(periods) => {

@@ -78,6 +78,12 @@ async fn health_predicts_a_failed_start_and_a_bad_certificate_stops_only_https()
         assert_reported(&hosts, code, words);
     }
     std::fs::write(&key, KeyPair::generate().expect("a key").serialize_pem()).expect("written");
+    assert_reported(&hosts, "CERTIFICATE_INVALID", "are not a certificate and its key");
+    eventually(60, "maintenance warns of the certificate", || {
+        let outcome = hosts.run(1, &["node", "maintenance", "n2", "--for", "10m"]);
+        if outcome.stderr.contains("HTTPS is down or will be") { Ok(()) } else { Err(format!("{outcome:?}")) }
+    });
+    hosts.ok(1, &["node", "maintenance", "n2", "--end"]);
     hosts.kill(2);
     hosts.restart(2);
     assert_reported(&hosts, "CERTIFICATE_INVALID", "are not a certificate and its key");
