@@ -112,6 +112,8 @@ async fn only_granted_clients_see_and_open_a_volume() {
     within(20, "an oversized TLS handshake is refused", closed).await;
     assert_eq!(reader.read(0, 512).await.expect("read"), [7; 512]);
     cluster.guest("secret").await.write(0, &[1; 512], 0).await.expect("the daemon's user needs no grant");
+    let widened = cluster.run(&["grant", "add", "vm1", "--network", "127.0.0.0/8"]);
+    assert!(widened.code == 0 && widened.stderr.contains("this grant was read-only"), "{widened:?}");
 
     if cluster.dir().metadata().expect("the directory").uid() != 0 {
         return skipped("only root can act as other users");

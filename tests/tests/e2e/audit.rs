@@ -1,9 +1,11 @@
 //! The audit log and the events outlive restarts, outages and hosts.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
-use xsan_tests::{Hosts, eventually};
+use std::time::{SystemTime, UNIX_EPOCH};
+use xsan_tests::{Cluster, Hosts, eventually};
 
 /// The result and the request of each entry.
 fn requests(log: &Value) -> Vec<String> {
@@ -78,5 +80,38 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
             [&token, &api_token].iter().all(|secret| !text.contains(&secret[secret.len() - 16..])),
             "n{node}: {file}"
         );
+    }
+}
+
+#[test]
+fn an_operator_that_has_used_its_share_of_the_log_is_refused_and_others_are_not() {
+    let mut cluster = Cluster::new(&["--device-size", "2GiB"]);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a time").as_millis();
+    let line = |number: u32| {
+        let entry = format!(
+            r#"{{"id":"{number:016x}00000000","at_millis":{now},"node":"","via":"http","actor":"token busy","role":"operator","request":"POST /v1/volumes","parameters":"","result":"ok"}}"#
+        );
+        format!("{} {entry}\n", xsan_types::crc32c(entry.as_bytes()))
+    };
+    std::fs::create_dir_all(cluster.dir().join("log")).expect("created");
+    std::fs::write(cluster.dir().join("log/audit-1.log"), (1..15_000).map(line).collect::<String>()).expect("written");
+    cluster.start();
+    let address = || {
+        let link = |line: &str| Some(line.trim().strip_prefix("console ")?.split('/').nth(2)?.to_owned());
+        cluster.log().lines().find_map(link)
+    };
+    eventually(60, "the address is printed", || address().map(drop).ok_or_else(|| cluster.log()));
+    let [busy, other] = ["busy", "other"].map(|name| {
+        cluster.ok(&["api-token", "create", name, "--role", "operator"])["token"].as_str().expect("a token").to_owned()
+    });
+    for (token, volume, status) in [(&busy, "a", "200"), (&busy, "b", "403"), (&other, "b", "200")] {
+        let body = json!({ "name": volume, "size": 4096 }).to_string();
+        let headers = format!("authorization: Bearer {token}\r\ncontent-type: application/json");
+        let request = format!("POST /v1/volumes HTTP/1.0\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let mut stream = TcpStream::connect(address().expect("printed")).expect("the API");
+        stream.write_all(request.as_bytes()).expect("sent");
+        let response = std::io::read_to_string(stream).expect("a response");
+        assert_eq!(response.split(' ').nth(1), Some(status), "{response}");
+        assert_eq!(response.contains("its share of the audit log"), status == "403", "{response}");
     }
 }
