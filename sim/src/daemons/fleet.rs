@@ -1,6 +1,7 @@
 //! All hosts of a cluster, and its volumes.
 
 use super::backups::{self, Share};
+use super::clocks::{self, WallClocks};
 use super::guest::Seat;
 use super::machine::{Daemon, Machine};
 use super::network::Cables;
@@ -43,6 +44,7 @@ pub(super) struct Fleet {
     pub is_upgraded: bool,
     /// The directory for backups, if the daemons run schedules.
     pub share: Option<Arc<Share>>,
+    pub clocks: WallClocks,
     machines: Mutex<Vec<Arc<Machine>>>,
     seats: Mutex<Vec<Arc<Seat>>>,
     next_owner: AtomicU64,
@@ -92,6 +94,7 @@ impl Fleet {
             shape: Shape { room: None, ..shape },
             is_upgraded: dice.chance(150) && !options.beyond,
             share: options.snapshots.then(Arc::default),
+            clocks: WallClocks::default(),
             machines: Mutex::default(),
             seats: Mutex::default(),
             next_owner: AtomicU64::new(10),
@@ -134,7 +137,7 @@ impl Fleet {
 
     /// What `xsan status` says.
     pub(super) async fn status(&self) -> ClusterStatus {
-        super::clocks::status_despite_skew(&self.any().expect("a daemon runs")).await
+        clocks::checked_status(self, &self.any().expect("a daemon runs")).await
     }
 
     /// A person's word, while a majority answers.
@@ -217,14 +220,14 @@ impl Fleet {
 
     /// Starts a host's daemon.
     pub(super) async fn start(&self, machine: &Machine) {
-        let started = machine.start(&self.executor, self.new_owner(), &self.cables, &self.shape).await;
+        let owner = self.new_owner();
+        clocks::boot(self, machine, owner);
+        let started = machine.start(&self.executor, owner, &self.cables, &self.shape).await;
         match started {
             Ok(()) => self.executor.note(|| format!("the daemon of {} runs", machine.name())),
             Err(error) => self.executor.fail(error),
         }
         if let Some((daemon, share)) = machine.daemon().zip(self.share.as_ref()) {
-            // In these runs only one clock is wrong.
-            self.executor.set_wall_clock(daemon.owner, 0);
             backups::start(&daemon, share);
         }
     }

@@ -5,7 +5,7 @@ use super::audit::Audit;
 use super::workload::Tracked;
 use super::{DISKS_MIN, HOSTS_MIN, recovery, salvage};
 use crate::canary::Canary;
-use crate::daemons::clocks::status_despite_skew;
+use crate::daemons::clocks::checked_status;
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::{Daemon, Machine};
 use crate::executor::Dice;
@@ -114,7 +114,7 @@ impl Operator {
             } else {
                 let daemon = &running[self.dice.below(running.len() as u64) as usize];
                 self.follow_up_on_drain(daemon).await;
-                let status = status_despite_skew(daemon).await;
+                let status = checked_status(&self.fleet, daemon).await;
                 self.audit.check(&self.fleet, &self.volumes, &status).await;
                 if self.is_done(&daemon.host.view(), &status) {
                     return self.note(|| format!("the operator has reached {goal:?}"));
