@@ -61,7 +61,7 @@ fn millis(time: Duration) -> u64 {
 async fn overview(admin: Admin) -> Answer<Overview> {
     let snapshot = snapshot(&admin).await;
     let age_millis = millis(admin.cluster.env().now().since(snapshot.taken));
-    Ok(Json(Overview { age_millis, ..snapshot.overview.clone() }))
+    Ok(Json(Overview { age_millis, now_millis: Some(admin.cluster.time().millis), ..snapshot.overview.clone() }))
 }
 
 #[derive(serde::Deserialize, schemars::JsonSchema)]

@@ -17,6 +17,9 @@ use xsan_types::Scheme;
 pub struct Overview {
     /// The time since the host began to collect it.
     pub age_millis: u64,
+    /// The cluster's time, in milliseconds since 1970. Older releases send none.
+    #[serde(default)]
+    pub now_millis: Option<u64>,
     /// The host reached a metadata quorum. Otherwise everything here may be stale.
     pub has_quorum: bool,
     /// The node that responds; null if all nodes share a process.

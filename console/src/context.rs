@@ -16,6 +16,7 @@ pub(crate) struct Context {
     pub fields: Fields,
     /// The script sent the request to update an open page.
     pub is_refresh: bool,
+    /// The cluster's time.
     pub now_millis: u64,
     overview: Overview,
 }
@@ -37,8 +38,9 @@ impl Context {
         is_refresh: bool,
     ) -> Result<Self, ClientError> {
         let caller = client.get("/v1/whoami").await?;
-        let overview = client.get("/v1/overview").await?;
-        Ok(Self { env: env.clone(), client, caller, csrf, fields, is_refresh, now_millis: env.wall_millis(), overview })
+        let overview: Overview = client.get("/v1/overview").await?;
+        let now_millis = overview.now_millis.unwrap_or_else(|| env.wall_millis());
+        Ok(Self { env: env.clone(), client, caller, csrf, fields, is_refresh, now_millis, overview })
     }
 
     pub(crate) fn require(&self, role: Role) -> Result<(), ClientError> {
