@@ -222,6 +222,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "recover/network.md",
     },
     HealthCode {
+        code: "LOCK_PROLONGED",
+        severities: &["info"],
+        stalls: false,
+        meaning: "The date of a snapshot lock has passed, but only by a clock that nothing confirms, so the lock \
+             still holds.",
+        action: "Check the host's clock. Wait for the time that the message names, or bring the other hosts online.",
+        page: "operate/clocks.md",
+    },
+    HealthCode {
         code: "METADATA_COPY_STALE",
         severities: &["warning"],
         stalls: false,

@@ -2,7 +2,7 @@
 //!
 //! Snapshots are passed in the order of their creation. Their dates never decide which one is newer (RFC 0068).
 
-use crate::clock::FUTURE_MILLIS_MAX;
+use crate::clock::{ClusterTime, FUTURE_MILLIS_MAX, SKEW_MILLIS_MAX};
 use crate::zone::Zone;
 use raft_meta::{Name, Schedule, Snapshot};
 use std::collections::BTreeSet;
@@ -38,16 +38,43 @@ pub fn late_by(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> 
 /// The unlocked snapshots that a schedule in UTC no longer keeps.
 #[must_use]
 pub fn outdated(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Vec<Name> {
-    outdated_in(&Zone::default(), schedule, snapshots, now_millis)
+    outdated_in(&Zone::default(), schedule, snapshots, &ClusterTime::of_clock(now_millis))
 }
 
 /// The unlocked snapshots that a schedule no longer keeps. Its days and weeks are those of `zone`.
 #[must_use]
-pub fn outdated_in(zone: &Zone, schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Vec<Name> {
+pub fn outdated_in(zone: &Zone, schedule: &Schedule, snapshots: &[Snapshot], time: &ClusterTime) -> Vec<Name> {
     let own = || snapshots.iter().filter(|one| one.is_scheduled);
-    let kept = kept_in_order(schedule, own().map(|one| (zone.local(one.created_millis), &one.name)).collect());
-    let is_outdated = |one: &&Snapshot| !kept.contains(&one.name) && one.locked_until_millis <= now_millis;
+    let kept = kept_at(time, zone, schedule, &own().map(|one| (one.created_millis, &one.name)).collect::<Vec<_>>());
+    let is_outdated = |one: &&Snapshot| !kept.contains(&one.name) && one.locked_until_millis <= time.confirmed_millis;
     own().filter(is_outdated).map(|one| one.name.clone()).collect()
+}
+
+/// As [`kept_in_order`], and also the items that runs caused by a jump of a clock would displace. The dates are in UTC.
+#[must_use]
+pub fn kept_at<T: Copy + Ord>(
+    time: &ClusterTime,
+    zone: &Zone,
+    rule: &Schedule,
+    oldest_first: &[(u64, T)],
+) -> BTreeSet<T> {
+    let Some(possible) = time.possible_millis else { return oldest_first.iter().map(|(_, one)| *one).collect() };
+    let local = |items: &[(u64, T)]| items.iter().map(|(at, one)| (zone.local(*at), *one)).collect::<Vec<_>>();
+    let mut kept = kept_in_order(rule, local(oldest_first));
+    for now_millis in BTreeSet::from(possible) {
+        let mut plausible = oldest_first.to_vec();
+        plausible.retain(|(at, _)| at.saturating_sub(now_millis) <= SKEW_MILLIS_MAX);
+        // `dedup_by` compares each item with the last one that it has retained.
+        plausible.dedup_by(|(at, _), (before, _)| before.saturating_sub(*at) > FUTURE_MILLIS_MAX);
+        if plausible.len() < oldest_first.len() {
+            kept.extend(kept_in_order(&Schedule { keep: 0, ..*rule }, local(&plausible)));
+            // The correction of a clock causes an early run with a true date.
+            plausible
+                .dedup_by(|(at, _), (before, _)| at.saturating_sub(*before) / 1000 < u64::from(rule.every_seconds));
+            kept.extend(plausible.iter().rev().take(rule.keep as usize).map(|(_, one)| *one));
+        }
+    }
+    kept
 }
 
 /// As [`kept_in_order`], for items whose order is known only from their dates.
@@ -154,12 +181,48 @@ mod tests {
     }
 
     #[test]
+    fn runs_that_a_jumping_clock_causes_displace_no_history() {
+        let schedule = Schedule { every_seconds: 3600, keep: 4, daily: 3, weekly: 2 };
+        let run = |snapshots: &mut Vec<Snapshot>, clock: u64, now: u64| {
+            if due_in(&schedule, snapshots, clock) == 0 {
+                snapshots.push(made(clock));
+                let time =
+                    ClusterTime { possible_millis: Some([clock, now, now, now]), ..ClusterTime::of_clock(clock) };
+                let outdated = outdated_in(&Zone::default(), &schedule, snapshots, &time);
+                snapshots.retain(|one| !outdated.contains(&one.name));
+            }
+        };
+        let (mut history, last) = (Vec::new(), 20_000 * DAY_MILLIS + 12 * HOUR);
+        (0..15 * 24).rev().map(|hours| last - hours * HOUR).for_each(|now| run(&mut history, now, now));
+        let flapping = |hours: i64| [hours, 0].repeat(10);
+        let racing = Vec::from_iter((1..20).map(|step| step * 200));
+        for errors in [flapping(1), flapping(-1), flapping(9000), flapping(-9000), racing] {
+            let mut snapshots = history.clone();
+            for (minute, hours) in (1..).zip(&errors) {
+                let now = last + minute * 60_000;
+                run(&mut snapshots, now.saturating_add_signed(hours * 3_600_000), now);
+                assert!(history.iter().all(|one| snapshots.contains(one)), "{errors:?}, minute {minute}");
+                assert!(snapshots.len() <= 4 * history.len(), "{errors:?} keeps too many");
+            }
+            (1..30 * 24).map(|hours| last + hours * HOUR).for_each(|now| run(&mut snapshots, now, now));
+            assert!(snapshots.len() <= 9, "{errors:?} leaves {snapshots:?}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_outdated_while_no_clock_is_confirmed() {
+        let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 0, weekly: 0 };
+        let time = ClusterTime { possible_millis: None, ..ClusterTime::of_clock(9 * HOUR) };
+        assert!(outdated_in(&Zone::default(), &schedule, &[made(HOUR), made(9 * HOUR)], &time).is_empty());
+    }
+
+    #[test]
     fn days_end_at_midnight_in_the_time_zone() {
         let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 2, weekly: 0 };
         let all = [14, 23, 24].map(|hour| made(20_000 * DAY_MILLIS + hour * HOUR));
         assert_eq!(outdated(&schedule, &all, 0), [all[0].name.clone()]);
         let tokyo = Zone::parse("Asia/Tokyo").expect("a zone");
-        assert_eq!(outdated_in(&tokyo, &schedule, &all, 0), [all[1].name.clone()]);
+        assert_eq!(outdated_in(&tokyo, &schedule, &all, &ClusterTime::of_clock(0)), [all[1].name.clone()]);
     }
 
     #[test]

@@ -291,6 +291,7 @@ impl Attempt {
                 series: series(&self.name, &self.schedule),
                 rule,
                 zone: Zone::of_backups(&view, self.schedule.id),
+                time: self.member().time(),
                 volumes: volumes(&view, &self.schedule).iter().map(|volume| volume.id).collect(),
                 previous: self.schedule.success.map(|success| success.attempt.number),
                 current: self.number,

@@ -163,7 +163,8 @@ async fn snapshot_on_schedule(
 ) -> Result<(), ClusterError> {
     let (volume, pin) = (attached.id, attached.pin(env).await?);
     // Taken after the pin, so that the content is no newer than the name says.
-    let ClusterTime { millis: created_millis, confirmed_millis: now_millis, .. } = clock();
+    let time = clock();
+    let (created_millis, now_millis) = (time.millis, time.confirmed_millis);
     let name = name_of_time(created_millis).parse()?;
     let snapshot = Snapshot { name, created_millis, locked_until_millis: 0, is_scheduled: true };
     let pins = vec![PinId { volume, root: pin.segment.number }];
@@ -174,7 +175,7 @@ async fn snapshot_on_schedule(
     let known: Vec<_> = view.snapshots_of(volume).map(|(_, _, snapshot)| snapshot.clone()).collect();
     let unneeded = match repeated(volumes, volume, &known).await? {
         Some(name) => vec![name],
-        None => outdated_in(&Zone::of_snapshots(&view, volume), &schedule, &known, now_millis),
+        None => outdated_in(&Zone::of_snapshots(&view, volume), &schedule, &known, &time),
     };
     for name in unneeded {
         meta.propose(Command::Snapshot(SnapshotCommand::Delete { volume, name, now_millis })).await?;

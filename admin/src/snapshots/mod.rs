@@ -1,11 +1,13 @@
 //! Operations on snapshots and clones (RFC 0016).
 
+pub(crate) mod locks;
 mod replace;
 pub(super) mod routes;
 
 use super::clients::while_unused;
 use super::handler::{find_volume, invalid};
 use crate::cluster::Cluster;
+use locks::locked;
 use raft_meta::format::SNAPSHOTS_SINCE;
 use raft_meta::register::PINS_MAX;
 use raft_meta::{
@@ -127,20 +129,6 @@ async fn propose_unless_locked(
     match propose(cluster, command).await {
         Err(ClusterError::Meta(MetaError::SnapshotLocked(until))) => Err(locked(cluster, which, until)),
         result => result.map(drop),
-    }
-}
-
-fn locked(cluster: &dyn Cluster, which: &Which, until_millis: u64) -> ClusterError {
-    let (Which { volume, snapshot }, until) = (which.clone(), name_of_time(until_millis).replace('.', ":"));
-    if until_millis > cluster.env().wall_millis() {
-        return ClusterError::SnapshotLocked { volume, snapshot, until };
-    }
-    ClusterError::Refused {
-        kind: ErrorKind::Invalid,
-        message: format!(
-            "snapshot {volume}@{snapshot} is locked until {until}; only this host's clock shows that the time has passed"
-        ),
-        next_step: "check this host's clock, and that the other hosts are online; see docs/operate/clocks.md".into(),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A verdict needs evidence, and elapsed time alone is none: a process that was stalled must not blame its links.
 
-use crate::clock::Reading;
+use crate::clock::{ClusterTime, Reading};
 use crate::report::{FaultReport, LinkFault, LinkReport};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,7 +60,7 @@ struct Link {
     failures: Option<Failures>,
     /// When the peer last ended a silence.
     returned_at: Option<Moment>,
-    /// The peer's wall clock. It still counts while the peer is offline.
+    /// The peer's wall clock. It still counts while the peer is offline, unless most clocks contradict it.
     clock: Option<Reading>,
 }
 
@@ -180,6 +180,14 @@ impl Monitor {
         self.links.values().filter_map(|link| Some(link.clock?.millis_at(now))).collect()
     }
 
+    /// Forgets the wrong clocks of peers that do not answer. Those cannot report them, and a second wrong clock would win unseen.
+    pub(super) fn forget_wrong_clocks(&mut self, own_millis: u64, now: Moment) {
+        let time = ClusterTime::of_clocks(own_millis, self.clocks(now));
+        for link in self.links.values_mut().filter(|link| link.failures.is_some()) {
+            link.clock.take_if(|clock| time.outvotes(clock.millis_at(now)));
+        }
+    }
+
     /// What is wrong with the link to a peer.
     pub(crate) fn fault(&self, peer: NodeId) -> Option<LinkFault> {
         Some(self.links.get(&peer)?.failures?.verdict?.0)
@@ -278,6 +286,24 @@ mod tests {
             monitor.report(at(second)).returned.contains(&PEER)
         });
         assert_eq!((returns, monitor.fault(PEER)), ([true, false], Some(LinkFault::Unreachable)));
+    }
+
+    #[test]
+    fn the_clock_of_an_offline_peer_counts_unless_most_clocks_contradict_it() {
+        let (right, wrong) = (1_000_000, 9_000_000);
+        let left = |clocks: &[u64]| {
+            let (mut monitor, peers) = (Monitor::default(), Vec::from_iter((1..).map(NodeId).take(clocks.len())));
+            monitor.due(&peers, &[], at(1));
+            for (&peer, &millis) in peers.iter().zip(clocks) {
+                monitor.set_clock(peer, Reading { millis, at: at(1) });
+            }
+            monitor.record(peers[0], Probed::Failed { pings: 0 }, at(1));
+            monitor.forget_wrong_clocks(right, at(1));
+            monitor.clocks(at(1))
+        };
+        assert_eq!(left(&[wrong, right]), [right]);
+        assert_eq!(left(&[right, wrong]), [right, wrong]);
+        assert_eq!(left(&[wrong]), [wrong], "this host's clock may be the wrong one");
     }
 
     #[test]

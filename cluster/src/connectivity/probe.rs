@@ -79,6 +79,7 @@ impl LinkProber {
             }
             drop(view);
             let failing = self.links.unreachable(now);
+            self.links.monitor().forget_wrong_clocks(self.member.env.wall_millis(), now);
             let due = self.links.monitor().due(&peers, &failing, now);
             probes.extend(due.into_iter().map(|peer| self.probe(peer)));
             let record = async {

@@ -2,7 +2,8 @@
 
 use raft_meta::{BackupSchedule, Name, Schedule};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_cluster::schedule::kept_in_order;
+use xsan_cluster::clock::ClusterTime;
+use xsan_cluster::schedule::kept_at;
 use xsan_cluster::zone::Zone;
 use xsan_types::VolumeId;
 
@@ -42,6 +43,8 @@ pub struct Retention {
     pub rule: Schedule,
     /// Where its days and weeks begin.
     pub zone: Zone,
+    /// The cluster's time.
+    pub time: ClusterTime,
     /// The volumes that the schedule backs up now. The backups of others are kept.
     pub volumes: BTreeSet<VolumeId>,
     /// The number of the last earlier attempt that succeeded.
@@ -81,8 +84,8 @@ impl Retention {
         // The second pass prevents damaged backups from displacing intact ones.
         for only_intact in [false, true] {
             let counted = backups.iter().filter(|(number, it)| !has_failed(*number) && (it.is_intact || !only_intact));
-            let oldest_first = counted.rev().map(|(_, backup)| (self.zone.local(backup.made_at), backup.id));
-            keep.extend(kept_in_order(&self.rule, oldest_first.collect()));
+            let oldest_first = Vec::from_iter(counted.rev().map(|(_, backup)| (backup.made_at, backup.id)));
+            keep.extend(kept_at(&self.time, &self.zone, &self.rule, &oldest_first));
         }
         backups.iter().map(|(_, backup)| backup.id).filter(|id| !keep.contains(id)).collect()
     }
@@ -100,8 +103,8 @@ mod tests {
 
     fn outdated(previous: u64, current: u64, is_complete: bool, backups: &[Stored]) -> Vec<u128> {
         let (rule, volumes) = (Schedule { every_seconds: 60, keep: 2, daily: 0, weekly: 0 }, [VolumeId(1)].into());
-        let zone = Zone::default();
-        Retention { series: "s".into(), rule, zone, volumes, previous: Some(previous), current, is_complete }
+        let (zone, time) = (Zone::default(), ClusterTime::of_clock(100));
+        Retention { series: "s".into(), rule, zone, time, volumes, previous: Some(previous), current, is_complete }
             .outdated(backups)
     }
 
@@ -113,6 +116,12 @@ mod tests {
         assert_eq!(outdated(2, 6, false, &backups), [4, 3]);
         backups[2..].iter_mut().for_each(|backup| backup.is_intact = false);
         assert_eq!(outdated(5, 6, false, &backups), [3]);
+    }
+
+    #[test]
+    fn a_backup_that_a_fast_clock_has_caused_displaces_none() {
+        let backups = [backup(1), backup(2), Stored { made_at: 1 << 40, ..backup(3) }];
+        assert!(!outdated(2, 3, true, &backups).contains(&1));
     }
 
     #[test]

@@ -84,13 +84,17 @@ impl Serving {
         let (member, volumes) = (self.member().clone(), self.volumes().clone());
         let schedules =
             snapshots::follow_with(env.clone(), Arc::new(move || member.time()), volumes, Arc::clone(consensus));
+        let member = self.member().clone();
+        let snapshots = async move {
+            futures::future::join(schedules, member.keep_timers()).await;
+        };
         let mut tasks = vec![
             env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
             env.spawn("attachments", Arc::clone(&self.attachments).maintain()),
             env.spawn("keys", Arc::clone(&self.keys).follow()),
             env.spawn("cold scrub", crate::cold_scrub::run(self.member().clone(), self.volumes().clone())),
             env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
-            env.spawn("snapshots", schedules),
+            env.spawn("snapshots", snapshots),
         ];
         if self.member().own().is_some() {
             let (announcer, member) = (Arc::clone(&self.announcer), self.member().clone());

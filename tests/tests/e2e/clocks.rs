@@ -57,7 +57,7 @@ fn the_clock_of_one_host_ends_no_lock_and_no_token_and_is_reported() {
 }
 
 #[test]
-fn a_jump_of_the_only_clock_ends_no_lock() {
+fn a_jump_of_the_only_clock_ends_no_lock_even_across_a_reboot() {
     let mut cluster = Cluster::new(&["--nodes", "3", "--device-size", "256MiB"]);
     let mut machine = Machine::new(cluster.dir().with_file_name("machine"), Random::of_test());
     cluster.break_rule("none");
@@ -76,4 +76,12 @@ fn a_jump_of_the_only_clock_ends_no_lock() {
         assert!(refused.stderr.contains("is locked"), "{refused:?}");
         if refused.stderr.contains("this host's clock") { Ok(()) } else { Err(refused.stderr) }
     });
+
+    cluster.kill();
+    machine.lose_power();
+    cluster.start();
+    let refused = cluster.run(&words("snapshot delete vm1@locked --yes"));
+    assert!(refused.stderr.contains("is locked") && refused.stderr.contains("of running time"), "{refused:?}");
+    let status = cluster.run(&["status"]).stdout;
+    assert!(status.contains("LOCK_PROLONGED"), "{status}");
 }

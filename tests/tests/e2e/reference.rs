@@ -111,7 +111,7 @@ fn source_lines(path: &Path) -> Vec<String> {
 
 /// The code of the crates that report health and metrics.
 fn daemon_lines() -> Vec<String> {
-    let crates = ["access", "api", "cluster", "control", "serving", "storage", "host"];
+    let crates = ["access", "admin", "api", "cluster", "control", "serving", "storage", "host"];
     crates.into_iter().flat_map(|name| source_lines(&repository(name).join("src"))).collect()
 }
 
