@@ -1,19 +1,24 @@
 //! Creating, changing and deleting pools.
 
-use super::handler::{Admin, Answer, Routes, detached, done, find_pool, invalid};
+use super::handler::{Admin, Answer, Routes, detached, done, find_pool, invalid, unavailable};
 use super::{creation, options};
 use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::format::ABSENCE_SINCE;
 use raft_meta::options::{Changes, ON_FULL, POOL_ENCRYPT, REBUILD_AFTER, Target, UNPROTECTED_WRITES};
-use raft_meta::{AckPolicy, Command, Creation, MetaState, Name, NewObject};
+use raft_meta::{AckPolicy, Command, Creation, MetaError, MetaState, Name, NewObject, NodeState};
 use std::collections::BTreeSet;
+use std::time::Duration;
 use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, Role};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::member::supported_version;
-use xsan_placement::FailureDomain;
+use xsan_placement::{FailureDomain, PlacementError};
 use xsan_types::Scheme;
+
+/// How long a new pool waits for joining nodes. One whose daemon runs is up within a few seconds.
+const JOINED_WITHIN: Duration = Duration::from_secs(15);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -97,7 +102,7 @@ async fn create_with_options(
         ),
     }
     let object = NewObject::Pool { scheme, failure_domain, ack: AckPolicy::Replicated };
-    creation::create(cluster, &Creation { name, object, options: changes }).await?;
+    create_when_joined(cluster, &Creation { name, object, options: changes }).await?;
     // Repair needs features when a host is gone and cannot be asked, so they are enabled now (RFC 0011).
     let supported = supported_version(|version| cluster.check_all_know(version)).await;
     if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))
@@ -107,6 +112,38 @@ async fn create_with_options(
         tracing::warn!(%error, "cannot raise the cluster's feature version now; the leader will retry");
     }
     cluster.follow_pools().await
+}
+
+/// Creates a pool, and waits for joining nodes if it needs them.
+async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<(), ClusterError> {
+    let (env, began) = (cluster.env(), cluster.env().now());
+    loop {
+        let joining = joining_nodes(&cluster.view());
+        let error = match creation::create(cluster, pool).await {
+            Err(error) if missing_domains(&error).is_some_and(|missing| missing <= joining.len()) => error,
+            outcome => return outcome.map(drop),
+        };
+        while joining_nodes(&cluster.view()) == joining {
+            if env.now().since(began) >= JOINED_WITHIN {
+                let text = format!("{error}; not up yet: {}", joining.join(", "));
+                return unavailable(text, "start the daemons of these nodes, and try again when `xsan node list` shows them as up");
+            }
+            env.sleep(POLL_EVERY).await;
+        }
+    }
+}
+
+fn joining_nodes(view: &MetaState) -> Vec<String> {
+    view.nodes.values().filter(|node| node.state == NodeState::Joining).map(|node| node.name.to_string()).collect()
+}
+
+fn missing_domains(error: &ClusterError) -> Option<usize> {
+    match error {
+        ClusterError::Meta(MetaError::Placement(PlacementError::TooFewDomains { found, needed, .. })) => {
+            Some(needed.saturating_sub(*found))
+        }
+        _ => None,
+    }
 }
 
 /// Deletes an empty pool.
@@ -147,7 +184,8 @@ fn default_name(view: &MetaState, scheme: Scheme, domain: Option<FailureDomain>)
 /// The command that creates a suitable first pool.
 pub(super) fn first_pool_command(view: &MetaState) -> String {
     let place = |node: &raft_meta::Node| if view.single_host { node.name.clone() } else { node.host.clone() };
-    let places: BTreeSet<Name> = view.nodes.values().filter(|node| node.state.takes_data()).map(place).collect();
+    let is_usable = |node: &&raft_meta::Node| node.state.takes_data() || node.state == NodeState::Joining;
+    let places: BTreeSet<Name> = view.nodes.values().filter(is_usable).map(place).collect();
     let scheme = default_scheme(places.len());
     match scheme.is_replica() {
         true => format!("xsan pool create --replicas {}", scheme.width()),

@@ -5,13 +5,14 @@ use crate::handler::{Answer, Routes};
 use crate::{access, api_tokens, audit, backup_schedules, certificates, devices, incomplete, keys, metrics, nodes};
 use crate::{options, policies, pools, salvage, snapshots, status, telemetry, tiers, trash, volumes};
 use axum::extract::Request;
-use axum::http::{HeaderMap, Method};
+use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::{Json, Router};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use xsan_api::client::{CONFIRM_HEADER, STALE_HEADER};
 #[doc(hidden)]
 pub use xsan_api::kind_name;
 use xsan_api::{ApiError, Caller, Role};
@@ -126,18 +127,24 @@ fn router(admin: Admin) -> Router {
 }
 
 /// Lets a change see the earlier changes that were made through other nodes. Without quorum, the change itself fails.
+/// A read does the same on request, and its response is marked if there is no quorum.
 async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
     let (rule, caller) = (request.extensions().get::<Rule>(), request.extensions().get::<Caller>());
     let is_change = rule.is_some_and(Rule::is_change);
+    let mut is_stale = false;
     if caller.is_some_and(|caller| caller.token.is_some()) && rule.is_some_and(|rule| rule.role > Role::Viewer) {
         if let Err(error) = confirm_token(&admin, request.headers()).await {
             return response::error(error);
         }
-    } else if request.method() != Method::GET {
-        admin.cluster.catch_up().await;
+    } else if request.method() != Method::GET || request.headers().contains_key(CONFIRM_HEADER) {
+        is_stale = !admin.cluster.catch_up().await;
     }
     if !is_change {
-        return next.run(request).await;
+        let mut response = next.run(request).await;
+        if is_stale {
+            response.headers_mut().insert(STALE_HEADER, HeaderValue::from_static("no-quorum"));
+        }
+        return response;
     }
     // Only now is the view that of the handler.
     let volume = audit::volume_of(&admin.cluster.view(), request.uri().path());

@@ -20,6 +20,11 @@ use xsan_env::net::Stream;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::ErrorKind;
 
+/// The header of a request that asks the daemon to confirm its metadata with a quorum before it responds.
+pub const CONFIRM_HEADER: &str = "xsan-confirm";
+/// The header of a response for which that has failed.
+pub const STALE_HEADER: &str = "xsan-stale";
+
 /// A response that takes longer counts as slow.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// Far more than the status of the largest cluster. It protects against a socket that belongs to another program.
@@ -132,6 +137,7 @@ pub struct Client {
     transport: Arc<dyn Transport>,
     token: Option<Arc<str>>,
     on_slow_response: fn(),
+    on_stale_response: Option<fn()>,
 }
 
 impl fmt::Debug for Client {
@@ -145,13 +151,13 @@ impl Client {
     #[must_use]
     pub fn new(env: Env, socket: PathBuf) -> Self {
         let transport = Arc::new(Socket { env: env.clone(), path: socket.clone() });
-        Self { env, socket, transport, token: None, on_slow_response: || {} }
+        Self { env, socket, transport, token: None, on_slow_response: || {}, on_stale_response: None }
     }
 
     /// Creates a client of another endpoint, which messages call `name`.
     #[must_use]
     pub fn with_transport(env: Env, name: &str, transport: Arc<dyn Transport>) -> Self {
-        Self { env, socket: name.into(), transport, token: None, on_slow_response: || {} }
+        Self { env, socket: name.into(), transport, token: None, on_slow_response: || {}, on_stale_response: None }
     }
 
     /// A client of the same daemon that sends an API token.
@@ -164,6 +170,12 @@ impl Client {
     #[must_use]
     pub fn on_slow_response(self, notify: fn()) -> Self {
         Self { on_slow_response: notify, ..self }
+    }
+
+    /// Makes the daemon confirm its metadata for each read, and calls `notify` for each response that may be out of date.
+    #[must_use]
+    pub fn on_stale_response(self, notify: fn()) -> Self {
+        Self { on_stale_response: Some(notify), ..self }
     }
 
     /// The path of the socket, or the URL.
@@ -272,6 +284,9 @@ impl Client {
             // Valid tokens need no escaping; others are refused by the daemon like any unknown token.
             request = request.header(AUTHORIZATION, format!("Bearer {}", escape(token)));
         }
+        if self.on_stale_response.is_some() {
+            request = request.header(CONFIRM_HEADER, "1");
+        }
         let mut response = self.transport.send(request.body(Bytes::from(body)).map_err(unreadable)?);
         let response = match self.env.timeout(SLOW_AFTER, &mut response).await {
             Some(response) => response?,
@@ -280,6 +295,9 @@ impl Client {
                 response.await?
             }
         };
+        if let Some(notify) = self.on_stale_response.filter(|_| response.headers().contains_key(STALE_HEADER)) {
+            notify();
+        }
         let (status, bytes) = (response.status(), response.into_body());
         if status.is_success() {
             return Ok(bytes);

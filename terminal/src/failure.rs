@@ -1,7 +1,7 @@
 //! Why a command fails, and the exit code that results (docs/errors.md).
 
-use crate::node_dir;
 use crate::output::{self, Output};
+use crate::{node_dir, stale};
 use std::process::ExitCode;
 use xsan_api::client::ClientError;
 use xsan_api::{ApiError, kind_name};
@@ -114,7 +114,11 @@ impl Failure {
 
     /// Prints the error on stderr, and returns the exit code.
     pub fn report(&self, output: Output) -> ExitCode {
-        let Some(error) = self.error() else { return ExitCode::from(UNHEALTHY) };
+        let Some(mut error) = self.error() else { return ExitCode::from(UNHEALTHY) };
+        // The object may exist, for example. A separate line would break the error's JSON.
+        if stale::is_pending() {
+            error.message = format!("{}; {}", error.message, stale::CAVEAT);
+        }
         output::error(output, &error);
         ExitCode::from(exit_code(&error.kind))
     }

@@ -8,6 +8,7 @@ pub mod endpoint;
 pub mod failure;
 pub mod node_dir;
 pub mod output;
+pub mod stale;
 
 pub use failure::{Failure, refused};
 pub use output::Output;

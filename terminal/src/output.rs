@@ -1,5 +1,6 @@
 //! Prints results as text or JSON.
 
+use crate::stale;
 use clap::ValueEnum;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table, TableComponent};
@@ -80,6 +81,7 @@ pub fn show(output: Output, value: &impl Serialize, text: impl FnOnce()) {
             Err(error) => remark(&format!("xsan: cannot format the result as JSON: {error}")),
         },
     }
+    stale::warn();
 }
 
 /// Prints a result whose text is one sentence.

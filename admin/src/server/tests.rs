@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
 
 mod changes;
+mod operations;
 mod requests;
 
 use super::*;

@@ -1,7 +1,7 @@
 //! `xsan job` and `xsan scrub`: background work.
 
 use super::output::{self, line};
-use super::{Failure, Output, tier, warnings};
+use super::{Failure, Output, stale, tier, warnings};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use std::collections::BTreeMap;
@@ -56,8 +56,9 @@ pub(super) async fn job(client: &Client, command: JobCommand, output: Output) ->
         JobCommand::List => print(&client.status().await?.jobs, output),
         JobCommand::Watch => loop {
             let jobs = client.status().await?.jobs;
+            let have_finished = jobs.is_empty() && !stale::is_pending();
             print(&jobs, output);
-            if jobs.is_empty() {
+            if have_finished {
                 return Ok(());
             }
             os::OsRuntime::current().sleep(POLL_EVERY).await;

@@ -47,7 +47,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use xsan_env::os;
 use xsan_terminal::endpoint::{Endpoint, GLOBAL};
-use xsan_terminal::{arguments, consent, failure, node_dir};
+use xsan_terminal::{arguments, consent, failure, node_dir, stale};
 
 /// XSAN pools the disks of Linux hosts into fault-tolerant virtual disks for KVM guests.
 #[derive(Debug, Parser)]
@@ -233,7 +233,10 @@ pub fn run() -> ExitCode {
     // Work on blocking threads (an fsync under way) ends with the process.
     runtime.shutdown_background();
     match outcome {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => {
+            stale::warn();
+            ExitCode::SUCCESS
+        }
         Err(failure) => failure.report(output),
     }
 }
@@ -284,7 +287,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
     if let Some(resource) = local_resource(&cli.command) {
         cli.endpoint.require_local(resource)?;
     }
-    let client = || cli.endpoint.client();
+    let client = || cli.endpoint.client().map(|client| client.on_stale_response(stale::note));
     match cli.command {
         Command::Dev(args) => dev::run(args).await,
         Command::Completions { shell } => {
@@ -296,8 +299,9 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Debug(command) => debug::run(command, cli.output).await,
         Command::SupportBundle(args) => support::run(args, cli.endpoint.admin.clone(), cli.output).await,
         Command::Generate(command) => generate::run(Cli::command(), command),
-        Command::Status => status::status(&client()?, cli.output).await,
-        Command::Health => status::health(&client()?, cli.output).await,
+        // These two report a missing quorum as a problem.
+        Command::Status => status::status(&cli.endpoint.client()?, cli.output).await,
+        Command::Health => status::health(&cli.endpoint.client()?, cli.output).await,
         Command::Explain(args) => explain::run(&client()?, args, cli.output).await,
         Command::Bench(args) => bench::run(&client()?, args, cli.output).await,
         Command::Compliance => compliance::run(&client()?, cli.output).await,

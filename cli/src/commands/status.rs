@@ -1,6 +1,6 @@
 //! `xsan status`, `health`, `what-if` and `events`.
 
-use super::{Failure, Output, output};
+use super::{Failure, Output, output, stale};
 use xsan_api::client::Client;
 use xsan_api::{Event, route};
 use xsan_cli_security::audit::EventFilter;
@@ -43,6 +43,7 @@ pub(super) async fn events(client: &Client, follow: bool, filter: EventFilter, o
     loop {
         let events: Vec<Event> = client.get(&route!("/v1/events?after={}&wait={}", after, wait)).await?;
         events.iter().for_each(print);
+        stale::warn();
         if !follow {
             return Ok(());
         }

@@ -37,6 +37,8 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
     assert_ne!(hosts.run(2, &["job", "pause", "scrub"]).code, 0);
     let alone = hosts.run(2, &["audit"]);
     assert!(alone.stderr.contains("entries may be missing"), "{alone:?}");
+    let jobs = hosts.run(2, &["job", "list"]);
+    assert!(jobs.code == 0 && jobs.stderr.contains("may be out of date"), "{jobs:?}");
     eventually(30, "n2 stores the outage", || {
         let events = std::fs::read_to_string(hosts.dir(2).join("log/events-1.log")).expect("its events");
         if events.contains("quorum_lost") { Ok(()) } else { Err(events) }
