@@ -78,9 +78,10 @@ async fn lost_data(admin: Admin, Path(name): Path<String>) -> Answer<LostData> {
     let facts = admin.cluster.facts().await;
     let mut doubts = xsan_control::status::doubts(&facts, &name);
     doubts.extend(doubt(&facts.view, &name));
+    let cannot_open = unopened.is_some();
     doubts.extend(unopened);
     let ranges = ranges.into_iter().map(LostRange::from);
-    Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts, is_index_lost }))
+    Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts, is_index_lost, cannot_open }))
 }
 
 /// Where reading begins.

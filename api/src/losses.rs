@@ -18,6 +18,9 @@ pub struct LostData {
     /// Index pages are lost, or the volume cannot be opened. Salvage may find data that reads do not.
     #[serde(default)]
     pub is_index_lost: bool,
+    /// The volume cannot be opened. One of the `doubts` says why.
+    #[serde(default)]
+    pub cannot_open: bool,
 }
 
 /// A byte range that is affected by data loss.

@@ -26,7 +26,7 @@ struct Read {
 pub(super) async fn show(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
     let known = ask(client, name).await?;
     output::show(output, &known, || print_known(name, &known));
-    Ok(())
+    outcome(&known.ranges)
 }
 
 /// Makes the owner of a volume read all of it.
@@ -35,7 +35,11 @@ pub(super) async fn read(client: &Client, name: &str, output: Output) -> Result<
     let unreadable = progress.during(find_unreadable(client, name, &progress)).await?;
     let read = Read { known: ask(client, name).await?, unreadable };
     output::show(output, &read, || print_read(name, &read));
-    Ok(())
+    outcome(&read.unreadable)
+}
+
+fn outcome(lost: &[LostRange]) -> Result<(), Failure> {
+    if lost.is_empty() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
 async fn ask(client: &Client, name: &str) -> Result<LostData, Failure> {
@@ -66,7 +70,7 @@ async fn get_with_retries(client: &Client, path: &str) -> Result<Unreadable, Cli
 }
 
 fn print_known(name: &str, known: &LostData) {
-    let LostData { ranges, unsure_segments, doubts, is_index_lost } = known;
+    let LostData { ranges, unsure_segments, doubts, is_index_lost, .. } = known;
     for doubt in doubts {
         line!("{doubt}");
     }
@@ -79,7 +83,7 @@ fn print_known(name: &str, known: &LostData) {
     if *is_index_lost && !ranges.is_empty() {
         print_ranges(ranges);
         line!("reads of these ranges fail in part or entirely");
-        print_salvage_advice(name);
+        print_salvage_advice(name, known);
     } else if !ranges.is_empty() {
         print_ranges(ranges);
         line!(
@@ -97,14 +101,19 @@ fn print_known(name: &str, known: &LostData) {
 const PAUSED_GUEST: &str = "a libvirt guest that reads them pauses again after each resume; to give it an I/O error instead, \
                             add rerror_policy='report' to the disk's <driver> and restart the guest";
 
-fn print_salvage_advice(name: &str) {
-    line!(
-        "the index of volume {name} is damaged, but the data may be intact: `xsan volume salvage {name} {name}-salvaged` copies what \
-         can be read into a new volume"
-    );
+fn print_salvage_advice(name: &str, known: &LostData) {
+    let state = match known.cannot_open {
+        true => format!("some data of volume {name} may still be on the disks"),
+        false => format!("the index of volume {name} is damaged, but the data may be intact"),
+    };
+    line!("{state}: `xsan volume salvage {name} {name}-salvaged` copies what can be read into a new volume");
 }
 
 fn print_read(name: &str, read: &Read) {
+    // These are the causes that `xsan health` gives.
+    for doubt in &read.known.doubts {
+        line!("{doubt}");
+    }
     if read.unreadable.is_empty() {
         line!("all of volume {name} is readable");
     } else {
@@ -112,7 +121,7 @@ fn print_read(name: &str, read: &Read) {
         let lost = format_bytes(read.unreadable.iter().map(|range| range.bytes).sum());
         if read.known.is_index_lost {
             line!("{lost} of volume {name} cannot be read");
-            print_salvage_advice(name);
+            print_salvage_advice(name, &read.known);
         } else {
             line!("{lost} of volume {name} cannot be read; restore these ranges from a backup; the rest is readable");
             line!("{PAUSED_GUEST}");

@@ -94,7 +94,8 @@ The volume is not served to guests until the import has finished.")]
     },
     /// List the byte ranges of a volume that are affected by data loss.
     ///
-    /// Too few shards remain to reconstruct these ranges. The rest of the volume stays available.
+    /// Too few shards remain to reconstruct these ranges. The rest of the volume stays available. Exits with 3 if it
+    /// lists any range.
     Lost {
         /// Volume name.
         #[arg(value_parser = name)]
