@@ -14,6 +14,7 @@ use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
+use xsan_control::status::trash_condition;
 use xsan_control::trash::{PASS_SECONDS, SHORT_PERCENT};
 use xsan_types::VolumeId;
 
@@ -79,6 +80,7 @@ fn info(view: &MetaState, known: &Known<'_>, volume: &Volume, trashed: &Trashed,
         seconds_left: trashed.left_seconds.into(),
         clones: clones.map(|clone| clone.name.to_string()).collect(),
         locked_until_millis: Some(view.locked_until(volume.id)).filter(|until| *until > now_millis),
+        condition: trash_condition(view, known, volume),
     }
 }
 
@@ -117,7 +119,16 @@ async fn restore_volume(
         super::backup_schedules::check_rename(&caller, &view, volume.id)?;
     }
     let (name, lost_address) = restore(&*admin.cluster, &name, request.name).await?;
-    Ok(Json(RestoredVolume { name, lost_address }))
+    let warning = data_error(&admin, &name).await;
+    Ok(Json(RestoredVolume { name, lost_address, warning }))
+}
+
+/// What is known to be wrong with the data of a restored volume.
+async fn data_error(admin: &Admin, name: &str) -> Option<String> {
+    let facts = admin.cluster.facts_of(&|view| Some(view.volume_named(name)?.id)).await;
+    let known = Known::new(&facts.view, facts.reports());
+    let condition = trash_condition(&facts.view, &known, facts.view.volume_named(name)?)?;
+    (condition.severity == "error").then_some(condition.message)
 }
 
 async fn purge_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<PurgeVolume>) -> Answer<Done> {

@@ -1,5 +1,6 @@
 //! Deleting volumes, and restoring them from the trash.
 
+use crate::ObjectCondition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +53,8 @@ pub struct TrashedVolume {
     pub clones: Vec<String>,
     /// When the last lock on its snapshots expires, in milliseconds since 1970; `None`: there is none.
     pub locked_until_millis: Option<u64>,
+    /// An error if its data is lost, damaged or suspect, or it cannot be opened; a notice if it has not been checked.
+    pub condition: Option<ObjectCondition>,
 }
 
 /// Restores a volume from the trash.
@@ -75,4 +78,6 @@ pub struct RestoredVolume {
     pub name: String,
     /// Its former service address, if another volume now uses it.
     pub lost_address: Option<String>,
+    /// The message of its [`TrashedVolume::condition`], if that is an error.
+    pub warning: Option<String>,
 }

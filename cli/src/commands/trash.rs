@@ -100,6 +100,9 @@ pub(super) async fn restore(
         format!(" without its service address {address}, which another volume now uses")
     });
     output::done(output, &restored, &format!("volume {} restored{address}", restored.name));
+    if let Some(warning) = &restored.warning {
+        output::remark(&format!("warning: {warning}\n  see `xsan health` before you use the volume"));
+    }
     warnings::warn_if_overbooked(client).await;
     Ok(())
 }
@@ -107,7 +110,7 @@ pub(super) async fn restore(
 /// `xsan volume trash`.
 pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     let trashed: Vec<TrashedVolume> = client.get("/v1/trash").await?;
-    let header = ["volume", "size", "stored", "pool", "deleted", "purged in", "retained by"];
+    let header = ["volume", "size", "stored", "pool", "deleted", "purged in", "retained by", "condition"];
     output::list(output, &trashed, "the trash is empty", &header, &[1, 2], row);
     Ok(())
 }
@@ -121,6 +124,7 @@ fn row(volume: &TrashedVolume) -> Vec<String> {
         time_of(volume.deleted_millis),
         time_left(volume),
         retained_by(volume),
+        volume.condition.as_ref().map_or_else(|| "-".to_owned(), |condition| condition.label.clone()),
     ]
 }
 

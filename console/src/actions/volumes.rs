@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::fields::{self, invalid};
 use crate::view::form::{Input, checkbox, select_name};
 use crate::view::layout::Section;
+use crate::view::widgets::{Tone, callout};
 use crate::view::words;
 use maud::html;
 use xsan_api::client::ClientError;
@@ -185,14 +186,18 @@ async fn trashed(cx: &Context) -> Result<TrashedVolume, ClientError> {
 }
 
 async fn restore(cx: &Context) -> Planned<'_> {
-    let name = trashed(cx).await?.name;
+    let TrashedVolume { name, condition, .. } = trashed(cx).await?;
+    let error = condition.filter(|condition| condition.severity == "error");
     let field = match cx.status.volume(&name) {
         Ok(_) => Input::required("name", "New name", "Another volume has the old name now."),
         Err(_) => Input::optional("name", "New name", "Leave it empty to keep the name."),
     };
     Ok(Plan {
         title: format!("Restore volume {name}"),
-        form: field.render(&cx.fields),
+        form: html! {
+            @if let Some(error) = &error { (callout(Tone::Bad, html! { p { (words::sentence(&error.message)) } })) }
+            (field.render(&cx.fields))
+        },
         loss: None,
         command: Command::new("volume restore").argument(&name).option("as", cx.fields.text("name")),
         back: "/trash".to_owned(),

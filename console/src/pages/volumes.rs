@@ -108,7 +108,10 @@ pub(super) async fn trash(cx: &Context) -> Result<Page, ClientError> {
             @let id = volume.id.to_string();
             @let subject = &[("id", id.as_str()), ("volume", volume.name.as_str())];
             tr data-key=(volume.id) {
-                th scope="row" { (volume.name) }
+                th scope="row" {
+                    (volume.name)
+                    @if let Some(condition) = &volume.condition { " " (badge(states::condition(condition))) }
+                }
                 td.number { (format_bytes(volume.size)) }
                 td.number.wide { (words::bytes(volume.stored_bytes)) }
                 td.wide { (words::relative(volume.deleted_millis, cx.now_millis)) }

@@ -26,7 +26,11 @@ pub(crate) fn severity(severity: &str) -> (Tone, &'static str) {
 
 /// The condition of an object, or `otherwise` if it has no problem.
 fn condition_or(condition: Option<&ObjectCondition>, (tone, text): (Tone, &str)) -> (Tone, String) {
-    condition.map_or((tone, text.to_owned()), |it| (severity(&it.severity).0, capitalized(&it.label)))
+    condition.map_or_else(|| (tone, text.to_owned()), self::condition)
+}
+
+pub(crate) fn condition(condition: &ObjectCondition) -> (Tone, String) {
+    (severity(&condition.severity).0, capitalized(&condition.label))
 }
 
 pub(crate) fn node(node: &NodeStatus) -> (Tone, String) {

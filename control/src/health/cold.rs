@@ -12,7 +12,7 @@ pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
     view.live_volumes().filter_map(|volume| lost(view, volume)).collect()
 }
 
-fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
+pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
     let (name, count) = (volume.name.to_string(), ColdLosses::of(view, volume.id).0.len());
     if count == 0 {
         return None;

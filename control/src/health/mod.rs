@@ -1,7 +1,7 @@
 //! The problems that `xsan health` reports: what happened, what it means for guests, and what to do.
 
 mod clocks;
-mod cold;
+pub(crate) mod cold;
 pub(crate) mod disks;
 mod domains;
 mod give_up;

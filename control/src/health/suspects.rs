@@ -17,7 +17,7 @@ pub fn doubt(view: &MetaState, name: &str) -> Option<String> {
     Some(describe(name, view.suspicion(view.volume_named(name)?.id)?))
 }
 
-fn describe(name: &str, reason: &str) -> String {
+pub(crate) fn describe(name: &str, reason: &str) -> String {
     format!("volume {name} is suspect and may contain outdated blocks: {reason}")
 }
 

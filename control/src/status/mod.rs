@@ -15,11 +15,13 @@ mod repair;
 #[cfg(test)]
 mod tests;
 pub mod tiers;
+mod trash;
 mod volumes;
 
 pub use conditions::apply_problems;
 pub use one_volume::volume_details;
 pub use overview::overview;
+pub use trash::trash_condition;
 pub use volumes::doubts;
 
 use crate::backups;

@@ -290,3 +290,25 @@ fn the_advice_for_an_undersized_pool_names_the_next_step() {
     put_in_trash(&mut cluster);
     assert!(advises(&cluster, "`xsan volume delete v --now`") && !advises(&cluster, "--pool NEW"));
 }
+
+fn mark_suspect(cluster: &mut Cluster) {
+    let command = raft_meta::SafeguardCommand::MarkSuspect { volume: cluster.volume, reason: "why".into() };
+    cluster.state.apply(&Command::Safeguard(command)).expect("marked");
+}
+
+#[test]
+fn the_trash_shows_which_volumes_are_lost_or_suspect() {
+    let mut cluster = Cluster::new(3, "2+1");
+    put_in_trash(&mut cluster);
+    let shown = |facts: &Facts| {
+        let (known, volume) = (Known::new(&facts.view, facts.reports()), facts.view.trashed_named("v"));
+        label(&trash_condition(&facts.view, &known, volume.expect("in the trash"))).to_owned()
+    };
+    assert_eq!(shown(&cluster.facts()), "");
+    mark_suspect(&mut cluster);
+    let mut facts = cluster.facts();
+    assert_eq!(shown(&facts), "suspect");
+    served(&mut facts, cluster.volume).engine.segments_lost = 1;
+    report(&mut facts, 1).findings[0].fault = serde_json::from_value(json!({ "is_lost": true, "why": "" })).ok();
+    assert_eq!(shown(&facts), "data lost");
+}

@@ -91,7 +91,7 @@ fn take_over_fault(facts: &Facts, volume: &raft_meta::Volume) -> Option<Fault> {
 }
 
 /// What a clone shares with a volume that has lost data.
-fn origin_fault(known: &Known<'_>, volume: &raft_meta::Volume) -> Option<Fault> {
+pub(super) fn origin_fault(known: &Known<'_>, volume: &raft_meta::Volume) -> Option<Fault> {
     let origin = known.lost_origin(volume).filter(|_| !known.is_lost(volume))?;
     Some(Fault { is_lost: true, why: shares_a_loss(volume, origin) })
 }
