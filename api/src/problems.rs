@@ -150,6 +150,12 @@ impl Problem {
         self.severity == "error" && HEALTH_CODES.iter().any(|known| known.code == self.code && known.stalls)
     }
 
+    /// Whether it reports lost data.
+    #[must_use]
+    pub fn is_data_loss(&self) -> bool {
+        matches!(self.code.as_str(), "VOLUME_LOST" | "COLD_DATA_LOST")
+    }
+
     /// The same problem, concerning these objects of one kind.
     #[must_use]
     pub fn about(mut self, kind: ObjectKind, names: impl IntoIterator<Item = impl ToString>) -> Self {

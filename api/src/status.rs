@@ -50,6 +50,15 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
+    /// `data lost` or `data suspect`, if so. `health` does not say that.
+    #[must_use]
+    pub fn data_alarm(&self) -> Option<&'static str> {
+        match self.problems.iter().any(Problem::is_data_loss) {
+            true => Some("data lost"),
+            false => self.problems.iter().any(|problem| problem.code == "VOLUME_SUSPECT").then_some("data suspect"),
+        }
+    }
+
     /// The node with this name.
     pub fn node(&self, name: &str) -> Result<&NodeStatus, ApiError> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| ApiError::not_found("node", name))

@@ -1,8 +1,10 @@
 //! Derives events from two states of the metadata, and from successive reports of the nodes.
 
+use crate::health::suspects;
 use crate::survival::offline::needs_redundancy;
 use raft_meta::{Job, MetaState, NodeState};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use xsan_api::Event;
 use xsan_api::text::{counted, exact_duration};
 use xsan_cluster::events::News;
 use xsan_cluster::redundancy::{Condition, Known};
@@ -144,6 +146,7 @@ pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
         changed.extend(now.live_volumes().map(|volume| volume.id));
     }
     volumes(before, now, &changed, &mut told);
+    suspicions(before, now, &changed, &mut told);
     clones(before, now, &mut told);
     if !is_same_cluster {
         crate::backups::status::events(before, now, &mut told);
@@ -334,6 +337,32 @@ fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, to
             told.push(("volume_served", name, text));
         }
     }
+}
+
+const SUSPECT: &str = "volume_suspect";
+const CLEARED: &str = "volume_suspect_cleared";
+
+fn suspicions(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, told: &mut Vec<Happened>) {
+    for volume in changed.iter().filter_map(|id| now.volume(*id)) {
+        let name = volume.name.as_str();
+        match (before.suspicion(volume.id), now.suspicion(volume.id)) {
+            (None, Some(reason)) => told.push((SUSPECT, name.to_owned(), suspects::describe(name, reason))),
+            (Some(_), None) => told.push((CLEARED, name.to_owned(), format!("volume {name} is no longer suspect"))),
+            _ => {}
+        }
+    }
+}
+
+/// The suspect volumes that a log does not report as such. A cluster recovery marks them while no daemon runs.
+#[must_use]
+pub fn unreported_suspects(view: &MetaState, log: &VecDeque<Event>) -> Vec<Happened> {
+    let unreported = |volume: &raft_meta::Volume| {
+        let (name, reason) = (volume.name.as_str(), view.suspicion(volume.id)?);
+        let last = log.iter().rfind(|event| event.subject == name && [SUSPECT, CLEARED].contains(&event.kind.as_str()));
+        let message = suspects::describe(name, reason);
+        last.is_none_or(|last| last.message != message).then(|| (SUSPECT, name.to_owned(), message))
+    };
+    view.live_volumes().filter_map(unreported).collect()
 }
 
 fn snapshots(before: &MetaState, now: &MetaState, volume: VolumeId, name: &str, told: &mut Vec<Happened>) {

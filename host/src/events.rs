@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_audit::Stored;
 use xsan_cluster::ClusterError;
-use xsan_control::events::differences;
+use xsan_control::events::{differences, unreported_suspects};
 use xsan_env::Env;
 use xsan_env::file::OsDirectory;
 #[doc(hidden)]
@@ -30,6 +30,8 @@ pub(crate) async fn open(env: &Env, dir: &Path) -> Result<Stored, ClusterError> 
 pub async fn follow(env: Env, consensus: Arc<dyn Consensus>, events: Arc<Events>) {
     let mut applied = consensus.subscribe();
     let mut before = consensus.view();
+    let suspects = events.inspect(|log| unreported_suspects(&before, log));
+    events.add(env.wall_millis(), suspects);
     let mut is_first = true;
     while applied.changed().await.is_ok() {
         let now = consensus.view();

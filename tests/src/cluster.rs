@@ -192,7 +192,9 @@ impl Cluster {
                 return Ok(());
             }
             let outcome = self.run(&["status"]);
-            if outcome.code == 0 { Ok(()) } else { Err(outcome.stderr) }
+            // A cluster with a suspect volume serves it, although the exit code is 3.
+            let is_suspect = outcome.stdout.contains("VOLUME_SUSPECT") && outcome.json()["health"] != "stalled";
+            if outcome.code == 0 || is_suspect { Ok(()) } else { Err(outcome.stderr) }
         });
         match ended {
             None => Ok(began.elapsed()),

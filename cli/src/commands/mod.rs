@@ -87,9 +87,10 @@ enum Command {
     /// The cluster runs until it receives SIGTERM or SIGINT.
     Dev(dev::DevArgs),
     /// Show the state of the cluster and of its nodes, pools and volumes.
-    ///
-    /// Exits with 0 if the cluster can serve I/O, even if it is degraded. Exits with 3 if it has no pool yet, if I/O is
-    /// blocked, or if data is lost.
+    #[command(after_help = "Exit codes:
+  0  the cluster can serve I/O, even if it is degraded; `xsan health` is stricter
+  3  it has no pool or no quorum, a volume cannot be opened or written, or data is lost or suspect
+  7  the daemon cannot be reached")]
     Status,
     /// List current problems, with a code and advice for each.
     ///

@@ -12,15 +12,10 @@ use xsan_types::format_bytes;
 
 /// `stalled` stands for lost data as well, though nothing waits then.
 fn headline(status: &ClusterStatus) -> String {
-    let stalls = status.problems.iter().filter(|problem| problem.stalls());
-    let (lost, waiting): (Vec<_>, Vec<_>) = stalls.partition(|problem| problem.code == "VOLUME_LOST");
-    let is_suspect = status.problems.iter().any(|problem| problem.code == "VOLUME_SUSPECT");
-    match (lost.is_empty(), waiting.is_empty()) {
-        (true, _) if is_suspect => format!("{}, DATA SUSPECT", status.health.to_uppercase()),
-        (true, _) => status.health.to_uppercase(),
-        (false, true) => "DATA LOST".to_owned(),
-        (false, false) => "STALLED, DATA LOST".to_owned(),
-    }
+    let stalls = || status.problems.iter().filter(|problem| problem.stalls());
+    let is_only_loss = stalls().next().is_some() && stalls().all(Problem::is_data_loss);
+    let parts = [(!is_only_loss).then_some(status.health.as_str()), status.data_alarm()];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ").to_uppercase()
 }
 
 /// The problems that the text of a state already describes, in more detail than their label.

@@ -8,7 +8,7 @@ use xsan_cli_security::audit::EventFilter;
 pub(super) async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let status = client.status().await?;
     output::show(output, &status, || output::status(&status));
-    let serves = status.health != "stalled" && !status.pools.is_empty();
+    let serves = status.health != "stalled" && !status.pools.is_empty() && status.data_alarm().is_none();
     if serves { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 

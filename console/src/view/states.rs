@@ -2,15 +2,17 @@
 
 use super::widgets::Tone;
 use super::words::capitalized;
-use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, VolumeInfo};
+use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, Problem, VolumeInfo};
 
 pub(crate) fn cluster(overview: &Overview) -> (Tone, &str) {
     match overview.status.health.as_str() {
         _ if !overview.has_quorum => (Tone::Bad, "No quorum"),
+        _ if overview.status.problems.iter().any(Problem::is_data_loss) => (Tone::Bad, "Data lost"),
+        "stalled" => (Tone::Bad, "Stalled"),
+        _ if overview.status.data_alarm().is_some() => (Tone::Bad, "Data suspect"),
         "ok" => (Tone::Good, "Healthy"),
         "settling" => (Tone::Busy, "Settling"),
         "degraded" => (Tone::Warning, "Degraded"),
-        "stalled" => (Tone::Bad, "Stalled"),
         other => (Tone::Warning, other),
     }
 }

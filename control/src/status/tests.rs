@@ -312,3 +312,22 @@ fn the_trash_shows_which_volumes_are_lost_or_suspect() {
     report(&mut facts, 1).findings[0].fault = serde_json::from_value(json!({ "is_lost": true, "why": "" })).ok();
     assert_eq!(shown(&facts), "data lost");
 }
+
+#[test]
+fn a_suspect_volume_raises_the_alarm_and_has_one_event() {
+    use crate::events::{differences, unreported_suspects};
+    let mut cluster = Cluster::new(3, "2+1");
+    let before = cluster.state.clone();
+    assert_eq!(status(&cluster.facts()).data_alarm(), None);
+    mark_suspect(&mut cluster);
+    let status = status(&cluster.facts());
+    assert_eq!(status.data_alarm(), Some("data suspect"));
+    let happened = differences(&before, &cluster.state);
+    assert_eq!(happened, [("volume_suspect", "v".to_owned(), status.reasons[0].clone())]);
+    assert_eq!(differences(&cluster.state, &before)[0].0, "volume_suspect_cleared");
+    // A daemon that starts after a recovery has not seen the change.
+    assert_eq!(unreported_suspects(&cluster.state, &[].into()), happened);
+    let (kind, subject, message) = happened[0].clone();
+    let log = [Event { number: 1, at_millis: 0, kind: kind.into(), subject, message }].into();
+    assert!(unreported_suspects(&cluster.state, &log).is_empty());
+}

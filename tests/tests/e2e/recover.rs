@@ -275,9 +275,11 @@ async fn the_second_of_two_hosts_goes_on_when_the_first_is_lost_for_good() {
     site.recover(&[2], &["--without", "h1", "--accept-data-loss"]);
     site.start(&[2]);
     assert!(site.run(2, &["health"]).stdout.contains("VOLUME_SUSPECT"));
+    assert!(site.run(2, &["events"]).stdout.contains("volume_suspect"));
     // The disk of h1 is given up, so the volume opens with one copy.
     site.check(2).await;
     site.write(2).await;
+    assert_eq!(site.run(2, &["status"]).code, 3, "its data is suspect");
     site.ok(2, &["volume", "clear-suspect", "v"]);
     site.ok(2, &["node", "remove", "h1", "--yes"]);
     site.ok(2, &["pool", "create", "single", "--replicas", "1"]);
