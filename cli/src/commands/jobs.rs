@@ -90,7 +90,10 @@ fn print(jobs: &[JobStatus], output: Output) {
             other => other,
         };
         let state = job.reason.as_ref().map_or_else(|| state.to_owned(), |reason| format!("{state}: {reason}"));
-        vec![job.job.clone(), job.subject.clone(), bytes(job.done_bytes), bytes(job.total_bytes), rate, left, state]
+        // A total of 0 is not known yet.
+        let total = job.total_bytes.filter(|total| *total > 0);
+        let done = job.done_bytes.filter(|done| *done > 0 || total.is_some());
+        vec![job.job.clone(), job.subject.clone(), bytes(done), bytes(total), rate, left, state]
     };
     let header = ["job", "target", "done", "total", "rate", "time left", "state"];
     output::list(output, jobs, "no background jobs", &header, &[2, 3, 4, 5], row);
@@ -135,6 +138,7 @@ fn report(nodes: &[NodeStatus]) {
         let unread = if scrub.unread > 0 { format!(" (shards not read: {})", scrub.unread) } else { String::new() };
         let last = scrub.ended_millis.map_or_else(|| "never".to_owned(), ago) + &unread;
         let now = match scrub.is_running {
+            true if scrub.total_bytes == 0 => "running".to_owned(),
             true => format!("{} of {}", format_bytes(scrub.done_bytes), format_bytes(scrub.total_bytes)),
             false => "-".to_owned(),
         };

@@ -79,15 +79,18 @@ pub(super) fn status(status: &ClusterStatus) {
 
 /// One line about the progress of a move.
 pub(super) fn moving(progress: &MoveStatus) -> String {
-    let (done, total) = (format_bytes(progress.done_bytes), format_bytes(progress.total_bytes));
+    let amount = match progress.total_bytes {
+        0 => "moving data".to_owned(),
+        total => format!("{} of {} moved", format_bytes(progress.done_bytes), format_bytes(total)),
+    };
     let device = progress.device.get(..8).unwrap_or(&progress.device);
     let rest = match (&progress.waits_for, progress.eta_seconds) {
         (Some(reason), _) => format!("waiting: {reason}"),
-        (None, Some(seconds)) => format!("{}/s, {} left", format_bytes(progress.rate), duration(seconds)),
-        (None, None) if progress.is_rebuilt => "rebuilding from other devices".to_owned(),
-        (None, None) => "starting".to_owned(),
+        (None, Some(seconds)) if progress.total_bytes > 0 => format!("{}/s, {} left", format_bytes(progress.rate), duration(seconds)),
+        (None, _) if progress.is_rebuilt => "rebuilding from other devices".to_owned(),
+        (None, _) => "starting".to_owned(),
     };
-    format!("pool {}: {done} of {total} moved off device {device} of {}: {rest}", progress.pool, progress.node)
+    format!("pool {}: {amount} off device {device} of {}: {rest}", progress.pool, progress.node)
 }
 
 pub(super) fn nodes(nodes: &[NodeStatus]) {
@@ -499,6 +502,15 @@ pub(super) fn volume(volume: &VolumeInfo) {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_move_of_unknown_size_shows_no_figures() {
+        let progress = serde_json::json!({
+            "pool": "p", "device": "d", "node": "n", "done_bytes": 0, "total_bytes": 0, "rate": 1, "eta_seconds": 0,
+        });
+        let progress = serde_json::from_value(progress).expect("a move");
+        assert_eq!(super::moving(&progress), "pool p: moving data off device d of n: starting");
+    }
+
     #[test]
     fn a_printed_duration_is_accepted_as_the_same_duration() {
         for seconds in [0, 1, 60, 90, 5400, 86_401, 604_800, u32::MAX.into()] {

@@ -182,7 +182,8 @@ fn disks(cx: &Context, node: &NodeStatus) -> Markup {
                     @if let Some(reason) = health.and_then(|health| health.slow.as_deref()) { p.small { (words::sentence(reason)) } }
                     @for moved in cx.status.moves.iter().filter(|moved| moved.device == device.id) {
                         p.muted.small {
-                            "Pool " (moved.pool) ": " (words::percent(moved.done_bytes, moved.total_bytes)) " % moved"
+                            "Pool " (moved.pool) ": "
+                            @if moved.total_bytes == 0 { "moving" } @else { (words::percent(moved.done_bytes, moved.total_bytes)) " % moved" }
                             @if let Some(seconds) = moved.eta_seconds { ", " (in_words(seconds)) " left" }
                             @if let Some(reason) = &moved.waits_for { "; " (words::prose(reason)) }
                         }
