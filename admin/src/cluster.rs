@@ -131,6 +131,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn reconnect_clients(&self, name: String) -> Done<'_, ()> {
         Box::pin(async move { serving(self)?.reconnect_clients(&name).await })
     }
+    /// See [`Serving::reconnect_all_clients`].
+    fn reconnect_all_clients(&self, name: String) -> Done<'_, ()> {
+        Box::pin(async move { serving(self)?.reconnect_all_clients(&name).await })
+    }
     /// See [`Serving::checkpoint_elsewhere`].
     fn checkpoint_elsewhere(&self, volume: VolumeId) -> BoxFuture<'_, bool> {
         Box::pin(async move {

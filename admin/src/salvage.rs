@@ -188,7 +188,7 @@ async fn prepare(
         if volume.id != source.id || !is_closed {
             super::clients::refuse_disconnected(cluster, volume).await?;
         }
-        if let Some(clients @ 1..) = facts.volume(volume.id).map(|report| report.clients) {
+        if let clients @ 1.. = facts.connections(volume.id) {
             let text = format!(
                 "volume {} is in use by {}: disconnect all clients before the salvage",
                 volume.name,

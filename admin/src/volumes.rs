@@ -256,7 +256,7 @@ async fn stand_by(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
 }
 
 async fn reconnect_clients(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(admin.cluster.reconnect_clients(name).await)
+    done(admin.cluster.reconnect_all_clients(name).await)
 }
 
 #[cfg(test)]

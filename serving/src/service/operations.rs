@@ -19,6 +19,7 @@ use std::time::Duration;
 use xsan_api::Unreadable;
 use xsan_cluster::ClusterError;
 use xsan_cluster::announce::DevicesChanged;
+use xsan_cluster::maps::answers;
 use xsan_cluster::rpc::{Handlers, Operation, Request};
 use xsan_env::Env;
 use xsan_types::{CheckpointRef, NodeId, VolumeId};
@@ -165,7 +166,7 @@ impl Serving {
         Ok(())
     }
 
-    /// Makes the clients of a volume reconnect.
+    /// Makes the clients at the owner of a volume reconnect. These include all that may write.
     pub async fn reconnect_clients(&self, name: &str) -> Result<(), ClusterError> {
         match self.ownership.locate(name).await? {
             (volume, None) => drop(self.reconnect_here(volume).await),
@@ -175,6 +176,26 @@ impl Serving {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// As [`Serving::reconnect_clients`], including the clients that read through the owner from other hosts. A host that does not
+    /// respond is skipped, so that its failure does not block a resize.
+    pub async fn reconnect_all_clients(&self, name: &str) -> Result<(), ClusterError> {
+        let ((volume, owner), member) = (self.ownership.locate(name).await?, self.member());
+        self.reconnect_clients(name).await?;
+        let Some(owner) = owner.or(member.own()) else { return Ok(()) };
+        let (view, request) = (member.view(), &Reconnect { volume });
+        let others = view.nodes.values().filter(|node| node.id != owner && answers(node.state)).map(|node| node.id);
+        let others: Vec<NodeId> = others.collect();
+        let calls = others.into_iter().map(|node| async move {
+            if member.is(node) {
+                self.reconnect_here(volume).await;
+            } else {
+                member.call(node, request, ANSWERED_WITHIN).await;
+            }
+        });
+        futures::future::join_all(calls).await;
         Ok(())
     }
 

@@ -72,4 +72,9 @@ async fn a_read_only_client_follows_its_volume_and_only_a_writer_locks_a_guest_o
     hosts.ok(1, &["volume", "attach", "vm1"]);
     let _guest = hosts.connect(1, "vm1").await.expect("the advice works");
     assert!(!hosts.run(3, &["health"]).stdout.contains("VOLUME_LOCKED_OUT"));
+
+    hosts.ok(2, &["volume", "resize", "vm1", "--size", "16MiB", "--reconnect"]);
+    for reader in [&mut reader, &mut late] {
+        assert_eq!(reader.read(0, 4096).await.expect_err("it must reconnect to see the new size").errno(), None);
+    }
 }

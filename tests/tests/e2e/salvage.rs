@@ -86,6 +86,18 @@ async fn a_volume_whose_index_is_gone_is_salvaged_and_rolled_back() {
     hosts.ok(1, &["volume", "set", "v", "--quota", "1GiB"]);
     write(&hosts, &mut image, 2, 300..600).await;
 
+    // A reader at another host than the owner is a client too.
+    let guest = hosts.connect(1, "v").await.expect("served");
+    let reader = hosts.connect(3, "v#read-only").await.expect("admitted");
+    drop(guest);
+    eventually(30, "only the reader is left", || match hosts.ok(1, &["volume", "stat", "v"]) {
+        volume if volume["clients"] == 1 => Ok(()),
+        volume => Err(volume.to_string()),
+    });
+    let refused = hosts.run(2, &["volume", "salvage", "v", "refused"]);
+    assert!(refused.code == 2 && refused.stderr.contains("in use"), "{refused:?}");
+    drop(reader);
+
     // Served by another host, and healthy.
     until_unused(&hosts);
     assert_eq!(hosts.ok(2, &["volume", "salvage", "v", "exact"])["is_exact"], true);
