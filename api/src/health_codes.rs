@@ -409,7 +409,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         severities: &["info"],
         stalls: false,
         meaning: "A pool has redundancy, but the metadata has only one voter.",
-        action: "Add a third host.",
+        action: "Add hosts until there are three. A host votes only if it is up and not drained.",
         page: "recover/what-survives.md",
     },
     HealthCode {

@@ -89,9 +89,13 @@ pub struct VolumeInfo {
     pub held: bool,
     /// Its mark, while an import, a restore or a salvage has not finished writing it.
     pub incomplete: Option<crate::IncompleteInfo>,
-    /// The nodes on which its shards are missing.
+    /// The names of the nodes that `redundancy` refers to: those to be repaired if it is `mending`, those with damaged shards if
+    /// `damaged`, the offline ones if `waiting`, and the offline or else the full ones if `lacking`.
     #[serde(default)]
     pub lacks: Vec<String>,
+    /// It also lacks shards of a removed disk, which has no node.
+    #[serde(default)]
+    pub lacks_removed_disk: bool,
     /// The node that serves it.
     pub node: Option<String>,
     /// The connections of its clients.
@@ -136,6 +140,12 @@ impl VolumeInfo {
         }
         let message = DisconnectedClient::refusal(&self.name, &self.disconnected_clients);
         Err(ApiError::new(ErrorKind::Invalid, message, &DisconnectedClient::advice(&self.name)))
+    }
+
+    /// Where it lacks shards, for messages: the nodes of `lacks`, and a removed disk.
+    #[must_use]
+    pub fn lacking_places(&self) -> Vec<String> {
+        self.lacks.iter().cloned().chain(self.lacks_removed_disk.then(|| "a removed disk".to_owned())).collect()
     }
 
     /// Whether `pool` is its pool, or one that it is moving out of.

@@ -87,7 +87,7 @@ impl Compliance {
 /// What is not as it should be, the worst first.
 fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTerms>) -> (State, Option<String>) {
     let because = |state, why: String| (state, Some(why));
-    let lacks = volume.lacks.join(", ");
+    let lacks = volume.lacking_places().join(", ");
     match volume.redundancy.as_str() {
         "lost" => {
             return because(State::NotCompliant, format!("some data is lost; see `xsan volume lost {}`", volume.name));

@@ -364,22 +364,23 @@ fn repair_wait(wait: RepairWait) -> &'static str {
 /// What a volume does, and what is wrong with it.
 fn volume_state(volume: &VolumeInfo) -> String {
     let state = &*volume.incomplete.as_ref().map_or_else(|| volume.state.clone(), |mark| mark.summary());
+    let lacks = volume.lacking_places().join(", ");
     let text = match volume.redundancy.as_str() {
         "lost" if state == "idle" => "data lost".to_owned(),
         "lost" => format!("{state}, has lost data"),
-        "waiting" if volume.lacks.is_empty() => "waiting for hosts".to_owned(),
-        "waiting" => format!("waiting for {}", volume.lacks.join(", ")),
+        "waiting" if lacks.is_empty() => "waiting for hosts".to_owned(),
+        "waiting" => format!("waiting for {lacks}"),
         "unchecked" if state == "idle" && volume.reason.is_some() => "not served".to_owned(),
         "unchecked" => format!("{state}, checking"),
-        "damaged" => format!("{state}, damaged on {}", volume.lacks.join(", ")),
+        "damaged" => format!("{state}, damaged on {lacks}"),
         "mending" => match volume.repair_waits {
             None => format!("{state}, repairing"),
             Some(wait) => format!("{state}, degraded ({})", repair_wait(wait)),
         },
         "lacking" if volume.repair_waits == Some(RepairWait::NoSpace) => {
-            format!("{state}, degraded (no free space on {})", volume.lacks.join(", "))
+            format!("{state}, degraded (no free space on {lacks})")
         }
-        "lacking" => format!("{state}, degraded (missing {})", volume.lacks.join(", ")),
+        "lacking" => format!("{state}, degraded (missing {lacks})"),
         _ => state.to_owned(),
     };
     with_condition(text, volume.condition.as_ref())

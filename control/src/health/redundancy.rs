@@ -63,7 +63,7 @@ impl Found {
         self.unchecked(seen);
         let mut groups: BTreeMap<_, Vec<&VolumeInfo>> = BTreeMap::new();
         for volume in seen.with_trash().filter(|volume| matches!(volume.redundancy.as_str(), "mending" | "lacking")) {
-            groups.entry((volume.redundancy.as_str(), &volume.lacks, volume.repair_waits)).or_default().push(volume);
+            groups.entry((volume.redundancy.as_str(), volume.lacking_places(), volume.repair_waits)).or_default().push(volume);
         }
         for ((_, lacks, wait), group) in groups {
             let verb = if group.len() == 1 { "is" } else { "are" };
@@ -71,7 +71,7 @@ impl Found {
             let on = if lacks.is_empty() { String::new() } else { format!(" on {}", lacks.join(", ")) };
             let repair = wait.map_or("repair is in progress", RepairWait::reason);
             let text = format!("{} {verb} degraded: shards are {state}{on}; {repair}", these(&group));
-            let advice = repair_advice(seen, &group, lacks, wait);
+            let advice = repair_advice(seen, &group, &lacks, wait);
             self.add_for_data(seen, "POSITIONS_MISSING", "warning", &group, text, advice);
         }
         let is_short =

@@ -32,6 +32,7 @@ pub(super) fn inherit_redundancy(facts: &Facts, volumes: &mut [VolumeInfo]) {
             if rank(&clone.redundancy).is_some_and(|own| Some(own) < rank(shared)) {
                 shared.clone_into(&mut clone.redundancy);
                 clone.lacks = if shared == "unchecked" { Vec::new() } else { parent.lacks.clone() };
+                clone.lacks_removed_disk = shared != "unchecked" && parent.lacks_removed_disk;
                 clone.repair_waits = parent.repair_waits;
             }
         }

@@ -256,7 +256,8 @@ fn positions_on_a_removed_disk_are_missing_in_status_jobs_and_events() {
     remove_third_disk(&mut cluster);
     let facts = cluster.facts();
     let status = status(&facts);
-    assert_eq!(status.volumes[0].lacks, ["a removed disk"]);
+    assert!(status.volumes[0].lacks.is_empty(), "it has only the names of nodes");
+    assert_eq!(status.volumes[0].lacking_places(), ["a removed disk"]);
     assert!(status.jobs.iter().any(|job| job.job == "repair" && job.state == "waits"), "{:?}", status.jobs);
     let reports = xsan_cluster::report::Reports { nodes: std::collections::BTreeMap::new(), others: Vec::new() };
     let known = Known::new(&facts.view, facts.reports());
@@ -330,4 +331,14 @@ fn a_suspect_volume_raises_the_alarm_and_has_one_event() {
     let (kind, subject, message) = happened[0].clone();
     let log = [Event { number: 1, at_millis: 0, kind: kind.into(), subject, message }].into();
     assert!(unreported_suspects(&cluster.state, &log).is_empty());
+}
+
+#[test]
+fn a_cluster_of_three_hosts_is_not_told_to_add_a_third() {
+    for (hosts, is_told) in [(2, true), (3, false)] {
+        let mut facts = Cluster::new(hosts, "2").facts();
+        facts.nodes[1..].iter_mut().for_each(|node| node.metadata = Some(xsan_api::MetadataRole::Learner));
+        let problem = status(&facts).problems.into_iter().find(|problem| problem.code == "SINGLE_VOTER");
+        assert_eq!(problem.expect("one voter").advice.contains("add a third host"), is_told);
+    }
 }

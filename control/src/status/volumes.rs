@@ -232,7 +232,8 @@ pub(super) fn volume_infos(
             condition: None,
             redundancy: redundancy.to_owned(),
             repair_waits,
-            lacks: names_of_nodes(facts, &lacks).into_iter().chain(name_of_removed(facts, &lacks)).collect(),
+            lacks: names_of_nodes(facts, &lacks),
+            lacks_removed_disk: name_of_removed(facts, &lacks).is_some(),
             node: server
                 .filter(|node| !node.address.is_empty())
                 .and_then(|node| view.node(node.id))
