@@ -126,7 +126,10 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
         while joining_nodes(&cluster.view()) == joining {
             if env.now().since(began) >= JOINED_WITHIN {
                 let text = format!("{error}; not up yet: {}", joining.join(", "));
-                return unavailable(text, "start the daemons of these nodes, and try again when `xsan node list` shows them as up");
+                return unavailable(
+                    text,
+                    "start the daemons of these nodes, and try again when `xsan node list` shows them as up",
+                );
             }
             env.sleep(POLL_EVERY).await;
         }

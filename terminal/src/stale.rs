@@ -3,7 +3,8 @@
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub(crate) const CAVEAT: &str = "this host cannot reach a metadata quorum, so its information may be out of date or incomplete";
+pub(crate) const CAVEAT: &str =
+    "this host cannot reach a metadata quorum, so its information may be out of date or incomplete";
 
 /// A stale response has arrived since the last warning.
 static IS_PENDING: AtomicBool = AtomicBool::new(false);

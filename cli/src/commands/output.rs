@@ -86,7 +86,9 @@ pub(super) fn moving(progress: &MoveStatus) -> String {
     let device = progress.device.get(..8).unwrap_or(&progress.device);
     let rest = match (&progress.waits_for, progress.eta_seconds) {
         (Some(reason), _) => format!("waiting: {reason}"),
-        (None, Some(seconds)) if progress.total_bytes > 0 => format!("{}/s, {} left", format_bytes(progress.rate), duration(seconds)),
+        (None, Some(seconds)) if progress.total_bytes > 0 => {
+            format!("{}/s, {} left", format_bytes(progress.rate), duration(seconds))
+        }
         (None, _) if progress.is_rebuilt => "rebuilding from other devices".to_owned(),
         (None, _) => "starting".to_owned(),
     };

@@ -677,7 +677,9 @@ impl Found {
                     "bring the offline nodes back; I/O then resumes automatically{}",
                     seen.or_give_up(|_| true)
                 ),
-                (false, false) if !volume.lacking_places().is_empty() && volume.redundancy == "waiting" || has_unusable_disk => {
+                (false, false)
+                    if !volume.lacking_places().is_empty() && volume.redundancy == "waiting" || has_unusable_disk =>
+                {
                     &format!(
                         "bring the missing disks back; I/O then resumes automatically{}",
                         seen.or_give_up(|_| true)

@@ -211,7 +211,9 @@ impl Found {
             );
             let members = seen.nodes.iter().filter(|node| node.state != "removed");
             let advice = match members.map(|node| &node.host).collect::<BTreeSet<_>>().len() {
-                3.. => "a host votes only if it is up and not drained (see `xsan node list`); XSAN adds voters once three hosts can vote",
+                3.. => {
+                    "a host votes only if it is up and not drained (see `xsan node list`); XSAN adds voters once three hosts can vote"
+                }
                 1 => "add two more hosts (`xsan cluster token`); the metadata needs three to survive the loss of one",
                 _ => {
                     "add a third host (`xsan cluster token`); with two hosts, guest I/O is also blocked while either \

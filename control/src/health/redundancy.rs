@@ -63,7 +63,10 @@ impl Found {
         self.unchecked(seen);
         let mut groups: BTreeMap<_, Vec<&VolumeInfo>> = BTreeMap::new();
         for volume in seen.with_trash().filter(|volume| matches!(volume.redundancy.as_str(), "mending" | "lacking")) {
-            groups.entry((volume.redundancy.as_str(), volume.lacking_places(), volume.repair_waits)).or_default().push(volume);
+            groups
+                .entry((volume.redundancy.as_str(), volume.lacking_places(), volume.repair_waits))
+                .or_default()
+                .push(volume);
         }
         for ((_, lacks, wait), group) in groups {
             let verb = if group.len() == 1 { "is" } else { "are" };

@@ -15,14 +15,18 @@ pub fn trash_condition(view: &MetaState, known: &Known<'_>, volume: &Volume) -> 
     let checked = match origin_fault(known, volume).map_or_else(|| known.condition(volume), Condition::Closed) {
         Condition::Closed(fault) if fault.is_lost => Some(problem("VOLUME_LOST", "error", fault.why)),
         Condition::Closed(fault) => Some(problem("VOLUME_UNAVAILABLE", "error", fault.why)),
-        Condition::Unchecked => {
-            Some(problem("POSITIONS_UNCHECKED", "notice", format!("volume {name} has not been checked for missing shards")))
-        }
+        Condition::Unchecked => Some(problem(
+            "POSITIONS_UNCHECKED",
+            "notice",
+            format!("volume {name} has not been checked for missing shards"),
+        )),
         Condition::Blank | Condition::Whole | Condition::Lacks(_) => None,
     };
-    let damaged = (!damaged_devices(view, known, volume).is_empty())
-        .then(|| problem("DATA_DAMAGED", "error", format!("volume {name} has damaged shards that could not be repaired")));
-    let suspect = view.suspicion(volume.id).map(|why| problem("VOLUME_SUSPECT", "error", suspects::describe(name, why)));
+    let damaged = (!damaged_devices(view, known, volume).is_empty()).then(|| {
+        problem("DATA_DAMAGED", "error", format!("volume {name} has damaged shards that could not be repaired"))
+    });
+    let suspect =
+        view.suspicion(volume.id).map(|why| problem("VOLUME_SUSPECT", "error", suspects::describe(name, why)));
     let problems = [checked, damaged, suspect, cold::lost(view, volume)].into_iter().flatten();
     problems.max_by_key(|problem| problem.rank()).map(|worst| worst.condition(ObjectKind::Volume))
 }
