@@ -42,6 +42,9 @@ pub struct TierInfo {
     pub requests: Requests,
     /// The hosts that cannot use the tier.
     pub troubles: Vec<TierTrouble>,
+    /// The volumes, including those in the trash, of which objects are known to be missing or damaged.
+    #[serde(default)]
+    pub lost: Vec<String>,
     /// The scrub, which covers all tiers.
     #[serde(default)]
     pub scrub: TierScrub,

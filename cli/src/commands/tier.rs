@@ -62,6 +62,9 @@ fn in_text(tier: &TierInfo) -> String {
         counted(requests.deletes, "delete")
     ));
     lines.push(format!("  scrub:     {}", scrub(tier)));
+    if !tier.lost.is_empty() {
+        lines.push(format!("  LOST:      objects of {}; see `xsan health` or `xsan volume trash`", tier.lost.join(", ")));
+    }
     for trouble in &tier.troubles {
         lines.push(format!(
             "  {} has been unable to use the tier for {}: {}",

@@ -1,5 +1,6 @@
 //! Data that a cold tier has lost (RFC 0069).
 
+use crate::survival::offline::is_readable_by_guests;
 use raft_meta::{MetaState, Volume};
 use xsan_api::text::counted;
 use xsan_api::{ObjectKind, Problem};
@@ -9,7 +10,8 @@ pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
     if view.tiers.is_empty() {
         return Vec::new();
     }
-    view.live_volumes().filter_map(|volume| lost(view, volume)).collect()
+    // Deleting a volume ends its problem, as with other losses.
+    view.live_volumes().filter(|volume| is_readable_by_guests(view, volume.id)).filter_map(|volume| lost(view, volume)).collect()
 }
 
 pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {

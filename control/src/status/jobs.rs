@@ -245,6 +245,7 @@ mod tests {
                 recall_reads: 0,
                 requests: xsan_tier::Requests::default(),
                 troubles: Vec::new(),
+                lost: Vec::new(),
             };
             all(&[], &[], &[], &[tier], |_| false).len()
         };

@@ -342,3 +342,18 @@ fn a_cluster_of_three_hosts_is_not_told_to_add_a_third() {
         assert_eq!(problem.expect("one voter").advice.contains("add a third host"), is_told);
     }
 }
+
+#[test]
+fn a_cold_loss_is_a_problem_until_no_guest_can_read_the_volume() {
+    let mut cluster = Cluster::new(3, "2+1");
+    let pool = cluster.state.volumes[&cluster.volume].pool;
+    cluster.state.tiers.insert(pool, raft_meta::Tier { place: "/cold".into(), cold_after_seconds: 60 });
+    let loss = xsan_cluster::cold::ColdLosses::change(&cluster.state, cluster.volume, |losses| {
+        losses.insert(1, 0..1);
+    });
+    cluster.state.apply(&loss.expect("a change").into()).expect("recorded");
+    assert_eq!(status(&cluster.facts()).data_alarm(), Some("data lost"));
+    put_in_trash(&mut cluster);
+    assert_eq!(status(&cluster.facts()).health, "ok");
+    assert_eq!(tiers::infos(&cluster.facts())[0].lost, ["v"]);
+}

@@ -4,7 +4,7 @@ use raft_meta::Volume;
 use std::collections::BTreeSet;
 use xsan_api::{TierInfo, TierScrub, TierTrouble};
 use xsan_cluster::capacity::Held;
-use xsan_cluster::cold::ColdScrub;
+use xsan_cluster::cold::{ColdLosses, ColdScrub};
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Facts, TierReport};
 
@@ -19,6 +19,7 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
         let has_cold = |volume: &&Volume| known.space(volume).is_some_and(|space| space.cold_in(pool.id).0 > 0);
         let cold = || facts.view.volumes_in(pool.id).filter(has_cold);
         let clones: BTreeSet<_> = cold().flat_map(|volume| facts.view.readers_of(volume.id)).collect();
+        let has_lost = |volume: &&Volume| !ColdLosses::of(&facts.view, volume.id).0.is_empty();
         let told: Vec<&TierReport> = facts.reports().filter_map(|report| report.tiers.get(&pool.id)).collect();
         Some(TierInfo {
             pool: pool.name.to_string(),
@@ -32,6 +33,7 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
             recall_reads: live_bytes.div_ceil(xsan_tier::PIECE_BYTES),
             requests: told.iter().map(|report| report.requests).sum(),
             troubles: troubles(facts, pool.id),
+            lost: facts.view.volumes_in(pool.id).filter(has_lost).map(|volume| volume.name.to_string()).collect(),
             scrub: scrub(ColdScrub::of(&facts.view).unwrap_or_default(), &tier.place),
         })
     };

@@ -16,11 +16,15 @@ pub(crate) fn needs_redundancy(view: &MetaState, known: &Known<'_>, volume: &raf
             || !damaged_devices(view, known, volume).is_empty()
             || known.lost_origin(volume).is_some()
     };
-    let is_read = || view.readers_of(volume.id).into_iter().any(|clone| !view.is_trashed(clone));
     match view.trash.get(&volume.id) {
-        Some(trashed) if !is_read() => !trashed.is_given_up && !is_beyond_help(),
+        Some(trashed) if !is_readable_by_guests(view, volume.id) => !trashed.is_given_up && !is_beyond_help(),
         _ => true,
     }
+}
+
+/// Whether a volume or one of its clones is outside the trash.
+pub(crate) fn is_readable_by_guests(view: &MetaState, volume: VolumeId) -> bool {
+    !view.is_trashed(volume) || view.readers_of(volume).into_iter().any(|clone| !view.is_trashed(clone))
 }
 
 /// The working devices with damaged shards of a volume. All shards of any other device count as missing already.

@@ -2,9 +2,8 @@
 
 use super::*;
 use crate::trash::{Deleted, Deletion, delete};
-use raft_meta::{AckPolicy, Command, NodeState, Outcome, TrashCommand};
+use raft_meta::{AckPolicy, NodeState, TrashCommand};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use xsan_cluster::Done;
 use xsan_types::{DeviceId, NodeId, PoolId, Scheme, VolumeId};
 
 #[tokio::test]
@@ -88,7 +87,7 @@ impl Cluster for Racing {
         Box::pin(async { Ok(()) })
     }
     fn retire(&self, volume: VolumeId) -> Done<'_, ()> {
-        Box::pin(async move { Err(raft_meta::MetaError::NoVolume(volume).into()) })
+        Box::pin(async move { Err(MetaError::NoVolume(volume).into()) })
     }
 }
 
