@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use xsan_api::{Done, LostData, LostRange, Role, Unreadable};
 pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::maps::node_name;
 use xsan_control::health::suspects::{doubt, salvage_first};
 use xsan_serving::data_loss::KnownLoss;
 use xsan_types::{CheckpointRef, VolumeId};
@@ -69,8 +70,18 @@ async fn lost(cluster: &dyn Cluster, name: &str) -> Result<(KnownLoss, Option<St
             let why = format!("volume {name} cannot be opened: {why}");
             Ok((KnownLoss { ranges, unsure: 0, is_index_lost: true }, Some(why)))
         }
-        known => Ok((known?, None)),
+        known => Ok((known.map_err(|error| name_nodes(&cluster.view(), error))?, None)),
     }
+}
+
+/// Adds their nodes to the devices that the engine names, because it knows only their IDs.
+fn name_nodes(view: &MetaState, error: ClusterError) -> ClusterError {
+    let ClusterError::Unread { name, mut why } = error else { return error };
+    for device in view.devices.values() {
+        let id = format!("device {}", device.id);
+        why = why.replace(&id, &format!("{id} of node {}", node_name(view, device.node)));
+    }
+    ClusterError::Unread { name, why }
 }
 
 async fn lost_data(admin: Admin, Path(name): Path<String>) -> Answer<LostData> {
@@ -99,7 +110,7 @@ async fn unreadable(admin: Admin, Path(name): Path<String>, query: Query<Unreada
             let ranges = (query.from < size).then(|| LostRange::from(query.from..size));
             Ok(Json(Unreadable { ranges: ranges.into_iter().collect(), end: size, size }))
         }
-        found => Ok(Json(found?)),
+        found => Ok(Json(found.map_err(|error| name_nodes(&admin.cluster.view(), error))?)),
     }
 }
 

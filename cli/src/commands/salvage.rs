@@ -9,7 +9,9 @@ use serde::Serialize;
 use std::convert::Infallible;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ChangeVolume, Done, Doubtful, SalvageStatus, SalvageVolume, Salvaged, route};
+use xsan_api::{
+    ChangeVolume, ClusterStatus, Done, Doubtful, NodeStatus, SalvageStatus, SalvageVolume, Salvaged, route,
+};
 use xsan_env::os::OsRuntime;
 use xsan_types::format_bytes;
 use xsan_virt::image::Destination;
@@ -52,9 +54,11 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
         let text = format!("--size is smaller than volume {source} ({})", format_bytes(source_size));
         return Err(Failure::Usage(text, Some("omit --size, or specify a larger size".into())));
     }
-    if client.status().await?.volume(&new).is_ok() {
+    let status = client.status().await?;
+    if status.volume(&new).is_ok() {
         return Err(refused("exists", format!("volume {new} already exists"), "choose another name"));
     }
+    warn_of_offline_disks(&status);
     let incomplete: String = new.chars().take(STEM_CHARS_MAX).chain(INCOMPLETE.chars()).collect();
     let if_taken = format!(
         "if no salvage is running, an interrupted one left it behind; remove it with `xsan volume delete {incomplete} --now`"
@@ -77,6 +81,20 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
     output::show(output, &report, || print(&report, source_size));
     renamed.map_err(|error| Failure::from(error).and(&format!("the complete copy is volume {}", report.volume)))?;
     if report.salvaged.is_exact { Ok(()) } else { Err(Failure::Unhealthy) }
+}
+
+fn warn_of_offline_disks(status: &ClusterStatus) {
+    let is_awaited = |node: &&NodeStatus| {
+        node.devices.iter().any(|disk| (disk.missing || !node.answers) && !disk.given_up && disk.state != "empty")
+    };
+    let nodes: Vec<&str> = status.nodes.iter().filter(is_awaited).map(|node| node.name.as_str()).collect();
+    if !nodes.is_empty() {
+        output::remark(&format!(
+            "warning: disks of {} are offline, and the salvage waits if it needs their shards; bring them back, or follow \
+             `xsan health` to give up those that are destroyed",
+            nodes.join(", ")
+        ));
+    }
 }
 
 async fn copy(client: &Client, source: &str, target: &str) -> Result<Salvaged, Failure> {

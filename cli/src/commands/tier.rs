@@ -63,7 +63,10 @@ fn in_text(tier: &TierInfo) -> String {
     ));
     lines.push(format!("  scrub:     {}", scrub(tier)));
     if !tier.lost.is_empty() {
-        lines.push(format!("  LOST:      objects of {}; see `xsan health` or `xsan volume trash`", tier.lost.join(", ")));
+        lines.push(format!(
+            "  LOST:      objects of {}; see `xsan health` or `xsan volume trash`",
+            tier.lost.join(", ")
+        ));
     }
     for trouble in &tier.troubles {
         lines.push(format!(

@@ -11,7 +11,10 @@ pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
         return Vec::new();
     }
     // Deleting a volume ends its problem, as with other losses.
-    view.live_volumes().filter(|volume| is_readable_by_guests(view, volume.id)).filter_map(|volume| lost(view, volume)).collect()
+    view.live_volumes()
+        .filter(|volume| is_readable_by_guests(view, volume.id))
+        .filter_map(|volume| lost(view, volume))
+        .collect()
 }
 
 pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
