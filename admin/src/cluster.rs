@@ -1,6 +1,6 @@
 //! The interface between the admin API and the process that it manages.
 
-use raft_meta::{Command, MetaState, Outcome, PinId, ScheduleId, ServiceAddress};
+use raft_meta::{Command, MetaState, Outcome, PinId, ServiceAddress};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use xsan_api::Unreadable;
 pub use xsan_cluster::Done;
 use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::report::Reports;
-use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Events, Facts};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Registry};
@@ -86,10 +85,6 @@ pub trait Cluster: Send + Sync + 'static {
     /// See [`Member::start_lock`](xsan_cluster::Member::start_lock).
     fn start_lock(&self, for_millis: u64) -> Done<'_, u64> {
         Box::pin(async move { serving(self)?.member().start_lock(for_millis).await })
-    }
-    /// See [`Zone::store`].
-    fn set_time_zone(&self, schedule: ScheduleId, zone: Zone) -> Done<'_, ()> {
-        Box::pin(async move { zone.store(serving(self)?.member(), schedule).await })
     }
     /// Waits until the view has every acknowledged change. Returns false if there is no quorum, so that the view may be stale.
     fn catch_up(&self) -> BoxFuture<'_, bool> {

@@ -1,7 +1,6 @@
 //! The guests that backup schedules freeze and describe (RFC 0069). The format is in docs/format/backup.md.
 
-use crate::{ClusterError, Member};
-use raft_meta::{MetaError, MetaState, Record, Table};
+use raft_meta::{MetaError, MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use xsan_api::FreezeMode;
 
@@ -31,19 +30,12 @@ impl ScheduledGuest {
         view.record(None, &key(schedule))
     }
 
-    /// Sets or removes it. Nothing is proposed if it is unchanged, so schedules without a guest need no newer feature version.
-    ///
-    /// # Errors
-    /// Those of [`Member::transact`].
-    pub async fn set(member: &Member, schedule: u32, guest: Option<&Self>) -> Result<(), ClusterError> {
-        let change = member.transact(|view, transaction| {
-            match guest {
-                _ if Self::of(view, schedule).is_ok_and(|known| known.as_ref() == guest) => {}
-                Some(guest) => transaction.put(view, None, &key(schedule), guest),
-                None => transaction.delete::<Self>(view, None, &key(schedule)),
-            }
-            Ok(())
-        });
-        change.await
+    /// Sets or removes it. Nothing is added for a schedule that stays without a guest, so it needs no newer feature version.
+    pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, guest: Option<&Self>) {
+        match guest {
+            Some(guest) => records.put(view, None, &key(schedule), guest),
+            None if matches!(Self::of(view, schedule), Ok(None)) => {}
+            None => records.delete::<Self>(view, None, &key(schedule)),
+        }
     }
 }

@@ -1,10 +1,9 @@
 //! The time zones of schedules. Their rules are built into the program, so they do not depend on the files of a host.
 
 use crate::error::ClusterError;
-use crate::member::Member;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use raft_meta::{MetaState, ScheduleId, Transaction};
+use raft_meta::{MetaState, ScheduleId};
 use xsan_types::{ErrorKind, VolumeId};
 
 const HOUR_MILLIS: u64 = 3_600_000;
@@ -54,18 +53,6 @@ impl Zone {
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.0.as_ref()?.iana_name()
-    }
-
-    /// Makes this the zone of a schedule.
-    ///
-    /// # Errors
-    /// A host does not support time zones, or there is no quorum.
-    pub async fn store(&self, member: &Member, schedule: ScheduleId) -> Result<(), ClusterError> {
-        let set = |view: &MetaState, changes: &mut Transaction| {
-            changes.set_time_zone(view, schedule, self.name());
-            Ok(())
-        };
-        member.transact(set).await
     }
 
     fn offset_millis(&self, millis: u64) -> i64 {

@@ -94,6 +94,7 @@ impl MetaState {
             Command::Attachments(changes) => Ok(self.change_attachments(changes)),
             Command::Incomplete(command) => self.apply_incomplete(command),
             Command::Records(transaction) => self.apply_records(transaction),
+            Command::SetSchedule { schedule, records } => self.apply_schedule(schedule, records),
             Command::Snapshot(command) => self.apply_snapshot(command),
             Command::Trash(command) => self.apply_trash(command),
             Command::ServiceAddress(command) => self.apply_address(command),

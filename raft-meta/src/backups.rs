@@ -6,6 +6,7 @@ use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::hosts::truncated;
 use crate::name::Name;
+use crate::records::{RecordKey, Table};
 use crate::snapshots::Schedule;
 use crate::state::MetaState;
 use crate::tiers::is_place;
@@ -172,6 +173,8 @@ impl MetaState {
             BackupCommand::Remove { name } => {
                 let removed = self.backup_schedules.remove(name).ok_or(MetaError::NoBackupSchedule)?;
                 self.remove_time_zone(ScheduleId::Backups(removed.id));
+                let name = format!("{:08x}", removed.id);
+                self.records.remove(&RecordKey { volume: None, table: Table::BackupGuests, name });
                 self.requeue_tombstones(removed.settings.volumes);
             }
             BackupCommand::Request { name } => {

@@ -362,6 +362,13 @@ pub enum Command {
     },
     /// Creates a volume, pool or policy together with its settings (RFC 0044).
     Create(Box<crate::Creation>),
+    /// Sets a schedule and changes its records, both or neither. See [`crate::NewSchedule::with`].
+    SetSchedule {
+        /// The schedule.
+        schedule: crate::NewSchedule,
+        /// Its time zone and its guest.
+        records: crate::records::Transaction,
+    },
 }
 
 impl Command {
@@ -395,6 +402,7 @@ impl Command {
             Self::Records(transaction) => transaction.version(),
             Self::RemoveLostDevice { .. } => GIVE_UP_SINCE,
             Self::Create(creation) => creation.version(),
+            Self::SetSchedule { records, .. } => records.version().max(crate::format::CLOCKS_SINCE),
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),
             Self::SetOptions { changes, .. } => {
                 changes.keys().map(|tag| tag.definition().since).fold(OPTIONS_SINCE, u16::max)

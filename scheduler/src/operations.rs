@@ -6,7 +6,9 @@ use crate::leader;
 use crate::runner::{Destination, Runner};
 use crate::worker::Worker;
 use raft_meta::format::{BACKUP_SCHEDULES_SINCE, CLOCKS_SINCE};
-use raft_meta::{BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, Node};
+use raft_meta::{
+    BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, NewSchedule, Node, ScheduleId, Transaction,
+};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -113,14 +115,18 @@ impl Scheduler {
         }
         settings.repository = repository;
         let id = old.map_or_else(|| u32::try_from(env.random() >> 32).unwrap_or(0), |old| old.id);
+        let mut records = Transaction::default();
         if let Some(zone) = new_zone {
-            zone.store(&self.member, raft_meta::ScheduleId::Backups(id)).await?;
+            records.set_time_zone(&view, ScheduleId::Backups(id), zone.name());
         }
-        // First, because a new schedule may start at once.
-        ScheduledGuest::set(&self.member, id, guest.as_ref()).await?;
         // A command that changes nothing must not cancel a running attempt.
-        if old.is_none_or(|old| old.settings != settings || old.running.is_none()) {
-            self.member.propose(BackupCommand::Set { name: name.clone(), id, settings, now_millis }.into()).await?;
+        let is_unchanged = records.is_empty()
+            && ScheduledGuest::of(&view, id).is_ok_and(|known| known == guest)
+            && old.is_some_and(|old| old.settings == settings && old.running.is_some());
+        if !is_unchanged {
+            ScheduledGuest::set(&view, &mut records, id, guest.as_ref());
+            let schedule = NewSchedule::Backups { name: name.clone(), id, settings, now_millis };
+            self.member.propose(schedule.with(records)).await?;
         }
         if is_moved {
             self.request_run(name.as_str()).await?;
@@ -250,8 +256,7 @@ impl Scheduler {
     /// The schedule does not exist.
     pub async fn remove(&self, name: &str) -> Result<(), ClusterError> {
         let view = self.member.view();
-        let (name, schedule) = find(&view, name)?;
-        self.member.propose(BackupCommand::Remove { name: name.clone() }.into()).await?;
-        ScheduledGuest::set(&self.member, schedule.id, None).await
+        let name = find(&view, name)?.0.clone();
+        self.member.propose(BackupCommand::Remove { name }.into()).await.map(drop)
     }
 }

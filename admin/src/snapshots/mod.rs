@@ -11,7 +11,8 @@ use locks::locked;
 use raft_meta::format::SNAPSHOTS_SINCE;
 use raft_meta::register::PINS_MAX;
 use raft_meta::{
-    Command, MetaError, MetaState, Name, Outcome, Schedule, ScheduleId, Snapshot, SnapshotCommand, Volume,
+    Command, MetaError, MetaState, Name, NewSchedule, Outcome, Schedule, ScheduleId, Snapshot, SnapshotCommand,
+    Transaction, Volume,
 };
 use std::collections::BTreeSet;
 pub use xsan_api::text::name_of_time;
@@ -251,11 +252,14 @@ async fn set_schedule_in(
             return invalid(text);
         }
         cluster.check_all_know(SNAPSHOTS_SINCE).await?;
-        if let Some(zone) = zone {
-            cluster.set_time_zone(ScheduleId::Snapshots(volume), zone).await?;
-        }
     }
-    propose(cluster, SnapshotCommand::SetSchedule { volume, schedule }).await.map(drop)
+    let Some((schedule, zone)) = schedule.zip(zone) else {
+        return propose(cluster, SnapshotCommand::SetSchedule { volume, schedule }).await.map(drop);
+    };
+    cluster.catch_up().await;
+    let mut records = Transaction::default();
+    records.set_time_zone(&cluster.view(), ScheduleId::Snapshots(volume), zone.name());
+    cluster.propose(NewSchedule::Snapshots { volume, schedule }.with(records)).await.map(drop)
 }
 
 /// Refuses to have a volume deleted for good while others read its data.

@@ -17,6 +17,7 @@ mod recover;
 mod registers;
 mod safeguards;
 mod scale;
+mod schedules;
 mod snapshots;
 mod state;
 mod support;
