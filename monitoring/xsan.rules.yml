@@ -87,6 +87,14 @@ groups:
         annotations:
           summary: "A scheduled backup has failed, is late, cannot run, or skips a volume. `xsan health` names the schedule and the cause."
 
+      - alert: XsanGuestFrozen
+        expr: sum by (code) (xsan_health_problems{code="GUEST_FROZEN"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A backup may have left a guest frozen. `xsan health` names the guest and the command that thaws it."
+
       - alert: XsanClockSkew
         expr: sum by (code) (xsan_health_problems{code="CLOCK_SKEW"}) > 0
         for: 15m

@@ -189,6 +189,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "recover/disk.md",
     },
     HealthCode {
+        code: "GUEST_FROZEN",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A backup has frozen a guest and was interrupted, and the node cannot thaw the guest. Its writes \
+             may be blocked.",
+        action: "Check libvirt and the guest agent, and run `virsh domfsthaw GUEST` on that node.",
+        page: "use/backups.md",
+    },
+    HealthCode {
         code: "JOB_PAUSED",
         severities: &["notice"],
         stalls: false,

@@ -1,12 +1,15 @@
 //! Freezes a guest's file systems, and thaws them whatever happens to the backup.
 //!
 //! A separate process, the *holder*, does both. It thaws when its standard input closes, which also happens when the backup is
-//! killed, and after a time limit, in case the backup is stopped. If the holder itself dies, the backup thaws the guest.
+//! killed, and after a time limit, in case the backup is stopped. If the holder itself dies, the backup thaws the guest. If both
+//! die, the daemon finds the holder's [`FreezeRecord`] and thaws it.
 
+pub use crate::os::FreezeRecord;
 use crate::{Error, error, os};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -40,21 +43,42 @@ enum Report {
 
 /// The holder: freezes a guest until standard input closes or `stop` completes, and reports on standard output.
 pub async fn hold(env: &Env, domain: &str, stop: impl Future<Output = ()>) {
-    let report = |report: Report| {
-        // The backup may be gone, and the guest must be thawed anyway.
-        let _ = writeln!(io::stdout(), "{}", serde_json::to_string(&report).unwrap_or_default());
+    report(&freeze_and_thaw(env, domain, stop).await);
+}
+
+/// As [`hold`], with a record in the node's directory for as long as the guest may be frozen.
+pub async fn hold_recorded(env: &Env, domain: &str, node_dir: &Path, stop: impl Future<Output = ()>) {
+    let record = match FreezeRecord::create(node_dir, domain, env.random()) {
+        Ok(record) => record,
+        Err(cause) => {
+            return report(&Report::NotFrozen(format!("cannot record the freeze in {}: {cause}", node_dir.display())));
+        }
     };
+    let last = freeze_and_thaw(env, domain, stop).await;
+    if !matches!(last, Report::ThawFailed(_)) {
+        let _ = record.remove();
+    }
+    report(&last);
+}
+
+fn report(report: &Report) {
+    // The backup may be gone, and the guest must be thawed anyway.
+    let _ = writeln!(io::stdout(), "{}", serde_json::to_string(report).unwrap_or_default());
+}
+
+/// Returns the last report.
+async fn freeze_and_thaw(env: &Env, domain: &str, stop: impl Future<Output = ()>) -> Report {
     let failure = match async { connect().await?.freeze(domain).await }.await {
-        Ok(0) => return report(Report::NotFrozen("its guest agent found no file system to freeze".into())),
+        Ok(0) => return Report::NotFrozen("its guest agent found no file system to freeze".into()),
         Ok(_) => None,
         Err(cause) => match refusal(&cause.to_string(), domain) {
-            Some(reason) => return report(Report::NotFrozen(reason)),
+            Some(reason) => return Report::NotFrozen(reason),
             // Some file systems may be frozen.
             None => Some(cause),
         },
     };
     let is_requested = failure.is_none() && {
-        report(Report::Frozen);
+        report(&Report::Frozen);
         tokio::select! {
             biased;
             () = stop => false,
@@ -62,12 +86,12 @@ pub async fn hold(env: &Env, domain: &str, stop: impl Future<Output = ()>) {
             is_closed = os::input_closed() => is_closed,
         }
     };
-    report(match (thaw(env, domain).await, failure) {
+    match (thaw(env, domain).await, failure) {
         (Err(cause), _) => Report::ThawFailed(cause.to_string()),
         (Ok(_), Some(cause)) => Report::NotFrozen(format!("the freeze failed ({cause})")),
         // Windows thaws by itself after ten seconds.
         (Ok(thawed), None) => Report::Thawed { held: is_requested && thawed > 0 },
-    });
+    }
 }
 
 /// The reason, if libvirt's error shows that no freeze has started. The guest must not be thawed then: another program may
@@ -88,24 +112,27 @@ fn refusal(message: &str, domain: &str) -> Option<String> {
     }
 }
 
-/// Returns the number of file systems that were still frozen.
+/// Tries once to thaw a guest. Returns the number of file systems that were still frozen.
+pub async fn try_thaw(domain: &str) -> Result<u32, Error> {
+    let has_stopped = |cause: &Error| {
+        let texts = ["domain is not running", "failed to get domain", "Domain not found"];
+        texts.iter().any(|text| cause.to_string().contains(text))
+    };
+    match async { connect().await?.thaw(domain).await }.await {
+        Err(cause) if has_stopped(&cause) => Ok(0),
+        result => result,
+    }
+}
+
+/// As [`try_thaw`], with retries.
 async fn thaw(env: &Env, domain: &str) -> Result<u32, Error> {
-    let mut attempts = 1;
-    loop {
-        match async { connect().await?.thaw(domain).await }.await {
-            // A guest that has stopped is not frozen.
-            Err(cause)
-                if ["domain is not running", "failed to get domain", "Domain not found"]
-                    .iter()
-                    .any(|text| cause.to_string().contains(text)) =>
-            {
-                return Ok(0);
-            }
-            Err(_) if attempts < THAW_ATTEMPTS => attempts += 1,
-            result => return result,
+    for _ in 1..THAW_ATTEMPTS {
+        if let Ok(count) = try_thaw(domain).await {
+            return Ok(count);
         }
         env.sleep(THAW_INTERVAL).await;
     }
+    try_thaw(domain).await
 }
 
 /// The backup's side of the holder. Dropping it thaws the guest too, but does not wait for that.
@@ -113,6 +140,8 @@ pub struct Freezer {
     env: Env,
     domain: String,
     command: Command,
+    /// Where the holder records the freeze.
+    node_dir: Option<PathBuf>,
     holder: Option<(Child, Lines<BufReader<ChildStdout>>)>,
 }
 
@@ -123,16 +152,16 @@ impl Freezer {
         let mut command = Command::from(command);
         // In its own process group, it and its `virsh` receive no signals from the terminal.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        Self { env, domain: domain.to_owned(), command, holder: None }
+        Self { env, domain: domain.to_owned(), command, node_dir: None, holder: None }
     }
 
-    /// The holder is `xsan virt hold-frozen`, of the program that is running.
+    /// The holder is `xsan virt hold-frozen`, of the program that is running. It records the freeze in `node_dir`.
     #[must_use]
-    pub fn of_this_program(env: Env, domain: &str) -> Self {
+    pub fn of_this_program(env: Env, domain: &str, node_dir: Option<PathBuf>) -> Self {
         // This path still works after an upgrade has replaced the program.
         let mut holder = std::process::Command::new("/proc/self/exe");
-        holder.arg0("xsan").args(["virt", "hold-frozen", "--", domain]);
-        Self::new(env, domain, holder)
+        holder.arg0("xsan").args(["virt", "hold-frozen", "--", domain]).args(&node_dir);
+        Self { node_dir, ..Self::new(env, domain, holder) }
     }
 
     /// Freezes the guest. Returns the reason if that is impossible. Call [`Self::thaw`] in every case.
@@ -159,11 +188,24 @@ impl Freezer {
                     let thawed = self.env.timeout(REPORT_TIMEOUT, thaw(&self.env, &self.domain)).await;
                     self.holder = None;
                     let thawed = thawed.ok_or_else(|| self.still_frozen("its guest agent does not respond"))?;
-                    return thawed.map(|count| count > 0).map_err(|cause| self.still_frozen(&cause.to_string()));
+                    let count = thawed.map_err(|cause| self.still_frozen(&cause.to_string()))?;
+                    self.remove_record().await;
+                    return Ok(count > 0);
                 }
             }
         }
         Ok(false)
+    }
+
+    /// Removes the record of a holder that has died. Otherwise the daemon might thaw a later freeze of another program.
+    async fn remove_record(&mut self) {
+        let (Some(dir), domain) = (self.node_dir.clone(), self.domain.clone()) else { return };
+        let remove = move || {
+            for record in FreezeRecord::abandoned(&dir).iter().filter(|record| record.domain == domain) {
+                let _ = record.remove();
+            }
+        };
+        self.env.blocking(remove).await;
     }
 
     /// `None`: the holder has died. After its last report, or a timeout, it is forgotten and continues on its own.

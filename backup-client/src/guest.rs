@@ -8,10 +8,10 @@ use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
 use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk};
 use xsan_env::{Env, quote};
-use xsan_types::ErrorKind::{Invalid, Unavailable};
+use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
 use xsan_types::{ClusterId, VolumeId};
 use xsan_virt::guests::{self, volumes_in};
-use xsan_virt::libvirt::{Libvirt, connect};
+use xsan_virt::libvirt::{Libvirt, State, connect};
 
 /// Whether a running guest's file systems are frozen for the snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -183,6 +183,12 @@ pub async fn snapshot_guest<T>(
     }
     let created = env.timeout(SNAPSHOT_TIMEOUT, snapshot).await;
     let held = freezer.thaw().await?;
+    // A freeze migrates with its guest.
+    if !held && has_left(&libvirt.state(domain).await) {
+        let text = format!("guest {domain} has left this host during its freeze, and may still be frozen");
+        let next = format!("if it has migrated, run `virsh domfsthaw {}` on its new host", quote::shell(domain));
+        return Err(error(Unavailable, text, &next));
+    }
     let created = created.ok_or_else(|| {
         let (seconds, guest) = (SNAPSHOT_TIMEOUT.as_secs(), quote::shell(domain));
         let text = format!("the cluster did not create the snapshots within {seconds} s; guest {guest} was thawed");
@@ -191,6 +197,13 @@ pub async fn snapshot_guest<T>(
     let consistency =
         if held { Consistency::Frozen } else { not_frozen("it was thawed before the snapshots were complete")? };
     Ok((created, consistency))
+}
+
+fn has_left(state: &Result<State, Error>) -> bool {
+    match state {
+        Ok(state) => !state.is_active() && state.0.contains("migrated"),
+        Err(cause) => matches!(cause, Error::Refused(cause) if cause.kind == xsan_api::kind_name(NotFound)),
+    }
 }
 
 /// The disks of a guest.

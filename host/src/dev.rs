@@ -398,6 +398,7 @@ impl DevCluster {
         report.memory = Some(self.budget.status());
         report.workers = Some(self.member.env.workers().max(1));
         report.backups = self.scheduler.progress();
+        report.frozen_guests = self.scheduler.frozen_guests();
         report.away = self.memory.away(self.member.env.now());
         if reports.nodes.is_empty() {
             reports.others.push(serving);

@@ -412,6 +412,7 @@ impl Host {
         (report.system_disk, report.start) =
             futures::future::join(crate::system_disk::examine(&self.member, &self.dir), start).await;
         report.backups = self.scheduler.progress();
+        report.frozen_guests = self.scheduler.frozen_guests();
         report.memory = Some(self.budget.status());
         report.workers = Some(self.member.env.workers().max(1));
         report.stale_copies = self.copies.stale();

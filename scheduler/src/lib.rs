@@ -6,6 +6,7 @@
 //! | `leader` | assigns attempts to nodes, and deletes the snapshots of removed schedules |
 //! | `worker`, `attempt` | runs the attempts of this process |
 //! | `pins`, `guests` | creates the snapshots of an attempt, with the guest frozen |
+//! | `thaws` | thaws the guests of interrupted backups |
 //! | `runner`, `system` | the interface to repositories, and its implementation outside the simulator |
 #![forbid(unsafe_code)]
 
@@ -17,6 +18,7 @@ mod operations;
 mod pins;
 mod runner;
 mod system;
+mod thaws;
 mod worker;
 
 pub use check::CheckBackup;

@@ -16,7 +16,7 @@ use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, 
 use xsan_backup_client::Guest;
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::maps::answers;
-use xsan_cluster::report::BackupProgress;
+use xsan_cluster::report::{BackupProgress, FrozenGuest};
 use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::{settings, status};
@@ -58,10 +58,11 @@ impl Scheduler {
     /// Starts its tasks. Aborting them cancels the attempts of this process.
     pub fn start(&self, runner: Arc<dyn Runner>) -> [TaskHandle; 2] {
         let (env, runner) = (&self.member.env, Arc::clone(self.runner.get_or_init(|| runner)));
-        [
-            env.spawn("backup schedules", leader::run(self.member.clone())),
-            env.spawn("backups", Arc::clone(&self.worker).run(runner)),
-        ]
+        let attempts = Arc::clone(&self.worker).run(Arc::clone(&runner));
+        let backups = async move {
+            futures::future::join(attempts, runner.thaw_guests()).await;
+        };
+        [env.spawn("backup schedules", leader::run(self.member.clone())), env.spawn("backups", backups)]
     }
 
     /// Serves another host's request; `None` if the scheduler has not started.
@@ -87,6 +88,12 @@ impl Scheduler {
     #[must_use]
     pub fn progress(&self) -> Vec<BackupProgress> {
         self.worker.progress()
+    }
+
+    /// The guests of this host that backups may have left frozen.
+    #[must_use]
+    pub fn frozen_guests(&self) -> Vec<FrozenGuest> {
+        self.runner.get().map_or_else(Vec::new, |runner| runner.frozen_guests())
     }
 
     /// Creates or changes a schedule, after checking its repository on every online node that may run it.

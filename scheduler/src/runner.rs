@@ -7,6 +7,7 @@ use xsan_api::ApiError;
 use xsan_backup::{Consistency, List, Objects};
 use xsan_backup_client::Guest;
 use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::report::FrozenGuest;
 use xsan_control::backups::retention::Retention;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::ErrorKind;
@@ -69,6 +70,14 @@ pub trait Runner: Send + Sync + 'static {
     /// Runs `snapshot` while a guest of this host is frozen, as far as its schedule asks for that.
     fn while_frozen<'a>(&'a self, _guest: &'a ScheduledGuest, _snapshot: Pending<'a, ()>) -> Pending<'a, Consistency> {
         without_guests()
+    }
+    /// Thaws the guests that backups have left frozen, until it is dropped.
+    fn thaw_guests(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+    /// The guests that [`Runner::thaw_guests`] has failed to thaw so far.
+    fn frozen_guests(&self) -> Vec<FrozenGuest> {
+        Vec::new()
     }
 }
 

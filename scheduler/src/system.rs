@@ -1,6 +1,7 @@
 //! Runs backups with this host's mounts, credentials and key files. It reads snapshots through the daemon's own sockets.
 
 use crate::runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
+use crate::thaws::Thawer;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +16,9 @@ use xsan_backup_client::{
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::report::FrozenGuest;
 use xsan_control::backups::retention::{Retention, Stored};
+use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, quote};
 use xsan_types::{ClusterId, ErrorKind};
 
@@ -57,14 +60,16 @@ pub struct SystemRunner {
     admin_socket: PathBuf,
     cluster: ClusterId,
     key_reads: Arc<Semaphore>,
+    thawer: Thawer,
 }
 
 impl SystemRunner {
-    /// `admin_socket` is that of this process.
+    /// `admin_socket` is that of this process, in its directory.
     #[must_use]
     pub fn new(env: &Env, cluster: ClusterId, admin_socket: PathBuf) -> Self {
         let key_reads = Arc::new(Semaphore::new(KEY_READS_MAX));
-        Self { env: env.clone(), admin_socket, cluster, key_reads }
+        let thawer = Thawer::new(env, admin_socket.parent().map(PathBuf::from).unwrap_or_default());
+        Self { env: env.clone(), admin_socket, cluster, key_reads, thawer }
     }
 
     async fn connect(&self, destination: &Destination) -> Result<Location, ApiError> {
@@ -126,12 +131,21 @@ impl Runner for SystemRunner {
                 FreezeMode::Never => Freeze::Never,
             };
             let options = GuestOptions { domain: guest.domain.clone(), freeze, whole: false };
-            let mut freezer = Freezer::of_this_program(self.env.clone(), &guest.domain);
+            let node_dir = Some(self.thawer.node_dir.clone());
+            let mut freezer = Freezer::of_this_program(self.env.clone(), &guest.domain, node_dir);
             let snapshot = async { snapshot.await.map_err(ClientError::from) };
             let created = snapshot_guest(&self.env, &options, &mut freezer, &logger(), snapshot).await;
             freezer.thaw().await.map_err(convert)?;
             created.map(|((), consistency)| consistency).map_err(convert)
         })
+    }
+
+    fn thaw_guests(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.thawer.run())
+    }
+
+    fn frozen_guests(&self) -> Vec<FrozenGuest> {
+        self.thawer.frozen_guests()
     }
 }
 

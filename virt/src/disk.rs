@@ -112,7 +112,8 @@ pub fn nbd(status: &ClusterStatus, volume: &VolumeInfo, access: &VolumeAccess, t
     Ok(disk(volume, &host, target, way, read_only))
 }
 
-fn node_dir(status: &ClusterStatus) -> Result<PathBuf, Error> {
+/// The directory of the node that has reported `status`.
+pub fn node_dir(status: &ClusterStatus) -> Result<PathBuf, Error> {
     let mut dir = nbd_socket(status)?;
     dir.pop();
     Ok(dir)

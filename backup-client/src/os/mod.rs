@@ -1,8 +1,10 @@
-//! Calls to the operating system that `env` does not offer. Only commands use them; the daemon and the simulator do not.
+//! Calls to the operating system that `env` does not offer. The simulator does not use them.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "see the module's description")]
 
+mod freezes;
 mod lock;
 
+pub use freezes::FreezeRecord;
 pub(crate) use lock::BackupLock;
 
 use std::io;

@@ -92,6 +92,17 @@ pub enum CertificateState {
     Loaded(Vec<(u64, u64)>),
 }
 
+/// A guest that a backup has frozen, and whose thaw has failed (RFC 0069).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FrozenGuest {
+    /// Its name in libvirt.
+    pub domain: String,
+    /// Why the last thaw has failed.
+    pub cause: String,
+    /// The file that records the freeze.
+    pub record: String,
+}
+
 /// The progress of a scheduled backup that a host runs (RFC 0048).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupProgress {

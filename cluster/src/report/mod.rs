@@ -164,6 +164,9 @@ pub struct NodeReport {
     /// The scheduled backups that it runs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<BackupProgress>,
+    /// Its guests that a backup has frozen, and that it cannot thaw.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub frozen_guests: Vec<FrozenGuest>,
     /// Its devices on which the metadata copy cannot be written.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale_copies: Vec<DeviceId>,

@@ -5,6 +5,7 @@ pub(crate) mod cold;
 pub(crate) mod disks;
 mod domains;
 mod give_up;
+mod guests;
 mod incomplete;
 mod keys;
 pub mod links;
@@ -154,6 +155,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.late_snapshots(seen.volumes);
     found.0.extend(crate::backups::status::problems(&seen.facts.view, seen.now_millis));
     found.0.extend(keys::problems(&seen.facts.view));
+    found.0.extend(guests::problems(seen.facts));
     found.0.extend(start::problems(seen.facts, seen.now_millis));
     found.addresses(seen.volumes);
     found.redundancy(seen);

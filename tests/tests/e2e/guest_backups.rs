@@ -11,7 +11,8 @@ use xsan_tests::{Cluster, Outcome, eventually};
 
 const MIB: usize = 1 << 20;
 
-/// It logs each freeze and thaw with the number of snapshots. A freeze lasts while the file `hold` exists.
+/// It logs each freeze and thaw with the number of snapshots. A freeze lasts while the file `hold` exists, and `holder` has the
+/// ID of the process that has asked for it.
 const VIRSH: &str = r#"#!/bin/sh
 cd "${0%/*}" || exit
 log() { echo "$1 $("$XSAN" snapshot list | grep -c backup-)" >>log; }
@@ -20,10 +21,15 @@ case $1 in
   dumpxml) cat domain.xml ;;
   domfsfreeze)
     if [ -e no-agent ]; then echo 'error: argument unsupported: QEMU guest agent is not configured' >&2; exit 1; fi
+    if [ -e foreign ]; then echo 'error: the agent is in frozen state' >&2; exit 1; fi
+    echo "$PPID" >holder
     log freeze
     while [ -e hold ]; do sleep 0.05; done
     echo 'Froze 2 filesystem(s)' ;;
-  domfsthaw) log thaw; echo 'Thawed 2 filesystem(s)' ;;
+  domfsthaw)
+    if [ -e no-thaw ]; then echo 'error: Guest agent is not responding' >&2; exit 1; fi
+    log thaw
+    echo 'Thawed 2 filesystem(s)' ;;
   *) echo "error: unknown command: '$1'" >&2; exit 1 ;;
 esac
 "#;
@@ -80,6 +86,18 @@ impl Guest {
 
     fn read(&self, file: &str) -> String {
         std::fs::read_to_string(self.dir.join(file)).unwrap_or_default()
+    }
+
+    /// Kills the holder of a freeze that is in progress, and its `virsh`. Call it when the backup is dead.
+    fn kill_holder(&self) {
+        let kill = format!("kill -s KILL -- -{}", self.read("holder").trim());
+        assert!(Command::new("sh").args(["-c", &kill]).status().expect("a shell").success());
+        std::fs::remove_file(self.dir.join("hold")).expect("a file");
+    }
+
+    fn freeze_records(&self) -> usize {
+        let entries = std::fs::read_dir(self.cluster.home()).expect("a directory").flatten();
+        entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("frozen-guest-")).count()
     }
 
     fn wait_for_log(&self, expected: &str) {
@@ -171,4 +189,45 @@ fn a_guest_is_thawed_however_its_backup_ends() {
         assert!(signal == "KILL" || guest.read("log").contains("thaw"), "{signal}: it waits for the thaw");
         guest.wait_for_log("thaw");
     }
+}
+
+#[test]
+fn a_guest_is_thawed_after_its_daemon_was_killed_together_with_the_holder() {
+    let mut guest = Guest::new();
+    let dir = guest.dir.clone();
+    let create = |file: &str| std::fs::write(dir.join(file), "").expect("a file");
+    create("foreign");
+    assert!(guest.run(BACK_UP).stderr.contains("already frozen"));
+    assert_eq!((guest.freeze_records(), guest.read("log").as_str()), (0, ""), "the freeze is another program's");
+    std::fs::remove_file(dir.join("foreign")).expect("a file");
+
+    create("hold");
+    guest.ok("backup schedule set web --guest web1 --to repository --every 1d");
+    guest.wait_for_log("freeze");
+    guest.cluster.kill();
+    guest.kill_holder();
+    // Later attempts of the schedule neither freeze nor thaw.
+    create("no-agent");
+    create("no-thaw");
+    let mut stop_post = Command::new(program());
+    stop_post.args(["virt", "thaw-abandoned"]).arg(guest.cluster.home());
+    stop_post.env("PATH", format!("{}:{}", dir.display(), std::env::var("PATH").unwrap_or_default()));
+    eventually(30, "the unit's command fails to thaw the guest", || match outcome(&mut stop_post) {
+        failed if failed.stderr.contains("frozen: web1") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+
+    guest.cluster.start();
+    let reports = |is_frozen: bool| {
+        eventually(60, &format!("health reports a frozen guest: {is_frozen}"), || {
+            let health = guest.cluster.run(&["health"]).stdout;
+            let is_reported = health.contains("GUEST_FROZEN") && health.contains("`virsh domfsthaw web1`");
+            let is_settled = guest.freeze_records() <= usize::from(is_frozen);
+            if is_settled && is_reported == is_frozen { Ok(()) } else { Err(health) }
+        });
+    };
+    reports(true);
+    std::fs::remove_file(dir.join("no-thaw")).expect("a file");
+    reports(false);
+    assert_eq!(guest.read("log").matches("thaw").count(), 1);
 }

@@ -13,11 +13,15 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_backup_client::freeze::{self, Freezer};
+use xsan_backup_client::freeze::{self, FreezeRecord, Freezer};
 use xsan_backup_client::{Freeze, GuestOptions, Place, adapt_definition, back_up_guest, parse_place, short_id};
 use xsan_env::{os, quote};
+
+/// A thaw can wait for the guest's disks, and so for the daemon, which restarts only after `thaw-abandoned` has ended.
+const THAW_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Subcommand)]
 pub(in crate::commands) enum GuestCommand {
@@ -33,7 +37,10 @@ pub(in crate::commands) enum GuestCommand {
     Restore(RestoreArgs),
     /// Freeze a guest until standard input closes. Backups of guests run this command.
     #[command(hide = true)]
-    HoldFrozen { domain: String },
+    HoldFrozen { domain: String, node_dir: Option<PathBuf> },
+    /// Thaw the guests that killed backups have left frozen. systemd runs this command when the daemon has stopped.
+    #[command(hide = true)]
+    ThawAbandoned { node_dir: PathBuf },
 }
 
 #[derive(Debug, Args)]
@@ -83,11 +90,33 @@ pub(in crate::commands) async fn run_guest(
     match command {
         GuestCommand::Backup(args) => back_up(&client?, args, output).await,
         GuestCommand::Restore(args) => restore(&client?, args, output).await,
-        GuestCommand::HoldFrozen { domain } => {
-            freeze::hold(&os::OsRuntime::current(), &domain, Signals::new()?.wait()).await;
+        GuestCommand::HoldFrozen { domain, node_dir } => {
+            let (env, mut signals) = (os::OsRuntime::current(), Signals::new()?);
+            match node_dir {
+                Some(dir) => freeze::hold_recorded(&env, &domain, &dir, signals.wait()).await,
+                None => freeze::hold(&env, &domain, signals.wait()).await,
+            }
             Ok(())
         }
+        GuestCommand::ThawAbandoned { node_dir } => thaw_abandoned(&node_dir).await,
     }
+}
+
+async fn thaw_abandoned(node_dir: &Path) -> Result<(), Failure> {
+    let env = &os::OsRuntime::current();
+    let thaws = FreezeRecord::abandoned(node_dir).into_iter().map(|record| async move {
+        if !matches!(env.timeout(THAW_TIMEOUT, freeze::try_thaw(&record.domain)).await, Some(Ok(_))) {
+            return Some(record.domain);
+        }
+        let _ = record.remove();
+        None
+    });
+    let frozen: Vec<String> = futures::future::join_all(thaws).await.into_iter().flatten().collect();
+    if frozen.is_empty() {
+        return Ok(());
+    }
+    let text = format!("a backup may have left these guests frozen: {}", frozen.join(", "));
+    Err(refused("unavailable", text, "start the daemon, which thaws them"))
 }
 
 async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<(), Failure> {
@@ -97,7 +126,10 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
         (_, true) => Freeze::Never,
         _ => Freeze::IfPossible,
     };
-    let mut freezer = Freezer::of_this_program(os::OsRuntime::current(), &domain);
+    // A sandboxed command may be unable to write there.
+    let node_dir = xsan_virt::disk::node_dir(&client.status().await?).ok();
+    let node_dir = node_dir.filter(|dir| tempfile::tempfile_in(dir).is_ok());
+    let mut freezer = Freezer::of_this_program(os::OsRuntime::current(), &domain, node_dir);
     let (options, (progress, observer)) = (GuestOptions { domain, freeze, whole: to.whole }, observer());
     let working = async {
         let location = locate(&to.place, &to.key).await?;

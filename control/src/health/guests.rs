@@ -1,0 +1,25 @@
+//! Guests that a backup may have left frozen (RFC 0069).
+
+use xsan_api::{ObjectKind, Problem};
+use xsan_cluster::report::{Facts, FrozenGuest};
+use xsan_env::quote;
+
+pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for node in &facts.nodes {
+        let Some((report, known)) = node.told().zip(facts.view.nodes.get(&node.id)) else { continue };
+        problems.extend(report.frozen_guests.iter().map(|guest| frozen(known.name.as_str(), guest)));
+    }
+    problems
+}
+
+fn frozen(node: &str, FrozenGuest { domain, cause, record }: &FrozenGuest) -> Problem {
+    let message = format!("guest {domain} on node {node} may still be frozen by a backup; the thaw fails: {cause}");
+    let advice = format!(
+        "the node keeps trying; check libvirt and the guest agent, and run `virsh domfsthaw {}` on {node}; if the guest \
+         was restarted or is not frozen, run `rm {}` there",
+        quote::shell(domain),
+        quote::shell(record)
+    );
+    Problem::new("GUEST_FROZEN", "warning", domain, message, advice).about(ObjectKind::Node, [node])
+}
