@@ -4,13 +4,13 @@ use crate::create::{Run, check_can_snapshot};
 use crate::freeze::{Freezer, SNAPSHOT_TIMEOUT};
 use crate::{Error, Location, Observer, Store, definition, error};
 use serde::{Deserialize, Serialize};
-use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
+use xsan_api::{ApiError, ClusterStatus};
 use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk};
 use xsan_env::{Env, quote};
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
 use xsan_types::{ClusterId, VolumeId};
-use xsan_virt::guests::{self, volumes_in};
+use xsan_virt::guests::{self, MisnamedDisk, misnamed_in, volumes_in};
 use xsan_virt::libvirt::{Libvirt, State, connect};
 
 /// Whether a running guest's file systems are frozen for the snapshots.
@@ -46,6 +46,9 @@ pub struct Guest {
     pub volumes: Vec<GuestVolume>,
     /// The target devices of its other disks, except removable media.
     pub skipped: Vec<String>,
+    /// Its disks whose volumes were renamed or deleted.
+    #[serde(default)]
+    pub misnamed: Vec<MisnamedDisk>,
     /// It runs, or is paused.
     pub is_active: bool,
     /// It is paused.
@@ -76,17 +79,43 @@ impl Guest {
             let text = format!("no disk of guest {name} is a volume of this cluster");
             return Err(error(Invalid, text, "`xsan virt list` shows the volumes of this host's guests"));
         }
+        let misnamed = misnamed_in(&definition, status)?;
         for target in &skipped {
-            observer.notice(&format!(
-                "warning: disk {target} of guest {name} is not a volume of this cluster and is not backed up"
-            ));
+            observer.notice(&match misnamed.iter().find(|disk| disk.target == *target) {
+                Some(disk) => {
+                    let (fault, advice) = explain(&name, disk);
+                    format!("warning: {fault}; {advice}")
+                }
+                None => format!(
+                    "warning: disk {target} of guest {name} is not a volume of this cluster and is not backed up"
+                ),
+            });
         }
         for file in files {
             observer.notice(&format!(
                 "warning: guest {name} has {file}, which libvirt stores on this host; copy that separately"
             ));
         }
-        Ok(Self { name, definition, volumes, skipped, is_active: state.is_active(), is_paused: state.is_paused() })
+        Ok(Self {
+            name,
+            definition,
+            volumes,
+            skipped,
+            misnamed,
+            is_active: state.is_active(),
+            is_paused: state.is_paused(),
+        })
+    }
+
+    /// What renaming or deleting a volume has done to a backup of `volumes`: a disk is missing, or has another one's data.
+    #[must_use]
+    pub fn naming_fault(&self, volumes: &[VolumeId]) -> Option<ApiError> {
+        // A volume that was replaced on purpose has left the schedule.
+        let is_displaced =
+            |disk: &MisnamedDisk| disk.original.as_ref().is_some_and(|(id, _)| volumes.contains(&VolumeId(*id)));
+        let (fault, advice) =
+            explain(&self.name, self.misnamed.iter().find(|disk| disk.is_missing || is_displaced(disk))?);
+        Some(ApiError::new(Invalid, fault, &advice))
     }
 
     /// Stores its record. A volume that has none of `backups` is listed as skipped.
@@ -116,6 +145,27 @@ impl Guest {
         }
         store.repository.add_guest(&guest).await.map_err(|cause| store.error(&cause))?;
         Ok(guest)
+    }
+}
+
+/// The fault of a disk, and its remedy.
+fn explain(guest: &str, MisnamedDisk { target, name, is_missing, original }: &MisnamedDisk) -> (String, String) {
+    let (disk, edit) = (format!("disk {target} of guest {guest}"), format!("`virsh edit {}`", quote::shell(guest)));
+    match original {
+        Some((_, renamed)) if *is_missing => (
+            format!("{disk} is not in the guest's backup: its volume {name} was renamed to {renamed}"),
+            format!("run `xsan volume rename {renamed} {}`, or correct the disk with {edit}", quote::shell(name)),
+        ),
+        Some((_, renamed)) => (
+            format!(
+                "{disk} was defined for the volume that is now named {renamed}, and another one has its name {name}"
+            ),
+            format!("restore the names of the volumes, or correct the disk's source and serial number with {edit}"),
+        ),
+        None => (
+            format!("{disk} is not in the guest's backup: its volume {name} was renamed or deleted"),
+            format!("see `xsan volume list` and `xsan volume trash`, or correct the disk with {edit}"),
+        ),
     }
 }
 

@@ -196,7 +196,7 @@ impl Attempt {
             let command = format!("xsan backup schedule set {} --guest {}", self.name, quote::shell(&scheduled.domain));
             ApiError::new(ErrorKind::Invalid, text, &format!("add it with `{command}`"))
         });
-        Ok((sent_bytes, not_frozen.or(omitted)))
+        Ok((sent_bytes, not_frozen.or_else(|| found.guest.naming_fault(&group.volumes)).or(omitted)))
     }
 
     fn group(&self, number: u64, volumes: &[&Volume]) -> Group {

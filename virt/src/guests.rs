@@ -5,9 +5,9 @@ use crate::disk::{SectorSize, Socket};
 use crate::error::{Error, error};
 use crate::libvirt::{Libvirt, Scope, connect};
 use crate::{disk, monitor};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{ChangeVolume, ClusterStatus, Done, ReleaseClients, ReleasedClients, VolumeInfo, route};
@@ -164,20 +164,77 @@ pub fn volumes_in(xml: &str, status: &ClusterStatus) -> Result<Vec<GuestDisk>, E
     Ok(named_disks(xml, Some(status))?.into_iter().map(describe).collect())
 }
 
+/// A disk of this cluster whose name selects no volume, or not the one that it was defined for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MisnamedDisk {
+    /// The target device.
+    pub target: String,
+    /// The volume's name in the definition.
+    pub name: String,
+    /// No volume has that name.
+    pub is_missing: bool,
+    /// The ID and the present name of the volume that it was defined for, if that is known and exists.
+    pub original: Option<(u64, String)>,
+}
+
+/// The disks of a definition whose volumes were renamed or deleted.
+pub fn misnamed_in(xml: &str, status: &ClusterStatus) -> Result<Vec<MisnamedDisk>, Error> {
+    let misnamed = |disk: Disk| {
+        // An export can be a snapshot, or have options.
+        let name = disk.export.as_deref()?.split(['@', '#']).next().filter(|name| !name.is_empty())?;
+        let is_missing = status.volumes.iter().all(|volume| volume.name != name);
+        let original = status.volumes.iter().find(|volume| disk.volume_id == Some(volume.id) && volume.name != name);
+        let is_misnamed = (is_missing || original.is_some()) && !disk.is_removable;
+        (is_misnamed && is_of_cluster(&disk, original.is_some(), status)).then(|| MisnamedDisk {
+            target: disk.target.clone(),
+            name: name.to_owned(),
+            is_missing,
+            original: original.map(|volume| (volume.id, volume.name.clone())),
+        })
+    };
+    Ok(named_disks(xml, Some(status))?.into_iter().filter_map(misnamed).collect())
+}
+
+/// As [`is_served`], for a disk whose name proves nothing. `has_known_id`: its serial number is that of a volume.
+fn is_of_cluster(disk: &Disk, has_known_id: bool, status: &ClusterStatus) -> bool {
+    if let Some(socket) = node_socket(disk) {
+        return is_own_socket(&socket, status);
+    }
+    let Some(host) = &disk.nbd_host else { return false };
+    let Ok(host) = host.parse::<IpAddr>() else { return has_known_id };
+    let mut service_uris = status.volumes.iter().filter_map(|volume| Some(&volume.address.as_ref()?.uri));
+    // A node's address may have other NBD servers too.
+    service_uris.any(|uri| is_uri_at(uri, host)) || disk.volume_id.is_some() && is_node_at(host, status)
+}
+
+/// The NBD socket of the node that a disk connects to, unless it uses TCP.
+fn node_socket(disk: &Disk) -> Option<PathBuf> {
+    disk.nbd_socket.clone().or_else(|| Some(virtio_socket(disk)?.0.join("nbd.sock")))
+}
+
+fn is_at(address: &str, host: IpAddr) -> bool {
+    address.parse::<SocketAddr>().is_ok_and(|address| address.ip() == host)
+}
+
+fn is_uri_at(uri: &str, host: IpAddr) -> bool {
+    uri.strip_prefix("nbd://").and_then(|rest| rest.split('/').next()).is_some_and(|address| is_at(address, host))
+}
+
+fn is_node_at(host: IpAddr, status: &ClusterStatus) -> bool {
+    status.nbd.iter().any(|uri| is_uri_at(uri, host)) || status.nodes.iter().any(|node| is_at(&node.address, host))
+}
+
 /// Whether a disk connects to this cluster: at this host's sockets, at a node, or at the volume's service address.
 fn is_served(disk: &Disk, volume: &VolumeInfo, status: &ClusterStatus) -> bool {
-    let socket = disk.nbd_socket.clone().or_else(|| Some(virtio_socket(disk)?.0.join("nbd.sock")));
-    if let Some(socket) = socket {
+    if let Some(socket) = node_socket(disk) {
         return is_own_socket(&socket, status);
     }
     let Some(host) = &disk.nbd_host else { return false };
     // A host name is not resolved; the serial number then identifies the volume.
     let Ok(host) = host.parse::<IpAddr>() else { return disk.volume_id == Some(volume.id) };
-    let uris = status.nbd.iter().chain(volume.address.as_ref().map(|address| &address.uri));
-    let servers = uris.filter_map(|uri| uri.strip_prefix("nbd://")?.split('/').next());
-    let mut addresses = servers.chain(status.nodes.iter().map(|node| node.address.as_str()));
     disk.volume_id == Some(volume.id)
-        || addresses.any(|address| address.parse::<SocketAddr>().is_ok_and(|address| address.ip() == host))
+        || is_node_at(host, status)
+        || volume.address.as_ref().is_some_and(|address| is_uri_at(&address.uri, host))
 }
 
 /// Resolves an empty scope: the persistent definition, and the guest if it is running.
