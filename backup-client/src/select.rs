@@ -93,20 +93,74 @@ impl Catalog {
         }
     }
 
-    /// Warnings for a backup that was selected by its name: renaming volumes can make that another one than the user means.
+    /// As [`Self::volume`], but refuses a name whose meaning a rename may have changed (RFC 0069).
+    pub fn volume_to_restore(&self, named: &str) -> Result<&Backup, Error> {
+        let selected = self.volume(named)?;
+        if selected.name != named {
+            return Ok(selected);
+        }
+        let namesakes = self.list.backups.iter().filter(|backup| backup.name == named);
+        let last_of_each: BTreeMap<_, &Backup> = namesakes.map(|backup| (backup.volume, backup)).collect();
+        let renamed: Vec<[&Backup; 2]> = last_of_each
+            .into_values()
+            .map(|last| [last, self.newest_of(last)])
+            .filter(|[_, newest]| newest.name != named)
+            .collect();
+        let displaced = self.displaced_by(selected);
+        if renamed.is_empty() && displaced.is_none() {
+            return Ok(selected);
+        }
+        let choices = std::iter::once(selected).chain(displaced).chain(renamed.into_iter().flatten());
+        let mut choices: Vec<&Backup> = choices.collect();
+        choices.sort_by_key(|backup| (backup.volume, backup.name != named, backup.id));
+        choices.dedup_by_key(|backup| backup.id);
+        let describe = |backup: &&Backup| {
+            let (id, volume, made) = (short_id(backup.id), backup.volume.0, time_of(backup.made_at));
+            format!("{id} (volume ID {volume}, named {}, {made})", backup.name)
+        };
+        let choices: Vec<String> = choices.iter().map(describe).collect();
+        let text = format!("after a rename, {named:?} can mean several backups: {}", choices.join(", "));
+        Err(error(Invalid, text, &format!("restore one by its ID: `{}`", self.commands.restore("ID"))))
+    }
+
+    /// As [`Self::guest`], but refuses a name if a rename has given a disk of its newest backup the data of another volume.
+    pub fn guest_to_restore(&self, named: &str) -> Result<&GuestBackup, Error> {
+        let selected = self.guest(named)?;
+        let moved = |guest: &GuestBackup| {
+            guest.disks.iter().filter_map(|disk| self.disk(disk)).find(|backup| self.displaced_by(backup).is_some())
+        };
+        let Some(disk) = moved(selected).filter(|_| selected.name == named) else { return Ok(selected) };
+        let describe = |guest: &GuestBackup| format!("{} ({})", short_id(guest.id), time_of(guest.made_at));
+        let before = self.guests.backups.iter().rfind(|guest| guest.name == named && moved(guest).is_none());
+        let text = format!(
+            "a rename has moved the name {} to another volume: the newest backup of guest {named:?} is {}{}",
+            disk.name,
+            describe(selected),
+            before
+                .map(|guest| format!(", and the last one before the rename is {}", describe(guest)))
+                .unwrap_or_default()
+        );
+        Err(error(Invalid, text, &format!("restore one by its ID: `{}`", self.commands.restore_guest("ID"))))
+    }
+
+    /// The newest backup of the same volume, under any name.
+    fn newest_of<'a>(&'a self, backup: &'a Backup) -> &'a Backup {
+        self.list.backups.iter().rfind(|other| other.has_volume_of(backup)).unwrap_or(backup)
+    }
+
+    /// The last earlier backup of another volume with the same name, if this backup's volume had another name before.
+    fn displaced_by(&self, backup: &Backup) -> Option<&Backup> {
+        let mut earlier = self.list.backups.iter().filter(|it| it.cluster == backup.cluster && backup.is_as_new_as(it));
+        let was_renamed = earlier.clone().any(|it| it.has_volume_of(backup) && it.name != backup.name);
+        earlier.rfind(|it| was_renamed && it.name == backup.name && !it.has_volume_of(backup))
+    }
+
+    /// The warning for a backup that was selected by a name which another volume has had too.
     #[must_use]
-    pub fn warnings(&self, selected: &Backup) -> Vec<String> {
-        let (name, list) = (&selected.name, self.commands.list());
-        let has_namesake = self.list.backups.iter().any(|other| other.name == *name && !other.has_volume_of(selected));
-        let shared = has_namesake.then(|| {
-            let id = selected.volume.0;
-            format!("warning: several volumes have had the name {name}; this is the one with ID {id}; see `{list}`")
-        });
-        let newest = self.list.backups.iter().rfind(|other| other.has_volume_of(selected));
-        let renamed = newest.filter(|newest| !selected.is_as_new_as(newest)).map(|newest| {
-            format!("warning: volume {name} has a newer backup under the name {}; see `{list}`", newest.name)
-        });
-        shared.into_iter().chain(renamed).collect()
+    pub fn warning(&self, selected: &Backup) -> Option<String> {
+        self.list.backups.iter().find(|other| other.name == selected.name && !other.has_volume_of(selected))?;
+        let (name, id, list) = (&selected.name, selected.volume.0, self.commands.list());
+        Some(format!("warning: several volumes have had the name {name}; this is the one with ID {id}; see `{list}`"))
     }
 
     /// The ID that starts with `start`: that of a volume's backup, or of a guest's, even if that is unreadable.
@@ -233,10 +287,38 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_name_that_has_moved_between_volumes_is_reported() {
-        let catalog = catalog(vec![backup(1, "db", 1, 1), backup(2, "other", 1, 2), backup(3, "db", 2, 3)]);
-        let counts: Vec<_> = catalog.list.backups.iter().map(|backup| catalog.warnings(backup).len()).collect();
-        assert_eq!(counts, [2, 0, 1]);
+    fn a_rename_cannot_change_what_a_name_restores() {
+        // Each is the name and the volume of a backup, oldest first. Their IDs count from 1.
+        let history = |backups: &[(&str, u64)]| {
+            let stored = |(&(name, volume), number): (&(&str, u64), u64)| Backup {
+                provenance: Provenance { sequence: number.try_into().ok(), was_encrypted: None },
+                ..backup(number.into(), name, volume, number)
+            };
+            catalog(backups.iter().zip(1..).map(stored).collect())
+        };
+        let restored = |backups: &[(&str, u64)]| match history(backups).volume_to_restore("db") {
+            Ok(backup) => Ok(backup.id.0 >> 96),
+            Err(error) => {
+                Err((1..=4).filter(|id| error.to_string().contains(&format!("{id:08x}"))).collect::<Vec<u8>>())
+            }
+        };
+        assert_eq!(restored(&[("db", 1), ("db", 2)]), Ok(2), "deleted, and restored under its name");
+        assert_eq!(restored(&[("new", 1), ("db", 1)]), Ok(2), "renamed to an unused name");
+        assert_eq!(restored(&[("new", 1), ("db", 1), ("db", 2)]), Ok(3), "one after the other");
+        assert_eq!(restored(&[("db", 1), ("old", 1)]), Err(vec![1, 2]), "its newest backup has another name");
+        assert_eq!(
+            restored(&[("db", 1), ("old", 1), ("db", 2)]),
+            Err(vec![1, 2, 3]),
+            "a new volume has taken the name"
+        );
+        assert_eq!(restored(&[("db", 1), ("tmp", 2), ("db", 2)]), Err(vec![1, 3]), "an old volume has taken the name");
+
+        let mut swapped = history(&[("db", 1), ("tmp", 2), ("tmp", 1), ("db", 2)]);
+        swapped.guests.backups = vec![guest(11, 1, &[1, 2]), guest(12, 3, &[4, 3])];
+        let refusal = swapped.guest_to_restore("web").unwrap_err().to_string();
+        assert!(refusal.contains("is 0000000c") && refusal.contains("rename is 0000000b"), "{refusal}");
+        assert!(swapped.volume_to_restore("db").is_err() && swapped.volume_to_restore("00000004").is_ok());
+        assert!(swapped.guest_to_restore("0000000c").is_ok());
     }
 
     #[test]

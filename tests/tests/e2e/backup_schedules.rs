@@ -100,10 +100,13 @@ fn a_schedule_prunes_only_its_own_backups_and_reports_a_missing_repository() {
     let run = arguments("backup schedule run db --wait");
     cluster.ok(&run);
     cluster.ok(&arguments("volume rename vm2 log"));
+    cluster.ok(&arguments("volume rename vm1 old"));
     cluster.ok(&run);
     let listed = cluster.ok(&["backup", "list", &place]);
     let backups = listed.as_array().expect("a list");
     assert!(backups.len() == 3 && backups.iter().any(|backup| backup["id"] == manual["id"]), "{listed}");
+    let refused = cluster.run(&["backup", "restore", "vm1", "copy", "--from", &place]);
+    assert!(refused.code == 2 && refused.stderr.contains("named old"), "vm1 has newer backups: {refused:?}");
 
     // As if the share were not mounted.
     std::fs::rename(&place, format!("{place}.unmounted")).expect("a rename");

@@ -148,7 +148,7 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
 
 async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
     let (store, catalog) = read(&args.from.place, &args.from.key).await?;
-    let (guest, status) = (catalog.guest(&args.backup)?, client.status().await?);
+    let (guest, status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
     let (id, mut backups, mut disks) = (short_id(guest.id), Vec::new(), Vec::new());
     for disk in &guest.disks {
         let volume = format!("{}{}", disk.volume, args.suffix.as_deref().unwrap_or_default());
@@ -163,8 +163,8 @@ async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(
             let next = format!("choose another backup from `{list}`, or restore the other disks with `{restore}`");
             return Err(refused("not_found", text, &next));
         };
-        if guest.name == args.backup {
-            catalog.warnings(backup).iter().for_each(|warning| output::remark(warning));
+        if let Some(warning) = catalog.warning(backup).filter(|_| guest.name == args.backup) {
+            output::remark(&warning);
         }
         disks.push((disk.target.as_str(), volume.clone()));
         // A volume can be attached twice.

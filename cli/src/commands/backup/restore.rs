@@ -42,9 +42,9 @@ pub(super) struct Origin {
 
 pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
     let (store, catalog) = read(&args.from.place, &args.from.key).await?;
-    let backup = catalog.volume(&args.backup)?;
-    if backup.name == args.backup {
-        catalog.warnings(backup).iter().for_each(|warning| output::remark(warning));
+    let backup = catalog.volume_to_restore(&args.backup)?;
+    if let Some(warning) = catalog.warning(backup).filter(|_| backup.name == args.backup) {
+        output::remark(&warning);
     }
     restore_all(client, &store, &[(backup, args.volume.clone())], &args.from).await?;
     let volume = warnings::find_and_warn(client, &args.volume).await?;
