@@ -7,12 +7,24 @@ use super::format::{self, Format, HEAD_BYTES, VPC, big};
 use super::part::Part;
 use super::{vhdx, vmdk};
 use rustix::fs::{Mode, OFlags};
-use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
 use xsan_env::input::{SMALL_FILE_BYTES_MAX, read_text};
 
 /// Where VirtualBox keeps the children of an image.
 const SNAPSHOTS_FOLDER: &str = "Snapshots";
+/// Enough of a file to recognize a binary format.
+const MAGIC_BYTES: u64 = 4096;
+/// Limits the search for an image's children. A file can be on a slow or dead mount, or in an archive tier.
+const LIMITS: Limits = Limits { files: 5000, time: Duration::from_secs(20) };
+
+#[derive(Clone, Copy)]
+struct Limits {
+    files: usize,
+    time: Duration,
+}
 
 /// How an image names its parent.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,7 +48,11 @@ impl Links {
     /// Whatever cannot be read counts as absent.
     pub fn of(image: &Part) -> Self {
         let read = |offset, length| image.read_at(offset, length).unwrap_or_default();
-        let (head, footer) = (read(0, HEAD_BYTES), read(image.length.saturating_sub(512), 512));
+        let (mut head, footer) = (read(0, MAGIC_BYTES), read(image.length.saturating_sub(512), 512));
+        // A small file may be a descriptor without a magic number.
+        if Format::of(&head) != Format::Raw || image.length <= HEAD_BYTES {
+            head = read(0, HEAD_BYTES);
+        }
         let uuid = |bytes: &[u8], at: usize| bytes.get(at..at + 16).filter(|id| **id != [0; 16]).map(<[u8]>::to_vec);
         let format = if footer.starts_with(VPC) { Format::Vpc } else { Format::of(&head) };
         let mut links = Self { format, id: None, parent: None, extents: Vec::new() };
@@ -69,46 +85,65 @@ impl Links {
     }
 }
 
-/// An image file.
+/// What a path in an image means.
+enum Reference {
+    Found(PathBuf),
+    /// Where a copy has made the path invalid, the file name decides.
+    Name(String),
+}
+
+impl Reference {
+    fn resolve(image: &Path, path: &str) -> Self {
+        let name = || Self::Name(path.rsplit(['/', '\\']).next().unwrap_or_default().to_owned());
+        image.with_file_name(path).canonicalize().map_or_else(|_| name(), Self::Found)
+    }
+
+    fn means(&self, other: &Layer) -> bool {
+        match self {
+            Self::Found(path) => path.as_os_str() == other.path.as_os_str(),
+            Self::Name(name) => other.path.file_name().is_some_and(|other| other.eq_ignore_ascii_case(name)),
+        }
+    }
+}
+
+/// An image file. Its references are resolved when it is opened, so that comparing files reads nothing.
 pub(super) struct Layer {
     /// Absolute, without symbolic links.
     pub path: PathBuf,
     pub links: Links,
+    parent: Option<Reference>,
+    extents: Vec<Reference>,
 }
 
 impl Layer {
-    /// `None`: it is not a regular file, or cannot be opened.
-    fn open(path: &Path) -> Option<Self> {
-        let path = path.canonicalize().ok()?;
-        let length = path.metadata().ok().filter(|found| found.is_file())?.len();
-        let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok()?;
-        Some(Self { links: Links::of(&Part::whole(file.into(), length)), path })
-    }
-
-    /// Whether a path in this image means `other`. Where a copy has made the path invalid, the file name decides.
-    fn names(&self, path: &str, other: &Self) -> bool {
-        match self.path.with_file_name(path).canonicalize() {
-            Ok(found) => found == other.path,
-            Err(_) => {
-                let name = path.rsplit(['/', '\\']).next().unwrap_or_default();
-                other.path.file_name().is_some_and(|other| other.eq_ignore_ascii_case(name))
-            }
+    /// `None`: it is not a regular file. Opening a FIFO or a device can block, or have effects.
+    fn open(path: &Path) -> io::Result<Option<Self>> {
+        let found = path.metadata()?;
+        if !found.is_file() {
+            return Ok(None);
         }
+        let path = path.canonicalize()?;
+        let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
+        let links = Links::of(&Part::whole(file.into(), found.len()));
+        let parent = match &links.parent {
+            Some(Parent::Path(parent)) => Some(Reference::resolve(&path, parent)),
+            _ => None,
+        };
+        let extents = links.extents.iter().map(|extent| Reference::resolve(&path, extent)).collect();
+        Ok(Some(Self { path, links, parent, extents }))
     }
 
     fn is_child_of(&self, other: &Self) -> bool {
-        match &self.links.parent {
-            _ if self.path == other.path => false,
-            Some(Parent::Path(path)) => self.names(path, other),
+        let is_parent = match &self.links.parent {
             Some(Parent::Id(id)) => other.links.id.as_ref() == Some(id),
-            None => false,
-        }
+            _ => self.parent.as_ref().is_some_and(|parent| parent.means(other)),
+        };
+        is_parent && self.path != other.path
     }
 
     /// Whether QEMU can read it together with its parent.
     pub fn can_be_imported(&self) -> bool {
-        self.links.format != Format::Vhdx
-            && matches!(&self.links.parent, Some(Parent::Path(path)) if self.path.with_file_name(path).exists())
+        self.links.format != Format::Vhdx && matches!(self.parent, Some(Reference::Found(_)))
     }
 
     /// Whether it is a descriptor of several files.
@@ -121,23 +156,86 @@ impl Layer {
 pub(super) struct Neighbours {
     image: Layer,
     others: Vec<Layer>,
+    /// Why a child may have been missed.
+    pub gap: Option<String>,
+}
+
+/// A result of the search.
+enum Finding {
+    Layer(Layer),
+    Gap(String),
+}
+
+/// Examines the files beside an image, until `found` returns false. Those that are named like the image come first.
+fn search(image: &Path, files_max: usize, mut found: impl FnMut(Finding) -> bool) {
+    let stem = image.file_stem().unwrap_or_default().to_string_lossy();
+    let stem = stem.trim_end_matches("-flat");
+    let (mut related, mut others) = (Vec::new(), Vec::new());
+    let snapshots = image.with_file_name(SNAPSHOTS_FOLDER);
+    for folder in image.parent().into_iter().chain([snapshots.as_path()]) {
+        match std::fs::read_dir(folder) {
+            Ok(entries) => {
+                for entry in entries.flatten() {
+                    let is_related = folder == snapshots || entry.file_name().to_string_lossy().starts_with(stem);
+                    let list = if is_related { &mut related } else { &mut others };
+                    list.extend((list.len() <= files_max).then(|| entry.path()));
+                }
+            }
+            Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
+            Err(cause) => _ = found(Finding::Gap(format!("cannot list {}: {cause}", folder.display()))),
+        }
+    }
+    related.sort();
+    others.sort();
+    for (number, path) in related.iter().chain(&others).enumerate() {
+        if number == files_max {
+            found(Finding::Gap(format!("only {files_max} of the files beside it were examined")));
+            return;
+        }
+        let finding = match Layer::open(path) {
+            Ok(Some(layer)) if layer.links.parent.is_some() || !layer.extents.is_empty() => Finding::Layer(layer),
+            Err(cause) if number < related.len() && cause.kind() != io::ErrorKind::NotFound => {
+                Finding::Gap(format!("cannot read {}: {cause}", path.display()))
+            }
+            _ => continue,
+        };
+        if !found(finding) {
+            return;
+        }
+    }
 }
 
 impl Neighbours {
     /// `None`: the image is not a regular file.
     pub fn of(image: &Path) -> Option<Self> {
-        let image = Layer::open(image)?;
-        let folder = image.path.parent()?;
-        let entries = [folder.to_owned(), folder.join(SNAPSHOTS_FOLDER)].map(std::fs::read_dir);
-        let paths: BTreeSet<PathBuf> = entries.into_iter().flatten().flatten().flatten().map(|it| it.path()).collect();
-        let refers = |layer: &Layer| layer.links.parent.is_some() || !layer.links.extents.is_empty();
-        Some(Self { others: paths.iter().filter_map(|path| Layer::open(path)).filter(refers).collect(), image })
+        Self::within(image, LIMITS)
+    }
+
+    fn within(image: &Path, limits: Limits) -> Option<Self> {
+        let mut this = Self { image: Layer::open(image).ok()??, others: Vec::new(), gap: None };
+        let (path, began) = (this.image.path.clone(), Instant::now());
+        // On its own thread, which is left behind if it hangs. It waits while the queue is full.
+        let (sender, findings) = sync_channel(64);
+        let searching = move || search(&path, limits.files, |finding| sender.send(finding).is_ok());
+        if let Err(cause) = std::thread::Builder::new().spawn(searching) {
+            this.gap = Some(format!("cannot start a thread: {cause}"));
+        }
+        loop {
+            match findings.recv_timeout(limits.time.saturating_sub(began.elapsed())) {
+                Ok(Finding::Layer(layer)) => this.others.push(layer),
+                Ok(Finding::Gap(gap)) => this.gap = Some(gap),
+                Err(RecvTimeoutError::Disconnected) => return Some(this),
+                Err(RecvTimeoutError::Timeout) => {
+                    this.gap = Some(format!("reading the files beside it took more than {} s", limits.time.as_secs()));
+                    return Some(this);
+                }
+            }
+        }
     }
 
     /// The VMDK descriptor that lists the image as one of its files.
     pub fn descriptor(&self) -> Option<&Layer> {
-        let lists = |layer: &&Layer| layer.links.extents.iter().any(|file| layer.names(file, &self.image));
-        self.others.iter().find(lists)
+        self.others.iter().find(|layer| layer.extents.iter().any(|file| file.means(&self.image)))
     }
 
     /// The last descendants of the image. They have what a guest has written since.
@@ -156,8 +254,10 @@ impl Neighbours {
 
     /// Whether the image is a layer of a Parallels disk with snapshots. Only the disk's description records that.
     pub fn is_parallels_layer(&self) -> bool {
-        let description = || read_text(self.image.path.with_file_name("DiskDescriptor.xml"), SMALL_FILE_BYTES_MAX);
+        let path = self.image.path.with_file_name("DiskDescriptor.xml");
+        let description = || read_text(&path, SMALL_FILE_BYTES_MAX);
         self.image.links.format == Format::Parallels
+            && path.is_file()
             && description().is_ok_and(|text| text.matches("<Image>").count() > 1)
     }
 }
@@ -228,5 +328,31 @@ mod tests {
             let names = neighbours.newest().into_iter().filter_map(|layer| layer.path.file_name()?.to_str());
             assert_eq!(names.collect::<String>(), expected, "{image}");
         }
+    }
+
+    #[test]
+    fn a_crowded_directory_with_special_files_is_searched_in_part_and_that_is_reported() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| dir.path().join(name);
+        std::fs::write(path("vm.vmdk"), "createType=\"vmfs\"").expect("written");
+        std::fs::write(path("vm-1.vmdk"), "createType=\"vmfs\"\nparentFileNameHint=\"vm.vmdk\"").expect("written");
+        (0..30).for_each(|number| std::fs::write(path(&format!("{number}.img")), "").expect("written"));
+        for name in ["vm-fifo", SNAPSHOTS_FOLDER] {
+            rustix::fs::mknodat(rustix::fs::CWD, path(name), rustix::fs::FileType::Fifo, Mode::RUSR, 0)
+                .expect("a FIFO");
+        }
+        for (name, target) in [("vm-device", "/dev/zero"), ("vm-dangling", "nothing"), ("loop", "loop")] {
+            std::os::unix::fs::symlink(target, path(name)).expect("a link");
+        }
+        let examine = |files| {
+            let limits = Limits { files, time: Duration::from_secs(600) };
+            let neighbours = Neighbours::within(&path("vm.vmdk"), limits).expect("a file");
+            assert_eq!(neighbours.newest().len(), 1);
+            neighbours.gap.unwrap_or_default()
+        };
+        assert_eq!(examine(100), "");
+        assert!(examine(10).starts_with("only 10 of the files"));
+        std::os::unix::fs::symlink("vm-2.vmdk", path("vm-2.vmdk")).expect("a link");
+        assert!(examine(100).starts_with("cannot read"));
     }
 }

@@ -17,6 +17,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xsan_api::text::names;
 use xsan_env::input::SMALL_FILE_BYTES_MAX;
 use xsan_env::quote;
 use xsan_types::ErrorKind::{Corrupt, Invalid, Unavailable};
@@ -361,10 +362,14 @@ impl<'a> Input<'a> {
 
     /// Refuses an image whose later changes are in another file.
     fn check_current(&self, neighbours: &Neighbours) -> Result<(), Error> {
+        if let Some(gap) = neighbours.gap.as_ref().filter(|_| !self.options.ignore_snapshots) {
+            let name = &self.name;
+            (self.observer)(Event::Note(format!("warning: a newer snapshot of {name} may have been missed: {gap}")));
+        }
         let newest = neighbours.newest();
         let Some(first) = newest.first().filter(|_| !self.options.ignore_snapshots) else { return Ok(()) };
         let children: Vec<String> = newest.iter().map(|layer| quote::shell(&layer.path)).collect();
-        let (name, children) = (&self.name, children.join(", "));
+        let (name, children) = (&self.name, names(&children.iter().map(String::as_str).collect::<Vec<_>>()));
         // With QEMU's formats, a parent is usually a template, which people import on purpose.
         if newest.iter().all(|layer| matches!(layer.links.format, Format::Qcow2 | Format::Qcow | Format::Qed)) {
             (self.observer)(Event::Note(format!(
