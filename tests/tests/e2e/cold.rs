@@ -271,3 +271,126 @@ async fn a_cold_loss_that_a_read_or_a_scrub_finds_is_known_to_later_owners_until
     assert!(guest.read(0, 12 * MIB).await.expect("a read") == content);
     reports(&cluster, false);
 }
+
+mod soak {
+    use super::{Hosts, MIB, Random, S3Server, eventually, outcome, program};
+
+    fn reports_loss(hosts: &Hosts, at: usize, is_lost: bool) {
+        eventually(120, &format!("n{at} reports a loss: {is_lost}"), || {
+            let health = hosts.run(at, &["health"]).stdout;
+            if !health.is_empty() && health.contains("COLD_DATA_LOST") == is_lost { Ok(()) } else { Err(health) }
+        });
+    }
+
+    /// Runs `start`, and waits for the end of the pass.
+    fn scrub(hosts: &Hosts, at: usize, start: impl Fn()) {
+        let state = || hosts.ok(at, &["tier", "status"])[0]["scrub"].clone();
+        let before = state();
+        start();
+        eventually(120, "the scrub ends", || match state() {
+            scrub if scrub != before && scrub["read_bytes"].is_null() && scrub["unchecked_volumes"] == 0 => Ok(()),
+            scrub => Err(scrub.to_string()),
+        });
+    }
+
+    fn leader(hosts: &Hosts) -> usize {
+        let mut leader = None;
+        eventually(120, "three voters and a leader", || {
+            let status = hosts.status(1);
+            let nodes = status["nodes"].as_array().expect("nodes");
+            leader = nodes.iter().position(|node| node["metadata"] == "leader");
+            let voters = nodes.iter().filter(|node| node["metadata"] == "voter").count();
+            if leader.is_some() && voters == 2 { Ok(()) } else { Err(status["nodes"].to_string()) }
+        });
+        leader.expect("waited for") + 1
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn losses_in_s3_are_found_by_scrubs_and_outlive_the_leader_and_the_owner() {
+        let Some(server) = S3Server::start() else { return };
+        let (proxy, place) = (server.proxy(), server.place("cold"));
+        let mut hosts = Hosts::started(3);
+        let url = format!("https://{}", crate::remote::enable_https(&mut hosts));
+        let [settings, ca] = ["s3.env", "ca.pem"].map(|name| hosts.dir(1).with_file_name(name));
+        let lines = server.variables(&proxy).map(|(name, value)| format!("{name}={value}\n"));
+        std::fs::write(&settings, lines.concat()).expect("written");
+        let restart = |hosts: &mut Hosts, node| hosts.restart_with(node, "XSAN_S3_ENV_FILE", &settings);
+        hosts.stop();
+        (1..=3).for_each(|node| restart(&mut hosts, node));
+        hosts.wait_until_whole(1, 120);
+        std::fs::write(&ca, hosts.ok(1, &["api-token", "ca"])["certificate"].as_str().expect("PEM")).expect("written");
+        let token = hosts.ok(2, &["api-token", "create", "operator", "--role", "operator"])["token"].clone();
+        let as_operator = || {
+            let mut command = std::process::Command::new(program());
+            command.env("XSAN_ADMIN_TOKEN", token.as_str().expect("a token")).env("XSAN_ADMIN_CA", &ca);
+            let started = outcome(command.args(["--admin", &url, "scrub", "start"]));
+            assert_eq!(started.code, 0, "{started:?}");
+        };
+
+        let first = leader(&hosts);
+        let [owner, third] = [first % 3 + 1, (first + 1) % 3 + 1];
+        hosts.ok(owner, &["volume", "create", "vm1", "--size", "32MiB"]);
+        let content: Vec<u8> = Random::of_test().bytes(12 * MIB as usize);
+        let mut guest = hosts.connect(owner, "vm1").await.expect("let in");
+        guest.write(0, &content, 0).await.expect("a write");
+        let pool = hosts.status(1)["pools"][0]["name"].as_str().expect("a name").to_owned();
+        hosts.ok(1, &["pool", "set", &pool, "--tier", &place, "--cold-after", "1s"]);
+        eventually(180, "the shards are freed", || {
+            let (devices, tier) = (hosts.ok(1, &["device", "list"]), hosts.ok(1, &["tier", "status"]));
+            let used: u64 =
+                devices.as_array().expect("a list").iter().map(|it| it["used"].as_u64().expect("bytes")).sum();
+            if used < 6 * MIB && tier[0]["live_bytes"] == 12 * MIB { Ok(()) } else { Err(format!("{used}; {tier}")) }
+        });
+        hosts.ok(1, &["pool", "set", &pool, "--cold-after", "30d"]);
+        let bucket = crate::objects::objects(&place, &server.variables(&proxy)).await;
+        let listed = bucket.list(String::new()).await.expect("a list");
+        let name = listed.into_iter().max_by_key(|object| object.bytes).expect("an object").name;
+        let intact = bucket.get(name.clone(), None, 64 * MIB).await.expect("a read").expect("it exists");
+
+        // The listing shows that an object is missing.
+        scrub(&hosts, 2, as_operator);
+        reports_loss(&hosts, 2, false);
+        bucket.delete(vec![name.clone()]).await.expect("deleted");
+        scrub(&hosts, 2, as_operator);
+        reports_loss(&hosts, third, true);
+
+        hosts.kill(owner);
+        drop(guest);
+        eventually(120, "the owner is down", || match hosts.state(third, owner) {
+            state if state == "down" => Ok(()),
+            state => Err(state),
+        });
+        reports_loss(&hosts, third, true);
+        let mut guest = hosts.connect(third, "vm1").await.expect("let in");
+        assert!(hosts.ok(third, &["volume", "stat", "vm1"])["engine"]["segments_lost"].as_u64() > Some(0));
+        restart(&mut hosts, owner);
+        eventually(120, "the first owner is up", || match hosts.state(third, owner) {
+            state if state == "up" => Ok(()),
+            state => Err(state),
+        });
+
+        let gone = leader(&hosts);
+        let other = if gone == owner { first } else { owner };
+        hosts.kill(gone);
+        eventually(120, "the leader is down", || match hosts.state(other, gone) {
+            state if state == "down" => Ok(()),
+            state => Err(state),
+        });
+        reports_loss(&hosts, other, true);
+        if gone == third {
+            guest = hosts.connect(other, "vm1").await.expect("let in");
+        }
+        assert!(guest.read(0, 12 * MIB).await.is_err());
+
+        // Only reading an object shows that it is damaged.
+        let as_admin = || drop(hosts.run(other, &["scrub", "start"]));
+        let mut damaged = intact.clone();
+        damaged[4096] ^= 1;
+        for (bytes, is_lost) in [(&intact, false), (&damaged, true), (&intact, false)] {
+            bucket.put(name.clone(), bytes.clone()).await.expect("stored");
+            scrub(&hosts, other, as_admin);
+            reports_loss(&hosts, other, is_lost);
+        }
+        assert!(guest.read(0, 12 * MIB).await.expect("a read") == content);
+    }
+}

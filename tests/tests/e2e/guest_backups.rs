@@ -234,3 +234,133 @@ fn a_guest_is_thawed_after_its_daemon_was_killed_together_with_the_holder() {
     reports(false);
     assert_eq!(guest.read("log").matches("thaw").count(), 1);
 }
+
+mod soak {
+    use super::{PermissionsExt, Value, eventually};
+    use std::path::{Path, PathBuf};
+    use xsan_tests::Hosts;
+
+    /// The host has the guest if the file `state` exists. A freeze lasts while `hold` exists.
+    const VIRSH: &str = r#"#!/bin/sh
+cd "${0%/*}" || exit
+[ -e state ] || { echo "error: failed to get domain 'web1'" >&2; exit 1; }
+case $1 in
+  domstate) cat state ;;
+  dumpxml) cat domain.xml ;;
+  domfsfreeze)
+    echo "$PPID" >holder
+    echo freeze >>log
+    while [ -e hold ]; do sleep 0.05; done
+    echo 'Froze 2 filesystem(s)' ;;
+  domfsthaw)
+    grep -q running state || { echo 'error: domain is not running' >&2; exit 1; }
+    echo thaw >>log
+    echo 'Thawed 2 filesystem(s)' ;;
+esac
+"#;
+
+    fn folder(hosts: &Hosts, node: usize) -> PathBuf {
+        hosts.dir(node).with_extension("libvirt")
+    }
+
+    fn restart(hosts: &mut Hosts, node: usize) {
+        let path = format!("{}:{}", folder(hosts, node).display(), std::env::var("PATH").unwrap_or_default());
+        hosts.restart_with(node, "PATH", Path::new(&path));
+    }
+
+    fn write(hosts: &Hosts, node: usize, file: &str, text: &str) {
+        std::fs::write(folder(hosts, node).join(file), text).expect("written");
+    }
+
+    fn read(hosts: &Hosts, node: usize, file: &str) -> String {
+        std::fs::read_to_string(folder(hosts, node).join(file)).unwrap_or_default()
+    }
+
+    fn wait_for_log(hosts: &Hosts, node: usize, expected: &str) {
+        eventually(120, expected, || match read(hosts, node, "log") {
+            log if log.starts_with(expected) => Ok(()),
+            log => Err(log),
+        });
+    }
+
+    #[test]
+    fn a_schedule_follows_its_guest_between_hosts() {
+        let mut hosts = Hosts::started(3);
+        hosts.stop();
+        for node in 1..=3 {
+            std::fs::create_dir(folder(&hosts, node)).expect("a folder");
+            write(&hosts, node, "virsh", VIRSH);
+            std::fs::set_permissions(folder(&hosts, node).join("virsh"), PermissionsExt::from_mode(0o755))
+                .expect("set");
+            restart(&mut hosts, node);
+        }
+        hosts.wait_until_whole(1, 120);
+        for volume in ["sys", "data"] {
+            hosts.ok(1, &["volume", "create", volume, "--size", "8MiB"]);
+        }
+        for node in [2, 3] {
+            let disks = [("sys", "vda"), ("data", "vdb")].map(|(volume, target)| {
+                hosts.ok(node, &["virt", "xml", volume, "--target", target])["xml"].as_str().expect("XML").to_owned()
+            });
+            let xml = format!("<domain><name>web1</name><devices>{}</devices></domain>", disks.concat());
+            write(&hosts, node, "domain.xml", &xml);
+        }
+        write(&hosts, 2, "state", "running (booted)");
+        write(&hosts, 3, "state", "shut off (unknown)");
+        let place = hosts.dir(1).with_file_name("nas").display().to_string();
+        std::fs::create_dir(&place).expect("a folder");
+        let run = |hosts: &Hosts| hosts.run(1, &["backup", "schedule", "run", "web", "--wait"]);
+        let newest = |hosts: &Hosts| -> (Value, Value) {
+            let listed = hosts.ok(1, &["backup", "list", &place, "--guests"]);
+            let consistency = listed.as_array().and_then(|all| all.last()).expect("a backup")["consistency"].clone();
+            (consistency, hosts.ok(1, &["backup", "definition", "web1", "--from", &place])["xml"].clone())
+        };
+        let backs_up = |hosts: &Hosts, consistency: &str, node| {
+            let done = run(hosts);
+            assert_eq!(done.code, 0, "{done:?}");
+            assert_eq!(newest(hosts), (Value::from(consistency), Value::from(read(hosts, node, "domain.xml"))));
+        };
+        let set = "backup schedule set web --guest web1 --node n1 --time-zone CET --every 1d --keep 2 --to";
+        hosts.ok(1, &[set.split(' ').collect(), vec![place.as_str()]].concat());
+        backs_up(&hosts, "frozen", 2);
+        assert_eq!(read(&hosts, 3, "log"), "");
+
+        write(&hosts, 2, "state", "shut off (migrated)");
+        write(&hosts, 3, "state", "running (migrated)");
+        backs_up(&hosts, "frozen", 3);
+        assert_eq!(read(&hosts, 3, "log"), "freeze\nthaw\n");
+
+        // It migrates while it is frozen.
+        write(&hosts, 3, "hold", "");
+        hosts.ok(1, &["backup", "schedule", "run", "web"]);
+        wait_for_log(&hosts, 3, "freeze\nthaw\nfreeze\n");
+        write(&hosts, 3, "state", "shut off (migrated)");
+        write(&hosts, 2, "state", "running (migrated)");
+        std::fs::remove_file(folder(&hosts, 3).join("hold")).expect("a file");
+        let reports = |hosts: &Hosts, text: &str| {
+            eventually(120, text, || match hosts.run(1, &["health"]).stdout {
+                health if health.contains(text) => Ok(()),
+                health => Err(health),
+            });
+        };
+        reports(&hosts, "`virsh domfsthaw web1` on its new host");
+
+        // Its host's daemon is killed together with the holder. The volumes are backed up anyway.
+        write(&hosts, 2, "log", "");
+        write(&hosts, 2, "hold", "");
+        hosts.ok(1, &["backup", "schedule", "run", "web"]);
+        wait_for_log(&hosts, 2, "freeze\n");
+        hosts.kill(2);
+        let kill = format!("kill -s KILL -- -{}", read(&hosts, 2, "holder").trim());
+        assert!(std::process::Command::new("sh").args(["-c", &kill]).status().expect("a shell").success());
+        std::fs::remove_file(folder(&hosts, 2).join("hold")).expect("a file");
+        restart(&mut hosts, 2);
+        wait_for_log(&hosts, 2, "freeze\nthaw\n");
+        reports(&hosts, "the volumes were backed up, but the daemon or libvirt did not respond");
+        eventually(120, "n2 is up", || match hosts.state(1, 2) {
+            state if state == "up" => Ok(()),
+            state => Err(state),
+        });
+        backs_up(&hosts, "frozen", 2);
+    }
+}

@@ -39,7 +39,7 @@ async fn keep_promises(objects: &dyn Objects) {
     assert!(!objects.keeps_deleted());
 }
 
-async fn objects(place: &str, variables: &[(&str, String)]) -> Arc<dyn Objects> {
+pub async fn objects(place: &str, variables: &[(&str, String)]) -> Arc<dyn Objects> {
     let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     let place: Place = place.parse().expect("a place");
     place.open_with(&OsRuntime::current(), variables).await.expect("objects")

@@ -7,7 +7,7 @@ use xsan_tests::cluster::{outcome, program};
 use xsan_tests::{Hosts, eventually, tools};
 
 /// Restarts n2 with HTTPS, and returns its address.
-fn enable_https(hosts: &mut Hosts) -> String {
+pub fn enable_https(hosts: &mut Hosts) -> String {
     let address = "127.0.0.1:0".parse().expect("an address");
     // A bound socket keeps the port free for the daemon.
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
