@@ -433,6 +433,11 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Names of a volume that the bucket has.
     fn list_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>>;
 
+    /// As [`Self::list_cold`], for a caller that does not own the volume: it leaves unfinished uploads alone.
+    fn peek_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
+        self.list_cold(volume)
+    }
+
     /// Devices of a group's positions, in order; `None` where there is none.
     fn positions(&self, pg: PgId) -> Vec<Option<DeviceId>>;
 

@@ -33,6 +33,11 @@ pub trait Bucket: Send + Sync + 'static {
 
     /// All segments of a volume, including those that are being stored. Removes what interrupted uploads have left.
     fn list(&self, volume: VolumeId) -> Answer<Vec<SegmentName>>;
+
+    /// The stored segments of a volume. It removes nothing: another host's upload can look interrupted.
+    fn peek(&self, volume: VolumeId) -> Answer<Vec<SegmentName>> {
+        self.list(volume)
+    }
 }
 
 /// What a pool knows of its bucket.
@@ -168,10 +173,13 @@ pub(crate) fn delete(shared: &Arc<Shared>, segments: Vec<SegmentName>) {
     }));
 }
 
-pub(crate) fn list(shared: &Arc<Shared>, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
+pub(crate) fn list(
+    shared: &Arc<Shared>,
+    ask: impl FnOnce(&dyn Bucket) -> Answer<Vec<SegmentName>> + Send + 'static,
+) -> StoreResult<Vec<SegmentName>> {
     let (shared, Some(bucket)) = (Arc::clone(shared), shared.cold.bucket()) else { return none() };
     Box::pin(async move {
-        let names = bucket.list(volume).await;
+        let names = ask(&*bucket).await;
         shared.cold.note(Kind::Write, shared.env.now(), names)
     })
 }

@@ -97,6 +97,17 @@ impl HomeStore {
         segments.into_iter().for_each(|name| by_pool.entry(name.pg.pool).or_default().push(name));
         by_pool.into_iter().map(|(pool, names)| (self.of(PgId { pool, index: 0 }), names))
     }
+
+    /// Lists every bucket, because deletes may have been lost where the volume was before.
+    fn in_all_buckets(&self, list: impl Fn(&Pool) -> StoreResult<Vec<SegmentName>>) -> StoreResult<Vec<SegmentName>> {
+        let pools = self.pools.all().into_values().filter(|pool| pool.has_bucket());
+        let lists: Vec<_> = pools.map(|pool| list(&pool)).collect();
+        Box::pin(async move {
+            let lists: Vec<Vec<SegmentName>> = futures::future::try_join_all(lists).await?;
+            // Pools may share a bucket.
+            Ok(BTreeSet::from_iter(lists.into_iter().flatten()).into_iter().collect())
+        })
+    }
 }
 
 /// Whether all went well.
@@ -189,14 +200,11 @@ impl SegmentStore for HomeStore {
     }
 
     fn list_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
-        // Deletes may have been lost where it was before.
-        let pools = self.pools.all().into_values().filter(|pool| pool.has_bucket());
-        let lists: Vec<_> = pools.map(|pool| pool.list_cold(volume)).collect();
-        Box::pin(async move {
-            let lists: Vec<Vec<SegmentName>> = futures::future::try_join_all(lists).await?;
-            // Pools may share a bucket.
-            Ok(BTreeSet::from_iter(lists.into_iter().flatten()).into_iter().collect())
-        })
+        self.in_all_buckets(|pool| pool.list_cold(volume))
+    }
+
+    fn peek_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
+        self.in_all_buckets(|pool| pool.peek_cold(volume))
     }
 
     fn room(&self) -> BoxFuture<'static, ()> {

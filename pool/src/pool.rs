@@ -465,7 +465,11 @@ impl SegmentStore for Pool {
     }
 
     fn list_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
-        bucket::list(&self.shared, volume)
+        bucket::list(&self.shared, move |bucket| bucket.list(volume))
+    }
+
+    fn peek_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
+        bucket::list(&self.shared, move |bucket| bucket.peek(volume))
     }
 
     fn is_avoided(&self, device: DeviceId) -> bool {

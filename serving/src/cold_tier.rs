@@ -93,6 +93,10 @@ impl Bucket for LazyBucket {
     fn list(&self, volume: VolumeId) -> Answer<Vec<SegmentName>> {
         self.ask(|tier| tier.list(volume))
     }
+
+    fn peek(&self, volume: VolumeId) -> Answer<Vec<SegmentName>> {
+        self.ask(|tier| tier.peek(volume))
+    }
 }
 
 /// The buckets of this process's pools.

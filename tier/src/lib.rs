@@ -271,4 +271,14 @@ impl Bucket for Tier {
             Ok(all.iter().filter_map(segment).collect())
         })
     }
+
+    fn peek(&self, volume: VolumeId) -> Answer<Vec<SegmentName>> {
+        let inner = Arc::clone(&self.0);
+        Box::pin(async move {
+            inner.counters.lists.inc();
+            let listed = inner.objects.list(names::of_volume(inner.cluster, volume)).await.map_err(words)?;
+            inner.check_mark().await?;
+            Ok(listed.iter().filter_map(|object| names::parse(inner.cluster, volume, &object.name)).collect())
+        })
+    }
 }

@@ -49,7 +49,7 @@ impl ColdSegments {
     /// # Errors
     /// A bucket does not respond.
     pub async fn stored(&self) -> Result<BTreeSet<SegmentName>, VolumeError> {
-        Ok(self.store.list_cold(self.volume).await?.into_iter().collect())
+        Ok(self.store.peek_cold(self.volume).await?.into_iter().collect())
     }
 
     /// Reads a segment, and returns a range that covers its unreadable blocks. That is a loss only if the newest checkpoint still
