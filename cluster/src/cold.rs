@@ -24,6 +24,16 @@ impl ColdLosses {
         view.record(Some(volume), "").ok().flatten().unwrap_or_default()
     }
 
+    /// Adds unreadable blocks of a segment to `losses`. Those that are known stay.
+    pub fn widen(losses: &mut BTreeMap<u64, Range<u32>>, number: u64, blocks: Range<u32>) {
+        let known = losses.entry(number).or_insert(blocks.clone());
+        if known.start >= known.end {
+            *known = blocks;
+        } else if !blocks.is_empty() {
+            *known = known.start.min(blocks.start)..known.end.max(blocks.end);
+        }
+    }
+
     /// The transaction that applies `change` to the losses of a volume; `None` if they stay the same.
     pub fn change(
         view: &MetaState,
@@ -118,6 +128,15 @@ mod tests {
         transaction.put(&state, None, "", &Raw(bytes, std::marker::PhantomData::<R>));
         state.apply(&transaction.into()).unwrap();
         state.record(None, "").unwrap().unwrap()
+    }
+
+    #[test]
+    fn a_recorded_loss_only_grows() {
+        let mut losses = BTreeMap::new();
+        for blocks in [0..0, 8..16, 10..11, 0..0, 20..24] {
+            ColdLosses::widen(&mut losses, 1, blocks);
+        }
+        assert_eq!(losses.remove(&1), Some(8..24));
     }
 
     #[test]

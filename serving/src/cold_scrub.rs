@@ -192,7 +192,7 @@ impl Scrubber {
                     continue;
                 }
             };
-            if lost.is_some() != was_lost {
+            if lost.as_ref() != known.get(&name.number) {
                 self.record(id, name.number, lost).await?;
             }
             pass.read_bytes = pass.read_bytes.saturating_add(sealed.bytes);
@@ -225,16 +225,17 @@ impl Scrubber {
     async fn record(&self, id: VolumeId, number: u64, lost: Option<Range<u32>>) -> Result<(), ClusterError> {
         if lost.is_some() {
             // The owner deletes the object of a segment that it has freed.
-            let is_full = ColdLosses::of(&self.member.view(), id).0.len() >= COLD_LOSSES_MAX;
+            let ColdLosses(known) = ColdLosses::of(&self.member.view(), id);
+            let is_full = known.len() >= COLD_LOSSES_MAX && !known.contains_key(&number);
             if is_full || !self.open(id).await?.is_some_and(|cold| cold.contains(number)) {
                 return Ok(());
             }
             tracing::warn!(volume = %id, number, "an object of the cold tier is missing or damaged");
         }
         let change = self.member.transact(|view, transaction| {
-            let change = ColdLosses::change(view, id, |losses| {
-                losses.remove(&number);
-                losses.extend(lost.clone().map(|blocks| (number, blocks)));
+            let change = ColdLosses::change(view, id, |losses| match lost.clone() {
+                Some(blocks) => ColdLosses::widen(losses, number, blocks),
+                None => _ = losses.remove(&number),
             });
             *transaction = change.unwrap_or_default();
             Ok(())

@@ -4,7 +4,8 @@ use super::Attached;
 use crate::lock;
 use raft_meta::Transaction;
 use raft_meta::format::CLOCKS_SINCE;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -16,22 +17,22 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Recorded {
     /// The recorded losses that the engine was told of. What differs from them later, its reads have found.
-    numbers: Mutex<BTreeSet<u64>>,
+    told: Mutex<BTreeMap<u64, Range<u32>>>,
     is_watched: AtomicBool,
 }
 
 /// Tells the engine what has changed in the metadata.
 pub(super) fn follow(attached: &Arc<Attached>) {
-    let mut told = lock(&attached.cold_losses.numbers);
+    let mut told = lock(&attached.cold_losses.told);
     // Under the lock, so that no older view follows a newer one.
     let view = attached.meta.view();
     if !super::may_read_cold_data(&view, attached.id) {
         return;
     }
-    let ColdLosses(mut recorded) = ColdLosses::of(&view, attached.id);
-    let before = std::mem::replace(&mut *told, recorded.keys().copied().collect());
-    for number in before.symmetric_difference(&told) {
-        attached.volume.set_cold_loss(*number, recorded.remove(number));
+    let before = std::mem::replace(&mut *told, ColdLosses::of(&view, attached.id).0);
+    let removed = before.keys().filter(|number| !told.contains_key(number));
+    for number in told.keys().filter(|number| before.get(number) != told.get(number)).chain(removed) {
+        attached.volume.set_cold_loss(*number, told.get(number).cloned());
         attached.note_failure();
     }
     if !attached.cold_losses.is_watched.swap(true, Ordering::Relaxed) {
@@ -57,13 +58,20 @@ pub(super) fn follow(attached: &Arc<Attached>) {
 
 /// What the engine's reads have found since it was told of the metadata.
 fn findings(attached: &Attached) -> Option<Transaction> {
-    let told = lock(&attached.cold_losses.numbers);
+    let told = lock(&attached.cold_losses.told);
     let known = attached.volume.cold_losses();
     // The leader removes the segments that were freed.
     let is_listed = |number: u64| attached.volume.index().segment(number).is_some_and(|record| record.is_cold);
     ColdLosses::change(&attached.meta.view(), attached.id, |recorded| {
-        recorded.retain(|number, _| !told.contains(number) || known.contains_key(number) || !is_listed(*number));
-        recorded.extend(known.into_iter().filter(|(number, _)| !told.contains(number)));
+        recorded.retain(|number, blocks| {
+            told.get(number) != Some(&*blocks) || known.contains_key(number) || !is_listed(*number)
+        });
+        for (number, blocks) in known {
+            // A loss that the leader has removed must not come back.
+            if recorded.contains_key(&number) || !told.contains_key(&number) {
+                ColdLosses::widen(recorded, number, blocks);
+            }
+        }
     })
 }
 

@@ -19,8 +19,18 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 enum Loss {
     /// Too few shards are left. Repair finds that out, and finds it repaired.
     Shards,
-    /// The bucket does not give these blocks. An empty range stands for the footer.
-    Blocks(Range<u32>),
+    /// The bucket does not give these blocks. The ranges are disjoint; none stands for the footer.
+    Blocks(Vec<Range<u32>>),
+}
+
+/// The smallest range that covers all of them.
+fn hull(ranges: &[Range<u32>]) -> Range<u32> {
+    ranges.iter().cloned().reduce(|one, other| one.start.min(other.start)..one.end.max(other.end)).unwrap_or_default()
+}
+
+fn without(ranges: &[Range<u32>], cut: &Range<u32>) -> Vec<Range<u32>> {
+    let sides = |range: &Range<u32>| [range.start..range.end.min(cut.start), range.start.max(cut.end)..range.end];
+    ranges.iter().flat_map(sides).filter(|side| !side.is_empty()).collect()
 }
 
 /// The owner that keeps a list.
@@ -97,14 +107,14 @@ impl Losses {
 
     /// The footer of a cold segment cannot be read.
     pub fn lacks_footer(&self, number: u64) {
-        self.lock().entry(number).or_insert(Loss::Blocks(0..0));
+        self.lock().entry(number).or_insert(Loss::Blocks(Vec::new()));
         self.cold_changes.send_replace(());
     }
 
-    /// The cold segments, with their failed blocks.
+    /// The cold segments, each with a range that covers its failed blocks.
     pub fn cold(&self) -> BTreeMap<u64, Range<u32>> {
         let blocks = |(number, loss): (&u64, &Loss)| match loss {
-            Loss::Blocks(blocks) => Some((*number, blocks.clone())),
+            Loss::Blocks(blocks) => Some((*number, hull(blocks))),
             Loss::Shards => None,
         };
         self.lock().iter().filter_map(blocks).collect()
@@ -115,10 +125,26 @@ impl Losses {
     }
 
     pub fn set_cold(&self, number: u64, blocks: Option<Range<u32>>) {
-        match blocks {
-            Some(blocks) => self.lock().insert(number, Loss::Blocks(blocks)),
-            None => self.lock().remove(&number),
+        let Some(blocks) = blocks else {
+            self.lock().remove(&number);
+            return;
         };
+        // What this list has reported comes back from the metadata as one range, which is less exact.
+        let is_known = matches!(self.lock().get(&number), Some(Loss::Blocks(failed)) if hull(failed) == blocks);
+        if !is_known {
+            self.add_blocks(number, blocks);
+        }
+    }
+
+    /// A failure says nothing of the blocks that have failed before, so they stay.
+    fn add_blocks(&self, number: u64, blocks: Range<u32>) {
+        let mut losses = self.lock();
+        let mut failed = match losses.get(&number) {
+            Some(Loss::Blocks(failed)) => without(failed, &blocks),
+            _ => Vec::new(),
+        };
+        failed.extend(Some(blocks).filter(|blocks| !blocks.is_empty()));
+        losses.insert(number, Loss::Blocks(failed));
     }
 
     /// Notes how a read of blocks of a cold segment ends.
@@ -129,7 +155,7 @@ impl Losses {
             match &bytes {
                 Ok(_) => losses.were_read(number, &blocks),
                 Err(StoreError::Corrupt { .. }) if losses.is_confirmed(number).await => {
-                    losses.lock().insert(number, Loss::Blocks(blocks));
+                    losses.add_blocks(number, blocks);
                     losses.cold_changes.send_replace(());
                 }
                 Err(_) => {}
@@ -142,14 +168,30 @@ impl Losses {
     fn were_read(&self, number: u64, read: &Range<u32>) {
         let mut losses = self.lock();
         let Some(Loss::Blocks(failed)) = losses.get_mut(&number) else { return };
-        if read.contains(&failed.start) {
-            failed.start = read.end;
-        } else if read.start < failed.end && failed.end <= read.end {
-            failed.end = read.start;
-        }
-        if failed.start >= failed.end {
+        *failed = without(failed, read);
+        if failed.is_empty() {
             losses.remove(&number);
             self.cold_changes.send_replace(());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cold_loss_ends_when_every_block_that_has_failed_was_read_in_any_order() {
+        let losses = Losses::default();
+        losses.set_cold(1, Some(0..30));
+        losses.add_blocks(1, 4..5);
+        losses.add_blocks(1, 50..60);
+        losses.set_cold(1, Some(0..60));
+        for read in [4..5, 10..20, 50..60, 0..10] {
+            losses.were_read(1, &read);
+        }
+        assert_eq!(losses.cold().remove(&1), Some(20..30));
+        losses.were_read(1, &(20..30));
+        assert!(!losses.has(1));
     }
 }
