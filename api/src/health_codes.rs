@@ -120,6 +120,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/cold-data.md",
     },
     HealthCode {
+        code: "COLD_SCRUB_INCOMPLETE",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The last scrub of the cold tier could not check some volumes, so a loss there may be unknown.",
+        action: "Correct the cause that the metadata leader's log names, and run `xsan scrub start`.",
+        page: "use/cold-data.md",
+    },
+    HealthCode {
         code: "DATA_DAMAGED",
         severities: &["error"],
         stalls: true,

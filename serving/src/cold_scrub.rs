@@ -28,6 +28,12 @@ fn is_enabled(view: &MetaState) -> bool {
     !view.tiers.is_empty() && view.version() >= CLOCKS_SINCE
 }
 
+/// A pass that could not check a volume is repeated sooner, but runs for at most a tenth of the time.
+fn interval(scrub: &ColdScrub) -> Duration {
+    let Some((_, ended_millis)) = scrub.last.filter(|(pass, _)| pass.unchecked > 0) else { return EVERY };
+    Duration::from_millis(ended_millis.saturating_sub(scrub.began_millis).saturating_mul(10)).clamp(SAVE_EVERY, EVERY)
+}
+
 /// Starts a pass, unless a similar one is running. With `reads_all`, it reads every object, without pauses.
 ///
 /// # Errors
@@ -110,7 +116,7 @@ impl Scrubber {
         };
         let Some(mut pass) = scrub.running else {
             // A start that is dated in the future does not prevent passes.
-            let left = EVERY.saturating_sub(Duration::from_millis(now_millis.abs_diff(scrub.began_millis)));
+            let left = interval(&scrub).saturating_sub(Duration::from_millis(now_millis.abs_diff(scrub.began_millis)));
             return if left.is_zero() { Ok(scrub.begin(now_millis, false)) } else { Err(Some(left)) };
         };
         let until = self.member.env.now().after(SAVE_EVERY);

@@ -2,9 +2,9 @@
 
 use crate::survival::offline::is_readable_by_guests;
 use raft_meta::{MetaState, Volume};
-use xsan_api::text::counted;
+use xsan_api::text::{counted, time_of};
 use xsan_api::{ObjectKind, Problem};
-use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses};
+use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses, ColdScrub};
 
 pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
     if view.tiers.is_empty() {
@@ -14,7 +14,17 @@ pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
     view.live_volumes()
         .filter(|volume| is_readable_by_guests(view, volume.id))
         .filter_map(|volume| lost(view, volume))
+        .chain(unchecked(view))
         .collect()
+}
+
+fn unchecked(view: &MetaState) -> Option<Problem> {
+    let (pass, ended_millis) = ColdScrub::of(view)?.last.filter(|(pass, _)| pass.unchecked > 0)?;
+    let (ended, volumes) = (time_of(ended_millis), counted(pass.unchecked, "volume"));
+    let message = format!("the scrub of the cold tier that ended at {ended} could not check {volumes}");
+    let advice = "check that the metadata leader reaches the buckets; its log names each volume and the cause \
+                  (\"cannot scrub the cold data\"); then run `xsan scrub start`";
+    Some(Problem::new("COLD_SCRUB_INCOMPLETE", "warning", "cold tier", message, advice))
 }
 
 pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
@@ -36,4 +46,22 @@ pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
     let advice = format!("restore the objects in the bucket and run `xsan scrub start`; otherwise {otherwise}");
     let problem = Problem::new("COLD_DATA_LOST", "error", &name, message, advice);
     Some(problem.about(ObjectKind::Volume, (!view.is_trashed(volume.id)).then_some(&name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::Transaction;
+    use xsan_cluster::cold::ColdPass;
+
+    #[test]
+    fn a_scrub_that_could_not_check_a_volume_is_reported_until_a_pass_is_complete() {
+        let mut state = MetaState::new(xsan_types::ClusterId(1), false);
+        for count in [2, 0] {
+            let (pass, mut change) = (ColdPass { unchecked: count, ..ColdPass::default() }, Transaction::default());
+            ColdScrub { last: Some((pass, 0)), ..ColdScrub::default() }.put(&state, &mut change);
+            state.apply(&change.into()).unwrap();
+            assert_eq!(unchecked(&state).is_some(), count > 0);
+        }
+    }
 }
