@@ -176,7 +176,14 @@ impl Attempt {
             Err(error) => return Ok((self.back_up_volumes(repository, group).await?, Some(error))),
         };
         let (consistency, not_frozen) = match found.snapshot(&self.serving, &*self.runner, scheduled, group).await {
-            Ok(consistency) => (consistency, None),
+            Ok(Some(consistency)) => (consistency, None),
+            Ok(None) => {
+                let error = guests::runs_elsewhere(&scheduled.domain);
+                if scheduled.freeze == FreezeMode::Required {
+                    return Err(error);
+                }
+                return Ok((self.store(repository, self.number, group).await?, Some(error)));
+            }
             Err(error) if scheduled.freeze == FreezeMode::Required => return Err(error),
             // A guest whose agent hangs must not stop the backups of its volumes.
             Err(error) => {

@@ -3,7 +3,7 @@
 use crate::pins::{Group, of_cluster};
 use crate::runner::Runner;
 use futures::future::join_all;
-use raft_meta::{MetaState, Node};
+use raft_meta::Node;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use xsan_api::{ApiError, FreezeMode};
@@ -68,10 +68,6 @@ fn silent() -> ApiError {
     ApiError::new(ErrorKind::Unavailable, "the daemon or libvirt did not respond", "check libvirt on the guest's host")
 }
 
-fn is_in_use(view: &MetaState, guest: &Guest) -> bool {
-    guest.volumes.iter().any(|volume| view.attachments.contains_key(&volume.id))
-}
-
 /// Asks all online hosts, because a guest can be defined on several. Unless `volumes` is empty, it must have one of them.
 pub(crate) async fn find(
     member: &Member,
@@ -112,14 +108,15 @@ pub(crate) async fn find(
 }
 
 impl Found {
-    /// Creates the snapshots on the guest's host.
+    /// Creates the snapshots on the guest's host. `None`: they exist, but the guest seems to run elsewhere, so this definition
+    /// may be outdated.
     pub(crate) async fn snapshot(
         &self,
         serving: &Serving,
         runner: &dyn Runner,
         guest: &ScheduledGuest,
         snapshots: &Group,
-    ) -> Result<Consistency, ApiError> {
+    ) -> Result<Option<Consistency>, ApiError> {
         let member = serving.member();
         let request = SnapshotGuest { guest: guest.clone(), snapshots: snapshots.clone() };
         let response = match self.node {
@@ -130,13 +127,20 @@ impl Found {
         // It may have migrated, or run on a host that did not respond or is not in the cluster.
         let was_inactive =
             consistency == Consistency::ShutOff || !self.guest.is_active && consistency == Consistency::Crash;
-        if !was_inactive || !is_in_use(&*member.newest_view().await.map_err(of_cluster)?, &self.guest) {
-            return Ok(consistency);
+        if !was_inactive {
+            return Ok(Some(consistency));
         }
-        if guest.freeze == FreezeMode::Required {
-            let text = format!("guest {} was not frozen: its volumes are in use, but no node runs it", guest.domain);
-            return Err(ApiError::new(ErrorKind::Unavailable, text, "check libvirt on the guest's host"));
-        }
-        Ok(Consistency::Crash)
+        let view = member.newest_view().await.map_err(of_cluster)?;
+        let in_use: Vec<_> = self.guest.volumes.iter().filter(|it| view.attachments.contains_key(&it.id)).collect();
+        // A shared volume may be in use by another guest.
+        let is_shared = in_use.iter().all(|volume| view.is_shared(volume.id)) && guest.freeze != FreezeMode::Required;
+        Ok(if in_use.is_empty() { Some(consistency) } else { is_shared.then_some(Consistency::Crash) })
     }
+}
+
+/// The error for a guest whose volumes are in use, although no host that has responded runs it.
+pub(crate) fn runs_elsewhere(domain: &str) -> ApiError {
+    let text = format!("guest {domain} was neither frozen nor stored: its volumes are in use, but no node runs it");
+    let advice = "check libvirt on the guest's host; `xsan volume stat VOLUME` shows the clients of a volume";
+    ApiError::new(ErrorKind::Unavailable, text, advice)
 }

@@ -17,7 +17,7 @@ const VIRSH: &str = r#"#!/bin/sh
 cd "${0%/*}" || exit
 log() { echo "$1 $("$XSAN" snapshot list | grep -c backup-)" >>log; }
 case $1 in
-  domstate) echo 'running (booted)' ;;
+  domstate) cat state 2>/dev/null || echo 'running (booted)' ;;
   dumpxml) cat domain.xml ;;
   domfsfreeze)
     if [ -e no-agent ]; then echo 'error: argument unsupported: QEMU guest agent is not configured' >&2; exit 1; fi
@@ -151,8 +151,8 @@ async fn a_guest_is_frozen_for_its_snapshots_and_is_restored_with_its_definition
     assert_eq!((found.code, &found.json()["damaged_guests"][0]["guest"]), (3, &json!("web1")), "{found:?}");
 }
 
-#[test]
-fn a_schedule_freezes_its_guest_and_stores_its_definition() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_schedule_freezes_its_guest_and_stores_its_definition() {
     let guest = Guest::new();
     let show = || guest.cluster.ok(&["backup", "schedule", "show", "web"]);
     let run = || guest.cluster.run(&["backup", "schedule", "run", "web", "--wait"]);
@@ -174,6 +174,14 @@ fn a_schedule_freezes_its_guest_and_stores_its_definition() {
     assert!(guest.cluster.run(&["health"]).stdout.contains("disk vdb of guest web1 is not in the guest's backup"));
     guest.ok("backup schedule set web --freeze required");
     assert!(run().stderr.contains("no guest agent"));
+
+    let _client = guest.cluster.guest("sys").await;
+    std::fs::write(guest.dir.join("state"), "shut off (unknown)").expect("a file");
+    guest.ok("backup schedule set web --freeze if-possible");
+    eventually(60, "a guest that runs elsewhere is reported", || match run() {
+        done if done.stderr.contains("backed up, but guest web1 was neither frozen nor stored") => Ok(()),
+        done => Err(format!("{done:?}")),
+    });
 }
 
 #[test]
