@@ -1,12 +1,13 @@
 //! The cluster key (RFC 0062). No route reads or sets a key, or names its source.
 
 use crate::cluster::Cluster;
-use crate::handler::{Admin, Answer, Routes};
+use crate::handler::{Admin, Answer, Routes, done, find_volume};
 use axum::Json;
+use axum::extract::Path;
 use raft_meta::options::{Changes, ENCRYPT, POLICY_ENCRYPT, POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Volume};
 use std::sync::Arc;
-use xsan_api::{KeyRotation, KeyStatus, Role, RotateKey};
+use xsan_api::{Done, KeyRotation, KeyStatus, Role, RotateKey};
 use xsan_cluster::ClusterError;
 use xsan_keys::Keyring;
 
@@ -15,6 +16,7 @@ pub(super) fn routes() -> Routes {
         // Not for viewers: it runs the key command on every host, without a rate limit.
         .get("/v1/keys", Role::Admin, "Check which cluster keys the hosts have", status)
         .post("/v1/keys/rotate", Role::Admin, "Rotate the cluster key", rotate)
+        .get("/v1/volumes/{name}/key", Role::Operator, "Check that this host has the key that a volume needs", check)
 }
 
 fn keyring(cluster: &dyn Cluster) -> Result<&Arc<Keyring>, ClusterError> {
@@ -25,6 +27,11 @@ fn keyring(cluster: &dyn Cluster) -> Result<&Arc<Keyring>, ClusterError> {
 async fn status(admin: Admin) -> Answer<KeyStatus> {
     admin.cluster.catch_up().await;
     Ok(Json(keyring(&*admin.cluster)?.status().await?))
+}
+
+async fn check(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    done(keyring(&*admin.cluster)?.check(volume).await)
 }
 
 async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {

@@ -248,6 +248,9 @@ async fn volumes_are_encrypted_online_repaired_without_the_key_and_survive_its_r
     let mut guest = hosts.connect(1, "busy").await.expect("opened");
     let refused = hosts.run(2, &["volume", "attach", "busy"]);
     assert!(refused.code == 7 && refused.stderr.contains(&format!("but not key {old}")), "{refused:?}");
+    let image = keys.with_extension("raw").display().to_string();
+    let refused = hosts.run(2, &["volume", "export", "idle", &image]);
+    assert!(refused.code == 7 && refused.stderr.contains("lacks the cluster key"), "{refused:?}");
     read_all_back(&mut guest, &ledgers[0].1, "with the key again").await;
     let outlook = || hosts.run(1, &["what-if", "--lose", "n1"]).json();
     wait_for("n1 is needed for its key", outlook, |found| {

@@ -2,7 +2,7 @@
 
 use super::copy::{Disk, Piece, REQUESTS};
 use super::source::{WHOLE_DISK, mapped};
-use super::volume::{NewVolume, of_volume, open, settled, with_clients};
+use super::volume::{NewVolume, check_key, of_volume, open, settled, with_clients};
 use crate::error::{Error, error};
 use std::convert::Infallible;
 use std::time::Duration;
@@ -71,6 +71,10 @@ impl Destination {
             Err(other) => return Err(other),
         }
         let mut this = Self::of(client, name, token, false).await?;
+        if let Err(error) = check_key(client, &this.volume).await {
+            this.undo().await;
+            return Err(error);
+        }
         if this.token.is_some() {
             // If this fails, `write` tries again and reports the error.
             this.disk = this.connect().await.ok();
@@ -95,6 +99,7 @@ impl Destination {
             let text = format!("the image ({image}) is larger than volume {name} ({space})");
             return Err(error(Invalid, text, &format!("xsan volume resize {name} --size {size}")));
         }
+        check_key(client, &volume).await?;
         let abandoned = volume.incomplete.as_ref();
         if abandoned.is_none() {
             let mut disk = open(&volume, name).await?;

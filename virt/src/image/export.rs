@@ -5,7 +5,7 @@ use super::format::Format;
 use super::qemu::{self, Served};
 use super::source::Source;
 use super::target::Target;
-use super::volume::{of_volume, open_read_only, settled};
+use super::volume::{check_key, of_volume, open_read_only, settled};
 use super::{of_file, of_image};
 use crate::error::{Error, error};
 use rustix::fs::OFlags;
@@ -78,6 +78,7 @@ impl Export {
         if must_be_idle {
             volume.refuse_disconnected()?;
         }
+        check_key(client, &volume).await?;
         let disk = open_read_only(&volume, &options.volume).await?;
         let (size, mut source) = (disk.size(), Source::Volume(disk));
         let before = if must_be_idle { Some(client.volume(name).await?) } else { None };

@@ -4,8 +4,8 @@ use super::copy::Disk;
 use super::reason;
 use crate::error::{Error, error};
 use std::time::Duration;
-use xsan_api::VolumeInfo;
 use xsan_api::client::Client;
+use xsan_api::{Done, VolumeInfo, route};
 use xsan_env::net::Stream;
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Connect};
@@ -40,6 +40,17 @@ pub(super) async fn with_clients(client: &Client, name: &str, own: usize) -> Res
         os::OsRuntime::current().sleep(POLL_INTERVAL).await;
     }
     client.volume(name).await
+}
+
+/// Fails if the daemon lacks the key of a volume. An NBD client would wait for the key, without being told why.
+pub(super) async fn check_key(client: &Client, volume: &VolumeInfo) -> Result<(), Error> {
+    if !volume.encryption.is_on() {
+        return Ok(());
+    }
+    match client.get(&route!("/v1/volumes/{}/key", volume.name)).await {
+        Ok(Done {}) | Err(Error::Older) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Opens a volume, or a snapshot of it (`vm1@name`), at the socket of the node that serves it.
