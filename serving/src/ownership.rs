@@ -4,6 +4,7 @@
 //! The owner recorded in the metadata is only a hint, and nothing here fences anything: if two hosts both open a volume, its
 //! register decides (P2). `xsan dev` has no other hosts, so it records no owner and asks nobody.
 
+use crate::attachments::Attachments;
 use crate::export::export_key;
 use crate::lock;
 use crate::protocol::{Prepare, Release, Reply};
@@ -76,6 +77,7 @@ pub(crate) struct Ownership {
     pub changed: Notify,
     /// Limits the requests of read-only clients at other nodes, because journal appends share their connections.
     pub forwarded: Semaphore,
+    attachments: Arc<Attachments>,
     /// When volumes were released to another node, and in which generation.
     released: Mutex<BTreeMap<VolumeId, (Moment, Generation)>>,
     /// The volumes that are being handed over.
@@ -87,7 +89,7 @@ pub(crate) struct Ownership {
 }
 
 impl Ownership {
-    pub fn new(member: Member, volumes: VolumeManager) -> Self {
+    pub fn new(member: Member, volumes: VolumeManager, attachments: Arc<Attachments>) -> Self {
         let (released, handovers, takeovers, fenced) = Default::default();
         Self {
             member,
@@ -95,6 +97,7 @@ impl Ownership {
             gateway: OnceLock::new(),
             changed: Notify::new(),
             forwarded: Semaphore::new(FORWARDED_MAX),
+            attachments,
             released,
             handovers,
             takeovers,
@@ -211,8 +214,8 @@ impl Ownership {
         let generation = self.begin_takeover(id);
         self.env().timeout(RECORD_FOR, self.record(id, generation, true)).await;
         if let Some(owner) = owner {
-            let answer =
-                self.member.call(owner, &Release { volume: id, force: true, counts_readers: false }, RELEASE_FOR).await;
+            let request = Release { volume: id, force: true, counts_readers: false, resumes: false };
+            let answer = self.member.call(owner, &request, RELEASE_FOR).await;
             if answer != Some(Reply::Done) {
                 // The volume is recovered, which fences the former owner.
                 tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover");
@@ -260,7 +263,8 @@ impl Ownership {
         demand: Demand,
         since: Moment,
     ) -> Result<Option<Served>, ClusterError> {
-        let request = Release { volume: id, force: false, counts_readers: demand == Demand::Reader };
+        let resumes = demand == Demand::Writer && self.attachments.has_running_guest(id);
+        let request = Release { volume: id, force: false, counts_readers: demand == Demand::Reader, resumes };
         let mut responded = self.env().now();
         while self.env().now().since(since) < BUSY_MAX {
             let view = self.member.view();
@@ -484,7 +488,7 @@ impl Ownership {
     /// Handles [`Release`]. If the volume is handed over, `drain` runs first: it completes the requests of the clients and
     /// disconnects them.
     pub async fn release(&self, request: Release, drain: impl Future<Output = ()>) -> Reply {
-        let Release { volume: id, force, counts_readers } = request;
+        let Release { volume: id, force, counts_readers, resumes } = request;
         let Some(attached) = self.volumes.serving(id) else {
             // A forced move does not wait for a takeover to end. Other clients that wait here must not take the volume back.
             if force && self.is_taking_over(id) {
@@ -494,7 +498,9 @@ impl Ownership {
             return if self.is_taking_over(id) || self.is_handing_over(id) { Reply::Busy } else { Reply::Done };
         };
         let clients = self.holders(&attached, counts_readers);
-        if (clients > 0 || attached.is_kept(self.env().now())) && !force {
+        // NBD clients do not say that they only read, so a tool may have opened the volume while the guest's daemon was down.
+        let yields = resumes && !attached.was_kept() && self.attachments.is_provisional(id);
+        if (clients > 0 || attached.is_kept(self.env().now())) && !force && !yields {
             return Reply::InUse { clients };
         }
         let Some(_handover) = Handover::begin(self, id) else { return Reply::Busy };
@@ -534,7 +540,8 @@ impl Ownership {
         }
         let since = self.env().now();
         while let Some(owner) = self.other_owner(&self.member.view(), id) {
-            match self.member.call(owner, &Release { volume: id, force, counts_readers: true }, RELEASE_FOR).await {
+            let request = Release { volume: id, force, counts_readers: true, resumes: false };
+            match self.member.call(owner, &request, RELEASE_FOR).await {
                 _ if force => break,
                 Some(Reply::InUse { clients: clients @ 1.. }) => return in_use(clients),
                 // It has no clients there.

@@ -53,6 +53,9 @@ pub struct Release {
     /// Whether read-only clients count as a reason to refuse. Older hosts always count them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub counts_readers: bool,
+    /// The sender has a running guest that was disconnected from the volume. Clients that came later and have not written yield to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resumes: bool,
 }
 request!(Release -> Reply);
 
@@ -316,7 +319,10 @@ mod tests {
         let volume = VolumeId(7);
         for (now, released) in [
             (wire(&xsan_cluster::member::Report), "2 Control null"),
-            (wire(&Release { volume, force: true, counts_readers: false }), r#"3 Control {"volume":7,"force":true}"#),
+            (
+                wire(&Release { volume, force: true, counts_readers: false, resumes: false }),
+                r#"3 Control {"volume":7,"force":true}"#,
+            ),
             (wire(&Resize { volume, size: 9 }), r#"4 Control {"volume":7,"size":9}"#),
             (wire(&Serve { volume }), r#"5 Control {"volume":7}"#),
             (wire(&Read { volume, offset: 1, length: 2 }), r#"6 Guest {"volume":7,"offset":1,"length":2}"#),

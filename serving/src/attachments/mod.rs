@@ -124,6 +124,17 @@ impl Attachments {
         volumes.into_iter().map(of).filter(|(_, clients)| !clients.is_empty()).collect()
     }
 
+    /// Whether a disconnected client of this process may write to a volume, and is known to be running.
+    pub fn has_running_guest(&self, volume: VolumeId) -> bool {
+        let disconnected = self.disconnected(volume);
+        disconnected.iter().any(|(client, shown)| !is_reader(client) && shown.state == ClientState::Running)
+    }
+
+    /// See [`Table::is_provisional`].
+    pub fn is_provisional(&self, volume: VolumeId) -> bool {
+        lock(&self.state).table.is_provisional(volume)
+    }
+
     /// Whether the report has write conflicts or refused clients, or will have soon.
     pub fn has_problems(&self) -> bool {
         let state = lock(&self.state);

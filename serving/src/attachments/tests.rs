@@ -94,6 +94,22 @@ fn a_reader_neither_continues_a_guest_nor_conflicts_with_one() {
 }
 
 #[test]
+fn only_a_client_that_came_after_a_guest_and_has_not_written_is_provisional() {
+    let (mut view, mut first, mut second) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
+    connect(&mut first, &view, process());
+    record(&mut first, &mut view);
+    let tool = connect(&mut second, &view, Identity::Process("tool".into()));
+    record(&mut second, &mut view);
+    assert!(!first.is_provisional(VOLUME) && second.is_provisional(VOLUME));
+
+    let mut restarted = table(1);
+    connect(&mut restarted, &view, process());
+    assert!(!restarted.is_provisional(VOLUME), "the guest was attached before");
+    second.writes(&view, &tool);
+    assert!(!second.is_provisional(VOLUME));
+}
+
+#[test]
 fn reconnects_cause_no_metadata_writes() {
     for (identity, departure) in [(process as fn() -> Identity, Interrupted), (process, Left), (remote, Left)] {
         let (mut view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));

@@ -61,9 +61,10 @@ impl Serving {
         volumes.qos().publish_with(move |pressure| others.broadcast(Operation::Pressure, &pressure));
         let keys = Keyring::new(member);
         volumes.set_keyring(&keys);
-        let ownership = Arc::new(Ownership::new(member.clone(), volumes));
+        let attachments = Attachments::new(member);
+        let ownership = Arc::new(Ownership::new(member.clone(), volumes, Arc::clone(&attachments)));
         Arc::new(Self {
-            attachments: Attachments::new(member),
+            attachments,
             pools: Arc::new(pools),
             addresses: ServiceAddresses::new(&ownership, addresses),
             standby: Standby::new(&ownership),

@@ -127,7 +127,7 @@ impl Serving {
 
     /// Handles [`Release`].
     pub async fn release(&self, volume: VolumeId, force: bool) -> Reply {
-        self.release_here(Release { volume, force, counts_readers: false }).await
+        self.release_here(Release { volume, force, counts_readers: false, resumes: false }).await
     }
 
     async fn release_here(&self, request: Release) -> Reply {

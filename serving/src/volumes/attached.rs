@@ -209,4 +209,9 @@ impl Attached {
     pub fn is_kept(&self, now: Moment) -> bool {
         now.0 < self.kept_until.load(Ordering::Relaxed)
     }
+
+    /// Whether [`Attached::keep_until`] was called: a command has moved the volume here.
+    pub(crate) fn was_kept(&self) -> bool {
+        self.kept_until.load(Ordering::Relaxed) > 0
+    }
 }

@@ -78,3 +78,36 @@ async fn a_read_only_client_follows_its_volume_and_only_a_writer_locks_a_guest_o
         assert_eq!(reader.read(0, 4096).await.expect_err("it must reconnect to see the new size").errno(), None);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tool_that_opens_a_volume_while_the_daemon_of_its_guest_is_down_yields_to_the_guest() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let mut hosts = Hosts::started(3);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "8MiB"]);
+    let mut guest = hosts.connect(2, "vm1").await.expect("served");
+    guest.write(0, &[1; 4096], 0).await.expect("a write");
+    // A client does not wait for a slow commit of its attachment, but later commits follow that one.
+    hosts.ok(2, &["volume", "create", "other", "--size", "8MiB"]);
+    hosts.kill(2);
+    eventually(60, "n2 is down", || if hosts.state(1, 2) == "down" { Ok(()) } else { Err("not yet".into()) });
+
+    let uri = format!("nbd+unix:///vm1?socket={}/nbd.sock", hosts.dir(1).display());
+    let mut reader = tool("qemu-io");
+    let mut reader =
+        reader.args(["-r", "-f", "raw", &uri]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("qemu-io");
+    eventually(60, "the tool has the volume", || match hosts.run(1, &["volume", "stat", "vm1"]) {
+        stat if stat.code == 0 && stat.json()["node"] == "n1" && stat.json()["clients"] == 1 => Ok(()),
+        stat => Err(format!("{stat:?}")),
+    });
+    hosts.restart(2);
+    eventually(60, "n2 is up", || {
+        if hosts.state(2, 2) == "up" && hosts.state(1, 2) == "up" { Ok(()) } else { Err("not yet".into()) }
+    });
+    let mut guest = hosts.connect(2, "vm1").await.expect("the tool yields");
+    assert_eq!(guest.read(0, 4096).await.expect("a read"), [1; 4096]);
+    guest.write(0, &[2; 4096], 0).await.expect("a write");
+    // It exits when its input ends.
+    reader.wait().expect("it ends");
+}
