@@ -2,6 +2,9 @@
 
 use xsan_api::{ApiError, Caller, FORBIDDEN, Role, UNAUTHENTICATED};
 
+/// The reason for refusing a token that only the later of two middle clocks shows as expired. A new token would not help.
+pub(crate) const CLOCKS_DIFFER: &str = "the hosts' clocks differ, and the API token has expired by the later one";
+
 /// The extension of a request that has no [`Caller`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unauthenticated {
@@ -18,7 +21,10 @@ impl Unauthenticated {
 
 impl From<&Unauthenticated> for ApiError {
     fn from(refusal: &Unauthenticated) -> Self {
-        let next_step = "an admin can create a token with `xsan api-token create`";
+        let next_step = match refusal.message {
+            CLOCKS_DIFFER => "run `xsan health` on a host, and correct the clocks that it reports",
+            _ => "an admin can create a token with `xsan api-token create`",
+        };
         Self { kind: UNAUTHENTICATED.into(), message: refusal.message.into(), next_step: Some(next_step.into()) }
     }
 }

@@ -51,7 +51,13 @@ impl Site {
 
     /// Adds the origin and the outcome of authentication to a request. Returns whether it has a valid token.
     pub(crate) fn identify<B>(&self, request: &mut Request<B>, origin: Origin) -> bool {
-        let outcome = tokens::authenticate(&(self.view)(), request.headers(), (self.clock)().latest_millis);
+        let (view, time) = ((self.view)(), (self.clock)());
+        let outcome = tokens::authenticate(&view, request.headers(), time.latest_millis).map_err(|mut refusal| {
+            if tokens::authenticate(&view, request.headers(), time.millis).is_ok() {
+                refusal.message = crate::guard::CLOCKS_DIFFER;
+            }
+            refusal
+        });
         let (extensions, is_valid) = (request.extensions_mut(), outcome.is_ok());
         extensions.insert(origin);
         match outcome {

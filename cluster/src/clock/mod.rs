@@ -9,6 +9,7 @@ use raft_meta::{Consensus, MetaError, MetaState, NodeState, Transaction};
 use std::sync::Arc;
 use std::time::Duration;
 use timers::{RETENTION_TIMERS_MAX, Timers};
+use xsan_api::text::in_words;
 use xsan_env::Moment;
 use xsan_types::ErrorKind;
 
@@ -136,19 +137,34 @@ impl Member {
         self.own().is_some() && view.nodes.values().any(|node| is_member(node.state) && !self.is(node.id))
     }
 
+    /// Why the end of a new lock cannot be determined, and what to do. Nobody could shorten a lock that a fast clock has started.
+    fn lock_obstacle(&self) -> Option<(String, &'static str)> {
+        if self.lacks_readings(&self.view()) {
+            let advice = "see `xsan health`, and try again when another host is online";
+            return Some(("no other host has confirmed this host's clock".into(), advice));
+        }
+        let time = self.time();
+        let spread = time.latest_millis - time.millis;
+        (spread > FUTURE_MILLIS_MAX).then(|| {
+            let reason = format!("the hosts' clocks differ by {}, and none has a majority", in_words(spread / 1000));
+            (reason, "correct the clocks that `xsan health` reports, and try again")
+        })
+    }
+
     /// Returns the end of a lock that starts now. A host without peers also starts a timer for the lock.
     ///
     /// # Errors
-    /// No clock of a peer is known, or the timer cannot be stored.
+    /// No clock of a peer is known, the clocks have no majority, or the timer cannot be stored.
     pub async fn start_lock(&self, for_millis: u64) -> Result<u64, ClusterError> {
         let mut tries = 0;
-        while self.lacks_readings(&self.view()) {
+        while let Some((reason, next_step)) = self.lock_obstacle() {
             tries += 1;
             if tries > READING_TRIES {
+                let message = format!("cannot lock a snapshot, because {reason}");
                 return Err(ClusterError::Refused {
                     kind: ErrorKind::Unavailable,
-                    message: "cannot lock a snapshot, because no other host has confirmed this host's clock".into(),
-                    next_step: "see `xsan health`, and try again when another host is online".into(),
+                    message,
+                    next_step: next_step.into(),
                 });
             }
             self.env.sleep(READING_EVERY).await;

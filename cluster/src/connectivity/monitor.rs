@@ -114,6 +114,11 @@ impl Monitor {
         due
     }
 
+    /// The last peer has been removed, so its clock must not count any longer.
+    pub(super) fn forget_peers(&mut self) {
+        self.links.clear();
+    }
+
     fn is_stalled(&self, now: Moment) -> bool {
         self.ticked_at.is_none_or(|at| now.since(at) >= STALLED_AFTER)
     }

@@ -72,6 +72,7 @@ impl LinkProber {
             let peers: Vec<NodeId> = peers.map(|node| node.id).collect();
             if peers.is_empty() {
                 // A single host has nothing to probe until another one joins.
+                self.links.monitor().forget_peers();
                 let mut applied = self.member.group.subscribe();
                 if self.member.view().nodes.len() == view.nodes.len() && applied.changed().await.is_err() {
                     return;

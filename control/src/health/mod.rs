@@ -152,7 +152,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.reservations(seen.volumes, seen.reservable);
     found.tiers(seen.tiers);
     found.0.extend(clocks::problems(seen.facts));
-    found.late_snapshots(seen.volumes);
+    found.late_snapshots(seen.volumes, clocks::problems(seen.facts).next().is_some());
     found.0.extend(crate::backups::status::problems(&seen.facts.view, seen.now_millis));
     found.0.extend(keys::problems(&seen.facts.view));
     found.0.extend(guests::problems(seen.facts));
@@ -550,12 +550,16 @@ impl Found {
         }
     }
 
-    fn late_snapshots(&mut self, volumes: &[VolumeInfo]) {
+    fn late_snapshots(&mut self, volumes: &[VolumeInfo], clocks_differ: bool) {
         for volume in volumes {
             let (Some(late), name) = (volume.snapshot_late_seconds, &volume.name) else { continue };
             let text = format!("the scheduled snapshot of volume {name} is {} overdue", in_words(late));
-            let advice =
-                "check the log of the node that serves the volume; the usual causes are a full pool and offline hosts";
+            let advice = match clocks_differ {
+                true => "correct the hosts' clocks first, because a wrong one may have dated the last snapshot",
+                false => {
+                    "check the log of the node that serves the volume; the usual causes are a full pool and offline hosts"
+                }
+            };
             self.warn("SNAPSHOT_LATE", name, text, advice).set(ObjectKind::Volume, [name]);
         }
     }
