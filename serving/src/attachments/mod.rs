@@ -130,9 +130,10 @@ impl Attachments {
         disconnected.iter().any(|(client, shown)| !is_reader(client) && shown.state == ClientState::Running)
     }
 
-    /// See [`Table::is_provisional`].
+    /// As [`Table::is_provisional`], unless an earlier client has written since the guest was disconnected.
     pub fn is_provisional(&self, volume: VolumeId) -> bool {
-        lock(&self.state).table.is_provisional(volume)
+        let state = lock(&self.state);
+        state.table.is_provisional(volume) && state.conflicts.keys().all(|(changed, _)| *changed != volume)
     }
 
     /// Whether the report has write conflicts or refused clients, or will have soon.

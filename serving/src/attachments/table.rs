@@ -59,8 +59,9 @@ struct Entry {
     is_held: bool,
     /// The connection has continued the attachment of a disconnected anonymous client, but may be another client's.
     is_unconfirmed: bool,
-    /// It came while a process of another node was attached, and nobody has written here since.
-    is_provisional: bool,
+    /// It is a process that came while one of another node was attached.
+    came_second: bool,
+    has_written: bool,
     /// The metadata has accepted it. If it is missing there later, another node has released it.
     is_recorded: bool,
     /// An insertion was proposed, and no removal has succeeded since.
@@ -125,10 +126,13 @@ impl Table {
         self.of(volume).map(|(_, entry)| entry.connections).sum()
     }
 
-    /// Whether a volume is only kept here by clients that came after a guest of another node, and have not written.
+    /// Whether a volume is only kept here by processes that came after a guest of another node, and have written to none of their
+    /// volumes.
     pub fn is_provisional(&self, volume: VolumeId) -> bool {
         let writers = || self.of(volume).filter(|(client, entry)| entry.connections > 0 && !is_reader(client));
-        writers().next().is_some() && writers().all(|(_, entry)| entry.is_provisional)
+        let has_written =
+            |process: &ClientId| self.entries.iter().any(|(key, entry)| entry.has_written && key.1 == *process);
+        writers().next().is_some() && writers().all(|(client, entry)| entry.came_second && !has_written(client))
     }
 
     /// The number of read-only connections to each volume that has some.
@@ -215,8 +219,9 @@ impl Table {
             }
         };
         let is_known = is_recorded(view, &key);
-        let is_provisional = !is_known && self.overwritten_by(view, &key).iter().any(|(client, _)| client.node != node);
-        let inherited = || Entry { is_held: is_known, is_recorded: is_known, is_provisional, ..Entry::default() };
+        let is_second = || self.overwritten_by(view, &key).iter().any(|(client, _)| client.node != node);
+        let came_second = !is_known && origin(&key.1).is_none() && is_second();
+        let inherited = || Entry { is_held: is_known, is_recorded: is_known, came_second, ..Entry::default() };
         let entry = self.entries.entry(key.clone()).or_insert_with(inherited);
         entry.connections += 1;
         entry.is_unconfirmed = is_unconfirmed;
@@ -251,7 +256,7 @@ impl Table {
     pub fn writes(&mut self, view: &MetaState, (volume, writer): &Key) -> bool {
         let is_shared = view.is_shared(*volume);
         for ((of, client), entry) in &mut self.entries {
-            entry.is_provisional &= of != volume;
+            entry.has_written |= of == volume && client == writer;
             if of == volume && entry.connections > 0 && entry.is_unconfirmed && (!is_shared || client == writer) {
                 (entry.is_unconfirmed, entry.is_held) = (false, false);
             }

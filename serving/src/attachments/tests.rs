@@ -98,15 +98,21 @@ fn only_a_client_that_came_after_a_guest_and_has_not_written_is_provisional() {
     let (mut view, mut first, mut second) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
     connect(&mut first, &view, process());
     record(&mut first, &mut view);
-    let tool = connect(&mut second, &view, Identity::Process("tool".into()));
+    connect(&mut second, &view, Identity::Process("tool".into()));
     record(&mut second, &mut view);
     assert!(!first.is_provisional(VOLUME) && second.is_provisional(VOLUME));
 
     let mut restarted = table(1);
     connect(&mut restarted, &view, process());
     assert!(!restarted.is_provisional(VOLUME), "the guest was attached before");
-    second.writes(&view, &tool);
-    assert!(!second.is_provisional(VOLUME));
+    let mut third = table(3);
+    connect(&mut third, &view, remote());
+    assert!(!third.is_provisional(VOLUME), "it may have written to another disk");
+
+    let attachment = Attachment { description: "guest".into(), since_millis: 1 };
+    let (other_disk, _) = second.connect(&view, VolumeId(2), Identity::Process("tool".into()), attachment);
+    second.writes(&view, &other_disk);
+    assert!(!second.is_provisional(VOLUME), "a guest keeps all of its disks");
 }
 
 #[test]
