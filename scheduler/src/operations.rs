@@ -133,7 +133,11 @@ impl Scheduler {
         if !is_unchanged {
             ScheduledGuest::set(&view, &mut records, id, guest.as_ref());
             let schedule = NewSchedule::Backups { name: name.clone(), id, settings, now_millis };
-            self.member.propose(schedule.with(records)).await?;
+            let command = schedule.with(records);
+            // The version is raised first, because a refused command stays in the log without raising it.
+            for command in view.raise_command(command.version()).into_iter().chain([command]) {
+                self.member.propose(command).await?;
+            }
         }
         if is_moved {
             self.request_run(name.as_str()).await?;

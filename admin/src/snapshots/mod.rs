@@ -259,7 +259,12 @@ async fn set_schedule_in(
     cluster.catch_up().await;
     let mut records = Transaction::default();
     records.set_time_zone(&cluster.view(), ScheduleId::Snapshots(volume), zone.name());
-    cluster.propose(NewSchedule::Snapshots { volume, schedule }.with(records)).await.map(drop)
+    let command = NewSchedule::Snapshots { volume, schedule }.with(records);
+    // The version is raised first, because a refused command stays in the log without raising it.
+    if let Some(raise) = cluster.view().raise_command(command.version()) {
+        cluster.propose(raise).await?;
+    }
+    cluster.propose(command).await.map(drop)
 }
 
 /// Refuses to have a volume deleted for good while others read its data.
